@@ -16,8 +16,8 @@ import pytest
 from rdzv_etcd import EtcdRendezvousBackend, EtcdV3RendezvousBackend
 from rdzv_etcd.gateway.client import Gateway
 from rdzv_etcd.target import target_of
-from rdzv_etcd.v2.access import clients_of
-from rdzv_etcd.v2.names import RunNames
+from rdzv_etcd.v2.keys import RunNames
+from rdzv_etcd.v2.library import clients_of
 from rdzv_testing.conformance import CoordinationConformance, Power
 from rdzv_testing.proxy import FaultProxy, ProxyBackDoor
 from rdzv_testing.suite import eventually

@@ -18,8 +18,8 @@ from rdzv_etcd import EtcdRendezvousBackend, EtcdV3RendezvousBackend
 from rdzv_etcd.gateway.errors import broken_by
 from rdzv_etcd.server import EtcdServer
 from rdzv_etcd.target import target_of
-from rdzv_etcd.v2.access import clients_of
-from rdzv_etcd.v2.names import RunNames
+from rdzv_etcd.v2.keys import RunNames
+from rdzv_etcd.v2.library import clients_of
 from rdzv_testing.conformance import Waiting, eventually
 from rdzv_testing.proxy import FaultProxy
 

@@ -14,7 +14,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 from rdzv_etcd import EtcdRendezvousBackend, EtcdV3RendezvousBackend
 from rdzv_etcd.target import target_of
-from rdzv_etcd.v2.access import clients_of
+from rdzv_etcd.v2.library import clients_of
 from rdzv_testing.conformance import Waiting
 from rdzv_testing.proxy import FaultProxy
 

@@ -11,7 +11,7 @@ from rdzv_etcd import EtcdRendezvousBackend, EtcdServer
 from rdzv_etcd.gateway import EtcdError, Gateway, Put, Txn, WatchEnded
 from rdzv_etcd.keyspace import GatewayKeyspace
 from rdzv_etcd.target import target_of
-from rdzv_etcd.v2.access import clients_of
+from rdzv_etcd.v2.library import clients_of
 from rdzv_testing.conformance import Waiting, eventually
 
 from rdzv_core.endpoint import Endpoint

@@ -120,7 +120,7 @@ def legacy_handler(conf):
 
 def v2_backend(conf):
     backend, store = rdzv_etcd.create_backend(parameters(conf))
-    assert store._keys._access._own.cluster == backend._access._own.cluster
+    assert store._keys._access._own_clients.cluster == backend._access._own_clients.cluster
     return backend
 
 

@@ -15,7 +15,7 @@ from rdzv_etcd import EtcdRendezvousBackend
 from rdzv_etcd.gateway import EtcdError, Gateway, Txn
 from rdzv_etcd.keyspace import GatewayKeyspace
 from rdzv_etcd.target import target_of
-from rdzv_etcd.v2.access import clients_of
+from rdzv_etcd.v2.library import clients_of
 from rdzv_testing.conformance import Waiting, eventually
 
 from rdzv_core.errors import RendezvousConnectionError
@@ -165,7 +165,7 @@ def test_a_login_is_not_repeated_if_nothing_has_an_answer(front, connect):
 
 
 def test_a_node_waits_for_a_calm_member_before_it_logs_in_again(front, connect, monkeypatch):
-    monkeypatch.setattr("rdzv_etcd.gateway.client._SPREAD", 0.01)
+    monkeypatch.setattr("rdzv_etcd.gateway.client._LOGIN_SPREAD", 0.01)
     is_calm = threading.Event()
 
     def fail_late():

@@ -14,7 +14,7 @@ import pytest
 from rdzv_etcd import create_backend, create_rdzv_handler
 from rdzv_etcd.gateway import Gateway, seconds_of
 from rdzv_etcd.target import target_of
-from rdzv_etcd.v2.access import clients_of
+from rdzv_etcd.v2.library import clients_of
 from rdzv_testing.conformance import Waiting, eventually, together
 from rdzv_testing.proxy import FaultProxy
 
@@ -170,7 +170,7 @@ def test_a_wait_by_v2_goes_on_at_another_member(etcd35):
     with FaultProxy(etcd35.host, etcd35.port) as proxy:
         clients = [etcd.Client(host=at.host, port=at.port, read_timeout=1) for at in (proxy, etcd35)]
         store = EtcdStore(clients, f"/stores/{uuid.uuid4().hex}", LONG)
-        store._keys._access._present = 0
+        store._keys._access._member = 0
         store._keys._access.timeout = 60  # for one call with its retries
         waiting = Waiting(lambda: store.get("k"))
         eventually("it waits at the first", lambda: proxy.open_connections == 1)

@@ -14,8 +14,8 @@ from rdzv_core.options import HANDLER_OPTIONS, OptionValues, read_options
 from .backend import EtcdV3RendezvousBackend
 from .options import ETCD_OPTIONS, V2_OPTIONS
 from .target import Target, target_with
-from .v2.access import clients_of
 from .v2.backend import EtcdRendezvousBackend
+from .v2.library import clients_of
 
 if TYPE_CHECKING:
     from .store import EtcdStore
@@ -35,7 +35,7 @@ def create_handler(params: RendezvousParameters) -> RendezvousHandler:
     """
 
     def connect(values: OptionValues) -> tuple[EtcdV3RendezvousBackend, Endpoint]:
-        target = _target(params, values)
+        target = _parse_target(params, values)
         return EtcdV3RendezvousBackend(target, params.run_id), target.endpoint
 
     return open_handler(params, connect, options=ETCD_OPTIONS)
@@ -66,12 +66,16 @@ def create_backend(params: RendezvousParameters) -> tuple[EtcdRendezvousBackend,
     """
     from .store import EtcdStore  # imports torch
 
-    values = read_options(HANDLER_OPTIONS, V2_OPTIONS, config=params.config, environ=os.environ).only(V2_OPTIONS)
-    clients = clients_of(target_with(values, params.endpoint).cluster)
-    return connect_v2(params, values)[0], EtcdStore(clients, STORE_PREFIX)
+    all_values = read_options(HANDLER_OPTIONS, V2_OPTIONS, config=params.config, environ=os.environ)
+    values = all_values.only(V2_OPTIONS)
+
+    store_clients = clients_of(target_with(values, params.endpoint).cluster)
+    backend, _ = connect_v2(params, values)
+    return backend, EtcdStore(store_clients, STORE_PREFIX)
 
 
-def _target(params: RendezvousParameters, values: OptionValues) -> Target:
+def _parse_target(params: RendezvousParameters, values: OptionValues) -> Target:
+    """Parse the endpoint, and warn if a password would be sent without TLS."""
     target = target_with(values, params.endpoint)
     if target.cluster.user is not None and not target.cluster.tls:
         warn_of_plain_password(target.endpoint, "https")
@@ -82,5 +86,5 @@ def connect_v2(
     params: RendezvousParameters, values: OptionValues, kind: type[EtcdRendezvousBackend] = EtcdRendezvousBackend
 ) -> tuple[EtcdRendezvousBackend, Endpoint]:
     """Create a v2 backend for ``open_handler``."""
-    target = _target(params, values)
+    target = _parse_target(params, values)
     return kind(clients_of(target.cluster), params.run_id, target.key_prefix), target.endpoint

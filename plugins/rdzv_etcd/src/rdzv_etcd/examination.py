@@ -13,7 +13,7 @@ from .gateway import EtcdError, Gateway, Range, Refusal
 from .target import Target
 
 # Each fault, with the first release of each series that does not have it. Later series never had it.
-_OPEN_LEASES = ((3, 4, 42), (3, 5, 28), (3, 6, 9))  # CVE-2026-33413
+_OPEN_LEASES_FIXES = ((3, 4, 42), (3, 5, 28), (3, 6, 9))  # CVE-2026-33413
 _FAULTS = {
     "lose data": ((3, 4, 22), (3, 5, 6)),
     "block at the 251st watch with TLS": ((3, 4, 20), (3, 5, 5)),
@@ -31,7 +31,7 @@ def examine(gateway: Gateway, target: Target) -> Iterator[Finding]:
 
 
 def _examine_protection(target: Target) -> Iterator[Finding]:
-    if target.endpoint.is_loopback:
+    if target.endpoint.is_loopback:  # nothing crosses the network
         return
     if target.cluster.tls:
         yield Finding(level="ok", check="TLS", text="The connection is encrypted.")
@@ -42,9 +42,10 @@ def _examine_protection(target: Target) -> Iterator[Finding]:
 
 def examine_leases(target: Target, gateway: Gateway | None = None) -> Iterator[Finding]:
     """Warn if a password is all that protects the leases, unless ``gateway`` shows that this version checks it."""
-    if target.endpoint.is_loopback or target.cluster.user is None or target.cluster.cert is not None:
+    relies_on_password = target.cluster.user is not None and target.cluster.cert is None
+    if target.endpoint.is_loopback or not relies_on_password:
         return
-    if gateway is not None and not _has_fault(_version(gateway), _OPEN_LEASES):
+    if gateway is not None and not _has_fault(_read_version(gateway), _OPEN_LEASES_FIXES):
         return
     yield Finding(
         level="warning",
@@ -61,6 +62,7 @@ def _examine_rights(gateway: Gateway, target: Target) -> Finding:
         gateway.range("read another key", Range(other.encode()))
     except Refusal:
         return Finding(level="ok", check="rights", text=f"This user may not read keys outside '{target.key_prefix}/'.")
+
     if target.cluster.user is None:
         return Finding(
             level="warning",
@@ -79,13 +81,14 @@ def _examine_rights(gateway: Gateway, target: Target) -> Finding:
 
 
 def _examine_server(gateway: Gateway) -> Finding:
-    version = _version(gateway)
+    version = _read_version(gateway)
     text = f"This is etcd {version or 'of a version that this user may not read'}, with a quorum."
     with suppress(EtcdError):  # nodes do not need the list
         voters, learners = gateway.members("list the members")
         text += f" Members: {voters}. It can lose {(voters - 1) // 2} of them."
         if learners:
             text += f" Learners, which do not vote: {learners}."
+
     faults = [fault for fault, fixes in _FAULTS.items() if _has_fault(version, fixes)]
     if faults:
         advice = f"Install etcd 3.5.28 or newer, or 3.4.42 or newer: this version can {'; '.join(faults)}."
@@ -93,7 +96,7 @@ def _examine_server(gateway: Gateway) -> Finding:
     return Finding(level="ok", check="server", text=text)
 
 
-def _version(gateway: Gateway) -> str:
+def _read_version(gateway: Gateway) -> str:
     """Empty if it is unknown."""
     try:
         return gateway.version("read the version")
@@ -102,5 +105,10 @@ def _version(gateway: Gateway) -> str:
 
 
 def _has_fault(version: str, fixes: tuple[tuple[int, int, int], ...]) -> bool:
+    """Whether this version has a fault, given the first release of each series without it, oldest first."""
     numbers = tuple(int(part) for part in re.findall(r"[0-9]{1,9}", version)[:3])
-    return bool(numbers) and (numbers < fixes[0] or any(fix[:2] <= numbers < fix for fix in fixes))
+    if not numbers:  # the version is unknown
+        return False
+    if numbers < fixes[0]:  # older series never got the fix
+        return True
+    return any((major, minor) <= numbers < (major, minor, patch) for major, minor, patch in fixes)

@@ -15,7 +15,10 @@ key                value                                           expires with 
 ``store/<key>!w``  a value in a queue of the store                 the store
 ================== =============================================== =================================
 
-The sequence number has a fixed width so that etcd, which compares values byte by byte, can compare numbers.
+The *register* is the one value of a run that all nodes share, and *pages* list the members of a round. A *record* is
+the value that a node writes about itself; a node that withdraws leaves a *tombstone* instead. *seq* grows with each
+record or tombstone of a node. It has a fixed width so that etcd, which compares values byte by byte, can compare
+numbers.
 """
 
 from __future__ import annotations
@@ -26,7 +29,7 @@ from .gateway import Compare, prefix_end
 
 _DIGITS = 16
 _AFTER_LIVE = b"!"  # sorts after the blank that follows the seq of a live record
-_TOMB = b"+"  # sorts after both
+_TOMBSTONE_MARK = b"+"  # sorts after both
 
 
 class RunKeys:
@@ -42,29 +45,32 @@ class RunKeys:
         self.run_id = run_id
         self.all_runs = f"{prefix}/".encode()
         self.all = self.all_runs + f"{quote(run_id, safe='')}/".encode()
+
         self.beat = self.all + b"run/beat"
         self.fence = self.all + b"run/fence"
         self.leader = self.all + b"run/leader"
         self.register = self.all + b"run/register"
         self.nodes = self.all + b"node/"
-        self.tombs = self.all + b"left/"
+        self.tombstones = self.all + b"left/"
         self.pages = self.all + b"page/"
         self.history = self.all + b"history/"
         self.store = self.all + b"store/"
+
+        # Each range is a first key, and an end that it does not include. They rely on the names' alphabetical order.
         self.watched = self.fence, prefix_end(self.all + b"run/")
         """The range that every node watches: fence, leader, register."""
-        self.signs = self.beat, self.register
+        self.status = self.beat, self.register
         """The range that a keep-alive reads: beat, fence, leader, but not the register."""
-        self.roster = self.tombs, prefix_end(self.nodes)
+        self.roster = self.tombstones, prefix_end(self.nodes)
         """The range of records and tombstones. It contains no other keys."""
 
     def node(self, node_id: str) -> bytes:
         """The record of a node."""
         return self.nodes + quote(node_id, safe="").encode()
 
-    def tomb(self, node_id: str) -> bytes:
+    def tombstone(self, node_id: str) -> bytes:
         """The tombstone of a node."""
-        return self.tombs + quote(node_id, safe="").encode()
+        return self.tombstones + quote(node_id, safe="").encode()
 
     def group(self, group: str) -> bytes:
         """The prefix of the group's pages."""
@@ -76,15 +82,19 @@ class RunKeys:
 
     def run_id_of(self, key: bytes) -> str:
         """The run that a key under :attr:`all_runs` belongs to."""
-        return unquote(key.removeprefix(self.all_runs).partition(b"/")[0].decode("ascii", "replace"))
+        run_id, _, _ = key.removeprefix(self.all_runs).partition(b"/")
+        return unquote(run_id.decode("ascii", "replace"))
 
     def is_history(self, key: bytes) -> bool:
         """Whether a key under :attr:`all_runs` is an entry of a run's history."""
-        return key.removeprefix(self.all_runs).split(b"/")[1:2] == [b"history"]
+        _, _, within_run = key.removeprefix(self.all_runs).partition(b"/")
+        kind, _, _ = within_run.partition(b"/")
+        return kind == b"history"
 
     def node_id_of(self, key: bytes) -> str:
         """The node that a record or a tombstone is about."""
-        return unquote(key.rpartition(b"/")[2].decode("ascii", "replace"))
+        _, _, node_id = key.rpartition(b"/")
+        return unquote(node_id.decode("ascii", "replace"))
 
 
 def _digits(seq: int) -> bytes:
@@ -96,15 +106,15 @@ def node_value(seq: int, record: bytes) -> bytes:
     return _digits(seq) + b" " + record
 
 
-def tombstone(seq: int) -> bytes:
+def tombstone_value(seq: int) -> bytes:
     """The value for the key of a node that withdrew."""
-    return _digits(seq) + _TOMB
+    return _digits(seq) + _TOMBSTONE_MARK
 
 
 def split_node_value(value: bytes) -> tuple[int, bytes] | None:
     """Return seq and record; None if rdzv-etcd did not write the value."""
-    digits, blank, record = value[:_DIGITS], value[_DIGITS : _DIGITS + 1], value[_DIGITS + 1 :]
-    if len(digits) != _DIGITS or not digits.isdigit() or blank != b" ":
+    digits, blank, record = value.partition(b" ")
+    if not blank or len(digits) != _DIGITS or not digits.isdigit():
         return None
     return int(digits), record
 
@@ -129,4 +139,4 @@ def withdrew_at_or_after(key: bytes, seq: int) -> Compare:
 
 def withdrew_after(key: bytes, seq: int) -> Compare:
     """Condition: the tombstone exists, with a higher seq."""
-    return Compare(key, "VALUE", "GREATER", _digits(seq) + _TOMB)
+    return Compare(key, "VALUE", "GREATER", _digits(seq) + _TOMBSTONE_MARK)

@@ -1,6 +1,7 @@
 """The keys of an ``EtcdStore``, with the v3 API. :mod:`rdzv_etcd.v2.keyspace` does the same with v2.
 
-A random word precedes each stored value, so that a client whose answer was lost recognizes its own write.
+A random word precedes each stored value, so that a client whose answer was lost recognizes its own write. A *mark* is
+the store's revision at a read; a wait from that mark misses no later change. Each value of a queue is a key of its own.
 """
 
 from __future__ import annotations
@@ -17,14 +18,14 @@ from rdzv_core.kit.forks import PerProcess
 from .gateway import Compare, Delete, Gateway, Put, Range, Refusal, Txn, TxnReply, WatchEnded, prefix_end
 from .listening import Watcher
 
-WORD = 8
+WORD_BYTES = 8
 """Bytes of the random word before a value."""
 
-_STEPS = 100  # per transaction; by default etcd allows 128
-_BYTES = 1_400_000  # per transaction; by default etcd allows 1.5 MiB
+_MOST_STEPS = 100  # per transaction; by default etcd allows 128
+_MOST_BYTES = 1_400_000  # per transaction; by default etcd allows 1.5 MiB
 _QUEUED = b"!"  # between a queue's name and the word of a value. It sorts before all characters of names.
 _LONGEST_WAIT = 5.0  # seconds; only a read shows that a member has stopped answering
-_RENEW = 10  # a lease is renewed once a tenth of it has passed
+_RENEWALS_PER_LEASE = 10  # a lease is renewed once a tenth of it has passed
 
 
 class Overtaken(Exception):
@@ -37,6 +38,7 @@ class QueueHead(NamedTuple):
     length: int
     mark: int
     name: str = ""
+    """The key of the oldest value in etcd."""
     value: bytes = b""
 
 
@@ -102,13 +104,18 @@ class GatewayKeyspace:
     def _key(self, key: str) -> bytes:
         return self._prefix + quote(key, safe="/:").encode()
 
-    def _lease_now(self) -> int:
+    def _ensure_lease(self) -> int:
+        """Return the lease for a write. Renew it if that is due, or get a new one if it has expired."""
         with self._lock.get():
             now = monotonic()
-            if not self._lease or now - self._renewed_at > self._seconds / _RENEW:
-                if not self._lease or not self._gateway.keep_alive("keep a store", self._lease):
-                    self._lease = self._gateway.grant("keep a store", self._seconds)
-                self._renewed_at = now
+            is_renewal_due = now - self._renewed_at > self._seconds / _RENEWALS_PER_LEASE
+            if self._lease and not is_renewal_due:
+                return self._lease
+
+            is_renewed = self._lease != 0 and self._gateway.keep_alive("keep a store", self._lease)
+            if not is_renewed:
+                self._lease = self._gateway.grant("keep a store", self._seconds)
+            self._renewed_at = now
             return self._lease
 
     def read(self, key: str) -> tuple[bytes | None, int, int]:
@@ -117,58 +124,74 @@ class GatewayKeyspace:
         held = found.only
         if held is None:
             return None, 0, revision
-        return held.value[WORD:], held.mod_revision, revision
+        return held.value[WORD_BYTES:], held.mod_revision, revision
 
     def write(self, pairs: Mapping[str, bytes]) -> None:
         """See :class:`Keyspace`."""
-        self._put([(self._key(key), secrets.token_bytes(WORD) + value) for key, value in pairs.items()])
+        self._put([(self._key(key), secrets.token_bytes(WORD_BYTES) + value) for key, value in pairs.items()])
 
     def _put(self, items: Sequence[tuple[bytes, bytes]]) -> None:
         """Write in one transaction, or in halves if that is too large for this etcd."""
-        is_single = len(items) <= 1
-        if is_single or (len(items) <= _STEPS and sum(len(key) + len(value) for key, value in items) <= _BYTES):
-            try:
-                self._with_lease("set a key", lambda lease: Txn([], then=[Put(*item, lease) for item in items]))
-            except Refusal as refusal:
-                if is_single or not refusal.is_too_large:
-                    raise
-            else:
-                return
-        self._put(items[: len(items) // 2])
-        self._put(items[len(items) // 2 :])
+        can_split = len(items) > 1
+        if can_split and _exceeds_default_limits(items):
+            self._put_in_halves(items)
+            return
+
+        try:
+            self._with_lease("set a key", lambda lease: Txn([], then=[Put(key, value, lease) for key, value in items]))
+            return
+        except Refusal as refusal:
+            if not can_split or not refusal.is_too_large:
+                raise
+        self._put_in_halves(items)  # this etcd has lower limits
+
+    def _put_in_halves(self, items: Sequence[tuple[bytes, bytes]]) -> None:
+        middle = len(items) // 2
+        self._put(items[:middle])
+        self._put(items[middle:])
 
     def swap(self, key: str, value: bytes, version: int) -> bool:
-        """See :class:`Keyspace`."""
-        name, word = self._key(key), secrets.token_bytes(WORD)
-        reply = self._with_lease(
-            "change a key",
-            lambda lease: Txn(
-                [Compare(name, "MOD", "EQUAL", version)], then=[Put(name, word + value, lease)], otherwise=[Range(name)]
-            ),
-        )
+        """Write if the key still has this version. Raise ``Overtaken`` if the outcome is unknown."""
+        name = self._key(key)
+        word = secrets.token_bytes(WORD_BYTES)
+
+        def write_or_read(lease: int) -> Txn:
+            is_unchanged = Compare(name, "MOD", "EQUAL", version)
+            return Txn([is_unchanged], then=[Put(name, word + value, lease)], otherwise=[Range(name)])
+
+        reply = self._with_lease("change a key", write_or_read)
         if reply.succeeded:
             return True
-        held = reply.range(0).only
-        if reply.unsure and (held is None or held.mod_revision != version):
-            if held is not None and held.value[:WORD] == word:
-                return True
-            raise Overtaken
-        return False
+        current = reply.range(0).only
+        if not reply.unsure:
+            return False
 
-    def _with_lease(self, what: str, txn: Callable[[int], Txn], *, repeatable: bool = True) -> TxnReply:
+        # An answer was lost, and the request was sent again. It may have failed only because the first one was applied.
+        if current is None:
+            raise Overtaken
+        if current.mod_revision == version:
+            return False
+        if current.value[:WORD_BYTES] == word:
+            return True
+        raise Overtaken
+
+    def _with_lease(self, what: str, make_txn: Callable[[int], Txn], *, repeatable: bool = True) -> TxnReply:
+        """Run a transaction that needs the lease, and once more with a new lease if that has expired."""
         try:
-            return self._gateway.txn(what, txn(self._lease_now()), repeatable=repeatable)
+            return self._gateway.txn(what, make_txn(self._ensure_lease()), repeatable=repeatable)
         except Refusal as refusal:
             if not refusal.lease_not_found:
                 raise
+
         with self._lock.get():
             self._lease = 0
-        return self._gateway.txn(what, txn(self._lease_now()), repeatable=repeatable)
+        return self._gateway.txn(what, make_txn(self._ensure_lease()), repeatable=repeatable)
 
     def delete(self, key: str) -> bool:
         """See :class:`Keyspace`."""
         reply = self._gateway.txn("delete a key", Txn([], then=[Delete(self._key(key))]))
-        return bool(reply.replies[0]) or reply.unsure
+        deleted_count = reply.replies[0]
+        return bool(deleted_count) or reply.unsure  # a try whose answer was lost may have deleted it
 
     def names(self) -> list[str]:
         """See :class:`Keyspace`."""
@@ -179,7 +202,7 @@ class GatewayKeyspace:
 
     def push(self, queue: str, value: bytes) -> None:
         """See :class:`Keyspace`."""
-        name = self._key(queue) + _QUEUED + secrets.token_hex(WORD).encode()
+        name = self._key(queue) + _QUEUED + secrets.token_hex(WORD_BYTES).encode()
         self._with_lease("push to a queue", lambda lease: Txn([], then=[Put(name, value, lease)]), repeatable=False)
 
     def head(self, queue: str) -> QueueHead:
@@ -193,16 +216,19 @@ class GatewayKeyspace:
     def take(self, head: QueueHead) -> bool:
         """See :class:`Keyspace`."""
         reply = self._gateway.txn("pop from a queue", Txn([], then=[Delete(head.name.encode())]), repeatable=False)
-        return bool(reply.replies[0])
+        deleted_count = reply.replies[0]
+        return bool(deleted_count)
 
     def wait(self, key: str, mark: int, timeout: float, *, queue: bool = False) -> None:
         """See :class:`Keyspace`. A wait for a key also ends when the queue of that name changes."""
         name = self._key(key)
-        keys = (name + _QUEUED if queue else name, prefix_end(name + _QUEUED))
-        watch = self._watcher.open("wait for a key", keys, mark + 1)
-        if watch is None:
+        queue_prefix = name + _QUEUED
+        first_key = queue_prefix if queue else name
+        watch = self._watcher.open("wait for a key", (first_key, prefix_end(queue_prefix)), mark + 1)
+        if watch is None:  # watches do not work, so the caller polls
             self._watcher.pause(timeout)
             return
+
         try:
             watch.next(min(timeout, _LONGEST_WAIT))
         except WatchEnded:
@@ -213,3 +239,9 @@ class GatewayKeyspace:
     def close(self) -> None:
         """See :class:`Keyspace`."""
         self._gateway.close()
+
+
+def _exceeds_default_limits(items: Sequence[tuple[bytes, bytes]]) -> bool:
+    if len(items) > _MOST_STEPS:
+        return True
+    return sum(len(key) + len(value) for key, value in items) > _MOST_BYTES

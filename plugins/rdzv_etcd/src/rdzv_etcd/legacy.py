@@ -20,7 +20,7 @@ from .v2.backend import EtcdRendezvousBackend
 
 logger = logging.getLogger("rdzv_core.etcd")
 
-_SUCCESSOR = (
+_DEPRECATION = (
     "The rendezvous backend 'etcd' is deprecated: it needs etcd's v2 API, which etcd 3.6 has removed. "
     "Use 'etcd-v3' (--rdzv-backend=etcd-v3) with the same endpoint."
 )
@@ -37,18 +37,22 @@ class EtcdRendezvousHandler(DynamicRendezvousHandler):
         version 0.1.2 or older.
         """
         backend = self.backend
-        if not isinstance(backend, _LegacyBackend):
+        if not isinstance(backend, _LegacyBackend):  # the first two of these cases
             return super().next_rendezvous(timeout)
+
         torch_distributed()  # before the round: the others would have to wait for the import
         from .round_store import agree_on_store
 
-        backend.round = None
-        info = backend.round = super().next_rendezvous(timeout)
+        backend.round = None  # drop the connection to the last round's TCPStore
+        info = super().next_rendezvous(timeout)
+        backend.round = info
+
         try:
             store = agree_on_store(backend.clients, backend.stores, info)
         except BaseException:
-            self.abandon()
+            self.abandon()  # the caller never gets this round, so this node must not stay in it
             raise
+
         if store is None:
             logger.warning(
                 "run '%s': this round uses rank 0's TCPStore, not an EtcdStore: a member has died, or has rdzv-etcd "
@@ -67,7 +71,8 @@ class _LegacyBackend(EtcdRendezvousBackend):
 
     def __init__(self, client: Any, run_id: str, key_prefix: str | None = None) -> None:
         super().__init__(client, run_id, key_prefix)
-        self.clients, self.stores = client, self._names.stores
+        self.clients = client
+        self.stores = self._names.stores
         self.round: RendezvousInfo | None = None
         """Keeps the connection to rank 0's TCPStore."""
 
@@ -89,6 +94,6 @@ def create_rdzv_handler(params: RendezvousParameters) -> EtcdRendezvousHandler:
         ValueError: Endpoint or options are invalid.
         RendezvousConnectionError: python-etcd is not installed or does not work.
     """
-    warnings.warn(_SUCCESSOR, DeprecationWarning, stacklevel=2)
+    warnings.warn(_DEPRECATION, DeprecationWarning, stacklevel=2)
     connect = partial(connect_v2, params, kind=_LegacyBackend)
     return open_handler(params, connect, options=LEGACY_OPTIONS, kind=EtcdRendezvousHandler)

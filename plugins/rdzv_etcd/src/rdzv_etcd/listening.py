@@ -1,4 +1,8 @@
-"""A watch that stays open from call to call, and restarts when it has ended. Polls where watches do not work."""
+"""A watch that stays open from call to call, and restarts when it has ended.
+
+Where reads work and watches do not, as behind a proxy that buffers answers, it polls. The argument ``what`` says what a
+call does, for errors.
+"""
 
 from __future__ import annotations
 
@@ -16,10 +20,10 @@ logger = logging.getLogger("rdzv_core.etcd")
 _SHORTEST_LIFE = 0.2
 """Seconds. After a watch that ended sooner, the next one starts with a pause."""
 
-_POLL = 0.25
+_POLL_INTERVAL = 0.25
 _POLL_FOR = 60.0  # seconds until a watch is tried again
-_SLOWER = 8  # on a busy server, a watch may take so many times as long as a read; a new one costs a connection
-_FAILURES = 2  # one watch may fail by chance
+_WATCH_TO_READ_RATIO = 8  # on a busy server, a watch may take so many times as long as a read
+_FAILURES_BEFORE_POLLING = 2  # one watch may fail by chance
 
 
 class Watcher:
@@ -31,7 +35,7 @@ class Watcher:
         self._polls_until = 0.0
         self._counted_at = 0.0
         self._read_seconds = 0.0  # of the read after the last watch that failed
-        self._warned = threading.Lock()
+        self._warned = threading.Lock()  # never released: only the thread that gets it warns
 
     def open(self, what: str, keys: tuple[bytes, bytes], revision: int, read_seconds: float = 0.0) -> Watch | None:
         """Watch a range from ``revision`` on. None if that fails: then :meth:`pause`, and read again.
@@ -44,42 +48,48 @@ class Watcher:
         began = monotonic()
         if began < self._polls_until:
             return None
-        seconds = self._gateway.cluster.timeout / 2
-        within = seconds + _SLOWER * max(read_seconds, self._read_seconds)
+
+        # Be patient with a slow server: a watch that is given up costs a new connection.
+        usual_limit = self._gateway.cluster.timeout / 2
+        within = usual_limit + _WATCH_TO_READ_RATIO * max(read_seconds, self._read_seconds)
         try:
             watch = self._gateway.watch(what, *keys, revision, within=within)
         except EtcdError as error:
+            # A small read shows whether only watches fail.
             failed_at = monotonic()
             self._gateway.range(what, Range(keys[0], count_only=True))
             self._read_seconds = monotonic() - failed_at
-            is_busy = self._read_seconds > seconds / 4  # polling would make that worse
+
+            is_busy = self._read_seconds > usual_limit / 4  # polling would make that worse
             if not is_busy and began > self._counted_at:  # watches that fail together count once
                 self._count_failure(error)
             return None
+
         self._failures = 0
         return watch
 
     def pause(self, timeout: float) -> None:
         """Wait until the next poll, for at most ``timeout`` seconds."""
-        self._gateway.pause(min(timeout, _POLL))
+        self._gateway.pause(min(timeout, _POLL_INTERVAL))
 
     def _count_failure(self, error: EtcdError) -> None:
         self._failures += 1
         self._counted_at = monotonic()
-        if self._failures < _FAILURES:
+        if self._failures < _FAILURES_BEFORE_POLLING:
             return
+
         self._polls_until = monotonic() + _POLL_FOR
         if self._warned.acquire(blocking=False):
             logger.warning(
                 "This node polls etcd at %s every %g s, because reads work but watches do not (%s). If a proxy is in "
                 "front of etcd, let it pass streams on at once (nginx: 'proxy_buffering off'), or name the members.",
                 self._gateway.cluster,
-                _POLL,
+                _POLL_INTERVAL,
                 visible(str(error)),
             )
 
 
-class Listening:
+class Listener:
     """Receives the changes of a range. For one thread at a time.
 
     A watch can end at any moment. To miss no change, each new watch starts with a read, and continues from there.
@@ -103,23 +113,25 @@ class Listening:
         self._watch: Watch | None = None
         self._begun_at = -_SHORTEST_LIFE
 
-    def begin(self) -> bool:
-        """Start a watch if there is none. True if there was none: then it has read the range."""
+    def ensure_watch(self) -> bool:
+        """Read the range and start a watch, unless there is one. Return whether it has read."""
         if self._watch is not None:
             return False
-        if monotonic() - self._begun_at < _SHORTEST_LIFE:
+        if monotonic() - self._begun_at < _SHORTEST_LIFE:  # watches that end at once must not cause a busy loop
             self._gateway.pause(_SHORTEST_LIFE)
+
         self._begun_at = monotonic()
         revision = self._read()
-        took = monotonic() - self._begun_at
-        self._watch = self._watcher.open(f"listen to {self._what}", self._keys, revision + 1, took)
+        read_seconds = monotonic() - self._begun_at
+        self._watch = self._watcher.open(f"listen to {self._what}", self._keys, revision + 1, read_seconds)
         return True
 
     def next(self, timeout: float) -> tuple[Change, ...] | None:
         """Return the next changes; empty after ``timeout`` seconds, None if the watch has ended."""
-        if self._watch is None:
+        if self._watch is None:  # it could not be opened, so the caller polls
             self._watcher.pause(timeout)
             return None
+
         try:
             return self._watch.next(timeout)
         except WatchEnded:

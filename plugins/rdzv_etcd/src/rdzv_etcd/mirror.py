@@ -1,5 +1,8 @@
 """A leader's copy of the roster, updated by small reads and a watch.
 
+A *record* is the value that a node writes about itself, and the *roster* is the live records. A node that withdraws
+leaves a *tombstone* instead.
+
 etcd can return only the keys written since a revision, together with the number of all keys. If the copy then has that
 number, it is complete; otherwise the leader reads all keys. Events that are older than the last read are skipped.
 """
@@ -34,8 +37,8 @@ class Mirror:
     def __init__(self, keys: RunKeys) -> None:
         self._keys = keys
         self._lock = threading.Lock()
-        self._word = secrets.token_hex(4)
-        self._number = 0
+        self._id = secrets.token_hex(4)
+        self._change_count = 0
         self._copies: dict[bytes, _Copy] = {}
         self.revision = 0
         """The store's revision of this copy; 0 before the first read."""
@@ -43,65 +46,69 @@ class Mirror:
     @property
     def version(self) -> Hashable:
         """Changes whenever the roster changes. Never equal to the version of another copy."""
-        return self._word, self._number
+        return self._id, self._change_count
 
     def roster(self) -> Roster:
         """Return the complete roster."""
         with self._lock:
             entries = [copy.entry for copy in self._copies.values() if copy.entry is not None]
-            tombs = [key for key, copy in self._copies.items() if copy.entry is None]
+            tombstones = [key for key, copy in self._copies.items() if copy.entry is None]
             version = self.version
         return Roster(
             version=version,
             records=tuple(sorted(entries, key=lambda entry: entry.arrival)),
-            withdrawn=frozenset(self._keys.node_id_of(key) for key in tombs),
+            withdrawn=frozenset(self._keys.node_id_of(key) for key in tombstones),
         )
 
     def replace(self, found: RangeReply, revision: int) -> None:
         """Replace the copy by all keys, as read at ``revision``."""
-        copies = {kv.key: self._copy(kv) for kv in found.kvs}
+        copies = {kv.key: self._parse(kv) for kv in found.kvs}
         with self._lock:
             if copies != self._copies:
-                self._number += 1
+                self._change_count += 1
                 self._copies = copies
             self.revision = revision
 
     def update(self, found: RangeReply, revision: int) -> bool:
         """Add the keys written since the last read. False if the copy would not be complete."""
         with self._lock:
-            if revision < self.revision:
+            if revision < self.revision:  # the store has gone back, as after a restore from a backup
                 return False
-            written = {kv.key: self._copy(kv) for kv in found.kvs}
+
+            written = {kv.key: self._parse(kv) for kv in found.kvs}
             merged = self._copies | written
-            if len(merged) != found.count:
+            if len(merged) != found.count:  # keys were deleted, and this read does not say which
                 return False
+
             if merged != self._copies:
-                self._number += 1
+                self._change_count += 1
                 self._copies = merged
             self.revision = revision
             return True
 
-    def hear(self, changes: Iterable[Change]) -> None:
+    def apply(self, changes: Iterable[Change]) -> None:
         """Apply the changes that a watch received."""
-        last = 0
+        last_revision = 0
         with self._lock:
             for change in changes:
                 kv = change.kv
                 if kv.mod_revision <= self.revision:
-                    continue
+                    continue  # older than the last read
                 if change.deleted:
                     self._copies.pop(kv.key, None)
                 else:
-                    self._copies[kv.key] = self._copy(kv)
-                self._number += 1
-                last = kv.mod_revision
-            self.revision = max(self.revision, last)  # a watch skips nothing
+                    self._copies[kv.key] = self._parse(kv)
+                self._change_count += 1
+                last_revision = kv.mod_revision
+            self.revision = max(self.revision, last_revision)  # a watch skips nothing
 
-    def _copy(self, kv: KeyValue) -> _Copy:
-        if kv.key.startswith(self._keys.tombs):
+    def _parse(self, kv: KeyValue) -> _Copy:
+        if kv.key.startswith(self._keys.tombstones):
             return _Copy(mod_revision=kv.mod_revision, entry=None)
         parts = split_node_value(kv.value)
         if parts is None or not kv.key.startswith(self._keys.nodes):
             raise UnreadableRecord(kv.key.decode("utf-8", "replace"))
-        entry = RosterEntry(node_id=self._keys.node_id_of(kv.key), arrival=kv.create_revision, record=parts[1])
+
+        _, record = parts
+        entry = RosterEntry(node_id=self._keys.node_id_of(kv.key), arrival=kv.create_revision, record=record)
         return _Copy(mod_revision=kv.mod_revision, entry=entry)

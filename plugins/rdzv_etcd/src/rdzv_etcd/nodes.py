@@ -1,10 +1,12 @@
 """Writes the records of nodes, keeps them alive, and takes the lead for them.
 
-A node is a key with a lease; the revision that created the key is the node's arrival number. The leader's key has the
-lease of the leader's node.
+A *record* is the value that a node writes about itself. It is a key with a lease, and expires unless the node sends
+keep-alives. A node that withdraws leaves a *tombstone* instead. *seq* grows with each of these writes, so that etcd can
+ignore one that arrives late. The leader's key has the lease of the leader's record.
 
-A keep-alive is two requests: one renews the lease, the other reads the *signs*: the leader, its last keep-alive, and
-the register's token. Only the leader's keep-alives write to etcd's log.
+A keep-alive is two requests. One renews the lease, and the other reads the *status*, which is three keys: the leader;
+the *beat*, which the leader writes with each keep-alive; and the *fence*, which identifies the last write of the run's
+shared state. Only the leader's keep-alives write to etcd's log.
 """
 
 from __future__ import annotations
@@ -31,22 +33,24 @@ from .gateway import (
     seconds_of,
     whole_seconds,
 )
-from .keys import RunKeys, is_seq, node_value, overtakes, tombstone, withdrew_after, withdrew_at_or_after
+from .keys import RunKeys, is_seq, node_value, overtakes, tombstone_value, withdrew_after, withdrew_at_or_after
 
 logger = logging.getLogger("rdzv_core.etcd")
 
 _TRIES = 5  # if a new lease has expired before its use
+_NO_RECORD = -1  # in place of a seq
+_KEEP_ALIVE = "send a keep-alive"  # for errors
 _OVERDUE = 1.0  # seconds; etcd removes an expired lease in half of that
-_REMINDER = 60.0  # seconds between two warnings of a full database
+_WARNING_INTERVAL = 60.0  # seconds between two warnings of a full database
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class _Presence:
-    """How this client keeps one node alive."""
+class _RecordLease:
+    """The lease with which this client keeps one node alive."""
 
     lease: int
     seq: int
-    """Of the record that has this lease; -1 for none."""
+    """Of the record that has this lease; ``_NO_RECORD`` after the node has withdrawn."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -59,143 +63,196 @@ class _Beat:
 
 
 class Nodes:
-    """Writes the records of the nodes of one run. Each step returns whether it took effect, and the signs."""
+    """Writes the records of the nodes of one run. Each step returns whether it took effect, and the status."""
 
     def __init__(self, gateway: Gateway, keys: RunKeys) -> None:
         self._gateway = gateway
         self._keys = keys
-        self._presences: dict[str, _Presence] = {}
+        self._record_leases: dict[str, _RecordLease] = {}
         self._beat: _Beat | None = None
         self._leader_seen: bytes | None = None
         self._warn_at = 0.0
 
     def announce(self, node_id: str, seq: int, record: bytes, ttl: float, lead: bool) -> tuple[bool, RangeReply]:
         """Store the node's record, unless a later call has overtaken this one."""
-        node, tomb = self._keys.node(node_id), self._keys.tomb(node_id)
+        record_key = self._keys.node(node_id)
+        tombstone_key = self._keys.tombstone(node_id)
 
         def steps(lease: int) -> list[Op]:
-            return [Put(node, node_value(seq, bytes(record)), lease), Delete(tomb), self._lead(node_id, lease, lead)]
+            put_record = Put(record_key, node_value(seq, bytes(record)), lease)
+            return [put_record, Delete(tombstone_key), self._lead_step(node_id, lease, lead)]
 
-        lease, signs = self._write("announce a node", node_id, seq, ttl, withdrew_at_or_after(tomb, seq), steps)
-        if lease is not None:
-            self._presences[node_id] = _Presence(lease=lease, seq=seq)
-        return lease is not None, signs
+        has_withdrawn = withdrew_at_or_after(tombstone_key, seq)
+        lease, status = self._write("announce a node", node_id, seq, ttl, has_withdrawn, steps)
+        if lease is None:
+            return False, status
+        self._record_leases[node_id] = _RecordLease(lease=lease, seq=seq)
+        return True, status
 
     def withdraw(self, node_id: str, seq: int, ttl: float) -> tuple[bool, RangeReply]:
         """Replace the node's record by a tombstone, unless a later call has overtaken this one."""
-        node, tomb = self._keys.node(node_id), self._keys.tomb(node_id)
+        record_key = self._keys.node(node_id)
+        tombstone_key = self._keys.tombstone(node_id)
 
         def steps(lease: int) -> list[Op]:
-            return [Put(tomb, tombstone(seq), lease), Delete(node), self._lead(node_id, lease, False)]
+            put_tombstone = Put(tombstone_key, tombstone_value(seq), lease)
+            return [put_tombstone, Delete(record_key), self._lead_step(node_id, lease, lead=False)]
 
-        lease, signs = self._write("withdraw a node", node_id, seq, ttl, withdrew_after(tomb, seq), steps)
-        if lease is not None:
-            self._presences[node_id] = _Presence(lease=lease, seq=-1)
-        return lease is not None, signs
+        has_withdrawn = withdrew_after(tombstone_key, seq)
+        lease, status = self._write("withdraw a node", node_id, seq, ttl, has_withdrawn, steps)
+        if lease is None:
+            return False, status
+        self._record_leases[node_id] = _RecordLease(lease=lease, seq=_NO_RECORD)
+        return True, status
 
     def _write(
         self, what: str, node_id: str, seq: int, ttl: float, withdrawn: Compare, steps: Callable[[int], list[Op]]
     ) -> tuple[int | None, RangeReply]:
-        """Run ``steps`` with the node's lease, and return it. None if the node is ``withdrawn`` or has a higher seq."""
+        """Run ``steps`` with the node's lease. Return that lease, and the status.
+
+        If the node is ``withdrawn`` or has a higher seq, this call is late. Then nothing runs, and the lease is None.
+        """
         for tries_left in reversed(range(_TRIES)):
             lease = self._lease_for(what, node_id, seq, ttl)
             unless_overtaken = Txn([overtakes(self._keys.node(node_id), seq)], otherwise=steps(lease))
             unless_withdrawn = Txn([withdrawn], otherwise=[unless_overtaken])
             try:
-                reply = self._gateway.txn(what, Txn([], then=[unless_withdrawn, Range(*self._keys.signs)]))
+                reply = self._gateway.txn(what, Txn([], then=[unless_withdrawn, Range(*self._keys.status)]))
                 break
             except Refusal as refusal:
                 if not refusal.lease_not_found or not tries_left:
                     raise
-                self._presences.pop(node_id, None)  # the lease expired between the two requests
-        is_late = reply.txn(0).succeeded or reply.txn(0).txn(0).succeeded
-        return None if is_late else lease, reply.range(1)
+                self._record_leases.pop(node_id, None)  # the lease expired between the two requests
+
+        status = reply.range(1)
+        withdrawn_check = reply.txn(0)
+        if withdrawn_check.succeeded:
+            return None, status
+        overtaken_check = withdrawn_check.txn(0)
+        if overtaken_check.succeeded:
+            return None, status
+        return lease, status
 
     def _lease_for(self, what: str, node_id: str, seq: int, ttl: float) -> int:
         """Return a lease of this length for the node: its present one, renewed, or a new one."""
-        held = self._presences.get(node_id)
+        held = self._record_leases.get(node_id)
         if held is not None and seconds_of(held.lease) == whole_seconds(ttl):
-            if held.seq > seq or self._gateway.keep_alive(what, held.lease):
+            if held.seq > seq:  # a late call must change nothing, so it does not renew the lease
                 return held.lease
-            self._presences.pop(node_id, None)
+            if self._gateway.keep_alive(what, held.lease):
+                return held.lease
+            self._record_leases.pop(node_id, None)
         return self._gateway.grant(what, whole_seconds(ttl))
 
-    def _lead(self, node_id: str, lease: int, lead: bool) -> Txn:
-        """Take the leader's key if it is vacant, keep it if it is ours; or give it up."""
-        leader, beat, name = self._keys.leader, self._keys.beat, node_id.encode()
-        mine = Compare(leader, "VALUE", "EQUAL", name)
+    def _lead_step(self, node_id: str, lease: int, lead: bool) -> Txn:
+        """Return the step that takes the leader's key if it is vacant, and keeps it if it is ours; or gives it up."""
+        leader = self._keys.leader
+        beat = self._keys.beat
+        is_ours = Compare(leader, "VALUE", "EQUAL", node_id.encode())
         if not lead:
-            return Txn([mine], then=[Delete(leader), Delete(beat)])
-        take: list[Op] = [Put(leader, name, lease), Put(beat, b"", lease)]
-        move = Txn([mine], then=take)
-        keep = Txn([mine, Compare(leader, "LEASE", "EQUAL", lease)], then=[Put(beat, b"", lease)], otherwise=[move])
-        return Txn([Compare(leader, "CREATE", "EQUAL", 0)], then=take, otherwise=[keep])
+            return Txn([is_ours], then=[Delete(leader), Delete(beat)])
+
+        is_vacant = Compare(leader, "CREATE", "EQUAL", 0)
+        has_this_lease = Compare(leader, "LEASE", "EQUAL", lease)
+        write_beat = Put(beat, b"", lease)
+        take: list[Op] = [Put(leader, node_id.encode(), lease), write_beat]
+
+        # All nodes watch the leader's key, so a leader writes it again only if its lease is a new one.
+        move_to_lease = Txn([is_ours], then=take)
+        keep = Txn([is_ours, has_this_lease], then=[write_beat], otherwise=[move_to_lease])
+        return Txn([is_vacant], then=take, otherwise=[keep])
 
     def keep_alive(self, node_id: str, seq: int, ttl: float, lead: bool) -> tuple[bool, RangeReply]:
         """Renew the node's record, and its lead."""
-        mine = node_id.encode()
-        presence, is_new = self._renewed(node_id, seq, ttl)
-        may_lead = presence is not None and self._leader_seen in (None, mine)
-        known, signs = self._look(node_id, seq, presence, is_new, lead if may_lead else None)
-        if presence is not None and known:
-            self._presences[node_id] = presence
-            leader = signs.find(self._keys.leader)
-            if not may_lead and (leader is None or leader.value == mine):
-                return self._look(node_id, seq, presence, False, lead)
-        return known, signs
+        own_name = node_id.encode()
+        held, is_lease_new = self._renew_lease(node_id, seq, ttl)
 
-    def _renewed(self, node_id: str, seq: int, ttl: float) -> tuple[_Presence | None, bool]:
-        """Renew the lease of the record with this seq. Return it, and whether it is new and not yet bound."""
-        what = "send a keep-alive"
-        held = self._presences.get(node_id)
+        # A step for the lead makes the request a write to etcd's log. So leave it out while another node leads.
+        may_lead = held is not None and self._leader_seen in (None, own_name)
+        known, status = self._check_record(node_id, seq, held, is_lease_new, lead=lead if may_lead else None)
+        if held is None or not known:
+            return known, status
+        self._record_leases[node_id] = held
+
+        leader = status.find(self._keys.leader)
+        does_another_lead = leader is not None and leader.value != own_name
+        if may_lead or does_another_lead:
+            return known, status
+
+        # The leader that we saw last has gone, so the step is needed after all.
+        return self._check_record(node_id, seq, held, is_lease_new=False, lead=lead)
+
+    def _renew_lease(self, node_id: str, seq: int, ttl: float) -> tuple[_RecordLease | None, bool]:
+        """Renew the lease of the record with this seq. Return it, or None if the record has gone.
+
+        Also return whether the lease is a new one, to which the record must still be bound.
+        """
+        held = self._record_leases.get(node_id)
         if held is None or held.seq != seq:
-            held = self._stored(node_id, seq)
+            held = self._read_lease(node_id, seq)
         if held is None:
             return None, False
-        if seconds_of(held.lease) != whole_seconds(ttl):
-            return replace(held, lease=self._gateway.grant(what, whole_seconds(ttl))), True
-        if self._gateway.keep_alive(what, held.lease):
+
+        if seconds_of(held.lease) != whole_seconds(ttl):  # the TTL has changed, and the length of a lease cannot
+            new_lease = self._gateway.grant(_KEEP_ALIVE, whole_seconds(ttl))
+            return replace(held, lease=new_lease), True
+
+        if self._gateway.keep_alive(_KEEP_ALIVE, held.lease):
             return held, False
-        self._presences.pop(node_id, None)
+        self._record_leases.pop(node_id, None)
         return None, False
 
-    def _stored(self, node_id: str, seq: int) -> _Presence | None:
-        """Read the node's record; None if there is none with this seq."""
-        record = self._gateway.range("send a keep-alive", Range(self._keys.node(node_id)))[0].only
+    def _read_lease(self, node_id: str, seq: int) -> _RecordLease | None:
+        """Read the lease of the node's record; None if there is no record with this seq."""
+        found, _ = self._gateway.range(_KEEP_ALIVE, Range(self._keys.node(node_id)))
+        record = found.only
         if record is None or not record.value.startswith(node_value(seq, b"")):
             return None
-        return _Presence(lease=record.lease, seq=seq)
+        return _RecordLease(lease=record.lease, seq=seq)
 
-    def _look(
-        self, node_id: str, seq: int, presence: _Presence | None, is_new: bool, lead: bool | None
+    def _check_record(
+        self, node_id: str, seq: int, held: _RecordLease | None, is_lease_new: bool, *, lead: bool | None
     ) -> tuple[bool, RangeReply]:
-        """Check the record and read the signs. If asked, bind a new lease, and take or give up the lead."""
-        node = self._keys.node(node_id)
-        signs = Range(*self._keys.signs)
-        steps: list[Op] = []
-        if presence is not None and is_new:
-            steps.append(Put(node, None, presence.lease))
-        if presence is not None and lead is not None:
-            steps.append(self._lead(node_id, presence.lease, lead))
-        txn = Txn(is_seq(node, seq), then=[*steps, signs], otherwise=[signs])
+        """Return whether the record exists with this seq, and the status.
+
+        If it does, bind it to a new lease, and take or give up the lead. With ``lead=None`` the lead stays as it is.
+        """
+        record_key = self._keys.node(node_id)
+        writes: list[Op] = []
+        if held is not None and is_lease_new:
+            writes.append(Put(record_key, None, held.lease))
+        if held is not None and lead is not None:
+            writes.append(self._lead_step(node_id, held.lease, lead))
+
+        read_status = Range(*self._keys.status)
+        txn = Txn(is_seq(record_key, seq), then=[*writes, read_status], otherwise=[read_status])
         try:
-            reply = self._gateway.txn("send a keep-alive", txn, writes=bool(steps))
+            reply = self._gateway.txn(_KEEP_ALIVE, txn, writes=bool(writes))
         except Refusal as refusal:
-            if not refusal.is_full or is_new:
+            if not refusal.is_full or is_lease_new:
                 raise
-            # The lease is renewed, and plain reads still work.
-            if monotonic() >= self._warn_at:
-                self._warn_at = monotonic() + _REMINDER
-                logger.warning(
-                    "run '%s' continues, but cannot form a new round: %s", self._keys.run_id, visible(str(refusal))
-                )
-            return self._stored(node_id, seq) is not None, self._gateway.range("send a keep-alive", signs)[0]
+
+            # The job can go on in a full database: the record's lease is renewed, and plain reads still work.
+            self._warn_of_full_database(refusal)
+            known = self._read_lease(node_id, seq) is not None
+            status, _ = self._gateway.range(_KEEP_ALIVE, read_status)
+            return known, status
         return reply.succeeded, reply.range(-1)
 
-    def answer(self, node_id: str, known: bool, signs: RangeReply) -> KeepAliveAnswer:
-        """Build the answer to a keep-alive from the signs."""
-        found = {kv.key: kv for kv in signs.kvs}
-        leader, beat, fence = (found.get(key) for key in (self._keys.leader, self._keys.beat, self._keys.fence))
+    def _warn_of_full_database(self, refusal: Refusal) -> None:
+        if monotonic() >= self._warn_at:
+            self._warn_at = monotonic() + _WARNING_INTERVAL
+            logger.warning(
+                "run '%s' continues, but cannot form a new round: %s", self._keys.run_id, visible(str(refusal))
+            )
+
+    def answer(self, node_id: str, known: bool, status: RangeReply) -> KeepAliveAnswer:
+        """Build the answer to a keep-alive from the status."""
+        found = {kv.key: kv for kv in status.kvs}
+        leader = found.get(self._keys.leader)
+        beat = found.get(self._keys.beat)
+        fence = found.get(self._keys.fence)
+
         self._leader_seen = None if leader is None else leader.value
         return KeepAliveAnswer(
             known=known,
@@ -210,7 +267,8 @@ class Nodes:
         revision = beat.mod_revision if beat is not None else leader.mod_revision
         if self._beat is None or self._beat.mod_revision != revision:
             self._beat = _Beat(mod_revision=revision, seen_at=now)
+
         left = seconds_of(leader.lease) - (now - self._beat.seen_at)
         if left < -_OVERDUE:  # it was renewed without a beat: the database is full, or etcd has a new leader
             left = seconds_of(leader.lease)
-        return max(0.01, left)
+        return max(0.01, left)  # 0 would mean that no node leads

@@ -75,12 +75,12 @@ ETCD_OPTIONS: tuple[Option, ...] = (
 """The options of ``etcd-v3``, besides those of the handler."""
 
 
-def _beginning_with(prefix: str) -> tuple[Option, ...]:
-    return tuple(replace(o, default=prefix) if o.name == "key_prefix" else o for o in ETCD_OPTIONS)
+def _with_default_prefix(prefix: str) -> tuple[Option, ...]:
+    return tuple(replace(option, default=prefix) if option.name == "key_prefix" else option for option in ETCD_OPTIONS)
 
 
-V2_OPTIONS = _beginning_with("/torch/elastic/rendezvous")
+V2_OPTIONS = _with_default_prefix("/torch/elastic/rendezvous")
 """The options of ``etcd-v2``: the same, with torch's directory as prefix."""
 
-LEGACY_OPTIONS = _beginning_with("/torchelastic/p2p")
+LEGACY_OPTIONS = _with_default_prefix("/torchelastic/p2p")
 """The options of ``etcd``: the same, with the directory of torch's legacy handler as prefix."""

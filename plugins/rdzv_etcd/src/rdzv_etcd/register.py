@@ -1,7 +1,11 @@
 """Reads, writes and watches the register of a run.
 
-The register is two keys: its bytes, and a random word that changes with each write. A write compares the revision of
-the first and the word of the second, because revisions repeat after a restore from a backup.
+The *register* is the one value of a run that all nodes share. It holds the leader's latest decision, and is written by
+compare-and-set. In etcd it is two keys: its bytes, and the *fence*, a random word that changes with each write. A
+*token* identifies one write, as ``<revision>.<word>``. A write compares both, because revisions repeat after a restore
+from a backup.
+
+The watch also covers the key that names the leader, so that waiting nodes learn at once when the leader has gone.
 """
 
 from __future__ import annotations
@@ -31,11 +35,11 @@ from .gateway import (
     TxnReply,
 )
 from .keys import RunKeys
-from .listening import Listening, Watcher
+from .listening import Listener, Watcher
 
-_TOKEN = re.compile(r"([0-9]{1,18})\.([A-Za-z0-9_-]{1,32})")
-_MOST_NEWS = 1000  # batches of changes that are taken at once; the next call takes the others
-_NOTHING: Any = object()
+_TOKEN = re.compile(r"(?P<revision>[0-9]{1,18})\.(?P<word>[A-Za-z0-9_-]{1,32})")
+_MOST_BATCHES = 1000  # batches of changes that are taken at once; the next call takes the others
+_NOT_REPORTED: Any = object()  # differs from each token, also from None
 
 
 class UnreadableRegister(Exception):
@@ -48,16 +52,18 @@ class Register:
     def __init__(self, gateway: Gateway, keys: RunKeys, watcher: Watcher) -> None:
         self._gateway = gateway
         self._keys = keys
-        self._lease = 0
-        self._held: dict[bytes, KeyValue] = {}
-        self._held_at = 0
-        self._reported_lost: Any = _NOTHING
-        self._is_vacant = False  # a leader has gone, and no wait has reported that yet
-        self._news = PerProcess(lambda: Listening(gateway, "the register", keys.watched, self._refresh, watcher))
+        self._lease = 0  # the register's, as last seen; 0 if it is unknown
 
-    def note_lease(self, signs: RangeReply) -> None:
+        # The rest serves wait().
+        self._cache: dict[bytes, KeyValue] = {}  # the watched keys
+        self._cache_revision = 0
+        self._token_reported_lost: Any = _NOT_REPORTED
+        self._has_lost_leader = False  # a leader has gone, and no wait has reported that yet
+        self._listener = PerProcess(lambda: Listener(gateway, "the register", keys.watched, self._refresh, watcher))
+
+    def note_lease(self, status: RangeReply) -> None:
         """Remember the register's lease from the keys that a keep-alive has read. The next write uses it."""
-        if (fence := signs.find(self._keys.fence)) is not None:
+        if (fence := status.find(self._keys.fence)) is not None:
             self._lease = fence.lease
 
     def read(self) -> tuple[bytes, Token] | None:
@@ -71,141 +77,179 @@ class Register:
         Raises:
             EtcdError: With ``maybe_applied`` if the answer was lost and the outcome is unknown.
         """
-        expected = self._expected(token)
+        conditions = self._conditions_for(token)
         word = secrets.token_urlsafe(9)
-        reply = self._write(bytes(state), expected, word, seconds)
+        reply = self._send_write(bytes(state), conditions, word, seconds)
         if reply.succeeded:
             return bytes(state), f"{reply.revision}.{word}", True
-        found = {kv.key: kv for kv in reply.range(0).kvs}
-        held = self._register_in(found)
-        if reply.unsure and self._keys.fence in found and found[self._keys.fence].value.decode() == word:
-            assert held is not None
-            return *held, True
-        if reply.unsure:
-            raise EtcdError(
-                f"etcd at {self._gateway.cluster} did not answer a write to the register of run {self._keys.run_id!r}, "
-                "and now the register holds another write. Ours may have been applied before that: read again before "
-                "you retry.",
-                maybe_applied=True,
-            )
-        return None if held is None else (*held, False)
 
-    def _expected(self, token: Token | None) -> list[Compare]:
-        register, fence = self._keys.register, self._keys.fence
+        found = {kv.key: kv for kv in reply.range(0).kvs}
+        current = self._register_in(found)
+        if not reply.unsure:
+            return None if current is None else (*current, False)
+
+        # An answer was lost, and the request was sent again. It may have failed only because the first one was applied.
+        fence = found.get(self._keys.fence)
+        if fence is not None and fence.value.decode() == word:
+            assert current is not None
+            return *current, True
+        raise EtcdError(
+            f"etcd at {self._gateway.cluster} did not answer a write to the register of run {self._keys.run_id!r}, "
+            "and now the register holds another write. Ours may have been applied before that: read again before "
+            "you retry.",
+            maybe_applied=True,
+        )
+
+    def _conditions_for(self, token: Token | None) -> list[Compare]:
+        """Return the comparisons that hold if the register has this token."""
         if token is None:
-            return [Compare(register, "CREATE", "EQUAL", 0)]
-        parts = _TOKEN.fullmatch(token) if isinstance(token, str) else None
+            return [Compare(self._keys.register, "CREATE", "EQUAL", 0)]  # the key does not exist
+
+        parts = _match_token(token)
         if parts is None:
-            return [Compare(register, "CREATE", "LESS", 0)]  # never true: an invalid token loses
+            return [Compare(self._keys.register, "CREATE", "LESS", 0)]  # never true: an invalid token loses
         return [
-            Compare(register, "MOD", "EQUAL", int(parts[1])),
-            Compare(fence, "VALUE", "EQUAL", parts[2].encode()),
+            Compare(self._keys.register, "MOD", "EQUAL", int(parts["revision"])),
+            Compare(self._keys.fence, "VALUE", "EQUAL", parts["word"].encode()),
         ]
 
-    def _write(self, state: bytes, expected: Sequence[Compare], word: str, seconds: int) -> TxnReply:
+    def _send_write(self, state: bytes, conditions: Sequence[Compare], word: str, seconds: int) -> TxnReply:
+        """Write register and fence if the conditions hold. Otherwise the reply has the watched keys."""
+        what = "write the register"
         while True:
             lease = self._lease
-            granted = not lease
-            if granted:
-                lease = self._gateway.grant("write the register", seconds)
+            is_lease_new = not lease
+            if is_lease_new:
+                lease = self._gateway.grant(what, seconds)
+
+            puts = [Put(self._keys.register, state, lease), Put(self._keys.fence, word.encode(), lease)]
             try:
-                reply = self._gateway.txn(
-                    "write the register",
-                    Txn(
-                        expected,
-                        then=[Put(self._keys.register, state, lease), Put(self._keys.fence, word.encode(), lease)],
-                        otherwise=[Range(*self._keys.watched)],
-                    ),
-                )
+                reply = self._gateway.txn(what, Txn(conditions, then=puts, otherwise=[Range(*self._keys.watched)]))
             except Refusal as refusal:
-                if granted or not refusal.lease_not_found:
+                if is_lease_new or not refusal.lease_not_found:
                     raise
-                self._lease = 0
+                self._lease = 0  # it has expired since we saw it: try again with a new one
                 continue
+
             if reply.succeeded:
                 self._lease = lease
             return reply
 
     def _register_in(self, found: Mapping[bytes, KeyValue]) -> tuple[bytes, Token] | None:
-        """Find the register among the keys, and remember its lease."""
-        register, fence = found.get(self._keys.register), found.get(self._keys.fence)
+        """Return the register's bytes and token from these keys, or None if it is empty. Remember its lease."""
+        register = found.get(self._keys.register)
         if register is None:
             return None
-        word = "" if fence is None else fence.value.decode("ascii", "replace")
-        token = f"{register.mod_revision}.{word}"
-        if fence is None or not _TOKEN.fullmatch(token):
+
+        fence = found.get(self._keys.fence)
+        if fence is None:  # each of our writes has one
             raise UnreadableRegister
+        word = fence.value.decode("ascii", "replace")
+        token = f"{register.mod_revision}.{word}"
+        if not _TOKEN.fullmatch(token):
+            raise UnreadableRegister
+
         self._lease = fence.lease
         return register.value, token
 
     def wait(self, token: Token | None, timeout: float) -> tuple[bytes, Token] | None:
-        """Block until the register's token differs. Sends no request while it waits.
+        """Block until the register's token differs, and return the register. Sends no request while it waits.
 
-        The watch stays open for later calls.
+        Return None after ``timeout`` seconds, and sooner if the register is lost, the leader has gone, or the client is
+        closed. The watch stays open for later calls.
         """
-        end = monotonic() + timeout
+        deadline = monotonic() + timeout
         with suppress(EtcdClosed):
-            fresh = self._news.get().begin()
-            while True:
-                if not fresh:
-                    self._is_vacant |= self._apply_pending()
-                held = self._register_in(self._held)
-                present = None if held is None else held[1]
-                if present != token and (held is not None or self._reported_lost != token):
-                    if fresh or _counts_higher(present, token):
-                        # Report a lost register once; the next call waits for the next write.
-                        self._reported_lost = token if held is None else _NOTHING
-                        return held
-                    self._refresh()  # the caller's token may be newer than the last event
-                    fresh = True
-                    continue
-                if self._is_vacant:
-                    self._is_vacant = False
-                    return None
-                changes = self._news.get().next(end - monotonic())
-                if changes:
-                    self._is_vacant |= self._apply(changes)
-                elif changes is not None or monotonic() >= end:
-                    return None
-                had_leader = self._keys.leader in self._held
-                fresh = self._news.get().begin()
-                self._is_vacant |= had_leader and self._keys.leader not in self._held
+            return self._wait_until(token, deadline)
         return None
 
+    def _wait_until(self, token: Token | None, deadline: float) -> tuple[bytes, Token] | None:
+        listener = self._listener.get()
+        has_just_read = listener.ensure_watch()
+        while True:
+            if not has_just_read:
+                self._has_lost_leader |= self._apply_pending()
+
+            current = self._register_in(self._cache)
+            current_token = None if current is None else current[1]
+            if self._must_report(current_token, token):
+                if has_just_read or _revision_of(current_token) > _revision_of(token):
+                    self._token_reported_lost = token if current is None else _NOT_REPORTED
+                    return current
+
+                # The caller's token may be newer than the last event of the watch. Only a read can tell.
+                self._refresh()
+                has_just_read = True
+                continue
+
+            if self._has_lost_leader:  # the caller then sends a keep-alive, which may make it the leader
+                self._has_lost_leader = False
+                return None
+
+            changes = listener.next(deadline - monotonic())
+            if changes is None:  # the watch has ended
+                if monotonic() >= deadline:
+                    return None
+            elif changes:
+                self._has_lost_leader |= self._apply(changes)
+            else:  # the time is over
+                return None
+
+            # If the leader has gone between two watches, no event says so. The read before the new watch shows it.
+            had_leader = self._keys.leader in self._cache
+            has_just_read = listener.ensure_watch()
+            if had_leader and self._keys.leader not in self._cache:
+                self._has_lost_leader = True
+
+    def _must_report(self, current_token: Token | None, callers_token: Token | None) -> bool:
+        """Whether the register is not what the caller knows. A loss counts once: the next call waits for a write."""
+        if current_token == callers_token:
+            return False
+        is_lost = current_token is None
+        return not is_lost or self._token_reported_lost != callers_token
+
     def _refresh(self) -> int:
+        """Read the watched keys into the cache. Return the store's revision."""
         found, revision = self._gateway.range("read the register", Range(*self._keys.watched))
-        self._held = {kv.key: kv for kv in found.kvs}
-        self._held_at = revision
+        self._cache = {kv.key: kv for kv in found.kvs}
+        self._cache_revision = revision
         return revision
 
     def _apply_pending(self) -> bool:
-        vacant = False
-        for _ in range(_MOST_NEWS):
-            changes = self._news.get().next(0)
+        """Apply the changes that have arrived, without waiting. Return whether the run has lost its leader."""
+        listener = self._listener.get()
+        has_lost_leader = False
+        for _ in range(_MOST_BATCHES):
+            changes = listener.next(0)
+            if changes is None:  # the watch has ended
+                listener.ensure_watch()
+                break
             if not changes:
                 break
-            vacant |= self._apply(changes)
-        if changes is None:
-            self._news.get().begin()
-        return vacant
+            has_lost_leader |= self._apply(changes)
+        return has_lost_leader
 
     def _apply(self, changes: Sequence[Change]) -> bool:
         """Apply changes of the watch. Return whether the run has lost its leader."""
-        vacant = False
+        has_lost_leader = False
         for change in changes:
-            if change.kv.mod_revision <= self._held_at:
+            if change.kv.mod_revision <= self._cache_revision:
                 continue  # older than the last read
             if change.deleted:
-                self._held.pop(change.kv.key, None)
+                self._cache.pop(change.kv.key, None)
             else:
-                self._held[change.kv.key] = change.kv
+                self._cache[change.kv.key] = change.kv
             if change.kv.key == self._keys.leader:
-                vacant = change.deleted
-        return vacant
+                has_lost_leader = change.deleted
+        return has_lost_leader
 
 
-def _counts_higher(present: Token | None, token: Token | None) -> bool:
-    """Whether the revision in ``present`` is above that in ``token``."""
-    numbers = [_TOKEN.fullmatch(t) if isinstance(t, str) else None for t in (present, token)]
-    one, other = (0 if found is None else int(found[1]) for found in numbers)
-    return one > other
+def _match_token(token: Token | None) -> re.Match[str] | None:
+    """Split a token into revision and word. None if it is not one of ours: a caller may pass any object."""
+    return _TOKEN.fullmatch(token) if isinstance(token, str) else None
+
+
+def _revision_of(token: Token | None) -> int:
+    """Return the revision in a token; 0 if it is invalid, or None."""
+    parts = _match_token(token)
+    return 0 if parts is None else int(parts["revision"])

@@ -1,6 +1,11 @@
 """Binds the register and the pages of a run to leases, and renews those.
 
-No read here that needs a key's lease asks for ``keys_only``: etcd 3.7 then leaves the lease out.
+The *register* is the one value of a run that all nodes share. The *fence* is a small key with the same lease; it is
+part of the *status*, the keys that each keep-alive reads. *Pages* list the members of a round, and a *group* is the
+pages of one round. ``keep`` is the seconds for which keys must stay at least.
+
+The id of a lease contains its length. No read here that needs a key's lease asks for ``keys_only``: etcd 3.7 then
+leaves the lease out.
 """
 
 from __future__ import annotations
@@ -27,8 +32,8 @@ from .keys import RunKeys
 
 _KEEP_AT_FIRST = 900  # seconds that a register stays until a leader decides
 _MARGIN = 1.25  # leases are this much longer than needed, so that not every keep-alive renews them
-_STEPS = 60  # per transaction; etcd allows 128, including those of nested transactions
-_BYTES = 1_000_000  # of values per transaction; etcd allows 1.5 MB in all
+_MOST_STEPS = 60  # per transaction; etcd allows 128, including those of nested transactions
+_MOST_BYTES = 1_000_000  # of values per transaction; etcd allows 1.5 MB in all
 
 
 class Retention:
@@ -39,108 +44,133 @@ class Retention:
         self._keys = keys
         self.seconds = _KEEP_AT_FIRST
         """The length of a new lease."""
-        self._kept: dict[int, float] = {}
-        self._group_leases: dict[str, int] = {}
+        self._renewed_at: dict[int, float] = {}  # by lease
+        self._group_leases: dict[str, int] = {}  # only for the latest group; saves reading its pages
 
     def publish(self, group: str, pages: Sequence[bytes], keep: float) -> None:
         """Store the pages of ``group``."""
         what = "publish pages"
         self.seconds = whole_seconds(keep * _MARGIN)
         lease = self._gateway.grant(what, self.seconds)
-        for steps in self._in_portions(group, pages, lease):
+        for steps in self._batches_of_pages(group, pages, lease):
             self._gateway.txn(what, Txn([], then=steps))
-        self._kept[lease] = monotonic()
+        self._renewed_at[lease] = monotonic()
         self._group_leases = {group: lease}
 
-    def _in_portions(self, group: str, pages: Sequence[bytes], lease: int) -> Iterator[list[Op]]:
+    def _batches_of_pages(self, group: str, pages: Sequence[bytes], lease: int) -> Iterator[list[Op]]:
         """Yield transactions that write the missing pages and renew the others, each within etcd's limits."""
-        portion: list[Op] = []
+        batch: list[Op] = []
         size = 0
         for index, page in enumerate(pages):
             key = self._keys.page(group, index)
-            shorter = Compare(key, "LEASE", "LESS", lowest_lease_id(seconds_of(lease) + 1))
-            renew = Txn([shorter], then=[Put(key, None, lease)])
-            step = Txn([Compare(key, "CREATE", "EQUAL", 0)], then=[Put(key, bytes(page), lease)], otherwise=[renew])
-            if portion and (len(portion) == _STEPS or size + len(page) > _BYTES):
-                yield portion
-                portion, size = [], 0
-            portion.append(step)
-            size += len(page)
-        if portion:
-            yield portion
+            is_missing = Compare(key, "CREATE", "EQUAL", 0)
+            has_no_longer_lease = Compare(key, "LEASE", "LESS", lowest_lease_id(seconds_of(lease) + 1))
+            renew = Txn([has_no_longer_lease], then=[Put(key, None, lease)])
+            step = Txn([is_missing], then=[Put(key, bytes(page), lease)], otherwise=[renew])
 
-    def keep(self, signs: RangeReply, keep: float, group: str) -> None:
+            is_full = len(batch) == _MOST_STEPS or size + len(page) > _MOST_BYTES
+            if batch and is_full:
+                yield batch
+                batch = []
+                size = 0
+            batch.append(step)
+            size += len(page)
+        if batch:
+            yield batch
+
+    def keep(self, status: RangeReply, keep: float, group: str) -> None:
         """Renew the leases of register and pages if necessary, or replace them by longer ones."""
+        self.seconds = whole_seconds(keep * _MARGIN)
+        fence = status.find(self._keys.fence)
         try:
-            self._extend(signs, keep, group)
+            if fence is not None:
+                self._keep_register(fence, keep)
+            if group:
+                self._keep_pages(group, keep)
         except Refusal as refusal:
             if not refusal.is_full:
                 raise
-            prefix = self._keys.group(group)  # a full database grants no lease, but renews the short ones
-            pages, _ = self._gateway.range("keep pages", Range.under(prefix))
-            for lease in {kv.lease for kv in (signs.find(self._keys.fence), *pages.kvs) if kv is not None}:
-                self._gateway.keep_alive("keep the register", lease)
+            self._renew_present_leases(fence, group)  # a full database grants no lease, but renews the short ones
 
-    def _extend(self, signs: RangeReply, keep: float, group: str) -> None:
-        self.seconds = whole_seconds(keep * _MARGIN)
-        fence = signs.find(self._keys.fence)
-        if fence is not None:
-            if fence.lease not in self._kept:
-                self._group_leases = {}  # another client has changed the leases of the run, and of its pages
-            if not self._lasts(fence.lease, keep):
-                lease = self._gateway.grant("keep the register", self.seconds)
-                self._rebind([self._keys.register, self._keys.fence], lease, guard=fence)
-                self._kept[lease] = monotonic()
-        known = self._group_leases.get(group, 0)
-        if not group or (known and self._lasts(known, keep)):
+    def _keep_register(self, fence: KeyValue, keep: float) -> None:
+        if fence.lease not in self._renewed_at:
+            self._group_leases = {}  # another client has changed the leases of the run, and of its pages
+        if self._make_last(fence.lease, keep):
             return
-        prefix = self._keys.group(group)
-        found, _ = self._gateway.range("keep pages", Range.under(prefix))
-        short = [kv.key for kv in found.kvs if not self._lasts(kv.lease, keep)]
-        if short:
+
+        lease = self._gateway.grant("keep the register", self.seconds)
+        self._rebind([self._keys.register, self._keys.fence], lease, guard=fence)
+        self._renewed_at[lease] = monotonic()
+
+    def _keep_pages(self, group: str, keep: float) -> None:
+        known_lease = self._group_leases.get(group)
+        if known_lease and self._make_last(known_lease, keep):
+            return
+
+        # Their lease is unknown or too short, or has expired.
+        found, _ = self._gateway.range("keep pages", Range.under(self._keys.group(group)))
+        short_lived = [kv.key for kv in found.kvs if not self._make_last(kv.lease, keep)]
+        if short_lived:
             lease = self._gateway.grant("keep pages", self.seconds)
-            self._rebind(short, lease)
-            self._kept[lease] = monotonic()
+            self._rebind(short_lived, lease)
+            self._renewed_at[lease] = monotonic()
             self._group_leases = {group: lease}
         elif found.kvs:
             self._group_leases = {group: found.kvs[0].lease}
 
-    def _lasts(self, lease: int, keep: float) -> bool:
-        """Whether keys with this lease stay for ``keep`` seconds. Renews the lease if necessary."""
-        spare = seconds_of(lease) - min(keep, LONGEST_LEASE)
-        if spare < 0:
+    def _renew_present_leases(self, fence: KeyValue | None, group: str) -> None:
+        pages, _ = self._gateway.range("keep pages", Range.under(self._keys.group(group)))
+        leases = {kv.lease for kv in (fence, *pages.kvs) if kv is not None}
+        for lease in leases:
+            self._gateway.keep_alive("keep the register", lease)
+
+    def _make_last(self, lease: int, keep: float) -> bool:
+        """Renew the lease unless it lasts for ``keep`` more seconds anyway. False if it is too short, or expired."""
+        spare_seconds = seconds_of(lease) - min(keep, LONGEST_LEASE)
+        if spare_seconds < 0:
             return False
+
         now = monotonic()
-        last = self._kept.get(lease)
-        if last is not None and now - last < spare:
+        renewed_at = self._renewed_at.get(lease)
+        if renewed_at is not None and now - renewed_at < spare_seconds:
             return True
-        self._kept = {known: at for known, at in self._kept.items() if now - at < seconds_of(known)}
+
+        # Forget the leases that have expired.
+        self._renewed_at = {known: at for known, at in self._renewed_at.items() if now - at < seconds_of(known)}
         if not self._gateway.keep_alive("keep the register", lease):
             return False
-        self._kept[lease] = now
+        self._renewed_at[lease] = now
         return True
 
     def _rebind(self, keys: Sequence[bytes], lease: int, guard: KeyValue | None = None) -> None:
         """Bind keys to another lease. With ``guard``, only if the lease of that key has not changed."""
-        for first in range(0, len(keys), _STEPS):
-            steps = [
-                Txn([Compare(key, "CREATE", "GREATER", 0)], then=[Put(key, None, lease)])
-                for key in keys[first : first + _STEPS]
-            ]
-            compare = [] if guard is None or first else [Compare(guard.key, "LEASE", "EQUAL", guard.lease)]
-            if not self._gateway.txn("set how long a run is kept", Txn(compare, then=steps)).succeeded:
+        conditions = [] if guard is None else [Compare(guard.key, "LEASE", "EQUAL", guard.lease)]
+        for first in range(0, len(keys), _MOST_STEPS):
+            steps = [_rebind_if_present(key, lease) for key in keys[first : first + _MOST_STEPS]]
+            reply = self._gateway.txn("set how long a run is kept", Txn(conditions, then=steps))
+            if not reply.succeeded:
                 return
+            conditions = []  # the first transaction has changed the guard's lease itself
 
-    def expire(self, seconds: int, signs: RangeReply) -> None:
+    def expire(self, seconds: int, status: RangeReply) -> None:
         """Let register and pages expire in ``seconds``. The first node binds a new lease; the others renew it."""
         what = "set how long a run is kept"
-        fence = signs.find(self._keys.fence)
-        if fence is not None and seconds_of(fence.lease) == seconds and self._gateway.keep_alive(what, fence.lease):
-            return
-        pages = Range.under(self._keys.pages, keys_only=True)
-        found, _ = self._gateway.range(what, pages)
-        keys = [kv.key for kv in found.kvs]
+        fence = status.find(self._keys.fence)
+        if fence is not None and seconds_of(fence.lease) == seconds:
+            is_renewed = self._gateway.keep_alive(what, fence.lease)
+            if is_renewed:
+                return
+
+        pages, _ = self._gateway.range(what, Range.under(self._keys.pages, keys_only=True))
+        keys = [kv.key for kv in pages.kvs]
         if fence is not None:
             keys = [self._keys.register, self._keys.fence, *keys]
         if keys:
-            self._rebind(keys, self._gateway.grant(what, seconds), guard=fence)
+            lease = self._gateway.grant(what, seconds)
+            self._rebind(keys, lease, guard=fence)
+
+
+def _rebind_if_present(key: bytes, lease: int) -> Txn:
+    """etcd refuses the whole transaction if it is to keep the value of a key that has expired."""
+    exists = Compare(key, "CREATE", "GREATER", 0)
+    return Txn([exists], then=[Put(key, None, lease)])

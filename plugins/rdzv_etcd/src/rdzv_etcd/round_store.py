@@ -38,16 +38,20 @@ class RoundStore(EtcdStore):
 def agree_on_store(clients: Any, directory: str, info: RendezvousInfo) -> RoundStore | None:
     """Return a new store below ``directory``, the same on all members; None if a member does not ask for it in time."""
     try:
+        # Each member proposes a random name in rank 0's store, and all get the first one.
         name = info.store.compare_set("rdzv-etcd/store", "", secrets.token_hex(8)).decode()
     except RuntimeError:  # rank 0 has gone
         return None
-    count = EtcdStore(clients, f"{directory}/{name}-count", info.store.timeout)
+
+    # The first write of the key "store" decides for all. The last member to arrive writes "etcd"; a member whose wait
+    # is over writes "tcp".
+    counter = EtcdStore(clients, f"{directory}/{name}-count", info.store.timeout)
     try:
-        if count.add("members", 1) == info.world_size:
-            count.compare_set("store", "", "etcd")
+        if counter.add("members", 1) == info.world_size:
+            counter.compare_set("store", "", "etcd")
         with suppress(dist.DistStoreError):
-            count.wait(["store"], min(_LONGEST_COUNT, info.store.timeout / 2))
-        is_agreed = count.compare_set("store", "", "tcp") == b"etcd"
+            counter.wait(["store"], min(_LONGEST_COUNT, info.store.timeout / 2))
+        is_agreed = counter.compare_set("store", "", "tcp") == b"etcd"
     except (dist.DistNetworkError, dist.DistStoreError) as error:
         raise RendezvousConnectionError(str(error), backend="etcd") from error
     return RoundStore(clients, f"{directory}/{name}", info.store) if is_agreed else None

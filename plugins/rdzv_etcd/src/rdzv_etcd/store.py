@@ -1,6 +1,7 @@
 """A torch ``Store`` on etcd, which wakes the clients that wait for a key.
 
-It uses only operations that the v3 and the v2 API share (:class:`rdzv_etcd.keyspace.Keyspace`).
+It uses only operations that the v3 and the v2 API share (:class:`rdzv_etcd.keyspace.Keyspace`). A *mark* is etcd's
+revision at a read; a wait from that mark misses no later change.
 """
 
 from __future__ import annotations
@@ -53,24 +54,27 @@ class EtcdStore(ServerStore):
         *,
         ttl: timedelta | float = timedelta(days=7),
     ) -> None:
-        seconds = max(1, round(self._seconds(ttl)))
+        seconds = max(1, round(self._seconds(ttl)))  # etcd takes whole seconds
         if isinstance(etcd_client, Gateway):
             keys: Keyspace = GatewayKeyspace(etcd_client, etcd_store_prefix.rstrip("/").encode() + b"/", seconds)
         else:
             from .v2.keyspace import V2Keyspace
 
             keys = V2Keyspace(etcd_client, etcd_store_prefix, seconds)
+
         super().__init__(timeout or DEFAULT_TIMEOUT)
         self._keys = keys
         self._closed = threading.Event()
-        self._given_client, self._given_prefix = etcd_client, etcd_store_prefix
+        self._given_client = etcd_client
+        self._given_prefix = etcd_store_prefix
 
     @cached_property  # a subclass may assign it, as with torch
     def client(self) -> Any:
         """The client of python-etcd; with several members, that of the first. A store with the v3 API has none."""
-        if not isinstance(client := self._given_client, Gateway):
-            return client[0] if isinstance(client, list) else client
-        raise AttributeError(f"{self!r} has no 'client': it uses the v3 API, and python-etcd knows only v2.")
+        client = self._given_client
+        if isinstance(client, Gateway):
+            raise AttributeError(f"{self!r} has no 'client': it uses the v3 API, and python-etcd knows only v2.")
+        return client[0] if isinstance(client, list) else client
 
     @cached_property
     def prefix(self) -> str:
@@ -117,44 +121,47 @@ class EtcdStore(ServerStore):
 
     def multi_get(self, keys: Sequence[str]) -> list[bytes]:
         """Read several values; wait for all of them up to the store's timeout."""
-        named = key_list(keys)
-        found = self._wait(named, self._seconds(None))
-        return [found[key] for key in named]
+        names = key_list(keys)
+        found = self._wait(names, self._seconds(None))
+        return [found[key] for key in names]
 
     def add(self, key: str, amount: int) -> int:
         """Add to the number under ``key``, or to 0 if the key is missing. Return the sum."""
-        more = addend(amount)
+        increment = addend(amount)
 
-        def sum_of(held: bytes | None) -> bytes:
-            number = _NUMBER.match(b"0" if held is None else held)
+        def sum_of(current: bytes | None) -> bytes:
+            number = _NUMBER.match(b"0" if current is None else current)
             if number is None:
                 raise dist.DistStoreError(
-                    f"Cannot add to key {key!r} ({self!r}): it holds {held!r}, which is not a number."
+                    f"Cannot add to key {key!r} ({self!r}): it holds {current!r}, which is not a number."
                 )
-            return str(int(number[1]) + more).encode()
+            return str(int(number[1]) + increment).encode()
 
         return int(self._change(key, sum_of) or 0)
 
     def append(self, key: str, value: Value) -> None:
         """Append ``value`` to the value of the key."""
-        self._change(key, lambda held: (held or b"") + value_bytes(value))
+        self._change(key, lambda current: (current or b"") + value_bytes(value))
 
     def _change(self, key: str, change: Callable[[bytes | None], bytes | None]) -> bytes | None:
         """Write what ``change`` makes of a key's value, unless that is None. Return the value after the call."""
         end = monotonic() + self.timeout.total_seconds()
         while True:
-            held, version, _ = self._retry(lambda: self._keys.read(key), end - monotonic())
-            value = change(held)
+            current, version, _ = self._retry(lambda: self._keys.read(key), end - monotonic())
+            value = change(current)
             if value is None:
-                return held
+                return current
+
             try:
-                if self._retry(partial(self._keys.swap, key, value, version), end - monotonic()):
-                    return value
-            except Overtaken:
+                is_written = self._retry(partial(self._keys.swap, key, value, version), end - monotonic())
+            except Overtaken:  # another try might apply the change twice
                 raise dist.DistNetworkError(
                     f"etcd did not answer a write of key {key!r}, and another client has written it since ({self!r}). "
                     "Our write may have been applied."
                 ) from None
+            if is_written:
+                return value
+
             if monotonic() > end:
                 raise dist.DistStoreError(
                     f"Reached the timeout while changing key {key!r} ({self!r}): other clients wrote it before each "
@@ -167,9 +174,15 @@ class EtcdStore(ServerStore):
         Returns:
             The value of the key after the call; ``expected`` if the key is missing.
         """
-        wanted, value = value_bytes(expected), value_bytes(desired)
-        result = self._change(key, lambda held: value if (held or b"") == wanted else None)
-        return wanted if result is None else result
+        expected_bytes = value_bytes(expected)
+        desired_bytes = value_bytes(desired)
+
+        def replace_if_expected(current: bytes | None) -> bytes | None:
+            current_bytes = b"" if current is None else current
+            return desired_bytes if current_bytes == expected_bytes else None
+
+        result = self._change(key, replace_if_expected)
+        return expected_bytes if result is None else result
 
     def delete_key(self, key: str) -> bool:
         """Delete a key. Return whether it existed."""
@@ -187,16 +200,25 @@ class EtcdStore(ServerStore):
 
     def check(self, keys: Sequence[str]) -> bool:
         """Whether all keys exist. A queue with values counts as a key."""
-        return self._retry(lambda: all(self._find(key, or_queue=True)[0] is not None for key in key_list(keys)))
+        return self._retry(lambda: all(self._exists(key) for key in key_list(keys)))
 
-    def _has(self, key: str) -> bool:
+    def _exists(self, key: str) -> bool:
+        value, _ = self._find(key, or_queue=True)
+        return value is not None
+
+    def _check_once(self, key: str) -> bool:
         """Like ``check``, but for a wait whose time is over: without a retry."""
-        return self._asked(lambda: self._find(key, or_queue=True)[0]) is not None
+        return self._asked(lambda: self._exists(key))
 
     def _find(self, key: str, *, or_queue: bool) -> tuple[bytes | None, int]:
-        """Return a key's value, and the mark from which to wait for it."""
-        held, _, mark = self._keys.read(key)
-        return b"" if held is None and or_queue and self._keys.head(key).length else held, mark
+        """Return a key's value, and the mark from which to wait for it.
+
+        With ``or_queue``, a queue with values counts as a key with an empty value.
+        """
+        value, _, mark = self._keys.read(key)
+        if value is None and or_queue and self._keys.head(key).length:
+            return b"", mark
+        return value, mark
 
     def wait(self, keys: Sequence[str], timeout: timedelta | float | None = None) -> None:
         """Wait until all keys exist.
@@ -207,19 +229,22 @@ class EtcdStore(ServerStore):
         self._wait(key_list(keys), self._seconds(timeout), or_queue=True)
 
     def _wait(self, keys: Sequence[str], seconds: float, *, or_queue: bool = False) -> dict[str, bytes]:
+        """Wait for one key after the other, and return their values."""
         began = monotonic()
         end = began + seconds
         found: dict[str, bytes] = {}
         for key in keys:
             while key not in found:
-                held, mark = self._retry(partial(self._find, key, or_queue=or_queue), end - monotonic())
-                if held is not None:
-                    found[key] = held
-                    continue
-                if monotonic() >= end:
-                    missing = [name for name in keys if name == key or (name not in found and not self._has(name))]
+                value, mark = self._retry(partial(self._find, key, or_queue=or_queue), end - monotonic())
+                if value is not None:
+                    found[key] = value
+                elif monotonic() < end:
+                    self._await_change(key, mark, end)
+                else:
+                    # The error names all missing keys, so check those whose turn has not come.
+                    not_found = [name for name in keys if name not in found]
+                    missing = [name for name in not_found if name == key or not self._check_once(name)]
                     raise self._timed_out(missing, len(keys), monotonic() - began)
-                self._await_change(key, mark, end)
         return found
 
     def _await_change(self, key: str, mark: int, end: float, *, queue: bool = False) -> None:
@@ -228,6 +253,7 @@ class EtcdStore(ServerStore):
         self._retry(lambda: self._keys.wait(key, mark, time_left(end), queue=queue), end - monotonic())
 
     def _pause(self, seconds: float) -> bool:
+        """Wait between two tries. Return False, at once, if the store is closed."""
         return not self._closed.wait(seconds)
 
     # -- queues
@@ -247,10 +273,13 @@ class EtcdStore(ServerStore):
         end = began + self.timeout.total_seconds()
         while True:
             head = self._retry(partial(self._keys.head, key), end - monotonic())
-            if head.length and self._retry(partial(self._keys.take, head), end - monotonic()):
-                return head.value
-            if not head.length and not block:
+            if head.length:
+                is_ours = self._retry(partial(self._keys.take, head), end - monotonic())
+                if is_ours:  # otherwise another client was faster, and the next turn tries the next value
+                    return head.value
+            elif not block:
                 raise QueueEmptyError(f"The queue {key!r} is empty ({self!r}).")
+
             if monotonic() >= end:
                 raise self._timed_out([key], 1, monotonic() - began)
             if not head.length:

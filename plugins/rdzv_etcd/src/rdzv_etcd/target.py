@@ -19,8 +19,8 @@ from .options import ETCD_OPTIONS, LONGEST_CALL
 
 _SCHEMES = ("http", "https", "etcd", "etcd-v2", "etcd-v3")
 _DEFAULT_PORT = 2379
-_FILES = ("password_file", "ca_cert", "ssl_cert", "ssl_cert_key")
-_TLS = ("ca_cert", "ssl_cert", "ssl_cert_key")
+_FILE_OPTIONS = ("password_file", "ca_cert", "ssl_cert", "ssl_cert_key")
+_TLS_OPTIONS = ("ca_cert", "ssl_cert", "ssl_cert_key")
 _PREFIX = re.compile(r"/?[A-Za-z0-9_.:-]+(?:/[A-Za-z0-9_.:-]+)*/?")
 
 
@@ -57,36 +57,53 @@ def target_with(values: OptionValues, endpoint: str | None) -> Target:
     Raises:
         ValueError: Endpoint, an option or a file is invalid. The message shows no password.
     """
-    where = parse_endpoint(endpoint, default_port=_DEFAULT_PORT, schemes=_SCHEMES, allow_list=True, allow_empty=True)
-    if where.path not in ("", "/"):
+    parsed = parse_endpoint(endpoint, default_port=_DEFAULT_PORT, schemes=_SCHEMES, allow_list=True, allow_empty=True)
+    if parsed.path not in ("", "/"):
         raise ValueError(
             f"The rendezvous endpoint {mask_endpoint(endpoint or '')!r} has a path, which etcd does not use. Set a "
             "prefix for keys with the option key_prefix. A password needs @HOST after it."
         )
-    values = values.with_query(where.query, where)
+    values = values.with_query(parsed.query, parsed)
 
-    files = {name: _file(name, values[name]) for name in _FILES if values[name]}
-    tls = _is_encrypted(where, values["protocol"])
-    given = [name for name in _TLS if name in files]
-    if given and not tls:
-        raise ValueError(
-            f"Option '{given[0]}' is given, but the endpoint '{where}' is not encrypted; write https://HOST:PORT, or "
-            "give protocol=https."
-        )
-    user = where.user or values["etcd_username"]
-    password = where.password or values["etcd_password"]
-    if user is None and (password is not None or "password_file" in files):
-        raise ValueError("A password for etcd is given, but no user; set etcd_username or RDZV_ETCD_USERNAME.")
-    if user is not None and password is None and "password_file" not in files:
-        raise ValueError(f"The etcd user '{user}' is given without a password; set RDZV_ETCD_PASSWORD.")
+    cluster = _build_cluster(parsed, values)
     prefix = str(values["key_prefix"])
     if not _PREFIX.fullmatch(prefix):
         raise ValueError(
             f"Option 'key_prefix': {prefix!r} is not usable: letters, digits and _ . : - only, with single slashes "
             "between them."
         )
-    cluster = Cluster(
-        members=tuple((address.host, address.port) for address in where.addresses),
+
+    # Read the files once, so that one that cannot be used is named now, and not at the first call.
+    try:
+        cluster.read_password()
+        cluster.ssl_context()
+    except EtcdError as error:
+        raise ValueError(str(error)) from None
+    return Target(endpoint=parsed, cluster=cluster, key_prefix=prefix.rstrip("/"))
+
+
+def _build_cluster(endpoint: Endpoint, values: OptionValues) -> Cluster:
+    """Return the members and the credentials. Raise ``ValueError`` if the options contradict each other."""
+    files = {name: _check_file(name, values[name]) for name in _FILE_OPTIONS if values[name]}
+
+    tls = _is_encrypted(endpoint, values["protocol"])
+    tls_options = [name for name in _TLS_OPTIONS if name in files]
+    if tls_options and not tls:
+        raise ValueError(
+            f"Option '{tls_options[0]}' is given, but the endpoint '{endpoint}' is not encrypted; write "
+            "https://HOST:PORT, or give protocol=https."
+        )
+
+    user = endpoint.user or values["etcd_username"]
+    password = endpoint.password or values["etcd_password"]
+    has_password = password is not None or "password_file" in files
+    if user is None and has_password:
+        raise ValueError("A password for etcd is given, but no user; set etcd_username or RDZV_ETCD_USERNAME.")
+    if user is not None and not has_password:
+        raise ValueError(f"The etcd user '{user}' is given without a password; set RDZV_ETCD_PASSWORD.")
+
+    return Cluster(
+        members=tuple((address.host, address.port) for address in endpoint.addresses),
         tls=tls,
         timeout=min(values["read_timeout"], LONGEST_CALL),
         user=user,
@@ -97,18 +114,13 @@ def target_with(values: OptionValues, endpoint: str | None) -> Target:
         cert_key=files.get("ssl_cert_key"),
         check_hostname=values["ssl_check_hostname"],
     )
-    try:
-        cluster.read_password()
-        cluster.ssl_context()
-    except EtcdError as error:
-        raise ValueError(str(error)) from None
-    return Target(endpoint=where, cluster=cluster, key_prefix=prefix.rstrip("/"))
 
 
-def _file(option: str, name: str) -> Path:
+def _check_file(option: str, name: str) -> Path:
     """Return the path of a file that can be read again later, so not of a pipe."""
-    if "-----BEGIN" in name:
+    if "-----BEGIN" in name:  # a certificate or a private key, which the errors below would show
         raise ValueError(f"Option '{option}' takes the path of a file, not its content.")
+
     path = Path(os.path.expanduser(name))
     try:
         mode = path.stat().st_mode
@@ -121,10 +133,13 @@ def _file(option: str, name: str) -> Path:
     return path
 
 
-def _is_encrypted(where: Endpoint, protocol: str | None) -> bool:
-    said = where.scheme if where.scheme in ("http", "https") else None
-    if said and protocol and said != protocol:
+def _is_encrypted(endpoint: Endpoint, protocol: str | None) -> bool:
+    scheme = endpoint.scheme
+    if scheme not in ("http", "https"):  # no scheme, or the name of a backend
+        return protocol == "https"
+
+    if protocol and protocol != scheme:
         raise ValueError(
-            f"The endpoint '{where}' says {said} and the option 'protocol' says {protocol}; leave one out."
+            f"The endpoint '{endpoint}' says {scheme} and the option 'protocol' says {protocol}; leave one out."
         )
-    return (said or protocol) == "https"
+    return scheme == "https"

@@ -2,6 +2,11 @@
 
 It knows keys, leases, transactions, watches, members and logins, and nothing of rendezvous. It survives ``fork()``.
 Decision 0006 says why it is not one of the existing clients.
+
+* ``client`` has the calls, and tries one member of the ``cluster`` after the other. Start there.
+* ``messages`` has the requests and their replies as JSON, ``leases`` the ids of leases, and ``watch`` an open watch.
+* ``pool`` has the connections, ``login`` the token, and ``cluster_id`` checks that the members are one cluster.
+* ``answers`` turns an HTTP answer into JSON or one of the ``errors``. ``refusals`` says what etcd's errors mean.
 """
 
 from .client import Gateway, Usage

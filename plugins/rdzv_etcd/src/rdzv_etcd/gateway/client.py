@@ -3,6 +3,11 @@
 A call goes to the member that served the last one. If that member fails, the client moves on to the next, with all its
 watches, until the call's time is up. So a call may reach etcd twice, and must do no harm then; :attr:`TxnReply.unsure`
 says whether it may have. A forked child opens its own connections.
+
+A *member* is one server of the cluster, here its index in the endpoint. Each try on it gets a *share* of the call's
+time. ``Broken`` ends one try, and a ``Refusal`` the whole call. A call is *unsure* once a try of a write may have been
+applied. A connection is *silent* while an answer is due and no byte arrives. The argument ``what`` says what a call
+does, for errors. Within ``waiting_until``, which a torch store sets, calls wait longer than usual.
 """
 
 from __future__ import annotations
@@ -10,8 +15,8 @@ from __future__ import annotations
 import json
 import math
 import re
-from collections.abc import Callable, Mapping
-from contextlib import ExitStack, closing, nullcontext, suppress
+from collections.abc import Callable, Collection, Mapping
+from contextlib import nullcontext, suppress
 from dataclasses import replace
 from functools import partial
 from random import SystemRandom
@@ -24,24 +29,23 @@ from rdzv_core.kit.forks import PerProcess
 from rdzv_core.kit.http import Connection
 from rdzv_core.kit.patience import Patience, insisting, waiting_until
 
+from .answers import Answer, parse_reply
 from .cluster import Cluster, host_and_port
 from .cluster_id import check_cluster_id, cluster_id_in
-from .errors import Broken, EtcdError, Refusal, broken_by, broken_by_page
+from .errors import Broken, EtcdError, Refusal, broken_by
 from .leases import LONGEST_LEASE, new_lease_id
 from .login import Login, LoginPending
-from .messages import MALFORMED, Json, Range, RangeReply, Txn, TxnReply, number, revision_in, text
+from .messages import Json, Range, RangeReply, Txn, TxnReply, number, revision_in, text
 from .pool import Pool
-from .refusals import Remedy
 from .watch import Watch
 
 _FIRST_PAUSE = 0.03
 _LONGEST_PAUSE = 0.5
 _LOGIN_TIMEOUTS = 4  # a call that waits for a login may take so many times as long
 _SMALL_READ = b'{"key":"AA==","count_only":true,"serializable":true}'  # the member answers it alone
-_SPREAD = 8  # a login waits for up to so many times the delay of a busy member
-_TRIES = 5
-_LONGEST_TEXT = 1000  # characters of an error of etcd that are shown
-_TOKEN = re.compile(r"[!-~]+")
+_LOGIN_SPREAD = 8  # a login waits for up to so many times the delay of a busy member
+_TRIES = 5  # to find a free id for a lease
+_TOKEN = re.compile(r"[!-~]+")  # printable ASCII
 _PATHS = ("/v3", "/v3beta")  # etcd 3.3 has only the second
 _NEEDS_LEADER = {"Grpc-Metadata-Hasleader": "true"}  # a member that is cut off then refuses calls, and ends watches
 _T = TypeVar("_T")
@@ -71,9 +75,10 @@ class Gateway(Unpicklable):
         self._login_wait = login_wait
         self.cluster = cluster
         self.usage = Usage()
-        self.patience = patience = Patience(cluster.share)
-        self._path = ""
-        self._logins = PerProcess(lambda: Login(self._authenticate, self._await_calm))
+        patience = Patience(cluster.share)
+        self.patience = patience
+        self._path = ""  # the one of _PATHS that this etcd serves, once that is known
+        self._logins = PerProcess(lambda: Login(self._authenticate, self._wait_while_busy))
         self._pools = PerProcess(lambda: Pool(cluster, patience))
 
     @property
@@ -92,7 +97,7 @@ class Gateway(Unpicklable):
         def read(json: Json) -> tuple[RangeReply, int]:
             return RangeReply.read(json), revision_in(json)
 
-        return self._call(what, "kv/range", range.json(), read, writes=False)[0]
+        return self._call(what, "kv/range", range.json(), read, writes=False)
 
     def txn(self, what: str, txn: Txn, *, writes: bool = True, repeatable: bool = True) -> TxnReply:
         """Run a transaction.
@@ -103,7 +108,7 @@ class Gateway(Unpicklable):
             writes: Whether it may change anything.
             repeatable: Whether it does no harm if it arrives twice. If not, a lost answer is an error.
         """
-        reply, unsure = self._call(
+        reply, unsure = self._call_and_report(
             what, "kv/txn", txn.json(), partial(TxnReply.read, txn), writes=writes, repeatable=repeatable
         )
         return replace(reply, unsure=unsure)
@@ -123,7 +128,7 @@ class Gateway(Unpicklable):
                 if refusal.refusal.lease_exists:
                     return lease  # the answer to an earlier try was lost
                 raise refusal.refusal from None
-            except Refusal as refusal:
+            except Refusal as refusal:  # if another client has chosen the same id, the next turn takes a new one
                 if not refusal.lease_exists or not tries_left:
                     raise
             else:
@@ -136,34 +141,35 @@ class Gateway(Unpicklable):
         def read(json: Json) -> bool:
             return number(json.get("result", {}).get("TTL", 0)) > 0
 
-        return self._call(what, "lease/keepalive", {"ID": str(lease)}, read, writes=True)[0]
+        return self._call(what, "lease/keepalive", {"ID": str(lease)}, read, writes=True)
 
     def time_to_live(self, what: str, lease: int) -> int | None:
         """Return the whole seconds until a lease expires; None if it has."""
         body = {"ID": str(lease)}
-        left, _ = self._call(what, "kv/lease/timetolive", body, lambda json: int(json.get("TTL", 0)), writes=False)
+        left = self._call(what, "kv/lease/timetolive", body, lambda json: int(json.get("TTL", 0)), writes=False)
         return None if left < 0 else left
 
     def version(self, what: str) -> str:
         """Return the version of the member in use."""
 
         def ask_without_login(member: int, deadline: float) -> str:
-            reply = _understood(self._exchange(member, "/version", b"", None, deadline))
-            return _read(lambda json: str(json["etcdserver"]), reply)
+            reply = self._exchange(member, "/version", b"", None, deadline).json_or_raise()
+            return parse_reply(lambda json: str(json["etcdserver"]), reply)
 
         try:
-            return self._call(what, "maintenance/status", {}, lambda json: str(json["version"]), writes=False)[0]
+            return self._call(what, "maintenance/status", {}, lambda json: str(json["version"]), writes=False)
         except Refusal:  # some versions give their status to root only
-            return self._with_members(what, ask_without_login, writes=False)[0]
+            version, _ = self._try_members(what, ask_without_login, writes=False)
+            return version
 
     def members(self, what: str) -> tuple[int, int]:
         """Return the number of members that vote, and of learners."""
 
         def read(json: Json) -> tuple[int, int]:
-            learners = sum(bool(member.get("isLearner")) for member in json["members"])
-            return len(json["members"]) - learners, learners
+            learners = [member for member in json["members"] if member.get("isLearner")]
+            return len(json["members"]) - len(learners), len(learners)
 
-        return self._call(what, "cluster/member/list", {}, read, writes=False)[0]
+        return self._call(what, "cluster/member/list", {}, read, writes=False)
 
     def watch(self, what: str, key: bytes, end: bytes, revision: int, *, within: float | None = None) -> Watch:
         """Watch the keys from ``key`` up to ``end``, starting at ``revision``.
@@ -171,9 +177,11 @@ class Gateway(Unpicklable):
         With ``within``, try only once, for so many seconds. The member stays in use if that fails.
         """
         body = {"create_request": {"key": text(key), "range_end": text(end), "start_revision": str(revision)}}
-        open_watch = partial(self._open_watch, json.dumps(body, separators=(",", ":")).encode())
+        open_watch = partial(self._open_watch, _encode(body))
         if within is None:
-            return self._with_members(what, open_watch, writes=False)[0]
+            watch, _ = self._try_members(what, open_watch, writes=False)
+            return watch
+
         try:
             with waiting_until(-math.inf):  # a store must find out soon that it has to poll
                 return open_watch(self._pool.member, monotonic() + within)
@@ -194,31 +202,31 @@ class Gateway(Unpicklable):
 
     # -- one call, on one member after the other
 
-    def _call(
-        self,
-        what: str,
-        method: str,
-        body: Mapping[str, Any],
-        read: Callable[[Json], _T],
-        *,
-        writes: bool,
-        repeatable: bool = True,
+    def _call(self, what: str, method: str, body: Json, read: Callable[[Json], _T], *, writes: bool) -> _T:
+        """Call a method of the API, and return what ``read`` makes of its answer."""
+        result, _ = self._call_and_report(what, method, body, read, writes=writes, repeatable=True)
+        return result
+
+    def _call_and_report(
+        self, what: str, method: str, body: Json, read: Callable[[Json], _T], *, writes: bool, repeatable: bool
     ) -> tuple[_T, bool]:
-        data = json.dumps(body, separators=(",", ":")).encode()
+        """Like :meth:`_call`, but also return whether an earlier try may have been applied."""
+        data = _encode(body)
 
         def ask(member: int, deadline: float) -> _T:
+            # A call that must not be sent again keeps waiting, even on a silent connection.
             with nullcontext() if repeatable else insisting():
-                return _read(read, self._ask(member, method, data, deadline))
+                return parse_reply(read, self._ask(member, method, data, deadline))
 
-        return self._with_members(what, ask, writes=writes, repeatable=repeatable)
+        return self._try_members(what, ask, writes=writes, repeatable=repeatable)
 
-    def _with_members(
+    def _try_members(
         self, what: str, attempt: Callable[[int, float], _T], *, writes: bool, repeatable: bool = True
     ) -> tuple[_T, bool]:
         """Try members until one succeeds. Return its result, and whether an earlier try may have been applied."""
-        members = len(self.cluster.members)
         deadline = monotonic() + self.cluster.timeout
-        latest = monotonic() + max(_LOGIN_TIMEOUTS * self.cluster.timeout, self._login_wait)
+        # A login is slow, so the call's time starts again after each wait for it, but only up to this limit.
+        latest_deadline = monotonic() + max(_LOGIN_TIMEOUTS * self.cluster.timeout, self._login_wait)
         failures: dict[int, Broken] = {}
         unsure = False
         backoff = Backoff(_FIRST_PAUSE, _LONGEST_PAUSE)
@@ -227,28 +235,39 @@ class Gateway(Unpicklable):
             member = self._pool.member
             try:
                 if self._login.is_needed(self.cluster):
-                    self._wait_for_login(member, min(deadline, monotonic() + self.cluster.share))
-                    deadline = min(latest, monotonic() + self.cluster.timeout)
-                return attempt(member, min(deadline, monotonic() + self.cluster.share)), unsure
+                    self._wait_for_login(member, self._end_of_share(deadline))
+                    deadline = min(latest_deadline, monotonic() + self.cluster.timeout)
+                return attempt(member, self._end_of_share(deadline)), unsure
             except Broken as broken:
-                if isinstance(broken, LoginPending):
-                    deadline = min(latest, monotonic() + self.cluster.timeout)
                 failures[member] = broken
-                unsure = unsure or (writes and broken.sent)
+                if isinstance(broken, LoginPending):
+                    deadline = min(latest_deadline, monotonic() + self.cluster.timeout)
+                if writes and broken.sent:
+                    unsure = True
                 if unsure:  # a store waits: only this call can find out whether its write was applied
                     deadline = max(deadline, self.patience.end)
-                hopeless = len(failures) == members and all(b.permanent for b in failures.values())
-                wait = backoff.next() if len(failures) == members else 0.0
+
+                # A member that has not failed yet is tried at once.
+                have_all_failed = len(failures) == len(self.cluster.members)
+                pause = backoff.next() if have_all_failed else 0.0
                 self._pool.leave(member, broken)
-                if hopeless or (unsure and not repeatable) or monotonic() + wait >= deadline:
-                    raise self._failed(what, failures, unsure=unsure, hopeless=hopeless) from broken
-                self.pause(wait)
+
+                hopeless = have_all_failed and all(failure.permanent for failure in failures.values())
+                might_apply_twice = unsure and not repeatable
+                if hopeless or might_apply_twice or monotonic() + pause >= deadline:
+                    raise self._failure_error(what, failures, unsure=unsure, hopeless=hopeless) from broken
+                self.pause(pause)
             except Refusal as refusal:
                 if unsure:
                     raise _RepeatedRefusal(refusal) from refusal
-                raise self._refused(what, refusal) from refusal
+                raise self._add_context(what, refusal) from refusal
 
-    def _failed(self, what: str, failures: Mapping[int, Broken], *, unsure: bool, hopeless: bool) -> EtcdError:
+    def _end_of_share(self, deadline: float) -> float:
+        """Return when a try that begins now must end, so that the other members get their turn."""
+        return min(deadline, monotonic() + self.cluster.share)
+
+    def _failure_error(self, what: str, failures: Mapping[int, Broken], *, unsure: bool, hopeless: bool) -> EtcdError:
+        """Return the error of a call that gives up. It names the members only if their reasons differ."""
         reasons = {broken.reason for broken in failures.values()}
         if len(reasons) == 1:
             why = reasons.pop()
@@ -257,21 +276,14 @@ class Gateway(Unpicklable):
                 f"{host_and_port(self.cluster.members[member])}: {broken.reason}"
                 for member, broken in sorted(failures.items())
             )
-        said = f"Could not {what} at etcd {self.cluster}: {why}."
-        if hopeless or any(broken.has_advice for broken in failures.values()):
-            advice = ""
-        elif unsure:
-            advice = " The write may have been applied: read again before you retry."
-        elif any(broken.is_from_etcd or broken.sent for broken in failures.values()):
-            advice = " Nothing was changed. Check that the cluster has a quorum and is not overloaded."
-        else:
-            advice = (
-                " Check that etcd runs there, that no firewall blocks this node, and that both ends use TLS or neither "
-                "does."
-            )
-        return EtcdError(said + advice, maybe_applied=unsure, permanent=hopeless)
 
-    def _refused(self, what: str, refusal: Refusal) -> Refusal:
+        advice = _advice_after(failures.values(), unsure=unsure, hopeless=hopeless)
+        return EtcdError(
+            f"Could not {what} at etcd {self.cluster}: {why}.{advice}", maybe_applied=unsure, permanent=hopeless
+        )
+
+    def _add_context(self, what: str, refusal: Refusal) -> Refusal:
+        """Return the same refusal, with a message that names the cluster and the call."""
         named = Refusal(refusal.code, refusal.said)
         named.args = (f"etcd at {self.cluster} refused to {what}: {refusal}",)
         return named
@@ -279,11 +291,16 @@ class Gateway(Unpicklable):
     # -- one try on one member
 
     def _ask(self, member: int, method: str, data: bytes, deadline: float) -> Any:
-        reply = self._logged_in(member, deadline, lambda token: self._ask_with(member, method, data, token, deadline))
+        """Send a request with our token, and check that the answer is from our cluster."""
+
+        def send(token: str | None) -> Any:
+            return self._request(member, method, data, token, deadline)
+
+        reply = self._call_with_token(member, deadline, send)
         check_cluster_id(self.cluster, member, cluster_id_in(reply))
         return reply
 
-    def _logged_in(self, member: int, deadline: float, call: Callable[[str | None], _T]) -> _T:
+    def _call_with_token(self, member: int, deadline: float, call: Callable[[str | None], _T]) -> _T:
         """Make a call with the token, and once more with a new one if etcd asks for that."""
         self._check_token(member, deadline)
         for _ in range(2):
@@ -297,33 +314,45 @@ class Gateway(Unpicklable):
         raise Broken("etcd says that the token it has just issued is invalid", sent=False, is_from_etcd=True)
 
     def _wait_for_login(self, member: int, deadline: float) -> None:
-        if self._login.is_running(member):
+        """Wait for the login that runs on this member, or start one."""
+        if self._login.is_running(member):  # perhaps it was lost
             self._login.check_login(member, self.patience.reconnect, partial(self._time_read, member, None))
         else:
-            self._reach(member, deadline)  # a member that cannot be reached gets no extra time
+            self._wait_for_connection(member, deadline)  # a member that cannot be reached gets no extra time
         self._login.token(self.cluster, member, deadline)
 
     def _check_token(self, member: int, deadline: float) -> None:
-        """If the member is silent, find out whether the token is the cause."""
-        if (token := self._login.token(self.cluster, member, deadline)) is None:
+        """If the member is silent, find out whether the token is the cause. A restored etcd ignores a newer token."""
+        token = self._login.token(self.cluster, member, deadline)
+        if token is None:
             return
-        self._reach(member, deadline)
+
+        self._wait_for_connection(member, deadline)
         if self._pool.is_silent(member):
             self._login.check_token(token, self.patience.silence, partial(self._time_read, member))
-            if monotonic() >= deadline:
+            if monotonic() >= deadline:  # the check has used up this try, and the call itself was not sent
                 raise Broken("no answer in time", sent=False, is_busy=True)
 
-    def _await_calm(self, member: int, deadline: float) -> None:
-        """Pause at random while the member answers slowly. Equal delays are those of the way, and not of a queue."""
-        seconds = self._reach(member, deadline)
-        while seconds > self.cluster.timeout / 2 and (left := deadline - monotonic()) > 0:
-            self.pause(min(left, SystemRandom().uniform(0, _SPREAD * min(seconds, 2 * self.cluster.timeout))))
-            self._pool.check_open()
-            before, seconds = seconds, self._time_read(member, None)
-            if seconds < math.inf and math.isclose(seconds, before, rel_tol=0.05):
+    def _wait_while_busy(self, member: int, deadline: float) -> None:
+        """Pause while the member answers slowly. A busy etcd would check our password, and then fail the login."""
+        delay = self._wait_for_connection(member, deadline)
+        while delay > self.cluster.timeout / 2:
+            time_left = deadline - monotonic()
+            if time_left <= 0:
                 return
 
-    def _reach(self, member: int, deadline: float) -> float:
+            # The pause is random, so that the nodes do not come back together. The delay may be infinite.
+            longest_pause = _LOGIN_SPREAD * min(delay, 2 * self.cluster.timeout)
+            self.pause(min(time_left, SystemRandom().uniform(0, longest_pause)))
+            self._pool.check_open()
+
+            # Two equal delays show a distant server, and not a busy one.
+            previous_delay = delay
+            delay = self._time_read(member, None)
+            if delay < math.inf and math.isclose(delay, previous_delay, rel_tol=0.05):
+                return
+
+    def _wait_for_connection(self, member: int, deadline: float) -> float:
         """Wait until a connection can take a request. Return the seconds of its last answer, or of its handshake."""
         with self._pool.borrow(member, deadline) as connection:
             return connection.took
@@ -336,31 +365,31 @@ class Gateway(Unpicklable):
         """
         began = monotonic()
         try:
-            with suppress(Refusal), waiting_until(-math.inf):
-                self._ask_with(member, "kv/range", _SMALL_READ, token, began + self.cluster.timeout)
+            with suppress(Refusal), waiting_until(-math.inf):  # the long timeout of a store does not apply here
+                self._request(member, "kv/range", _SMALL_READ, token, began + self.cluster.timeout)
         except Broken as broken:
-            if not broken.is_busy:
+            if not broken.is_busy:  # sent=False is about the caller's own request
                 raise Broken(broken.reason, sent=False, is_from_etcd=broken.is_from_etcd) from broken
             return math.inf
         return monotonic() - began
 
     def _authenticate(self, member: int, password: str, deadline: float) -> str:
         data = json.dumps({"name": self.cluster.user, "password": password}).encode()
-        return _read(_token_in, self._ask_with(member, "auth/authenticate", data, None, deadline))
+        return parse_reply(_token_in, self._request(member, "auth/authenticate", data, None, deadline))
 
-    def _ask_with(self, member: int, method: str, data: bytes, token: str | None, deadline: float) -> Any:
-        for path in (self._path,) if self._path else _PATHS:
+    def _request(self, member: int, method: str, data: bytes, token: str | None, deadline: float) -> Any:
+        """Send a request to the API, and return its JSON. Until one has succeeded, try each path for the API."""
+        paths = (self._path,) if self._path else _PATHS
+        for path in paths:
             answer = self._exchange(member, f"{path}/{method}", data, token, deadline)
-            if (
-                answer.status == 404
-                and not self._path
-                and not (isinstance(answer.json, dict) and "code" in answer.json)
-            ):
+            if not self._path and answer.is_path_unknown:  # once a path has worked, a 404 is a proxy's error page
                 continue
-            reply = _understood(answer)
+
+            reply = answer.json_or_raise()
             self._path = path
             self._pool.note_answer(member)
             return reply
+
         raise Broken(
             "it does not serve etcd's v3 API as JSON. etcd 3.3 and newer do, unless started with "
             "--enable-grpc-gateway=false",
@@ -368,9 +397,12 @@ class Gateway(Unpicklable):
             permanent=True,
         )
 
-    def _exchange(self, member: int, path: str, data: bytes, token: str | None, deadline: float) -> _Answer:
-        with self._pool.borrow(member, min(deadline, monotonic() + self.cluster.share)) as connection:
-            answer = _Answer(_post(connection, path, data, token, deadline), connection.read_body(deadline))
+    def _exchange(self, member: int, path: str, data: bytes, token: str | None, deadline: float) -> Answer:
+        """Send one HTTP request, and read its answer."""
+        with self._pool.borrow(member, self._end_of_share(deadline)) as connection:
+            status = _send(connection, path, data, token, deadline)
+            answer = Answer(status, connection.read_body(deadline))
+
         if token is not None:
             self._login.note_answer(has_worked=answer.status == 200)
         self.usage.calls += 1
@@ -384,22 +416,29 @@ class Gateway(Unpicklable):
 
         def open_with(token: str | None) -> Watch:
             connection = self._pool.connect(member, deadline)
-            with ExitStack() as unless_begun:
-                watch = unless_begun.enter_context(closing(Watch(connection, member)))
-                try:
-                    if (status := _post(connection, f"{self._path}/watch", data, token, deadline)) != 200:
-                        _understood(_Answer(status, connection.read_body(deadline)))
-                except OSError as error:
-                    raise broken_by(error, sent=True, tls=self.cluster.tls) from error
+            watch = Watch(connection, member)
+            try:
+                self._request_watch(connection, data, token, deadline)
                 watch.begin(deadline)
-                unless_begun.pop_all()
+            except BaseException:
+                watch.close()
+                raise
             return watch
 
-        watch = self._logged_in(member, deadline, open_with)
+        watch = self._call_with_token(member, deadline, open_with)
         self.usage.calls += 1
         self.usage.sent += len(data)
         self._pool.add_watch(watch)
         return watch
+
+    def _request_watch(self, connection: Connection, data: bytes, token: str | None, deadline: float) -> None:
+        """Send the request for a watch. Read the body only if it is an error: that of a watch never ends."""
+        try:
+            status = _send(connection, f"{self._path}/watch", data, token, deadline)
+            if status != 200:
+                Answer(status, connection.read_body(deadline)).json_or_raise()
+        except OSError as error:
+            raise broken_by(error, sent=True, tls=self.cluster.tls) from error
 
 
 class _RepeatedRefusal(EtcdError):
@@ -414,31 +453,25 @@ class _RepeatedRefusal(EtcdError):
         self.refusal = refusal
 
 
-class _Answer:
-    """A member's answer. ``json`` is None if the body is not JSON."""
+def _advice_after(failures: Collection[Broken], *, unsure: bool, hopeless: bool) -> str:
+    """Return the sentences that end the error of a call, with a blank before them."""
+    if hopeless or any(broken.has_advice for broken in failures):
+        return ""  # the reasons say what to do
+    if unsure:
+        return " The write may have been applied: read again before you retry."
+    if any(broken.is_from_etcd or broken.sent for broken in failures):  # the network works
+        return " Nothing was changed. Check that the cluster has a quorum and is not overloaded."
+    return " Check that etcd runs there, that no firewall blocks this node, and that both ends use TLS or neither does."
 
-    def __init__(self, status: int, body: bytes) -> None:
-        self.status, self.body = status, body
-        self.json: Any = None
-        with suppress(ValueError, RecursionError):
-            self.json = json.loads(body)
+
+def _encode(body: Json) -> bytes:
+    return json.dumps(body, separators=(",", ":")).encode()
 
 
-def _post(connection: Connection, path: str, body: bytes, token: str | None, deadline: float) -> int:
+def _send(connection: Connection, path: str, body: bytes, token: str | None, deadline: float) -> int:
     """Send a request, GET if it has no body. Return the status of the answer."""
     headers = _NEEDS_LEADER if token is None else {**_NEEDS_LEADER, "Authorization": token}
     return connection.request("POST" if body else "GET", path, headers, body, deadline).status
-
-
-def _read(read: Callable[[Json], _T], reply: Json) -> _T:
-    try:
-        return read(reply)
-    except MALFORMED as error:
-        raise Broken(
-            "its answer is not in etcd's format; if it is not etcd, correct the endpoint",
-            sent=True,
-            has_advice=True,
-        ) from error
 
 
 def _token_in(reply: Json) -> str:
@@ -446,28 +479,3 @@ def _token_in(reply: Json) -> str:
     if not _TOKEN.fullmatch(token):
         raise ValueError("a token with characters that HTTP does not allow")
     return str(token)
-
-
-def _understood(answer: _Answer) -> Any:
-    """Return the JSON of a successful answer.
-
-    Raises:
-        Refusal: etcd refused the call.
-        Broken: A retry or another member may succeed, or this is not etcd.
-    """
-    reply = answer.json
-    if answer.status == 200 and isinstance(reply, dict) and "error" not in reply:
-        return reply
-    if isinstance(reply, dict) and ("code" in reply or "error" in reply):
-        # grpc-gateway 1 answers {error, message, code}, a stream {error: {grpc_code, message}}; 2 {code, message}.
-        inner = reply.get("error")
-        error: Mapping[str, Any] = inner if isinstance(inner, dict) else reply
-        said = str(error.get("message") or error.get("error") or f"HTTP status {answer.status}")[:_LONGEST_TEXT]
-        code = error.get("code", error.get("grpc_code", 2))
-        refusal = Refusal(int(code) if isinstance(code, int) else 2, said)
-        if refusal.is_temporary:
-            advice = f" ({refusal.advice})" if refusal.advice else ""
-            sent = refusal.remedy is Remedy.NEXT_MEMBER_UNSURE
-            raise Broken(f"etcd says: {said}{advice}", sent=sent, is_from_etcd=True, is_busy=refusal.is_busy)
-        raise refusal
-    raise broken_by_page(answer.body.decode(errors="replace"), answer.status)

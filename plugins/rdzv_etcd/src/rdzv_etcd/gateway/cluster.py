@@ -12,7 +12,7 @@ from rdzv_core.text import read_secret_file
 
 from .errors import EtcdError
 
-_SHORTEST_TRY = 0.3
+_SHORTEST_TRY = 0.3  # seconds, however many members share the time of a call
 
 
 def host_and_port(address: tuple[str, int]) -> str:
@@ -45,7 +45,8 @@ class Cluster:
     @property
     def share(self) -> float:
         """Seconds for one try on one member."""
-        return min(self.timeout, max(self.timeout / len(self.members), _SHORTEST_TRY))
+        equal_share = self.timeout / len(self.members)
+        return min(self.timeout, max(equal_share, _SHORTEST_TRY))
 
     def read_password(self) -> str:
         """Return the password, or read it from its file.
@@ -53,8 +54,10 @@ class Cluster:
         Raises:
             EtcdError: The file cannot be read.
         """
-        if self.password is not None or self.password_file is None:
-            return self.password or ""
+        if self.password is not None:
+            return self.password
+        if self.password_file is None:
+            return ""
         try:
             return read_secret_file("password_file", self.password_file)
         except ValueError as error:
@@ -78,7 +81,9 @@ class Cluster:
     def files_version(self) -> object:
         """Return a value that changes when the file of the password, a certificate or the key is renewed."""
         versions = []
-        for path in filter(None, (self.password_file, self.ca_cert, self.cert, self.cert_key)):
+        for path in (self.password_file, self.ca_cert, self.cert, self.cert_key):
+            if path is None:
+                continue
             with suppress(OSError):
                 status = path.stat()
                 versions.append((status.st_ino, status.st_size, status.st_ctime_ns))

@@ -20,10 +20,10 @@ from .errors import Broken, EtcdError
 from .messages import MALFORMED
 
 _LONGEST_WAIT = 2.0  # seconds for the other members; one that is silent does not disagree
-_WATCH = b'{"create_request":{"key":"AA=="}}'
+_WATCH = b'{"create_request":{"key":"AA=="}}'  # any key will do
 
 _agreed: dict[tuple[tuple[str, int], ...], int] = {}
-"""By members. All clients of a process share it, because ``rdzv list`` opens one for each run."""
+"""The id on which these members have agreed. A process has one table: ``rdzv list`` opens a client for each run."""
 
 
 def cluster_id_in(reply: Any) -> int:
@@ -41,24 +41,42 @@ def check_cluster_id(cluster: Cluster, member: int, found: int) -> None:
         Broken: This member has left the cluster that this process uses.
         EtcdError: The members disagree, and none has a cluster that this process has used.
     """
-    if len(cluster.members) == 1 or found in (0, known := _agreed.get(cluster.members)):
+    if len(cluster.members) == 1 or not found:  # there is nothing to compare
         return
-    own, seconds = cluster.members[member], min(cluster.share, _LONGEST_WAIT)
-    asked = {in_thread(_ask, cluster, other, monotonic() + seconds): other for other in cluster.members if other != own}
-    answers = (answer for answer in wait(asked, seconds).done if not answer.exception() and answer.result())
-    ids = {own: found} | {asked[answer]: answer.result() for answer in answers}
-    if {*ids.values()} == {found}:
+    known = _agreed.get(cluster.members)
+    if found == known:
+        return
+
+    sender = cluster.members[member]
+    ids = {sender: found} | _ask_others(cluster, sender)
+    if all(other_id == found for other_id in ids.values()):
         _agreed[cluster.members] = found
         return
+
     listed = ", ".join(f"{host_and_port(address)} is in cluster {ids[address]:x}" for address in sorted(ids))
     text = f"belong to different clusters ({listed}). Stop the wrong member, or remove it from the endpoint"
-    if known in ids.values():
+    if known in ids.values():  # a running job stays with its cluster, so the call moves on to another member
         raise Broken(f"the members {text}", sent=True, has_advice=True)
     raise EtcdError(f"The members of etcd {cluster} {text}.", permanent=True)
 
 
+def _ask_others(cluster: Cluster, sender: tuple[str, int]) -> dict[tuple[str, int], int]:
+    """Ask all other members at once. Return the ids that come in time, by address."""
+    seconds = min(cluster.share, _LONGEST_WAIT)
+    others = [address for address in cluster.members if address != sender]
+    requests = {in_thread(_ask, cluster, address, monotonic() + seconds): address for address in others}
+
+    ids = {}
+    for request in wait(requests, seconds).done:
+        if not request.exception() and request.result():
+            ids[requests[request]] = request.result()
+    return ids
+
+
 def _ask(cluster: Cluster, address: tuple[str, int], deadline: float) -> int:
-    """A watch needs no login for this: the answer has the id even if it is a refusal."""
-    with closing(Connection(Address(host=address[0], port=address[1]), cluster.ssl_context(), deadline)) as connection:
+    """Return a member's cluster id. A watch needs no login for this: the answer has the id even if it is a refusal."""
+    host, port = address
+    with closing(Connection(Address(host=host, port=port), cluster.ssl_context(), deadline)) as connection:
         connection.request("POST", "/v3beta/watch", {}, _WATCH, deadline)  # all versions have this path
-        return cluster_id_in(json.loads(connection.read_lines(deadline)[0]))
+        first_line = connection.read_lines(deadline)[0]
+        return cluster_id_in(json.loads(first_line))

@@ -13,10 +13,12 @@ from rdzv_core.kit.tls_errors import diagnose
 
 from .refusals import Remedy, look_up, remedy_by_code
 
-PASSING_STATUSES = frozenset({408, 429, 502, 503, 504})
+TEMPORARY_STATUSES = frozenset({408, 429, 502, 503, 504})
 """What a proxy answers while etcd is down or busy."""
 
-_HTTP2_SETTINGS = re.compile(rb"\0\0.\x04\0{5}", re.DOTALL)
+_HTTP2_SETTINGS = re.compile(rb"\0\0.\x04\0{5}", re.DOTALL)  # the frame with which a gRPC server begins
+_HTML_TAG = re.compile(r"<[^<>]*>")
+_LONGEST_PAGE = 4096  # characters that are looked at
 _LONGEST_QUOTE = 160
 
 
@@ -55,7 +57,7 @@ class Refusal(EtcdError):
         self.advice = known.advice if known else ""
         text = f"{self.advice}. It said: {said}" if self.advice else said
         super().__init__(text, permanent=self.remedy is Remedy.REPAIR)
-        self.is_final = self.is_too_large
+        self.is_final = self.is_too_large  # a store does not send this request again, even if etcd has answered before
 
     @property
     def is_full(self) -> bool:
@@ -131,16 +133,20 @@ def reject_grpc(start: bytes) -> None:
 
 def broken_by_page(page: str, status: int | None = None) -> Broken:
     """Describe an answer that is not from etcd's API: from its HTTP server, from a proxy, or from another program."""
-    words = " ".join(re.sub(r"<[^<>]*>", " ", page[:4096]).split())
-    sentence = words.partition(". ")[0][:_LONGEST_QUOTE].rstrip(".")
-    quote = f". It said: {sentence}" if sentence else ""
+    without_tags = _HTML_TAG.sub(" ", page[:_LONGEST_PAGE])
+    words = " ".join(without_tags.split())
+    first_sentence, _, _ = words.partition(". ")
+    excerpt = first_sentence[:_LONGEST_QUOTE].rstrip(".")
+    quote = f". It said: {excerpt}" if excerpt else ""
+
     known = look_up(words)
-    if known is not None and known.remedy is Remedy.REPAIR:
+    if known is not None and known.remedy is Remedy.REPAIR:  # etcd's HTTP server refuses in plain text
         return Broken(known.advice + quote, sent=False, permanent=True)
-    if status == http.HTTPStatus.INTERNAL_SERVER_ERROR or status in PASSING_STATUSES:
-        return Broken(f"HTTP status {status}{quote}", sent=True)
-    if status in (http.HTTPStatus.OK, http.HTTPStatus.NOT_IMPLEMENTED):
+    if status == http.HTTPStatus.INTERNAL_SERVER_ERROR or status in TEMPORARY_STATUSES:
+        return Broken(f"HTTP status {status}{quote}", sent=True)  # a proxy may have passed the request on
+    if status in (http.HTTPStatus.OK, http.HTTPStatus.NOT_IMPLEMENTED):  # what a web server answers to a POST
         return Broken(f"this is not etcd (HTTP status {status}); check the endpoint{quote}", sent=False, permanent=True)
+
     shown = "" if status is None else f" (HTTP status {status})"
     return Broken(
         f"the answer is not from etcd's API{shown}; check the endpoint and any proxy{quote}", sent=False, permanent=True
@@ -157,9 +163,12 @@ def broken_by(error: OSError, *, sent: bool, tls: bool) -> Broken:
     if isinstance(error, socket.gaierror):
         return Broken(f"the host name cannot be resolved ({error.strerror})", sent=False)
     if isinstance(error, TimeoutError):
-        return Broken(str(error) if isinstance(error, DnsTimeout) else "no answer in time", sent=sent, is_busy=True)
+        reason = str(error) if isinstance(error, DnsTimeout) else "no answer in time"
+        return Broken(reason, sent=sent, is_busy=True)
+
     reason = error.strerror or str(error) or type(error).__name__
-    if is_closed := isinstance(error, ConnectionResetError | BrokenPipeError):
+    is_closed = isinstance(error, ConnectionResetError | BrokenPipeError)
+    if is_closed:
         if isinstance(error, http.client.RemoteDisconnected):
             reason = "it closed the connection without an answer"
         # If only one end uses TLS, the other may close the connection before its answer is read.
@@ -167,4 +176,6 @@ def broken_by(error: OSError, *, sent: bool, tls: bool) -> Broken:
             reason += "; if it does not speak TLS, write http:// in place of https://"
         else:
             reason += "; if it speaks TLS, write https:// in place of http://"
-    return Broken(reason[:1].lower() + reason[1:], sent=sent, has_advice=is_closed)
+
+    reason = reason[:1].lower() + reason[1:]  # it continues a sentence
+    return Broken(reason, sent=sent, has_advice=is_closed)

@@ -18,7 +18,8 @@ def lowest_lease_id(seconds: int) -> int:
 
 def new_lease_id(seconds: int) -> int:
     """Choose the id of a new lease."""
-    return lowest_lease_id(seconds) | (secrets.randbits(_LEASE_BITS) or 1)
+    random_part = max(1, secrets.randbits(_LEASE_BITS))  # the id 0 means no lease
+    return lowest_lease_id(seconds) | random_part
 
 
 def seconds_of(lease: int) -> int:

@@ -4,7 +4,8 @@ etcd needs some 100 ms to check a password, and finishes the check even if the c
 and asked again, none would get in. So a login runs in a thread of its own, and outlives the call that started it.
 It is repeated only if the member answers other requests much faster: then it was lost.
 
-etcd also fails a login after the check if it is too busy to record it. So a node first waits until the member is calm.
+etcd also fails a login after the check if it is too busy to record it. So a node first waits until the member is
+*calm*, that is, answers fast. A *member* is one server of the cluster, here its index in the endpoint.
 """
 
 from __future__ import annotations
@@ -22,11 +23,11 @@ from rdzv_core.kit.backoff import Backoff
 from .cluster import Cluster
 from .errors import Broken, EtcdError
 
-_TIMEOUTS = 100  # a login may take as long as so many calls: 5 minutes by default, enough for 3,000 nodes
+_TIMEOUTS_PER_LOGIN = 100  # a login may take as long as so many calls: 5 minutes by default, enough for 3,000 nodes
 _CALM_SHARES = 0.35, 0.65  # of that time, a node waits for a calm member at most
 _FIRST_PAUSE = 0.1
 _LONGEST_PAUSE = 8.0
-_SLOWER = 50  # on a busy member, one request may take so many times as long as another
+_MOST_DELAY_RATIO = 50  # on a busy member, one request may take so many times as long as another
 
 
 class LoginPending(Broken):
@@ -50,6 +51,7 @@ class _Attempt:
     password: str = field(default="", repr=False)
     error: Broken | EtcdError | None = None
     retry_at: float = 0.0
+    """When the same password may be tried again after a failure."""
     began: float = 0.0
     checked_at: float = 0.0
     """When it was sent, or a caller last checked whether it is lost."""
@@ -63,13 +65,13 @@ class Login:
 
     Args:
         authenticate: Takes a member, a password and a deadline, and returns a token.
-        await_calm: Takes a member and a deadline, and waits while the member is busy.
+        wait_while_busy: Takes a member and a deadline, and waits while the member is busy.
     """
 
     def __init__(
-        self, authenticate: Callable[[int, str, float], str], await_calm: Callable[[int, float], None]
+        self, authenticate: Callable[[int, str, float], str], wait_while_busy: Callable[[int, float], None]
     ) -> None:
-        self._await_calm = await_calm
+        self._wait_while_busy = wait_while_busy
         self._authenticate = authenticate
         self._changed = threading.Condition()
         self._token: str | None = None
@@ -95,14 +97,23 @@ class Login:
             if not attempt.is_running:
                 password = cluster.read_password()
                 if password != attempt.password or monotonic() >= attempt.retry_at:
-                    arguments = (attempt, member, password, _TIMEOUTS * cluster.timeout)
-                    threading.Thread(target=self._run, args=arguments, name="rdzv-etcd-login", daemon=True).start()
-                    attempt.is_running, attempt.password, attempt.error = True, password, None
-                    attempt.checked_at = math.inf
+                    self._start(attempt, member, password, _TIMEOUTS_PER_LOGIN * cluster.timeout)
+
             self._changed.wait_for(lambda: self._token or not attempt.is_running, deadline - monotonic())
-            if self._token is None:
-                raise (attempt.error or LoginPending()).with_traceback(None)
-            return self._token
+            if self._token is not None:
+                return self._token
+            if attempt.error is None:
+                raise LoginPending
+            raise attempt.error.with_traceback(None)  # many calls raise this one error, and its traceback would grow
+
+    def _start(self, attempt: _Attempt, member: int, password: str, seconds: float) -> None:
+        """Start a login that may take so many seconds. The caller holds the lock."""
+        arguments = (attempt, member, password, seconds)
+        threading.Thread(target=self._run, args=arguments, name="rdzv-etcd-login", daemon=True).start()
+        attempt.is_running = True
+        attempt.password = password
+        attempt.error = None
+        attempt.checked_at = math.inf  # it cannot be lost before it is sent
 
     def is_running(self, member: int) -> bool:
         """Whether a login waits for this member's answer."""
@@ -118,14 +129,21 @@ class Login:
             time_read: Asks the member something else, and returns the seconds that this has taken.
         """
         with self._changed:
-            attempt, now = self._attempts[member], monotonic()
+            attempt = self._attempts[member]
+            now = monotonic()
             if not attempt.is_running or now < attempt.checked_at + pause * 2**attempt.repeats:
                 return
             attempt.checked_at = now
-        if now - attempt.began > _SLOWER * time_read():
-            with self._changed:
-                if attempt.is_running and self._attempts[member] is attempt:
-                    self._attempts[member] = _Attempt(repeats=attempt.repeats + 1)
+
+        waited = now - attempt.began
+        is_lost = waited > _MOST_DELAY_RATIO * time_read()
+        if not is_lost:
+            return
+
+        with self._changed:
+            # During the read it may have ended, or another thread may have given it up.
+            if attempt.is_running and self._attempts[member] is attempt:
+                self._attempts[member] = _Attempt(repeats=attempt.repeats + 1)
 
     def check_token(self, token: str, silence: float, time_read: Callable[[str | None], float]) -> None:
         """Drop the token if the member answers only without it.
@@ -138,8 +156,11 @@ class Login:
             time_read: Asks the member with a token or without, and returns the seconds that this has taken.
         """
         now = monotonic()
-        since = self._silent_since = self._silent_since or now - silence
-        if now - since > _SLOWER * time_read(None) and time_read(token) == math.inf:
+        since = self._silent_since or now - silence
+        self._silent_since = since
+
+        is_fast_without_token = now - since > _MOST_DELAY_RATIO * time_read(None)
+        if is_fast_without_token and time_read(token) == math.inf:
             self.forget(token)
 
     def note_answer(self, *, has_worked: bool) -> None:
@@ -152,36 +173,57 @@ class Login:
         """Drop a token that etcd refuses, or does not answer."""
         with self._changed:
             if self._token == token:
-                self._token = self._silent_since = None
+                self._token = None
+                self._silent_since = None
 
     def _run(self, attempt: _Attempt, member: int, password: str, seconds: float) -> None:
-        token, was_checked = None, True
+        """Log in, and tell the waiting calls. This is the login's thread."""
+        token = None
         error: Broken | EtcdError | None = None
+        has_reached_etcd = True
         try:
-            # Count from the last call that has worked: the job ends if the outage lasts. Not all stop waiting at once.
-            share = SystemRandom().uniform(*_CALM_SHARES)
-            self._await_calm(member, max(self._worked_at + share * seconds, monotonic() + share * seconds / 8))
+            self._wait_while_busy(member, self._latest_start(seconds))
             with self._changed:
-                attempt.began = attempt.checked_at = monotonic()
-            token = self._token or self._authenticate(member, password, monotonic() + seconds)
+                attempt.began = monotonic()
+                attempt.checked_at = attempt.began
+
+            token = self._token  # another login may have succeeded meanwhile
+            if token is None:
+                token = self._authenticate(member, password, monotonic() + seconds)
         except Broken as broken:
-            was_checked = broken.sent
-            error = Broken(
-                broken.reason,
-                sent=False,  # of the call itself
-                permanent=broken.permanent,
-                is_from_etcd=broken.is_from_etcd,
-                has_advice=broken.has_advice,
-                is_busy=broken.is_busy,
-            )
+            has_reached_etcd = broken.sent
+            error = _as_unsent(broken)
         except EtcdError as refusal:
             error = refusal
         finally:
             with self._changed:
-                attempt.is_running, attempt.error = False, error
+                attempt.is_running = False
+                attempt.error = error
                 if token is not None:
-                    self._token, attempt.retry_at, attempt.repeats = token, 0.0, 0
+                    self._token = token
+                    attempt.retry_at = 0.0
+                    attempt.repeats = 0
                     attempt.backoff.reset()
-                elif was_checked:
+                elif has_reached_etcd:  # only a login that costs etcd a check of the password needs a pause
                     attempt.retry_at = monotonic() + attempt.backoff.next()
                 self._changed.notify_all()
+
+    def _latest_start(self, seconds: float) -> float:
+        """Return until when a login that may take so many seconds waits for a calm member."""
+        # The wait is random, so that not all nodes stop waiting at once.
+        longest_wait = SystemRandom().uniform(*_CALM_SHARES) * seconds
+
+        # It counts from the last call that has worked, since a long outage ends the job. An eighth always remains.
+        return max(self._worked_at + longest_wait, monotonic() + longest_wait / 8)
+
+
+def _as_unsent(broken: Broken) -> Broken:
+    """Return the failure of a login as that of the calls that wait for it. Those were not sent in any case."""
+    return Broken(
+        broken.reason,
+        sent=False,
+        permanent=broken.permanent,
+        is_from_etcd=broken.is_from_etcd,
+        has_advice=broken.has_advice,
+        is_busy=broken.is_busy,
+    )

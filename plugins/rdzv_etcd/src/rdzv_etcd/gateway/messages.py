@@ -18,8 +18,10 @@ MALFORMED = (TypeError, ValueError, LookupError, ArithmeticError, AttributeError
 
 def prefix_end(prefix: bytes) -> bytes:
     """The first key after all keys with this prefix. If there is none: a zero byte, which means no end."""
-    kept = prefix.rstrip(b"\xff")
-    return kept[:-1] + bytes([kept[-1] + 1]) if kept else b"\0"
+    kept = prefix.rstrip(b"\xff")  # these bytes cannot be raised
+    if not kept:
+        return b"\0"
+    return kept[:-1] + bytes([kept[-1] + 1])
 
 
 def text(data: bytes) -> str:
@@ -62,6 +64,9 @@ class KeyValue:
         )
 
 
+_OPERAND_FIELDS = {"CREATE": "create_revision", "MOD": "mod_revision", "VALUE": "value", "LEASE": "lease"}
+
+
 @dataclass(frozen=True, slots=True)
 class Compare:
     """A condition on a key, or on every key of a range. Comparing the value of a missing key fails."""
@@ -74,7 +79,7 @@ class Compare:
 
     def json(self) -> Json:
         """Return the gateway's JSON."""
-        field = {"CREATE": "create_revision", "MOD": "mod_revision", "VALUE": "value", "LEASE": "lease"}[self.target]
+        field = _OPERAND_FIELDS[self.target]
         operand = text(self.operand) if isinstance(self.operand, bytes) else str(self.operand)
         json = {"key": text(self.key), "target": self.target, "result": self.result, field: operand}
         if self.end:
@@ -107,9 +112,10 @@ class Range:
             range_end=text(self.end),
             keys_only=self.keys_only,
             count_only=self.count_only,
-            limit=self.limit and str(self.limit),
-            min_mod_revision=self.changed_from and str(self.changed_from),
-            **({"sort_target": "CREATE", "sort_order": "ASCEND"} if self.oldest_first else {}),
+            limit=str(self.limit) if self.limit else None,
+            min_mod_revision=str(self.changed_from) if self.changed_from else None,
+            sort_target="CREATE" if self.oldest_first else None,
+            sort_order="ASCEND" if self.oldest_first else None,
         )
 
 
@@ -154,15 +160,15 @@ class Txn:
     def json(self) -> Json:
         """Return the gateway's JSON."""
         return _without_defaults(
-            compare=[c.json() for c in self.compare],
-            success=[{_REQUEST[type(op)]: op.json()} for op in self.then],
-            failure=[{_REQUEST[type(op)]: op.json()} for op in self.otherwise],
+            compare=[comparison.json() for comparison in self.compare],
+            success=[{_REQUEST_FIELDS[type(op)]: op.json()} for op in self.then],
+            failure=[{_REQUEST_FIELDS[type(op)]: op.json()} for op in self.otherwise],
         )
 
 
 Op: TypeAlias = Range | Put | Delete | Txn
 
-_REQUEST: dict[type, str] = {
+_REQUEST_FIELDS: dict[type, str] = {
     Range: "request_range",
     Put: "request_put",
     Delete: "request_delete_range",
@@ -224,12 +230,11 @@ class TxnReply:
         succeeded = bool(json.get("succeeded", False))
         if not succeeded and not txn.compare:
             raise ValueError("a transaction without a condition cannot fail")
+
         steps = txn.then if succeeded else txn.otherwise
-        return cls(
-            succeeded=succeeded,
-            replies=tuple(_read_step(*pair) for pair in zip(steps, json.get("responses", ()), strict=True)),
-            revision=revision_in(json),
-        )
+        responses = json.get("responses", ())
+        replies = tuple(_read_step(step, response) for step, response in zip(steps, responses, strict=True))
+        return cls(succeeded=succeeded, replies=replies, revision=revision_in(json))
 
 
 def _read_step(step: Op, json: Json) -> RangeReply | TxnReply | int | None:
@@ -239,7 +244,7 @@ def _read_step(step: Op, json: Json) -> RangeReply | TxnReply | int | None:
         return TxnReply.read(step, json["response_txn"])
     if isinstance(step, Delete):
         return number(json["response_delete_range"].get("deleted", 0))
-    return None
+    return None  # a Put has no result
 
 
 def revision_in(json: Json) -> int:

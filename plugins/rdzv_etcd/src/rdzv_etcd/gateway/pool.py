@@ -1,4 +1,9 @@
-"""The connections and watches of one client, and the member that it uses."""
+"""The connections and watches of one client, and the member that it uses.
+
+A *member* is one server of the cluster, here its index in the endpoint. A watch is *suspect* after another connection
+to the only member has broken: a firewall may have cut that of the watch too, and a watch would never notice. It is
+replaced as soon as the member answers again.
+"""
 
 from __future__ import annotations
 
@@ -29,9 +34,9 @@ class Pool:
         self._changed = threading.Condition()
         self._connections = [http.Pool(partial(self._dial, member), patience) for member in range(len(cluster.members))]
         self._watches: set[Watch] = set()
-        self._doubted: set[Watch] = set()
+        self._suspect_watches: set[Watch] = set()
         self._losses = 0  # dead connections, at the last answer
-        self._left: set[int] = set()  # members that have failed since the last answer
+        self._failed_members: set[int] = set()  # members that have failed since the last answer
         self._context: ssl.SSLContext | None = None
         self._files_version: object = None
 
@@ -43,8 +48,13 @@ class Pool:
             raise broken_by(error, sent=False, tls=self._cluster.tls) from error
 
     def _dial(self, member: int, deadline: float) -> http.Connection:
-        if self._cluster.tls and (version := self._cluster.files_version()) != self._files_version:
-            self._context, self._files_version = self._cluster.ssl_context(), version
+        """Open a connection. It uses certificates that were renewed since the last one."""
+        if self._cluster.tls:
+            version = self._cluster.files_version()
+            if version != self._files_version:
+                self._context = self._cluster.ssl_context()
+                self._files_version = version
+
         host, port = self._cluster.members[member]
         return http.Connection(Address(host=host, port=port), self._context, deadline, patience=self._patience)
 
@@ -57,7 +67,7 @@ class Pool:
                 yield connection
         except OSError as error:
             raise broken_by(error, sent=connection is not None, tls=self._cluster.tls) from error
-        if member != self.member:
+        if member != self.member:  # the client has moved on meanwhile
             self._connections[member].close_idle()
 
     def add_watch(self, watch: Watch) -> None:
@@ -81,32 +91,41 @@ class Pool:
         """After a failed call: use another member, and end the watches on this one.
 
         The only member keeps its watches, since new ones would add to an overload. If it is busy, it keeps all its
-        connections. But if one has broken, a firewall may have cut those of the watches too: they are doubted.
+        connections.
         """
-        if broken.is_busy and len(self._cluster.members) == 1:
+        is_only_member = len(self._cluster.members) == 1
+        if is_only_member and broken.is_busy:
             return
+
         with self._changed:
-            self._left.add(member)
-            if self.member == member:
+            self._failed_members.add(member)
+            if self.member == member:  # otherwise another thread has moved on already
                 self.member = (member + 1) % len(self._cluster.members)
                 self._connections[member].close_idle()
-            for watch in (watch for watch in self._watches if watch.member == member):
-                if len(self._cluster.members) > 1:
+
+            watches = [watch for watch in self._watches if watch.member == member]
+            if not is_only_member:
+                for watch in watches:
                     watch.end()
-                elif broken.sent:
-                    self._doubted.add(watch)
+            elif broken.sent:  # an open connection has broken
+                self._suspect_watches.update(watches)
 
     def note_answer(self, member: int) -> None:
-        """Cancel the late requests on other members, and end the doubted watches. Their readers open new ones."""
+        """Cancel the late requests on other members, and end the suspect watches. Their readers open new ones."""
         with self._changed:
-            while self._left:
-                if (other := self._left.pop()) != member:
-                    self._connections[other].close_late()
-            if self._losses != (losses := sum(connections.losses for connections in self._connections)):
+            while self._failed_members:
+                failed = self._failed_members.pop()
+                if failed != member:
+                    self._connections[failed].close_late()
+
+            losses = sum(connections.losses for connections in self._connections)
+            if losses != self._losses:  # a connection was found dead since the last answer
                 self._losses = losses
-                self._doubted |= {watch for watch in self._watches if len(self._cluster.members) == 1}
-            while self._doubted:
-                self._doubted.pop().end()
+                if len(self._cluster.members) == 1:
+                    self._suspect_watches |= self._watches
+
+            while self._suspect_watches:
+                self._suspect_watches.pop().end()
 
     def pause(self, seconds: float) -> None:
         """Wait, but return early when the pool is closed."""

@@ -29,6 +29,7 @@ class Known(NamedTuple):
     """One refusal."""
 
     words: str
+    """A part of etcd's message."""
     since: str
     """The first version of etcd that says this, from 3.3 on."""
     remedy: Remedy
@@ -114,8 +115,11 @@ REFUSALS = (
     ),
 )
 
-_PERMISSION_DENIED, _UNAUTHENTICATED = 7, 16
-_REJECTED = frozenset({3, 5, 6, 9, 11, 12})  # gRPC's codes for a call that was not carried out
+# gRPC's status codes
+_PERMISSION_DENIED = 7
+_UNAUTHENTICATED = 16
+_REJECTED = frozenset({3, 5, 6, 9, 11, 12})
+"""Nothing was done: invalid argument, not found, exists, failed precondition, out of range, unimplemented."""
 
 
 def look_up(said: str) -> Known | None:

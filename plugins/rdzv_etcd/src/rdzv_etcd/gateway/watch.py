@@ -38,10 +38,10 @@ class Watch:
             Broken: The connection was lost.
         """
         try:
-            while (line := self._line(deadline)) is not None:
+            while (line := self._read_line(deadline)) is not None:
                 if _result_in(line).get("created"):
                     return
-                if monotonic() > deadline:
+                if monotonic() > deadline:  # other lines must not keep this call alive
                     break
             raise Broken("no answer in time", sent=False)
         except WatchEnded as ended:
@@ -60,19 +60,19 @@ class Watch:
             return ()
         try:
             with self._reading:
-                return self._next(monotonic() + timeout)
+                return self._read_changes(monotonic() + timeout)
         finally:
-            if self._ended:
+            if self._ended:  # end() leaves the closing to a thread that reads
                 self.connection.close()
 
-    def _next(self, deadline: float) -> tuple[Change, ...]:
-        while (line := self._line(deadline)) is not None:
+    def _read_changes(self, deadline: float) -> tuple[Change, ...]:
+        while (line := self._read_line(deadline)) is not None:
             result = _result_in(line)
             try:
                 changes = tuple(Change.read(event) for event in result.get("events", ()))
             except MALFORMED as error:
                 raise WatchEnded("the stream is not that of a watch") from error
-            if changes or monotonic() > deadline:
+            if changes or monotonic() > deadline:  # messages without events must not keep this call alive
                 return changes
         return ()
 
@@ -88,7 +88,8 @@ class Watch:
         """Close the connection."""
         self.connection.close()
 
-    def _line(self, deadline: float) -> bytearray | None:
+    def _read_line(self, deadline: float) -> bytearray | None:
+        """Return the next line that is not blank; None at the deadline."""
         while not self._lines:
             try:
                 lines = self.connection.read_lines(deadline, _is_whole)
@@ -113,13 +114,18 @@ def _result_in(line: bytearray) -> dict[str, Any]:
         message = None
     if not isinstance(message, dict):
         raise WatchEnded("the stream is not JSON")
-    error, result = message.get("error"), message.get("result")
+
+    error = message.get("error")
     if error is not None:
         said = error.get("message", "") if isinstance(error, dict) else str(error)
         raise WatchEnded(said or "the member ended the stream")
+
+    result = message.get("result")
     if not isinstance(result, dict):
         return {}
+
     if result.get("canceled"):
+        # A new watch helps after a compaction, which comes without a reason. It does not if a right was revoked.
         refusal = Refusal(_CANCELLED, str(result.get("cancel_reason", "")))
         if not refusal.is_temporary:
             raise refusal

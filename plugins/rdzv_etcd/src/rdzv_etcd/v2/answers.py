@@ -1,7 +1,7 @@
 """Gives each answer to python-etcd one deadline and a largest size.
 
-urllib3 waits anew for each piece of an answer, keeps all that comes, and unpacks it. Import this module inside
-functions only, since it imports urllib3.
+urllib3 waits anew for each piece of an answer, keeps all that comes, and unpacks it. It has no setting against that,
+so this module replaces the class of its answers. Import it inside functions only, since it imports urllib3.
 """
 
 from __future__ import annotations
@@ -16,10 +16,10 @@ from urllib3 import HTTPConnectionPool, HTTPSConnectionPool
 
 from rdzv_core.kit.dialling import LARGEST_ANSWER, time_left
 
-from ..gateway.errors import PASSING_STATUSES, reject_grpc
+from ..gateway.errors import TEMPORARY_STATUSES, reject_grpc
 
 
-class _Received(io.RawIOBase):
+class _LimitedReader(io.RawIOBase):
     """What arrives on a connection within the connection's timeout."""
 
     def __init__(self, connection: socket.socket) -> None:
@@ -27,7 +27,7 @@ class _Received(io.RawIOBase):
         self._file = connection.makefile("rb")  # while it is open, so is the connection
         timeout = connection.gettimeout()
         self._deadline = None if timeout is None else monotonic() + timeout
-        self._left = LARGEST_ANSWER
+        self._bytes_left = LARGEST_ANSWER
 
     def readable(self) -> bool:
         return True
@@ -36,10 +36,12 @@ class _Received(io.RawIOBase):
         if self._deadline is not None:
             self._connection.settimeout(time_left(self._deadline))
         count = self._connection.recv_into(buffer)
-        if self._left == LARGEST_ANSWER:
+        is_first_piece = self._bytes_left == LARGEST_ANSWER
+        if is_first_piece:
             reject_grpc(bytes(buffer[:count]))
-        self._left -= count
-        if self._left < 0:
+
+        self._bytes_left -= count
+        if self._bytes_left < 0:
             raise OSError(f"its answer is too large (more than {LARGEST_ANSWER} bytes)")
         if self._deadline is not None and monotonic() > self._deadline:
             raise TimeoutError
@@ -50,7 +52,7 @@ class _Received(io.RawIOBase):
         super().close()
 
 
-class _File(io.BufferedReader):
+class _LimitedBuffer(io.BufferedReader):
     def read(self, size: int | None = -1, /) -> bytes:
         """Do not reserve more memory than an answer may have."""
         return super().read(size if size is None else min(size, LARGEST_ANSWER + 1))
@@ -60,20 +62,21 @@ class _Answer(http.client.HTTPResponse):
     def __init__(self, sock: socket.socket, *args: Any, **kwargs: Any) -> None:
         super().__init__(sock, *args, **kwargs)
         self.fp.close()
-        self.fp = _File(_Received(sock))
+        self.fp = _LimitedBuffer(_LimitedReader(sock))
 
     def begin(self) -> None:
         """Read the head. The body is not unpacked: a few bytes could become gigabytes."""
         super().begin()
-        if self.status in PASSING_STATUSES:  # python-etcd would drop the status
+        if self.status in TEMPORARY_STATUSES:  # python-etcd would drop the status
             raise ConnectionError(f"it answers with HTTP status {self.status} ({self.reason})")
         del self.headers["Content-Encoding"]
 
 
-def _limited(pool: Any) -> Any:
+def _with_limits(pool: Any) -> Any:
+    """Return a subclass of urllib3's pool whose connections read an ``_Answer``."""
     connection = type("Connection", (pool.ConnectionCls,), {"response_class": _Answer})
     return type("Pool", (pool,), {"ConnectionCls": connection})
 
 
-POOLS = {"http": _limited(HTTPConnectionPool), "https": _limited(HTTPSConnectionPool)}
+POOLS = {"http": _with_limits(HTTPConnectionPool), "https": _with_limits(HTTPSConnectionPool)}
 """Pools of connections for urllib3, by scheme."""

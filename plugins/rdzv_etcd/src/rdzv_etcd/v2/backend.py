@@ -6,6 +6,12 @@ read and a write, the call starts again. TTLs are whole seconds, rounded up.
 
 Use v3 if you can. With v2 a round takes more requests, and withdraw and forget are not atomic. Empty directories of a
 run remain until :meth:`EtcdRendezvousBackend.forget`, because etcd 3.5 cannot renew the TTL of a directory.
+
+The *register* is the one value of a run that all nodes share. It holds the leader's latest decision, and is written by
+compare-and-set; its *token* is that random word. *Pages* list the members of a round, and a *group* is the pages of one
+round. A *record* is the value that a node writes about itself. It expires unless the node sends keep-alives, and a node
+that withdraws leaves a *tombstone* instead. *seq* grows with each of these writes, so that a late one can be ignored.
+The *roster* is the live records.
 """
 
 from __future__ import annotations
@@ -34,18 +40,21 @@ from rdzv_core.errors import RendezvousConnectionError, RendezvousStateError
 from rdzv_core.kit.forks import PerProcess
 
 from ..options import V2_OPTIONS
-from .access import Access, Refused
-from .names import RunNames, name_in
-from .news import News
+from .access import Access
+from .keys import RunNames, name_in
+from .refusals import Refused
+from .watch import DirectoryWatch
 
 DEFAULT_TTL = 7200
 """Seconds that a register stays until a leader decides; torch's default."""
 
 _MARGIN = 1.25  # TTLs are this much longer than needed, so that not every keep-alive renews them
 _WORD = re.compile(r"[A-Za-z0-9_-]{1,32}")
+# The value of a node's key: "+ <seq> <record in base64>", or "- <seq>" for a tombstone.
 _NODE = re.compile(r"(?P<sign>[+-]) (?P<seq>[0-9]{1,20}) ?(?P<record>.*)")
-_TRIES = 10
-_UNKNOWN: Any = object()
+_TRIES = 10  # of a write, if the key changes after each read
+_RENEWAL_TRIES = 3
+_NOT_REPORTED: Any = object()  # differs from each token, also from None
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -58,6 +67,7 @@ class _Node:
     index: int
     """etcd's index of its last write."""
     arrival: int
+    """etcd's index of the write that created the key."""
 
 
 class EtcdRendezvousBackend(CoordinationBackend, Unpicklable):
@@ -80,13 +90,13 @@ class EtcdRendezvousBackend(CoordinationBackend, Unpicklable):
         self._run_id = run_id
         self._names = RunNames(run_id=run_id, prefix=key_prefix or "")
         self._access = Access(client)
-        self._keep = ttl if ttl and ttl > 0 else DEFAULT_TTL
-        self._known: dict[str, _Node] = {}
+        self._run_ttl = ttl if ttl and ttl > 0 else DEFAULT_TTL
+        self._last_written: dict[str, _Node] = {}  # by node id; saves a read in each keep-alive
         self._kept_at = 0.0
         self._kept_group = ""
-        self._reported_lost: Any = _UNKNOWN
-        self._news = PerProcess(lambda: News(self._access, self._names.run))
-        self._roster_news = PerProcess(lambda: News(self._access, self._names.nodes))
+        self._token_reported_lost: Any = _NOT_REPORTED
+        self._run_watch = PerProcess(lambda: DirectoryWatch(self._access, self._names.run))
+        self._roster_watch = PerProcess(lambda: DirectoryWatch(self._access, self._names.nodes))
 
     def __repr__(self) -> str:
         return f"<EtcdRendezvousBackend run {self._run_id!r} at {self._access.where}>"
@@ -99,54 +109,68 @@ class EtcdRendezvousBackend(CoordinationBackend, Unpicklable):
         return None if found is None else self._register_in(found)
 
     def _register_in(self, found: Any) -> tuple[bytes, Token]:
+        """Return the bytes and the token in the register's key, whose value is ``<word> <state in base64>``."""
         word, blank, state = (found.value or "").partition(" ")
         if not blank or not _WORD.fullmatch(word):
-            raise self._foreign(found)
-        return self._decoded(found, state), word
+            raise self._foreign_key_error(found)
+        return self._decode(found, state), word
 
     def set_state(self, state: bytes, token: Token | None = None) -> tuple[bytes, Token, bool] | None:
         """Write the register if its token is ``token``. Two requests; one if it must be empty."""
         what = "write the register"
         word = secrets.token_urlsafe(9)
         value = f"{word} {b64encode(bytes(state)).decode()}"
+
+        # etcd cannot compare a part of a value. So compare the token here, and write only if the key stays as it is.
         condition: dict[str, Any] = {"prevExist": False}
         if token is not None:
             found = self._access.read(what, self._names.register)
             if found is None:
                 return None
-            held = self._register_in(found)
-            if held[1] != token:
-                return *held, False
+            current_state, current_token = self._register_in(found)
+            if current_token != token:
+                return current_state, current_token, False
             condition = {"prevIndex": found.modifiedIndex, "prevValue": found.value}
+
         try:
-            self._access.write(what, self._names.register, value, self._keep, **condition)
+            self._access.write(what, self._names.register, value, self._run_ttl, **condition)
         except Refused as refused:
-            present = self.get_state()
-            if present is not None and present[1] == word:
-                return *present, True  # the answer to our first try was lost
-            if refused.unsure:
-                raise RendezvousConnectionError(
-                    f"etcd did not answer a write to the register of run {self._run_id!r}, and now the register holds "
-                    "another write or none. Ours may have been applied before that: read again before you retry.",
-                    maybe_applied=True,
-                    run_id=self._run_id,
-                    backend=self.name,
-                ) from refused
-            return None if present is None else (*present, False)
+            return self._outcome_of_refused_write(word, refused)
         return bytes(state), word, True
+
+    def _outcome_of_refused_write(self, word: str, refused: Refused) -> tuple[bytes, Token, bool] | None:
+        """Read the register to find out whose write has won. Return the result of :meth:`set_state`."""
+        current = self.get_state()
+        if current is not None and current[1] == word:
+            return *current, True  # the answer to our first try was lost
+        if refused.unsure:
+            raise RendezvousConnectionError(
+                f"etcd did not answer a write to the register of run {self._run_id!r}, and now the register holds "
+                "another write or none. Ours may have been applied before that: read again before you retry.",
+                maybe_applied=True,
+                run_id=self._run_id,
+                backend=self.name,
+            ) from refused
+        return None if current is None else (*current, False)
 
     def wait_state(self, token: Token | None, timeout: float) -> tuple[bytes, Token] | None:
         """Block until the register's token differs. One request per change, and one every 30 s."""
-        end = monotonic() + timeout
-        while not self._news.get().is_closed:
-            mark = self._news.get().mark()
-            held = self.get_state()
-            present = None if held is None else held[1]
-            if present != token and (held is not None or self._reported_lost != token):
-                # Report a lost register once; the next call waits for the next write.
-                self._reported_lost = token if held is None else _UNKNOWN
-                return held
-            if self._news.get().take_lost_leader() or not self._news.get().wait(mark, end - monotonic()):
+        deadline = monotonic() + timeout
+        watch = self._run_watch.get()
+        while not watch.is_closed:
+            mark = watch.mark()  # before the read, so that no change is missed
+            current = self.get_state()
+            current_token = None if current is None else current[1]
+
+            # Report a lost register once; the next call waits for the next write.
+            is_reported_loss = current is None and self._token_reported_lost == token
+            if current_token != token and not is_reported_loss:
+                self._token_reported_lost = token if current is None else _NOT_REPORTED
+                return current
+
+            if watch.take_lost_leader():  # the caller then sends a keep-alive, which may make it the leader
+                return None
+            if not watch.wait(mark, deadline - monotonic()):
                 return None
         return None
 
@@ -162,23 +186,25 @@ class EtcdRendezvousBackend(CoordinationBackend, Unpicklable):
     def announce(self, node_id: str, seq: int, record: bytes, ttl: float, *, lead: bool = True) -> KeepAliveAnswer:
         """Store the node's record. Three requests; one more for a new node or a new leader."""
         what = "announce a node"
-        self._access.patience.ttl = ttl
+        self._access.patience.ttl = ttl  # the client must leave a dead server before the record expires
         key = self._names.node(node_id)
         value = f"+ {seq} {b64encode(bytes(record)).decode()}"
+
         for _ in range(_TRIES):
-            stored = self._node(what, key)
-            if stored is not None and (stored.seq > seq or (stored.record is None and stored.seq == seq)):
-                return self._look(node_id, False, ttl, lead=False)
-            with suppress(Refused):
+            stored = self._read_node(what, key)
+            if stored is not None and _overtakes(stored, seq):
+                return self._update_lead(node_id, ttl, known=False, lead=False)
+
+            with suppress(Refused):  # the key has changed since the read
                 if stored is not None and stored.record is None:  # a node that returns gets a new arrival number
                     self._access.delete(what, key, prevIndex=stored.index)
                     stored = None
-                written = self._access.write(what, key, value, _whole(ttl), **_unchanged(stored))
-                self._known[node_id] = self._parsed(written)
-                return self._look(node_id, True, ttl, lead=lead)
-        raise self._lost_races(what, key)
+                written = self._access.write(what, key, value, _whole_seconds(ttl), **_if_unchanged(stored))
+                self._last_written[node_id] = self._parse_node(written)
+                return self._update_lead(node_id, ttl, known=True, lead=lead)
+        raise self._contention_error(what, key)
 
-    def _lost_races(self, what: str, key: str) -> RendezvousConnectionError:
+    def _contention_error(self, what: str, key: str) -> RendezvousConnectionError:
         return RendezvousConnectionError(
             f"Could not {what} at etcd {self._access.where}: the key '{key}' changed before each of {_TRIES} writes. "
             "Check whether another program writes to it.",
@@ -191,90 +217,104 @@ class EtcdRendezvousBackend(CoordinationBackend, Unpicklable):
     ) -> KeepAliveAnswer:
         """Renew the node's record, and its lead. Two requests, three for the leader."""
         known = self._renew(node_id, seq, ttl)
-        answer = self._look(node_id, known, ttl, lead=lead)
+        answer = self._update_lead(node_id, ttl, known=known, lead=lead)
         if answer.leads and keep > 0:
             self._keep_run(keep, group)
         return answer
 
     def _renew(self, node_id: str, seq: int, ttl: float) -> bool:
+        """Renew the node's record. False if there is none with this seq."""
         what = "send a keep-alive"
         key = self._names.node(node_id)
-        known = self._known.get(node_id)
-        for turn in range(3):
-            if turn or known is None or known.seq != seq:
-                known = self._node(what, key)
-            if known is None or known.record is None or known.seq != seq:
-                self._known.pop(node_id, None)
+        node = self._last_written.get(node_id)
+        for _ in range(_RENEWAL_TRIES):
+            if node is None or node.seq != seq:
+                node = self._read_node(what, key)
+            if node is None or node.record is None or node.seq != seq:
+                self._last_written.pop(node_id, None)
                 return False
+
             try:
-                written = self._access.write(what, key, None, _whole(ttl), refresh=True, prevIndex=known.index)
-            except Refused:
+                written = self._access.write(what, key, None, _whole_seconds(ttl), refresh=True, prevIndex=node.index)
+            except Refused:  # the key has changed, perhaps by our own renewal whose answer was lost: read it again
+                node = None
                 continue
-            self._known[node_id] = self._parsed(written)
+            self._last_written[node_id] = self._parse_node(written)
             return True
         return False
 
-    def _look(self, node_id: str, known: bool, ttl: float, *, lead: bool) -> KeepAliveAnswer:
-        """Read the leader and the register's token. Take, keep or give up the lead."""
+    def _update_lead(self, node_id: str, ttl: float, *, known: bool, lead: bool) -> KeepAliveAnswer:
+        """Read the leader and the register's token. Take, keep or give up the lead if the node is ``known``."""
         what = "see who leads"
-        leader, register = self._leader_and_register(what)
+        leader, register = self._read_leader_and_register(what)
         if known and lead and leader is None:
             try:
-                leader = self._access.write(what, self._names.leader, node_id, _whole(ttl), prevExist=False)
-            except Refused:
-                leader, register = self._leader_and_register(what)
-        elif known and leader is not None and leader.value == node_id:
-            leader = self._hold(what, node_id, ttl, wanted=lead)
+                leader = self._access.write(what, self._names.leader, node_id, _whole_seconds(ttl), prevExist=False)
+            except Refused:  # another node was faster
+                leader, register = self._read_leader_and_register(what)
+        elif known and _is_led_by(leader, node_id):
+            leader = self._keep_or_resign(what, node_id, ttl, wanted=lead)
+
         return KeepAliveAnswer(
             known=known,
-            leads=known and leader is not None and leader.value == node_id,
-            lease_remaining=0.0 if leader is None else float(leader.ttl or 0.01),
+            leads=known and _is_led_by(leader, node_id),
+            lease_remaining=0.0 if leader is None else float(leader.ttl or 0.01),  # 0 would mean that no node leads
             token=None if register is None else self._register_in(register)[1],
         )
 
-    def _hold(self, what: str, node_id: str, ttl: float, *, wanted: bool) -> Any:
+    def _keep_or_resign(self, what: str, node_id: str, ttl: float, *, wanted: bool) -> Any:
         """Keep the lead, or give it up. Return the leader's key."""
         try:
             if wanted:
-                return self._access.write(what, self._names.leader, None, _whole(ttl), refresh=True, prevValue=node_id)
+                return self._access.write(
+                    what, self._names.leader, None, _whole_seconds(ttl), refresh=True, prevValue=node_id
+                )
             self._access.delete(what, self._names.leader, prevValue=node_id)
-        except Refused:
+        except Refused:  # our lead has expired since the read
             return self._access.read(what, self._names.leader)
         return None
 
-    def _leader_and_register(self, what: str) -> tuple[Any, Any]:
+    def _read_leader_and_register(self, what: str) -> tuple[Any, Any]:
         children = {child.key: child for child in self._access.read_all(what, self._names.run)}
         return children.get(self._names.leader), children.get(self._names.register)
 
     def withdraw(self, node_id: str, seq: int, ttl: float, *, keep: float | None = None) -> None:
         """Replace the node's record by a tombstone, and give up its lead. Three requests or four."""
         what = "withdraw a node"
-        self._known.pop(node_id, None)
+        self._last_written.pop(node_id, None)
+        if not self._write_tombstone(what, node_id, seq, ttl):
+            return
+
+        leader, _ = self._read_leader_and_register(what)
+        if _is_led_by(leader, node_id):
+            self._keep_or_resign(what, node_id, ttl, wanted=False)
+        if keep is not None:
+            self._renew_run(_whole_seconds(keep), group=None)
+
+    def _write_tombstone(self, what: str, node_id: str, seq: int, ttl: float) -> bool:
+        """Replace the node's record. False if a later call has overtaken this one."""
         key = self._names.node(node_id)
         for _ in range(_TRIES):
-            stored = self._node(what, key)
+            stored = self._read_node(what, key)
             if stored is not None and stored.seq > seq:
-                return
-            with suppress(Refused):
-                self._access.write(what, key, f"- {seq}", _whole(ttl), **_unchanged(stored))
-                break
-        else:
-            raise self._lost_races(what, key)
-        leader, _ = self._leader_and_register(what)
-        if leader is not None and leader.value == node_id:
-            self._hold(what, node_id, ttl, wanted=False)
-        if keep is not None:
-            self._renew_run(_whole(keep), None)
+                return False
+            with suppress(Refused):  # the key has changed since the read
+                self._access.write(what, key, f"- {seq}", _whole_seconds(ttl), **_if_unchanged(stored))
+                return True
+        raise self._contention_error(what, key)
 
     # -- how long things stay
 
     def _keep_run(self, keep: float, group: str) -> None:
-        spare = (_MARGIN - 1) * keep
-        if group == self._kept_group and monotonic() - self._kept_at < spare:
+        """Renew the register and the pages of ``group``, unless they stay for ``keep`` more seconds anyway."""
+        spare_seconds = (_MARGIN - 1) * keep
+        if group == self._kept_group and monotonic() - self._kept_at < spare_seconds:
             return
-        self._keep = math.ceil(keep * _MARGIN)
-        self._renew_run(self._keep, group)
-        self._kept_at, self._kept_group = monotonic(), group
+
+        self._run_ttl = math.ceil(keep * _MARGIN)
+        self._renew_run(self._run_ttl, group)
+        self._kept_at = monotonic()
+        self._kept_group = group
 
     def _renew_run(self, seconds: int, group: str | None) -> None:
         """Let the register and the pages of ``group`` (None: of all groups) expire in ``seconds``."""
@@ -289,20 +329,24 @@ class EtcdRendezvousBackend(CoordinationBackend, Unpicklable):
 
     def roster(self, seen: Hashable | None = None, timeout: float = 0.0) -> Roster | None:
         """Read the live records, all of them. While it blocks: one request per change, and one every 30 s."""
-        end = monotonic() + timeout
-        waits = seen is not None and timeout > 0
-        while not self._roster_news.get().is_closed:
-            mark = self._roster_news.get().mark() if waits else 0
+        deadline = monotonic() + timeout
+        may_wait = seen is not None and timeout > 0
+        watch = self._roster_watch.get()
+        while not watch.is_closed:
+            # Mark before the read, so that no change is missed. That starts a thread, which only a wait needs.
+            mark = watch.mark() if may_wait else 0
             roster = self._read_roster()
             if roster.version != seen:
                 return roster
-            if not waits or not self._roster_news.get().wait(mark, end - monotonic()):
+            if not may_wait or not watch.wait(mark, deadline - monotonic()):
                 return None
         return None
 
     def _read_roster(self) -> Roster:
         leaves = self._access.read_all("read the roster", self._names.nodes)
-        nodes = {name_in(leaf.key): self._parsed(leaf) for leaf in leaves}
+        nodes = {name_in(leaf.key): self._parse_node(leaf) for leaf in leaves}
+
+        # The version is a hash of the content: etcd's indexes change with each keep-alive.
         content = sorted((node.arrival, node_id, node.seq, node.record) for node_id, node in nodes.items())
         entries = [
             RosterEntry(node_id=node_id, arrival=node.arrival, record=node.record)
@@ -315,24 +359,24 @@ class EtcdRendezvousBackend(CoordinationBackend, Unpicklable):
             withdrawn=frozenset(node_id for node_id, node in nodes.items() if node.record is None),
         )
 
-    def _node(self, what: str, key: str) -> _Node | None:
+    def _read_node(self, what: str, key: str) -> _Node | None:
         found = self._access.read(what, key)
-        return None if found is None else self._parsed(found)
+        return None if found is None else self._parse_node(found)
 
-    def _parsed(self, found: Any) -> _Node:
+    def _parse_node(self, found: Any) -> _Node:
         parts = _NODE.fullmatch(found.value or "")
         if parts is None:
-            raise self._foreign(found)
-        record = self._decoded(found, parts["record"]) if parts["sign"] == "+" else None
+            raise self._foreign_key_error(found)
+        record = self._decode(found, parts["record"]) if parts["sign"] == "+" else None
         return _Node(seq=int(parts["seq"]), record=record, index=found.modifiedIndex, arrival=found.createdIndex)
 
-    def _decoded(self, found: Any, text: str) -> bytes:
+    def _decode(self, found: Any, text: str) -> bytes:
         try:
             return b64decode(text, validate=True)
         except ValueError:
-            raise self._foreign(found) from None
+            raise self._foreign_key_error(found) from None
 
-    def _foreign(self, found: Any) -> RendezvousStateError:
+    def _foreign_key_error(self, found: Any) -> RendezvousStateError:
         return RendezvousStateError(
             f"The key '{found.key}' of run {self._run_id!r} at etcd {self._access.where} was not written by "
             "rdzv-etcd. Delete it, or choose another run id or key_prefix.",
@@ -344,16 +388,16 @@ class EtcdRendezvousBackend(CoordinationBackend, Unpicklable):
 
     def publish(self, group: str, pages: Sequence[bytes], keep: float) -> None:
         """Store the pages of ``group``. One request per page."""
-        self._keep = math.ceil(keep * _MARGIN)
+        self._run_ttl = math.ceil(keep * _MARGIN)
         for index, page in enumerate(pages):
             key, value = self._names.page(group, index), b64encode(bytes(page)).decode()
             with suppress(Refused):  # it exists, and pages never change
-                self._access.write("publish pages", key, value, self._keep, prevExist=False)
+                self._access.write("publish pages", key, value, self._run_ttl, prevExist=False)
 
     def page(self, group: str, index: int) -> bytes | None:
         """Read one page. One request."""
         found = self._access.read("read a page", self._names.page(group, index))
-        return None if found is None else self._decoded(found, found.value or "")
+        return None if found is None else self._decode(found, found.value or "")
 
     def forget(self) -> None:
         """Delete all keys of the run, unless nodes are alive. Two requests, so not atomic."""
@@ -362,20 +406,32 @@ class EtcdRendezvousBackend(CoordinationBackend, Unpicklable):
             raise live_run_error(alive, run_id=self._run_id, backend=self.name)
         with suppress(Refused):  # nothing exists
             self._access.delete("forget the run", self._names.all, recursive=True, dir=True)
-        self._known.clear()
+        self._last_written.clear()
 
     def close(self) -> None:
         """Wake blocked waits, which then return None, and close our own connections."""
-        self._news.get().close()
-        self._roster_news.get().close()
+        self._run_watch.get().close()
+        self._roster_watch.get().close()
         self._access.close()
 
 
-def _whole(seconds: float) -> int:
+def _overtakes(stored: _Node, seq: int) -> bool:
+    """Whether the key was written after an announce with this seq. A tombstone with the same seq counts as later."""
+    if stored.record is None:
+        return stored.seq >= seq
+    return stored.seq > seq
+
+
+def _is_led_by(leader: Any, node_id: str) -> bool:
+    """Whether the leader's key, which may be None, names this node."""
+    return leader is not None and leader.value == node_id
+
+
+def _whole_seconds(seconds: float) -> int:
     """Round up to whole seconds."""
     return max(1, math.ceil(seconds))
 
 
-def _unchanged(stored: _Node | None) -> dict[str, Any]:
+def _if_unchanged(stored: _Node | None) -> dict[str, Any]:
     """The condition that the key of a node is still as it was read."""
     return {"prevExist": False} if stored is None else {"prevIndex": stored.index}

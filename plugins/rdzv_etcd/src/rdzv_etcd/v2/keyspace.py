@@ -1,4 +1,8 @@
-"""The keys of an ``EtcdStore``, with the v2 API."""
+"""The keys of an ``EtcdStore``, with the v2 API.
+
+A random word precedes each stored value, so that a client whose answer was lost recognizes its own write. A key's
+*version* is etcd's index of its last write, and a *mark* is etcd's index at a read. A queue is a directory.
+"""
 
 from __future__ import annotations
 
@@ -10,9 +14,10 @@ from typing import Any
 
 from rdzv_core.errors import RendezvousConnectionError
 
-from ..keyspace import WORD, Overtaken, QueueHead
-from .access import Access, Refused, checked
-from .names import encode, name_in
+from ..keyspace import WORD_BYTES, Overtaken, QueueHead
+from .access import Access, checked, index_in
+from .keys import encode, name_in
+from .refusals import Refused
 
 _LONGEST_WAIT = 3.0  # seconds; only a read shows that a member is cut off
 _PAUSE = 0.05
@@ -51,28 +56,32 @@ class V2Keyspace:
             try:
                 found = client.read(self._key(key), quorum=True)
             except etcd.EtcdKeyNotFound as absent:
-                return None, 0, int((absent.payload or {}).get("index", 0))
-            return b64decode(found.value or "")[WORD:], found.modifiedIndex, found.etcd_index
+                return None, 0, index_in(absent)
+            value = b64decode(found.value or "")[WORD_BYTES:]
+            return value, found.modifiedIndex, found.etcd_index
 
         return self._access.call("read a key", read)
 
     def write(self, pairs: Mapping[str, bytes]) -> None:
         """See :class:`rdzv_etcd.keyspace.Keyspace`."""
         for key, value in pairs.items():
-            text = b64encode(secrets.token_bytes(WORD) + value).decode()
+            text = b64encode(secrets.token_bytes(WORD_BYTES) + value).decode()
             self._access.write("set a key", self._key(key), text, self._seconds)
 
     def swap(self, key: str, value: bytes, version: int) -> bool:
         """See :class:`rdzv_etcd.keyspace.Keyspace`."""
-        text = b64encode(secrets.token_bytes(WORD) + value).decode()
+        text = b64encode(secrets.token_bytes(WORD_BYTES) + value).decode()
         condition: dict[str, Any] = {"prevIndex": version} if version else {"prevExist": False}
         try:
             self._access.write("change a key", self._key(key), text, self._seconds, **condition)
         except Refused as refused:
-            held = self._access.read("change a key", self._key(key))
-            if held is not None and held.value == text:
+            current = self._access.read("change a key", self._key(key))
+            if current is not None and current.value == text:
                 return True  # the answer to our first try was lost
-            if refused.unsure and (held is None or held.modifiedIndex != version):
+
+            # If an answer was lost, our value may have been there before the present one.
+            has_changed = current is None or current.modifiedIndex != version
+            if refused.unsure and has_changed:
                 raise Overtaken from refused
             return False
         return True
@@ -82,7 +91,7 @@ class V2Keyspace:
         try:
             self._access.delete("delete a key", self._key(key))
         except Refused as refused:
-            return refused.unsure
+            return refused.unsure  # a try whose answer was lost may have deleted it
         return True
 
     def names(self) -> list[str]:
@@ -105,7 +114,8 @@ class V2Keyspace:
             try:
                 found = checked(client.read(self._queue(queue), quorum=True))
             except etcd.EtcdKeyNotFound as absent:
-                return QueueHead(0, int((absent.payload or {}).get("index", 0)))
+                return QueueHead(0, index_in(absent))
+
             values = [leaf for leaf in found.leaves if not leaf.dir]
             if not values:
                 return QueueHead(0, found.etcd_index)
@@ -120,7 +130,7 @@ class V2Keyspace:
             self._access.call(
                 "pop from a queue", lambda client: client.delete(head.name), writes=True, repeatable=False
             )
-        except Refused:
+        except Refused:  # another client was faster
             return False
         return True
 

@@ -1,4 +1,8 @@
-"""Imports python-etcd, the client library of the v2 API, on first use."""
+"""Imports python-etcd, the client library of the v2 API, on first use, and sets its clients up.
+
+All that we do with the inner parts of python-etcd is here. It has no public way to turn its retries off, to take
+renewed certificates, to drop its connections, or to set the timeout of a write.
+"""
 
 from __future__ import annotations
 
@@ -6,6 +10,9 @@ from importlib import import_module
 from typing import Any
 
 from rdzv_core.errors import RendezvousConnectionError
+
+from ..gateway.cluster import Cluster
+from ..gateway.errors import EtcdError
 
 
 def python_etcd() -> Any:
@@ -25,3 +32,75 @@ def python_etcd() -> Any:
             backend="etcd-v2",
         ) from error
     return library
+
+
+class ClusterClients(list[Any]):
+    """The clients that we made for a cluster. They get their password and certificates from its files."""
+
+    def __init__(self, cluster: Cluster) -> None:
+        self.cluster = cluster
+        self.files_version: object = None
+
+    def load_files(self) -> object:
+        """Read the files if they have changed. Return their version."""
+        version = self.cluster.files_version()
+        if version == self.files_version:
+            return version
+
+        try:
+            context = self.cluster.ssl_context()
+            password = self.cluster.read_password()
+        except EtcdError as error:
+            raise RendezvousConnectionError(str(error), permanent=True, backend="etcd-v2") from error
+
+        for client in self:
+            client.username = self.cluster.user
+            client.password = password or None
+            if context is not None:
+                client.http.connection_pool_kw["ssl_context"] = context
+                drop_connections(client)  # they have the old certificates
+        self.files_version = version
+        return version
+
+
+def clients_of(cluster: Cluster) -> list[Any]:
+    """Create one python-etcd client per member. Opens no connection.
+
+    Raises:
+        RendezvousConnectionError: python-etcd, or the file of a password or certificate, cannot be used.
+    """
+    etcd = python_etcd()
+    from urllib3.util import Retry
+
+    from .answers import POOLS
+
+    clients = ClusterClients(cluster)
+    for host, port in cluster.members:
+        client = etcd.Client(
+            host=f"[{host}]" if ":" in host else host,
+            port=port,
+            read_timeout=cluster.share,
+            protocol="https" if cluster.tls else "http",
+        )
+        client.http.pool_classes_by_scheme = POOLS
+
+        # The library must not repeat a write whose answer was lost: we could not tell that it may have been applied.
+        options = client.http.connection_pool_kw
+        options["retries"] = Retry(total=None, connect=0, read=0, status=0, other=0, redirect=2)
+        if cluster.tls:
+            options["cert_reqs"] = "CERT_REQUIRED"
+            options["assert_hostname"] = None if cluster.check_hostname else False  # None is urllib3's usual check
+        clients.append(client)
+
+    clients.load_files()
+    return clients
+
+
+def drop_connections(client: Any) -> None:
+    """Close the idle connections of a client."""
+    client.http.clear()
+
+
+def set_timeout(client: Any, seconds: float) -> None:
+    """Set the timeout of the client's next calls. Only its reads take one as an argument."""
+    client._read_timeout = seconds

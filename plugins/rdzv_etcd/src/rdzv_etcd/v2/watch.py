@@ -1,7 +1,7 @@
 """Watches a directory in one thread, for all calls that wait.
 
 The v2 API returns one event per request, and python-etcd cannot interrupt a request. So one thread requests event after
-event, and the calls wait for that thread.
+event, and the calls wait for that thread. etcd's *index* counts all its writes, and says where a watch continues.
 """
 
 from __future__ import annotations
@@ -13,13 +13,14 @@ from typing import Any
 
 from rdzv_core.errors import RendezvousConnectionError
 
-from .access import Access, checked
+from .access import Access, checked, index_in
 
-_LONGEST_ASK = 30.0
-_PAUSE = 0.5
+_LONGEST_REQUEST = 30.0  # seconds; then a new one replaces a connection that a firewall may have dropped
+_PAUSE = 0.5  # seconds after a failed request
+_DELETIONS = ("delete", "expire", "compareAndDelete")
 
 
-class News:
+class DirectoryWatch:
     """Counts the events in a directory. The thread starts at the first :meth:`mark`."""
 
     def __init__(self, access: Access, directory: str) -> None:
@@ -27,7 +28,7 @@ class News:
         self._directory = directory
         self.is_closed = False
         self._changed = threading.Condition()
-        self._listens = False
+        self._is_listening = False
         self._count = 0
         self._has_lost_leader = False
 
@@ -38,9 +39,9 @@ class News:
             RendezvousConnectionError: The directory cannot be watched.
         """
         with self._changed:
-            if not self._listens and not self.is_closed:
-                index = self._present_index()
-                self._listens = True
+            if not self._is_listening and not self.is_closed:
+                index = self._read_index()
+                self._is_listening = True
                 threading.Thread(target=self._listen, args=(index,), name="rdzv-etcd-v2", daemon=True).start()
             return self._count
 
@@ -62,51 +63,52 @@ class News:
             self.is_closed = True
             self._changed.notify_all()
 
-    def _present_index(self) -> int:
+    def _read_index(self) -> int:
         import etcd
 
         def read(client: Any) -> int:
             try:
                 return int(client.read(self._directory).etcd_index)
             except etcd.EtcdKeyNotFound as absent:
-                return int((absent.payload or {}).get("index", 0))
+                return index_in(absent)
 
         return self._access.call("listen to the run", read)
 
     def _listen(self, index: int) -> None:
+        """Count the events after ``index``. If some may have been missed, count one, so that the calls read again."""
         import etcd
 
         while not self.is_closed:
             try:
-                event = self._access.call("listen to the run", partial(self._next, index + 1), blocks=True)
-            except etcd.EtcdEventIndexCleared as cleared:
-                index = int((cleared.payload or {}).get("index", index))
-                self._happened()
+                event = self._access.call("listen to the run", partial(self._request_event, index + 1), blocks=True)
+            except etcd.EtcdEventIndexCleared as cleared:  # etcd keeps only its latest events
+                index = index_in(cleared, default=index)
+                self._count_event()
             except RendezvousConnectionError:
                 with self._changed:
                     self._changed.wait_for(lambda: self.is_closed, _PAUSE)
                 with suppress(RendezvousConnectionError):
-                    index = self._present_index()
-                self._happened()
+                    index = self._read_index()
+                self._count_event()
             else:
                 if event is not None:
                     index = event.modifiedIndex
-                    gone = event.action in ("delete", "expire", "compareAndDelete")
-                    self._happened(leader_lost=gone and event.key.endswith("/leader"))
+                    self._count_event(leader_lost=event.action in _DELETIONS and event.key.endswith("/leader"))
 
-    def _next(self, index: int, client: Any) -> Any:
+    def _request_event(self, index: int, client: Any) -> Any:
+        """Wait for the first event from ``index`` on; None if there is none in time."""
         import etcd
 
         if self.is_closed:  # it may have closed since the last try
             return None
         try:
             return checked(
-                client.read(self._directory, wait=True, waitIndex=index, recursive=True, timeout=_LONGEST_ASK)
+                client.read(self._directory, wait=True, waitIndex=index, recursive=True, timeout=_LONGEST_REQUEST)
             )
         except etcd.EtcdWatchTimedOut:
             return None
 
-    def _happened(self, *, leader_lost: bool = False) -> None:
+    def _count_event(self, *, leader_lost: bool = False) -> None:
         with self._changed:
             self._count += 1
             self._has_lost_leader |= leader_lost

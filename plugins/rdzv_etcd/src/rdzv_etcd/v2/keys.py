@@ -2,6 +2,9 @@
 
 ``<prefix>/run.<run id>/``: ``run/register``, ``run/leader``; ``nodes/<id>``; ``pages/<group>/<n>``. Text
 from users is percent-encoded with ``=`` instead of ``%``, because etcd decodes a path before it splits it.
+
+The *register* is the one value of a run that all nodes share, and *pages* list the members of a round. A *record* is
+the value that a node writes about itself, and *seq* grows with each such write.
 """
 
 from __future__ import annotations
@@ -11,12 +14,14 @@ from urllib.parse import quote, unquote
 
 def encode(text: str) -> str:
     """Encode any text as a unique name."""
-    return "." + quote(text, safe="").replace("%", "=")
+    return "." + quote(text, safe="").replace("%", "=")  # with the dot, no name is empty or hidden
 
 
 def name_in(key: str) -> str:
     """The text that the last part of a key encodes."""
-    return unquote(key.rpartition("/")[2][1:].replace("=", "%"))
+    _, _, name = key.rpartition("/")
+    without_dot = name[1:]
+    return unquote(without_dot.replace("=", "%"))
 
 
 class RunNames:
