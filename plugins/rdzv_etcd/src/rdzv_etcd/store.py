@@ -72,9 +72,9 @@ class EtcdStore(ServerStore):
     def client(self) -> Any:
         """The client of python-etcd; with several members, that of the first. A store with the v3 API has none."""
         client = self._given_client
-        if isinstance(client, Gateway):
-            raise AttributeError(f"{self!r} has no 'client': it uses the v3 API, and python-etcd knows only v2.")
-        return client[0] if isinstance(client, list) else client
+        if not isinstance(client, Gateway):
+            return client[0] if isinstance(client, list) else client
+        raise AttributeError(f"{self!r} has no 'client': it uses the v3 API, and python-etcd knows only v2.")
 
     @cached_property
     def prefix(self) -> str:
@@ -238,13 +238,13 @@ class EtcdStore(ServerStore):
                 value, mark = self._retry(partial(self._find, key, or_queue=or_queue), end - monotonic())
                 if value is not None:
                     found[key] = value
-                elif monotonic() < end:
-                    self._await_change(key, mark, end)
-                else:
+                elif monotonic() >= end:
                     # The error names all missing keys, so check those whose turn has not come.
                     not_found = [name for name in keys if name not in found]
                     missing = [name for name in not_found if name == key or not self._check_once(name)]
                     raise self._timed_out(missing, len(keys), monotonic() - began)
+                else:
+                    self._await_change(key, mark, end)
         return found
 
     def _await_change(self, key: str, mark: int, end: float, *, queue: bool = False) -> None:
