@@ -8,8 +8,8 @@ from typing import Any
 
 import torch.distributed as dist
 from msgspec.structs import replace
+from rdzv_c10d.commands import peek
 from rdzv_c10d.keys import RunKeys
-from rdzv_c10d.stores import peek
 from rdzv_c10d.values import RunState, random_word
 
 from rdzv_core.kit.servers import free_port

@@ -7,9 +7,9 @@ import sys
 from contextlib import ExitStack, closing
 
 import pytest
+from rdzv_c10d.commands import MAX_SIZE
 from rdzv_c10d.coordination import C10dCoordinationBackend
 from rdzv_c10d.hosting import EndpointSource
-from rdzv_c10d.stores import MAX_SIZE
 from rdzv_c10d.target import Target
 from rdzv_testing.proxy import FaultProxy
 from rdzv_testing.suite import Waiting, eventually

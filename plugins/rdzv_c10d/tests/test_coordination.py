@@ -10,10 +10,10 @@ from typing import Any
 import pytest
 from rdzv_c10d import C10dRendezvousBackend, connection, reader, sweeper
 from rdzv_c10d.client_socket import ClientSocket, create_with_socket
+from rdzv_c10d.commands import peek
 from rdzv_c10d.coordination import C10dCoordinationBackend
 from rdzv_c10d.keys import RunKeys
 from rdzv_c10d.source import GivenStore
-from rdzv_c10d.stores import peek
 from rdzv_c10d.values import RunState
 from rdzv_testing.suite import Waiting, eventually
 
@@ -267,7 +267,7 @@ def test_if_a_writer_dies_before_it_wakes_waiters_the_next_writer_does(open_back
     writer = open_backend()
     _, token, _ = writer.set_state(b"one")
     with monkeypatch.context() as dying:
-        dying.setattr(writer._state, "_follow_up", lambda *args: None)
+        dying.setattr(writer._state, "_wake_waiters", lambda *args: None)
         _, token, _ = writer.set_state(b"two", token)
     assert not store.check([keys.change(2)])
     writer.set_state(b"three", token)

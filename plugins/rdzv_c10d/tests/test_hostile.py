@@ -9,9 +9,9 @@ import pytest
 import torch.distributed as dist
 from hypothesis import given
 from hypothesis import strategies as st
+from rdzv_c10d.commands import peek
 from rdzv_c10d.coordination import C10dCoordinationBackend
 from rdzv_c10d.keys import RunKeys
-from rdzv_c10d.stores import peek
 
 from rdzv_core.errors import RendezvousError
 from tests.damage import damaged

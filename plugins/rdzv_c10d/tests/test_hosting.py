@@ -542,7 +542,7 @@ def test_the_server_explains_its_options(capsys):
     ],
 )
 def test_the_address_of_the_server(arguments, endpoint):
-    assert str(server._own_address(server._read(arguments))) == endpoint
+    assert str(server._own_address(server._parse_arguments(arguments))) == endpoint
 
 
 @pytest.mark.parametrize("host", ["::", "0.0.0.0", "known-to-others.invalid"])

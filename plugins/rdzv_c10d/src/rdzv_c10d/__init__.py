@@ -1,5 +1,16 @@
 """The backends ``c10d`` and ``static`` of rdzv-core: rendezvous over torch's own stores.
 
+Start with ``creators.py``, which creates the backend, and ``coordination.py``, which is the backend over a TCPStore.
+
+* The other backends: ``backend.py`` for any other store, with ``files.py`` for a FileStore; ``static.py``.
+* Settings: ``options.py``; ``target.py`` parses the endpoint.
+* What is stored: ``keys.py`` and ``values.py``. ``register.py`` reads and writes the run's state, with ``commands.py``.
+* Which nodes are alive: ``membership.py``, fed by ``reader.py``. ``sweeper.py`` deletes old keys.
+* Calls that end in time: ``connection.py`` and ``waiter.py``, on ``client_thread.py`` and ``client_socket.py``.
+* Finding the store: ``source.py``, ``hosting.py``, ``detection.py`` and ``probe.py``. ``refusals.py`` explains errors.
+* Hosting it: ``hosted.py`` in a node, ``server.py`` in a process of its own. ``merging.py`` makes one store of two.
+* ``rdzv doctor``: ``examination.py``; ``doctor.py`` is an older command for the same checks.
+
 Names are imported when they are first used, because torch imports this package in every launcher, whatever its backend.
 """
 

@@ -3,25 +3,29 @@
 A c10d store compares contents, not versions. A stale token would win again once the old bytes are back, and two nodes
 that write the same bytes would both be told that they won. So each stored value begins with a random word that is new
 with each write, and the whole value is the token.
+
+The *register* is the one value of a run that all nodes share. Its *token* tells one write of it from all others.
+The backend over a TCPStore is in :mod:`.coordination`.
 """
 
 from __future__ import annotations
 
 import secrets
-from typing import Any
+from typing import Any, cast
 
 from rdzv_core.backend import RendezvousBackend, Token, Unpicklable
 from rdzv_core.errors import RendezvousConnectionError, RendezvousStateError
 
+from .commands import check_size, compare_and_set, peek
 from .coordination import C10dCoordinationBackend
 from .keys import RunKeys
 from .options import C10D_OPTIONS
 from .source import is_cloneable
-from .stores import check_size, compare_and_set, peek
 
-_FORM = b"rdzv1 "
-_WORD = 16
-_HEAD = len(_FORM) + _WORD + 1
+# A stored value is: the format mark, the random word, a space, and the state.
+_FORMAT_MARK = b"rdzv1 "
+_WORD_LENGTH = 16
+_HEADER_LENGTH = len(_FORMAT_MARK) + _WORD_LENGTH + 1
 
 
 class C10dRendezvousBackend(RendezvousBackend, Unpicklable):
@@ -60,33 +64,41 @@ class C10dRendezvousBackend(RendezvousBackend, Unpicklable):
         try:
             stored = peek(self._store, self._key)
         except (RuntimeError, ValueError, TimeoutError) as error:
-            raise self._broken("read the register", error, maybe_applied=False) from error
-        return None if stored is None else self._read(stored)
+            raise self._connection_error("read the register", error, maybe_applied=False) from error
+        if stored is None:
+            return None
+        return self._decode(stored), stored
 
     def set_state(self, state: bytes, token: Token | None = None) -> tuple[bytes, Token, bool] | None:
         """Write the register if it still carries ``token``. One round trip."""
-        if token is not None and not (isinstance(token, bytes) and token.startswith(_FORM)):
-            held = self.get_state()  # a foreign token is a lost race
-            return None if held is None else (*held, False)
-        word = secrets.token_hex(_WORD // 2).encode()
-        value = check_size(_FORM + word + b" " + bytes(state), f"The register of run {self._run_id!r}")
-        try:
-            stored, written = compare_and_set(self._store, self._key, token, value)
-        except (RuntimeError, ValueError, TimeoutError) as error:
-            raise self._broken("write the register", error, maybe_applied=True) from error
-        return None if stored is None else (*self._read(stored), written)
+        is_own_token = isinstance(token, bytes) and token.startswith(_FORMAT_MARK)
+        if token is not None and not is_own_token:  # it cannot match, so this is a lost race
+            current = self.get_state()
+            return None if current is None else (*current, False)
 
-    def _read(self, stored: bytes) -> tuple[bytes, Token]:
-        if not stored.startswith(_FORM) or stored[_HEAD - 1 : _HEAD] != b" ":
+        word = secrets.token_hex(_WORD_LENGTH // 2).encode()
+        value = check_size(_FORMAT_MARK + word + b" " + bytes(state), f"The register of run {self._run_id!r}")
+        try:
+            stored, written = compare_and_set(self._store, self._key, cast("bytes | None", token), value)
+        except (RuntimeError, ValueError, TimeoutError) as error:
+            raise self._connection_error("write the register", error, maybe_applied=True) from error
+        if stored is None:
+            return None
+        return self._decode(stored), stored, written
+
+    def _decode(self, stored: bytes) -> bytes:
+        """Return the state in a stored value."""
+        separator = stored[_HEADER_LENGTH - 1 : _HEADER_LENGTH]
+        if not stored.startswith(_FORMAT_MARK) or separator != b" ":
             raise RendezvousStateError(
                 f"The key '{self._key}' was not written by rdzv-c10d; it begins with {stored[:16]!r}. Another program "
                 "uses this store: choose another store or run id.",
                 run_id=self._run_id,
                 backend=self.name,
             )
-        return stored[_HEAD:], stored
+        return stored[_HEADER_LENGTH:]
 
-    def _broken(self, what: str, error: Exception, *, maybe_applied: bool) -> RendezvousConnectionError:
+    def _connection_error(self, what: str, error: Exception, *, maybe_applied: bool) -> RendezvousConnectionError:
         first_line = str(error).partition("\n")[0]
         return RendezvousConnectionError(
             f"Could not {what} of run {self._run_id!r} in the {type(self._store).__name__}: {first_line}. The process "

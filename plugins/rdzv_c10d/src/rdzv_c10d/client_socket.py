@@ -49,20 +49,25 @@ class ClientSocket:
 
 def create_with_socket(create: Callable[[], Any]) -> tuple[Any, ClientSocket | None]:
     """Create a client and find its socket; None if it cannot be identified."""
-    alone = _creating.acquire(timeout=LOCK_TIMEOUT)
+    # Sockets that two threads create at once cannot be told apart. Without the lock, we do not look for one.
+    has_lock = _creating.acquire(timeout=LOCK_TIMEOUT)
     try:
-        before = _open_sockets() if alone else {}
+        before = _open_sockets() if has_lock else {}
         client = create()
-        after = _open_sockets() if alone else {}
+        after = _open_sockets() if has_lock else {}
     finally:
-        if alone:
+        if has_lock:
             _creating.release()
+
     port = innermost_store(client).port
-    new = [(fd, inode) for fd, inode in after.items() if before.get(fd) != inode and _peer_port(fd) == port]
-    if len(new) != 1:
+    new_descriptors = [descriptor for descriptor, inode in after.items() if before.get(descriptor) != inode]
+    candidates = [descriptor for descriptor in new_descriptors if _peer_port(descriptor) == port]
+    if len(candidates) != 1:  # a wrong guess would shut down a connection of somebody else
         return client, None
-    client_socket = ClientSocket(*new[0])
-    client_socket.keep_alive()
+
+    (descriptor,) = candidates
+    client_socket = ClientSocket(descriptor, inode=after[descriptor])
+    client_socket.keep_alive()  # a gateway may drop an idle connection
     return client, client_socket
 
 
@@ -78,7 +83,7 @@ def _open_sockets() -> dict[int, int]:
     found = {}
     with suppress(OSError):
         for name in os.listdir("/dev/fd"):
-            with suppress(OSError, ValueError):
+            with suppress(OSError, ValueError):  # it may have been closed since the listing
                 status = os.fstat(int(name))
                 if stat.S_ISSOCK(status.st_mode):
                     found[int(name)] = status.st_ino

@@ -43,8 +43,9 @@ class ClientThread:
         self._open_client = open_client
         self.connected: Future[None] = Future()
         self.is_blocked = False
-        self._jobs: SimpleQueue[tuple[Future[Any], Job] | None] = SimpleQueue()
-        self._stopping, self._ended = threading.Event(), threading.Event()
+        self._jobs: SimpleQueue[tuple[Future[Any], Job] | None] = SimpleQueue()  # None ends the thread
+        self._stopping = threading.Event()
+        self._ended = threading.Event()
         self._socket: ClientSocket | None = None
         self._thread = threading.Thread(target=self._run, name="rdzv-c10d", daemon=True)
         self._thread.start()
@@ -77,9 +78,10 @@ class ClientThread:
         """
         self.is_blocked = True
         try:
-            if allowed := may_block():  # asked after is_blocked is set, so that close() cannot miss it
-                client.wait([key], timeout)
-            return allowed
+            if not may_block():  # asked after is_blocked is set, so that close() cannot miss it
+                return False
+            client.wait([key], timeout)
+            return True
         finally:
             self.is_blocked = False
 
@@ -87,7 +89,7 @@ class ClientThread:
         """Queue a job. Its future fails with :class:`NotStarted` if the thread stops first."""
         future: Future[T] = Future()
         self._jobs.put((future, job))
-        if self._ended.is_set():
+        if self._ended.is_set():  # no thread is left to take it from the queue
             self._refuse_jobs()
         return future
 
@@ -118,32 +120,40 @@ class ClientThread:
     def _refuse_jobs(self) -> None:
         with suppress(Empty):
             while True:
-                if (item := self._jobs.get_nowait()) is not None:
-                    _fail(item[0], NotStarted())
+                item = self._jobs.get_nowait()
+                if item is not None:
+                    future, _job = item
+                    _fail(future, NotStarted())
 
     def _run_jobs(self) -> None:
         try:
             client, self._socket = self._open_client()
         except Exception as error:
+            # Until the thread is stopped, each job learns why there is no client.
             self.connected.set_exception(error)
             while (item := self._jobs.get()) is not None:
-                _fail(item[0], error)
+                future, _job = item
+                _fail(future, error)
             return
         self.connected.set_result(None)
+
         while (item := self._jobs.get()) is not None:
             future, job = item
             if self.is_stopping:
                 _fail(future, NotStarted())
                 return
-            try:
-                result = job(client)
-            except Exception as error:
-                _fail(future, error)
-            else:
-                with suppress(InvalidStateError):
-                    future.set_result(result)
-                del result
-            del item, future, job
+            _run_job(job, client, future)
+            del item, future, job  # an idle thread must not keep the job's objects alive
+
+
+def _run_job(job: Job, client: Any, future: Future[Any]) -> None:
+    try:
+        result = job(client)
+    except Exception as error:
+        _fail(future, error)
+    else:
+        with suppress(InvalidStateError):  # the caller cancelled it
+            future.set_result(result)
 
 
 def _fail(future: Future[Any], error: Exception) -> None:

@@ -3,6 +3,13 @@
 A node sends eight commands per round, however many nodes there are: four to announce itself, two to be woken and see
 the new register, one to read a page, and one to confirm the register. A keep-alive takes two. Only the leader reads
 more: the membership log, and the keep-alives of all nodes some times per TTL.
+
+The *register* is the one value of a run that all nodes share; :mod:`.register` stores it, with the leader's lease. Its
+*token* is new with each write. A *record* is the value that a node writes about itself, and ``seq`` numbers its
+versions. The *roster* lists the live records; it is built from a *log* of joins and departures (:mod:`.membership`).
+*Pages* hold the members of a round. ``keep`` is the lifetime of register and pages, in seconds.
+
+Each method defines a function of a torch client, and the connection runs that in the client's thread.
 """
 
 from __future__ import annotations
@@ -25,19 +32,20 @@ from rdzv_core.backend import (
     live_run_error,
 )
 from rdzv_core.errors import RendezvousConnectionError
-from rdzv_core.kit.limits import MORE_FILES, raise_file_limit
 
-from .connection import Closed, StoreConnection
-from .hosted import files_of_host
+from .commands import check_size, compare_and_set, peek
+from .connection import StoreConnection
+from .examination import examine_store
 from .keys import RunKeys
 from .options import C10D_OPTIONS
 from .reader import MembershipReader, read_many
+from .register import StateCache
 from .source import GivenStore, Source, is_cloneable
-from .state import StateCache
-from .stores import check_size, compare_and_set, peek
 from .values import LogEntry, NodeState, RunState, random_word
+from .waiter import Closed
 
 _PAGE = b"page "  # before each page, since no value may be empty
+_SHORTEST_ROSTER_WAIT = 0.01  # seconds; a check of the keep-alives may be due already
 
 
 class C10dCoordinationBackend(CoordinationBackend, Unpicklable):
@@ -77,39 +85,48 @@ class C10dCoordinationBackend(CoordinationBackend, Unpicklable):
 
     def get_state(self) -> tuple[bytes, Token] | None:
         """Read the register. One command."""
-        return _register(self._connection.call("read the register", self._state.read).valid)
+        reading = self._connection.call("read the register", self._state.read)
+        return _register_of(reading.valid)
 
     def set_state(self, state: bytes, token: Token | None = None) -> tuple[bytes, Token, bool] | None:
         """Write the register if it still carries ``token``. One command, or more if others write at the same time."""
         new_token = random_word()
 
         def edit(run: RunState) -> RunState | None:
-            return run.with_register(bytes(state), new_token) if run.token == token else None
+            if run.token != token:
+                return None
+            return run.with_register(bytes(state), new_token)
 
         run = self._connection.call("write the register", lambda client: self._state.update(client, edit), writes=True)
-        held = _register(run)
-        return None if held is None else (*held, run.token == new_token)
+        if run.token is None:
+            return None
+        return run.register, run.token, run.token == new_token
 
     def wait_state(self, token: Token | None, timeout: float) -> tuple[bytes, Token] | None:
         """Block until the register's token differs. Two commands per wake-up."""
         end = monotonic() + timeout
         run = self._connection.call("wait for the register", self._state.read).valid
-        if self._leases_given_up is None:
+        if self._leases_given_up is None:  # the first wait: what happened before it is no news
             self._leases_given_up = run.leases_given_up
-        woken = False
+
+        was_woken = False
         while run.token == token:
+            # A leader has given up its lease. Return early, so that the caller sends a keep-alive and can take it.
             if run.leases_given_up != self._leases_given_up:
                 self._leases_given_up = run.leases_given_up
                 return None
+
+            # A wake-up without a new token means that a node has left. More may follow, so poll for a while.
             key = self._keys.change(run.changes + 1)
             try:
-                read = self._state_waiter.wait(key, end - monotonic(), self._state.read, poll_first=woken)
+                reading = self._state_waiter.wait(key, end - monotonic(), self._state.read, poll_first=was_woken)
             except Closed:
                 return None
-            if read is None:
+            if reading is None:
                 return None
-            run, woken = read.valid, True
-        return _register(run)
+            run = reading.valid
+            was_woken = True
+        return _register_of(run)
 
     # --- the nodes
 
@@ -119,18 +136,19 @@ class C10dCoordinationBackend(CoordinationBackend, Unpicklable):
         self._connection.patience.ttl = ttl
 
         def announce(client: Any) -> KeepAliveAnswer:
-            number = client.add(self._keys.log, 1)
+            entry_number = client.add(self._keys.log, 1)
 
             def edit(node: NodeState | None) -> NodeState | None:
                 if node is not None and node.refuses(seq, "live"):
                     return None
-                if node is None or node.status != "live" or self._has_expired(node_id, node):
-                    return _new_node("live", seq, number, ttl, node)
-                return _new_node("live", seq, node.arrival, ttl, node)
+                # A node keeps its place in the order of arrival only as long as its record lives.
+                if node is not None and self._is_alive(node_id, node):
+                    return _new_node("live", seq, node.arrival, ttl, node)
+                return _new_node("live", seq, entry_number, ttl, node)
 
             node = self._update_node(client, node_id, edit)
-            self._write_entry(client, number, node_id, node, record)
-            return self._answer(client, node_id, node, ttl, lead=lead)
+            self._write_entry(client, entry_number, node_id, node, record)
+            return self._update_lease(client, node_id, node, ttl, lead=lead)
 
         return self._connection.call("announce a node", announce, writes=True)
 
@@ -147,13 +165,14 @@ class C10dCoordinationBackend(CoordinationBackend, Unpicklable):
         """Renew the node's record, and its lease. Two commands."""
 
         def edit(node: NodeState | None) -> NodeState | None:
-            if node is None or node.status != "live" or node.seq != seq or self._has_expired(node_id, node):
+            # Only this very record is renewed, and only while it lives. Otherwise the node must announce itself again.
+            if node is None or node.seq != seq or not self._is_alive(node_id, node):
                 return None
             return node.kept_alive(ttl)
 
         def keep_alive(client: Any) -> KeepAliveAnswer:
             node = self._update_node(client, node_id, edit)
-            return self._answer(client, node_id, node, ttl, lead=lead, keep=keep)
+            return self._update_lease(client, node_id, node, ttl, lead=lead, keep=keep)
 
         return self._connection.call("send a keep-alive", keep_alive, writes=True)
 
@@ -161,57 +180,68 @@ class C10dCoordinationBackend(CoordinationBackend, Unpicklable):
         """Mark the node as having left, and give up its lease. Four commands."""
 
         def withdraw(client: Any) -> None:
-            number = client.add(self._keys.log, 1)
+            entry_number = client.add(self._keys.log, 1)
 
-            def leave(node: NodeState | None) -> NodeState | None:
+            def edit_node(node: NodeState | None) -> NodeState | None:
                 if node is not None and node.refuses(seq, "left"):
                     return None
-                return _new_node("left", seq, number if node is None else node.arrival, ttl, node)
+                arrival = entry_number if node is None else node.arrival
+                return _new_node("left", seq, arrival, ttl, node)
 
-            node = self._update_node(client, node_id, leave)
-            self._write_entry(client, number, node_id, node)
+            node = self._update_node(client, node_id, edit_node)
+            self._write_entry(client, entry_number, node_id, node)
 
-            def edit(run: RunState) -> RunState | None:
+            def edit_run(run: RunState) -> RunState | None:
+                if node is None:  # the store has a higher seq, so this withdraw must do nothing
+                    return None
                 edited = run
-                if node is not None and run.lease is not None and run.lease.owner == node_id:
+                if run.is_led_by(node_id):
                     edited = edited.without_lease()
-                if node is not None and keep is not None and run.token is not None:
+                if keep is not None and run.token is not None:
                     edited = edited.with_keep(keep)
                 return None if edited is run else edited
 
-            self._state.update(client, edit)
+            self._state.update(client, edit_run)
 
         self._connection.call("withdraw a node", withdraw, writes=True)
-        if keep is not None:
+        if keep is not None:  # the run has ended, and the other nodes must still be able to read that
             self._source.keep_hosting(keep)
 
     def _write_entry(self, client: Any, number: int, node_id: str, node: NodeState | None, record: bytes = b"") -> None:
+        """Fill a number of the log. Without a ``node``, the entry is empty: readers wait for each number."""
         entry = LogEntry.empty() if node is None else LogEntry(node_id=node_id, node=node, record=record)
         client.set(self._keys.log_entry(number), entry.encode())
 
-    def _answer(
+    def _update_lease(
         self, client: Any, node_id: str, node: NodeState | None, ttl: float, *, lead: bool, keep: float = 0.0
     ) -> KeepAliveAnswer:
-        """Take, renew or give up the lease, and report."""
+        """Take, renew or give up the lease. ``node`` is None if the store has refused the node's record."""
 
         def edit(run: RunState) -> RunState | None:
             if node is None:
                 return None
-            holds = run.lease is not None and run.lease.owner == node_id
-            if holds and not lead:
-                return run.without_lease()
-            if not lead or not (holds or run.lease is None):
+            has_lease = run.is_led_by(node_id)
+            if not lead:
+                return run.without_lease() if has_lease else None
+            if run.lease is not None and not has_lease:
                 return None
-            led = run.with_lease(node_id, ttl, node.stamp)
-            return led.with_keep(keep) if run.token is not None and self._state.remaining_keep(run) < keep else led
+
+            # The leader also keeps register and pages from expiring.
+            edited = run.with_lease(node_id, ttl, node.stamp)
+            if run.token is not None and self._state.remaining_keep(run) < keep:
+                return edited.with_keep(keep)
+            return edited
 
         run = self._state.update(client, edit)
         return KeepAliveAnswer(
             known=node is not None,
-            leads=node is not None and run.lease is not None and run.lease.owner == node_id,
+            leads=node is not None and run.is_led_by(node_id),
             lease_remaining=0.0 if run.lease is None else self._state.remaining("lease", run.lease.ttl),
             token=run.token,
         )
+
+    def _is_alive(self, node_id: str, node: NodeState) -> bool:
+        return node.status == "live" and not self._has_expired(node_id, node)
 
     def _has_expired(self, node_id: str, node: NodeState) -> bool:
         """Whether this process sent the last keep-alive a TTL ago: the others take the node for dead, or soon will."""
@@ -236,33 +266,41 @@ class C10dCoordinationBackend(CoordinationBackend, Unpicklable):
                     self._nodes[node_id] = edited, edited.encode()
                     self._kept_alive_at[node_id] = began
                     return edited
-            elif attempt:
-                break
-            else:
+            elif attempt == 0:  # edit() has only seen the cached state, which may be stale
                 stored = peek(client, key)
-            node = None if stored is None else NodeState.decode(stored, key)
-            if stored is None or node is None:
+            else:
+                break
+
+            # Try again with what the store really holds.
+            if stored is None:
+                node = None
                 self._nodes.pop(node_id, None)
             else:
+                node = NodeState.decode(stored, key)
                 self._nodes[node_id] = node, stored
         return None
 
     def roster(self, seen: Hashable | None = None, timeout: float = 0.0) -> Roster | None:
         """Read the live nodes: one command if nothing has changed, and at times the keep-alives of all nodes."""
         end = monotonic() + timeout
+        is_leader = timeout > 0  # only the leader waits for the roster, and it is the one that deletes old keys
         try:
             while True:
-                roster, next_key, pause = self._read_roster(sweep=timeout > 0)
+                roster, next_key, until_next_check = self._read_roster(sweep=is_leader)
                 if seen is None or roster.version != seen:
                     return roster
-                left = end - monotonic()
-                if left <= 0:
+                time_left = end - monotonic()
+                if time_left <= 0:
                     return None
-                self._roster_waiter.wait(next_key, min(left, max(pause, 0.01)), lambda _: None)
+
+                # A node that dies writes no log entry. So wake up in time to read the keep-alives.
+                seconds = min(time_left, max(until_next_check, _SHORTEST_ROSTER_WAIT))
+                self._roster_waiter.wait(next_key, seconds, lambda _: None)
         except Closed:
             return None
 
     def _read_roster(self, *, sweep: bool) -> tuple[Roster, str, float]:
+        """Return the roster, the key of the next log entry, and the seconds until the keep-alives must be read."""
         leader = self._state.take_silent_leader()
         with self._reader_lock:
             reader = self._reader
@@ -288,13 +326,14 @@ class C10dCoordinationBackend(CoordinationBackend, Unpicklable):
 
         def edit(run: RunState) -> RunState | None:
             edited = run if (group, len(pages)) in run.groups else run.with_group(group, len(pages))
+            # Pages expire with the register. If that has no lifetime, they stay for ever anyway.
             if run.keep is not None and self._state.remaining_keep(run) < keep:
                 edited = edited.with_keep(keep)
             return None if edited is run else edited
 
         def publish(client: Any) -> None:
             for index, page in enumerate(stored):
-                compare_and_set(client, self._keys.page(group, index), None, page)
+                compare_and_set(client, self._keys.page(group, index), None, page)  # a page that exists stays
             self._state.update(client, edit)
 
         self._connection.call("publish the members of a round", publish, writes=True)
@@ -303,9 +342,10 @@ class C10dCoordinationBackend(CoordinationBackend, Unpicklable):
         """Read one page, or None. One command."""
 
         def read(client: Any) -> bytes | None:
+            # An expired page is still in the store. The state is read only if the cached one leaves a doubt.
             run = self._state.last_read.full
             may_be_expired = run.keep is not None and self._state.remaining_keep(run) <= 0
-            if may_be_expired and group not in dict(self._state.read(client).valid.groups):
+            if may_be_expired and not self._state.read(client).valid.has_group(group):
                 return None
             return peek(client, self._keys.page(group, index))
 
@@ -316,7 +356,7 @@ class C10dCoordinationBackend(CoordinationBackend, Unpicklable):
 
     def remember(self, entry: bytes, keep: float) -> None:  # noqa: ARG002 - the store ends with the job
         """Add an entry to the history. Two commands, and a third for the entry that it replaces."""
-        if not entry:
+        if not entry:  # no stored value may be empty
             return
         stored = check_size(bytes(entry), "An entry of the history")
 
@@ -338,18 +378,12 @@ class C10dCoordinationBackend(CoordinationBackend, Unpicklable):
 
     def _history_keys(self, client: Any) -> list[str]:
         last = int(peek(client, self._keys.history) or 0)
-        return [self._keys.history_entry(number) for number in range(max(1, last - HISTORY_LENGTH + 1), last + 1)]
+        first = max(1, last - HISTORY_LENGTH + 1)
+        return [self._keys.history_entry(number) for number in range(first, last + 1)]
 
     def examine(self, nodes: int) -> tuple[Finding, ...]:
         """Say to ``rdzv doctor`` who hosts the store, and whether this machine could serve so many nodes."""
-        text = "Another process hosts the store."
-        if self._source.hosts:
-            text = "No other node hosts the store, so this one does during the check, as it would for a job."
-        findings = [Finding(level="ok", check="server", text=text)]
-        if (limit := raise_file_limit()) < (needed := files_of_host(nodes)):
-            text = f"The host of a store for {nodes} nodes can need {needed} open files; this node's limit is {limit}."
-            findings.append(Finding(level="warning", check="files", text=text, advice=MORE_FILES))
-        return tuple(findings)
+        return examine_store(self._source, nodes)
 
     # --- the end
 
@@ -367,17 +401,16 @@ class C10dCoordinationBackend(CoordinationBackend, Unpicklable):
         self._kept_alive_at.clear()
 
     def _delete_keys(self, client: Any) -> None:
-        reader, keys = MembershipReader(self._keys), self._keys
+        reader = MembershipReader(self._keys)
         reader.read(client)
         if live := reader.membership.live:
             raise live_run_error(sorted(live), run_id=self._run_id, backend=self.name)
+
         run = self._state.read(client).full
         reader.sweeper.delete_all(client, run.changes)
-        for key in (
-            *(keys.page(group, index) for group, size in run.groups for index in range(size)),
-            *self._history_keys(client),
-            *(keys.history, keys.state),
-        ):
+
+        page_keys = [self._keys.page(group, index) for group, size in run.groups for index in range(size)]
+        for key in (*page_keys, *self._history_keys(client), self._keys.history, self._keys.state):
             client.delete_key(key)
 
     def close(self) -> None:
@@ -388,14 +421,18 @@ class C10dCoordinationBackend(CoordinationBackend, Unpicklable):
         """Write the keys that the own waiters block on. This wakes the other nodes too."""
 
         def edit(run: RunState) -> RunState | None:
-            return replace(run, changes=run.changes + 1) if self._state_waiter.is_blocked and run.write_id else None
+            # A state without a write id is not in the store. Closing must not create one.
+            if self._state_waiter.is_blocked and run.write_id:
+                return replace(run, changes=run.changes + 1)
+            return None
 
         self._state.update(client, edit)
         if self._roster_waiter.is_blocked:
-            self._write_entry(client, client.add(self._keys.log, 1), "", None)
+            entry_number = client.add(self._keys.log, 1)
+            self._write_entry(client, entry_number, node_id="", node=None)
 
 
-def _register(run: RunState) -> tuple[bytes, Token] | None:
+def _register_of(run: RunState) -> tuple[bytes, Token] | None:
     return None if run.token is None else (run.register, run.token)
 
 

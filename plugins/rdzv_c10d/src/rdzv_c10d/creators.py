@@ -1,4 +1,7 @@
-"""Creates the backend ``c10d`` and its handler from the parameters of a launcher."""
+"""Creates the backend ``c10d`` and its handler from the parameters of a launcher.
+
+A *source* opens the clients of the store, and hosts the store if this node should. A *sink* receives the node's events.
+"""
 
 from __future__ import annotations
 
@@ -45,10 +48,11 @@ def create_backend(params: RendezvousParameters) -> tuple[RendezvousBackend, Any
     """
     options = _read_options(params)
     if options["store_type"] == "file":
-        return _file_backend(params, options)
-    source = _source(params, options)
+        return _create_file_backend(params, options)
+
+    source = _create_source(params, options)
     store = connect(source, options["read_timeout"])
-    return _coordination(source, params, options), store
+    return _create_tcp_backend(source, params, options), store
 
 
 def create_handler(params: RendezvousParameters) -> RendezvousHandler:
@@ -62,26 +66,33 @@ def create_handler(params: RendezvousParameters) -> RendezvousHandler:
         RendezvousConnectionError: The file of a FileStore cannot be used.
     """
     params = copy(params)
-    is_rank_0 = str(params.config.get("rank")) == "0"  # of a command for torch's static, under RDZV_OVERRIDE
+
+    # A command for torch's static backend, sent here by RDZV_OVERRIDE, has a rank. There, rank 0 hosts the store even
+    # if its machine lacks the endpoint's address.
+    is_rank_0 = str(params.config.get("rank")) == "0"
     if is_rank_0:
         params.config = {name: value for name, value in params.config.items() if name != "rank"}
-    sinks: list[EventSink] = []
+
+    sinks: list[EventSink] = []  # they are added when the handler exists
 
     def open_backend(_: OptionValues) -> tuple[RendezvousBackend, Endpoint | None]:
         options = _read_options(params)
         if options["store_type"] == "file":
             sinks.append(partial(_ask_whether_shared, params.endpoint))
-            return _file_backend(params, options)[0], None
-        source = _source(params, options, may_be_translated=is_rank_0)
+            backend, _store = _create_file_backend(params, options)
+            return backend, None
+
+        source = _create_source(params, options, may_be_translated=is_rank_0)
         sinks.append(source.stay.note)
         if len(source.target.addresses) > 1:
             sinks.append(partial(_warn_of_halves, params))
-        if source.target.opens_localhost:
+        if source.target.opens_localhost:  # nodes on other machines cannot reach this one at a loopback address
             params.local_addr = params.local_addr or outer_address()
-        return _coordination(source, params, options), source.target.endpoint
+        return _create_tcp_backend(source, params, options), source.target.endpoint
 
-    file = params.endpoint if _read_options(params)["store_type"] == "file" else ""
-    handler: DynamicRendezvousHandler = open_handler(params, open_backend, options=C10D_OPTIONS, location=file)
+    uses_file = _read_options(params)["store_type"] == "file"
+    location = params.endpoint if uses_file else ""
+    handler: DynamicRendezvousHandler = open_handler(params, open_backend, options=C10D_OPTIONS, location=location)
     for sink in sinks:
         handler.observe(Observers(events=sink))
     return handler
@@ -95,7 +106,7 @@ def _call_timeout(options: OptionValues) -> float:
     return float(min(options["call_timeout"], options["read_timeout"]))
 
 
-def _file_backend(params: RendezvousParameters, options: OptionValues) -> tuple[C10dRendezvousBackend, Any]:
+def _create_file_backend(params: RendezvousParameters, options: OptionValues) -> tuple[C10dRendezvousBackend, Any]:
     open_timeout = min(options["read_timeout"], join_timeout_of(options))
     guarded = GuardedStore(params.endpoint, open_timeout=open_timeout, call_timeout=_call_timeout(options))
     return C10dRendezvousBackend(guarded, params.run_id), guarded.store
@@ -107,20 +118,26 @@ def _ask_whether_shared(path: str, event: Event) -> None:
         logger.warning(text, event.run_id, show(path))
 
 
-def _source(params: RendezvousParameters, options: OptionValues, *, may_be_translated: bool = False) -> EndpointSource:
+def _create_source(
+    params: RendezvousParameters, options: OptionValues, *, may_be_translated: bool = False
+) -> EndpointSource:
     import torch.distributed  # noqa: F401 - takes seconds, which would count against the timeout of the first call
 
     target = target_of(params.endpoint, params.max_nodes, options, params.local_addr)
     target = replace(target, may_be_translated=may_be_translated)
+
+    expects_other_nodes = params.max_nodes > 1
     stay = Stay(
-        for_first_node=options["last_call_timeout"] if params.max_nodes > 1 else 0.0,
+        for_first_node=options["last_call_timeout"] if expects_other_nodes else 0.0,
         for_silent_nodes=options["store_outage_timeout"],
     )
-    return EndpointSource(target, params.run_id, tls=StoreTLS(run_key(options), options["store_tls"]), stay=stay)
+    tls = StoreTLS(run_key(options), options["store_tls"])
+    return EndpointSource(target, params.run_id, tls=tls, stay=stay)
 
 
 def _warn_of_halves(params: RendezvousParameters, event: Event) -> None:
-    if isinstance(event, NodeJoining) and not event.last_round and 2 * params.min_nodes <= params.max_nodes:
+    is_first_join = isinstance(event, NodeJoining) and not event.last_round
+    if is_first_join and 2 * params.min_nodes <= params.max_nodes:
         logger.warning(
             "run '%s': the endpoint lists several hosts, and --nnodes=%d:%d allows two halves. If the network splits, "
             "each half trains as a separate job. Set the minimum to %d, or use --rdzv-backend=folder.",
@@ -131,5 +148,7 @@ def _warn_of_halves(params: RendezvousParameters, event: Event) -> None:
         )
 
 
-def _coordination(source: EndpointSource, params: RendezvousParameters, options: OptionValues) -> RendezvousBackend:
+def _create_tcp_backend(
+    source: EndpointSource, params: RendezvousParameters, options: OptionValues
+) -> RendezvousBackend:
     return C10dCoordinationBackend(source, params.run_id, call_timeout=_call_timeout(options))

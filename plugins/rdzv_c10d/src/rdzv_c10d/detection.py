@@ -45,9 +45,12 @@ class Machine:
         """Whether an interface of this machine has the address."""
         if not _can_bind(address):
             return False
-        if not all(_can_bind(other) for other in _DOCUMENTATION):
+        can_bind_anything = all(_can_bind(other) for other in _DOCUMENTATION)
+        if not can_bind_anything:
             return True
-        try:  # net.ipv4.ip_nonlocal_bind is on: any address can be bound
+
+        # net.ipv4.ip_nonlocal_bind is on, so binding proves nothing. The machine's own name decides.
+        try:
             return address in self.resolve(self.name()) or ipaddress.ip_address(address).is_loopback
         except (OSError, ValueError):
             return False
@@ -58,17 +61,24 @@ def check_host(host: str, machine: Machine) -> HostCheck:
     name = host.lower().rstrip(".")
     if name == "localhost":
         return HostCheck(may_host=True, reason=f"'{host}' is the loopback address")
+
     with suppress(ValueError):  # it is a name
         address = str(ipaddress.ip_address(host))
         if machine.owns(address):
             return HostCheck(may_host=True, reason=f"'{host}' is an address of this machine")
         return HostCheck(may_host=False, reason=f"'{host}' is not an address of this machine")
+
     if name == machine.name().lower().rstrip("."):
         return HostCheck(may_host=True, reason=f"'{host}' is the name of this machine")
+    return _check_by_dns(host, machine)
+
+
+def _check_by_dns(host: str, machine: Machine) -> HostCheck:
     try:
         addresses = machine.resolve(host)
     except OSError as error:
         return HostCheck(may_host=None, reason=f"DNS does not know '{host}' ({error.strerror or error})")
+
     for address in addresses:
         if machine.owns(address):
             return HostCheck(may_host=True, reason=f"'{host}' resolves to {address}, an address of this machine")
@@ -80,9 +90,8 @@ def check_host(host: str, machine: Machine) -> HostCheck:
 
 def _can_bind(address: str) -> bool:
     try:
-        family, kind, protocol, _, target = socket.getaddrinfo(
-            address, 0, type=socket.SOCK_DGRAM, flags=socket.AI_NUMERICHOST
-        )[0]
+        found = socket.getaddrinfo(address, 0, type=socket.SOCK_DGRAM, flags=socket.AI_NUMERICHOST)
+        family, kind, protocol, _, target = found[0]
         with socket.socket(family, kind, protocol) as probe:
             probe.bind(target)
     except OSError:

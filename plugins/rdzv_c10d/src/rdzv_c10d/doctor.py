@@ -13,6 +13,9 @@ from rdzv_core.runs import open_run
 
 __all__ = ["Finding", "examine", "main"]
 
+_ALWAYS_SHOWN = ("name", "port", "address", "access")
+"""The other checks are shown only if they fail."""
+
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Finding:
@@ -30,11 +33,12 @@ def examine(endpoint: str, *, machine: object = None, patience: float = 0.0) -> 
     Raises:
         ValueError: The endpoint is malformed.
     """
-    with open_run(endpoint, f"doctor-{secrets.token_hex(8)}", "c10d", nodes=2, hosts=True) as handler:
+    run_id = f"doctor-{secrets.token_hex(8)}"
+    with open_run(endpoint, run_id, "c10d", nodes=2, hosts=True) as handler:
         return tuple(
             Finding(what=found.check, well=found.level == "ok", seen=found.text, advice=found.advice)
             for found in diagnose(handler, 1)
-            if found.level == "failure" or found.check in ("name", "port", "address", "access")
+            if found.level == "failure" or found.check in _ALWAYS_SHOWN
         )
 
 
@@ -44,14 +48,24 @@ def main(arguments: list[str] | None = None) -> int:
     parser.add_argument("endpoint", help="HOST:PORT, or a list of them")
     parser.add_argument("--json", action="store_true", help="print JSON")
     given = parser.parse_args(arguments)
+
     try:
         findings = examine(given.endpoint)
     except ValueError as error:
         sys.stderr.write(f"{error}\n")
         return 2
-    lines = [f"{'ok  ' if one.well else 'FAIL'} {one.what}: {one.seen}\n     {one.advice}".rstrip() for one in findings]
-    sys.stdout.write((json.dumps([*map(asdict, findings)]) if given.json else "\n".join(lines)) + "\n")
-    return int(not all(one.well for one in findings))
+
+    if given.json:
+        report = json.dumps([asdict(finding) for finding in findings])
+    else:
+        report = "\n".join(_format_finding(finding) for finding in findings)
+    sys.stdout.write(f"{report}\n")
+    return 0 if all(finding.well for finding in findings) else 1
+
+
+def _format_finding(finding: Finding) -> str:
+    verdict = "ok  " if finding.well else "FAIL"
+    return f"{verdict} {finding.what}: {finding.seen}\n     {finding.advice}".rstrip()
 
 
 if __name__ == "__main__":

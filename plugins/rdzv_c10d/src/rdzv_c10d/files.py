@@ -31,7 +31,10 @@ T = TypeVar("T")
 
 _USE_FOLDER = "--rdzv-backend=folder needs no lock, and survives the loss of any node."
 
-_TURNS: PerProcess[dict[str, threading.Lock]] = PerProcess(dict)
+_LENGTH_SIZE = 4
+"""Bytes of the length before each key and each value in the file."""
+
+_LOCKS_BY_FILE: PerProcess[dict[str, threading.Lock]] = PerProcess(dict)
 """By file: the threads of a process take turns. FileStore's constructor keeps the GIL while it waits for the file's
 lock, so a thread that has that lock for a check could never release it."""
 
@@ -79,24 +82,31 @@ class GuardedStore:
             RendezvousConnectionError: The file stays locked, or cannot be used any more.
         """
         call = partial(self.store.compare_set, key, expected, new)
-        return call() if self._file is None else self._file.call(call, self._timeout, writes=expected != new)
+        if self._file is None:
+            return call()
+        is_read = expected == new  # see peek()
+        return self._file.call(call, self._timeout, writes=not is_read)
 
 
 class _File:
+    """The file of a FileStore, and the thread that makes all calls for it. Only this class knows torch's format."""
+
     def __init__(self, path: str) -> None:
         self._path = path
         self._checked = 0  # bytes
-        self._thread = PerProcess(lambda: ClientThread(lambda: (None, None)))
-        weakref.finalize(self, self._thread.get().stop).atexit = False
+        self._thread = PerProcess(_start_thread)
+        finalizer = weakref.finalize(self, self._thread.get().stop)
+        finalizer.atexit = False  # a shutdown at exit still needs the thread
 
     def call(self, function: Callable[[], T], timeout: float, *, writes: bool = False) -> T:
         """Check the file, and then call torch."""
         deadline = monotonic() + timeout
 
         def job(_: None) -> T:
-            with _TURNS.get().setdefault(os.path.realpath(self._path), threading.Lock()):
+            lock = _LOCKS_BY_FILE.get().setdefault(os.path.realpath(self._path), threading.Lock())
+            with lock:
                 self._check()
-                if monotonic() > deadline:
+                if monotonic() > deadline:  # the caller has given up, so its write must not happen now
                     raise futures.TimeoutError
                 return function()
 
@@ -141,16 +151,27 @@ class _File:
                 fcntl.flock(file, fcntl.LOCK_UN)  # a forked child may keep the file open
 
 
+def _start_thread() -> ClientThread:
+    """Return a thread for jobs that need neither a client nor a socket."""
+    return ClientThread(lambda: (None, None))
+
+
 def _skip_entries(file: BinaryIO, position: int) -> int:
+    """Check the entries from ``position`` on, and return the size of the file."""
     size = file.seek(0, os.SEEK_END)
     while position != size:
-        for shortest in (1, 0):  # a key, and its value
-            file.seek(position)
-            length = int.from_bytes(file.read(4), sys.byteorder)
-            position += 4 + length
-            if length < shortest or position > size:
-                raise EOFError
+        value_position = _skip_field(file, position, size, may_be_empty=False)  # the key
+        position = _skip_field(file, value_position, size, may_be_empty=True)
     return size
+
+
+def _skip_field(file: BinaryIO, position: int, size: int, *, may_be_empty: bool) -> int:
+    file.seek(position)
+    length = int.from_bytes(file.read(_LENGTH_SIZE), sys.byteorder)
+    end = position + _LENGTH_SIZE + length
+    if end > size or (length == 0 and not may_be_empty):
+        raise EOFError
+    return end
 
 
 def _temporary_file() -> str:

@@ -1,4 +1,8 @@
-"""A store that this process hosts: where it listens, and how long it stays."""
+"""A store that this process hosts: where it listens, and how long it stays.
+
+The store ends with the process, so a host that exits first waits for the other nodes. It watches the *roster* for that:
+the list of the live nodes, and of those that have *withdrawn*, which means that they left in an orderly way.
+"""
 
 from __future__ import annotations
 
@@ -58,11 +62,12 @@ class Stay:
         """Follow the events of the node."""
         if isinstance(event, NodeJoining):
             _own_nodes.add(event.node_id)
-            self.left_early, self.for_first_node = False, 0.0
-        elif isinstance(event, NodeDrained | JoinVetoed):
+            self.left_early = False
+            self.for_first_node = 0.0
+        elif isinstance(event, NodeDrained | JoinVetoed) or (
+            isinstance(event, NodeLeft) and event.kind in ("finish_timeout", "unfit")
+        ):
             self.left_early = True
-        elif isinstance(event, NodeLeft):
-            self.left_early |= event.kind in ("finish_timeout", "unfit")
 
 
 class HostedStore:
@@ -90,7 +95,8 @@ class HostedStore:
 
     def stop_when_unused(self) -> None:
         """Stop the store when all nodes have left. Returns at once."""
-        if self._pid == os.getpid() and not self._exiting.is_set():
+        is_forked_child = self._pid != os.getpid()
+        if not is_forked_child and not self._exiting.is_set():
             self._thread = threading.Thread(target=self._host_until_unused, name="rdzv-c10d-host", daemon=True)
             self._thread.start()
 
@@ -105,11 +111,13 @@ class HostedStore:
         """Stay while the other nodes need the store, and end the thread."""
         if os.getpid() != self._pid:
             return  # after fork(): the store belongs to the parent
+
         with suppress(BaseException):  # a signal handler raises, and ends the wait
             if self._stay.after_end > 0:
                 self._await_departures(min(self._stay.after_end, LONGEST_EXIT_DELAY))
             elif self._stay.left_early:
                 self._await_others(explain=True)
+
         self._exiting.set()
         if self._thread is not None:
             self._thread.join()
@@ -123,13 +131,17 @@ class HostedStore:
 
     def _await_others(self, *, explain: bool = False) -> None:
         """Wait until the nodes of other processes have left."""
-        deadline, last = monotonic() + self._stay.for_first_node, set[str]()
+        deadline = monotonic() + self._stay.for_first_node
+        last_others: set[str] = set()
         for roster in self._rosters():
-            if others := {entry.node_id for entry in roster.records} - _own_nodes:
-                deadline, last = monotonic() + self._stay.for_silent_nodes, others
-            elif last & roster.withdrawn or monotonic() >= deadline:
+            others = {entry.node_id for entry in roster.records} - _own_nodes
+            if others:
+                deadline = monotonic() + self._stay.for_silent_nodes
+                last_others = others
+            elif last_others & roster.withdrawn or monotonic() >= deadline:
                 return
-            if explain:
+
+            if explain:  # once, and only if the process really has to wait
                 explain = False
                 logger.warning(
                     "run '%s': this process stays until the other nodes have left, because it hosts their store. "
@@ -163,7 +175,7 @@ def host_store(
     raise_file_limit()
     listener = listen_everywhere(address.port) if everywhere else _listen(address)
     own_host, port = listener.getsockname()[:2]
-    if ip_address(own_host).is_unspecified:
+    if ip_address(own_host).is_unspecified:  # 0.0.0.0 or :: is no address to connect to
         own_host = "127.0.0.1"
     store = serve_tcp_store(
         own_host, listener, timeout=STORE_TIMEOUT, use_libuv=use_libuv, tls=tls or StoreTLS().unsecured()
@@ -181,4 +193,6 @@ def _listen(address: Address) -> socket.socket:
     except OSError as error:
         if error.errno in PORT_TAKEN:
             raise
+
+    # This machine lacks the address, so a NAT or a Service leads here. Any interface may be the right one.
     return listen_everywhere(address.port)

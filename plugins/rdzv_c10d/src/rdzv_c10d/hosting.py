@@ -7,7 +7,9 @@ as all others do. It hosts if it arrives at its own store, and otherwise closes 
 With several addresses, a node connects to the first that answers. If none answers, the node of the first address hosts
 the store at once, that of the second after one ``failover_timeout``, and so on. Two nodes may do so at the same moment.
 Then each sees the other's store before it marks its own as *established*, and the earlier address wins. A store that is
-established always wins. If there are two of those, :mod:`.merging` makes one of them.
+established always wins. If there are two of those, :mod:`.merging` makes one of them: a *lookout* thread
+compares the store in use with its *rivals* at the other addresses. A store is *fixed* if its host never gives way to a
+rival, as with ``rdzv serve``.
 """
 
 from __future__ import annotations
@@ -21,7 +23,6 @@ import threading
 import time
 from contextlib import suppress
 from datetime import timedelta
-from functools import partial
 from time import monotonic
 from typing import Any
 from weakref import WeakSet
@@ -31,16 +32,17 @@ from rdzv_core.errors import RendezvousConnectionError
 from rdzv_core.kit.backoff import Backoff
 from rdzv_core.kit.interfaces import outer_address
 from rdzv_core.kit.limits import MORE_FILES, raise_file_limit
-from rdzv_core.kit.store_tls import StoreTLS, check_store, describe_refusal, wants_tls
+from rdzv_core.kit.store_tls import StoreTLS, check_store, wants_tls
 
 from .client_socket import ClientSocket, create_with_socket
+from .commands import peek
 from .detection import HostCheck, Machine, check_host
 from .hosted import STORE_TIMEOUT, HostedStore, Stay, files_of_host, host_store
 from .keys import RunKeys
 from .merging import Rivals
-from .probe import PROBE_TIMEOUT, explain, probe_port, probe_store
+from .probe import PROBE_TIMEOUT, probe_port, probe_store
+from .refusals import cannot_host, refusal_of_client, unreachable
 from .source import Source
-from .stores import peek
 from .target import Target
 from .values import random_word
 
@@ -54,7 +56,8 @@ TLS_PURPOSE = "endpoint"
 """Without the run id: runs with one key may share a store, and ``rdzv doctor`` has a run of its own."""
 PROBE_INTERVAL = 1.0
 """Seconds for which an address that answered is not probed again."""
-FIRST_PAUSE, LONGEST_PAUSE = 0.05, 1.0
+FIRST_PAUSE = 0.05
+LONGEST_PAUSE = 1.0
 """Seconds between attempts to connect."""
 
 
@@ -78,29 +81,35 @@ class EndpointSource(Source):
         tls: StoreTLS | None = None,
         stay: Stay | None = None,
     ) -> None:
-        self._tls = tls or StoreTLS()
         self.target = target
+        self.stay = stay or Stay()
         self._run_id = run_id
+        self._keys = RunKeys(run_id)
         self._machine = machine or Machine()
+        self._tls = tls or StoreTLS()
         self._lock = threading.Lock()
-        self._checks: dict[Address, HostCheck] = {}
+        self._closed = False
+
+        # The store in use.
         self._address = target.addresses[0]
         self._had_store = False
-        self._lost_since: float | None = None
+        self._lost_since: float | None = None  # since when no address of a list has answered
         self._answered_at = -math.inf
         self._had_failure = False
         self._has_checked_tls = False
+
+        # Hosting it.
+        self._checks: dict[Address, HostCheck] = {}
         self._hosted: HostedStore | None = None
-        self._may_try = target.may_be_translated and target.is_host is None
+        self._may_begin_trial = target.may_be_translated and target.is_host is None
         self._on_trial: HostedStore | None = None
         self._is_port_taken = False
-        self._closed = False
-        self._keys = RunKeys(run_id)
+
+        # Moving to another store of a list.
         self._sockets: WeakSet[ClientSocket] = WeakSet()
         self._store_is_fixed = False
         self._lookout: threading.Thread | None = None
         self._exiting = threading.Event()
-        self.stay = stay or Stay()
 
     @property
     def where(self) -> str:
@@ -125,36 +134,37 @@ class EndpointSource(Source):
         Raises:
             RendezvousConnectionError: No store can be reached. ``permanent`` if this node must host it and cannot.
         """
+        address, hosted = self._find_store()
+        host = address.host
+        if hosted is not None and not (keeps_localhost and host == "localhost"):
+            host = hosted.own_host
+
+        try:
+            client, client_socket = create_with_socket(lambda: self._connect_client(host, address.port))
+            if len(self.target.addresses) > 1:
+                self._note_client(address, client, client_socket)
+            self._end_trial(client)
+        except RuntimeError as error:
+            self.report_failure()
+            refusal = refusal_of_client(address, error)
+            if refusal is None:
+                raise
+            raise refusal from error
+        return client, client_socket
+
+    def _find_store(self) -> tuple[Address, HostedStore | None]:
+        """Return the address of the store, and the store if this process hosts it."""
         with self._lock:
             if self._closed:
                 raise RendezvousConnectionError(f"The connection to {self.where} was closed.", backend="c10d")
-            if self._hosted is None and monotonic() - self._answered_at > PROBE_INTERVAL:
+
+            must_probe = self._hosted is None and monotonic() - self._answered_at > PROBE_INTERVAL
+            if must_probe:
                 if len(self.target.addresses) == 1:
                     self._find_single(self.target.addresses[0])
                 else:
                     self._find_in_list()
-            address, hosted = self._address, self._hosted
-        host = hosted.own_host if hosted and not (keeps_localhost and address.host == "localhost") else address.host
-        try:
-            client, client_socket = create_with_socket(lambda: self._client(host, address.port))
-            if len(self.target.addresses) > 1:
-                self._note_client(address, client, client_socket)
-            self._end_trial(client)
-            return client, client_socket
-        except RuntimeError as error:
-            self.report_failure()
-            if difference := describe_refusal(error):
-                raise RendezvousConnectionError(
-                    f"This node cannot use the store at {address}: {difference}. All nodes need the same run key, "
-                    "store_tls and TORCH_TCPSTORE_TLS_*. If one has an older torch, set store_tls=off on all.",
-                    permanent=True,
-                    backend="c10d",
-                ) from error
-            if "ping failed" not in str(error).lower():
-                raise
-            raise RendezvousConnectionError(
-                f"The program at {address} is not a TCPStore. Choose another port for this job.", backend="c10d"
-            ) from error
+            return self._address, self._hosted
 
     def report_failure(self) -> None:
         """A client lost its connection, or hangs: probe the address before the next one."""
@@ -168,20 +178,20 @@ class EndpointSource(Source):
         self._address = address
         if check.may_host and self._host(address):
             return
-        if check.may_host is False and self._may_try:
+        if check.may_host is False and self._may_begin_trial:  # with None, DNS may still name this machine
             self._begin_trial(address)
-        self._is_port_taken = bool(check.may_host)
+        self._is_port_taken = bool(check.may_host)  # only a taken port keeps such a node from hosting
 
         error = probe_port(address, detect_reset=self._had_failure)
         if error is not None:
             raise self._unreachable({address: error})
-        self._found(address)
+        self._use_store(address)
 
     def _begin_trial(self, address: Address) -> None:
         with suppress(OSError):  # another node of this machine may have the port
-            self._on_trial = self._open_store(address, everywhere=True)[0]
+            self._on_trial, _ = self._open_store(address, everywhere=True)
             self._on_trial.server.set(ON_TRIAL, random_word())
-            self._may_try = False
+            self._may_begin_trial = False
 
     def _end_trial(self, client: Any) -> None:
         """``client`` has come through the endpoint. Keep the store on trial if that is where it has arrived."""
@@ -201,58 +211,81 @@ class EndpointSource(Source):
         """Take a store that answers, or host one if none has answered for long enough."""
         self._start_lookout()
         began = monotonic()
-        errors: dict[Address, OSError] = {}
+
         answering = []
+        errors: dict[Address, OSError] = {}
         for address in self.target.addresses:
             self._check(address)
-            if (error := probe_store(address)) is None:
+            error = probe_store(address)
+            if error is None:
                 answering.append(address)
             else:
                 errors[address] = error
-        if self._had_store and self._address in answering:
-            answering = [self._address]
         if answering:
-            self._found(min(answering, key=self._is_new) if len(answering) > 1 else answering[0])
+            self._use_store(self._choose_store(answering))
             return
-        self._lost_since = self._lost_since if self._lost_since is not None else began
-        own = next(filter(self._host, self._due_to_host(monotonic() - self._lost_since)), None)
-        if own is None or not self._establish(own):
-            raise self._unreachable(errors)
+
+        if self._lost_since is None:
+            self._lost_since = began
+        for address in self._due_to_host(monotonic() - self._lost_since):
+            if self._host(address):
+                if self._establish(address):
+                    return
+                break  # another store has won, and the next attempt finds it
+        raise self._unreachable(errors)
+
+    def _choose_store(self, answering: list[Address]) -> Address:
+        """Prefer the store in use, then the first that is established, and then the first of all."""
+        if self._had_store and self._address in answering:
+            return self._address
+        if len(answering) == 1:  # no need to ask it
+            return answering[0]
+        established = [address for address in answering if self._is_established(address)]
+        return established[0] if established else answering[0]
 
     def _due_to_host(self, lost_for: float) -> list[Address]:
         """The addresses of this machine whose turn has come. That of a store that was lost comes last."""
-        in_turn = sorted(self.target.addresses, key=lambda address: self._had_store and address == self._address)
+        in_turn = list(self.target.addresses)
+        first_turn = 0
+        if self._had_store:
+            in_turn.sort(key=lambda address: address == self._address)
+            first_turn = 1  # the lost store gets one failover_timeout to answer again
+
         return [
             address
-            for place, address in enumerate(in_turn, 1 if self._had_store else 0)
-            if self._checks[address].may_host and lost_for >= place * self.target.failover_timeout
+            for turn, address in enumerate(in_turn, first_turn)
+            if self._checks[address].may_host and lost_for >= turn * self.target.failover_timeout
         ]
 
-    def _is_new(self, address: Address) -> bool:
-        """Whether the store there is not established; also True if another program listens there."""
+    def _is_established(self, address: Address) -> bool:
         try:
-            return peek(self._client(address.host, address.port), ESTABLISHED) is None
-        except RuntimeError:
-            return True
+            return peek(self._connect_client(address.host, address.port), ESTABLISHED) is not None
+        except RuntimeError:  # another program may listen there
+            return False
 
     def _establish(self, own: Address) -> bool:
         """Mark the new store as established, or close it if another one wins."""
         assert self._hosted is not None
-        before_own = True
+        is_earlier = True
         for address in self.target.addresses:
             if address == own:
-                before_own = False
-            elif probe_store(address) is None and (before_own or not self._is_new(address)):
+                is_earlier = False
+                continue
+            if probe_store(address) is not None:
+                continue
+            if is_earlier or self._is_established(address):
                 logger.info("run '%s': stops hosting, since there is a store at %s", self._run_id, address)
                 self._hosted.stop()
                 self._hosted = None
                 return False
+
         self._hosted.server.set(ESTABLISHED, b"yes")
-        self._hosted.server.set(self._keys.host, random_word())
+        self._hosted.server.set(self._keys.host, random_word())  # says that this store is not fixed
         self._disconnect_clients()
         return True
 
     def _note_client(self, address: Address, client: Any, client_socket: ClientSocket | None) -> None:
+        """Remember a new client's socket, so that it can be disconnected when this node moves to another store."""
         is_fixed = peek(client, self._keys.host) is None
         with self._lock:
             if address != self._address:
@@ -281,33 +314,41 @@ class EndpointSource(Source):
             self._lookout.join()
 
     def _look_for_rivals(self) -> None:
-        rivals = Rivals(self.target.addresses, self._keys, self._client)
-        while not self._exiting.wait(self.target.failover_timeout) and (self.hosts or not self._closed):
+        rivals = Rivals(self.target.addresses, self._keys, self._connect_client)
+        while not self._exiting.wait(self.target.failover_timeout):
+            if not self.hosts and self._closed:  # a host goes on after close(), since other nodes still use its store
+                break
             for rival in self.target.addresses:
                 own = self._address
-                if (self.hosts or self._store_is_fixed) and not self._exiting.is_set() and rivals.wins(rival, own):
+                # A host decides for all nodes of its store. The nodes of a fixed store must look by themselves.
+                must_look = self.hosts or self._store_is_fixed
+                if must_look and not self._exiting.is_set() and rivals.wins(rival, own):
                     self._move(own, rival)
         atexit.unregister(self._stop_lookout)
 
     def _move(self, own: Address, rival: Address) -> None:
         with self._lock:
-            if own != self._address:
+            if own != self._address:  # another thread has moved while the stores were compared
                 return
             what = "stops hosting" if self.hosts else "leaves"
             logger.warning("run '%s' has a second store at %s: %s the one at %s", self._run_id, rival, what, own)
-            self._found(rival)
+            self._use_store(rival)
             if self._hosted is not None:
                 self._hosted.stop()
                 self._hosted = None
 
     # --- connecting and hosting
 
-    def _found(self, address: Address) -> None:
+    def _use_store(self, address: Address) -> None:
         if not self._had_store or address != self._address:
             logger.info("run '%s': uses the store at %s", self._run_id, address)
             self._disconnect_clients()
-        self._address, self._had_store, self._lost_since = address, True, None
-        self._answered_at, self._had_failure = monotonic(), False
+
+        self._address = address
+        self._had_store = True
+        self._lost_since = None
+        self._answered_at = monotonic()
+        self._had_failure = False
 
     def _host(self, address: Address) -> bool:
         """Host a store at ``address``; returns False if another process listens there and this one need not host."""
@@ -316,64 +357,76 @@ class EndpointSource(Source):
         except OSError as error:
             if error.errno == errno.EADDRINUSE and not self.target.is_host:
                 return False
-            raise self._cannot_host(address, error) from error
+            raise cannot_host(self._run_id, address, error, must_host=bool(self.target.is_host)) from error
         self._begin_hosting(store, self._checks[address].reason)
         return True
 
     def _open_store(self, address: Address, *, everywhere: bool) -> tuple[HostedStore, Address]:
         """Return a new store, and its address with the port that it has got."""
         if not self._tls.is_offered and self._tls.is_required:
-            self._tls.do_without(self.where)
+            self._tls.do_without(self.where)  # raises, since TLS is required
         tls = self._tls.secured(TLS_PURPOSE) if self._tls.is_offered else self._tls.unsecured()
         server, address, own_host = host_store(address, use_libuv=self.target.use_libuv, everywhere=everywhere, tls=tls)
         return HostedStore(server, own_host, self._run_id, self.stay), address
 
     def _begin_hosting(self, store: HostedStore, reason: str) -> None:
         self._hosted = store
-        self._had_store, self._lost_since = True, None
-        level = logging.INFO if self.target.max_nodes > 1 else logging.DEBUG
+        self._had_store = True
+        self._lost_since = None
+
+        level = logging.INFO if self.target.max_nodes > 1 else logging.DEBUG  # a single node always hosts
         logger.log(level, "run '%s': this process hosts the store at %s: %s", self._run_id, self._address, reason)
         if self.target.max_nodes > 1:
             self._advise_host()
 
     def _advise_host(self) -> None:
         """Say what the other nodes must be given, and whether this process can serve them all."""
-        endpoint, nodes = str(self.target.endpoint), self.target.max_nodes
-        if self.target.opens_localhost:
+        endpoint = str(self.target.endpoint)
+        if self.target.opens_localhost:  # other machines need another address than localhost
             endpoint = str(Address(host=outer_address() or self._machine.name(), port=self._address.port))
             logger.info("run '%s': the store listens on all interfaces; use 127.0.0.1 to prevent that", self._run_id)
-        if self.target.opens_localhost or not self.target.endpoint.is_loopback:
+
+        serves_other_machines = self.target.opens_localhost or not self.target.endpoint.is_loopback
+        if serves_other_machines:
             logger.info(
                 "run '%s': all other nodes need --rdzv-endpoint=%s. A node that is given its own name, as by "
                 "$(hostname) or localhost, hosts another store and waits alone.",
                 self._run_id,
                 endpoint,
             )
-        if (limit := raise_file_limit()) < (needed := files_of_host(nodes)):
+
+        nodes = self.target.max_nodes
+        limit = raise_file_limit()
+        needed = files_of_host(nodes)
+        if limit < needed:
             text = "run '%s': the host of the store is limited to %d open files, but %d nodes can need %d. %s"
             logger.warning(text, self._run_id, limit, nodes, needed, MORE_FILES)
 
-    def _client(self, host: str, port: int) -> Any:
+    def _connect_client(self, host: str, port: int) -> Any:
         """Connect, with TLS if the store asks for it or the user requires it."""
-        tls, create = self._tls, partial(self._create_client, host, port)
+        tls = self._tls
         if not tls.is_offered:
             if tls.is_required:  # else the handler warns of it
                 tls.do_without(self.where)
-            return create(tls.unsecured())
-        if not tls.is_required:
-            try:
-                client = create(tls.unsecured())
-            except RuntimeError as error:
-                if not wants_tls(error):
-                    raise
-            else:
-                tls.do_without(self.where, "its host has no run key, store_tls=off, or an older torch or rdzv-c10d")
-                return client
-        return create(tls.secured(TLS_PURPOSE))
+            return self._create_client(host, port, tls.unsecured())
+        if tls.is_required:
+            return self._create_client(host, port, tls.secured(TLS_PURPOSE))
+
+        # The host decides. A store with TLS refuses a plain client in a way that we recognize.
+        try:
+            client = self._create_client(host, port, tls.unsecured())
+        except RuntimeError as error:
+            if not wants_tls(error):
+                raise
+        else:
+            tls.do_without(self.where, "its host has no run key, store_tls=off, or an older torch or rdzv-c10d")
+            return client
+        return self._create_client(host, port, tls.secured(TLS_PURPOSE))
 
     def _create_client(self, host: str, port: int, tls: dict[str, str]) -> Any:
         from torch.distributed import TCPStore
 
+        # If only one side has TLS, torch's client may retry for its whole timeout, and not say why. So ask first.
         if not self._has_checked_tls and not self.hosts:
             with suppress(OSError), socket.create_connection((host, port), PROBE_TIMEOUT) as connection:
                 check_store(connection, tls)
@@ -383,14 +436,19 @@ class EndpointSource(Source):
 
     def _check(self, address: Address) -> HostCheck:
         """Whether this node may host the store at ``address``. Logged once if not, and again if the reason changes."""
-        known, is_host = self._checks.get(address), self.target.is_host
-        if known is not None and known.may_host is not None:
+        known = self._checks.get(address)
+        if known is not None and known.may_host is not None:  # with None, DNS did not know the name: ask again
             return known
-        if is_host is False or (is_host and len(self.target.addresses) == 1):
-            check = HostCheck(may_host=is_host, reason=f"is_host={str(is_host).lower()}")
+
+        is_host = self.target.is_host
+        if is_host is False:
+            check = HostCheck(may_host=False, reason="is_host=false")
+        elif is_host and len(self.target.addresses) == 1:  # in a list, the option does not say which address is ours
+            check = HostCheck(may_host=True, reason="is_host=true")
         else:
             check = check_host(address.host, self._machine)
         self._checks[address] = check
+
         if check != known and not check.may_host:
             yet = " yet" if check.may_host is None else ""
             logger.info(
@@ -398,38 +456,8 @@ class EndpointSource(Source):
             )
         return check
 
-    # --- errors
-
     def _unreachable(self, errors: dict[Address, OSError]) -> RendezvousConnectionError:
-        tried = "; ".join(f"{address}: {explain(address, error)}" for address, error in errors.items())
-        reasons = dict.fromkeys(check.reason for check in self._checks.values() if check.may_host is False)
-        here = f" This node does not host it: {'; '.join(reasons)}." if reasons else ""
-        advice = (
-            "It was there before: the process that hosted it has ended, or its machine is down."
-            if self._had_store
-            else "If no other node hosts it, set is_host=true on one of them (--rdzv-conf=is_host=true), or give the "
-            "address of a node as endpoint."
-        )
-        failure = RendezvousConnectionError(
-            f"Cannot reach the store of run '{self._run_id}' at {tried}.{here} {advice}", backend="c10d"
-        )
-        failure.__cause__ = next(iter(errors.values()))
-        return failure
-
-    def _cannot_host(self, address: Address, error: OSError) -> RendezvousConnectionError:
-        if error.errno == errno.EADDRINUSE:
-            why = "another program uses the port"
-            advice = (
-                "Find it with 'ss -ltnp', or choose another port. If it is another node of this run, remove is_host."
-            )
-        else:
-            why = error.strerror or str(error)
-            advice = "Choose another port, or an address of this machine."
-        return RendezvousConnectionError(
-            f"This node cannot host the store of run '{self._run_id}' at {address}: {why}. {advice}",
-            permanent=bool(self.target.is_host),
-            backend="c10d",
-        )
+        return unreachable(self._run_id, errors, self._checks.values(), had_store=self._had_store)
 
     # --- the end
 
@@ -462,11 +490,12 @@ def connect(source: EndpointSource, timeout: float) -> Any:
             if getattr(error, "permanent", False):
                 source.close()
                 raise
-            left = deadline - monotonic()
-            if left <= 0:
+
+            time_left = deadline - monotonic()
+            if time_left <= 0:
                 source.close()
                 first_line = str(error).partition("\n")[0]
                 raise RendezvousConnectionError(
                     f"{first_line} Gave up after {timeout:g} s (read_timeout).", backend="c10d"
                 ) from error
-        time.sleep(min(backoff.next(), left))
+        time.sleep(min(backoff.next(), time_left))

@@ -6,6 +6,9 @@ the key of the next entry wakes waiters. Each node also counts its keep-alives u
 A reader applies the log, and then watches the keep-alives. If a node's counter stays the same for the node's TTL, the
 reader marks the node as dead by compare-and-set. That fails if the node has sent a keep-alive after all. If it
 succeeds, the node's next keep-alive fails. So all readers agree who is alive, whatever their clocks say.
+
+A *record* is the value that a node writes about itself: it *announces* it, and *withdraws* it when it leaves. The
+*roster* lists the live records. A node's *stamp* changes with each of its keep-alives.
 """
 
 from __future__ import annotations
@@ -15,7 +18,7 @@ from collections.abc import Mapping
 
 from rdzv_core.backend import Roster, RosterEntry
 
-from .values import LogEntry, LogSnapshot, NodeState, first_seen, random_word
+from .values import LogEntry, LogSnapshot, NodeState, announce_id_of, first_seen, random_word
 
 MISSING_ENTRY_TIMEOUT = 60.0
 """Seconds that the writer of an entry has between taking its number and writing it."""
@@ -59,16 +62,17 @@ class Membership:
         """The live nodes in order of arrival, and those that withdrew within their TTL."""
         self._forget_gone(now)
         if self._roster is None:
-            live = sorted(self.live.items(), key=lambda item: item[1].arrival)
-            self._roster = Roster(
-                version=(self._reader_id, self._changes),
-                records=tuple(
-                    RosterEntry(node_id=node_id, arrival=node.arrival, record=self._latest[node_id].record)
-                    for node_id, node in live
-                ),
-                withdrawn=frozenset(n for n, entry in self._latest.items() if entry.node.status == "left"),
-            )
+            self._roster = self._build_roster()
         return self._roster
+
+    def _build_roster(self) -> Roster:
+        records = [
+            RosterEntry(node_id=node_id, arrival=node.arrival, record=self._latest[node_id].record)
+            for node_id, node in self.live.items()
+        ]
+        records.sort(key=lambda entry: entry.arrival)
+        withdrawn = frozenset(node_id for node_id, entry in self._latest.items() if entry.node.status == "left")
+        return Roster(version=(self._reader_id, self._changes), records=tuple(records), withdrawn=withdrawn)
 
     # --- the log
 
@@ -77,8 +81,11 @@ class Membership:
         self.position = max(self.position, number)
         self.missing.discard(number)
         self._missing_since.pop(number, None)
+        if not entry.node_id:  # it only fills its number
+            return
+
         known = self._latest.get(entry.node_id)
-        if entry.node_id and (known is None or entry.node.version > known.node.version):
+        if known is None or entry.node.version > known.node.version:
             self._latest[entry.node_id] = entry
             self.saw(entry.node_id, entry.node.stamp, now)
             self._changed()
@@ -86,7 +93,8 @@ class Membership:
     def note_missing(self, number: int, now: float) -> None:
         """An entry is not there: its writer is about to write it, or has died."""
         self.position = max(self.position, number)
-        if now - self._missing_since.setdefault(number, now) < MISSING_ENTRY_TIMEOUT:
+        missing_since = self._missing_since.setdefault(number, now)
+        if now - missing_since < MISSING_ENTRY_TIMEOUT:
             self.missing.add(number)
         else:
             self.missing.discard(number)
@@ -109,13 +117,19 @@ class Membership:
 
     def saw_earlier(self, node_id: str, stamp: str, since: float) -> None:
         """A node has had this stamp since ``since``, as its lease showed."""
-        known = self._seen.get(node_id)
-        if known is not None and known[0].partition(".")[0] == stamp.partition(".")[0]:
+        if node_id not in self._seen:
+            return
+        known_stamp, _ = self._seen[node_id]
+        if announce_id_of(known_stamp) == announce_id_of(stamp):  # after a new announce, the old lease says nothing
             self._seen[node_id] = stamp, since
 
     def expired(self, nodes: Mapping[str, NodeState], now: float) -> list[str]:
         """Those of ``nodes`` that have sent no keep-alive for their TTL."""
-        return [node_id for node_id, node in nodes.items() if now - self._seen[node_id][1] >= node.ttl]
+        return [node_id for node_id, node in nodes.items() if self._silent_for(node_id, now) >= node.ttl]
+
+    def _silent_for(self, node_id: str, now: float) -> float:
+        _stamp, since = self._seen[node_id]
+        return now - since
 
     def remove(self, node_id: str, node: NodeState, now: float) -> None:
         """A live node has left, or is dead."""
@@ -131,10 +145,11 @@ class Membership:
     def _forget_gone(self, now: float) -> None:
         """Forget nodes that have been gone for their TTL."""
         for node_id, entry in tuple(self._latest.items()):
-            if entry.node.status != "live" and now - self._seen[node_id][1] >= entry.node.ttl:
-                del self._latest[node_id], self._seen[node_id]
+            if entry.node.status != "live" and self._silent_for(node_id, now) >= entry.node.ttl:
+                del self._latest[node_id]
+                del self._seen[node_id]
                 self._forgotten.add(node_id)
-                if entry.node.status == "left":
+                if entry.node.status == "left":  # the roster lists those that withdrew, but not the dead
                     self._changed()
 
     def _changed(self) -> None:

@@ -11,7 +11,6 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
 from concurrent import futures
-from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
 from typing import Any
@@ -21,11 +20,11 @@ from rdzv_core.errors import RendezvousError
 
 from .client_socket import create_with_socket
 from .client_thread import ClientThread
+from .commands import peek
 from .connection import DISCONNECT_TIMEOUT
 from .keys import RunKeys
 from .probe import probe_store
 from .reader import MembershipReader
-from .stores import peek
 
 CENSUS_TIMEOUT = 8.0
 """Seconds to connect to a store and read its nodes. Slow reverse DNS takes five."""
@@ -36,21 +35,29 @@ class Census:
     """The nodes of a run in one store."""
 
     place: int
-    """Of its address in the list."""
+    """The index of the store's address in the list."""
     host: bytes | None
     """A random word of a host that gives way; None if the store is fixed."""
     seqs: Mapping[str, int]
-    """The live nodes. One that has moved is in both stores for a TTL, with the higher ``seq`` in its new one."""
+    """For each live node, its ``seq``: a number that grows whenever the node announces itself to a store."""
 
     def beats(self, other: Census) -> bool:
         """Whether the nodes of the other store must move to this one."""
-        mine, theirs = self._count_own(other), other._count_own(self)
-        if not mine or (self.host and self.host == other.host):  # one store may have two addresses
+        own_nodes = self._count_own(other)
+        if not own_nodes:
             return False
-        return (not self.host, mine, -self.place) > (not other.host, theirs, -other.place)
+        if self.host and self.host == other.host:  # one store may have two addresses
+            return False
+        return self._strength(own_nodes) > other._strength(other._count_own(self))
+
+    def _strength(self, own_nodes: int) -> tuple[bool, int, int]:
+        """A fixed store wins, then the one with more nodes, and then the earlier address."""
+        is_fixed = not self.host
+        return is_fixed, own_nodes, -self.place
 
     def _count_own(self, other: Census) -> int:
-        return sum(seq > other.seqs.get(node_id, -1) for node_id, seq in self.seqs.items())
+        """A node that has moved is in both stores for a TTL. It belongs to the one that has its higher ``seq``."""
+        return len([node_id for node_id, seq in self.seqs.items() if seq > other.seqs.get(node_id, -1)])
 
 
 class Rivals:
@@ -69,11 +76,15 @@ class Rivals:
 
     def wins(self, rival: Address, own: Address) -> bool:
         """Whether there is a store at ``rival`` that beats the one at ``own``. In doubt there is none."""
-        if rival != own and probe_store(rival) is None:
-            with suppress(RendezvousError, RuntimeError, ValueError, futures.TimeoutError):
-                theirs = self._take_census(rival)
-                return bool(theirs.seqs) and theirs.beats(self._take_census(own))
-        return False
+        if rival == own or probe_store(rival) is not None:
+            return False
+        try:
+            theirs = self._take_census(rival)
+            if not theirs.seqs:  # it cannot win, so the own store need not be read
+                return False
+            return theirs.beats(self._take_census(own))
+        except (RendezvousError, RuntimeError, ValueError, futures.TimeoutError):
+            return False
 
     def _take_census(self, address: Address) -> Census:
         def read(client: Any) -> Census:
@@ -82,7 +93,9 @@ class Rivals:
             seqs = {node_id: node.seq for node_id, node in reader.membership.live.items()}
             return Census(place=self._addresses.index(address), host=peek(client, self._keys.host), seqs=seqs)
 
-        thread = ClientThread(partial(create_with_socket, partial(self._connect, address.host, address.port)))
+        # In a thread, because a call of a store that hangs would never return.
+        connect = partial(self._connect, address.host, address.port)
+        thread = ClientThread(lambda: create_with_socket(connect))
         try:
             return thread.submit(read).result(CENSUS_TIMEOUT)
         finally:

@@ -14,6 +14,7 @@ PROBE_TIMEOUT = 1.0
 RESET_TIMEOUT = 0.05
 """Seconds to see whether a new connection is closed at once."""
 
+_ANSWER_SIZE = 8  # bytes: a TCPStore answers with one 64-bit number
 _CLOSES = "the program there closes connections at once"
 
 
@@ -37,21 +38,15 @@ def probe_store(address: Address) -> OSError | None:
     """Send a request to ``address``; returns the error if no answer comes."""
     try:
         with socket.create_connection((address.host, address.port), timeout=PROBE_TIMEOUT) as connection:
-            with suppress(TimeoutError):
-                if len(answer := greet_store(connection)) > 8:
-                    return OSError("the program there is not a TCPStore")
-                return None if answer else ConnectionResetError(errno.ECONNRESET, _CLOSES)
-            return OSError("the program there does not answer, because it hangs or waits for reverse DNS")
+            try:
+                answer = greet_store(connection)
+            except TimeoutError:
+                return OSError("the program there does not answer, because it hangs or waits for reverse DNS")
     except OSError as error:
         return error
 
-
-def explain(address: Address, error: OSError) -> str:
-    """Say what the error of a probe means."""
-    if isinstance(error, socket.gaierror):
-        return f"DNS does not know '{address.host}' ({error.strerror})"
-    if isinstance(error, TimeoutError):
-        return "no answer, because the machine is down, a firewall drops the packets, or the address is wrong"
-    if isinstance(error, ConnectionRefusedError):
-        return "connection refused, since nobody hosts a store there"
-    return error.strerror or str(error)
+    if not answer:
+        return ConnectionResetError(errno.ECONNRESET, _CLOSES)
+    if len(answer) > _ANSWER_SIZE:
+        return OSError("the program there is not a TCPStore")
+    return None

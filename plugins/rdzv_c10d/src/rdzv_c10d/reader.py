@@ -1,4 +1,9 @@
-"""Reads the membership of a run from the store, and marks silent nodes as dead."""
+"""Reads the membership of a run from the store, and marks silent nodes as dead.
+
+The *log* has a numbered entry for each node that joins, leaves or dies. Its writer first takes the number from a
+counter, so an entry can be *missing* for a while. The leader replaces old entries by a *snapshot*. The *roster* lists
+the live nodes, and a node's *stamp* changes with each of its keep-alives. :mod:`.membership` has the rules.
+"""
 
 from __future__ import annotations
 
@@ -12,11 +17,11 @@ from msgspec.structs import replace
 from rdzv_core.backend import Roster
 from rdzv_core.errors import RendezvousStateError
 
+from .commands import compare_and_set, peek
 from .keys import RunKeys
 from .membership import Membership
-from .stores import compare_and_set, peek
 from .sweeper import Sweeper
-from .values import LogEntry, LogSnapshot, NodeState
+from .values import LogEntry, LogSnapshot, NodeState, SilentLeader
 
 CHECKS_PER_TTL = 4
 """How often the nodes' keep-alives are read within the shortest TTL of a node."""
@@ -47,7 +52,7 @@ class MembershipReader:
     def _start_over(self) -> None:
         self.membership = Membership()
         self.sweeper = Sweeper(self._keys, self.membership)
-        self._last_entry: tuple[int, bytes] | None = None
+        self._last_entry: tuple[int, bytes] | None = None  # by its number and bytes, we know that it is the same log
         self._checked_at = -math.inf
         self._check_took = 0.0
 
@@ -62,16 +67,16 @@ class MembershipReader:
         interval = min(self.membership.shortest_ttl / CHECKS_PER_TTL, LONGEST_CHECK_INTERVAL)
         return self._checked_at + max(interval, self._check_took * PAUSE_FACTOR) - monotonic()
 
-    def read(self, client: Any, *, silent_leader: tuple[str, str, float] | None = None) -> Roster:
+    def read(self, client: Any, *, silent_leader: SilentLeader | None = None) -> Roster:
         """Read what has changed: one command if nothing has, and at times the keep-alives of all nodes.
 
         Args:
             client: A client of the store.
-            silent_leader: A node whose lease has expired, its stamp, and since when it has had that stamp.
+            silent_leader: A node whose lease has expired. It is checked at once, so it leaves the roster with its lease.
         """
         self._read_log(client)
         if silent_leader is not None:
-            self.membership.saw_earlier(*silent_leader)
+            self.membership.saw_earlier(silent_leader.node_id, silent_leader.stamp, silent_leader.since)
         if silent_leader is not None or self.until_next_check <= 0:
             self._check_nodes(client)
         return self.membership.roster(monotonic())
@@ -83,42 +88,65 @@ class MembershipReader:
         length = int(peek(client, self._keys.log) or 0)
         if length == self.membership.position and not self.membership.missing:
             return
-        found = self._read_on(client, length)
-        while found is None:
-            found = self._read_anew(client, length)
-        now = monotonic()
-        for number in sorted(self.membership.missing | set(range(self.membership.position + 1, length + 1))):
-            if number in found:
-                self.membership.apply(number, LogEntry.decode(found[number], self._keys.log_entry(number)), now)
-                self._last_entry = max((number, found[number]), self._last_entry or (0, b""))
-            else:
-                self.membership.note_missing(number, now)
 
-    def _read_on(self, client: Any, length: int) -> dict[int, bytes] | None:
+        found = self._read_new_entries(client, length)
+        while found is None:
+            found = self._read_from_snapshot(client, length)
+
+        now = monotonic()
+        new_numbers = range(self.membership.position + 1, length + 1)
+        for number in sorted(self.membership.missing.union(new_numbers)):
+            stored = found.get(number)
+            if stored is None:
+                self.membership.note_missing(number, now)
+                continue
+
+            self.membership.apply(number, LogEntry.decode(stored, self._keys.log_entry(number)), now)
+            if self._last_entry is None or (number, stored) > self._last_entry:
+                self._last_entry = number, stored
+
+    def _read_new_entries(self, client: Any, length: int) -> dict[int, bytes] | None:
         """The new entries. None if the last one that was applied is gone: the log was shortened, or is a new one."""
         if length < self.membership.position:
             return None
-        if self._last_entry is None:  # nothing was read yet, or only numbers whose entries are missing
-            return {} if length == self.membership.position and not self._read_entries(client, length) else None
+
+        # Nothing was read yet, or only numbers whose entries are missing. So nothing shows that this is the same log.
+        if self._last_entry is None:
+            is_unchanged = length == self.membership.position and not self._read_entries(client, length)
+            return {} if is_unchanged else None
+
+        # A reader that is far behind asks first. The entries may be deleted, and it is slow to look for those.
         number, entry = self._last_entry
         if length - number > FAR_BEHIND and peek(client, self._keys.log_entry(number)) != entry:
             return None
+
         found = self._read_entries(client, length, number)
         return found if found.get(number) == entry else None
 
-    def _read_anew(self, client: Any, length: int) -> dict[int, bytes] | None:
+    def _read_from_snapshot(self, client: Any, length: int) -> dict[int, bytes] | None:
         """Begin with the snapshot, and return the entries after it. None if a newer one has replaced some of them."""
         self._start_over()
-        key = self._keys.log_snapshot
-        if (stored := peek(client, key)) is not None:
-            self.membership.restore(LogSnapshot.decode(stored, key), monotonic())
+        snapshot_key = self._keys.log_snapshot
+        snapshot = peek(client, snapshot_key)
+        if snapshot is not None:
+            self.membership.restore(LogSnapshot.decode(snapshot, snapshot_key), monotonic())
+
+        # The last entry of a snapshot stays in the store, so that readers can recognize the log.
         position = self.membership.position
-        if position and (entry := peek(client, self._keys.log_entry(position))) is not None:
-            self._last_entry = position, entry
+        if position:
+            entry = peek(client, self._keys.log_entry(position))
+            if entry is not None:
+                self._last_entry = position, entry
+
         found = self._read_entries(client, length)
-        return found if len(found) == length - position or peek(client, key) == stored else None
+        if len(found) == length - position:
+            return found
+
+        # With the same snapshot, nobody has deleted the missing entries: they are not written yet.
+        return found if peek(client, snapshot_key) == snapshot else None
 
     def _read_entries(self, client: Any, length: int, *also: int) -> dict[int, bytes]:
+        """Read the entries that were missing, those that are new, and ``also`` these."""
         if length - self.membership.position > MOST_ENTRIES:
             raise RendezvousStateError(
                 f"The key '{self._keys.log}' says that {length} nodes have joined or left, which is impossible. "
@@ -136,22 +164,30 @@ class MembershipReader:
         live = self.membership.live
         stored = read_many(client, {node_id: self._keys.node(node_id) for node_id in live})
         now = monotonic()
-        self._checked_at, self._check_took = now, now - began
+        self._checked_at = now
+        self._check_took = now - began
+
         alive: dict[str, NodeState] = {}
         for node_id, known in live.items():
-            key = self._keys.node(node_id)
-            node = NodeState.decode(stored[node_id], key) if node_id in stored else replace(known, status="dead")
+            if node_id in stored:
+                node = NodeState.decode(stored[node_id], self._keys.node(node_id))
+            else:  # only the key of a node that is gone is deleted
+                node = replace(known, status="dead")
+
             if node.status == "live":
                 alive[node_id] = node
                 self.membership.saw(node_id, node.stamp, now)
             else:
                 self.membership.remove(node_id, node, now)
+
+        # Judge by the start of the read: a slow read must not count as a node's silence.
         for node_id in self.membership.expired(alive, began):
             self._mark_dead(client, node_id, alive[node_id], stored[node_id])
 
     def _mark_dead(self, client: Any, node_id: str, node: NodeState, stored: bytes) -> None:
         dead = node.died()
-        if not compare_and_set(client, self._keys.node(node_id), stored, dead.encode())[1]:
+        _, written = compare_and_set(client, self._keys.node(node_id), stored, dead.encode())
+        if not written:
             return  # it has just sent a keep-alive
         self.membership.remove(node_id, dead, monotonic())
         number = client.add(self._keys.log, 1)
@@ -165,7 +201,9 @@ def read_many(client: Any, keys: Mapping[_Name, str]) -> dict[_Name, bytes]:
     for start in range(0, len(names), BATCH):
         batch = names[start : start + BATCH]
         values = _fetch(client, [keys[name] for name in batch])
-        found.update((name, value) for name, value in zip(batch, values, strict=True) if value is not None)
+        for name, value in zip(batch, values, strict=True):
+            if value is not None:
+                found[name] = value
     return found
 
 

@@ -10,6 +10,7 @@ import errno
 import signal
 import sys
 from pathlib import Path
+from typing import NoReturn
 
 from rdzv_core.endpoint import Address, parse_endpoint
 from rdzv_core.kit.servers import ProgramServer
@@ -61,31 +62,35 @@ def main(arguments: list[str] | None = None) -> int:
     Returns:
         The exit status: 0, or 1 if the store could not be hosted.
     """
-    asked = _read(arguments)
-    before = signal.signal(signal.SIGTERM, signal.default_int_handler)
+    endpoint = _parse_arguments(arguments)
+    previous_handler = signal.signal(signal.SIGTERM, signal.default_int_handler)  # SIGTERM now acts like Ctrl-C
     try:
-        address = _own_address(asked)
-        try:
-            _store, address, _ = host_store(address)  # it serves as long as this name refers to it
-        except OSError as error:
-            # C10dServer looks for "in use".
-            reason = "the port is in use" if error.errno == errno.EADDRINUSE else error.strerror
-            raise ValueError(f"Cannot host a store at {address}: {reason}. Choose another port.") from error
-        sys.stdout.write(f"{_READY}{address}\n")
-        sys.stdout.flush()
-        while True:
-            signal.pause()
+        _serve(_own_address(endpoint))
     except KeyboardInterrupt:
         return 0
     except ValueError as error:
         sys.stderr.write(f"{error}\n")
         return 1
     finally:
-        signal.signal(signal.SIGTERM, before)
+        signal.signal(signal.SIGTERM, previous_handler)
 
 
-def _read(arguments: list[str] | None) -> str:
-    """The endpoint on the command line."""
+def _serve(address: Address) -> NoReturn:
+    try:
+        _store, address, _ = host_store(address)  # it serves as long as this name refers to it
+    except OSError as error:
+        # C10dServer looks for "in use".
+        reason = "the port is in use" if error.errno == errno.EADDRINUSE else error.strerror
+        raise ValueError(f"Cannot host a store at {address}: {reason}. Choose another port.") from error
+
+    sys.stdout.write(f"{_READY}{address}\n")
+    sys.stdout.flush()
+    while True:
+        signal.pause()
+
+
+def _parse_arguments(arguments: list[str] | None) -> str:
+    """Return the endpoint on the command line."""
     parser = argparse.ArgumentParser(
         prog="python -m rdzv_c10d.server",
         description="Host a TCPStore until this program ends. Nothing is saved.",
@@ -99,8 +104,10 @@ def _read(arguments: list[str] | None) -> str:
     parser.add_argument("--host", help="an address of this machine (default: 127.0.0.1)")
     parser.add_argument("--port", type=int, help="the port (default: a free one)")
     given = parser.parse_args(arguments)
+
     if given.endpoint is None:
-        return str(Address(host=clean(given.host or "") or "127.0.0.1", port=given.port or 0))
+        host = clean(given.host or "") or "127.0.0.1"
+        return str(Address(host=host, port=given.port or 0))
     if given.host is not None or given.port is not None:
         parser.error("give either HOST:PORT, or --host and --port")
     return str(given.endpoint)

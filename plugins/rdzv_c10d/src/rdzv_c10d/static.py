@@ -70,6 +70,8 @@ class StaticTCPRendezvous(RendezvousHandler):
 
         if self._store is None:
             self._store = self._open()
+
+        # A forked child must not run the destructor of a store that this process hosts.
         bootstrap = RendezvousStoreInfo(self.master_addr, self.master_port)
         store = keep_in_forks(PrefixStore(self.run_id, keep_in_forks(self._store)))
         return RendezvousInfo(store, self.rank, self.world_size, bootstrap)
@@ -78,23 +80,28 @@ class StaticTCPRendezvous(RendezvousHandler):
         from torch.distributed import TCPStore
 
         raise_file_limit()
+        is_host = self.rank == 0
         try:
             return TCPStore(
                 self.master_addr,
                 self.master_port,
                 self.world_size,
-                self.rank == 0,
+                is_host,
                 self.timeout,
                 multi_tenant=True,
             )
         except (RuntimeError, ValueError) as error:
-            raise self._translated(error) from error
+            raise self._explain_failure(error) from error
 
-    def _translated(self, error: Exception) -> Exception:
+    def _explain_failure(self, error: Exception) -> Exception:
+        """Return our error for torch's. Only its text tells a port that is taken from a timeout."""
         reason = str(error).partition("\n")[0]
-        where, seconds = f"{self.master_addr}:{self.master_port}", self.timeout.total_seconds()
+        where = f"{self.master_addr}:{self.master_port}"
+        seconds = self.timeout.total_seconds()
         about: dict[str, Any] = {"run_id": self.run_id, "backend": "static"}
-        if self.rank == 0 and ("EADDRINUSE" in reason or "listen" in reason):
+
+        cannot_listen = "EADDRINUSE" in reason or "listen" in reason
+        if self.rank == 0 and cannot_listen:
             return RendezvousConnectionError(
                 f"Rank 0 cannot host the store at {where}: {reason}. If another program uses the port, choose another "
                 "endpoint for all nodes.",
@@ -145,6 +152,7 @@ def create_static_handler(params: RendezvousParameters) -> StaticTCPRendezvous:
     options = read_options(STATIC_OPTIONS, config=params.config, environ=os.environ)
     if options["rank"] is None:
         raise ValueError("The static rendezvous needs the rank of this node: give --node-rank, or the option rank.")
+
     endpoint = parse_endpoint(params.endpoint, default_port=0)
     if endpoint.port == 0:
         raise ValueError(

@@ -1,4 +1,8 @@
-"""Deletes the keys that a run no longer needs, so that neither the store nor a new reader's work grows with time."""
+"""Deletes the keys that a run no longer needs, so that neither the store nor a new reader's work grows with time.
+
+The *log* has a numbered entry for each node that joins, leaves or dies; a *snapshot* replaces its old entries. The
+*register* is the one value of a run that all nodes share. Each *change* of it creates a numbered key to wake waiters.
+"""
 
 from __future__ import annotations
 
@@ -6,13 +10,15 @@ from collections.abc import Callable
 from time import monotonic
 from typing import Any
 
+from .commands import check_size, compare_and_set, peek
 from .keys import RunKeys
 from .membership import Membership
-from .stores import check_size, compare_and_set, peek
 from .values import LogSnapshot, NodeState
 
-ENTRIES_PER_NODE, FEWEST_ENTRIES = 8, 64
-"""A snapshot replaces the log if that has more entries than this for each node, and in all."""
+ENTRIES_PER_NODE = 8
+"""A snapshot replaces the log when that has this many new entries for each live node."""
+FEWEST_ENTRIES = 64
+"""Fewer new entries are not worth a snapshot, however small the run is."""
 CHANGES_KEPT = 32
 """A waiter that is further behind may miss its key. Its next keep-alive shows the new register."""
 SWEEP_SECONDS = 0.02
@@ -34,12 +40,21 @@ class Sweeper:
         """Delete for a moment, if there is something to delete. The register has had so many ``changes``."""
         self._take_snapshot(client)
         deadline = monotonic() + SWEEP_SECONDS
+        self._delete_gone_nodes(client, deadline)
+
+        # In whole blocks, so that most sweeps send nothing.
+        first_change_kept = (changes // CHANGES_KEPT - 1) * CHANGES_KEPT
+        self._changes.delete_below(client, first_change_kept, deadline)
+
+        # The snapshot's last entry stays: readers know the log by it.
+        self._entries.delete_below(client, self._snapshot_at, deadline)
+
+    def _delete_gone_nodes(self, client: Any, deadline: float) -> None:
         while self._gone and monotonic() < deadline:
             key = self._keys.node(self._gone.pop())
-            if (stored := peek(client, key)) is not None and NodeState.decode(stored, key).status != "live":
+            stored = peek(client, key)
+            if stored is not None and NodeState.decode(stored, key).status != "live":  # it may have come back
                 client.delete_key(key)
-        self._changes.delete_below(client, (changes // CHANGES_KEPT - 1) * CHANGES_KEPT, deadline)
-        self._entries.delete_below(client, self._snapshot_at, deadline)  # readers know the log by its last entry
 
     def delete_all(self, client: Any, changes: int) -> None:
         """Delete the log, the nodes, and the keys of all ``changes``."""
@@ -51,14 +66,20 @@ class Sweeper:
         client.delete_key(self._keys.log)
 
     def _take_snapshot(self, client: Any) -> None:
-        membership, key = self._membership, self._keys.log_snapshot
-        most = max(FEWEST_ENTRIES, ENTRIES_PER_NODE * len(membership.live))
-        if membership.missing or membership.position - self._snapshot_at < most:
+        membership = self._membership
+        enough_entries = max(FEWEST_ENTRIES, ENTRIES_PER_NODE * len(membership.live))
+        if membership.position - self._snapshot_at < enough_entries:
             return
+        if membership.missing:  # these entries may still be written, and the snapshot would hide them
+            return
+
+        key = self._keys.log_snapshot
         stored = peek(client, key)
-        if stored is None or LogSnapshot.decode(stored, key).position < membership.position:
+        is_outdated = stored is None or LogSnapshot.decode(stored, key).position < membership.position
+        if is_outdated:
             snapshot = check_size(membership.snapshot().encode(), "The membership log")
-            if not compare_and_set(client, key, stored, snapshot)[1]:
+            _, written = compare_and_set(client, key, stored, snapshot)
+            if not written:  # another node has just written one
                 return
             self._gone |= membership.take_forgotten()
         self._snapshot_at = membership.position

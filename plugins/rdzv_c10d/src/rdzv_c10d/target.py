@@ -62,8 +62,9 @@ def target_of(text: str, max_nodes: int, options: Mapping[str, Any], local_addr:
             f"The rendezvous endpoint is empty, so each of up to {max_nodes} nodes would wait on its own machine. Give "
             f"all of them the address of one node: --rdzv-endpoint=HOST:{DEFAULT_PORT}. Is a variable unset?"
         )
+
     endpoint = parse_endpoint(text, default_port=DEFAULT_PORT, allow_list=True, allow_empty=True)
-    if max_nodes == 1 and endpoint.is_loopback:
+    if max_nodes == 1 and endpoint.is_loopback:  # nobody else must know the port, so the default is a free one
         endpoint = parse_endpoint(text, default_port=0, allow_list=True, allow_empty=True)
     elif any(address.port == 0 for address in endpoint.addresses):
         raise ValueError(
@@ -72,13 +73,14 @@ def target_of(text: str, max_nodes: int, options: Mapping[str, Any], local_addr:
         )
     if len(set(endpoint.addresses)) < len(endpoint.addresses):
         raise ValueError(f"The rendezvous endpoint '{endpoint}' lists an address twice.")
-    # 127.0.0.1, in the endpoint or as --local-addr, keeps a job on this machine.
-    has_guests = not is_loopback(local_addr) if local_addr else is_localhost(endpoint.host)
+
+    # 127.0.0.1, in the endpoint or as --local-addr, keeps a job on this machine. The name localhost does not.
+    allows_other_machines = not is_loopback(local_addr) if local_addr else is_localhost(endpoint.host)
     return Target(
         endpoint=endpoint,
         is_host=options["is_host"],
         failover_timeout=options["failover_timeout"],
         use_libuv=options["use_libuv"],
         max_nodes=max_nodes,
-        opens_localhost=max_nodes > 1 and endpoint.is_loopback and has_guests,
+        opens_localhost=max_nodes > 1 and endpoint.is_loopback and allows_other_machines,
     )

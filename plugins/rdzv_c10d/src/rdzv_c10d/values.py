@@ -2,6 +2,10 @@
 
 A TCPStore has no clock, and nothing in it expires. So whatever has a lifetime carries a *stamp* that changes with each
 renewal. A node that has seen the same stamp for the whole lifetime, on its own clock, takes the value as expired.
+
+The *register* is the one value of a run that all nodes share. A node's *record* is the value that it writes about
+itself; it *announces* that, and *withdraws* it when it leaves. ``seq`` numbers these calls of one node. *Pages* hold
+the members of a round, and the pages of one round are a *group*.
 """
 
 from __future__ import annotations
@@ -10,7 +14,7 @@ import math
 import re
 import secrets
 import time
-from typing import Literal, TypeVar
+from typing import Literal, NamedTuple, TypeVar
 
 import msgspec
 from msgspec.structs import replace
@@ -26,6 +30,15 @@ _FIRST_FORMAT = re.compile(rb"(live|left|dead|void) \d+ \d+ \S+ \S+ \d+ \d+(\n|$
 _Value = TypeVar("_Value", bound="StoredValue")
 
 
+class SilentLeader(NamedTuple):
+    """A node whose lease has expired. This is not stored."""
+
+    node_id: str
+    stamp: str
+    since: float
+    """When this process first saw that stamp."""
+
+
 def random_word() -> str:
     """A word that was never used before."""
     return secrets.token_hex(8)
@@ -33,10 +46,17 @@ def random_word() -> str:
 
 def first_seen(seen: dict[str, tuple[str, float]], name: str, stamp: str, now: float) -> float:
     """Note in ``seen`` that ``name`` has this stamp; returns since when it has had it."""
-    known = seen.get(name)
-    if known is None or known[0] != stamp:
-        known = seen[name] = stamp, now
-    return known[1]
+    if name in seen:
+        known_stamp, since = seen[name]
+        if known_stamp == stamp:
+            return since
+    seen[name] = stamp, now
+    return now
+
+
+def announce_id_of(stamp: str) -> str:
+    """Return the announce to which a :attr:`NodeState.stamp` belongs."""
+    return stamp.partition(".")[0]
 
 
 class StoredValue(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
@@ -113,13 +133,25 @@ class RunState(StoredValue, frozen=True):
             return None
         if self.keep is None:
             return math.inf
-        written = re.search(r"@([0-9]{1,12})$", self.keep_stamp)
-        return None if written is None else int(written[1]) + self.keep
+
+        written_at = re.search(r"@([0-9]{1,12})$", self.keep_stamp)  # see with_keep()
+        if written_at is None:
+            return None
+        return int(written_at[1]) + self.keep
+
+    def is_led_by(self, node_id: str) -> bool:
+        """Whether this node has the lease."""
+        return self.lease is not None and self.lease.owner == node_id
+
+    def has_group(self, name: str) -> bool:
+        """Whether this group of pages is listed."""
+        return name in dict(self.groups)
 
     def with_group(self, name: str, pages: int) -> RunState:
         """Add a group of pages; the oldest one may go."""
-        others = tuple(group for group in self.groups if group[0] != name)
-        return replace(self, groups=(*others, (name, pages))[-GROUPS_KEPT:])
+        others = [(other, size) for other, size in self.groups if other != name]
+        groups = (*others, (name, pages))
+        return replace(self, groups=groups[-GROUPS_KEPT:])
 
     def without_content(self) -> RunState:
         """Drop register and pages."""
@@ -153,7 +185,9 @@ class NodeState(StoredValue, frozen=True):
         """Whether an announce (``live``) or a withdraw (``left``) with this ``seq`` comes too late."""
         if self.status == "dead":
             return False
-        return seq < self.seq or (seq == self.seq and self.status == "left" and status == "live")
+        if seq == self.seq:  # an announce that was delayed must not undo the withdraw that followed it
+            return self.status == "left" and status == "live"
+        return seq < self.seq
 
     def died(self) -> NodeState:
         """The same node, dead."""

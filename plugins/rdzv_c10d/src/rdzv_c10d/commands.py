@@ -41,8 +41,9 @@ def compare_and_set(store: Any, key: str, expected: bytes | None, new: bytes) ->
     found = bytes(store.compare_set(key, expected or _MISSING, new))
     if found == new:
         return found, True
-    missing = found in (expected, _MISSING)
-    return None if missing else found, False
+    if found in (expected, _MISSING):  # a key that had held what was expected would have been written
+        return None, False
+    return found, False
 
 
 def check_size(value: bytes, what: str) -> bytes:

@@ -1,0 +1,145 @@
+"""Reads and changes the :class:`RunState`, and tells by the clock of this process what in it has expired.
+
+The *register* is the one value of a run that all nodes share. It is stored under one key with the leader's lease and
+the list of *pages*, which hold the members of the rounds. Nothing expires in a TCPStore. So each renewal writes a new
+*stamp*, and a value counts as expired when this process has seen the same stamp for its whole lifetime.
+"""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Callable
+from dataclasses import dataclass
+from time import monotonic
+from typing import Any
+
+from msgspec.structs import replace
+
+from .commands import check_size, compare_and_set, peek
+from .connection import StoreConnection
+from .keys import RunKeys
+from .values import RunState, SilentLeader, first_seen, random_word
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class _Reading:
+    """The run's state as last read."""
+
+    stored: bytes | None
+    full: RunState
+    """With what has expired."""
+    valid: RunState
+    """Without it."""
+
+
+class StateCache:
+    """The state of one run as this process knows it. Thread-safe."""
+
+    def __init__(self, run_id: str, connection: StoreConnection) -> None:
+        self._run_id = run_id
+        self._keys = RunKeys(run_id)
+        self._connection = connection
+        self._lock = threading.Lock()
+        self.last_read = _Reading(stored=None, full=RunState(write_id=""), valid=RunState(write_id=""))
+        self._stamps: dict[str, tuple[str, float]] = {}  # of "lease" and "keep", and when each was first seen
+        self._silent_leader: SilentLeader | None = None
+
+    def take_silent_leader(self) -> SilentLeader | None:
+        """Return, once, the node whose lease has expired."""
+        with self._lock:
+            leader, self._silent_leader = self._silent_leader, None
+        return leader
+
+    def read(self, client: Any) -> _Reading:
+        """Read the state. One command."""
+        began = monotonic()
+        return self._note_state(peek(client, self._keys.state), began, monotonic())
+
+    def update(self, client: Any, edit: Callable[[RunState], RunState | None]) -> RunState:
+        """Change the run's state by compare-and-set; returns the result. ``edit`` returns None to change nothing.
+
+        The first try assumes that the state is as last read, which saves a read. Only a fresh state is left unchanged.
+        """
+        with self._lock:
+            reading = self.last_read
+            now = monotonic()
+            valid = self._without_expired(reading.full, now, now)
+
+        for attempt in self._connection.attempts():
+            edited = edit(valid)
+            if edited is not None:
+                reading, written = self._try_write(client, reading, edited)
+                if written:
+                    return reading.valid
+            elif attempt == 0:  # edit() has only seen the cached state, which may be stale
+                reading = self.read(client)
+            else:
+                break
+            valid = reading.valid
+        return valid
+
+    def _try_write(self, client: Any, before: _Reading, edited: RunState) -> tuple[_Reading, bool]:
+        """Make one compare-and-set. Return what the store holds now, and whether this call wrote it."""
+        value = replace(edited, write_id=random_word()).encode()
+        began = monotonic()
+        check_size(value, f"The state of run {self._run_id!r}")
+        stored, written = compare_and_set(client, self._keys.state, before.stored, value)
+        if not written:
+            return self._note_state(stored, began, monotonic()), False
+
+        # Own stamps count from before the write. So a lease ends for its owner no later than for the other nodes.
+        after = self._note_state(stored, began, began)
+        self._wake_waiters(client, before.full, after.full)
+        self._delete_unlisted_pages(client, before.full, after.full)
+        return after, True
+
+    def remaining(self, what: str, lifetime: float) -> float:
+        """Seconds until ``what`` expires: ``lease``, or ``keep`` for register and pages."""
+        _stamp, since = self._stamps[what]
+        return max(0.0, lifetime - (monotonic() - since))
+
+    def remaining_keep(self, run: RunState) -> float:
+        """Seconds until register and pages expire; 0 if they have no lifetime yet."""
+        return 0.0 if run.keep is None else self.remaining("keep", run.keep)
+
+    def _note_state(self, stored: bytes | None, began: float, ended: float) -> _Reading:
+        """Remember what a command between ``began`` and ``ended`` showed."""
+        with self._lock:
+            if stored is None:
+                full = RunState(write_id="")
+            elif stored == self.last_read.stored:  # saves the decoding
+                full = self.last_read.full
+            else:
+                full = RunState.decode(stored, self._keys.state)
+
+            self.last_read = _Reading(stored=stored, full=full, valid=self._without_expired(full, began, ended))
+            return self.last_read
+
+    def _without_expired(self, run: RunState, began: float, ended: float) -> RunState:
+        """Drop what had expired at ``began``. A stamp that is new was certainly seen at ``ended``."""
+        if run.keep is not None:
+            kept_since = first_seen(self._stamps, "keep", run.keep_stamp, ended)
+            if began - kept_since >= run.keep:
+                run = run.without_content()
+
+        lease = run.lease
+        if lease is not None:
+            renewed_at = first_seen(self._stamps, "lease", lease.stamp, ended)
+            if began - renewed_at >= lease.ttl:
+                # The roster can then drop the dead leader at once, without watching it for another TTL.
+                self._silent_leader = SilentLeader(lease.owner, lease.stamp, renewed_at)
+                run = replace(run, lease=None)
+        return run
+
+    def _wake_waiters(self, client: Any, before: RunState, after: RunState) -> None:
+        if after.changes != before.changes:
+            # The key of the previous change too: its writer may have died before it wrote that.
+            keys = [self._keys.change(before.changes), self._keys.change(after.changes)]
+            client.multi_set(keys, [b"!", b"!"])
+
+    def _delete_unlisted_pages(self, client: Any, before: RunState, after: RunState) -> None:
+        for group, page_count in set(before.groups) - set(after.groups):
+            if after.has_group(group):  # it was published again, with another number of pages
+                continue
+            for index in range(page_count):
+                client.delete_key(self._keys.page(group, index))

@@ -1,0 +1,166 @@
+"""Waits for a key to appear in a store, in a way that another thread can end.
+
+A torch client that waits for a key blocks all its other calls. So each waiter has a client and a thread of its own.
+"""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Callable
+from concurrent import futures
+from datetime import timedelta
+from time import monotonic
+from typing import TYPE_CHECKING, Any, TypeVar
+
+from rdzv_core.errors import RendezvousError
+from rdzv_core.kit.tcp_store import await_keys
+
+from .client_thread import ClientThread, Job
+
+if TYPE_CHECKING:
+    from .connection import StoreConnection
+
+T = TypeVar("T")
+
+WAITER_CONNECT_TIMEOUT = 8.0
+"""Seconds after which an attempt to connect is dropped: a client that the host turned away may hang for ever."""
+
+WAIT_TIMEOUT = timedelta(days=1)
+"""Timeout of a torch call that waits for a key. Long, because torch prints two lines to stderr at each timeout, and
+thirty when the connection is shut down."""
+
+POLL_BEFORE_BLOCKING = 5.0
+"""Seconds for which a waiter polls after it was woken for nothing: a node has left, and others may follow. They need
+not wake a waiter that polls."""
+
+OLD_WAIT_TIMEOUT = 0.4
+"""Seconds that a wait for an older key gets to end, before its client is replaced."""
+
+
+class Closed(Exception):
+    """The connection was closed during a wait."""
+
+
+class KeyWaiter:
+    """Waits for keys to appear, one at a time, with a client of its own.
+
+    One thread waits; any other may call :meth:`stop`. A wait that times out goes on in the background, so that the next
+    one for the same key sends nothing.
+    """
+
+    def __init__(self, connection: StoreConnection) -> None:
+        self._connection = connection
+        self._lock = threading.Lock()
+        self._thread: ClientThread | None = None
+        self._key = ""  # that is waited for; empty if none
+        self._result: futures.Future[Any] = futures.Future()
+
+    @property
+    def is_blocked(self) -> bool:
+        """Whether its client is in a torch call that only the key or a disconnect ends."""
+        thread = self._thread
+        return thread is not None and thread.is_alive and thread.is_blocked
+
+    def wait(self, key: str, timeout: float, then: Callable[[Any], T], *, poll_first: bool = False) -> T | None:
+        """Block until the store has ``key``, then run ``then`` and return its result; None after a timeout, or earlier.
+
+        Args:
+            key: The key.
+            timeout: Seconds.
+            then: Runs in the waiter's thread.
+            poll_first: Poll for some seconds before blocking: see :data:`POLL_BEFORE_BLOCKING`.
+
+        Raises:
+            Closed: The connection was closed.
+            RendezvousConnectionError: The connection broke.
+        """
+        if timeout <= 0:
+            return None
+
+        future, thread = self._start(key, then, poll_first)
+        seconds = timeout if thread.connected.done() else min(timeout, WAITER_CONNECT_TIMEOUT)
+        try:
+            result: T = future.result(seconds)
+        except futures.TimeoutError:
+            hangs_in_connect = seconds == WAITER_CONNECT_TIMEOUT and not thread.connected.done()
+            if hangs_in_connect:
+                self._drop(thread)
+            return None
+        except futures.CancelledError:  # by stop()
+            raise Closed from None
+        except Exception as error:
+            if type(error).__name__ == "DistStoreError":  # WAIT_TIMEOUT is over, and the connection is still good
+                self._key = ""
+                return None
+            self._drop(thread)
+            if isinstance(error, RendezvousError):  # it already says what is wrong
+                raise error.with_traceback(None) from error.__cause__
+            raise self._connection.broken("wait for a change", error, maybe_applied=False) from error
+
+        self._key = ""
+        return result
+
+    def _start(self, key: str, then: Job, poll_first: bool) -> tuple[futures.Future[Any], ClientThread]:
+        """Begin to wait for ``key``, unless an earlier call has done so."""
+        with self._lock:
+            if self._connection.is_closed:
+                raise Closed
+            if self._thread is not None and not self._thread.is_alive:  # as in a forked child
+                self._thread = None
+
+            # A wait for an older key should end by itself, since that key is there by now. If not, it blocks the client.
+            waits_for_other_key = self._key not in ("", key) and not self._result.done()
+            if self._thread is not None and waits_for_other_key:
+                futures.wait([self._result], OLD_WAIT_TIMEOUT)
+                if not self._result.done():
+                    self._thread.stop()
+                    self._thread.disconnect()
+                    self._thread = None
+
+            if self._thread is None:
+                self._thread = ClientThread(self._connection.source.open)
+                self._key = ""
+            if self._key != key:
+                self._result = self._thread.submit(self._wait_job(self._thread, key, then, poll_first))
+                self._key = key
+            return self._result, self._thread
+
+    def _drop(self, thread: ClientThread) -> None:
+        self._connection.source.report_failure()
+        thread.stop()
+        with self._lock:
+            if self._thread is thread:
+                self._thread = None
+                self._key = ""
+
+    def stop(self) -> ClientThread | None:
+        """End the wait with :class:`Closed`; returns the thread, which the caller stops."""
+        with self._lock:
+            thread, self._thread = self._thread, None
+            self._result.cancel()
+            return thread
+
+    def _wait_job(self, thread: ClientThread, key: str, then: Job, poll_first: bool) -> Job:
+        """Wait for ``key``: blocked in torch where that can be ended, else polling."""
+
+        def wait(client: Any) -> Any:
+            poll_until = monotonic() + POLL_BEFORE_BLOCKING if poll_first else 0.0
+
+            def may_block() -> bool:
+                return thread.can_disconnect and not self._connection.is_closed and monotonic() >= poll_until
+
+            def pause_polling(seconds: float) -> bool:
+                """Sleep between two polls. Return True to end the polling."""
+                is_stopping = thread.pause(seconds)
+                return is_stopping or may_block()
+
+            while not thread.is_stopping:
+                if may_block():
+                    found = thread.wait_for_key(client, key, WAIT_TIMEOUT, may_block)
+                else:
+                    found = await_keys(client, [key], pause_polling)
+                if found:
+                    return then(client)
+            return None
+
+        return wait
