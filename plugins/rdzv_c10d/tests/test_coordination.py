@@ -8,7 +8,7 @@ import threading
 from typing import Any
 
 import pytest
-from rdzv_c10d import C10dRendezvousBackend, connection, reader, sweeper
+from rdzv_c10d import C10dRendezvousBackend, connection, reader, sweeper, waiter
 from rdzv_c10d.client_socket import ClientSocket, create_with_socket
 from rdzv_c10d.commands import peek
 from rdzv_c10d.coordination import C10dCoordinationBackend
@@ -139,12 +139,13 @@ def test_the_number_of_commands_of_a_node(server, open_backend, request):
 WAIT_AND_LEAVE = """
 import sys, time
 import torch.distributed as dist
-from rdzv_c10d import client_socket, connection
+from rdzv_c10d import client_socket, connection, waiter
 from rdzv_c10d.coordination import C10dCoordinationBackend
 from rdzv_c10d.source import GivenStore
 from rdzv_testing.suite import Waiting, eventually
 
 LONG, SOON = 60.0, 20.0
+waiter.OLD_WAIT_TIMEOUT = SOON
 connection.STOP_TIMEOUT = client_socket.LOCK_TIMEOUT = SOON  # threads must end without force on a busy machine too
 server = dist.TCPStore("127.0.0.1", 0, is_master=True, wait_for_workers=False)
 client = dist.TCPStore("127.0.0.1", server.port, is_master=False, wait_for_workers=False)
@@ -214,8 +215,9 @@ def test_nothing_is_printed_to_stderr_while_nodes_wait_and_when_they_leave(how):
 
 def test_if_all_nodes_leave_they_wake_each_other_only_once(server, request, monkeypatch):
     """A waiter that was woken for nothing polls for some seconds."""
-    monkeypatch.setattr(connection, "POLL_BEFORE_BLOCKING", LONG)
+    monkeypatch.setattr(waiter, "POLL_BEFORE_BLOCKING", LONG)
     monkeypatch.setattr(connection, "STOP_TIMEOUT", PATIENT)
+    monkeypatch.setattr(waiter, "OLD_WAIT_TIMEOUT", PATIENT)
     sources = [CountingSource(server.port) for _ in range(5)]
     nodes = [C10dCoordinationBackend(source, request.node.name, call_timeout=PATIENT) for source in sources]
     token = nodes[0].set_state(b"state")[1]

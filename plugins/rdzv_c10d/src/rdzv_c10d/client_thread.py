@@ -142,18 +142,16 @@ class ClientThread:
             if self.is_stopping:
                 _fail(future, NotStarted())
                 return
-            _run_job(job, client, future)
+
+            try:
+                result = job(client)
+            except Exception as error:
+                _fail(future, error)
+            else:
+                with suppress(InvalidStateError):  # the caller cancelled it
+                    future.set_result(result)
+                del result
             del item, future, job  # an idle thread must not keep the job's objects alive
-
-
-def _run_job(job: Job, client: Any, future: Future[Any]) -> None:
-    try:
-        result = job(client)
-    except Exception as error:
-        _fail(future, error)
-    else:
-        with suppress(InvalidStateError):  # the caller cancelled it
-            future.set_result(result)
 
 
 def _fail(future: Future[Any], error: Exception) -> None:

@@ -283,10 +283,10 @@ class C10dCoordinationBackend(CoordinationBackend, Unpicklable):
     def roster(self, seen: Hashable | None = None, timeout: float = 0.0) -> Roster | None:
         """Read the live nodes: one command if nothing has changed, and at times the keep-alives of all nodes."""
         end = monotonic() + timeout
-        is_leader = timeout > 0  # only the leader waits for the roster, and it is the one that deletes old keys
+        is_watching = timeout > 0  # as the leader does. A caller that only takes a look deletes no old keys
         try:
             while True:
-                roster, next_key, until_next_check = self._read_roster(sweep=is_leader)
+                roster, next_key, until_next_check = self._read_roster(sweep=is_watching)
                 if seen is None or roster.version != seen:
                     return roster
                 time_left = end - monotonic()

@@ -364,7 +364,7 @@ class EndpointSource(Source):
     def _open_store(self, address: Address, *, everywhere: bool) -> tuple[HostedStore, Address]:
         """Return a new store, and its address with the port that it has got."""
         if not self._tls.is_offered and self._tls.is_required:
-            self._tls.do_without(self.where)  # raises, since TLS is required
+            self._tls.do_without(self.where)  # raises, unless the user has set torch's own TLS variables
         tls = self._tls.secured(TLS_PURPOSE) if self._tls.is_offered else self._tls.unsecured()
         server, address, own_host = host_store(address, use_libuv=self.target.use_libuv, everywhere=everywhere, tls=tls)
         return HostedStore(server, own_host, self._run_id, self.stay), address

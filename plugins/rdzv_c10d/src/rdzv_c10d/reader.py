@@ -72,7 +72,7 @@ class MembershipReader:
 
         Args:
             client: A client of the store.
-            silent_leader: A node whose lease has expired. It is checked at once, so it leaves the roster with its lease.
+            silent_leader: A node whose lease has expired. It is checked at once, to leave the roster with its lease.
         """
         self._read_log(client)
         if silent_leader is not None:

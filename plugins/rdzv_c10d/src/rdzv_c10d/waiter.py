@@ -108,7 +108,7 @@ class KeyWaiter:
             if self._thread is not None and not self._thread.is_alive:  # as in a forked child
                 self._thread = None
 
-            # A wait for an older key should end by itself, since that key is there by now. If not, it blocks the client.
+            # A wait for an older key should end, since that key is there by now. If not, it blocks the client.
             waits_for_other_key = self._key not in ("", key) and not self._result.done()
             if self._thread is not None and waits_for_other_key:
                 futures.wait([self._result], OLD_WAIT_TIMEOUT)
