@@ -1,5 +1,11 @@
 """The rendezvous of rdzv-core in a folder that all nodes share.
 
+* ``handler.py`` creates the handler, with the settings of ``options.py``. ``backend.py`` is the backend.
+* ``cells.py`` makes keys with compare-and-set out of folders; ``names.py`` has the stored format.
+* ``watching.py`` polls for changes, and ``sweeping.py`` deletes what has expired.
+* ``files.py`` has the file operations. ``access.py`` gives them a timeout, by running them in ``threads.py``.
+* ``mounts.py`` tells the kind of file system; ``examination.py`` has the checks of ``rdzv doctor``.
+
 torch imports this package in every launcher, whatever its backend. So it imports the rest when it is first used.
 """
 

@@ -70,7 +70,9 @@ class Access:
         """
         result = self._result(self._submit(call), writes=writes)
         if writes and not self._has_written:
-            self._has_written, files = True, self.cells.files
+            # Once, and only after a write: a command that only looks needs no warning.
+            self._has_written = True
+            files = self.cells.files
             if not files.mount.is_tested:
                 logger.warning("run '%s': %s %s", self._run_id, describe_mount(files.root, files.mount), UNTESTED)
         return result
@@ -78,7 +80,8 @@ class Access:
     def map(self, read: Callable[[A], T], items: Sequence[A]) -> Iterator[T]:
         """Like :meth:`call` for each item, with several at once."""
         for start in range(0, len(items), AT_ONCE):
-            futures = [self._submit(partial(read, item)) for item in items[start : start + AT_ONCE]]
+            batch = items[start : start + AT_ONCE]
+            futures = [self._submit(partial(read, item)) for item in batch]
             yield from map(self._result, futures)
 
     def clean(self, call: Callable[[], None]) -> None:
@@ -87,7 +90,7 @@ class Access:
 
     def await_cleaning(self, seconds: float) -> None:
         """Wait for all calls of :meth:`clean`, unless they take too long."""
-        if self._last_cleaning:
+        if self._last_cleaning is not None:  # one thread makes them in order
             wait([self._last_cleaning], seconds)
 
     def close(self) -> None:
@@ -98,7 +101,7 @@ class Access:
     def _submit(self, call: Callable[[], T]) -> Future[T]:
         def checked() -> T:
             try:
-                if not self._is_checked:
+                if not self._is_checked:  # here in the thread, since the check can block too
                     self._check()
                 return call()
             except PermissionError as error:
@@ -118,13 +121,12 @@ class Access:
 
     def _result(self, future: Future[T], *, writes: bool = False) -> T:
         try:
-            first = self.timeout  # the first call finds the file system, which may have a longer default
-            if not (self.patience.wait_for(future, monotonic() + first) or wait([future], self.timeout - first).done):
+            if not self._ends_in_time(future):
                 future.cancel()
                 raise TimeoutError(f"no answer within {self.timeout:g} s. Check the file server, or raise read_timeout")
             return future.result()
         except OSError as error:
-            cause = CAUSES.get(error.errno or 0)
+            cause = CAUSES.get(error.errno or 0)  # a retry does not help with these
             raise RendezvousConnectionError(
                 f"Cannot use the folder {self.cells.files.root}: {cause or error.strerror or error}.",
                 maybe_applied=writes,
@@ -132,3 +134,12 @@ class Access:
                 run_id=self._run_id,
                 backend="folder",
             ) from error
+
+    def _ends_in_time(self, future: Future[T]) -> bool:
+        timeout_at_start = self.timeout
+        if self.patience.wait_for(future, monotonic() + timeout_at_start):
+            return True
+
+        # The first call finds the file system, which may have a longer default.
+        extra_time = self.timeout - timeout_at_start
+        return bool(wait([future], extra_time).done)

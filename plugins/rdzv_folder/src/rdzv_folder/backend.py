@@ -1,4 +1,12 @@
-"""The backend: level 2 on the keys of :mod:`.cells`."""
+"""The backend: a ``KeyValueBackend`` on the keys of :mod:`.cells`.
+
+Each key has a *head*: an empty folder whose name has the key's version, and says which stored value is current. A write
+stores a value, and then renames the head. A *sighting* is what this client last saw of a key. A *sweep* deletes what
+has expired.
+
+The *register* is the one value of a run that all nodes share. A *record* is the value that a node writes about itself.
+*Pages* hold the members of a round.
+"""
 
 from __future__ import annotations
 
@@ -15,10 +23,10 @@ from rdzv_core.kit.forks import PerProcess
 from rdzv_core.kit.key_value import HISTORY, LEASE, NODES, NOTHING, REGISTER, Stored
 
 from .access import Access
-from .cells import Cells
+from .cells import Cells, Sighting
 from .examination import examine
 from .mounts import Mount
-from .names import group_of, run_name
+from .names import Head, group_of, run_name
 from .options import FOLDER_OPTIONS
 from .sweeping import find_runs, sweep, sweep_after_end, sweep_in_steps, sweep_neighbours
 from .watching import Mirror, Pace
@@ -61,36 +69,64 @@ class FolderBackend(Unpicklable, KeyValueBackend):
         """Read a key."""
         access = self._access.get()
         seen = access.call(partial(access.cells.read, key))
-        return (seen.content, seen.head.version) if seen and seen.is_live else NOTHING
+        if seen is None or not seen.is_live:
+            return NOTHING
+        return seen.content, seen.head.version
 
     def write_value(self, key: str, value: bytes, ttl: float, version: int) -> int | None:
         """Write a key. If the bytes are the same, as in a keep-alive, this is one rename."""
         access = self._access.get()
-        cells = access.cells
         self._begin_writing()
-        seen = cells.seen.get(key)
-        if version != (seen.head.version if seen else 0):
-            seen = access.call(partial(cells.look, key))
-            if version != (seen.head.version if seen and seen.is_live else 0):
+
+        # If the last sighting has the expected version, that saves a read: the rename fails if it is stale.
+        seen = access.cells.seen.get(key)
+        cached_version = seen.head.version if seen else 0
+        if version != cached_version:
+            seen = access.call(partial(access.cells.look, key))
+            current_version = seen.head.version if seen and seen.is_live else 0
+            if version != current_version:
                 return None
-        old = seen.head if seen else None
-        if version and seen and seen.content == value and access.call(partial(cells.has_value, key, seen.head.value)):
-            new = access.call(partial(cells.swap, key, old, seen.head.value, value, ttl), writes=True)
+
+        if version and seen and self._is_stored(key, seen, value):
+            new = access.call(partial(access.cells.swap, key, seen.head, seen.head.value, value, ttl), writes=True)
         else:
-            stored = access.call(partial(cells.store, key, old.version if old else 0, self.run_id, value))
-            if stored is None:
-                return None
-            new = access.call(partial(cells.swap, key, old, stored, value, ttl), writes=True)
-            if not new:
-                access.clean(partial(cells.discard, key, stored))
-            elif old:
-                access.clean(partial(cells.discard, key, old.value))
-            self._pace.get().hurry()
-        if new and key == LEASE and time.monotonic() >= self._sweep_at:
+            new = self._store_and_swap(key, seen.head if seen else None, value, ttl)
+        if new is None:
+            return None
+
+        if key == LEASE:  # so this node is the leader
+            self._sweep_if_due()
+        return new.version
+
+    def _is_stored(self, key: str, seen: Sighting, content: bytes) -> bool:
+        """Return whether the current value has this content, and its file is still there."""
+        access = self._access.get()
+        return seen.content == content and access.call(partial(access.cells.has_value, key, seen.head.value))
+
+    def _store_and_swap(self, key: str, old: Head | None, content: bytes, ttl: float) -> Head | None:
+        """Write new content, if the head is still ``old``. Return the new head, or None."""
+        access = self._access.get()
+        cells = access.cells
+        base_version = old.version if old else 0
+        value_name = access.call(partial(cells.store, key, base_version, self.run_id, content))
+        if value_name is None:  # a sweep has deleted it, which counts as a lost race
+            return None
+
+        new = access.call(partial(cells.swap, key, old, value_name, content, ttl), writes=True)
+        if new is None:
+            access.clean(partial(cells.discard, key, value_name))
+        elif old is not None:
+            access.clean(partial(cells.discard, key, old.value))
+
+        self._pace.get().hurry()  # the key has changed, and the next step of a round follows soon
+        return new
+
+    def _sweep_if_due(self) -> None:
+        if time.monotonic() >= self._sweep_at:
             self._sweep_at = time.monotonic() + SWEEP_INTERVAL
-            access.clean(partial(sweep, cells))
-            access.clean(partial(sweep_neighbours, cells))
-        return new.version if new else None
+            access = self._access.get()
+            access.clean(partial(sweep, access.cells))
+            access.clean(partial(sweep_neighbours, access.cells))
 
     def _begin_writing(self) -> None:
         files = self._access.get().cells.files
@@ -102,19 +138,24 @@ class FolderBackend(Unpicklable, KeyValueBackend):
         self, prefix: str, is_news: Callable[[Mapping[str, Stored]], bool], timeout: float
     ) -> Mapping[str, Stored]:
         """List the group of ``prefix`` until there is news."""
-        access, pace, group = self._access.get(), self._pace.get(), group_of(prefix)
-        deadline, refused = time.monotonic() + timeout, None
+        access = self._access.get()
+        pace = self._pace.get()
+        group = group_of(prefix)
+        deadline = time.monotonic() + timeout
+
+        rejected = None  # is_news() is not asked twice about the same values
         while True:
-            mirror = self._mirrors.setdefault(group, Mirror())
+            mirror = self._mirrors.setdefault(group, Mirror())  # a first write may have dropped it meanwhile
             names = access.call(partial(access.cells.names, group))
             values = mirror.refresh(names, prefix, partial(access.map, access.cells.read))
-            if values != refused and is_news(values):
-                if timeout:
+            if values != rejected and is_news(values):
+                if timeout:  # the caller has waited for this change, and more may follow
                     pace.hurry()
                 return values
             if time.monotonic() >= deadline:
                 return values
-            refused = values
+
+            rejected = values
             pace.pause(min(deadline, mirror.expires_at))
 
     def forget(self) -> None:
@@ -127,6 +168,8 @@ class FolderBackend(Unpicklable, KeyValueBackend):
         access = self._access.get()
         self._begin_writing()
         access.await_cleaning(access.timeout)
+
+        # Each key is a call with its own timeout, so that a large run can be deleted.
         steps = sweep_in_steps(access.cells, everything=True)
         while access.call(lambda: next(steps, False), writes=True):
             pass
@@ -148,12 +191,13 @@ class FolderBackend(Unpicklable, KeyValueBackend):
     def _runs_with(self, groups: Sequence[str]) -> tuple[str, ...]:
         access = self._access.get()
         runs = access.call(partial(find_runs, access.cells.files))
-        return tuple(sorted(filter(None, access.map(partial(_read_run_id, groups), runs))))
+        run_ids = access.map(partial(_read_run_id, groups), runs)
+        return tuple(sorted(run_id for run_id in run_ids if run_id))
 
     def examine(self, nodes: int) -> Iterable[Finding]:
         """Check the file system."""
         access = self._access.get()
-        return access.call(lambda: [*examine(access.cells.files, nodes)])
+        return access.call(lambda: list(examine(access.cells.files, nodes)))
 
     def after_leaving(self) -> None:
         """Of an ended run, leave only register and history. The deletions of this node get a second."""
@@ -169,7 +213,10 @@ class FolderBackend(Unpicklable, KeyValueBackend):
 
 
 def _read_run_id(groups: Sequence[str], cells: Cells) -> str | None:
-    """A run or key that cannot be read is left out: it must not hide the others."""
+    """Return the id of a run that has a live key in one of the groups. Its folder has only a hash of the id.
+
+    A run or key that cannot be read is left out: it must not hide the others.
+    """
     with suppress(OSError):
         cells.files.check_owner(cells.path)
         for group in groups:
@@ -177,6 +224,7 @@ def _read_run_id(groups: Sequence[str], cells: Cells) -> str | None:
             for key in cells.keys(group)[:COUNTED_EXACTLY]:
                 with suppress(OSError):
                     run_id = cells.read_run_id(key)
+                    # In a folder that was renamed, no client would find the run by this id.
                     if run_id is not None and run_name(run_id) == os.path.basename(cells.path):
                         return run_id
     return None

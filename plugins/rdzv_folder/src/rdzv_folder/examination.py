@@ -38,6 +38,7 @@ def examine(files: Files, nodes: int) -> Iterator[Finding]:
     """Check the kind of the file system, and its free space."""
     files.make_root()
     yield _check_kind(files.root, files.mount, nodes)
+
     disk = os.statvfs(files.root)
     free = disk.f_bavail * disk.f_frsize
     text = f"The file system has {free // 2**20:,} MiB free."

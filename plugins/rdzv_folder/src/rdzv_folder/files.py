@@ -1,4 +1,8 @@
-"""File operations that the caches of NFS do not mislead. Each may block for ever."""
+"""File operations that the caches of NFS do not mislead. Each may block for ever.
+
+The *user's folder* is the endpoint, and has one folder for each run. A client is a *writer* from its first write on.
+Until then it only looks, as ``rdzv show`` does.
+"""
 
 from __future__ import annotations
 
@@ -12,6 +16,7 @@ import time
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from shlex import quote
+from typing import NamedTuple
 
 from .mounts import Mount, find_mount
 
@@ -64,6 +69,17 @@ def remove_if_empty(path: str) -> bool:
     return False
 
 
+class _Listing(NamedTuple):
+    """What is known of the last listing of a folder on NFS."""
+
+    stamp: tuple[int, int]
+    """The folder's inode and time stamp."""
+    since: float
+    """When that stamp was first seen."""
+    is_final: bool
+    """The listing was made after the stamp's tick, so any later change gives a new stamp."""
+
+
 class Files:
     """The files below ``root``, the user's folder. All paths are full paths."""
 
@@ -76,8 +92,7 @@ class Files:
         self._device: int | None = None
         """The device of the user's folder, once that was seen."""
         self._mode = stat.S_IRWXU
-        self._listed: dict[str, tuple[tuple[int, int], float, bool]] = {}
-        """By folder: its inode and time stamp, when these were first seen, and whether the cached listing is final."""
+        self._listed: dict[str, _Listing] = {}
         self._watched: dict[str, float] = {}
         """By path: when :meth:`watch` was first called."""
         self._clock = -math.inf, 0.0
@@ -90,13 +105,16 @@ class Files:
         self.mount = find_mount(self.root)
         if self.mount.defect:
             raise UnfitFolderError(self.mount.defect)
-        with ignoring(*GONE):
-            self._take_rights()
+        with ignoring(*GONE):  # the first write creates the folder
+            self._note_root()
 
-    def _take_rights(self) -> None:
+    def _note_root(self) -> None:
+        """Note the device of the user's folder, and the permissions that new folders take from it."""
         found = os.stat(self.root)
-        has_group = found.st_mode & stat.S_ISGID  # without it, files would belong to whichever group the user has
-        self._mode = stat.S_IRWXU | (found.st_mode & (stat.S_ISGID | stat.S_IRWXG) if has_group else 0)
+        mode = stat.S_IRWXU
+        if found.st_mode & stat.S_ISGID:  # without it, files would belong to whichever group the user has
+            mode |= found.st_mode & (stat.S_ISGID | stat.S_IRWXG)
+        self._mode = mode
         self._device = found.st_dev
 
     def _check_mounted(self) -> None:
@@ -114,10 +132,13 @@ class Files:
             found = os.lstat(path)
             if stat.S_ISLNK(found.st_mode):
                 raise UnfitFolderError(f"{path} is a symbolic link. Delete it, or use another run id")
-            if found.st_uid != os.geteuid() and found.st_mode & ~self._mode & (stat.S_IWGRP | stat.S_IWOTH):
-                mode = os.stat(self.root).st_mode
-                if mode & stat.S_ISVTX:
-                    raise UnfitFolderError(f"{path} belongs to another user. Use another run id")
+            if found.st_uid == os.geteuid():
+                return
+
+            # In a public folder such as /tmp, which is sticky, a stranger can prepare a run that we may write to.
+            extra_write_permissions = found.st_mode & ~self._mode & (stat.S_IWGRP | stat.S_IWOTH)
+            if extra_write_permissions and os.stat(self.root).st_mode & stat.S_ISVTX:
+                raise UnfitFolderError(f"{path} belongs to another user. Use another run id")
 
     def is_ours(self, path: str, own: str) -> bool:
         """Return whether a folder belongs to the owner of ``own``, or to a group that may change all runs."""
@@ -125,8 +146,12 @@ class Files:
 
     def check_root_user(self, path: str) -> None:
         """Keep root from writing into the run of a user, whose nodes could not read what it writes."""
-        with ignoring(*GONE):
-            if os.geteuid() or not (owner := os.stat(path).st_uid):
+        if os.geteuid() != 0:
+            return
+
+        with ignoring(*GONE):  # a run without a folder has no owner yet
+            owner = os.stat(path).st_uid
+            if owner == 0:
                 return
             with tempfile.TemporaryDirectory(prefix=".", dir=path) as own:  # a file server may give root another id
                 if not self.is_ours(path, own):
@@ -139,10 +164,14 @@ class Files:
         for path in (self.root, run):
             with suppress(OSError):
                 owner = os.stat(path).st_uid
-                if owner != os.geteuid() and not os.access(path, os.R_OK | os.W_OK | os.X_OK, effective_ids=True):
-                    share = f"Use another folder, or ask them to share it with its group: `chmod g+rwxs {quote(path)}`"
-                    advice = "Use another run id" if path == run else share
-                    return f"permission denied. {path} belongs to the user {_user_name(owner)}. {advice}"
+                if owner == os.geteuid() or os.access(path, os.R_OK | os.W_OK | os.X_OK, effective_ids=True):
+                    continue
+
+                if path == run:
+                    advice = "Use another run id"
+                else:
+                    advice = f"Use another folder, or ask them to share it with its group: `chmod g+rwxs {quote(path)}`"
+                return f"permission denied. {path} belongs to the user {_user_name(owner)}. {advice}"
         return None
 
     def names(self, path: str) -> list[str]:
@@ -153,34 +182,45 @@ class Files:
                 with ignoring(*GONE):
                     return self._list(path)
             except NotADirectoryError:
-                if len(path) <= len(self.root):
+                is_below_root = len(path) > len(self.root)
+                if not is_below_root:
                     raise
-                self.names(parent)  # the user's folder may be the file
+                self.names(parent)  # raises if the user's folder is the file
                 return []
+
+            # The folder seems to be missing. That may be a cached answer, so only its parent's listing counts.
             if name not in self.names(parent):
                 if path == self.root:
                     self._check_mounted()
                 return []
-            if self.is_writer or (self.mount.is_nfs and attempt):
+
+            # NFS remembers that a name is missing, until the folder above has a new stamp. A client that only looks
+            # changes that stamp only if a second attempt has failed too.
+            if self.is_writer or (self.mount.is_nfs and attempt > 0):
                 with suppress(OSError):
-                    os.utime(parent)  # NFS remembers that a name is missing, until the folder above has a new stamp
+                    os.utime(parent)
         return self._list(path)
 
     def _list(self, path: str) -> list[str]:
         if not self.mount.is_nfs:
             return os.listdir(path)
+
         with _opened(path) as folder:
-            # NFS keeps a listing while the time stamp is the same. It can miss a second change within one tick.
-            found, now = os.fstat(folder), time.monotonic()
+            found = os.fstat(folder)
+            now = time.monotonic()
             stamp = found.st_ino, found.st_ctime_ns
-            known = self._listed.get(path)
-            since, is_final = known[1:] if known and known[0] == stamp else (now, False)
-            if not is_final:
-                os.posix_fadvise(folder, 0, 0, os.POSIX_FADV_DONTNEED)
+            last = self._listed.get(path)
+            if last is None or last.stamp != stamp:
+                last = _Listing(stamp, since=now, is_final=False)
+
+            # NFS keeps a listing while the time stamp is the same. It can miss a second change within one tick.
+            if not last.is_final:
+                os.posix_fadvise(folder, 0, 0, os.POSIX_FADV_DONTNEED)  # drops that listing
             names = os.listdir(folder)
+
         if len(self._listed) > MOST_REMEMBERED:
             self._listed.clear()
-        self._listed[path] = stamp, since, now - since > TICK
+        self._listed[path] = _Listing(stamp, last.since, is_final=now - last.since > TICK)
         return names
 
     def watch(self, path: str) -> float:
@@ -208,18 +248,24 @@ class Files:
 
     def _read_clock(self, probe: str) -> float:
         """Return the file system's time, if this client can read it; otherwise its own."""
-        if self.is_writer and self._has_one_clock:
-            with suppress(OSError):
-                if time.monotonic() - self._clock[0] > TICK:
-                    os.utime(probe)
-                    self._clock = time.monotonic(), os.stat(probe).st_mtime
-                return self._clock[1]
+        if not (self.is_writer and self._has_one_clock):
+            return time.time()
+
+        try:
+            read_at, _ = self._clock
+            if time.monotonic() - read_at > TICK:
+                os.utime(probe)  # the file server stamps it with its own time
+                self._clock = time.monotonic(), os.stat(probe).st_mtime
+        except OSError:
             return time.time() - CLOCK_SKEW  # it may not touch the folder, and its own clock may be wrong
-        return time.time()
+
+        _, server_time = self._clock
+        return server_time
 
     def make_root(self, *, again: bool = False) -> None:
         """Create the user's folder; if it was seen, only with ``again``. Its parent must exist: it may be a mount."""
-        if self._device is not None and (not again or os.path.isdir(self.root)):
+        was_seen = self._device is not None
+        if was_seen and (not again or os.path.isdir(self.root)):
             return
         self._check_mounted()
         parent = os.path.dirname(self.root)
@@ -230,8 +276,9 @@ class Files:
                 os.mkdir(self.root, stat.S_IRWXU | (stat.S_IRWXG if is_for_team else 0))
         except FileNotFoundError:
             raise UnfitFolderError(f"{parent} does not exist. Create it, or mount it on this node") from None
+
         self.names(self.root)  # NFS may still remember that it is missing
-        self._take_rights()
+        self._note_root()
 
     def make_folder(self, path: str) -> None:
         """Create a folder, unless it exists."""
@@ -244,10 +291,12 @@ class Files:
         """Write a file that outlives this host."""
         if len(content) > LARGEST:
             raise OSError(errno.EFBIG, f"a value of {len(content)} bytes is larger than {LARGEST}")
-        mode = self._mode & 0o660
-        with open(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_NOFOLLOW, mode), "wb") as file:
+
+        mode = self._mode & 0o660  # as for a folder, but only to read and write
+        descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_NOFOLLOW, mode)
+        with open(descriptor, "wb") as file:
             if mode & stat.S_IRWXG:
-                os.fchmod(file.fileno(), mode)
+                os.fchmod(file.fileno(), mode)  # against the umask
             file.write(content)
             file.flush()
             os.fsync(file.fileno())
@@ -255,14 +304,20 @@ class Files:
     def delete_files(self, path: str) -> None:
         """Delete the files in a folder that only has folders of ours. A file manager may have left some."""
         with _opened(path) as folder:
-            if os.readlink(f"/proc/self/fd/{folder}") == os.path.realpath(self.root) + path.removeprefix(self.root):
-                for name in os.listdir(folder):  # no link has led here
-                    with ignoring(*GONE, errno.EISDIR):
-                        os.unlink(name, dir_fd=folder)
+            # A symbolic link may have led to a folder with other files. Those must stay.
+            opened_path = os.readlink(f"/proc/self/fd/{folder}")
+            expected_path = os.path.realpath(self.root) + path.removeprefix(self.root)
+            if opened_path != expected_path:
+                return
+
+            for name in os.listdir(folder):
+                with ignoring(*GONE, errno.EISDIR):
+                    os.unlink(name, dir_fd=folder)
 
     def read(self, path: str) -> bytes | None:
         """Read a file; None if it does not exist."""
-        with ignoring(*GONE), open(os.open(path, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK), "rb") as file:
+        flags = os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK  # a link or a pipe may be in its place
+        with ignoring(*GONE), open(os.open(path, flags), "rb") as file:
             return file.read(min(LARGEST, os.fstat(file.fileno()).st_size))
         return None
 

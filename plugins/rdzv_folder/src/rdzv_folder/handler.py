@@ -23,12 +23,14 @@ def open_folder_handler(params: RendezvousParameters) -> DynamicRendezvousHandle
 
     def connect(values: OptionValues) -> tuple[FolderBackend, None]:
         nonlocal backend
-        timeout = None if values.sources["read_timeout"] == "default" else values["read_timeout"]
+        is_default = values.sources["read_timeout"] == "default"  # then it depends on the file system
+        timeout = None if is_default else values["read_timeout"]
         backend = FolderBackend(folder, params.run_id, timeout)
         return backend, None
 
     def note_end(event: Event) -> None:
-        backend.has_ended |= isinstance(event, RunClosed)
+        if isinstance(event, RunClosed):
+            backend.has_ended = True
 
     handler: DynamicRendezvousHandler = open_handler(params, connect, options=FOLDER_OPTIONS, location=str(folder))
     handler.observe(Observers(events=note_end))
@@ -43,18 +45,19 @@ class _AloneWarning:
     def __init__(self, backend: FolderBackend) -> None:
         self._backend = backend
         self._was_alone = False
-        self._is_settled = False
+        self._is_settled = False  # it has warned, or need not
 
     def __call__(self, event: Event) -> None:
         match event:
             case RoundAwaited(here=1, others=()):
+                # The event is repeated while the node waits. A local folder is suspect at once.
                 if self._was_alone or self._backend.mount.is_local:
                     self._warn()
                 self._was_alone = True
             case RoundCompleted(world=1) | JoinGivenUp(error="RendezvousTimeoutError") if self._was_alone:
-                self._warn()
+                self._warn()  # the wait has ended, and nobody has come
             case RoundAwaited(here=nodes) | RoundCompleted(world=nodes) if nodes > 1:
-                self._is_settled = True
+                self._is_settled = True  # another node uses the folder
 
     def _warn(self) -> None:
         if not self._is_settled:

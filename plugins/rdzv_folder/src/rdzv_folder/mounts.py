@@ -7,6 +7,7 @@ import re
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
+from typing import NamedTuple
 
 MOUNTS = Path("/proc/self/mounts")
 LOCAL = frozenset({"btrfs", "ext2", "ext3", "ext4", "f2fs", "overlay", "ramfs", "tmpfs", "xfs", "zfs"})
@@ -59,18 +60,41 @@ class Mount:
         return None
 
 
+class _MountLine(NamedTuple):
+    """The first fields of a line of ``/proc/self/mounts``."""
+
+    source: str
+    point: str
+    kind: str
+    options: str
+
+
 def find_mount(folder: str) -> Mount:
     """Return the file system of a folder, which need not exist."""
-    path, mounts = Path(os.path.realpath(folder)), []
-    with suppress(OSError):
-        mounts = [[*map(_unescape, line.split(b" ")[:4])] for line in MOUNTS.read_bytes().splitlines()]
-    above = [mount for mount in reversed(mounts) if path.is_relative_to(mount[1])]  # a later one covers an earlier one
+    path = Path(os.path.realpath(folder))
+    above = [line for line in _read_mounts() if path.is_relative_to(line.point)]
     if not above:
         return Mount()
-    source, point, kind, options = max(above, key=lambda mount: len(mount[1]))
+
+    # The deepest mount holds the folder. At one point, a later mount covers an earlier one.
+    mount = max(reversed(above), key=lambda line: len(line.point))
+    kind = mount.kind
     if kind == "fuse":  # the source is PROGRAM, PROGRAM#SERVER, or any other text
-        kind = "gcsfuse" if _has_size_of_gcsfuse(point) else source.partition("#")[0]
-    return Mount(kind=kind.removeprefix("fuse."), options=frozenset(options.split(",")))
+        kind = "gcsfuse" if _has_size_of_gcsfuse(mount.point) else mount.source.partition("#")[0]
+    return Mount(kind=kind.removeprefix("fuse."), options=frozenset(mount.options.split(",")))
+
+
+def _read_mounts() -> list[_MountLine]:
+    try:
+        lines = MOUNTS.read_bytes().splitlines()
+    except OSError:
+        return []
+
+    mounts = []
+    for line in lines:
+        fields = [_unescape(field) for field in line.split(b" ")[:4]]
+        mounts.append(_MountLine(*fields))
+    return mounts
 
 
 def _has_size_of_gcsfuse(point: str) -> bool:
@@ -81,4 +105,5 @@ def _has_size_of_gcsfuse(point: str) -> bool:
 
 
 def _unescape(field: bytes) -> str:
+    """The kernel writes a space, and some other characters, as a backslash and three octal digits."""
     return os.fsdecode(re.sub(rb"\\([0-3][0-7]{2})", lambda code: bytes([int(code[1], 8)]), field))

@@ -30,7 +30,8 @@ TRAIL = 16
 def run_name(run_id: str) -> str:
     """Return the name of a run's folder: a part for people, and a hash."""
     readable = re.sub(r"[^A-Za-z0-9_]+", "-", run_id).strip("-")[:40] or "run"
-    return f"{readable}.{hashlib.sha256(run_id.encode(errors='surrogatepass')).hexdigest()[:24]}"
+    digest = hashlib.sha256(run_id.encode(errors="surrogatepass")).hexdigest()
+    return f"{readable}.{digest[:24]}"
 
 
 def group_of(key: str) -> str:
@@ -41,16 +42,25 @@ def group_of(key: str) -> str:
 def values_by_key(names: Iterable[str]) -> dict[str, set[str]]:
     """Sort the listing of a group. Names of other programs are left out."""
     found: dict[str, set[str]] = {}
-    for entry in filter(None, map(_ENTRY.fullmatch, names)):
-        values = found.setdefault(entry[1], set())
-        if entry[2]:
-            values.add(entry[2])
+    for name in names:
+        entry = _ENTRY.fullmatch(name)
+        if entry is None:
+            continue
+        key, value = entry.groups()
+        values = found.setdefault(key, set())
+        if value:  # without one, the name is that of the cell
+            values.add(value)
     return found
 
 
 def replaces(value: str, version: int) -> bool:
     """Return whether a value was stored to replace this version. A key that does not exist has the version 0."""
     return value.startswith(f"{version}-")
+
+
+def is_first_value(value: str) -> bool:
+    """Return whether a value was stored for a key that did not exist."""
+    return replaces(value, 0)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -73,8 +83,13 @@ class Head:
     @classmethod
     def parse(cls, name: str) -> Head | None:
         """Return None if this is not the name of a head."""
-        if not (found := _HEAD.fullmatch(name)):
+        found = _HEAD.fullmatch(name)
+        if found is None:
             return None
-        version, ttl, writer, value, trail = found.groups()
-        head = cls(version=int(version), ttl=int(ttl) / 1000, writer=writer, value=value, trail=(*trail.split("-"),))
+
+        version, milliseconds, writer, value, trail = found.groups()
+        ttl = int(milliseconds) / 1000
+        head = cls(version=int(version), ttl=ttl, writer=writer, value=value, trail=tuple(trail.split("-")))
+
+        # A write renames str(head). It would never find another spelling, such as one with a leading zero.
         return head if str(head) == name else None

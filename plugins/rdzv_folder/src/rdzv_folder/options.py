@@ -35,14 +35,19 @@ def read_endpoint(endpoint: str) -> str:
     path = os.path.expanduser(re.sub(r"(?i)^(folder|file)://", "", clean(endpoint)))
     if variable := unexpanded(path):
         raise ValueError(f"The endpoint {show(endpoint)} contains {variable}, which was not expanded.")
-    if re.match(r"(?i)(folder|file)://\w", clean(endpoint)):
+
+    lacks_third_slash = re.match(r"(?i)(folder|file)://\w", clean(endpoint))
+    if lacks_third_slash:
         raise ValueError(f"The endpoint {show(endpoint)} needs a third slash, as in folder:///shared/rdzv.")
     if not path:
         raise ValueError(
             "The endpoint is missing. It must be the path of a folder that all nodes share, such as /shared/rdzv. Pass "
             "--rdzv-endpoint to torchrun, or --endpoint to rdzv."
         )
-    if not re.match(r"/|\.\.?(/|$)", path) or not path.isprintable():
+
+    # A bare word is not taken for a relative path: it looks like a host, as other backends expect one.
+    looks_like_path = path.startswith(("/", "./", "../")) or path in (".", "..")
+    if not looks_like_path or not path.isprintable():
         raise ValueError(
             f"The endpoint {show(endpoint)} must be the path of a folder that all nodes share, such as /shared/rdzv, "
             "~/rdzv or ./rdzv."

@@ -1,4 +1,9 @@
-"""Deletes what has expired, and what killed writers have left."""
+"""Deletes what has expired, and what killed writers have left.
+
+Each key has a *head*, whose name says which stored value is current (:mod:`.cells`). A writer stores its value first,
+and then renames the head. A *first value* is one for a key that did not exist. A *tombstone* is what a node writes when
+it leaves, and *pages* hold the members of a round.
+"""
 
 from __future__ import annotations
 
@@ -9,9 +14,9 @@ from random import SystemRandom
 
 from rdzv_core.kit.key_value import LEASE, NODES
 
-from .cells import Cells
+from .cells import Cells, Sighting
 from .files import Files, remove_if_empty
-from .names import GROUP, RUN, replaces, values_by_key
+from .names import GROUP, RUN, is_first_value, replaces, values_by_key
 
 NEIGHBOURS = 10
 """How many other runs one sweep visits. Each job adds one run, so more than one is enough."""
@@ -32,10 +37,15 @@ def sweep_neighbours(own: Cells) -> None:
     """Sweep some runs that have ended: no node of theirs is left to do it."""
     others = [cells for cells in find_runs(own.files) if cells.path != own.path]
     for cells in SystemRandom().sample(others, min(NEIGHBOURS, len(others))):
-        with suppress(OSError):
+        with suppress(OSError):  # one run that cannot be read must not keep the others from being swept
             cells.files.check_owner(cells.path)
-            if cells.files.is_ours(cells.path, own.path) and not any(map(cells.look, cells.keys("run"))):
+            if cells.files.is_ours(cells.path, own.path) and _has_ended(cells):
                 sweep(cells)
+
+
+def _has_ended(cells: Cells) -> bool:
+    """Return whether nothing is left of the group ``run``, which has the leader's lease and its latest decision."""
+    return all(cells.look(key) is None for key in cells.keys("run"))
 
 
 def sweep_after_end(cells: Cells, count_nodes: Callable[[], int]) -> None:
@@ -45,11 +55,15 @@ def sweep_after_end(cells: Cells, count_nodes: Callable[[], int]) -> None:
             cells.delete(key, seen.head)
     if count_nodes():
         return
-    heads = {key: found.head for key in (LEASE, *cells.keys("page")) if (found := cells.look(key))}
-    if not count_nodes():  # else these may be the next job's. What it writes later has other heads
-        for key, head in heads.items():
-            cells.delete(key, head)
-        sweep(cells)
+
+    sightings = {key: cells.look(key) for key in (LEASE, *cells.keys("page"))}
+    if count_nodes():  # the next job has begun, and these may be its keys. What it writes later has other heads
+        return
+
+    for key, sighting in sightings.items():
+        if sighting is not None:
+            cells.delete(key, sighting.head)
+    sweep(cells)
 
 
 def sweep(cells: Cells) -> None:
@@ -60,13 +74,18 @@ def sweep(cells: Cells) -> None:
 
 def sweep_in_steps(cells: Cells, *, everything: bool) -> Iterator[bool]:
     """Like :func:`sweep`, but yield after each key. With ``everything``, also delete keys that have not expired."""
-    for group in filter(GROUP.fullmatch, cells.files.names(cells.path)):
+    grace_period = 0.0 if everything else ABANDONED
+    groups = [name for name in cells.files.names(cells.path) if GROUP.fullmatch(name)]
+    for group in groups:
         cells.files.check_owner(f"{cells.path}/{group}")
         for key, values in values_by_key(cells.names(group)).items():
-            if everything and (seen := cells.look(key)):
-                cells.delete(key, seen.head)
+            if everything:
+                seen = cells.look(key)
+                if seen is not None:
+                    cells.delete(key, seen.head)
+
             try:
-                _sweep_key(cells, key, values, 0.0 if everything else ABANDONED)
+                _sweep_key(cells, key, values, grace_period)
             except OSError:  # one damaged key must not let the others pile up
                 if everything:
                     raise
@@ -75,13 +94,23 @@ def sweep_in_steps(cells: Cells, *, everything: bool) -> Iterator[bool]:
     remove_if_empty(cells.path)
 
 
-def _sweep_key(cells: Cells, key: str, values: set[str], patience: float) -> None:
+def _sweep_key(cells: Cells, key: str, values: set[str], grace_period: float) -> None:
     seen = cells.look(key)  # after the listing: a value that is unused now stays so
     for value in values:
-        if seen:
-            is_needed = value == seen.head.value or replaces(value, seen.head.version)
-        else:
-            is_pending = replaces(value, 0) and cells.is_being_written(key, value)
-            is_needed = is_pending and cells.files.watch(cells.path_of(key, value)) < patience
-        if not is_needed and (not replaces(value, 0) or cells.revoke(key, value)):
-            cells.discard(key, value)
+        if _is_needed(cells, key, value, seen, grace_period):
+            continue
+        # A first value can win whenever the key is missing. So its writer must be stopped before the value goes.
+        if is_first_value(value) and not cells.revoke(key, value):
+            continue
+        cells.discard(key, value)
+
+
+def _is_needed(cells: Cells, key: str, value: str, seen: Sighting | None, grace_period: float) -> bool:
+    """Return whether a value is current, or its writer may be about to make it so."""
+    if seen is not None:
+        return value == seen.head.value or replaces(value, seen.head.version)
+
+    # The key does not exist, so only a first write can succeed. If that takes too long, its writer may be dead.
+    if not is_first_value(value) or not cells.is_being_written(key, value):
+        return False
+    return cells.files.watch(cells.path_of(key, value)) < grace_period

@@ -30,9 +30,11 @@ class Threads:
             if self._is_closed:
                 future.set_exception(OSError("this backend was closed"))
                 return future
+
             self._unfinished += 1
             self._calls.put((call, future))
-            if self._started < min(self._unfinished, self._most):
+            threads_needed = min(self._unfinished, self._most)
+            if self._started < threads_needed:
                 with suppress(RuntimeError):  # no more threads are allowed: the call waits for an earlier one
                     threading.Thread(target=self._work, name="rdzv-folder", daemon=True).start()
                     self._started += 1
@@ -41,14 +43,15 @@ class Threads:
     def _work(self) -> None:
         while task := self._calls.get():
             call, future = task
-            if future.set_running_or_notify_cancel():
+            if future.set_running_or_notify_cancel():  # False if the caller has timed out
                 try:
                     future.set_result(call())
                 except Exception as error:
                     future.set_exception(error)
             with self._lock:
                 self._unfinished -= 1
-        self._calls.put(None)
+
+        self._calls.put(None)  # close() has put only one, so pass it on to the next thread
 
     def close(self) -> None:
         """Let the threads end after the calls that were submitted."""

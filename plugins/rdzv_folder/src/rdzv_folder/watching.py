@@ -1,4 +1,8 @@
-"""Sees changes with few file operations: a shared folder wakes nobody."""
+"""Sees changes with few file operations: a shared folder wakes nobody.
+
+Keys with the same first word are a *group*, and share a folder. Each key has a *cell* there: a folder with one *head*,
+whose name says which stored value is current. A *sighting* is what this client last saw of a key (:mod:`.cells`).
+"""
 
 from __future__ import annotations
 
@@ -41,7 +45,9 @@ class Pace:
         """Wait for a quarter of the time since the last change, but not beyond ``until``."""
         with self._woken:
             now = time.monotonic()
-            self._woken.wait(min(max(SHORTEST_PAUSE, (now - self._changed_at) / 4), LONGEST_PAUSE, until - now))
+            quiet_for = now - self._changed_at
+            seconds = max(SHORTEST_PAUSE, quiet_for / 4)
+            self._woken.wait(min(seconds, LONGEST_PAUSE, until - now))
 
 
 @dataclass(frozen=True, slots=True)
@@ -49,6 +55,20 @@ class _Known:
     seen: Sighting
     decided: frozenset[str]
     """The values that were listed before the head was read, and can no longer replace it."""
+
+    def is_up_to_date(self, listed_values: set[str], now: float, shortest_interval: float) -> bool:
+        """Return whether the key need not be read again, if a listing has these values of it."""
+        seen = self.seen
+        if seen.head.value not in listed_values:  # a writer has replaced it
+            return False
+        if not listed_values <= self.decided:  # a new value may have become current
+            return False
+
+        # A listing does not show keep-alives. So read the head now and then, and before the key counts as expired.
+        interval = max(shortest_interval, seen.head.ttl / LOOKS_PER_TTL)
+        if now >= seen.at + interval:
+            return False
+        return now < seen.expires_at or not seen.is_live
 
 
 class Mirror:
@@ -68,21 +88,24 @@ class Mirror:
     ) -> dict[str, Stored]:
         """Take a listing of the group, read the keys that need it, and return those that begin with ``prefix``."""
         listed = {name for name in names if name.startswith(prefix)}
+        # A key whose cell is not listed does not exist, even if values of it are left.
         values = {key: found for key, found in values_by_key(listed).items() if key in listed}
-        now, shortest = time.monotonic(), len(values) / LOOKS_PER_SECOND
+
+        now = time.monotonic()
+        shortest_interval = len(values) / LOOKS_PER_SECOND
         known = {
             key: old
             for key, old in self._known.items()
-            if key in values and old.seen.head.value in values[key] and values[key] <= old.decided
-            if now < old.seen.at + max(shortest, old.seen.head.ttl / LOOKS_PER_TTL)
-            if now < old.seen.expires_at or not old.seen.is_live
+            if key in values and old.is_up_to_date(values[key], now, shortest_interval)
         }
+
         due = [key for key in values if key not in known]
         for key, seen in zip(due, read(due), strict=True):
-            if seen:
-                decided = (value for value in values[key] if not replaces(value, seen.head.version))
-                known[key] = _Known(seen, frozenset(decided))
+            if seen is not None:
+                decided = frozenset(value for value in values[key] if not replaces(value, seen.head.version))
+                known[key] = _Known(seen, decided)
         self._known = known  # replaced as a whole, so threads need no lock
-        live = {key: each.seen for key, each in known.items() if each.seen.is_live}
+
+        live = {key: entry.seen for key, entry in known.items() if entry.seen.is_live}
         self.expires_at = min((seen.expires_at for seen in live.values()), default=math.inf)
         return {key: (seen.content, seen.head.version) for key, seen in live.items()}
