@@ -64,10 +64,15 @@ class Stay:
             _own_nodes.add(event.node_id)
             self.left_early = False
             self.for_first_node = 0.0
-        elif isinstance(event, NodeDrained | JoinVetoed) or (
-            isinstance(event, NodeLeft) and event.kind in ("finish_timeout", "unfit")
-        ):
+        elif _ends_only_this_node(event):
             self.left_early = True
+
+
+def _ends_only_this_node(event: Event) -> bool:
+    """Whether the node leaves with this event, while the other nodes may go on and need the store."""
+    if isinstance(event, NodeLeft):
+        return event.kind in ("finish_timeout", "unfit")
+    return isinstance(event, NodeDrained | JoinVetoed)
 
 
 class HostedStore:
