@@ -34,7 +34,7 @@ class NfsBackDoor(BackDoor):
     def _switch(self, *, on, timeout):
         set_power(1, on=on)
         for backend in self.backends:
-            backend._access.get().timeout = timeout
+            backend._access.get().patience.timeout = timeout
 
 
 class OnNfs:
