@@ -19,24 +19,35 @@ from .stream import Stream, Word
 __all__ = ["Caller", "Library", "Script", "library", "script"]
 
 _FOLDER = files("rdzv_redis") / "scripts"
+
+_LIBRARY_NAME = "rdzv_4dc326daf0bc"
+"""Stands for the behaviour of the scripts. Choose a new name when that changes, and only then: administrators must
+install a library with a new name, and until they do, each call costs one more request."""
+
 _RELEASED_LIBRARIES = ("rdzv_d42af815c53b", "rdzv_7b3fcbc8c06d", "rdzv_b95da6211a58")
-"""Newest first. They store the same data, so nodes use them until an administrator installs the new one."""
-_WITHOUT_AUDIENCE = _RELEASED_LIBRARIES[-2:]
+"""Earlier names, newest first. They store the same data, so nodes use them until the new library is installed."""
+
+_WITHOUT_SET_STATE_FOR = _RELEASED_LIBRARIES[-2:]
+_AUDIENCE_WORDS = 3  # what set_state_for takes after the arguments of set_state: first, group and readers
+
 _ALLOW_OOM = frozenset(
     {"forget", "keep_alive", "roster", "withdraw", "store_delete", "store_missing", "store_pop", "store_read"}
 )
 """They read, renew or free, and must work when the server's memory is full."""
-_REGISTER = """
-local function register(name, flags, run)
-  local function as(suffix, publish_command)
+
+_REGISTER_SCRIPT = """
+-- Registers a script as two functions: for plain channels, and for the sharded channels of a cluster.
+local function register_script(name, flags, run)
+  local function register_form(suffix, command)
     local function call(keys, arguments)
-      start(publish_command)
+      start(command)
       return run(keys, arguments)
     end
     redis.register_function{function_name = name .. suffix, flags = flags, callback = call}
   end
-  as('', 'PUBLISH')
-  as('_sharded', 'SPUBLISH')
+
+  register_form('', 'PUBLISH')
+  register_form('_sharded', 'SPUBLISH')
 end
 """
 
@@ -54,8 +65,10 @@ def script(name: str, is_sharded: bool = False) -> Script:
     """Read the script ``name``."""
     start = "start('SPUBLISH')\n" if is_sharded else "start('PUBLISH')\n"
     source = (_read("prelude") + start + _read(name)).encode()
+
     # SHA-1 is how EVALSHA names a script; nothing here depends on its strength.
-    return Script(source=source, sha=hashlib.sha1(source, usedforsecurity=False).hexdigest().encode())
+    sha = hashlib.sha1(source, usedforsecurity=False).hexdigest()
+    return Script(source=source, sha=sha.encode())
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -63,30 +76,28 @@ class Library:
     """All scripts as Redis functions."""
 
     name: str
-    """Contains a hash of the source, so that several versions of rdzv-redis can share a server."""
+    """Differs between releases whose scripts behave differently, so that they can share a server."""
     source: str
 
     def function(self, script_name: str) -> str:
-        """The name of a script's function."""
+        """Return the name of a script's function."""
         return f"{self.name}_{script_name}"
 
 
 @cache
 def library() -> Library:
     """Build the library of functions."""
-    version = hashlib.sha256(_library_source("rdzv").encode()).hexdigest()[:12]
-    name = f"rdzv_{version}"
-    return Library(name=name, source=_library_source(name))
+    script_names = {path.name.removesuffix(".lua") for path in _FOLDER.iterdir()} - {"prelude"}
 
-
-def _library_source(library_name: str) -> str:
-    source = f"#!lua name={library_name}\n{_read('prelude')}{_REGISTER}"
-    for name in sorted({path.name.removesuffix(".lua") for path in _FOLDER.iterdir()} - {"prelude"}):
+    source = f"#!lua name={_LIBRARY_NAME}\n{_read('prelude')}{_REGISTER_SCRIPT}"
+    for name in sorted(script_names):
         flags = "{'allow-oom'}" if name in _ALLOW_OOM else "{}"
-        source += (
-            f"\nregister('{library_name}_{name}', {flags}, function(KEYS, ARGV)\n{indent(_read(name), '  ')}end)\n"
-        )
-    return f"{source}\nregister('{library_name}_is_installed', {{'no-writes'}}, function() return 1 end)\n"
+        body = indent(_read(name), "  ")
+        source += f"\nregister_script('{_LIBRARY_NAME}_{name}', {flags}, function(KEYS, ARGV)\n{body}end)\n"
+
+    # `rdzv doctor` calls this one, also on replicas.
+    source += f"\nregister_script('{_LIBRARY_NAME}_is_installed', {{'no-writes'}}, function() return 1 end)\n"
+    return Library(name=_LIBRARY_NAME, source=source)
 
 
 def _read(name: str) -> str:
@@ -107,6 +118,7 @@ class Caller:
             except Refusal as refusal:
                 if not forbids_scripts(refusal):
                     raise
+
         self._calls_functions = True
         try:
             return _call_function(stream, deadline, name, words)
@@ -116,6 +128,7 @@ class Caller:
 
 
 def _call_script(stream: Stream, deadline: float, name: str, words: tuple[Word, ...]) -> Any:
+    """Call a script by its SHA-1. Send its source only if the server does not have it yet."""
     code = script(name, stream.is_sharded)
     try:
         return stream.ask(deadline, "EVALSHA", code.sha, *words)
@@ -126,15 +139,18 @@ def _call_script(stream: Stream, deadline: float, name: str, words: tuple[Word, 
 
 
 def _call_function(stream: Stream, deadline: float, name: str, words: tuple[Word, ...]) -> Any:
+    """Call the function of a script, in the newest library that the server has."""
     suffix = "_sharded" if stream.is_sharded else ""
     function = library().function(name + suffix)
-    for older in _RELEASED_LIBRARIES:
+    for older_library in _RELEASED_LIBRARIES:
         try:
             return stream.ask(deadline, "FCALL", function, *words)
         except Refusal as refusal:
             if refusal.code != "no function":
                 raise
-        if name == "set_state_for" and older in _WITHOUT_AUDIENCE:  # drop the audience, and wake all nodes
-            name, words = "set_state", words[:-3]
-        function = f"{older}_{name}{suffix}"
+
+        if name == "set_state_for" and older_library in _WITHOUT_SET_STATE_FOR:  # then the write wakes all nodes
+            name = "set_state"
+            words = words[:-_AUDIENCE_WORDS]
+        function = f"{older_library}_{name}{suffix}"
     return stream.ask(deadline, "FCALL", function, *words)

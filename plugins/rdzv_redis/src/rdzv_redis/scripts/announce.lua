@@ -1,40 +1,72 @@
+-- Stores the record of a node, and takes the leader lease if the node wants it.
 -- KEYS live nodes tombstones log register; ARGV id seq record ttl lead [with-state]
 local live, nodes, tombstones, log, register = unpack(KEYS)
-local id, seq, record, ttl, lead = ARGV[1], ARGV[2], ARGV[3], tonumber(ARGV[4]), ARGV[5] == '1'
-local renew = keeper(ttl)
+local id = ARGV[1]
+local seq = ARGV[2]
+local record = ARGV[3]
+local ttl = tonumber(ARGV[4])
+local wants_to_lead = ARGV[5] == '1'
+local wants_state = ARGV[6] ~= nil
 
-local held = redis.call('HMGET', nodes, 'leader', 'lease', 'node:' .. id, 'arrival', 'version')
-local stored, arrivals, before = held[3], held[4] or '0', held[5]
+local fields = redis.call('HMGET', nodes, 'leader', 'lease', node_field(id), 'arrival', 'version')
+local lease = {fields[1], fields[2]}
+local stored = fields[3]
+local last_arrival = fields[4] or '0'
+local old_version = fields[5]
 local old_seq, arrival, old_record = string.match(stored or '', '^(%d+) (%d+) (.*)$')
-local alive = stored and tonumber(redis.call('ZSCORE', live, old_seq .. ' ' .. id) or '0') > now
-local buried = tombstone(tombstones, id)
-if (buried and not above(seq, buried)) or (alive and above(old_seq, seq)) then
-  return answer(0, 0, select(2, lease(nodes, register, '', ttl, false, held)), register)
+
+local is_alive = false
+if stored then
+  local expires_at = redis.call('ZSCORE', live, live_entry(old_seq, id)) or '0'
+  is_alive = tonumber(expires_at) > now
 end
 
--- Readers may have seen the record, even if it has expired.
-local listed = stored and redis.call('ZREM', live, old_seq .. ' ' .. id) == 1
-local live_for = redis.call('PTTL', live)
-if live_for == -2 or not before then redis.call('DEL', log) end -- it belongs to a roster that was lost
-if not alive then
-  arrivals = text(arrivals + 1)
-  arrival = arrivals
+-- A late request must neither bring back a node that has withdrawn, nor replace a newer record.
+local withdrawn_seq = read_tombstone(tombstones, id)
+local has_withdrawn_since = withdrawn_seq and not is_newer(seq, withdrawn_seq)
+local has_newer_record = is_alive and is_newer(old_seq, seq)
+if has_withdrawn_since or has_newer_record then
+  local _, lease_left = update_lease(nodes, register, '', ttl, false, lease) -- without an id, it only reads
+  return keep_alive_reply(0, 0, lease_left, register)
 end
-local version = alive and old_record == record and before or version_after(before)
 
-redis.call('HSET', nodes, 'node:' .. id, seq .. ' ' .. arrival .. ' ' .. record, 'arrival', arrivals, 'version', version)
-renew(nodes)
-if buried then redis.call('HDEL', tombstones, id) end
-redis.call('ZADD', live, text(from + ttl), seq .. ' ' .. id)
-renew(live, live_for)
-if version ~= before then
-  redis.call('ZADD', log, version, version .. (listed and ' =' or ' +') .. id)
+-- Readers may have seen the old record, even if it has expired.
+local was_listed = false
+if stored then was_listed = redis.call('ZREM', live, live_entry(old_seq, id)) == 1 end
+
+local live_ms_left = redis.call('PTTL', live)
+if live_ms_left == NO_KEY or not old_version then redis.call('DEL', log) end -- it belongs to a roster that was lost
+
+-- A node keeps its place in the order of arrival only while it is alive.
+if not is_alive then
+  last_arrival = decimal(last_arrival + 1)
+  arrival = last_arrival
+end
+
+-- The same record again is no news for the leader.
+local is_unchanged = is_alive and old_record == record
+local version = old_version
+if not is_unchanged or not old_version then version = version_after(old_version) end
+
+local new_stored = seq .. ' ' .. arrival .. ' ' .. record
+redis.call('HSET', nodes, node_field(id), new_stored, 'arrival', last_arrival, 'version', version)
+renew(nodes, ttl)
+if withdrawn_seq then redis.call('HDEL', tombstones, id) end
+redis.call('ZADD', live, decimal(ttl_start + ttl), live_entry(seq, id))
+renew(live, ttl, live_ms_left)
+
+if version ~= old_version then
+  local change = JOINED
+  if was_listed then change = CHANGED end
+  log_change(log, version, change, id)
   notify(live, version)
 end
-renew(log)
-if listed then shorten(log, live) end
+renew(log, ttl)
+if was_listed then shorten_log(log, live) end -- for a new node, the log may grow as the roster does
 
-local leads, remaining = lease(nodes, register, id, ttl, lead, held)
-if not ARGV[6] then return answer(1, leads, remaining, register) end
+local leads, lease_left = update_lease(nodes, register, id, ttl, wants_to_lead, lease)
+if not wants_state then return keep_alive_reply(1, leads, lease_left, register) end
+
+-- The register's bytes save a new node its first read.
 local token, state = unpack(redis.call('HMGET', register, 'token', 'state'))
-return {1, leads, text(remaining), token or 0, unsent or 0, state or 0}
+return {1, leads, decimal(lease_left), token or 0, publish_error or 0, state or 0}

@@ -1,14 +1,21 @@
+-- Deletes all keys of a run. Returns the ids of the live nodes; if there are any, nothing is deleted.
 -- KEYS live nodes tombstones log register pages groups store queues history
--- Returns the ids of the live nodes. If there are any, nothing is deleted.
-local live, nodes = KEYS[1], KEYS[2]
-local alive = {}
-for _, entry in ipairs(redis.call('ZRANGEBYSCORE', live, '(' .. text(now), '+inf')) do
-  local seq, id = string.match(entry, '^(%d+) (.*)$')
-  if alive_until(live, nodes, seq, id) then alive[#alive + 1] = id end
+local live = KEYS[1]
+local nodes = KEYS[2]
+local register = KEYS[5]
+
+local live_ids = {}
+for _, entry in ipairs(redis.call('ZRANGEBYSCORE', live, '(' .. decimal(now), '+inf')) do
+  local seq, id = split_live_entry(entry)
+  if alive_until(live, nodes, seq, id) then table.insert(live_ids, id) end
 end
-if #alive == 0 then
-  for _, key in ipairs(KEYS) do redis.call('DEL', key) end
-  notify(live, '')
-  notify(KEYS[5], '')
+if #live_ids > 0 then return live_ids end
+
+for _, key in ipairs(KEYS) do
+  redis.call('DEL', key)
 end
-return alive
+
+-- Wake the clients that wait for the roster or the register.
+notify(live, '')
+notify(register, '')
+return {}

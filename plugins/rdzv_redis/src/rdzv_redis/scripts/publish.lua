@@ -1,19 +1,27 @@
+-- Stores the pages of a group, and deletes the groups that have expired.
 -- KEYS pages groups; ARGV group keep page...
--- `pages` is one hash for all groups: "<index> <group>" -> page, with indexes from 0. `groups` has the expiry.
+-- `pages` is one hash for all groups: "<index> <group>" -> page, with indexes from 0. `groups` has the expiry of each.
 local pages, groups = unpack(KEYS)
-local group, keep = ARGV[1], tonumber(ARGV[2])
+local group = ARGV[1]
+local keep = tonumber(ARGV[2])
+local FIRST_PAGE = 3 -- in ARGV
 
-for _, old in ipairs(redis.call('ZRANGEBYSCORE', groups, '-inf', text(now))) do
+for _, expired_group in ipairs(redis.call('ZRANGEBYSCORE', groups, '-inf', decimal(now))) do
   local index = 0
-  while redis.call('HDEL', pages, index .. ' ' .. old) == 1 do index = index + 1 end
-  redis.call('ZREM', groups, old)
+  while redis.call('HDEL', pages, page_field(index, expired_group)) == 1 do
+    index = index + 1
+  end
+  redis.call('ZREM', groups, expired_group)
 end
 
-for i = 3, #ARGV do
-  redis.call('HSETNX', pages, (i - 3) .. ' ' .. group, ARGV[i])
+-- A page never changes once it is stored.
+for i = FIRST_PAGE, #ARGV do
+  redis.call('HSETNX', pages, page_field(i - FIRST_PAGE, group), ARGV[i])
 end
 expire_no_earlier(pages, keep)
-local ends = math.max(from + keep, tonumber(redis.call('ZSCORE', groups, group) or '0'))
-redis.call('ZADD', groups, text(ends), group)
+
+local old_expires_at = tonumber(redis.call('ZSCORE', groups, group) or '0')
+local expires_at = math.max(ttl_start + keep, old_expires_at)
+redis.call('ZADD', groups, decimal(expires_at), group)
 expire_no_earlier(groups, keep)
 return 1

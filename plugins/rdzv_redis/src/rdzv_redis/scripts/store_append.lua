@@ -1,6 +1,12 @@
+-- Appends to the value of a key.
 -- KEYS store; ARGV ttl key value
-local store, ttl, key = KEYS[1], tonumber(ARGV[1]), ARGV[2]
-redis.call('HSET', store, key, (redis.call('HGET', store, key) or '') .. ARGV[3])
+local store = KEYS[1]
+local ttl = tonumber(ARGV[1])
+local key = ARGV[2]
+local suffix = ARGV[3]
+
+local old_value = redis.call('HGET', store, key) or ''
+redis.call('HSET', store, key, old_value .. suffix)
 expire_no_earlier(store, ttl)
-notify(store .. ':' .. key, key)
+notify_of_key(store, key)
 return 1

@@ -1,2 +1,6 @@
+-- Deletes a key. Returns 1 if it existed, else 0.
 -- KEYS store; ARGV key
-return redis.call('HDEL', KEYS[1], ARGV[1])
+local store = KEYS[1]
+local key = ARGV[1]
+
+return redis.call('HDEL', store, key)

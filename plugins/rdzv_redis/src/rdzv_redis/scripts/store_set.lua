@@ -1,8 +1,13 @@
--- KEYS store; ARGV ttl key value [key value ...]. Clients that wait for a key subscribe to "<store>:<key>".
-local store, ttl = KEYS[1], tonumber(ARGV[1])
+-- Writes several values.
+-- KEYS store; ARGV ttl key value [key value ...]
+local store = KEYS[1]
+local ttl = tonumber(ARGV[1])
+
 for i = 2, #ARGV, 2 do
-  redis.call('HSET', store, ARGV[i], ARGV[i + 1])
-  notify(store .. ':' .. ARGV[i], ARGV[i])
+  local key = ARGV[i]
+  local value = ARGV[i + 1]
+  redis.call('HSET', store, key, value)
+  notify_of_key(store, key)
 end
 expire_no_earlier(store, ttl)
 return 1
