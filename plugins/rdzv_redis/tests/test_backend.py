@@ -305,7 +305,7 @@ def test_a_lost_register_is_reported_once(backend, connect, valkey, raw, run_id)
     token = backend.set_state(b"state")[1]
     assert backend.wait_state(token, 0.0) is None
     raw.delete(f"rdzv:{{{run_id}}}:register")
-    backend._register._news.release()  # like a server that crashed
+    backend._register._subscription.release()  # like a server that crashed
     assert Waiting(lambda: backend.wait_state(token, LONG)).result() is None
     waiting = Waiting(lambda: backend.wait_state(token, LONG))
     assert waiting.blocks(), "it would be told again and again"

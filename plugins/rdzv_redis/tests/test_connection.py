@@ -7,7 +7,7 @@ from tempfile import TemporaryDirectory
 
 import pytest
 from rdzv_redis import RedisServer
-from rdzv_redis.connection import target_of
+from rdzv_redis.target import target_of
 
 from rdzv_core.errors import RendezvousConnectionError
 

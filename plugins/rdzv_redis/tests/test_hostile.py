@@ -89,13 +89,13 @@ def test_messages_without_an_end_do_not_prolong_a_wait(connect, liar):
     channel = backend._keys.register.encode()
     messages = repeat(encode([b"message", channel, b"1.a"]) * 1000, 1_000_000)
     liar.answer = (encode([b"subscribe", channel, 1]), *messages)
-    backend._register._news.open()
+    backend._register._subscription.open()
     liar.answer = (encode([b"1.a", b"state"]),)
     Waiting(lambda: backend.wait_state("1.a", 0.1)).result(within=LONG)
 
 
 def test_a_scan_without_an_end_is_given_up(connect, liar, monkeypatch):
-    monkeypatch.setattr("rdzv_redis.tools._LONGEST_SCAN", 0.1)
+    monkeypatch.setattr("rdzv_redis.listing._LONGEST_SCAN", 0.1)
     liar.answer = (b"*2\r\n$1\r\n5\r\n*0\r\n",)
     assert "too many keys" in refused(connect(liar.endpoint).runs)
 
@@ -118,7 +118,10 @@ def test_an_answer_without_an_end_is_given_up(connect, liar, begin, monkeypatch)
 CALLS = {
     "get_state": (lambda b: b.get_state(), [b"1.a", b"state"]),
     "set_state": (lambda b: b.set_state(b"state"), [0, b"1.a", b"state"]),
-    "a wait": (lambda b: b._register._news.open() and b._register._news.next(0.01), [b"subscribe", b"channel", 1]),
+    "a wait": (
+        lambda b: b._register._subscription.open() and b._register._subscription.next(0.01),
+        [b"subscribe", b"channel", 1],
+    ),
     "keep_alive": (lambda b: b.keep_alive("n1", 1, LONG), [1, 1, b"5000", b"1.a"]),
     "roster": (lambda b: b.roster(), [b"3", b"100", b"", [b"n1", b"1 1 record"], [b"n2"], [b"n3"]]),
     "count": (lambda b: b.count(), 3),

@@ -40,14 +40,14 @@ class Loss(Stores):
         return bool(register and register.round == self.number and (self.lost == "round" or register.bootstrap))
 
     def watch(self, backend):
-        write = backend._write
+        write = backend._register.write
 
         def stall_and_write(script, state, *rest):
             if not self.replicas and self.is_lost(state):
                 self.replicas = self.servers.stall_replicas(self.servers.primary(self.run_id))
             return write(script, state, *rest)
 
-        backend._write = stall_and_write
+        backend._register.write = stall_and_write
         return backend
 
     def host(self, assignment):

@@ -127,7 +127,7 @@ def _files(monkeypatch, tmp_path):
     """Write the file of a password. A TLS context only keeps its arguments."""
     monkeypatch.chdir(tmp_path)
     Path("secret").write_text("from the file\n")
-    monkeypatch.setattr("rdzv_redis.connection.client_context", SimpleNamespace)
+    monkeypatch.setattr("rdzv_redis.target.client_context", SimpleNamespace)
     monkeypatch.delattr("rdzv_redis.login.dial")  # the default endpoint may be the user's own server
 
 

@@ -67,7 +67,7 @@ def test_a_free_lease_is_reported_after_the_write_that_came_with_it(backend, nod
 def test_the_answer_to_the_first_announce_has_the_register(backend, connect, valkey, monkeypatch):
     monkeypatch.setattr("rdzv_redis.register._ANNOUNCE_SECONDS", LONG)
     written, late = backend.set_state(b"state"), connect(valkey.endpoint)
-    monkeypatch.delattr("rdzv_redis.register.RegisterReader._read_whole")
+    monkeypatch.delattr("rdzv_redis.register.Register._read_whole")
     waiting = Waiting(lambda: late.wait_state(None, LONG))
     eventually("it waits", lambda: late._register._is_awaited)
     late.announce("late", 1, b"", LONG)

@@ -2,7 +2,7 @@
 
 
 def get_handler():  # type: ignore[no-untyped-def]
-    """Answer the creator, as the group ``torchrun.handlers`` asks for."""
+    """Return the creator function, as the entry point group ``torchrun.handlers`` requires."""
     return create_redis_handler
 
 

@@ -33,11 +33,15 @@ def names_in(value: Any) -> list[str]:
 
 def fields_in(value: Any) -> dict[bytes, Any]:
     """Return a map of RESP3, or a list of names and values, as a dictionary."""
-    return value if isinstance(value, dict) else dict(zip(map(data_in, value[::2]), value[1::2], strict=True))
+    if isinstance(value, dict):
+        return value
+    names = map(data_in, value[::2])
+    return dict(zip(names, value[1::2], strict=True))
 
 
 def address_in(host: Any, port: Any) -> Address:
     """Return the address of a server that another one names."""
     if not 0 < int(port) < 2**16:
         raise ValueError(f"{port!r} is not a port")
-    return Address(host=data_in(host).decode().encode("idna").decode(), port=int(port))
+    ascii_host = data_in(host).decode().encode("idna").decode()  # raises for a name that cannot be resolved at all
+    return Address(host=ascii_host, port=int(port))

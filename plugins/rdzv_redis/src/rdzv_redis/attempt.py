@@ -31,7 +31,7 @@ class Attempt:
     stream: Stream | None = None
     """The connection of the last try."""
 
-    def understand(self, read: Callable[[Any], T], reply: Any) -> T:
+    def parse(self, read: Callable[[Any], T], reply: Any) -> T:
         """Return ``read(reply)``.
 
         Raises:
@@ -42,7 +42,7 @@ class Attempt:
         except (TypeError, ValueError, LookupError, ArithmeticError) as error:
             if self.stream is not None:  # it may be the answer to another command, and all later ones too
                 self.stream.close("an answer on this connection had the wrong form")
-            text = self._unusable(f"has the wrong form ({reprlib.repr(reply)})")
+            text = self._describe_bad_answer(f"has the wrong form ({reprlib.repr(reply)})")
             raise RendezvousConnectionError(text, maybe_applied=self.writes, backend="redis") from error
 
     def error(self, failure: Exception, then: Then) -> RendezvousError:
@@ -58,25 +58,30 @@ class Attempt:
         server = f"Redis at {self.where}"
         match failure:
             case Refusal():
-                said = str(failure).partition(" In this mode ")[0]  # protected mode: unsafe advice follows
-                return f"{server} refused to {self.what}: {meaning_of(failure).advice}. It said: {said}"
+                reply, _, _ = str(failure).partition(" In this mode ")  # protected mode: unsafe advice follows
+                return f"{server} refused to {self.what}: {meaning_of(failure).advice}. It said: {reply}"
             case Obstacle():
                 return f"Could not {self.what} at {self.where}: {failure}"
             case TooLarge():
-                return self._unusable(f"is too large ({failure})")
+                return self._describe_bad_answer(f"is too large ({failure})")
             case NotRedis():
-                return self._unusable(f"cannot be read ({failure})")
+                return self._describe_bad_answer(f"cannot be read ({failure})")
+            case _:
+                return self._describe_network_failure(failure)
+
+    def _describe_network_failure(self, failure: Exception) -> str:
+        server = f"Redis at {self.where}"
         advice = " If it is only slow, raise read_timeout." if isinstance(failure, TimeoutError) else ""
-        if not self.unsure:
+        if not self.unsure:  # no try has sent the command
             return (
                 f"Could not {self.what}: {server} was not reached ({failure}). Check that a server runs there, and "
                 f"that no firewall blocks this node.{advice}"
             )
-        text = f"{server} did not answer when asked to {self.what} ({failure}). "
-        text += "The write may have been applied: read again before you retry." if self.writes else "Nothing changed."
-        return text + advice
 
-    def _unusable(self, why: str) -> str:
+        effect = "The write may have been applied: read again before you retry." if self.writes else "Nothing changed."
+        return f"{server} did not answer when asked to {self.what} ({failure}). {effect}{advice}"
+
+    def _describe_bad_answer(self, why: str) -> str:
         return (
             f"Redis at {self.where} was asked to {self.what}, but its answer {why}. Either this is not a Redis server, "
             "or another program has written to the keys of this run. Check the endpoint; then choose another run id or "

@@ -2,14 +2,15 @@
 
 Each atomic step is a Lua script (``scripts/``). Records expire by the server's clock. Pub/sub messages wake the calls
 that wait.
+
+The *register* is the one value of a run that all nodes share; it is written by compare-and-set. A *record* is the value
+that a node writes about itself; it expires unless the node sends keep-alives. The *roster* lists the live records. A
+*page* is the part of a round's result that some of its members need.
 """
 
 from __future__ import annotations
 
-import secrets
 from collections.abc import Hashable, Iterable, Mapping, Sequence
-from contextlib import suppress
-from functools import partial
 from typing import Any
 
 from rdzv_core.backend import (
@@ -23,30 +24,27 @@ from rdzv_core.backend import (
     Unpicklable,
     live_run_error,
 )
-from rdzv_core.errors import RendezvousConnectionError
 
 from .answers import data_in, data_of_script, data_or_none, names_in
-from .connection import Server, Target, target_of
 from .keys import RunKeys, escape
 from .link import Link
+from .listing import find_runs
 from .options import REDIS_OPTIONS
 from .refusals import Refusal
-from .register import RegisterReader, is_token
+from .register import Register
 from .roster import RosterReader
 from .stream import Word
 from .subscription import Channels
-from .tools import find_runs
+from .target import Server, Target, target_of
 
 __all__ = ["RedisRendezvousBackend"]
-
-_NO_TOKEN = "?"  # noqa: S105 - matches no register, so an invalid token loses
 
 
 class RedisRendezvousBackend(Unpicklable, CoordinationBackend):
     """One run on one server. Connects at the first call.
 
     Args:
-        target: The server; see :func:`rdzv_redis.connection.target_of`.
+        target: The server; see :func:`rdzv_redis.target.target_of`.
         run_id: The run; any text that is not empty.
 
     Raises:
@@ -60,7 +58,7 @@ class RedisRendezvousBackend(Unpicklable, CoordinationBackend):
         self._keys = RunKeys(run_id=run_id, prefix=target.prefix)
         self._link = Link(target, self._keys.register)
         self._channels = Channels(self._link)
-        self._register = RegisterReader(self._channels, self._keys)
+        self._register = Register(self._channels, self._keys)
         self._roster = RosterReader(self._channels, self._keys)
 
     @classmethod
@@ -99,43 +97,16 @@ class RedisRendezvousBackend(Unpicklable, CoordinationBackend):
         Raises:
             RendezvousConnectionError: With ``maybe_applied`` if the answer was lost and the outcome is unknown.
         """
-        return self._write("set_state", state, token)
+        return self._register.write("set_state", state, token)
 
     def set_state_for(self, state: bytes, token: Token | None, audience: Audience) -> tuple[bytes, Token, bool] | None:
         """Write the register, and wake only rank 0; with ``wait_replicas``, all nodes."""
-        if self._link.target.wait_replicas:
+        if self._link.target.wait_replicas:  # only set_state can hold its message back until the replicas have it
             return self.set_state(state, token)
+
+        # For each page, the ids of its readers and then a comma.
         readers = "".join(" ".join(map(escape, ids)) + "," for ids in audience.readers)
-        return self._write("set_state_for", state, token, escape(audience.first), audience.group, readers)
-
-    def _write(self, script: str, state: bytes, token: Token | None, *more: str) -> tuple[bytes, Token, bool] | None:
-        expected = "" if token is None else token if is_token(token) else _NO_TOKEN
-        arguments: tuple[Word, ...] = (bytes(state), expected, secrets.token_urlsafe(9), *more)
-        keys = (self._keys.register, self._keys.pages)
-        replicas = self._link.target.wait_replicas
-
-        def read(reply: Any) -> tuple[bytes, Token, bool] | None:
-            if reply[0]:
-                return bytes(state), data_in(reply[1]).decode(), True
-            if len(reply) == 1:
-                return None
-            return data_in(reply[2]), data_in(reply[1]).decode("ascii", "replace"), False
-
-        write = partial(self._link.run, "write the register", script, keys, read=read)
-        answer, attempt = write((*arguments, "quiet"), replicas=replicas) if replicas else write(arguments)
-        if attempt.unsure and not (answer and answer[2]):
-            raise RendezvousConnectionError(
-                f"Redis at {self._link.target} did not answer a write to the register of run {self._run_id!r}, and now "
-                "the register holds another write. Ours may have been applied before that: read again before you "
-                "retry.",
-                maybe_applied=True,
-                run_id=self._run_id,
-                backend=self.name,
-            )
-        if replicas and answer and answer[2]:
-            with suppress(RendezvousConnectionError):  # then the nodes see the write at their next keep-alive
-                write((arguments[0], _NO_TOKEN, arguments[2]))  # only wakes them
-        return answer
+        return self._register.write("set_state_for", state, token, escape(audience.first), audience.group, readers)
 
     def wait_state(self, token: Token | None, timeout: float) -> tuple[bytes, Token] | None:
         """Block until the register's token differs. Sends no command while it waits.
@@ -148,12 +119,13 @@ class RedisRendezvousBackend(Unpicklable, CoordinationBackend):
 
     def announce(self, node_id: str, seq: int, record: bytes, ttl: float, *, lead: bool = True) -> KeepAliveAnswer:
         """Store the node's record. One command; the first call also subscribes to the register."""
-        self._link.patience.ttl = ttl
+        self._link.patience.ttl = ttl  # the node must leave a dead server before its record expires
         keys = (*self._keys.roster, self._keys.register)
         arguments = (node_id, seq, bytes(record), _ms(ttl), int(lead))
 
         def announce(with_state: bool) -> tuple[KeepAliveAnswer, bytes | None]:
-            return self._keep_alive("announce a node", "announce", keys, (*arguments, 1) if with_state else arguments)
+            all_arguments = (*arguments, 1) if with_state else arguments
+            return self._run_keep_alive("announce a node", "announce", keys, all_arguments)
 
         return self._register.subscribe_before(node_id, announce)
 
@@ -161,26 +133,30 @@ class RedisRendezvousBackend(Unpicklable, CoordinationBackend):
         self, node_id: str, seq: int, ttl: float, *, lead: bool = True, keep: float = 0.0, group: str = ""
     ) -> KeepAliveAnswer:
         """Renew the node's record, and its lease. One command."""
-        k = self._keys
-        keys: tuple[str, ...] = (k.live, k.nodes, k.register)
-        arguments: tuple[Any, ...] = (node_id, seq, _ms(ttl), int(lead))
-        if lead and keep > 0:
-            keys += (k.pages, k.groups)
-            arguments += (_ms(keep), group)
-        return self._keep_alive("send a keep-alive", "keep_alive", keys, arguments)[0]
+        keys: list[str] = [self._keys.live, self._keys.nodes, self._keys.register]
+        arguments: list[Word] = [node_id, seq, _ms(ttl), int(lead)]
+        if lead and keep > 0:  # a leader also keeps the register and the pages from expiring
+            keys += [self._keys.pages, self._keys.groups]
+            arguments += [_ms(keep), group]
 
-    def _keep_alive(
-        self, what: str, name: str, keys: Sequence[str], arguments: Sequence[Any]
+        answer, _ = self._run_keep_alive("send a keep-alive", "keep_alive", keys, arguments)
+        return answer
+
+    def _run_keep_alive(
+        self, what: str, script: str, keys: Sequence[str], arguments: Sequence[Word]
     ) -> tuple[KeepAliveAnswer, bytes | None]:
-        (answer, unsent, state), _ = self._link.run(what, name, keys, arguments, read=_keep_alive_answer)
-        if unsent:
-            self._channels.note_unsent(Refusal(unsent))
+        """Run announce or keep_alive. Return its answer, and the register's bytes if they were asked for."""
+        reply, _ = self._link.run(what, script, keys, arguments, read=_parse_keep_alive)
+        answer, publish_error, state = reply
+        if publish_error:
+            self._channels.note_publish_error(Refusal(publish_error))
         return answer, state
 
     def withdraw(self, node_id: str, seq: int, ttl: float, *, keep: float | None = None) -> None:
         """Remove the node's record and leave a tombstone. One command."""
         keys = (*self._keys.roster, self._keys.register, self._keys.pages, self._keys.groups)
-        self._link.run("withdraw a node", "withdraw", keys, (node_id, seq, _ms(ttl), "" if keep is None else _ms(keep)))
+        keep_ms = "" if keep is None else _ms(keep)
+        self._link.run("withdraw a node", "withdraw", keys, (node_id, seq, _ms(ttl), keep_ms))
 
     # -- level 2: the roster
 
@@ -197,7 +173,7 @@ class RedisRendezvousBackend(Unpicklable, CoordinationBackend):
     def publish(self, group: str, pages: Sequence[bytes], keep: float) -> None:
         """Store the pages of ``group``. One command; two with ``wait_replicas``."""
         keys = (self._keys.pages, self._keys.groups)
-        arguments: tuple[Any, ...] = (group, _ms(keep), *(bytes(page) for page in pages))
+        arguments: tuple[Word, ...] = (group, _ms(keep), *(bytes(page) for page in pages))
         self._link.run("publish pages", "publish", keys, arguments, replicas=self._link.target.wait_replicas)
 
     def page(self, group: str, index: int) -> bytes | None:
@@ -211,29 +187,27 @@ class RedisRendezvousBackend(Unpicklable, CoordinationBackend):
     def remember(self, entry: bytes, keep: float) -> None:
         """Add an entry to the history. One command."""
         arguments = (bytes(entry), HISTORY_LENGTH, _ms(keep))
+        # A second run of the script would add the entry twice.
         self._link.run("write the history", "remember", (self._keys.history,), arguments, repeatable=False)
 
     def replace_entry(self, old: bytes, new: bytes, keep: float) -> None:
         """Add an entry to the history, and delete another. Three commands; four unless ``old`` is the last entry."""
-        found = self._read_history(start=-1)
-        if old and old not in found.values():
-            found = self._read_history()
-        outdated = [member for member, entry in found.items() if entry == old]
+        entries = self._read_history(start=-1)
+        if old and old not in entries.values():
+            entries = self._read_history()
+        outdated_members = [member for member, entry in entries.items() if entry == old]
+
         self.remember(new, keep)
-        if outdated:
-            self._link.command("write the history", "ZREM", self._keys.history, *outdated, read=int)
+        if outdated_members:
+            self._link.command("write the history", "ZREM", self._keys.history, *outdated_members, read=int)
 
     def history(self) -> tuple[bytes, ...]:
         """The entries of the history, oldest first. One command."""
         return tuple(self._read_history().values())
 
     def _read_history(self, start: int = 0) -> dict[bytes, bytes]:
-        """Each member of the sorted set, with its entry."""
-        return self._link.command(
-            "read the history",
-            *("ZRANGE", self._keys.history, start, -1),
-            read=lambda reply: {member: member.partition(b" ")[2] for member in map(data_in, reply)},
-        )
+        """Return each member of the sorted set, with its entry."""
+        return self._link.command("read the history", "ZRANGE", self._keys.history, start, -1, read=_parse_history)
 
     def runs(self) -> tuple[str, ...]:
         """The runs in this database. Scans its keys, without blocking other clients; a user needs ``+scan``."""
@@ -245,8 +219,8 @@ class RedisRendezvousBackend(Unpicklable, CoordinationBackend):
 
     def expires_in(self) -> float | None:
         """The seconds until the register expires. One command."""
-        left: int = self._link.command("read the register's expiry", "PTTL", self._keys.register, read=int)
-        return None if left < 0 else left / 1000
+        ms_left: int = self._link.command("read the register's expiry", "PTTL", self._keys.register, read=int)
+        return None if ms_left < 0 else ms_left / 1000  # negative: there is no such key, or it has no expiry
 
     def examine(self, nodes: int) -> Iterable[Finding]:
         """What ``rdzv doctor`` says about the server, its settings, and the user's rights."""
@@ -256,9 +230,9 @@ class RedisRendezvousBackend(Unpicklable, CoordinationBackend):
 
     def forget(self) -> None:
         """Delete all keys of the run, unless nodes are alive. One command."""
-        alive, _ = self._link.run("forget the run", "forget", self._keys.every, (), read=names_in)
-        if alive:
-            raise live_run_error(alive, run_id=self._run_id, backend=self.name)
+        live_ids, _ = self._link.run("forget the run", "forget", self._keys.every, (), read=names_in)
+        if live_ids:
+            raise live_run_error(live_ids, run_id=self._run_id, backend=self.name)
 
     def close(self) -> None:
         """Close all connections, and wake blocked waits, which then return None."""
@@ -269,14 +243,25 @@ def _ms(seconds: float) -> int:
     return max(1, round(seconds * 1000))
 
 
-def _keep_alive_answer(reply: Any) -> tuple[KeepAliveAnswer, str, bytes | None]:
-    """The answer, why the script could not send a message, and the register's bytes if they were asked for."""
-    known, leads, left, token, *more = reply
-    token, unsent, state = map(data_of_script, [token, *more, None, None][:3])
+def _parse_history(reply: Any) -> dict[bytes, bytes]:
+    entries = {}
+    for member in map(data_in, reply):
+        _time, _, entry = member.partition(b" ")
+        entries[member] = entry
+    return entries
+
+
+def _parse_keep_alive(reply: Any) -> tuple[KeepAliveAnswer, str, bytes | None]:
+    """Return the answer, why the script could not send a message, and the register's bytes if they were asked for."""
+    known, leads, lease_ms, token_field, *optional_fields = reply
+    token = data_of_script(token_field)
+    publish_error = data_of_script(optional_fields[0]) if optional_fields else None
+    state = data_of_script(optional_fields[1]) if len(optional_fields) > 1 else None
+
     answer = KeepAliveAnswer(
         known=bool(known),
         leads=bool(leads),
-        lease_remaining=int(left) / 1000,
+        lease_remaining=int(lease_ms) / 1000,
         token=None if token is None else token.decode("ascii", "replace"),
     )
-    return answer, (unsent or b"").decode(), state
+    return answer, (publish_error or b"").decode(), state

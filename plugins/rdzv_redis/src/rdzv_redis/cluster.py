@@ -1,22 +1,27 @@
-"""Finds the primary of a key in a Redis Cluster. The ids of its nodes tell this cluster from a stranger's."""
+"""Finds the primary of a key in a Redis Cluster. The ids of its nodes tell this cluster from a stranger's.
+
+An address may pass to a server of another cluster. A *view* is what one node says about its cluster, and a *witness* is
+a node while it is asked for that.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from contextlib import ExitStack, closing, suppress
 from dataclasses import dataclass, field, replace
 from functools import partial
 from random import SystemRandom
+from typing import Any
 
 from redis.crc import key_slot
 
 from rdzv_core.endpoint import Address
 
 from .answers import address_in, data_in, fields_in
-from .connection import Target
 from .login import Dialler
 from .refusals import Obstacle, Refusal, Then
 from .stream import Stream
+from .target import Target
 from .witnesses import Shard, Witness, ask_all, no_agreement
 
 __all__ = ["Cluster"]
@@ -24,17 +29,28 @@ __all__ = ["Cluster"]
 
 @dataclass(slots=True)
 class _View:
-    shards: dict[range, Shard] = field(default_factory=dict)
-    ids: dict[Address, bytes] = field(default_factory=dict)
+    shards: dict[range, Shard] = field(default_factory=dict)  # by their slots
+    ids: dict[Address, bytes] = field(default_factory=dict)  # of all nodes
 
     def __str__(self) -> str:
-        return f"its cluster has {', '.join(sorted(map(str, self.ids))[:3])}"
+        addresses = sorted(map(str, self.ids))
+        return f"its cluster has {', '.join(addresses[:3])}"
 
-    def is_like(self, other: object) -> bool:
+    def is_same_cluster(self, other: object) -> bool:
+        """Whether ``other`` is a view, and has a node in common with this one."""
         return isinstance(other, _View) and not set(self.ids.values()).isdisjoint(other.ids.values())
 
     def lists(self, node: Witness) -> bool:
-        return any(Address(host=host, port=node.address.port) in self.ids for host in (node.address.host, *node.ips))
+        """Whether the node is part of this cluster, by its name or by an IP address."""
+        hosts = (node.address.host, *node.ips)
+        return any(Address(host=host, port=node.address.port) in self.ids for host in hosts)
+
+    def primary_of(self, slot: int | None) -> Address | None:
+        """Return the primary that has this slot; for None, any primary."""
+        for slots, shard in self.shards.items():
+            if slot is None or slot in slots:
+                return shard.primary
+        return None
 
 
 class Cluster:
@@ -46,58 +62,105 @@ class Cluster:
 
     def shards(self, target: Target, deadline: float) -> list[Shard]:
         """Return each primary with its replicas."""
-        return [*{shard.primary: shard for shard in self._find(target, deadline).shards.values()}.values()]
+        view = self._find_view(target, deadline)
+        by_primary = {shard.primary: shard for shard in view.shards.values()}  # one may have several ranges of slots
+        return list(by_primary.values())
 
     def open(self, target: Target, key: str, deadline: float) -> Stream:
         """Connect to the primary that has ``key``; without a key, to any."""
-        view, slot = self._find(target, deadline), key_slot(key.encode())
-        primary = next((shard.primary for slots, shard in view.shards.items() if slot in slots or not key), None)
+        view = self._find_view(target, deadline)
+        slot = key_slot(key.encode())
+        primary = view.primary_of(slot if key else None)
         if primary is None:
             raise Obstacle(f"no node of the cluster has slot {slot}. Run 'redis-cli --cluster check'.", Then.RECONNECT)
-        with ExitStack() as unless_ours:
-            stream = unless_ours.enter_context(closing(self._dialler.open_primary(target, primary, deadline)))
-            with suppress(Refusal, TypeError, ValueError, LookupError):
-                if view.is_like(self._view(target, stream, primary, deadline)):
-                    unless_ours.pop_all()
+
+        # The view may be old, and a stranger may have the address now. So the server must show its own view.
+        with ExitStack() as close_on_failure:
+            stream = close_on_failure.enter_context(closing(self._dialler.open_primary(target, primary, deadline)))
+            with suppress(Refusal, TypeError, ValueError, LookupError):  # then it is in no cluster
+                if view.is_same_cluster(self._ask_for_view(target, stream, primary, deadline)):
+                    close_on_failure.pop_all()
                     return stream
         raise Obstacle(f"the server at {primary} does not belong to this cluster now.", Then.RECONNECT)
 
-    def _find(self, target: Target, deadline: float) -> _View:
-        """Believe a node of the known cluster. If none answers, take the cluster that most of the endpoint is in."""
+    def _find_view(self, target: Target, deadline: float) -> _View:
+        """Ask the nodes of the endpoint and of the known cluster, one after the other, until a view can be trusted."""
         seeds = target.endpoint.addresses
-
-        def choose(answers: Mapping[Witness, _View | Exception], *, is_final: bool = False) -> _View | None:
-            views = [one for one in answers.values() if isinstance(one, _View)]
-            if (same := next(filter(self._known.is_like, views), None)) or (self._known.ids and not is_final):
-                return same
-            voters = {one: said for one, said in answers.items() if one.address in seeds}
-            heard = [said for said in voters.values() if isinstance(said, _View)]
-            for view in heard:
-                if 2 * sum(view.is_like(said) or view.lists(one) for one, said in voters.items()) > len(voters):
-                    return view
-            is_one = heard and not self._known.ids and all(map(heard[0].is_like, heard))
-            return heard[0] if is_final and is_one else None
-
-        nodes = [*{*seeds, *self._known.ids}]
+        nodes = list({*seeds, *self._known.ids})
         SystemRandom().shuffle(nodes)  # so that not all clients ask the same one
-        asked = self._dialler, replace(target, mode="witness", protocol=2), nodes, partial(self._view, target)
-        answers = ask_all(*asked, deadline=deadline, is_enough=choose, pause=min(target.read_timeout / 8, 1))
-        if (view := choose(answers, is_final=True)) is None:
+
+        answers = ask_all(
+            self._dialler,
+            replace(target, mode="witness", protocol=2),
+            nodes,
+            partial(self._ask_for_view, target),
+            deadline=deadline,
+            is_enough=partial(self._choose_view, seeds),
+            pause=min(target.read_timeout / 8, 1),
+        )
+        view = self._choose_view(seeds, answers, is_final=True)
+        if view is None:
             raise no_agreement(answers, "the nodes do not agree on one cluster")
+
         self._known = view
         return view
 
-    def _view(self, target: Target, stream: Stream, asked: Address, deadline: float) -> _View:
+    def _choose_view(
+        self, seeds: Sequence[Address], answers: Mapping[Witness, _View | Exception], *, is_final: bool = False
+    ) -> _View | None:
+        """Return the view to trust, if there is one yet. ``is_final``: no more answers will come."""
+        # One node of the known cluster is enough. Another cluster counts only after all nodes have had their time.
+        for answer in answers.values():
+            if isinstance(answer, _View) and self._known.is_same_cluster(answer):
+                return answer
+        if self._known.ids and not is_final:
+            return None
+
+        # Take the cluster that most hosts of the endpoint are in. A host that is down counts for one that lists it.
+        seed_answers = {node: answer for node, answer in answers.items() if node.address in seeds}
+        views = [answer for answer in seed_answers.values() if isinstance(answer, _View)]
+        for view in views:
+            members = [
+                node for node, answer in seed_answers.items() if view.is_same_cluster(answer) or view.lists(node)
+            ]
+            if 2 * len(members) > len(seed_answers):
+                return view
+
+        # A client that has no cluster yet needs no majority, if all that have answered agree.
+        if not is_final or self._known.ids or not views:
+            return None
+        first = views[0]
+        return first if all(first.is_same_cluster(view) for view in views) else None
+
+    def _ask_for_view(self, target: Target, stream: Stream, asked: Address, deadline: float) -> _View:
         view = _View()
-        for first, last, *nodes in stream.ask(deadline, "CLUSTER", "SLOTS"):
-            addresses = []
-            for host, port, node_id, *more in (node for node in nodes if node[1]):  # port 0: the address is lost
-                addresses.append(target.remap(address_in(host or asked.host.encode(), port)))
-                view.ids[addresses[-1]] = data_in(node_id)
-                if more and (name := fields_in(more[0]).get(b"hostname")):
-                    self._dialler.names[addresses[-1]] = address_in(name, port).host
-            if nodes[0][1]:
-                view.shards[range(first, last + 1)] = Shard(primary=addresses[0], replicas=tuple(addresses[1:]))
+        for first_slot, last_slot, *nodes in stream.ask(deadline, "CLUSTER", "SLOTS"):
+            # The primary comes first, and then its replicas.
+            addresses = [self._add_node(view, node, target, asked) for node in nodes if _has_address(node)]
+            if _has_address(nodes[0]):
+                shard = Shard(primary=addresses[0], replicas=tuple(addresses[1:]))
+                view.shards[range(first_slot, last_slot + 1)] = shard
+
         if not view.ids:
             raise Obstacle(f"the node {asked} knows no slots. Run 'redis-cli --cluster check'.", Then.RECONNECT)
         return view
+
+    def _add_node(self, view: _View, node: Any, target: Target, asked: Address) -> Address:
+        """Add a node of the reply to CLUSTER SLOTS to the view, and return its address."""
+        host, port, node_id, *metadata = node
+        if not host:  # that means the host that was asked
+            host = asked.host.encode()
+        address = target.remap(address_in(host, port))
+        view.ids[address] = data_in(node_id)
+
+        # The node's certificate may have this name instead of its IP address.
+        hostname = fields_in(metadata[0]).get(b"hostname") if metadata else None
+        if hostname:
+            self._dialler.names[address] = address_in(hostname, port).host
+        return address
+
+
+def _has_address(node: Any) -> bool:
+    """A cluster gives port 0 for a node whose address it has lost."""
+    port = node[1]
+    return bool(port)

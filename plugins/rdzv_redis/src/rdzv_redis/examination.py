@@ -14,20 +14,20 @@ from rdzv_core.backend import Finding
 from rdzv_core.errors import RendezvousConnectionError
 
 from .attempt import Attempt
-from .connection import Target
 from .failover_check import examine_failover, warning
 from .link import Link
 from .lua import library
 from .refusals import FAILURES, Refusal
 from .stream import Inbox, Stream, Word
+from .target import Target
 
 __all__ = ["examine"]
 
 OLDEST = (6, 2)
 """The oldest version that is supported."""
-_NO_SETTING = "rdzv-doctor-changes-nothing"
+_NO_SETTING = "rdzv-doctor-changes-nothing"  # no server has it, so CONFIG SET can be tried without harm
 
-_OF_A_JOB = {
+_JOB_COMMANDS = {
     **dict.fromkeys(("EXISTS", "DEL", "PTTL", "HGETALL", "ZCARD"), ()),
     **dict.fromkeys(("PEXPIRE", "HGET", "HMGET", "HDEL", "ZREM", "ZSCORE"), ("1",)),
     **dict.fromkeys(("ZCOUNT", "ZRANGE", "ZRANGEBYSCORE", "ZREMRANGEBYRANK"), ("0", "0")),
@@ -39,67 +39,92 @@ _OF_A_JOB = {
 A job also needs HSETNX, which cannot be tried without a write. The doctor's trial run fails without it.
 """
 
-_OF_A_STORE = {"HEXISTS": ("field",), "HLEN": (), "HKEYS": (), "HINCRBY": ("field", "no number")}
+_STORE_COMMANDS = {"HEXISTS": ("field",), "HLEN": (), "HKEYS": (), "HINCRBY": ("field", "no number")}
 
 
 def examine(link: Link, nodes: int) -> Iterator[Finding]:
     """See :meth:`rdzv_core.backend.CoordinationBackend.examine`."""
     stream = link.call(Attempt(where=link, what="connect"), lambda stream, _: stream)
     runs_scripts = _works(link, "EVAL", "return 1", 1, link.key)  # some services refuse a script without keys
-    answer = _ask(link, "INFO")
-    lines = answer.decode("utf-8", "replace").splitlines() if isinstance(answer, bytes) else ()
-    info = dict(line.split(":", 1) for line in lines if ":" in line)
+    info = _read_info(link)
+
     yield from _examine_protection(link)
-    yield from _examine_rights(link, runs_scripts)
-    yield from _examine_commands(link, _OF_A_JOB, "A job needs them.")
-    yield from _examine_commands(link, _OF_A_STORE, "A job needs none of them, but a RedisStore does.")
+    yield from _examine_key_rights(link)
+    yield from _examine_config_rights(link)
+    yield from _examine_script_rights(link, runs_scripts)
+    yield from _examine_commands(link, _JOB_COMMANDS, "A job needs them.")
+    yield from _examine_commands(link, _STORE_COMMANDS, "A job needs none of them, but a RedisStore does.")
     yield from _examine_channels(link, "SPUBLISH" if stream.is_sharded else "PUBLISH")
-    connections = nodes if stream.takes_both else 2 * nodes
+
+    connections = nodes if stream.takes_both else 2 * nodes  # with RESP2, messages need a second connection
     yield from _examine_server(link, info, nodes, connections)
     yield from _examine_backlog(link, nodes, connections)
     yield from examine_failover(link, info, needs_functions=not runs_scripts)
 
 
+def _read_info(link: Link) -> dict[str, str]:
+    """Return the fields of INFO; none if this user may not ask."""
+    answer = _ask(link, "INFO")
+    if not isinstance(answer, bytes):
+        return {}
+    lines = answer.decode("utf-8", "replace").splitlines()
+    return dict(line.split(":", 1) for line in lines if ":" in line)
+
+
 def _examine_protection(link: Link) -> Iterator[Finding]:
     target = link.target
-    if target.endpoint.is_loopback:
+    if target.endpoint.is_loopback:  # a server for this machine alone, such as that of a test
         return
+
     if target.has_tls:
         yield Finding(level="ok", check="TLS", text="The connection is encrypted.")
     else:
         text = "There is no TLS: others on the network can read and change what is sent, also passwords."
         yield warning("TLS", text, "Enable TLS on the server, and use rediss://.")
-    anonymous = {name: value for name, value in target.passed_on.items() if not name.endswith("file")}
-    target = replace(target, credential_provider=None, passed_on=anonymous)
-    stranger = replace(target, username=None, password=None, password_file=None, ssl_certfile=None, ssl_keyfile=None)
-    if _is_open(stranger, link.key):
+
+    # Take away what would still log in: a credential provider, and the certificate files of a user's client.
+    without_files = {name: value for name, value in target.passed_on.items() if not name.endswith("file")}
+    target = replace(target, credential_provider=None, passed_on=without_files)
+    anonymous = replace(target, username=None, password=None, password_file=None, ssl_certfile=None, ssl_keyfile=None)
+    if _is_open(anonymous, link.key):
         text = "The server accepts clients without a password: anyone who can reach it can stop jobs."
         advice = "Create users as the README of rdzv-redis shows. Then run 'ACL SETUSER default off'."
         yield warning("password", text, advice)
-    elif target.username and _is_open(replace(target, password=secrets.token_hex(8)), link.key):
-        text = f"The server accepts the user '{target.username}' with any password."
-        yield warning("password", text, f"Run 'ACL SETUSER {target.username} resetpass >PASSWORD'.")
+    elif target.username:
+        with_wrong_password = replace(target, password=secrets.token_hex(8))
+        if _is_open(with_wrong_password, link.key):
+            text = f"The server accepts the user '{target.username}' with any password."
+            yield warning("password", text, f"Run 'ACL SETUSER {target.username} resetpass >PASSWORD'.")
 
 
 def _is_open(target: Target, key: str) -> bool:
     """Whether this login, which should not work, gives access to runs."""
     with closing(Link(target, key)) as link, suppress(RendezvousConnectionError):
-        return link.command("enter without a password", "EXISTS", key, read=lambda _: True)
+        link.command("enter without a password", "EXISTS", key)
+        return True
     return False
 
 
-def _examine_rights(link: Link, runs_scripts: bool) -> Iterator[Finding]:
-    """By use: the user may not read its own rights."""
+def _examine_key_rights(link: Link) -> Iterator[Finding]:
+    """Try the key and the channel of another team. A user may not read its own rights, so all are found by use."""
     prefix = link.target.prefix
-    other = f"{prefix}:doctor:{link.key}"  # in our slot, but of a team whose prefix begins with ours
-    tries = {"keys": ("EXISTS", other), "channels": ("PUBLISH", other, "")}
-    too_many = [what for what, command in tries.items() if _works(link, *command)]
+    foreign_name = f"{prefix}:doctor:{link.key}"  # in our slot, but of a team whose prefix begins with ours
+    too_many = []
+    if _works(link, "EXISTS", foreign_name):
+        too_many.append("keys")
+    if _works(link, "PUBLISH", foreign_name, ""):
+        too_many.append("channels")
+
     if too_many:
         text = f"This user may also use {' and '.join(too_many)} of other teams, which do not begin with '{prefix}:{{'."
-        yield warning("rights", text, _change_user(link.target, f"resetkeys resetchannels ~{prefix}:{{* &{prefix}:{{*"))
+        yield warning("rights", text, _advise_rule(link.target, f"resetkeys resetchannels ~{prefix}:{{* &{prefix}:{{*"))
     else:
         text = f"This user may use only keys and channels that begin with '{prefix}:{{'."
         yield Finding(level="ok", check="rights", text=text)
+
+
+def _examine_config_rights(link: Link) -> Iterator[Finding]:
+    # If the server complains about the name of the setting, it has allowed the command.
     refusal = _ask(link, "CONFIG", "SET", _NO_SETTING, "")
     if isinstance(refusal, Refusal) and refusal.code == "unknown" and _NO_SETTING in str(refusal):
         text = "This user may run CONFIG SET, and so can change the server for everybody."
@@ -107,10 +132,13 @@ def _examine_rights(link: Link, runs_scripts: bool) -> Iterator[Finding]:
             "Create the user as the README of rdzv-redis shows. If it exists, this removes all its other permissions."
         )
         yield warning("rights", text, advice)
+
+
+def _examine_script_rights(link: Link, runs_scripts: bool) -> Iterator[Finding]:
     if runs_scripts:
         text = "This user may run EVAL, and so can stop the server with an endless script."
         advice = "From Redis 7 on, first install the functions: 'python -m rdzv_redis.functions ENDPOINT'. "
-        yield warning("rights", text, advice + _change_user(link.target, "-eval -evalsha +fcall"))
+        yield warning("rights", text, advice + _advise_rule(link.target, "-eval -evalsha +fcall"))
     elif not _works(link, "FCALL", library().function("is_installed"), 1, link.key):
         text = "This user may not run scripts, and cannot call the functions of this version of rdzv-redis."
         yield warning("functions", text, "Let an administrator run 'python -m rdzv_redis.functions ENDPOINT'.")
@@ -126,30 +154,40 @@ def _examine_commands(link: Link, commands: Mapping[str, tuple[str, ...]], who_n
 
     if refused:
         text = f"This user may not run these commands: {', '.join(refused)}. {who_needs_them}"
-        yield warning("rights", text, _change_user(link.target, " ".join(f"+{name.lower()}" for name in refused)))
+        rule = " ".join(f"+{name.lower()}" for name in refused)
+        yield warning("rights", text, _advise_rule(link.target, rule))
 
 
-def _examine_channels(link: Link, publish: str) -> Iterator[Finding]:
-    inbox = Inbox([f"{link.key}:doctor"])
-    listener = link.call(Attempt(where=link, what="connect"), lambda stream, _: stream, listens=True)
-    try:
-        listener.subscribe(inbox)(monotonic() + link.target.read_timeout)
-        sent = _ask(link, publish, *inbox.channels, "trial")
-        if isinstance(sent, Exception):
-            lack = f"cannot publish ({sent})"
-        elif not listener.take(inbox, monotonic() + link.target.read_timeout):
-            lack = "can subscribe, but get no messages"
-        else:
-            return
-    except FAILURES as failure:
-        lack = f"cannot subscribe ({failure})"
-    text = f"Nodes {lack}. They must poll, so rounds take longer."
+def _examine_channels(link: Link, publish_command: str) -> Iterator[Finding]:
+    problem = _try_message(link, publish_command)
+    if problem is None:
+        return
+
+    text = f"Nodes {problem}. They must poll, so rounds take longer."
     advice = f"Allow the channels '{link.target.prefix}:{{*' and their commands, as the README of rdzv-redis shows."
     yield warning("messages", text, f"{advice} If there is a proxy, it must pass them on.")
 
 
-def _change_user(target: Target, rule: str) -> str:
-    """Advice. Nobody should restrict the user ``default``, which may be the only administrator."""
+def _try_message(link: Link, publish_command: str) -> str | None:
+    """Send a message to this client itself. Return what has failed; None if it has arrived."""
+    inbox = Inbox([f"{link.key}:doctor"])
+    listener = link.call(Attempt(where=link, what="connect"), lambda stream, _: stream, listens=True)
+    try:
+        await_confirmation = listener.subscribe(inbox)
+        await_confirmation(monotonic() + link.target.read_timeout)
+
+        answer = _ask(link, publish_command, *inbox.channels, "trial")
+        if isinstance(answer, Exception):
+            return f"cannot publish ({answer})"
+        if not listener.take(inbox, monotonic() + link.target.read_timeout):
+            return "can subscribe, but get no messages"
+    except FAILURES as failure:
+        return f"cannot subscribe ({failure})"
+    return None
+
+
+def _advise_rule(target: Target, rule: str) -> str:
+    """Say how to give the user this ACL rule. Nobody should restrict the user ``default``, which may be the only administrator."""
     if target.username in (None, "default"):
         return "Create a user for each team, as the README of rdzv-redis shows."
     return f"Run 'ACL SETUSER {target.username} {rule}'."
@@ -159,34 +197,67 @@ def _examine_server(link: Link, info: Mapping[str, str], nodes: int, connections
     if "redis_version" not in info:
         text = "The server's settings and replicas are unknown, because this user may not run INFO."
         advice = f"Or ask the administrator: maxmemory-policy must be noeviction, maxclients at least {connections}."
-        yield warning("server", text, f"{_change_user(link.target, '+info')} {advice}")
+        yield warning("server", text, f"{_advise_rule(link.target, '+info')} {advice}")
         return
-    name, version = ("Valkey", info["valkey_version"]) if "valkey_version" in info else ("Redis", info["redis_version"])
-    if tuple(int(part) for part in re.findall(r"\d+", info["redis_version"])) < OLDEST:
-        yield warning("server", f"{name} {version} is too old.", f"Install {OLDEST[0]}.{OLDEST[1]} or newer.")
-    else:
-        yield Finding(level="ok", check="server", text=f"This is {name} {version}.")
+
+    yield _examine_version(info)
+    yield from _examine_eviction(info)
+    yield from _examine_maxclients(info, nodes, connections)
+
+
+def _examine_version(info: Mapping[str, str]) -> Finding:
+    # Valkey also gives the version of Redis that it is compatible with.
+    redis_version = info["redis_version"]
+    server = f"Valkey {info['valkey_version']}" if "valkey_version" in info else f"Redis {redis_version}"
+
+    numbers = tuple(int(part) for part in re.findall(r"\d+", redis_version))
+    if numbers < OLDEST:
+        return warning("server", f"{server} is too old.", f"Install {OLDEST[0]}.{OLDEST[1]} or newer.")
+    return Finding(level="ok", check="server", text=f"This is {server}.")
+
+
+def _examine_eviction(info: Mapping[str, str]) -> Iterator[Finding]:
     policy = info.get("maxmemory_policy", "noeviction")
-    if policy != "noeviction" and info.get("maxmemory") != "0":
+    has_memory_limit = info.get("maxmemory") != "0"
+    if policy != "noeviction" and has_memory_limit:
         text = f"The server deletes keys when its memory is full (maxmemory-policy {policy}). Jobs then lose nodes."
         yield warning("server", text, "Set maxmemory-policy to noeviction, in redis.conf and with CONFIG SET.")
-    limit, used = info.get("maxclients", ""), info.get("connected_clients", "")
-    if limit.isdecimal() and used.isdecimal() and int(limit) < connections + int(used):
+
+
+def _examine_maxclients(info: Mapping[str, str], nodes: int, connections: int) -> Iterator[Finding]:
+    limit = info.get("maxclients", "")
+    used = info.get("connected_clients", "")
+    if not limit.isdecimal() or not used.isdecimal():  # the server does not tell
+        return
+
+    needed = connections + int(used)
+    if int(limit) < needed:
         yield Finding(
-            level="failure" if int(limit) < connections else "warning",
+            level="failure" if int(limit) < connections else "warning",  # the other clients may leave
             check="server",
             text=f"The server takes {limit} connections and has {used} now, and {nodes} nodes need {connections}.",
-            advice=f"Set maxclients to {connections + int(used)} or more, and the server's limit of open files higher.",
+            advice=f"Set maxclients to {needed} or more, and the server's limit of open files higher.",
         )
 
 
 def _examine_backlog(link: Link, nodes: int, connections: int) -> Iterator[Finding]:
+    backlog = _read_backlog(link)
+    if backlog is None or backlog >= connections:
+        return
+
+    each = "" if connections == nodes else ", each twice"
+    text = f"{nodes} nodes may connect at once{each}; the server's tcp-backlog is {backlog}."
+    advice = f"Set tcp-backlog in redis.conf, and net.core.somaxconn on its host, to {connections} or more."
+    yield warning("server", text, f"Above the limit, each retry costs seconds. {advice} Then restart Redis.")
+
+
+def _read_backlog(link: Link) -> int | None:
+    """Return the server's tcp-backlog; None if it does not tell."""
     match _ask(link, "CONFIG", "GET", "tcp-backlog"):
-        case [_, bytes(n)] | {b"tcp-backlog": bytes(n)} if re.fullmatch(rb"\d{1,10}", n) and int(n) < connections:
-            each = "" if connections == nodes else ", each twice"
-            text = f"{nodes} nodes may connect at once{each}; the server's tcp-backlog is {int(n)}."
-            advice = f"Set tcp-backlog in redis.conf, and net.core.somaxconn on its host, to {connections} or more."
-            yield warning("server", text, f"Above the limit, each retry costs seconds. {advice} Then restart Redis.")
+        case [_, bytes(value)] | {b"tcp-backlog": bytes(value)}:  # RESP2, or RESP3
+            return int(value) if re.fullmatch(rb"\d{1,10}", value) else None
+        case _:
+            return None
 
 
 def _ask(link: Link, *command: Word) -> Any:

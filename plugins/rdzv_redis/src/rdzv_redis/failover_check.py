@@ -13,13 +13,13 @@ from rdzv_core.errors import RendezvousConnectionError
 from rdzv_core.kit.patience import Patience
 
 from .attempt import Attempt
-from .connection import Target
 from .link import Link
 from .login import Dialler
 from .lua import library
 from .refusals import Refusal
 from .sentinels import Sentinels, View
 from .stream import Stream
+from .target import Target
 from .witnesses import summary
 
 __all__ = ["examine_failover", "warning"]
@@ -41,32 +41,44 @@ def examine_failover(link: Link, info: Mapping[str, str], *, needs_functions: bo
     target = link.target
     if target.mode == "sentinel":
         yield _compare_sentinels(target)
-    if target.mode == "single":
-        found = (re.match(r"ip=([^,]+),port=(\d+)", text) for name, text in info.items() if name.startswith("slave"))
-        primaries, groups = [], [tuple(Address(host=one[1], port=int(one[2])) for one in found if one)]
+
+    if target.mode == "single":  # the link itself has checked the primary
+        primaries = []
+        replicas_by_primary = [_replicas_in(info)]
     else:
         try:
             shards = link.shards()
         except RendezvousConnectionError as error:
             yield Finding(level="warning", check="failover", text=f"The replicas are unknown. {error}")
             return
-        primaries, groups = [shard.primary for shard in shards], [shard.replicas for shard in shards]
-    replicas = [replica for group in groups for replica in group]
-    faults = [
-        finding
-        for address in (*primaries, *replicas)
-        for finding in _examine_server(link, address, is_primary=address in primaries, needs_functions=needs_functions)
-    ]
-    yield from faults
-    if replicas and not faults:
-        counts = f"primaries: {len(groups)}, replicas: {len(replicas)}"
-        text = f"Each server has this user{' and the functions' if needs_functions else ''} ({counts})."
-        yield Finding(level="ok", check="failover", text=text)
-    if info or primaries:
-        yield from _examine_number(link, min(map(len, groups), default=0))
-    if target.mode == "sentinel" and info and replicas and "min_slaves_good_slaves" not in info:
+        primaries = [shard.primary for shard in shards]
+        replicas_by_primary = [shard.replicas for shard in shards]
+
+    yield from _examine_servers(link, primaries, replicas_by_primary, needs_functions=needs_functions)
+
+    are_replicas_known = bool(info or primaries)
+    if are_replicas_known:
+        yield from _examine_replica_count(link, fewest=min(map(len, replicas_by_primary), default=0))
+    if info:
+        yield from _examine_settings(target, info, has_replicas=any(replicas_by_primary))
+
+
+def _replicas_in(info: Mapping[str, str]) -> tuple[Address, ...]:
+    """Return the replicas in the fields of INFO, such as ``slave0:ip=10.0.0.2,port=6379,state=online``."""
+    replicas = []
+    for name, value in info.items():
+        found = re.match(r"ip=(?P<host>[^,]+),port=(?P<port>\d+)", value)
+        if name.startswith("slave") and found:
+            replicas.append(Address(host=found["host"], port=int(found["port"])))
+    return tuple(replicas)
+
+
+def _examine_settings(target: Target, info: Mapping[str, str], *, has_replicas: bool) -> Iterator[Finding]:
+    has_min_replicas = "min_slaves_good_slaves" in info  # INFO has this field only with min-replicas-to-write
+    if target.mode == "sentinel" and has_replicas and not has_min_replicas:
         text = "A primary that is cut off from the Sentinels keeps accepting writes, and its nodes stay with it."
         yield warning("failover", text, "Set min-replicas-to-write to 1 on each server, and run at least two replicas.")
+
     if target.mode == "single" and info.get("cluster_enabled") == "1":
         text = "This server is part of a Redis Cluster. If that has several primaries, some runs are on others."
         yield warning("failover", text, "Begin the endpoint with redis+cluster://, or with rediss+cluster:// for TLS.")
@@ -75,12 +87,16 @@ def examine_failover(link: Link, info: Mapping[str, str], *, needs_functions: bo
 def _compare_sentinels(target: Target) -> Finding:
     with closing(Dialler(Patience(target.read_timeout))) as dialler:
         answers = Sentinels(dialler).ask(target, monotonic() + target.read_timeout, everybody=True)
-    views = [one for one in answers.values() if isinstance(one, View)]
+    views = [answer for answer in answers.values() if isinstance(answer, View)]
+
     if len({view.primary for view in views}) > 1:
         advice = "Unless a failover is under way, let all monitor the same primary (SENTINEL REMOVE, SENTINEL MONITOR)."
         text = f"The Sentinels disagree ({summary(answers)})."
         return Finding(level="failure", check="sentinels", text=text, advice=advice)
-    if len(views) < max(len(answers), 3) or any(view.epoch is None for view in views):
+
+    # With fewer than three, the loss of one leaves no majority. The epoch is unknown if the user lacks permissions.
+    have_enough_answered = len(views) >= max(len(answers), 3)
+    if not have_enough_answered or any(view.epoch is None for view in views):
         advice = (
             "List all Sentinels, three or more. Give their user the permissions that the README of rdzv-redis shows."
         )
@@ -88,12 +104,29 @@ def _compare_sentinels(target: Target) -> Finding:
     return Finding(level="ok", check="sentinels", text=f"All {len(views)} Sentinels say that {views[0]}.")
 
 
+def _examine_servers(
+    link: Link, primaries: list[Address], replicas_by_primary: list[tuple[Address, ...]], *, needs_functions: bool
+) -> Iterator[Finding]:
+    replicas = [replica for group in replicas_by_primary for replica in group]
+    faults: list[Finding] = []
+    for address in (*primaries, *replicas):
+        faults += _examine_server(link, address, is_primary=address in primaries, needs_functions=needs_functions)
+    yield from faults
+
+    if replicas and not faults:
+        needs = "this user and the functions" if needs_functions else "this user"
+        counts = f"primaries: {len(replicas_by_primary)}, replicas: {len(replicas)}"
+        yield Finding(level="ok", check="failover", text=f"Each server has {needs} ({counts}).")
+
+
 def _examine_server(link: Link, address: Address, *, is_primary: bool, needs_functions: bool) -> Iterator[Finding]:
+    """Check that this user could work on the server."""
+
     def use(stream: Stream, deadline: float) -> None:
         try:
             stream.ask(deadline, "EXISTS", link.key)
         except Refusal as refusal:
-            if refusal.code != "MOVED":  # a server checks the rights first
+            if refusal.code != "MOVED":  # MOVED is fine: a server checks the rights first
                 raise
         if needs_functions:
             stream.ask(deadline, "FCALL", library().function("is_installed"), 0)
@@ -105,7 +138,7 @@ def _examine_server(link: Link, address: Address, *, is_primary: bool, needs_fun
     except RendezvousConnectionError as error:
         if is_primary:
             yield Finding(level="failure", check="failover", text=f"{server} cannot serve runs. {error}")
-        elif error.permanent and isinstance(error.__cause__, Refusal):
+        elif error.permanent and isinstance(error.__cause__, Refusal):  # it runs, and refuses this user
             text = f"{server} would lock all nodes out after a failover. {error}"
             advice = "Create the user on each server: Redis does not replicate users."
             yield warning("failover", text, advice)
@@ -116,16 +149,16 @@ def _examine_server(link: Link, address: Address, *, is_primary: bool, needs_fun
             yield warning("failover", f"{server} was not checked. {error}", advice)
 
 
-def _examine_number(link: Link, fewest: int) -> Iterator[Finding]:
+def _examine_replica_count(link: Link, fewest: int) -> Iterator[Finding]:
+    """``fewest`` is the lowest number of replicas that any primary has."""
     wanted = link.target.wait_replicas
     if wanted and fewest <= wanted:
-        yield Finding(
-            level="failure" if fewest < wanted else "warning",
-            check="failover",
-            text=f"wait_replicas is {wanted}, and the number of replicas is {fewest}: no round can start"
-            f"{'' if fewest < wanted else ' while a server is down'}.",
-            advice=f"Run {wanted + 1} replicas for each primary, or lower wait_replicas.",
-        )
-    elif not fewest and link.target.mode != "single":
+        text = f"wait_replicas is {wanted}, and the number of replicas is {fewest}: no round can start"
+        advice = f"Run {wanted + 1} replicas for each primary, or lower wait_replicas."
+        if fewest < wanted:
+            yield Finding(level="failure", check="failover", text=f"{text}.", advice=advice)
+        else:
+            yield warning("failover", f"{text} while a server is down.", advice)
+    elif not fewest and link.target.mode != "single":  # Sentinels and clusters are meant to fail over
         text = "A primary has no replica that could take over."
         yield warning("failover", text, "Add a replica to each primary.")

@@ -9,9 +9,9 @@ from contextlib import closing
 
 from rdzv_core.errors import RendezvousConnectionError
 
-from .connection import target_of
 from .link import Link
 from .lua import library
+from .target import target_of
 
 __all__ = ["main"]
 
@@ -28,12 +28,14 @@ def main(arguments: list[str] | None = None) -> int:
         help="the server, as in --rdzv-endpoint, with an administrator's login (default: $RDZV_REDIS_URL)",
     )
     parser.add_argument("--print", action="store_true", help="print the Lua source, and install nothing")
-    given = parser.parse_args(arguments)
-    if given.print:
+
+    flags = parser.parse_args(arguments)
+    if flags.print:
         sys.stdout.write(library().source)
         return 0
+
     try:
-        with closing(Link(target_of(given.endpoint, {}, os.environ))) as link:
+        with closing(Link(target_of(flags.endpoint, {}, os.environ))) as link:
             link.on_each_primary(_install)
     except (RendezvousConnectionError, ValueError) as error:
         sys.stderr.write(f"{error}\n")

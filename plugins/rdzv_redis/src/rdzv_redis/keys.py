@@ -35,11 +35,15 @@ class RunKeys:
                 f"The key prefix {prefix!r} is invalid: use only letters, digits and _ . : / - (braces and "
                 "wildcards have a meaning in Redis Cluster and in access rules)."
             )
-        self.run_id, self.prefix = run_id, prefix
+
+        self.run_id = run_id
+        self.prefix = prefix
+
         stem = f"{prefix}:{{{escape(run_id)}}}:"
         self.live = stem + "live"  # sorted set: the live nodes, by the time at which they expire
         self.nodes = stem + "nodes"  # hash: the records, the roster's version, and the leader lease
-        self.tombstones = self.left = stem + "gone"  # hash: nodes that withdrew; `left` is the first release's name
+        self.tombstones = stem + "gone"  # hash: nodes that withdrew
+        self.left = self.tombstones  # the first release's name for it
         self.log = stem + "log"  # sorted set: the nodes that changed, by version
         self.register = stem + "register"  # hash: the compare-and-set register
         self.pages = stem + "pages"  # hash: the pages of all groups
@@ -47,6 +51,7 @@ class RunKeys:
         self.store = stem + "store"  # hash: the keys and values of a RedisStore
         self.queues = stem + "queues"  # hash: its queues
         self.history = stem + "history"  # sorted set: the history, by time
+
         self.roster = (self.live, self.nodes, self.tombstones, self.log)
         self.every = (*self.roster, self.register, self.pages, self.groups, self.store, self.queues, self.history)
         """All keys, in the order of ``forget.lua``."""

@@ -3,6 +3,9 @@
 Most calls do no harm if they reach the server twice, because they contain a token, a sequence number or a value that
 never changes. If the connection breaks, they are retried with growing random pauses until their time is up. A
 connection is made in the background, and outlives a call that is late. A forked child opens its own connections.
+
+A *stream* is one connection. The *listener* is a second one, only for messages. An *attempt* is a call with all its
+tries; it is *unsure* once a try that failed may have run on the server.
 """
 
 from __future__ import annotations
@@ -27,13 +30,13 @@ from rdzv_core.kit.patience import Connector, Patience, insisting
 from .answers import address_in
 from .attempt import Attempt
 from .cluster import Cluster
-from .connection import Target
 from .login import Dialler
 from .loop import LOOP
 from .lua import Caller
 from .refusals import FAILURES, Obstacle, Refusal, Then, may_have_written, next_step
 from .sentinels import Sentinels
 from .stream import NotSent, Stream, Word
+from .target import Target
 from .witnesses import Shard
 
 __all__ = ["Link"]
@@ -42,6 +45,7 @@ T = TypeVar("T")
 
 _FIRST_PAUSE = 0.02
 _LONGEST_PAUSE = 0.5
+_ASK = re.compile(r"ASK \d+ (?P<host>\S*):(?P<port>\d+)")
 
 
 class _Connections:
@@ -50,16 +54,22 @@ class _Connections:
     def __init__(self, mode: str, patience: Patience) -> None:
         self.dialler = Dialler(patience)
         self.finder = Sentinels(self.dialler) if mode == "sentinel" else Cluster(self.dialler)
+
         self.connecting = threading.Lock()  # guards what follows
         self.stream: Stream | None = None
         self.listener: Stream | None = None
         self.new_stream = Connector(patience, Stream.close)
         self.new_listener: Connector[Stream] | None = None  # leads to the server of `stream`
-        weakref.finalize(self, _close_later, self.dialler, os.getpid()).atexit = False
+
+        # A link that is dropped without close() must not leave its connections open.
+        finalizer = weakref.finalize(self, _close_later, self.dialler, os.getpid())
+        finalizer.atexit = False
 
 
 def _close_later(dialler: Dialler, pid: int) -> None:
-    if pid == os.getpid() and (loop := LOOP.peek()):  # the garbage collector's thread may hold a stream's lock
+    if pid != os.getpid():  # a forked child leaves the connections of its parent alone
+        return
+    if loop := LOOP.peek():  # not in this thread: the garbage collector may run while it holds a stream's lock
         loop.call_soon_threadsafe(dialler.close)
 
 
@@ -83,12 +93,17 @@ class Link(Unpicklable):
         self._at = at
         self._listens_apart = listens_apart
         self._caller = Caller()
-        self.patience = patience = Patience(target.read_timeout)
+
+        patience = Patience(target.read_timeout)
+        self.patience = patience
+        # The lambda does not refer to self, so a link that is dropped is freed at once.
         self._connections = PerProcess(lambda: _Connections(target.mode, patience))
 
     def __str__(self) -> str:
         stream = self._connections.get().stream
-        server = self._at or (self.target.mode != "single" and stream and stream.address)
+        server = self._at
+        if server is None and stream is not None and self.target.mode != "single":
+            server = stream.address  # the endpoint of Sentinels or of a cluster does not tell which server it is
         return f"{self.target} (server {server})" if server else str(self.target)
 
     # -- calls
@@ -113,34 +128,45 @@ class Link(Unpicklable):
         attempt = Attempt(where=self, what=what, writes=writes)
 
         def exchange(stream: Stream, deadline: float) -> Any:
+            # A call that cannot be sent again waits longer for its reply.
             with nullcontext() if repeatable else insisting():
                 reply = self._caller.call(stream, deadline, name, (len(keys), *keys, *arguments))
+
             if replicas:
-                was_unsure, attempt.unsure = attempt.unsure, True
+                was_unsure = attempt.unsure
+                attempt.unsure = True  # stays so if WAIT fails: the primary has the write, but may lose it
                 _wait_for_replicas(stream, deadline, replicas)
                 attempt.unsure = was_unsure
             return reply
 
-        return attempt.understand(read, self.call(attempt, exchange, repeatable=repeatable)), attempt
+        reply = self.call(attempt, exchange, repeatable=repeatable)
+        return attempt.parse(read, reply), attempt
 
     def command(
         self, what: str, *command: Word, read: Callable[[Any], T] = lambda reply: reply, writes: bool = False
     ) -> T:
         """Run one command. Return what ``read`` makes of the reply. For the other arguments, see :meth:`run`."""
         attempt = Attempt(where=self, what=what, writes=writes)
-        return attempt.understand(read, self.call(attempt, lambda stream, deadline: stream.ask(deadline, *command)))
+        reply = self.call(attempt, lambda stream, deadline: stream.ask(deadline, *command))
+        return attempt.parse(read, reply)
 
     def shards(self) -> list[Shard]:
         """Return the servers behind Sentinels, or of a cluster; each primary once."""
         finder = self._connections.get().finder
-        return self.call(Attempt(where=self, what="list the servers"), lambda _, end: finder.shards(self.target, end))
+        attempt = Attempt(where=self, what="list the servers")
+        return self.call(attempt, lambda _, deadline: finder.shards(self.target, deadline))
 
     def on_each_primary(self, work: Callable[[Link], T]) -> list[T]:
         """Do something on each primary of a cluster, or on the only one."""
         if self.target.mode != "cluster":
             return [work(self)]
+
+        results = []
         with ExitStack() as links:
-            return [work(links.enter_context(closing(Link(self.target, at=one.primary)))) for one in self.shards()]
+            for shard in self.shards():
+                link = links.enter_context(closing(Link(self.target, at=shard.primary)))
+                results.append(work(link))
+        return results
 
     def call(
         self,
@@ -159,96 +185,141 @@ class Link(Unpicklable):
                 return self._try(attempt, exchange, deadline, listens)
             except FAILURES as latest:
                 is_retry = failure is not None
-                if failure is None or not isinstance(latest.__cause__ or latest, TimeoutError):
-                    failure = latest  # otherwise the last try may have had no time
+                # A retry may have timed out only because it had little time. The earlier failure then says more.
+                has_timed_out = isinstance(latest.__cause__ or latest, TimeoutError)
+                if failure is None or not has_timed_out:
+                    failure = latest
                 then = self._next_step(failure, is_retry=is_retry)
-            wait = pauses.next()
-            may_retry = then in (Then.RETRY, Then.RECONNECT) and (repeatable or not attempt.unsure)
-            if not may_retry or monotonic() + wait >= deadline:
+
+            pause = pauses.next()
+            can_retry_help = then in (Then.RETRY, Then.RECONNECT)
+            is_retry_safe = repeatable or not attempt.unsure
+            if not can_retry_help or not is_retry_safe or monotonic() + pause >= deadline:
                 raise attempt.error(failure, then) from failure
-            self.pause(wait)
+            self.pause(pause)
+
         text = f"This client of Redis at {self.target} was closed."
         raise RendezvousConnectionError(text, maybe_applied=attempt.writes and attempt.unsure, backend="redis")
 
     def _try(self, attempt: Attempt, exchange: Callable[[Stream, float], T], deadline: float, listens: bool) -> T:
-        attempt.stream = None
-        stream = attempt.stream = self._connected(deadline, listens)
+        """Make one try of a call."""
+        attempt.stream = None  # in case no connection can be made
+        stream = self._connected(deadline, listens)
+        attempt.stream = stream
+
         try:
-            return exchange(stream, deadline) if listens else self._follow_ask(exchange, stream, deadline)
+            if listens:
+                return exchange(stream, deadline)
+            return self._follow_ask(exchange, stream, deadline)
         except FAILURES as failure:
-            if isinstance(failure, Refusal):
-                attempt.unsure |= may_have_written(failure)
-            elif not isinstance(failure, NotSent):
+            if _may_have_run(failure):
                 attempt.unsure = True
-            is_late = isinstance(failure, TimeoutError)  # the stream knows whether it is dead
-            if not is_late and next_step(failure) in (Then.RECONNECT, Then.REPORT_AND_RECONNECT):
-                stream.retire()
-                if listens and isinstance(failure, Refusal) and (other := self._connections.get().stream):
-                    other.retire()  # it leads to the same server
+            self._retire_after(failure, stream, listens)
             raise
 
+    def _retire_after(self, failure: Exception, stream: Stream, listens: bool) -> None:
+        """Let the next try take a new connection, if the failure calls for that."""
+        if isinstance(failure, TimeoutError):  # the stream itself knows whether the server is slow or dead
+            return
+        if next_step(failure) not in (Then.RECONNECT, Then.REPORT_AND_RECONNECT):
+            return
+
+        stream.retire()
+        if listens and isinstance(failure, Refusal):  # the stream for commands leads to the same server
+            for_commands = self._connections.get().stream
+            if for_commands is not None:
+                for_commands.retire()
+
     def _follow_ask(self, exchange: Callable[[Stream, float], T], stream: Stream, deadline: float) -> T:
-        """While a cluster moves the slot, a call may have to go to the new server."""
+        """Call ``exchange``. While a cluster moves the slot, the refusal ASK sends this one call to the new server."""
         try:
             return exchange(stream, deadline)
         except Refusal as refusal:
-            found = re.fullmatch(r"ASK \d+ (\S*):(\d+)", str(refusal))
-            if not found or self.target.mode != "cluster":
+            redirect = _ASK.fullmatch(str(refusal))
+            if not redirect or self.target.mode != "cluster":
                 raise
+
+            host = redirect["host"] or stream.connection.host  # an empty host means the same one
             try:
-                address = self.target.remap(address_in((found[1] or stream.connection.host).encode(), found[2]))
-                other = self._connections.get().dialler.open(self.target, address, deadline)
+                address = self.target.remap(address_in(host.encode(), redirect["port"]))
+                new_server = self._connections.get().dialler.open(self.target, address, deadline)
             except (*FAILURES, ValueError) as failure:
-                raise refusal from failure
-        with closing(other):
-            if not other.ask_if_allowed(deadline, "ASKING"):
-                raise Refusal(found[0])
-            other.is_asking = True
-            return exchange(other, deadline)
+                raise refusal from failure  # after ASK, the call is retried until the move has ended
+
+        with closing(new_server):
+            if not new_server.ask_if_allowed(deadline, "ASKING"):  # a user who may not must also wait for that
+                raise Refusal(redirect.group())
+            new_server.is_asking = True
+            return exchange(new_server, deadline)
 
     def _next_step(self, failure: Exception, *, is_retry: bool) -> Then:
         """Some failures mean a wrong setting if a new connection has not helped."""
-        code = failure.code if isinstance(failure, Refusal) else ""
-        if is_retry and (code == "NOAUTH" or (code == "MOVED" and self.target.mode != "cluster")):
-            return Then.GIVE_UP
+        if is_retry and isinstance(failure, Refusal):
+            lacks_password = failure.code == "NOAUTH"
+            lacks_cluster_scheme = failure.code == "MOVED" and self.target.mode != "cluster"
+            if lacks_password or lacks_cluster_scheme:
+                return Then.GIVE_UP
         return next_step(failure)
 
     # -- connections
 
     def _connected(self, deadline: float, listens: bool) -> Stream:
-        own = self._connections.get()
-        if not listens and (stream := own.stream) is not None:
+        """Return the stream for commands, or with ``listens`` that for messages. Connect if it is not usable."""
+        connections = self._connections.get()
+        stream = connections.stream
+        if stream is not None and not listens:
             stream.await_late_replies(deadline)
-        if not own.connecting.acquire(timeout=max(deadline - monotonic(), 0)):
-            raise own.new_stream.timeout_error()
+
+        # Threads share a new connection: one makes it, and the others wait here.
+        if not connections.connecting.acquire(timeout=max(deadline - monotonic(), 0)):
+            raise connections.new_stream.timeout_error()
         try:
-            if own.stream is None or not own.stream.is_usable():
-                own.stream = None
-                if own.listener is not None:
-                    own.listener.retire()
-                if own.new_listener is not None:
-                    own.new_listener.close()
-                own.new_listener = Connector(self.patience, Stream.close)
-                own.stream = own.new_stream.take(self._open, deadline, is_open=Stream.is_usable)
-                if isinstance(own.finder, Sentinels):
-                    own.finder.primary = own.stream.address
-            if not listens or (own.stream.takes_both and not self._listens_apart):
-                return own.stream
-            if own.listener is None or not own.listener.is_usable():
-                assert own.new_listener is not None
-                ips = [own.stream.connection.host] if own.stream.address else []
-                connect = partial(own.dialler.open, self.target, own.stream.address, ips=ips)
-                own.listener = own.new_listener.take(connect, deadline, is_open=Stream.is_usable)
-            return own.listener
+            stream = connections.stream
+            if stream is None or not stream.is_usable():
+                stream = self._replace_stream(connections, deadline)
+
+            can_share = stream.takes_both and not self._listens_apart
+            if not listens or can_share:
+                return stream
+            return self._listener_beside(stream, connections, deadline)
         finally:
-            own.connecting.release()
+            connections.connecting.release()
+
+    def _replace_stream(self, connections: _Connections, deadline: float) -> Stream:
+        connections.stream = None
+
+        # The new stream may lead to another server, and the listener must follow it.
+        if connections.listener is not None:
+            connections.listener.retire()
+        if connections.new_listener is not None:
+            connections.new_listener.close()
+        connections.new_listener = Connector(self.patience, Stream.close)
+
+        stream = connections.new_stream.take(self._open, deadline, is_open=Stream.is_usable)
+        connections.stream = stream
+        if isinstance(connections.finder, Sentinels):  # a node may go back to this primary without a majority
+            connections.finder.primary = stream.address
+        return stream
+
+    def _listener_beside(self, stream: Stream, connections: _Connections, deadline: float) -> Stream:
+        """Return a second connection to the server of ``stream``."""
+        if connections.listener is None or not connections.listener.is_usable():
+            assert connections.new_listener is not None
+            ips = [stream.connection.host] if stream.address else []  # its name may also lead to other servers
+            connect = partial(connections.dialler.open, self.target, stream.address, ips=ips)
+            connections.listener = connections.new_listener.take(connect, deadline, is_open=Stream.is_usable)
+        return connections.listener
 
     def _open(self, deadline: float) -> Stream:
-        own = self._connections.get()
-        if self._at or self.target.mode == "single":
-            address = self._at or next(iter(self.target.endpoint.addresses), None)
-            return own.dialler.open(self.target, address, deadline)
-        return own.finder.open(self.target, self.key, deadline)
+        connections = self._connections.get()
+        if self._at is not None:
+            return connections.dialler.open(self.target, self._at, deadline)
+        if self.target.mode != "single":
+            return connections.finder.open(self.target, self.key, deadline)
+
+        addresses = self.target.endpoint.addresses
+        address = addresses[0] if addresses else None  # a Unix socket has none
+        return connections.dialler.open(self.target, address, deadline)
 
     def pause(self, seconds: float) -> None:
         """Sleep, but not beyond :meth:`close`."""
@@ -260,9 +331,16 @@ class Link(Unpicklable):
         self._connections.get().dialler.close()
 
 
+def _may_have_run(failure: Exception) -> bool:
+    """Whether the command of a try that has failed may have changed something on the server."""
+    if isinstance(failure, Refusal):
+        return may_have_written(failure)
+    return not isinstance(failure, NotSent)
+
+
 def _wait_for_replicas(stream: Stream, deadline: float, wanted: int) -> None:
     milliseconds = max(1, int(1000 * (deadline - monotonic()) / 2))  # the other half is for the answer
-    found = stream.ask(deadline, "WAIT", wanted, milliseconds)
-    if not isinstance(found, int) or found < wanted:
-        text = f"{found} replicas confirmed the write within {milliseconds} ms, and wait_replicas is {wanted}."
+    confirmed = stream.ask(deadline, "WAIT", wanted, milliseconds)
+    if not isinstance(confirmed, int) or confirmed < wanted:
+        text = f"{confirmed} replicas confirmed the write within {milliseconds} ms, and wait_replicas is {wanted}."
         raise Obstacle(f"{text} Repair the replicas, or lower this option.", Then.REPORT_AND_RECONNECT)

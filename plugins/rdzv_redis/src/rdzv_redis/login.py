@@ -1,4 +1,8 @@
-"""Opens connections of redis-py within one deadline, and explains why that failed."""
+"""Opens connections of redis-py within one deadline, and explains why that failed.
+
+A *witness* is a Sentinel, or a node of a cluster, while it is asked for the primary. An *obstacle* is a failure whose
+cause we know; it carries advice, and what the client does next.
+"""
 
 from __future__ import annotations
 
@@ -10,28 +14,28 @@ from contextlib import suppress
 from typing import Any
 from weakref import WeakSet
 
-import redis
-from redis.asyncio.connection import Connection, SSLConnection, UnixDomainSocketConnection
-
 from rdzv_core.endpoint import Address
 from rdzv_core.kit.dialling import awaiting, dial, in_thread, resolve, time_left
 from rdzv_core.kit.patience import Patience
 from rdzv_core.kit.tls_errors import diagnose, speaks_tls
 
 from .answers import fields_in
-from .connection import Target
+from .redis_py import connect_and_keep_replies, new_connection
 from .refusals import FAILURES, NOT_OFFERED, NotRedis, Obstacle, Refusal, Then, next_step
 from .stream import Stream
+from .target import Target
 
 __all__ = ["Dialler"]
 
-_OTHER_NAME = (62, 64)  # X509_V_ERR_HOSTNAME_MISMATCH and X509_V_ERR_IP_ADDRESS_MISMATCH
+_NAME_MISMATCH = (62, 64)  # X509_V_ERR_HOSTNAME_MISMATCH and X509_V_ERR_IP_ADDRESS_MISMATCH
 _CLIENT_FILES = "the options ssl_certfile and ssl_keyfile"
 _NO_TLS = "timeout; if this port has no TLS, write redis://"
 _NO_LOGIN = "the credential provider has not answered yet"
-_TEARS_PUSHES = (9,), (9, 1, 2)
-"""From the first to before the second of these versions, Valkey tears a message apart that a connection sends to
-itself: a large one always, and each one if it has many I/O threads."""
+
+# From the first to before the second of these versions, Valkey tears a message apart that a connection sends to itself:
+# a large one always, and each one if it has many I/O threads.
+_VALKEY_TEARS_SINCE = (9,)
+_VALKEY_TEARS_UNTIL = (9, 1, 2)
 
 
 class Dialler:
@@ -47,12 +51,12 @@ class Dialler:
     def open(self, target: Target, address: Address | None, deadline: float, ips: Sequence[str] = ()) -> Stream:
         """Log in at the first IP address that takes a connection. The address None is the target's Unix socket."""
         try:
-            ips = (ips or resolve(address.host, address.port, time_left(deadline))) if address else [""]
-            login = in_thread(target.read_login) if target.credential_provider else None
-            with awaiting(_NO_LOGIN):
-                if login and not wait([login], time_left(deadline)).done:
-                    raise TimeoutError(_NO_LOGIN)
-            return self._log_in(target, address, [*ips], login.result() if login else target.read_login(), deadline)
+            if address is None:
+                ips = [""]
+            elif not ips:
+                ips = resolve(address.host, address.port, time_left(deadline))
+            login = _read_login(target, deadline)
+            return self._log_in(target, address, list(ips), login, deadline)
         except (OSError, NotRedis) as error:
             if obstacle := _explain(error, target, address, deadline):
                 raise obstacle from error
@@ -65,8 +69,10 @@ class Dialler:
         try:
             stream = self.open(target, address, deadline)
         except (Obstacle, OSError) as failure:
+            # Another program may have this address now. Then the next try asks for the primary again.
             then = Then.RECONNECT if isinstance(failure.__cause__, NotRedis) else next_step(failure)
             raise Obstacle(f"the primary {address} was not reached: {failure}", then) from failure
+
         if stream.is_replica:
             stream.close()
             raise Obstacle(f"{address} was named as the primary, but is a replica now.", Then.RECONNECT)
@@ -75,19 +81,17 @@ class Dialler:
     def _log_in(
         self, target: Target, address: Address | None, ips: list[str], login: dict[str, Any], deadline: float
     ) -> Stream:
-        protocol, has_answered, names = target.protocol, False, [address.host if address and target.has_tls else None]
-        if address and address.host in ips and address not in target.endpoint.addresses:
-            # Sentinels and clusters name servers by IP address. The certificate may have a host of the endpoint.
-            names += filter(None, [self.names.get(address), *(one.host for one in target.endpoint.addresses)])
+        """Try the IP addresses, the names for the certificate, and the versions of RESP, until a login works."""
+        tls_names = self._tls_names(target, address, ips)
+        protocol = target.protocol
+        has_answered = False
         while True:
             where = {"host": ips[0], "port": address.port} if address else {"path": target.endpoint.path}
-            connection = _connection(target, protocol=protocol, socket_connect_timeout=None, **where, **login)
-            stream = Stream(connection, address, names[0], self._patience)
+            connection = new_connection(target, protocol=protocol, socket_connect_timeout=None, **where, **login)
+            stream = Stream(connection, address, tls_names[0], self._patience)
             stream.has_answered = has_answered
-            with self._lock:
-                self._streams.add(stream)
-                if self.closed.is_set():
-                    stream.close()
+            self._track(stream)
+
             try:
                 if address is not None:
                     # A dead address must not hide the others. TCP's own retries would be late after an outage.
@@ -97,14 +101,38 @@ class Dialler:
                     return _greet(stream, target, deadline)
             except FAILURES as failure:
                 stream.close()
-                if getattr(failure, "verify_code", 0) in _OTHER_NAME and names[1:]:
-                    del names[0]
-                elif stream.tap.transport is None and ips[1:] and diagnose(failure) is None:
+                was_connected = stream.tap.transport is not None
+                is_other_name = getattr(failure, "verify_code", 0) in _NAME_MISMATCH
+
+                if is_other_name and len(tls_names) > 1:
+                    del tls_names[0]
+                elif not was_connected and len(ips) > 1 and diagnose(failure) is None:  # not a mistake with TLS
                     del ips[0]
-                elif stream.tap.transport and protocol == 3 and _lacks_resp3(failure, stream):
-                    protocol, has_answered = 2, isinstance(failure, Refusal)
+                elif was_connected and protocol == 3 and _lacks_resp3(failure, stream):
+                    protocol = 2
+                    has_answered = isinstance(failure, Refusal)  # that saves the PING of the next try
                 else:
                     raise
+
+    def _tls_names(self, target: Target, address: Address | None, ips: list[str]) -> list[str | None]:
+        """Return the names that the server's certificate may have, in the order to try them. None: without TLS."""
+        if address is None:
+            return [None]
+
+        names = [address.host if target.has_tls else None]
+        # Sentinels and clusters name servers by IP address. The certificate may have a host of the endpoint.
+        is_announced_by_ip = address.host in ips and address not in target.endpoint.addresses
+        if is_announced_by_ip:
+            endpoint_hosts = [listed.host for listed in target.endpoint.addresses]
+            names += [name for name in (self.names.get(address), *endpoint_hosts) if name]
+        return names
+
+    def _track(self, stream: Stream) -> None:
+        """Let :meth:`close` close this stream too."""
+        with self._lock:
+            self._streams.add(stream)
+            if self.closed.is_set():
+                stream.close()
 
     def close(self) -> None:
         """Close all connections, also those that are opened later."""
@@ -114,75 +142,104 @@ class Dialler:
                 stream.close()
 
 
-def _connection(target: Target, **settings: Any) -> Any:
-    kind = SSLConnection if target.has_tls else UnixDomainSocketConnection if "path" in settings else Connection
-    settings |= target.passed_on if target.is_of_client else {"client_name": target.passed_on.get("client_name")}
-    settings |= {"driver_info": None} if hasattr(redis, "DriverInfo") else {}  # else it parses its own metadata
-    connection: Any = kind(db=target.database, socket_timeout=None, **settings)
-    connection.driver_info = connection.lib_name = connection.lib_version = None  # saves two commands
-    if target.has_tls and not target.is_of_client:  # redis-py would also trust the system's authorities
-        connection.ssl_context.context = target.read_certificates()
-    return connection
+def _read_login(target: Target, deadline: float) -> dict[str, Any]:
+    """Return user and password. A credential provider runs in a thread: if it hangs, it must not hold up the call."""
+    login = in_thread(target.read_login) if target.credential_provider else None
+    with awaiting(_NO_LOGIN):
+        if login is not None and not wait([login], time_left(deadline)).done:
+            raise TimeoutError(_NO_LOGIN)
+    return target.read_login() if login is None else login.result()
 
 
 def _greet(stream: Stream, target: Target, deadline: float) -> Stream:
     """Log in, and find out what kind of server this is."""
-    connection, replies = stream.connection, []
-    read = connection.read_response
-
-    async def read_and_keep(*arguments: Any, **more: Any) -> Any:  # most versions of redis-py drop the reply to HELLO
-        replies.append(await read(*arguments, **more))
-        stream.has_answered = True
-        return replies[-1]
-
-    connection.read_response = read_and_keep
-    stream.connect(deadline)
-    del connection.read_response
-    hello = replies[0] if connection.protocol == 3 else {}
-    if not isinstance(hello, dict):
-        raise NotRedis(repr(hello)[:40])
-    if hello and connection.password and not connection.username:
-        stream.ask(deadline, "AUTH", connection.password)  # HELLO does not tell if the server has no password
-    if not hello and target.mode in ("sentinel", "cluster"):
-        with suppress(TypeError, ValueError, LookupError):
-            said = stream.ask_if_allowed(deadline, "HELLO", 2)
-            hello = fields_in(said) if said else {b"role": stream.ask_if_allowed(deadline, "ROLE")[0]}
-    elif not stream.has_answered and (target.mode == "single" or target.has_tls):
-        stream.ask_if_allowed(deadline, "PING")  # the first answer shows mistakes with TLS
+    hello = _log_in_and_read_hello(stream, target, deadline)
     if hello.get(b"mode") == b"sentinel":
-        url = f"{'rediss' if target.has_tls else 'redis'}+sentinel://{stream.address}/SERVICE"
-        advice = f"Write {url}, with the name that the Sentinel monitors."
+        scheme = "rediss" if target.has_tls else "redis"
+        advice = f"Write {scheme}+sentinel://{stream.address}/SERVICE, with the name that the Sentinel monitors."
         raise Obstacle(f"this is a Sentinel, which knows the server but stores nothing. {advice}", Then.GIVE_UP)
-    version = tuple(map(int, re.findall(r"\d{1,9}", repr(hello.get(b"version")))))
-    tears = hello.get(b"server") == b"valkey" and _TEARS_PUSHES[0] <= version < _TEARS_PUSHES[1]
-    stream.takes_both = hello.get(b"proto") == 3 and not tears
-    stream.is_sharded = target.mode == "cluster" and version[:1] != (6,)
+
+    # A server may send anything for its version, or nothing.
+    version = tuple(int(number) for number in re.findall(r"\d{1,9}", repr(hello.get(b"version"))))
+    tears_messages = hello.get(b"server") == b"valkey" and _VALKEY_TEARS_SINCE <= version < _VALKEY_TEARS_UNTIL
+    has_sharded_channels = version[:1] != (6,)  # they came with Redis 7
+
+    stream.takes_both = hello.get(b"proto") == 3 and not tears_messages
+    stream.is_sharded = target.mode == "cluster" and has_sharded_channels
     stream.is_replica = hello.get(b"role") in (b"replica", b"slave")
     return stream
 
 
+def _log_in_and_read_hello(stream: Stream, target: Target, deadline: float) -> dict[bytes, Any]:
+    """Return what the server says about itself. With RESP2 that costs a command, so it may be empty."""
+    connection = stream.connection
+    replies = connect_and_keep_replies(stream, deadline)
+    hello = replies[0] if connection.protocol == 3 else {}
+    if not isinstance(hello, dict):
+        raise NotRedis(repr(hello)[:40])
+
+    if hello and connection.password and not connection.username:
+        stream.ask(deadline, "AUTH", connection.password)  # HELLO does not tell if the server has no password
+
+    # A server that others have named may be a replica by now.
+    if not hello and target.mode in ("sentinel", "cluster"):
+        return _ask_for_role(stream, deadline)
+
+    # The first answer shows mistakes with TLS. A witness without TLS gets its question at once.
+    if not stream.has_answered and (target.mode == "single" or target.has_tls):
+        stream.ask_if_allowed(deadline, "PING")
+    return hello
+
+
+def _ask_for_role(stream: Stream, deadline: float) -> dict[bytes, Any]:
+    """Return the fields of HELLO, or else only the role. Empty if the server tells neither."""
+    with suppress(TypeError, ValueError, LookupError):
+        if hello := stream.ask_if_allowed(deadline, "HELLO", 2):
+            return fields_in(hello)
+        return {b"role": stream.ask_if_allowed(deadline, "ROLE")[0]}
+    return {}
+
+
 def _lacks_resp3(failure: Exception, stream: Stream) -> bool:
-    if isinstance(failure, Refusal):  # some proxies want AUTH before HELLO
-        return failure.code in NOT_OFFERED or (failure.code == "NOAUTH" and bool(stream.connection.password))
-    # twemproxy closes the connection at a command that it does not know.
-    return isinstance(failure, ConnectionResetError) or (isinstance(failure, NotRedis) and stream.has_answered)
+    """Whether a login that has failed with RESP3 may work with RESP2."""
+    match failure:
+        case Refusal(code="NOAUTH"):  # some proxies want AUTH before HELLO
+            return bool(stream.connection.password)
+        case Refusal():
+            return failure.code in NOT_OFFERED
+        case ConnectionResetError():  # twemproxy closes the connection at a command that it does not know
+            return True
+        case NotRedis():  # it speaks RESP, but its answer to HELLO has another form
+            return stream.has_answered
+        case _:
+            return False
 
 
 def _explain(error: Exception, target: Target, address: Address | None, deadline: float) -> Obstacle | None:
-    """Find out why a server took the connection and then did not answer as Redis does."""
-    tls = diagnose(error, ca="the options ssl_ca_certs and ssl_check_hostname", cert=_CLIENT_FILES, plain="redis://")
-    if tls and tls.permanent:
-        return Obstacle(f"{tls.reason}.", Then.GIVE_UP)
+    """Find out why a server took the connection and then did not answer as Redis does. None if that is not the case."""
+    tls_problem = diagnose(
+        error, ca="the options ssl_ca_certs and ssl_check_hostname", cert=_CLIENT_FILES, plain="redis://"
+    )
+    if tls_problem and tls_problem.permanent:
+        return Obstacle(f"{tls_problem.reason}.", Then.GIVE_UP)
+
+    # A port without TLS may never answer the handshake. The error stays a timeout, and gets a hint.
     if target.has_tls and str(error) == "timeout":
         error.args = (_NO_TLS,)
-    if not tls and not isinstance(error, ConnectionResetError | BrokenPipeError | NotRedis):
+
+    is_closed_or_garbled = isinstance(error, ConnectionResetError | BrokenPipeError | NotRedis)
+    if not tls_problem and not is_closed_or_garbled:
         return None
+
     if address and not target.has_tls and speaks_tls(address.host, address.port, min(time_left(deadline), 2)):
         return Obstacle("this port speaks TLS. Begin the endpoint with rediss:// instead of redis://.", Then.GIVE_UP)
     if isinstance(error, NotRedis):
         return Obstacle(f"this is not a Redis server. Check the port. It said: {error}", Then.GIVE_UP)
-    other = "a port for TLS if the endpoint does not begin with rediss://"
+
+    # Several causes look the same, and some of them pass.
     if target.has_tls:
         other = f"a port without TLS, and Redis at maxclients or if it wants a client certificate: see {_CLIENT_FILES}"
+    else:
+        other = "a port for TLS if the endpoint does not begin with rediss://"
     advice = f"A proxy does that if it has no server. So does {other}."
     return Obstacle(f"the connection was closed before any answer ({error}). {advice}", Then.RECONNECT)

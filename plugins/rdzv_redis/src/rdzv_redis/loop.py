@@ -1,4 +1,8 @@
-"""The event loop on which the connections of ``redis.asyncio`` run: one thread in each process."""
+"""The event loop on which the connections of ``redis.asyncio`` run: one thread in each process.
+
+redis-py opens its sockets through this loop. So the loop can hand it a socket that is connected already, choose the
+name for the certificate, and put a *tap* in between, which sees all bytes that arrive.
+"""
 
 from __future__ import annotations
 
@@ -21,7 +25,8 @@ __all__ = ["LOOP", "TAP", "Tap"]
 
 _THREAD = "redis.asyncio"
 _BUFFER = memoryview(bytearray(65536))  # otherwise asyncio allocates 256 kB for each read
-_LONGEST_CATCH_UP = 10.0
+_LONGEST_CATCH_UP = 10.0  # seconds
+_FIRST_BYTES_OF_RESP = b"+-:$*_,#!=(%~>|"
 
 
 class Tap(asyncio.BufferedProtocol):
@@ -29,9 +34,9 @@ class Tap(asyncio.BufferedProtocol):
 
     def __init__(self, tls_name: str | None) -> None:
         self.tls_name = tls_name
-        self.size = 0  # of what has arrived since the last whole answer
-        self.has_heard = False
-        self.heard_at = 0.0
+        self.partial_size = 0  # of what has arrived since the last whole answer
+        self.has_received = False
+        self.received_at = 0.0
         self.socket: socket.socket | None = None  # connected, for redis-py to take
         self.failure: Exception | None = None
         self.transport: asyncio.Transport | None = None
@@ -52,12 +57,17 @@ class Tap(asyncio.BufferedProtocol):
 
     def buffer_updated(self, size: int) -> None:
         """End the connection if an answer is too large, or if the first one does not begin as RESP does."""
-        data, was_first, self.has_heard = bytes(_BUFFER[:size]), not self.has_heard, True
-        self.size, self.heard_at = self.size + size, monotonic()
-        if self.size > LARGEST_ANSWER:
+        data = bytes(_BUFFER[:size])
+        is_first = not self.has_received
+        self.has_received = True
+        self.partial_size += size
+        self.received_at = monotonic()
+
+        if self.partial_size > LARGEST_ANSWER:
             self.failure = TooLarge(f"more than {LARGEST_ANSWER} bytes")
-        elif was_first and data[:1] not in b"+-:$*_,#!=(%~>|":
+        elif is_first and data and data[0] not in _FIRST_BYTES_OF_RESP:
             self.failure = NotRedis(repr(data[:40]))
+
         if self.failure and self.transport:
             self.transport.abort()
         else:
@@ -65,12 +75,14 @@ class Tap(asyncio.BufferedProtocol):
 
     def eof_received(self) -> bool | None:
         """Note the end."""
-        self.failure = self.failure or ConnectionResetError("the server closed the connection")
+        if self.failure is None:
+            self.failure = ConnectionResetError("the server closed the connection")
         return self._protocol.eof_received()
 
     def connection_lost(self, error: Exception | None) -> None:
         """Note the cause."""
-        self.failure = self.failure or error
+        if self.failure is None:
+            self.failure = error
         self._protocol.connection_lost(error)
 
 
@@ -83,20 +95,25 @@ class _Loop(asyncio.SelectorEventLoop):
         super().__init__()
         # Keeps connections alive in a forked child. Their destructors would take them out of the parent's selector.
         self.tasks: set[asyncio.Task[None]] = set()
-        self.set_exception_handler(lambda _, context: logging.getLogger("rdzv_core.redis").debug(context["message"]))
-        if (monkey := sys.modules.get("gevent.monkey")) and monkey.is_module_patched("threading"):
-            logging.getLogger("rdzv_core.redis").warning(
+
+        logger = logging.getLogger("rdzv_core.redis")
+        self.set_exception_handler(lambda _, context: logger.debug(context["message"]))
+        if _has_gevent_patched_threading():
+            logger.warning(
                 "gevent has patched threading, so the event loop of rdzv-redis shares this program's thread. "
                 "asyncio.run() will fail here. If the program needs it, use another backend."
             )
+
         # redis-py logs each message, in older versions as INFO.
         logging.getLogger("push_response").addFilter(lambda record: record.threadName != _THREAD)
         threading.Thread(target=self.run_forever, name=_THREAD, daemon=True).start()
 
     async def create_connection(self, make: Callable[[], Any], *_: Any, **how: Any) -> Any:  # type: ignore[override]
+        """Use the tap's socket instead of the host and port that redis-py gives."""
         tap = TAP.get()
-        how |= {"sock": tap.socket, "server_hostname": tap.tls_name}
-        tap.socket = None
+        how["sock"] = tap.socket
+        how["server_hostname"] = tap.tls_name
+        tap.socket = None  # from now on asyncio closes it
         return await super().create_connection(lambda: tap.before(make()), **how)
 
     async def create_unix_connection(self, make: Callable[[], Any], *where: Any, **how: Any) -> Any:  # type: ignore[override]
@@ -105,9 +122,15 @@ class _Loop(asyncio.SelectorEventLoop):
     def catch_up(self) -> None:
         """Wait until what has arrived is read. In a busy process this thread may be late, and not the server."""
         done = threading.Event()
-        later: Any = self.call_soon
-        self.call_soon_threadsafe(later, later, done.set)  # the loop receives in one turn, and parses in the next
+        # The loop receives in one turn, and parses in the next. So the event is set two turns later.
+        in_next_turn: Any = self.call_soon
+        self.call_soon_threadsafe(in_next_turn, in_next_turn, done.set)
         done.wait(_LONGEST_CATCH_UP)
+
+
+def _has_gevent_patched_threading() -> bool:
+    monkey = sys.modules.get("gevent.monkey")
+    return monkey is not None and monkey.is_module_patched("threading")
 
 
 LOOP = PerProcess(_Loop)

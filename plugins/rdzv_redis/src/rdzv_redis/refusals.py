@@ -1,12 +1,13 @@
-"""The failures of a call: what each means, what a client does next, and what people can do."""
+"""The failures of a call: what each means, what a client does next, and what people can do.
+
+A *refusal* is an error reply of the server. An *obstacle* is any other failure whose cause we know.
+"""
 
 from __future__ import annotations
 
 import re
 from dataclasses import dataclass
 from enum import Enum, auto
-
-from redis import exceptions
 
 
 class Then(Enum):
@@ -30,7 +31,8 @@ class Refusal(Exception):
     """An error reply. Its text is the server's, and its ``code`` that of its :class:`Meaning`."""
 
     def __init__(self, text: str) -> None:
-        super().__init__(text.partition(", with args beginning with")[0])  # those of AUTH are user and password
+        without_arguments, _, _ = text.partition(", with args beginning with")  # those of AUTH are user and password
+        super().__init__(without_arguments)
         self.code = meaning_of(self).code
 
 
@@ -53,6 +55,7 @@ class TooLarge(Exception):
 FAILURES = (OSError, Refusal, Obstacle, NotRedis, TooLarge)
 """What network and server can cause. Programming errors, such as arguments of a wrong type, pass unchanged."""
 NOT_OFFERED = frozenset({"NOPROTO", "NOPERM", "no command", "unknown"})
+"""The codes with which a server or a proxy says that this user cannot have a command."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -168,46 +171,32 @@ _UNKNOWN = Meaning(
     "unknown", Then.REPORT_AND_RECONNECT, "the error is not a known one. See the log of the server, or of its proxy"
 )
 _BEFORE_FIRST_WRITE = frozenset({"OOM", "READONLY", "NOREPLICAS", "MISCONF", "NOSCRIPT", "BUSY", "no function"})
-_CODES = {  # redis-py takes these out of the text, and older versions do not keep them
-    "OutOfMemoryError": "OOM",
-    "BusyLoadingError": "LOADING",
-    "NoPermissionError": "NOPERM",
-    "ClusterCrossSlotError": "CROSSSLOT",
-    "NoScriptError": "NOSCRIPT",
-    "ReadOnlyError": "READONLY",
-    **{f"{name}Error": name.upper() for name in ("Ask", "Moved", "TryAgain", "ClusterDown", "MasterDown")},
-}
-
-
-def failure_of(error: Exception, of_socket: Exception | None = None) -> Exception:
-    """Turn what redis-py has raised into one of :data:`FAILURES`. A refusal has no cause: that may quote a password."""
-    text, code = str(error), getattr(error, "status_code", None) or _CODES.get(type(error).__name__)
-    if isinstance(error, exceptions.AuthenticationError) and not code:
-        code = "NOAUTH" if "authenticat" in text.lower() else "WRONGPASS" if Refusal(text).code == "unknown" else "ERR"
-    if code or isinstance(error, exceptions.ResponseError) or text.startswith("max number of clients"):
-        return Refusal(text if not code or text.startswith(code) else f"{code} {text}")
-    if isinstance(error, exceptions.TimeoutError):
-        return TimeoutError("timeout")
-    if not isinstance(error, exceptions.ConnectionError | OSError):
-        return NotRedis(text.removeprefix("Protocol Error: ")[:60])
-    cause = error.__cause__ or error.__context__
-    return of_socket or (cause if isinstance(cause, OSError) and str(cause) else ConnectionResetError(text))
+"""Redis gives these refusals before a script has changed anything."""
+_PLACE_IN_SCRIPT = re.compile(r"^(ERR )?Error running script.*@user_script: ?\d+: -?")
+"""Redis 6 puts this before the code."""
 
 
 def next_step(failure: object) -> Then:
     """What a client does after one of :data:`FAILURES`."""
-    if isinstance(failure, Refusal | Obstacle):
-        return (meaning_of(failure) if isinstance(failure, Refusal) else failure).then
-    return Then.RECONNECT if isinstance(failure, OSError) else Then.REPORT_AND_RECONNECT
+    match failure:
+        case Refusal():
+            return meaning_of(failure).then
+        case Obstacle():
+            return failure.then
+        case OSError():
+            return Then.RECONNECT
+        case _:
+            return Then.REPORT_AND_RECONNECT
 
 
 def meaning_of(refusal: Refusal) -> Meaning:
     """Look a refusal up. One that is unknown is never permanent: it may be a proxy's word for an outage."""
     text = str(refusal)
-    # Redis 6 puts the place in a script before the code.
-    code = re.sub(r"^(ERR )?Error running script.*@user_script: ?\d+: -?", "", text).partition(" ")[0]
+    code, _, _ = _PLACE_IN_SCRIPT.sub("", text).partition(" ")
     for meaning in MEANINGS:
-        if code == meaning.code or (meaning.words and re.search(meaning.words, text, re.IGNORECASE)):
+        if code == meaning.code:
+            return meaning
+        if meaning.words and re.search(meaning.words, text, re.IGNORECASE):
             return meaning
     return _UNKNOWN
 
@@ -215,7 +204,11 @@ def meaning_of(refusal: Refusal) -> Meaning:
 def may_have_written(refusal: Refusal) -> bool:
     """Whether the refused command may have changed something: Redis does not undo a script that fails halfway."""
     meaning = meaning_of(refusal)
-    return meaning is _UNKNOWN or (meaning.code not in _BEFORE_FIRST_WRITE and "script" in str(refusal).lower())
+    if meaning is _UNKNOWN:
+        return True
+    if meaning.code in _BEFORE_FIRST_WRITE:
+        return False
+    return "script" in str(refusal).lower()  # the text of an error inside a script says so
 
 
 def forbids_scripts(refusal: Refusal) -> bool:

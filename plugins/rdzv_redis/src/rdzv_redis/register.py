@@ -1,4 +1,8 @@
-"""Reads the register of a run, and waits for its changes, with as few commands and bytes as possible.
+"""Reads and writes the register of a run, and waits for its changes, with as few commands and bytes as possible.
+
+The *register* is the one value of a run that all nodes share. It is written by compare-and-set, and each write gives it
+a new *token*. A *page* is the part of a round's result that some of its members need. A node *announces* itself when it
+writes its record.
 
 Each write sends the register to all nodes. A message can be lost, so a client reads once after it has subscribed. It
 can also be late, so a client takes it only if its token is newer than the caller's; otherwise it reads again.
@@ -9,62 +13,76 @@ A node also has a channel of its own. On it, rank 0 gets a new round before the 
 from __future__ import annotations
 
 import re
+import secrets
 import threading
 from collections.abc import Callable
+from contextlib import suppress
+from functools import partial
 from time import monotonic
 from typing import Any, TypeAlias
 
 from rdzv_core.backend import KeepAliveAnswer, Token
-from rdzv_core.errors import RendezvousStateError
+from rdzv_core.errors import RendezvousConnectionError, RendezvousStateError
 
-from .answers import data_or_none
+from .answers import data_in, data_or_none
 from .keys import RunKeys
 from .subscription import Channels, Closed, Subscription
 
-__all__ = ["RegisterReader", "is_token"]
+__all__ = ["Register"]
 
-_TOKEN = re.compile(r"([0-9]{1,15})\.[A-Za-z0-9_-]{1,32}")
-_UNKNOWN: Any = object()
+_TOKEN = re.compile(r"(?P<count>[0-9]{1,15})\.[A-Za-z0-9_-]{1,32}")  # "<count>.<write id>"
+_LOSING_TOKEN = "?"  # noqa: S105 - matches no register
+_UNKNOWN: Any = object()  # None would mean an empty register
 _ANNOUNCE_SECONDS = 0.05  # a node begins to wait and announces itself at the same time, in two threads
 
 Announce: TypeAlias = Callable[[bool], tuple[KeepAliveAnswer, bytes | None]]
 """Announces a node. With True it also returns the register's bytes, unless the server has older functions."""
 
 
-class RegisterReader:
-    """What one client knows of the register. Any thread may read; one at a time may wait."""
+class Register:
+    """One client's access to the register. Any thread may read and write; one at a time may wait."""
 
     def __init__(self, channels: Channels, keys: RunKeys) -> None:
         self._link = channels.link
         self._keys = keys
-        self._news = Subscription(channels, keys.register)
-        self._first = threading.Lock()  # taken once, by the first announce or the first wait
-        self._has_begun = threading.Event()
-        self._has_node = False  # the subscription includes the channel of a node
+        self._subscription = Subscription(channels, keys.register)
+
+        # The first announce and the first wait share one subscription and one read.
+        self._right_to_subscribe = threading.Lock()  # taken once, by the one that comes first
+        self._may_wait = threading.Event()  # that one no longer uses the subscription
+        self._has_node_channel = False
         self._is_awaited = False  # a wait expects the register in the answer to the first announce
-        self._answered: Any = _UNKNOWN  # that register
-        self._page = b""  # the last message with a page
-        self._lease_is_free = False  # a leader has given it up, and no wait has reported that yet
-        self._heard: Any = _UNKNOWN  # the newest token that a wait has seen
-        self._lost: Token | None = None  # the caller's token when a wait found the register empty
+        self._from_announce: Any = _UNKNOWN  # that register
+
+        # What the waits have learned.
+        self._page_message = b""
+        self._is_lease_free = False  # a leader has given it up, and no wait has reported that yet
+        self._seen_token: Any = _UNKNOWN  # the newest that a wait has seen
+        self._token_at_loss: Token | None = None  # the caller's token when a wait found the register empty
+
+    # -- get_state
 
     def read(self) -> tuple[bytes, Token] | None:
         """Read the register. Its bytes are not sent again if a message has brought them."""
-        if self._news.newest:
-            token = self._link.command("read the register", "HGET", self._keys.register, "token", read=_token)
-            if token is None:
-                return None
-            written, _, state = self._news.newest.partition(b" ")
-            if _token(written) == token and is_token(token):
-                return state, token
+        if not self._subscription.newest:
+            return self._read_whole()
+
+        token = self._link.command("read the register", "HGET", self._keys.register, "token", read=_parse_token)
+        if token is None:
+            return None
+
+        state, token_of_message = _parse_write_message(self._subscription.newest)
+        if token_of_message == token and _is_token(token):
+            return state, token
         return self._read_whole()
 
     def _read_whole(self) -> tuple[bytes, Token] | None:
         key = self._keys.register
-        token, state = self._link.command("read the register", "HMGET", key, "token", "state", read=_token_and_state)
+        token, state = self._link.command("read the register", "HMGET", key, "token", "state", read=_parse_fields)
         if token is None:
             return None
-        if state is None or not is_token(token):
+
+        if state is None or not _is_token(token):
             raise RendezvousStateError(
                 f"The register of run {self._keys.run_id!r} at {self._link} (key '{key}') was not written by "
                 "rdzv-redis: its token or its state is missing. Delete the key, or choose another run id.",
@@ -73,115 +91,217 @@ class RegisterReader:
             )
         return state, token
 
+    # -- set_state
+
+    def write(self, script: str, state: bytes, token: Token | None, *audience: str) -> tuple[bytes, Token, bool] | None:
+        """Compare and set, with the script ``set_state``; or with ``set_state_for``, which also takes an audience.
+
+        Returns:
+            The register after the call, and whether this write has won. None if the register is empty.
+        """
+        state = bytes(state)
+        write_id = secrets.token_urlsafe(9)  # by it, the script recognizes a retry of a write that has won
+        arguments = (state, _expected_token(token), write_id, *audience)
+        keys = (self._keys.register, self._keys.pages)
+        run_script = partial(self._link.run, "write the register", script, keys, read=partial(_parse_write, state))
+
+        # A failover can lose a write that no replica has. So the message to the nodes waits for the replicas.
+        replicas = self._link.target.wait_replicas
+        if replicas:
+            answer, attempt = run_script((*arguments, "quiet"), replicas=replicas)
+        else:
+            answer, attempt = run_script(arguments)
+
+        has_won = answer is not None and answer[2]
+        if attempt.unsure and not has_won:
+            raise RendezvousConnectionError(
+                f"Redis at {self._link.target} did not answer a write to the register of run {self._keys.run_id!r}, "
+                "and now the register holds another write. Ours may have been applied before that: read again before "
+                "you retry.",
+                maybe_applied=True,
+                run_id=self._keys.run_id,
+                backend="redis",
+            )
+
+        if replicas and has_won:
+            # With the same write id and a token that cannot win, the script only sends the message.
+            with suppress(RendezvousConnectionError):  # then the nodes see the write at their next keep-alive
+                run_script((state, _LOSING_TOKEN, write_id))
+        return answer
+
+    # -- what saves a node a read
+
     def take_page(self, name: str) -> bytes | None:
         """Return this page once, if it came with the register; otherwise None."""
-        message, head = self._page, b"@%d %b" % (len(name.encode()), name.encode())
-        if not message.startswith(head):
+        message = self._page_message
+        encoded_name = name.encode()
+        header = b"@%d %b" % (len(encoded_name), encoded_name)
+        if not message.startswith(header):
             return None
-        self._page = b""
-        return message[len(head) :]
+
+        self._page_message = b""
+        return message.removeprefix(header)
 
     def subscribe_before(self, node_id: str, announce: Announce) -> KeepAliveAnswer:
         """Subscribe before a node's first announce. The first wait then takes the register from its answer."""
-        if not self._has_node:
-            self._has_node = True
-            self._news.add(self._keys.channel_of(node_id))
-        if not self._first.acquire(blocking=False):
-            return announce(False)[0]
+        if not self._has_node_channel:
+            self._has_node_channel = True
+            self._subscription.add(self._keys.channel_of(node_id))
+
+        is_first = self._right_to_subscribe.acquire(blocking=False)
+        if not is_first:
+            answer, _ = announce(False)
+            return answer
+
         try:
-            with self._news.opening():
+            with self._subscription.opening():
                 answer, state = announce(self._is_awaited)
-            if answer.token is None:
-                self._answered = None
-            elif state is not None and is_token(answer.token):
-                self._answered = state, answer.token
+
+            if answer.token is None:  # the register is empty
+                self._from_announce = None
+            elif state is not None and _is_token(answer.token):  # otherwise the wait reads it
+                self._from_announce = state, answer.token
             return answer
         finally:
-            self._has_begun.set()
+            self._may_wait.set()
+
+    # -- wait_state
 
     def wait(self, token: Token | None, timeout: float) -> tuple[bytes, Token] | None:
         """See :meth:`rdzv_core.backend.CoordinationBackend.wait_state`."""
         began = monotonic()
         try:
-            if self._heard is _UNKNOWN:
-                held = self._await_announce(token, timeout)
-                if held is _UNKNOWN or token is not None or monotonic() - began >= timeout:
-                    self._news.discard()  # from the time before the first wait
-                elif held is None:
-                    self._heard = None
-                else:
-                    state, self._heard = held
-                    return state, self._heard
+            if self._seen_token is _UNKNOWN:
+                register = self._take_from_announce(token, began, timeout)
+                if register is not None:
+                    return register
             return self._wait(token, began, timeout)
         except Closed:
             return None
 
+    def _take_from_announce(self, token: Token | None, began: float, timeout: float) -> tuple[bytes, Token] | None:
+        """Begin the first wait. Return the register if the first announce has brought one that the caller can use."""
+        register: tuple[bytes, Token] | None = self._await_announce(token, timeout)
+
+        # That register may be older than the caller's token. And a wait whose time is up must return the current one.
+        must_read = register is _UNKNOWN or token is not None or monotonic() - began >= timeout
+        if must_read:
+            self._subscription.discard()  # the messages from the time before the first wait
+            return None
+
+        self._seen_token = None if register is None else register[1]
+        return register
+
     def _await_announce(self, token: Token | None, timeout: float) -> Any:
         """Give a first announce the time to subscribe. Return the register in its answer, or ``_UNKNOWN``."""
-        if token is None:
+        if token is None:  # the caller does not know the register yet
             self._is_awaited = True
-            self._has_begun.wait(min(timeout, _ANNOUNCE_SECONDS))
-        if self._first.acquire(blocking=False):
-            self._has_begun.set()
-        self._has_begun.wait(4 * self._link.patience.silence)  # longer than login, subscribe and announce take
-        held, self._answered = self._answered, _UNKNOWN
-        return held
+            self._may_wait.wait(min(timeout, _ANNOUNCE_SECONDS))
+
+        # If no announce has begun, this wait subscribes. Otherwise it lets the announce finish.
+        if self._right_to_subscribe.acquire(blocking=False):
+            self._may_wait.set()
+        self._may_wait.wait(4 * self._link.patience.silence)  # longer than login, subscribe and announce take
+
+        register, self._from_announce = self._from_announce, _UNKNOWN
+        return register
 
     def _wait(self, token: Token | None, began: float, timeout: float) -> tuple[bytes, Token] | None:
         messages: list[bytes] = []
         while True:
             if not messages:
-                if self._news.open():
-                    self._heard = _UNKNOWN
-                if self._heard != token or monotonic() - began >= timeout:
-                    messages = self._news.next()
-            write = self._take_in(messages)
-            if write and self._heard is not _UNKNOWN:
-                written, _, state = write.partition(b" ")
-                self._heard = written.decode("ascii", "replace")
-                if _count(self._heard) > _count(token):
-                    return state, self._heard
-            if self._heard != token:
-                held = self._read_whole()
-                self._heard = token if held is None else held[1]
-                # Report a lost register once; the next call waits for the next write.
-                was_reported, self._lost = self._lost == token, token if held is None else None
-                if self._heard != token or (held is None and token is not None and not was_reported):
-                    return held
-            waited = monotonic() - began
-            if self._lease_is_free or waited >= timeout:
-                self._lease_is_free = False
-                return None
-            messages = self._news.next(timeout - waited, waited)
+                may_have_missed = self._subscription.open()
+                if may_have_missed:
+                    self._seen_token = _UNKNOWN
+                # Before this call reads the register or gives up, it looks at the messages that have come.
+                if self._seen_token != token or monotonic() - began >= timeout:
+                    messages = self._subscription.next()
 
-    def _take_in(self, messages: list[bytes]) -> bytes:
-        """Return the last write, or empty bytes. Note a page (``@...``) and a free lease (an empty message)."""
-        write = b""
+            # A message with a newer token saves the read, unless messages may have been lost.
+            last_write = self._note_messages(messages)
+            if last_write and self._seen_token is not _UNKNOWN:
+                state, self._seen_token = _parse_write_message(last_write)
+                if _count_of(self._seen_token) > _count_of(token):
+                    return state, self._seen_token
+
+            # Only the server can tell whether a message was late, or the register has gone back or was lost.
+            if self._seen_token != token:
+                register = self._read_whole()
+                is_change = self._note_read(register, token)
+                if is_change:
+                    return register
+
+            # A free lease ends the wait early, so that the caller can become the leader.
+            waited = monotonic() - began
+            if self._is_lease_free or waited >= timeout:
+                self._is_lease_free = False
+                return None
+            messages = self._subscription.next(timeout - waited, waited)
+
+    def _note_messages(self, messages: list[bytes]) -> bytes:
+        """Note a page (``@...``) and a free lease (an empty message). Return the last write, or empty bytes."""
+        last_write = b""
         for message in messages:
             if not message:
-                self._lease_is_free = True
+                self._is_lease_free = True
             elif message.startswith(b"@"):
-                self._page = message
+                self._page_message = message
             else:
-                write = message
-        return write
+                last_write = message
+        return last_write
+
+    def _note_read(self, register: tuple[bytes, Token] | None, token: Token | None) -> bool:
+        """Note what a wait has read. Return whether that is a change for a caller that has ``token``."""
+        if register is not None:
+            _, self._seen_token = register
+            self._token_at_loss = None
+            return bool(self._seen_token != token)
+
+        # Report a lost register once; the next call waits for the next write.
+        was_reported = self._token_at_loss == token
+        self._seen_token = token
+        self._token_at_loss = token
+        return token is not None and not was_reported
 
 
-def is_token(token: object) -> bool:
+def _is_token(token: object) -> bool:
     """Whether a script of ours may have made this token."""
     return isinstance(token, str) and _TOKEN.fullmatch(token) is not None
 
 
-def _count(token: Any) -> int:
-    """The counter in a token. It tells a late message from a new one."""
-    return int(found[1]) if isinstance(token, str) and (found := _TOKEN.fullmatch(token)) else 0
+def _expected_token(token: Token | None) -> str:
+    """Return the script's argument for the caller's token."""
+    if token is None:
+        return ""  # the register must be empty
+    return token if _is_token(token) else _LOSING_TOKEN
 
 
-def _token(reply: Any) -> str | None:
+def _count_of(token: Any) -> int:
+    """Return the counter in a token. It tells a late message from a new one."""
+    found = _TOKEN.fullmatch(token) if isinstance(token, str) else None
+    return int(found["count"]) if found else 0
+
+
+def _parse_token(reply: Any) -> str | None:
     token = data_or_none(reply)
     return None if token is None else token.decode("ascii", "replace")
 
 
-def _token_and_state(reply: Any) -> tuple[str | None, bytes | None]:
+def _parse_fields(reply: Any) -> tuple[str | None, bytes | None]:
     token, state = reply
-    return _token(token), data_or_none(state)
+    return _parse_token(token), data_or_none(state)
+
+
+def _parse_write(own_state: bytes, reply: Any) -> tuple[bytes, Token, bool] | None:
+    """Parse ``[1, token]`` (it has won), ``[0]`` (the register is empty), or ``[0, token, state]``."""
+    if reply[0]:
+        return own_state, data_in(reply[1]).decode(), True
+    if len(reply) == 1:
+        return None
+    return data_in(reply[2]), data_in(reply[1]).decode("ascii", "replace"), False
+
+
+def _parse_write_message(message: bytes) -> tuple[bytes, str]:
+    """Return the state and the token in the message of a write."""
+    token, _, state = message.partition(b" ")
+    return state, token.decode("ascii", "replace")

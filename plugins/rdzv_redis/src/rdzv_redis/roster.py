@@ -1,4 +1,8 @@
-"""Reads the roster of a run, and waits for its changes."""
+"""Reads the roster of a run, and waits for its changes.
+
+A *record* is the value that a node writes about itself; it expires unless the node sends keep-alives. The *roster*
+lists the live records, and has a new version after each change.
+"""
 
 from __future__ import annotations
 
@@ -27,13 +31,15 @@ class RosterReader:
     def __init__(self, channels: Channels, keys: RunKeys) -> None:
         self._link = channels.link
         self._keys = keys
-        self._news = Subscription(channels, keys.live)
+        self._subscription = Subscription(channels, keys.live)
         self._is_storm = False
 
     def read(self, seen: Hashable | None, timeout: float) -> Roster | None:
         """See :meth:`rdzv_core.backend.CoordinationBackend.roster`."""
         if seen is None or timeout <= 0:
-            return self._read_roster(seen)[0]
+            roster, _ = self._read_roster(seen)
+            return roster
+
         try:
             return self._wait(seen, timeout)
         except Closed:
@@ -42,35 +48,48 @@ class RosterReader:
     def _wait(self, seen: Hashable, timeout: float) -> Roster | None:
         end = monotonic() + timeout
         if self._is_storm and not self._link.closed:
-            self._news.release()
-            if (answer := self._read_roster(seen)[0]) is not None:
-                return answer
+            self._subscription.release()
+            roster, _ = self._read_roster(seen)
+            if roster is not None:
+                return roster
+
         while True:
-            self._news.open()
-            self._is_storm = len(self._news.next()) >= _STORM
-            answer, next_expiry = self._read_roster(seen)
+            # Subscribe before the read, so that no change is missed. The read covers the messages that have come.
+            self._subscription.open()
+            messages = self._subscription.next()
+            self._is_storm = len(messages) >= _STORM
+
+            roster, next_expiry = self._read_roster(seen)
             left = end - monotonic()
-            if answer is not None or left <= 0:
-                return answer
-            longest = left if next_expiry is None else min(left, next_expiry + _EXPIRY_MARGIN)
-            self._news.next(longest, timeout - left)
+            if roster is not None or left <= 0:
+                return roster
+
+            # No message comes when a record expires, so read again at that time.
+            longest_wait = left if next_expiry is None else min(left, next_expiry + _EXPIRY_MARGIN)
+            self._subscription.next(longest_wait, timeout - left)
 
     def _read_roster(self, seen: Hashable | None) -> tuple[Roster | None, float | None]:
-        """The roster unless its version is ``seen``, and the seconds until a record may expire."""
-        version = seen if isinstance(seen, str) and seen.isdecimal() else ""
-        read = partial(_roster_in, version)
-        return self._link.run("read the roster", "roster", self._keys.roster, [version], read=read, writes=False)[0]
+        """Return the roster unless its version is ``seen``, and the seconds until a record may expire."""
+        version = seen if isinstance(seen, str) and seen.isdecimal() else ""  # anything else is no version of ours
+        parse = partial(_parse_roster, version)
+        answer, _ = self._link.run("read the roster", "roster", self._keys.roster, [version], read=parse, writes=False)
+        return answer
 
 
-def _roster_in(seen: str, reply: Any) -> tuple[Roster | None, float | None]:
-    wait = int(reply[1])
-    next_expiry = None if wait < 0 else wait / 1000
-    if len(reply) == 2:
+def _parse_roster(seen: str, reply: Any) -> tuple[Roster | None, float | None]:
+    """Parse the reply of ``roster.lua``."""
+    next_expiry_ms = int(reply[1])
+    next_expiry = None if next_expiry_ms < 0 else next_expiry_ms / 1000
+    is_unchanged = len(reply) == 2
+    if is_unchanged:
         return None, next_expiry
-    version, _, base, records, gone, withdrawn = reply
-    if base not in (b"", seen.encode()):
+
+    version, _, base, ids_and_values, gone, withdrawn = reply
+    if base not in (b"", seen.encode()):  # the base is empty if the roster is complete
         raise ValueError("the changes are those since another version")
-    entries = (_entry(node_id, stored) for node_id, stored in zip(records[::2], records[1::2], strict=True))
+
+    pairs = zip(ids_and_values[::2], ids_and_values[1::2], strict=True)
+    entries = (_parse_entry(node_id, stored) for node_id, stored in pairs)
     roster = Roster(
         version=data_in(version).decode(),
         records=tuple(sorted(entries, key=lambda entry: entry.arrival)),
@@ -81,6 +100,6 @@ def _roster_in(seen: str, reply: Any) -> tuple[Roster | None, float | None]:
     return roster, next_expiry
 
 
-def _entry(node_id: Any, stored: Any) -> RosterEntry:
-    _, arrival, record = data_in(stored).split(b" ", 2)
+def _parse_entry(node_id: Any, stored: Any) -> RosterEntry:
+    _seq, arrival, record = data_in(stored).split(b" ", 2)
     return RosterEntry(node_id=data_in(node_id).decode(), arrival=int(arrival), record=record)

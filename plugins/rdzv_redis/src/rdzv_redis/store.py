@@ -16,10 +16,11 @@ from typing import Any, TypeVar
 from rdzv_core.kit.server_store import QueueEmptyError, ServerStore, Value, addend, dist, key_list, value_bytes
 
 from .answers import data_in, data_of_script, names_in
-from .connection import Server, Target, target_of
 from .keys import RunKeys
 from .link import Link
+from .stream import Word
 from .subscription import Channels, Closed, Subscription
+from .target import Server, Target, target_of
 
 __all__ = ["RedisStore"]
 
@@ -27,6 +28,10 @@ T = TypeVar("T")
 
 _LONGEST_SILENCE = 5.0
 """Seconds until a waiting client looks again: a writer may lack the right to publish, or the server may be gone."""
+
+_READING_SCRIPTS = ("store_read", "store_missing")
+_REPEATABLE_WRITE = "store_set"
+"""A second run of any other write may have another effect, or another result."""
 
 
 class RedisStore(ServerStore):
@@ -68,22 +73,25 @@ class RedisStore(ServerStore):
 
     def multi_set(self, keys: Sequence[str], values: Sequence[Value]) -> None:
         """Write several values at once."""
-        pairs = [part for key, value in zip(key_list(keys), values, strict=True) for part in (key, value_bytes(value))]
+        pairs: list[Word] = []
+        for key, value in zip(key_list(keys), values, strict=True):
+            pairs += [key, value_bytes(value)]
         self._write("set a key", "store_set", pairs, int)
 
     def multi_get(self, keys: Sequence[str]) -> list[bytes]:
         """Read several values; wait for all of them up to the store's timeout."""
-        named = key_list(keys)
+        names = key_list(keys)
         values: list[Any] = []
 
-        def in_order(reply: Any) -> list[bytes | None]:
-            return [data_of_script(value) for _, value in zip(named, reply, strict=True)]
+        def parse_values(reply: Any) -> list[bytes | None]:
+            return [data_of_script(value) for _, value in zip(names, reply, strict=True)]  # checks their number too
 
-        def missing() -> list[str]:
-            values[:] = self._run("read keys", "store_read", named, in_order)
-            return [key for key, value in zip(named, values, strict=True) if value is None]
+        def read_and_find_missing() -> list[str]:
+            nonlocal values
+            values = self._run("read keys", "store_read", names, parse_values)
+            return [key for key, value in zip(names, values, strict=True) if value is None]
 
-        self._wait(named, missing)  # not `wait`, which also accepts a queue of that name
+        self._wait(names, read_and_find_missing)  # not `wait`, which also accepts a queue of that name
         return values
 
     def add(self, key: str, amount: int) -> int:
@@ -127,34 +135,53 @@ class RedisStore(ServerStore):
         Raises:
             DistStoreError: A key is missing after ``timeout``, or after the store's timeout if None.
         """
-        named = key_list(keys)
-        self._wait(named, partial(self._missing, named), timeout)
+        names = key_list(keys)
+        self._wait(names, partial(self._missing, names), timeout)
 
     def _missing(self, keys: list[str]) -> list[str]:
         return self._run("look for keys", "store_missing", keys, names_in) if keys else []
 
-    def _wait(self, keys: list[str], look: Callable[[], list[str]], timeout: timedelta | float | None = None) -> None:
-        """Wait until ``look`` finds no key missing. Look when messages have named them all, or may have been lost."""
-        news = Subscription(self._channels, *(f"{self._keys.store}:{key}" for key in dict.fromkeys(keys)))
-        began, seconds = monotonic(), self._seconds(timeout)
+    def _wait(
+        self, keys: list[str], find_missing: Callable[[], list[str]], timeout: timedelta | float | None = None
+    ) -> None:
+        """Wait until ``find_missing`` returns no key. Call it only when its answer may have changed."""
+        channels = [f"{self._keys.store}:{key}" for key in dict.fromkeys(keys)]  # a key may be given twice
+        subscription = Subscription(self._channels, *channels)
+        began = monotonic()
+        seconds = self._seconds(timeout)
 
-        def listen() -> None:
-            while missing := look():
+        def wait_for_all() -> None:
+            while missing := find_missing():
                 if monotonic() - began >= seconds:
                     raise self._timed_out(missing, len(keys), monotonic() - began)
-                unheard = {key.encode() for key in missing}
-                while unheard and (waited := monotonic() - began) < seconds and not news.open():
-                    heard = news.next(min(seconds - waited, _LONGEST_SILENCE), waited)
-                    unheard = unheard.difference(heard) if heard else set()
-                if self._channels.polls:
-                    news.next(began + seconds - monotonic(), monotonic() - began)
+                self._await_messages(subscription, missing, began, seconds)
 
         try:
-            self._retry(listen, seconds)
+            self._retry(wait_for_all, seconds)
         except Closed:
             raise dist.DistNetworkError(f"The store was closed while it waited: {self!r}") from None
         finally:
-            news.release()
+            subscription.release()
+
+    def _await_messages(self, subscription: Subscription, missing: list[str], began: float, seconds: float) -> None:
+        """Return when messages have named all missing keys or may have been lost, or when the time is up."""
+        awaited = {key.encode() for key in missing}
+        while awaited:
+            waited = monotonic() - began
+            if waited >= seconds:
+                break
+
+            may_have_missed = subscription.open()
+            if may_have_missed:
+                break
+
+            written_keys = subscription.next(min(seconds - waited, _LONGEST_SILENCE), waited)
+            if not written_keys:
+                break
+            awaited.difference_update(written_keys)
+
+        if self._channels.polls:  # the loop has not waited, so pause until the next poll
+            subscription.next(began + seconds - monotonic(), monotonic() - began)
 
     # -- queues
 
@@ -169,23 +196,28 @@ class RedisStore(ServerStore):
             DistStoreError: The queue stayed empty.
             QueueEmptyError: The queue is empty, and ``block`` is False.
         """
-        named, taken = key_list([key]), list[bytes]()
+        names = key_list([key])
+        popped: list[bytes] = []
 
-        def take() -> list[str]:
+        def pop_or_report_missing() -> list[str]:
             # Read first: a pop whose answer is lost cannot be retried.
-            value = self._run("pop from a queue", "store_pop", named, data_of_script) if self._length(*named) else None
-            if value is not None:
-                taken.append(value)
-            elif not block:
-                raise QueueEmptyError(f"The queue {key!r} of run {self._keys.run_id!r} is empty.")
-            return [] if taken else named
+            if self._length(names[0]):
+                value = self._run("pop from a queue", "store_pop", names, data_of_script)
+                if value is not None:  # otherwise another client was faster
+                    popped.append(value)
+                    return []
 
-        self._wait(named, take)
-        return taken[0]
+            if not block:
+                raise QueueEmptyError(f"The queue {key!r} of run {self._keys.run_id!r} is empty.")
+            return names
+
+        self._wait(names, pop_or_report_missing)
+        return popped[0]
 
     def queue_len(self, key: str) -> int:
         """The number of values in a queue."""
-        return self._retry(partial(self._length, *key_list([key])))
+        (name,) = key_list([key])
+        return self._retry(partial(self._length, name))
 
     def _length(self, key: str) -> int:
         command = ("HMGET", self._keys.queues, f"first {key}", f"last {key}")
@@ -202,16 +234,32 @@ class RedisStore(ServerStore):
         """The server."""
         return self._link.target
 
-    def _run(self, what: str, name: str, arguments: list[Any], read: Callable[[Any], T]) -> T:
-        both, writes = [self._keys.store, self._keys.queues], name not in ("store_read", "store_missing")
-        keys = {"store_missing": both, "store_push": both, "store_pop": both[1:]}.get(name, both[:1])
-        words = arguments if name == "store_delete" else [self._ttl_ms, *arguments]
-        run = partial(self._link.run, what, name, keys, words, read=read, writes=writes)
-        return (run(repeatable=name == "store_set", replicas=self.target.wait_replicas) if writes else run())[0]
-
-    def _write(self, what: str, name: str, arguments: list[Any], read: Callable[[Any], T]) -> T:
+    def _write(self, what: str, script: str, arguments: list[Any], read: Callable[[Any], T]) -> T:
+        """Run a script that writes, with retries until the store's timeout. Its first argument is a key."""
         key_list(arguments[:1])  # checks its type
-        return self._retry(partial(self._run, what, name, arguments, read), is_repeatable=name == "store_set")
+        run = partial(self._run, what, script, arguments, read)
+        return self._retry(run, is_repeatable=script == _REPEATABLE_WRITE)
+
+    def _run(self, what: str, script: str, arguments: list[Any], read: Callable[[Any], T]) -> T:
+        """Run a script of the store. Return what ``read`` makes of its reply."""
+        if script != "store_delete":  # all others renew the expiry
+            arguments = [self._ttl_ms, *arguments]
+
+        run = partial(self._link.run, what, script, self._redis_keys_of(script), arguments, read=read)
+        if script in _READING_SCRIPTS:
+            answer, _ = run(writes=False)
+        else:
+            answer, _ = run(writes=True, repeatable=script == _REPEATABLE_WRITE, replicas=self.target.wait_replicas)
+        return answer
+
+    def _redis_keys_of(self, script: str) -> list[str]:
+        match script:
+            case "store_missing" | "store_push":
+                return [self._keys.store, self._keys.queues]
+            case "store_pop":
+                return [self._keys.queues]
+            case _:
+                return [self._keys.store]
 
     def _pause(self, seconds: float) -> bool:
         self._link.pause(seconds)

@@ -2,6 +2,9 @@
 
 Replies come in the order of the commands. After any failure this order is unknown, so the connection ends. A late reply
 is no failure: it is dropped when it comes, and new calls wait for that.
+
+A *retired* stream takes no new calls, and closes when no caller waits for a reply. Its *tap* sees the bytes that
+arrive, and why the socket has ended. Its *patience* holds the time limits, which grow while the server is slow.
 """
 
 from __future__ import annotations
@@ -23,13 +26,15 @@ from rdzv_core.endpoint import Address
 from rdzv_core.kit.patience import Patience
 
 from .loop import LOOP, TAP, Tap
-from .refusals import NOT_OFFERED, Obstacle, Refusal, Then, failure_of
+from .redis_py import failure_of
+from .refusals import NOT_OFFERED, Obstacle, Refusal, Then
 
 __all__ = ["Inbox", "NotSent", "Stream", "Word"]
 
 Word: TypeAlias = bytes | str | int
 
 _MOST_MESSAGES = 1000
+_LONGEST_QUEUE_WAIT = 3600  # seconds; a queue refuses an infinite timeout
 
 
 class NotSent(ConnectionError):
@@ -48,20 +53,25 @@ class Inbox:
 
     def put(self, message: bytes) -> None:
         """Add a message. If there are too many, the oldest is lost."""
-        self.has_overflowed |= len(self.messages) == _MOST_MESSAGES
+        if len(self.messages) == _MOST_MESSAGES:
+            self.has_overflowed = True
         self.messages.append(message)
-        self.newest = message or self.newest
-        if self.wake_ups.empty():
+        if message:
+            self.newest = message
+
+        if self.wake_ups.empty():  # one wake-up is enough for all messages
             self.wake_ups.put(None)
 
 
 @dataclass(slots=True, eq=False)
 class _Request:
+    """A command, from when it is queued until its reply comes."""
+
     data: bytes = b""
     verb: Word = ""
     unconfirmed: int = 0  # channels; the server confirms each with a push, and sends no reply
-    inbox: Inbox | None = None
-    outcome: Queue[Any] = field(default_factory=Queue)
+    inbox: Inbox | None = None  # of a subscription
+    outcome: Queue[Any] = field(default_factory=Queue)  # gets the reply, or an exception
     asked_at: float = field(default_factory=monotonic)
     is_late: bool = False  # its caller has gone
 
@@ -73,15 +83,20 @@ class Stream:
     """
 
     def __init__(self, connection: Any, address: Address | None, tls_name: str | None, patience: Patience) -> None:
-        self.connection, self.address = connection, address
-        self._patience = patience
+        self.connection = connection
+        self.address = address
         self.tap = Tap(tls_name)
-        self.takes_both = False  # it takes commands after it has subscribed, which needs RESP3
-        self.is_sharded = False  # channels belong to one shard of a cluster
-        self.is_replica = self.has_answered = False
-        self.is_asking = False  # the server is importing the slot, so ASKING goes before each command
+        self._patience = patience
         self._loop = LOOP.get()
         self._has_work = asyncio.Event()
+
+        # What the login finds out about the server.
+        self.takes_both = False  # it takes commands after it has subscribed, which needs RESP3
+        self.is_sharded = False  # channels belong to one shard of a cluster
+        self.is_replica = False
+        self.has_answered = False
+        self.is_asking = False  # the server is importing the slot, so ASKING goes before each command
+
         self._lock = threading.RLock()  # guards what follows
         self._unsent: list[_Request] = []
         self._sent: deque[_Request] = deque()
@@ -89,18 +104,22 @@ class Stream:
         self._replied = threading.Condition(self._lock)  # to a late request, or the connection has ended
         self._replied_at = -math.inf
         self._inboxes: WeakSet[Inbox] = WeakSet()
-        self._has_subscribed = self._is_retired = False
-        self._failure: Exception | None = None
+        self._has_subscribed = False
+        self._is_retired = False
+        self._failure: Exception | None = None  # why the connection has ended
 
     def connect(self, deadline: float) -> None:
         """Let redis-py log in, on the tap's socket if it has one."""
         with self._lock:
-            if self._failure is not None:
+            if self._failure is not None:  # it was closed already, so no task will close the socket
                 if self.tap.socket is not None:
                     self.tap.socket.close()
                 raise self._failure
-            self._sent.append(login := _Request())
-        self._loop.call_soon_threadsafe(lambda: self._loop.tasks.add(self._loop.create_task(self._serve())))
+
+            login = _Request()  # redis-py sends the commands; the end of its login counts as their reply
+            self._sent.append(login)
+
+        self._loop.call_soon_threadsafe(self._start_serving)
         self._outcome(login, deadline)
 
     def is_usable(self) -> bool:
@@ -112,16 +131,26 @@ class Stream:
 
         More commands would add to its load. And if a proxy has dropped one, they would get each other's replies.
         """
-        while late := self._late[:1]:
-            due = self._late_reply_due(late[0])
-            if monotonic() >= due:
-                self._give_up(late[0])
-            elif (left := min(due, max(deadline, self._patience.end)) - monotonic()) > 0:
-                with self._replied:
-                    self._replied.wait_for(lambda: self._late[:1] != late, left)
-            elif monotonic() < due:
-                text = f"it has not answered the last command for {monotonic() - late[0].asked_at:.1f} s."
-                raise Obstacle(f"{text} This node waits for that before it sends more.", Then.RETRY)
+        while (request := self._oldest_late_request()) is not None:
+            self._await_late_reply(request, deadline)
+
+    def _oldest_late_request(self) -> _Request | None:
+        return next(iter(self._late), None)  # needs no lock, even if another thread empties the list
+
+    def _await_late_reply(self, request: _Request, deadline: float) -> None:
+        due = self._late_reply_due(request)
+        if monotonic() >= due:
+            self._give_up(request)
+            return
+
+        end_of_call = max(deadline, self._patience.end)
+        left = min(due, end_of_call) - monotonic()
+        if left > 0:
+            with self._replied:
+                self._replied.wait_for(lambda: self._oldest_late_request() is not request, left)
+        elif monotonic() < due:  # this call has no time left, but the reply may still come
+            text = f"it has not answered the last command for {monotonic() - request.asked_at:.1f} s."
+            raise Obstacle(f"{text} This node waits for that before it sends more.", Then.RETRY)
 
     def ask(self, deadline: float, *command: Word) -> Any:
         """Send a command, and return its reply."""
@@ -144,25 +173,34 @@ class Stream:
             self._has_subscribed = True
             self._inboxes.add(inbox)
             verb = b"SSUBSCRIBE" if self.is_sharded else b"SUBSCRIBE"
-            return partial(self._outcome, self._queue([verb, *inbox.channels], len(inbox.channels), inbox))
+            request = self._queue([verb, *inbox.channels], len(inbox.channels), inbox)
+            return partial(self._outcome, request)
 
     def unsubscribe(self, inbox: Inbox, deadline: float) -> None:
         """Stop filling ``inbox``, and leave the channels that no other one needs."""
         with self._lock:
             self._inboxes.discard(inbox)
-            if not (unused := set(inbox.channels).difference(*(other.channels for other in self._inboxes))):
+            channels_of_others = [other.channels for other in self._inboxes]
+            unused = set(inbox.channels).difference(*channels_of_others)
+            if not unused:
                 return
-            request = self._queue([b"SUNSUBSCRIBE" if self.is_sharded else b"UNSUBSCRIBE", *unused], len(unused))
+
+            verb = b"SUNSUBSCRIBE" if self.is_sharded else b"UNSUBSCRIBE"
+            request = self._queue([verb, *unused], len(unused))
         self._outcome(request, deadline)
 
     def take(self, inbox: Inbox, deadline: float) -> list[bytes]:
         """Take all messages. Wait for the first one until the deadline."""
-        while not inbox.messages and self._failure is None and (left := deadline - monotonic()) > 0:
+        while not inbox.messages and self._failure is None:
+            left = deadline - monotonic()
+            if left <= 0:
+                break
             with suppress(Empty):
-                inbox.wake_ups.get(timeout=min(left, 3600))
+                inbox.wake_ups.get(timeout=min(left, _LONGEST_QUEUE_WAIT))
+
         if not inbox.messages:
-            self._loop.catch_up()
-        if not inbox.messages and self._failure is not None:
+            self._loop.catch_up()  # a message may have arrived that the loop has not read yet
+        if not inbox.messages and self._failure is not None:  # messages that came before the end still count
             raise self._failure
         return [inbox.messages.popleft() for _ in range(len(inbox.messages))]
 
@@ -179,34 +217,43 @@ class Stream:
             if self._failure is None:
                 self._failure = ConnectionAbortedError(why) if isinstance(why, str) else why
                 self._loop.call_soon_threadsafe(self._abort)
+
+            # A command that was sent may have run. One that was not is safe to retry.
             while self._sent:
                 self._sent.pop().outcome.put(self._failure)
             while self._unsent:
                 self._unsent.pop().outcome.put(NotSent(str(self._failure)))
+
             for inbox in self._inboxes:
                 inbox.wake_ups.put(None)
             self._late.clear()
             self._replied.notify_all()
 
     def _queue(self, command: Sequence[Word], channels: int = 0, inbox: Inbox | None = None) -> _Request:
-        request = _Request(b"".join(self.connection.pack_command(*command)), command[0], channels, inbox)
+        """Add a command to the next packet. :meth:`_outcome` sends that."""
+        data = b"".join(self.connection.pack_command(*command))
+        request = _Request(data=data, verb=command[0], unconfirmed=channels, inbox=inbox)
         with self._lock:
             self._unsent.append(request)
             if self._failure is not None:
-                self.close()
+                self.close()  # gives the request its error
         return request
 
     def _outcome(self, request: _Request, deadline: float) -> Any:
+        """Send what is queued, and wait for the reply to ``request``."""
         if self._unsent:
             self._loop.call_soon_threadsafe(self._has_work.set)
+
+        # The time limit moves while bytes arrive, so an empty queue is not yet a timeout.
         while True:
             due = self._patience.answer_due(deadline, request.asked_at, self._silent_at(request))
             try:
                 outcome = request.outcome.get(timeout=max(due - monotonic(), 0))
                 break
             except Empty:
-                self._loop.catch_up()
+                self._loop.catch_up()  # the reply may have arrived, and only the loop's thread is late
                 self._check_time(request, deadline)
+
         if isinstance(outcome, Exception):
             raise outcome
         return outcome
@@ -214,9 +261,14 @@ class Stream:
     def _check_time(self, request: _Request, deadline: float) -> None:
         """Raise ``TimeoutError`` if the caller's time is over, and there is no reply."""
         with self._lock:
-            now, silent_at = monotonic(), self._silent_at(request)
-            if not request.outcome.empty() or now < self._patience.answer_due(deadline, request.asked_at, silent_at):
+            now = monotonic()
+            silent_at = self._silent_at(request)
+            if not request.outcome.empty():
                 return
+            if now < self._patience.answer_due(deadline, request.asked_at, silent_at):
+                return
+
+            # A slow server keeps its connection, and a silent one does not. A retired one waited only for its callers.
             request.is_late = True
             self._late.append(request)
             if self._is_retired or now >= silent_at:
@@ -224,14 +276,19 @@ class Stream:
         raise TimeoutError("timeout")
 
     def _silent_at(self, request: _Request) -> float:
-        """Whole messages do not count as a sign of life: they would hide a command that a proxy has dropped."""
-        heard_at = max(request.asked_at, self._replied_at, self.tap.heard_at if self.tap.size else -math.inf)
-        return self._patience.silent_at(heard_at, len(request.data))
+        """Return when the server counts as dead, unless more comes from it."""
+        last_sign_of_life = max(request.asked_at, self._replied_at)
+
+        # A part of an answer counts too. Whole messages do not: they would hide a command that a proxy has dropped.
+        if self.tap.partial_size:
+            last_sign_of_life = max(last_sign_of_life, self.tap.received_at)
+        return self._patience.silent_at(last_sign_of_life, len(request.data))
 
     def _late_reply_due(self, late: _Request) -> float:
         return self._patience.late_answer_due(late.asked_at, self._silent_at(late))
 
     def _give_up(self, late: _Request) -> None:
+        """Drop the connection, unless the reply has come at the last moment."""
         self._loop.catch_up()
         with self._lock:
             if late in self._late and monotonic() >= self._late_reply_due(late):
@@ -250,74 +307,117 @@ class Stream:
         if self.tap.transport is not None:
             self.tap.transport.abort()  # redis-py would wait until a frozen server has taken all data
 
+    def _start_serving(self) -> None:
+        self._loop.tasks.add(self._loop.create_task(self._serve()))
+
     async def _serve(self) -> None:
+        """Send commands until the connection ends, and then clean up. A second task logs in, and reads."""
         TAP.set(self.tap)
         reading = self._loop.create_task(self._read())
         try:
-            while await self._has_work.wait() and self._failure is None:
+            while True:
+                await self._has_work.wait()
+                if self._failure is not None:
+                    break
                 self._has_work.clear()
-                is_open = self.tap.failure is None and self.tap.transport and not self.tap.transport.is_closing()
-                if is_open and self.connection.is_connected:  # else redis-py would connect again
-                    with self._lock:
-                        requests, self._unsent = self._unsent, []
-                        self._sent += requests
-                    if requests:
-                        await self.connection.send_packed_command(b"".join([request.data for request in requests]))
+                await self._send_queued()
         except Exception as error:
             self.close(failure_of(error, self.tap.failure))
+
         reading.cancel()
         await asyncio.wait([reading])
         await self.connection.disconnect(nowait=True)
-        if self.tap.socket is not None:
+        if self.tap.socket is not None:  # redis-py has not taken it
             self.tap.socket.close()
         self._loop.tasks.discard(asyncio.current_task())
 
+    async def _send_queued(self) -> None:
+        """Send all queued commands in one packet."""
+        # On a connection that has ended, redis-py would connect again. The reading task reports the end instead.
+        transport = self.tap.transport
+        is_open = self.tap.failure is None and transport is not None and not transport.is_closing()
+        if not is_open or not self.connection.is_connected:
+            return
+
+        with self._lock:
+            requests, self._unsent = self._unsent, []
+            self._sent += requests
+        if requests:
+            await self.connection.send_packed_command(b"".join([request.data for request in requests]))
+
     async def _read(self) -> None:
+        """Log in, and then deliver replies and messages until the connection ends."""
         if asyncio.current_task() is None:  # the timeouts of redis-py would fail
             text = "asyncio does not know its own tasks in this process. nest_asyncio causes that from Python 3.14 on."
             self.close(Obstacle(f"{text} Do not call nest_asyncio.apply(), or use another backend.", Then.GIVE_UP))
             return
+
         try:
             reply = await self.connection.connect()
             while self._deliver(reply):
-                self.tap.size = 0
+                self.tap.partial_size = 0
                 try:
                     reply = await self.connection.read_response(disconnect_on_error=False, push_request=True)
                 except Exception as error:
-                    if not isinstance(reply := failure_of(error), Refusal):
+                    reply = failure_of(error)
+                    if not isinstance(reply, Refusal):  # a refusal is a reply, and the connection stays in step
                         raise
         except Exception as error:
             self.close(failure_of(error, self.tap.failure))
 
     def _deliver(self, reply: Any) -> bool:
-        """Return whether to read on. redis-py returns a push as a plain list, so only its form tells it apart."""
+        """Pass on a reply or a push. Return whether to read on."""
         with self._lock:
-            match reply if self._has_subscribed else None:
-                case [b"message" | b"smessage", bytes(channel), bytes(message)] if b"}:" in channel:
-                    for inbox in self._inboxes:
-                        if channel in inbox.channels:
-                            inbox.put(message)
-                case [bytes(kind), _, int()] if kind.endswith(b"subscribe"):
-                    if self._sent and self._sent[0].verb == kind.upper():
-                        self._sent[0].unconfirmed -= 1
-                        if not self._sent[0].unconfirmed:
-                            self._answer(None)
-                    else:  # the cluster has moved the slot
-                        self._is_retired = True
-                case _ if self._sent:
-                    if refused := self._sent[0].inbox:  # a subscription gets a reply only if it is refused
-                        self._inboxes.discard(refused)
-                    self._answer(reply)
-                case _:
-                    self.close(str(reply) if isinstance(reply, Refusal) else "a reply came without a command")
+            was_push = self._has_subscribed and self._deliver_push(reply)
+            if not was_push:
+                self._deliver_reply(reply)
+
             if self._is_retired:
-                self.retire()
+                self.retire()  # this may have been the last reply that a caller waited for
             return self._failure is None
 
-    def _answer(self, reply: Any) -> None:
-        request, self._replied_at = self._sent.popleft(), monotonic()
+    def _deliver_push(self, reply: Any) -> bool:
+        """Return False if it is none. redis-py returns a push as a plain list, so only its form tells it apart."""
+        match reply:
+            # Each channel of ours has "}:" in its name. A list of keys that begins with "message" is no push.
+            case [b"message" | b"smessage", bytes(channel), bytes(message)] if b"}:" in channel:
+                for inbox in self._inboxes:
+                    if channel in inbox.channels:
+                        inbox.put(message)
+                return True
+            case [bytes(kind), _, int()] if kind.endswith(b"subscribe"):
+                self._note_confirmation(kind.upper())
+                return True
+            case _:
+                return False
+
+    def _note_confirmation(self, verb: bytes) -> None:
+        """The server has subscribed to one channel, or has unsubscribed from one."""
+        was_asked_for = bool(self._sent) and self._sent[0].verb == verb
+        if not was_asked_for:  # the cluster has moved the slot
+            self._is_retired = True
+            return
+
+        request = self._sent[0]
+        request.unconfirmed -= 1
+        if not request.unconfirmed:
+            self._answer_oldest(None)
+
+    def _deliver_reply(self, reply: Any) -> None:
+        if not self._sent:
+            self.close(str(reply) if isinstance(reply, Refusal) else "a reply came without a command")
+            return
+
+        if refused_inbox := self._sent[0].inbox:  # a subscription gets a reply only if it is refused
+            self._inboxes.discard(refused_inbox)
+        self._answer_oldest(reply)
+
+    def _answer_oldest(self, reply: Any) -> None:
+        request = self._sent.popleft()
+        self._replied_at = monotonic()
         self._patience.note_answer(self._replied_at - request.asked_at)
         request.outcome.put(reply)
+
         if request in self._late:
             self._late.remove(request)
             self._replied.notify_all()

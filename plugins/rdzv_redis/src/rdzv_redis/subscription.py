@@ -7,6 +7,7 @@ import math
 import threading
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
+from functools import partial
 from time import monotonic
 
 from rdzv_core.errors import RendezvousConnectionError, visible
@@ -23,8 +24,9 @@ logger = logging.getLogger("rdzv_core.redis")  # torchrun shows what is logged b
 
 _SUBSCRIBE = "subscribe to the run's channels"
 _POLLING_SECONDS = 60.0  # then a client tries to subscribe again
-_UNANSWERED = 3  # so many subscriptions in a row without an answer are no accident
-_SHORTEST_POLL, _LONGEST_POLL = 0.02, 1.0
+_MOST_UNANSWERED = 3  # so many subscriptions in a row without an answer are no accident
+_SHORTEST_POLL = 0.02
+_LONGEST_POLL = 1.0
 
 
 class Closed(Exception):
@@ -45,12 +47,12 @@ class Channels:
         """Whether the client must read again and again to see a change."""
         return monotonic() < self._polls_until
 
-    def note_unsent(self, refusal: Refusal) -> None:
+    def note_publish_error(self, refusal: Refusal) -> None:
         """A script could not publish. The other nodes probably have the same rights, so their messages are missing."""
-        if next_step(refusal) is Then.GIVE_UP:
-            self._poll(f"publish ({refusal})", math.inf)
+        if next_step(refusal) is Then.GIVE_UP:  # other refusals pass by themselves
+            self._start_polling(f"publish ({refusal})", math.inf)
 
-    def _poll(self, why: str, seconds: float = _POLLING_SECONDS) -> None:
+    def _start_polling(self, why: str, seconds: float = _POLLING_SECONDS) -> None:
         self._polls_until = max(self._polls_until, monotonic() + seconds)
         if self._has_warned.acquire(blocking=False):
             logger.warning(
@@ -63,30 +65,34 @@ class Channels:
 
     def subscribe(self, inbox: Inbox) -> Stream | None:
         """Return the connection that fills ``inbox``; None if the client must poll."""
+        attempt = Attempt(where=self.link, what=_SUBSCRIBE)
+        return self.link.call(attempt, partial(self._try_to_subscribe, inbox), listens=True)
 
-        def exchange(stream: Stream, deadline: float) -> Stream | None:
-            try:
-                confirm = stream.subscribe(inbox)
-                confirm(max(deadline, self.link.patience.silent_at(monotonic(), 0)))  # polls would load a slow server
-            except Refusal as refusal:
-                if refusal.code not in NOT_OFFERED:
-                    raise
-                self._poll(f"subscribe ({refusal})")
-            except (ConnectionResetError, TimeoutError) as failure:
-                stream.retire()
-                self._unanswered += 1
-                if self._unanswered < _UNANSWERED:
-                    raise
-                self._poll(f"subscribe (SUBSCRIBE gets no answer: {failure})")
-            else:
-                self._unanswered = 0
-                return stream
+    def _try_to_subscribe(self, inbox: Inbox, stream: Stream, deadline: float) -> Stream | None:
+        try:
+            await_confirmation = stream.subscribe(inbox)
+            # Wait even beyond the deadline, until the server counts as silent: polls would load a slow server more.
+            silent_at = self.link.patience.silent_at(monotonic(), 0)
+            await_confirmation(max(deadline, silent_at))
+        except Refusal as refusal:
+            if refusal.code not in NOT_OFFERED:
+                raise
+            self._start_polling(f"subscribe ({refusal})")
+            return None
+        except (ConnectionResetError, TimeoutError) as failure:
+            # Some proxies close the connection at SUBSCRIBE, or drop the command. But an outage looks the same.
+            stream.retire()
+            self._unanswered += 1
+            if self._unanswered < _MOST_UNANSWERED:
+                raise
+            self._start_polling(f"subscribe (SUBSCRIBE gets no answer: {failure})")
             return None
 
-        return self.link.call(Attempt(where=self.link, what=_SUBSCRIBE), exchange, listens=True)
+        self._unanswered = 0
+        return stream
 
 
-class _Held:
+class _Subscribed:
     """The connection on which this process has subscribed."""
 
     stream: Stream | None = None
@@ -103,7 +109,7 @@ class Subscription:
         self._link = channels.link
         self._names = names
         self._inbox = Inbox(names)
-        self._held = PerProcess(_Held)
+        self._subscribed = PerProcess(_Subscribed)
 
     @property
     def newest(self) -> bytes:
@@ -120,14 +126,19 @@ class Subscription:
             raise Closed
         if self._channels.polls:
             return True
-        if len(self._inbox.channels) < len(self._names):
+
+        has_new_channels = len(self._inbox.channels) < len(self._names)
+        if has_new_channels:
             self.release()
-        if self._held.get().stream is not None:
-            has_missed, self._inbox.has_overflowed = self._inbox.has_overflowed, False
+
+        if self._subscribed.get().stream is not None:
+            has_missed = self._inbox.has_overflowed
+            self._inbox.has_overflowed = False
             return has_missed
+
         self._inbox = Inbox(self._names)
         try:
-            self._held.get().stream = self._channels.subscribe(self._inbox)
+            self._subscribed.get().stream = self._channels.subscribe(self._inbox)
         except RendezvousConnectionError:
             if self._link.closed:
                 raise Closed from None
@@ -138,17 +149,18 @@ class Subscription:
     def opening(self) -> Iterator[None]:
         """Subscribe for the first time, before the command in this block; with RESP3, in the same packet."""
         stream = self._link.call(Attempt(where=self._link, what=_SUBSCRIBE), lambda stream, _: stream, listens=True)
-        if not stream.takes_both:
+        if not stream.takes_both:  # the command goes over another connection, so subscribe first
             with suppress(Closed):
                 self.open()
             yield
             return
+
         self._inbox = Inbox(self._names)
-        confirm = stream.subscribe(self._inbox)
+        await_confirmation = stream.subscribe(self._inbox)
         yield
         with suppress(*FAILURES):  # then open() finds out why
-            confirm(monotonic() + self._link.target.read_timeout)
-            self._held.get().stream = stream
+            await_confirmation(monotonic() + self._link.target.read_timeout)
+            self._subscribed.get().stream = stream
 
     def next(self, timeout: float = 0.0, waited: float = 0.0) -> list[bytes]:
         """Return the messages that have arrived. Wait for one up to ``timeout``, or until it is time to poll.
@@ -159,16 +171,18 @@ class Subscription:
             RendezvousConnectionError: The connection is lost; :meth:`open` makes a new one.
             Closed: The link was closed.
         """
-        stream = self._held.get().stream
+        stream = self._subscribed.get().stream
         if stream is None or self._channels.polls:
-            timeout = min(timeout, max(waited / 4, _SHORTEST_POLL), _LONGEST_POLL)
+            poll_pause = max(waited / 4, _SHORTEST_POLL)
+            timeout = min(timeout, poll_pause, _LONGEST_POLL)
         if stream is None:
             self._link.pause(timeout)
             return []
+
         try:
             return stream.take(self._inbox, monotonic() + timeout)
         except FAILURES as failure:
-            self._held.get().stream = None
+            self._subscribed.get().stream = None
             if self._link.closed:
                 raise Closed from None
             attempt = Attempt(where=self._link, what=f"listen to {self._names[0]}", unsure=True)
@@ -176,14 +190,14 @@ class Subscription:
 
     def discard(self) -> None:
         """Drop the messages that have arrived, and a connection that has broken meanwhile."""
-        if self._held.peek():
+        if self._subscribed.peek():
             with suppress(RendezvousConnectionError):
                 self.next()
 
     def release(self) -> None:
         """Unsubscribe."""
-        held = self._held.get()
-        stream, held.stream = held.stream, None
+        subscribed = self._subscribed.get()
+        stream, subscribed.stream = subscribed.stream, None
         if stream is not None:
             with suppress(*FAILURES):
                 stream.unsubscribe(self._inbox, monotonic() + self._link.target.read_timeout)

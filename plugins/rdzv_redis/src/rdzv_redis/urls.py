@@ -28,7 +28,9 @@ OTHER_SCHEMES = {
     "redis-sentinel": "redis+sentinel",
     "rediss-sentinel": "rediss+sentinel",
 }
-_OTHER_KEYS = {
+"""The schemes of other libraries, and ours for each."""
+
+_OTHER_KEYS = {  # the keys in the queries of other libraries, and ours for each
     "username": "redis_username",
     "password": "redis_password",
     "protocol": "redis_protocol",
@@ -39,7 +41,8 @@ _OTHER_KEYS = {
     "service_name": "service",
     "sentinelMasterId": "service",
 }
-_PASSED_ON = ("client_name", "ssl_ciphers", "ssl_min_version")
+_PASSED_ON = ("client_name", "ssl_ciphers", "ssl_min_version")  # settings of redis-py that are no options of ours
+_NEEDS_CLIENT = re.compile("ssl_(ca_path|ca_data|password|.*_flags)")
 _NOT_NEEDED = re.compile(  # redis-py's options for what rdzv-redis always does, or for replies that users never see
     "socket_(connect_timeout|keepalive|read_size)|timeout|retry_on_(timeout|error)|health_check_interval"
     "|(decode|legacy)_responses|encoding(_errors)?|lib_(name|version)"
@@ -67,69 +70,125 @@ def read_url(text: str) -> Url:
     Raises:
         ValueError: It is not understood. The error shows no password.
     """
-    where = _parse(clean(text))
-    mode: Mode = "sentinel" if "sentinel" in where.scheme else "cluster" if "cluster" in where.scheme else "single"
-    if mode == "single" and len(where.addresses) > 1:
+    endpoint = _parse(clean(text))
+    mode = _mode_of(endpoint.scheme)
+    if mode == "single" and len(endpoint.addresses) > 1:
         _refuse(
             text,
             "lists several addresses. Write redis+sentinel://HOST,HOST/SERVICE for Sentinels, or "
             "redis+cluster://HOST,HOST for a cluster",
         )
-    options = {_OTHER_KEYS.get(key, key): value for key, value in where.parameters if not _NOT_NEEDED.fullmatch(key)}
+
+    options, passed_on = _read_query(text, endpoint)
+
+    service = ""
+    database_in_path = "" if endpoint.is_unix_socket else endpoint.path.strip("/")
+    if mode == "sentinel":
+        service, database_in_path = _find_service(text, endpoint, database_in_path, options.pop("service", ""))
+        endpoint = _with_service_in_path(endpoint, service, database_in_path)
+
+    database = _read_database(text, database_in_path, options.pop("db", ""))
+    return Url(endpoint=endpoint, mode=mode, service=service, database=database, options=options, passed_on=passed_on)
+
+
+def _mode_of(scheme: str) -> Mode:
+    if "sentinel" in scheme:
+        return "sentinel"
+    if "cluster" in scheme:
+        return "cluster"
+    return "single"
+
+
+def _parse(text: str) -> Endpoint:
+    """Parse an endpoint, and give it our name for its scheme."""
+    written_scheme, separator, after_scheme = text.partition("://")
+    if separator:
+        scheme = OTHER_SCHEMES.get(written_scheme.lower(), written_scheme.lower())
+        if "sentinel" in scheme:
+            return _parse_sentinels(written_scheme, scheme, after_scheme)
+        text = f"{scheme}://{after_scheme}"
+    return parse_endpoint(text, default_port=6379, schemes=SCHEMES, allow_list=True, allow_empty=True)
+
+
+def _parse_sentinels(written_scheme: str, scheme: str, after_scheme: str) -> Endpoint:
+    # Spring names the service at the end: redis-sentinel://HOST,HOST/DB#SERVICE.
+    service_key = "&service=" if "?" in after_scheme else "?service="
+    after_scheme = re.sub(r"#(?=[\w.-]+$)", service_key, after_scheme)
+
+    # Celery has a whole URL for each Sentinel: sentinel://HOST/DB;sentinel://HOST/DB.
+    parts = [
+        parse_endpoint(f"{scheme}://{part}", default_port=26379, schemes=SCHEMES, allow_list=True)
+        for part in after_scheme.removesuffix(";").split(f";{written_scheme}://")
+    ]
+
+    # Spring has no colon before a password, so that looks like a user.
+    first = parts[0]
+    is_of_spring = written_scheme.lower().endswith("-sentinel")
+    if is_of_spring and first.password is None:
+        first = replace(first, user=None, password=first.user)
+
+    parameters = {key: value for part in parts for key, value in part.parameters}
+    return replace(
+        first,
+        addresses=tuple(address for part in parts for address in part.addresses),
+        path=first.path or parts[-1].path,
+        parameters=tuple(parameters.items()),
+    )
+
+
+def _read_query(text: str, endpoint: Endpoint) -> tuple[dict[str, str], dict[str, str]]:
+    """Return the options in the query, under our names; and the settings that go to redis-py."""
+    options = {}
+    for key, value in endpoint.parameters:
+        if not _NOT_NEEDED.fullmatch(key):
+            options[_our_key(key)] = value
     passed_on = {key: options.pop(key) for key in _PASSED_ON if key in options}
+
     if "credential_provider" in options:
         _refuse(text, "names code to run. Set credential_provider as an option, or RDZV_CREDENTIAL_PROVIDER")
-    if unusable := [key for key in options if re.fullmatch("ssl_(ca_path|ca_data|password|.*_flags)", key)]:
-        _refuse(text, f"has the option {unusable[0]}, which needs a redis-py client. Pass such a client")
-    if options.pop("ssl_cert_reqs", "required").lower().removeprefix("cert_") not in ("required", "optional"):
+    for key in options:
+        if _NEEDS_CLIENT.fullmatch(key):
+            _refuse(text, f"has the option {key}, which needs a redis-py client. Pass such a client")
+
+    certificate_check = options.pop("ssl_cert_reqs", "required").lower().removeprefix("cert_")
+    if certificate_check not in ("required", "optional"):  # for a client, these two mean the same
         _refuse(
             text,
             "turns off the check of the server's certificate, but it is always checked. Leave out ssl_cert_reqs, and "
             "name the certificate or its authority with ssl_ca_certs",
         )
-    path, service = "" if where.is_unix_socket else where.path.strip("/"), ""
-    if mode == "sentinel":
-        service = options.pop("service", "")
-        if not service and not path.isdecimal():
-            service, _, path = path.partition("/")
-        if not service:
-            _refuse(
-                text,
-                "lacks the Sentinel service name (Celery's master_name). Write "
-                f"{where.scheme}://{','.join(map(str, where.addresses))}/SERVICE{'/' if path else ''}{path}",
-            )
-        others = tuple(pair for pair in where.parameters if _OTHER_KEYS.get(pair[0], pair[0]) != "service")
-        where = replace(where, path=f"/{service}/{path}".rstrip("/"), parameters=others)
-    database = _database(text, {path, options.pop("db", "")} - {""})
-    return Url(endpoint=where, mode=mode, service=service, database=database, options=options, passed_on=passed_on)
+    return options, passed_on
 
 
-def _parse(text: str) -> Endpoint:
-    given, is_url, rest = text.partition("://")
-    scheme = OTHER_SCHEMES.get(given.lower(), given.lower()) if is_url else ""
-    if "sentinel" not in scheme:
-        text = f"{scheme}://{rest}" if is_url else text
-        return parse_endpoint(text, default_port=6379, schemes=SCHEMES, allow_list=True, allow_empty=True)
-    rest = re.sub(r"#(?=[\w.-]+$)", "&service=" if "?" in rest else "?service=", rest)  # Spring
-    parts = [
-        parse_endpoint(f"{scheme}://{part}", default_port=26379, schemes=SCHEMES, allow_list=True)
-        for part in rest.removesuffix(";").split(f";{given}://")  # Celery
-    ]
-    first = parts[0]
-    if given.lower().endswith("-sentinel") and first.password is None:  # Spring has no colon before a password
-        first = replace(first, user=None, password=first.user)
-    return replace(
-        first,
-        addresses=tuple(address for part in parts for address in part.addresses),
-        path=first.path or parts[-1].path,
-        parameters=tuple({key: value for part in parts for key, value in part.parameters}.items()),
-    )
+def _our_key(key: str) -> str:
+    return _OTHER_KEYS.get(key, key)
 
 
-def _database(text: str, named: set[str]) -> int:
-    if len(named) > 1:
+def _find_service(text: str, endpoint: Endpoint, path: str, service_in_query: str) -> tuple[str, str]:
+    """Return the name of the Sentinels' service, and what is left of the path: the database."""
+    service = service_in_query
+    if not service and not path.isdecimal():  # a number alone is a database
+        service, _, path = path.partition("/")
+
+    if not service:
+        hosts = ",".join(map(str, endpoint.addresses))
+        database = f"/{path}" if path else ""
+        example = f"{endpoint.scheme}://{hosts}/SERVICE{database}"
+        _refuse(text, f"lacks the Sentinel service name (Celery's master_name). Write {example}")
+    return service, path
+
+
+def _with_service_in_path(endpoint: Endpoint, service: str, database: str) -> Endpoint:
+    """Return the endpoint in our own form, which messages show."""
+    parameters = tuple((key, value) for key, value in endpoint.parameters if _our_key(key) != "service")
+    return replace(endpoint, path=f"/{service}/{database}".rstrip("/"), parameters=parameters)
+
+
+def _read_database(text: str, in_path: str, in_query: str) -> int:
+    if in_path and in_query and in_path != in_query:
         _refuse(text, "names two databases; leave out the path or '?db='")
-    number = next(iter(named), "0")
+
+    number = in_path or in_query or "0"
     if not re.fullmatch(r"[0-9]{1,10}", number) or int(number) > _LARGEST_DATABASE:
         _refuse(text, "has a database that is not a number, as in /0. A password needs @HOST after it")
     return int(number)

@@ -1,4 +1,7 @@
-"""Asks several Sentinels, or nodes of a cluster, at the same time. redis-py believes the first one that answers."""
+"""Asks several Sentinels, or nodes of a cluster, at the same time. redis-py believes the first one that answers.
+
+A *witness* is such a server while it is asked for the primary.
+"""
 
 from __future__ import annotations
 
@@ -8,15 +11,15 @@ from contextlib import closing
 from dataclasses import dataclass
 from itertools import zip_longest
 from time import monotonic
-from typing import Any, TypeVar
+from typing import Any, Generic, TypeVar
 
 from rdzv_core.endpoint import Address
 from rdzv_core.kit.dialling import in_thread, resolve
 
-from .connection import Target
 from .login import Dialler
 from .refusals import NotRedis, Obstacle, Then, next_step
 from .stream import Stream
+from .target import Target
 
 __all__ = ["Shard", "Witness", "ask_all", "no_agreement", "summary"]
 
@@ -41,7 +44,9 @@ class Witness:
     ips: tuple[str, ...] = ()
 
     def __str__(self) -> str:
-        return str(self.address) + "".join(f" ({ip})" for ip in self.ips[:1] if ip != self.address.host)
+        if self.ips and self.ips[0] != self.address.host:
+            return f"{self.address} ({self.ips[0]})"
+        return str(self.address)
 
 
 def ask_all(
@@ -58,45 +63,116 @@ def ask_all(
 
     The others have twice as long as the first that answers, and at least their share of ``read_timeout``.
     """
-    began, next_at = monotonic(), 0.0
-    shortest = began + _SHARE * login.read_timeout
-    end = longest = max(shortest, deadline - (1 - _SHARE) * login.read_timeout)
-
-    def look_up(address: Address) -> list[str]:
-        return resolve(address.host, address.port, longest - monotonic())
-
-    def ask(witness: Witness) -> T:
-        with closing(dialler.open(login, witness.address, longest, witness.ips)) as stream:
-            try:
-                return question(stream, witness.address, longest)
-            except (TypeError, ValueError, LookupError) as error:
-                raise NotRedis(f"{witness} does not name a server: {error}") from error
-
-    answers: dict[Witness, Any] = {Witness(one): TimeoutError("DNS does not answer") for one in addresses}
-    running: dict[Future[Any], Witness] = {in_thread(look_up, one.address): one for one in answers}
-    unasked: list[Witness] = []
-    while (running or unasked) and not is_enough(answers) and (now := monotonic()) < end:
+    inquiry = _Inquiry(dialler, login, question, deadline, pause)
+    inquiry.resolve_names(addresses)
+    while inquiry.is_pending() and not is_enough(inquiry.answers):
+        now = monotonic()
+        if now >= inquiry.end:
+            break
         if now >= deadline:
             raise TimeoutError("timeout")  # the others have not had their time, so their silence means nothing
-        while unasked and now >= next_at:
-            witness = unasked.pop(0)
-            running[in_thread(ask, witness)] = witness
-            next_at, pause = now + pause, pause / 2
-        done = wait(running, min(end, deadline, next_at if unasked else end) - now, FIRST_COMPLETED).done
-        for future in [one for one in running if one in done]:
-            witness = running.pop(future)
-            answers[witness] = future.exception() or future.result()
+
+        inquiry.ask_those_due(now)
+        inquiry.await_answer(now)
+    return inquiry.answers
+
+
+class _Inquiry(Generic[T]):
+    """The state of one :func:`ask_all`. Each look-up of a name, and each question, has a thread of its own."""
+
+    def __init__(
+        self,
+        dialler: Dialler,
+        login: Target,
+        question: Callable[[Stream, Address, float], T],
+        deadline: float,
+        pause: float,
+    ) -> None:
+        self._dialler = dialler
+        self._login = login
+        self._question = question
+        self._deadline = deadline
+
+        self._began = monotonic()
+        self._earliest_end = self._began + _SHARE * login.read_timeout
+        time_for_primary = (1 - _SHARE) * login.read_timeout
+        self._latest_end = max(self._earliest_end, deadline - time_for_primary)
+        self.end = self._latest_end  # the first answer brings it forward
+
+        self._pause = pause
+        self._next_question_at = 0.0
+
+        self.answers: dict[Witness, T | Exception] = {}  # a timeout for each that has not answered yet
+        self._running: dict[Future[Any], Witness] = {}
+        self._unasked: list[Witness] = []
+
+    def is_pending(self) -> bool:
+        return bool(self._running or self._unasked)
+
+    def resolve_names(self, addresses: Sequence[Address]) -> None:
+        self.answers = {Witness(address): TimeoutError("DNS does not answer") for address in addresses}
+        for witness in self.answers:
+            self._running[in_thread(self._resolve, witness.address)] = witness
+
+    def ask_those_due(self, now: float) -> None:
+        while self._unasked and now >= self._next_question_at:
+            witness = self._unasked.pop(0)
+            self._running[in_thread(self._ask, witness)] = witness
+            self._next_question_at = now + self._pause
+            self._pause /= 2  # so all pauses together are limited, however many servers are silent
+
+    def await_answer(self, now: float) -> None:
+        """Wait until a thread ends, the next question is due, or the time is up."""
+        wake_at = min(self.end, self._deadline)
+        if self._unasked:
+            wake_at = min(wake_at, self._next_question_at)
+        done = wait(self._running, wake_at - now, FIRST_COMPLETED).done
+
+        for future in [future for future in self._running if future in done]:  # in the order of their start
+            witness = self._running.pop(future)
+            outcome: Any = future.exception() or future.result()
             if witness.ips:
-                next_at = 0.0
-                if not isinstance(future.exception(), OSError):
-                    end = min(end, max(shortest, began + 2 * (monotonic() - began)))
-            elif not future.exception():  # a server may have an address of each family, and must count once
-                taken = {ip for one in answers if one.address.port == witness.address.port for ip in one.ips}
-                ips = sorted(set(answers.pop(witness)) - taken)
-                for pair in zip_longest([ip for ip in ips if ":" not in ip], [ip for ip in ips if ":" in ip]):
-                    unasked.append(Witness(witness.address, tuple(filter(None, pair))))
-                    answers[unasked[-1]] = TimeoutError("timeout")
-    return answers
+                self._note_answer(witness, outcome)
+            elif future.exception():  # the name was not resolved
+                self.answers[witness] = outcome
+            else:
+                self._note_ips(witness, outcome)
+
+    def _note_answer(self, witness: Witness, answer: T | Exception) -> None:
+        self.answers[witness] = answer
+        self._next_question_at = 0.0  # if this answer is not enough, ask the next server at once
+
+        if not isinstance(answer, OSError):  # a failure of the network does not tell how long an answer takes
+            twice_as_long = self._began + 2 * (monotonic() - self._began)
+            self.end = min(self.end, max(self._earliest_end, twice_as_long))
+
+    def _note_ips(self, unresolved: Witness, ips: list[str]) -> None:
+        """Replace a name by the servers behind it. Each must count once, even if it has several names or addresses."""
+        address = unresolved.address
+        del self.answers[unresolved]
+        at_same_port = [witness for witness in self.answers if witness.address.port == address.port]
+        known_ips = {ip for witness in at_same_port for ip in witness.ips}
+        new_ips = sorted(set(ips) - known_ips)
+
+        # A server may have an address of each family, so these are taken in pairs.
+        ipv4 = [ip for ip in new_ips if ":" not in ip]
+        ipv6 = [ip for ip in new_ips if ":" in ip]
+        for pair in zip_longest(ipv4, ipv6):
+            witness = Witness(address, tuple(ip for ip in pair if ip))
+            self._unasked.append(witness)
+            self.answers[witness] = TimeoutError("timeout")
+
+    # -- in the threads
+
+    def _resolve(self, address: Address) -> list[str]:
+        return resolve(address.host, address.port, self._latest_end - monotonic())
+
+    def _ask(self, witness: Witness) -> T:
+        with closing(self._dialler.open(self._login, witness.address, self._latest_end, witness.ips)) as stream:
+            try:
+                return self._question(stream, witness.address, self._latest_end)
+            except (TypeError, ValueError, LookupError) as error:  # the reply has another form
+                raise NotRedis(f"{witness} does not name a server: {error}") from error
 
 
 def summary(answers: Mapping[Witness, object]) -> str:
@@ -107,6 +183,9 @@ def summary(answers: Mapping[Witness, object]) -> str:
 def no_agreement(answers: Mapping[Witness, object], text: str) -> Exception:
     """The failure if the answers name no primary. It is permanent only if that of each witness is."""
     failures = [answer for answer in answers.values() if isinstance(answer, Exception)]
-    if len(failures) == len(answers) and len({next_step(one) is Then.GIVE_UP for one in failures}) == 1:
-        return min(failures, key=lambda failure: isinstance(failure, OSError))
+    have_all_failed = len(failures) == len(answers)
+    permanence = {next_step(failure) is Then.GIVE_UP for failure in failures}
+    if have_all_failed and len(permanence) == 1:
+        # One stands for all. What a server has said tells more than an error of the network.
+        return next((failure for failure in failures if not isinstance(failure, OSError)), failures[0])
     return Obstacle(f"{text} ({summary(answers)}).", Then.RECONNECT)

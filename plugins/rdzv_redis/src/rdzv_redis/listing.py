@@ -1,4 +1,4 @@
-"""Looks at a server as a whole."""
+"""Lists the runs on a server, by the names of their keys."""
 
 from __future__ import annotations
 
@@ -11,14 +11,15 @@ from typing import Any
 from rdzv_core.errors import RendezvousConnectionError
 
 from .answers import data_in
-from .connection import target_of
 from .keys import RunKeys
 from .link import Link
+from .target import target_of
 
 __all__ = ["find_runs", "runs"]
 
-_SCANNED = 1000  # keys per SCAN; the server serves other clients in between
-_LONGEST_SCAN = 10.0
+_KEYS_PER_SCAN = 1000  # the server serves other clients in between
+_LONGEST_SCAN = 10.0  # seconds
+_START_AND_END = b"0"  # the cursor of SCAN
 
 
 def runs(endpoint: str, options: Mapping[str, Any] | None = None) -> tuple[str, ...]:
@@ -34,20 +35,28 @@ def runs(endpoint: str, options: Mapping[str, Any] | None = None) -> tuple[str, 
 
 def find_runs(link: Link, endings: tuple[str, ...] = (":register", ":nodes")) -> tuple[str, ...]:
     """Return the ids of the runs that have a key with one of these endings, sorted."""
-    found = {RunKeys.run_id_of(key) for keys in link.on_each_primary(_scan) for key in keys if key.endswith(endings)}
-    return tuple(sorted(filter(None, found)))
+    run_ids = set()
+    for keys in link.on_each_primary(_scan):
+        for key in keys:
+            run_id = RunKeys.run_id_of(key) if key.endswith(endings) else None
+            if run_id:
+                run_ids.add(run_id)
+    return tuple(sorted(run_ids))
 
 
 def _scan(link: Link) -> set[str]:
+    """Return the names of the keys of all runs on one server."""
+    pattern = f"{link.target.prefix}:{{*}}:*"
     found: set[str] = set()
     end = monotonic() + _LONGEST_SCAN
-    cursor = b"0"
+    cursor = _START_AND_END
     while monotonic() < end:
-        command = ("SCAN", cursor, "MATCH", f"{link.target.prefix}:{{*}}:*", "COUNT", _SCANNED)
+        command = ("SCAN", cursor, "MATCH", pattern, "COUNT", _KEYS_PER_SCAN)
         cursor, keys = link.command("list the runs", *command, read=_cursor_and_keys)
         found.update(keys)
-        if cursor == b"0":
+        if cursor == _START_AND_END:
             return found
+
     raise RendezvousConnectionError(
         f"Could not list the runs at Redis {link}: it has too many keys to read their names in {_LONGEST_SCAN:g} s. "
         "Give rdzv-core a database of its own, or name the run.",

@@ -1,0 +1,210 @@
+"""What depends on the inner parts of redis-py, because its public interface does not offer it.
+
+* A connection takes no TLS context, and sends two commands about the library that a node does not need.
+* It drops the reply to HELLO, which says what kind of server this is.
+* Its exceptions lose the code of an error reply.
+* A client has no public way to tell its address, login and TLS settings.
+
+Check this module for each new version of redis-py. :mod:`rdzv_redis.loop` also expects that redis-py opens its sockets
+through the running event loop.
+"""
+
+from __future__ import annotations
+
+import re
+from dataclasses import replace
+from typing import TYPE_CHECKING, Any
+
+import redis
+from redis import exceptions
+from redis.asyncio.connection import Connection, SSLConnection, UnixDomainSocketConnection
+
+from rdzv_core.endpoint import Address, Endpoint
+
+from .refusals import NotRedis, Refusal
+
+if TYPE_CHECKING:
+    from .stream import Stream
+    from .target import Target
+
+__all__ = ["connect_and_keep_replies", "failure_of", "new_connection", "with_client"]
+
+_CODE_OF_EXCEPTION = {  # redis-py takes these out of the text, and older versions do not keep them
+    "OutOfMemoryError": "OOM",
+    "BusyLoadingError": "LOADING",
+    "NoPermissionError": "NOPERM",
+    "ClusterCrossSlotError": "CROSSSLOT",
+    "NoScriptError": "NOSCRIPT",
+    "ReadOnlyError": "READONLY",
+    "AskError": "ASK",
+    "MovedError": "MOVED",
+    "TryAgainError": "TRYAGAIN",
+    "ClusterDownError": "CLUSTERDOWN",
+    "MasterDownError": "MASTERDOWN",
+}
+_COPIED_FROM_CLIENT = re.compile("client_name|ssl_(?!.*ocsp).*")  # the connections of redis.asyncio have no OCSP
+
+
+# -- connections
+
+
+def new_connection(target: Target, **settings: Any) -> Any:
+    """Make a connection of ``redis.asyncio``. It does not connect yet."""
+    connection_class: type
+    if target.has_tls:
+        connection_class = SSLConnection
+    elif "path" in settings:
+        connection_class = UnixDomainSocketConnection
+    else:
+        connection_class = Connection
+
+    if target.is_of_client:
+        settings.update(target.passed_on)
+    else:  # the other settings of a URL are in our TLS context
+        settings["client_name"] = target.passed_on.get("client_name")
+    if hasattr(redis, "DriverInfo"):  # otherwise these versions parse their own metadata
+        settings["driver_info"] = None
+
+    connection = connection_class(db=target.database, socket_timeout=None, **settings)
+    connection.driver_info = connection.lib_name = connection.lib_version = None  # saves two commands
+    if target.has_tls and not target.is_of_client:  # redis-py would also trust the system's authorities
+        connection.ssl_context.context = target.read_certificates()
+    return connection
+
+
+def connect_and_keep_replies(stream: Stream, deadline: float) -> list[Any]:
+    """Let redis-py log in, and return the replies that it has read. Most of its versions drop the reply to HELLO."""
+    connection = stream.connection
+    read_response = connection.read_response
+    replies = []
+
+    async def read_and_keep(*arguments: Any, **keywords: Any) -> Any:
+        reply = await read_response(*arguments, **keywords)
+        replies.append(reply)
+        stream.has_answered = True
+        return reply
+
+    connection.read_response = read_and_keep
+    stream.connect(deadline)
+    del connection.read_response
+    return replies
+
+
+# -- exceptions
+
+
+def failure_of(error: Exception, of_socket: Exception | None = None) -> Exception:
+    """Turn what redis-py has raised into one of :data:`rdzv_redis.refusals.FAILURES`.
+
+    Args:
+        error: The exception of redis-py. It is not the cause of a refusal, because it may quote a password.
+        of_socket: Why the connection has ended, if that is known. redis-py may hide it.
+    """
+    text = str(error)
+    code = _code_of(error, text)
+    if code:
+        return Refusal(text if text.startswith(code) else f"{code} {text}")
+
+    # A server at maxclients also sends an error reply, but redis-py raises it as a ConnectionError.
+    if isinstance(error, exceptions.ResponseError) or text.startswith("max number of clients"):
+        return Refusal(text)
+    if isinstance(error, exceptions.TimeoutError):
+        return TimeoutError("timeout")
+    if not isinstance(error, exceptions.ConnectionError | OSError):  # then the parser has failed
+        return NotRedis(text.removeprefix("Protocol Error: ")[:60])
+
+    if of_socket is not None:
+        return of_socket
+    cause = error.__cause__ or error.__context__
+    if isinstance(cause, OSError) and str(cause):
+        return cause
+    return ConnectionResetError(text)
+
+
+def _code_of(error: Exception, text: str) -> str | None:
+    """Return the first word of the error reply, if redis-py has taken it out of the text."""
+    code: str | None = getattr(error, "status_code", None) or _CODE_OF_EXCEPTION.get(type(error).__name__)
+    if code or not isinstance(error, exceptions.AuthenticationError):
+        return code
+
+    # This one class stands for three codes.
+    if "authenticat" in text.lower():
+        return "NOAUTH"
+    has_known_text = Refusal(text).code != "unknown"
+    return "ERR" if has_known_text else "WRONGPASS"
+
+
+# -- a user's client
+
+
+def with_client(target: Target, client: Any) -> Target:
+    """Return ``target`` with the server, login and TLS of a ``Redis``, a ``RedisCluster`` or a ``master_for()``."""
+    if isinstance(client, redis.RedisCluster):
+        return _with_cluster(target, client)
+    if not isinstance(client, redis.Redis):
+        raise TypeError(f"Expected an endpoint, Redis, RedisCluster or Sentinel.master_for(), not {type(client)}.")
+
+    pool = client.connection_pool
+    if isinstance(pool, redis.SentinelConnectionPool):
+        return _with_sentinels(target, pool)
+    return _with_pool(target, pool, ())
+
+
+def _with_cluster(target: Target, client: Any) -> Target:
+    nodes = client.get_nodes()
+    addresses = tuple(Address(host=node.host, port=node.port) for node in nodes)
+    target = replace(target, mode="cluster", address_remap=client.nodes_manager.address_remap)
+    pool = client.get_redis_connection(nodes[0]).connection_pool  # all nodes have the same login
+    return _with_pool(target, pool, addresses)
+
+
+def _with_sentinels(target: Target, pool: Any) -> Target:
+    sentinels = [_with_pool(target, client.connection_pool, ()) for client in pool.sentinel_manager.sentinels]
+    target = replace(target, mode="sentinel", service=pool.service_name, of_sentinels=sentinels[0])
+    addresses = tuple(sentinel.endpoint.addresses[0] for sentinel in sentinels)
+    return _with_pool(target, pool, addresses)
+
+
+def _with_pool(target: Target, pool: Any, addresses: tuple[Address, ...]) -> Target:
+    """Return ``target`` with the settings of a connection pool. Without ``addresses``, also with its address."""
+    settings = pool.connection_kwargs
+    has_tls = issubclass(pool.connection_class, redis.SSLConnection)
+    if unsupported := _find_unsupported_setting(target, pool, has_tls=has_tls):
+        raise ValueError(f"rdzv-redis cannot follow the setting {unsupported} of this client. Pass one without it.")
+
+    scheme = "rediss" if has_tls else "redis"
+    if target.mode != "single":
+        scheme += f"+{target.mode}"
+    if not addresses:
+        addresses = (Address(host=settings.get("host", "localhost"), port=int(settings.get("port", 6379))),)
+
+    if "path" in settings:
+        endpoint = Endpoint(scheme="unix", path=settings["path"])
+    else:
+        endpoint = Endpoint(scheme=scheme, addresses=addresses, path=f"/{target.service}" if target.service else "")
+
+    copied = {name: value for name, value in settings.items() if _COPIED_FROM_CLIENT.fullmatch(name)}
+    return replace(
+        target,
+        endpoint=endpoint,
+        database=int(settings.get("db") or 0),
+        username=settings.get("username"),
+        password=settings.get("password"),
+        credential_provider=settings.get("credential_provider"),
+        passed_on={name: value for name, value in copied.items() if value is not None},
+        is_of_client=True,
+    )
+
+
+def _find_unsupported_setting(target: Target, pool: Any, *, has_tls: bool) -> str | None:
+    """Return the name of a setting that our own connections would ignore."""
+    settings = pool.connection_kwargs
+    if not pool.connection_class.__module__.startswith("redis."):
+        return "connection_class"
+    if settings.get("redis_connect_func") and target.mode != "cluster":  # a cluster sets its own
+        return "redis_connect_func"
+    if has_tls and settings.get("ssl_cert_reqs", "required") in (None, "none", 0):  # we always check the certificate
+        return "ssl_cert_reqs"
+    if settings.get("ssl_validate_ocsp") or settings.get("ssl_validate_ocsp_stapled"):
+        return "ssl_validate_ocsp"
+    return None
