@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import hashlib
 import itertools
 
 import pytest
@@ -137,10 +138,29 @@ def test_only_an_administrator_installs_functions(endpoint, capsys):
 
 
 def test_another_version_has_functions_of_its_own(monkeypatch, admin, own_server, installed):
-    ours, read = lua.library(), lua._read
-    monkeypatch.setattr(lua, "_read", lambda name: read(name) + "-- changed\n")
+    ours = lua.library()
+    monkeypatch.setattr(lua, "_LIBRARY_NAME", "rdzv_next")
     monkeypatch.setattr(functions, "library", lua.library.__wrapped__)
     assert functions.main([own_server.endpoint]) == 0
     names = {found[1].decode() for found in admin.function_list()}
     assert len(names) == 2
     assert ours.name in names
+
+
+def test_a_release_with_the_same_name_and_another_source_is_replaced(admin, own_server):
+    ours = lua.library()
+    admin.function_load(ours.source + "-- another comment\n")
+    assert functions.main([own_server.endpoint]) == 0
+    (found,) = admin.function_list(withcode=True)
+    assert found[-1].decode() == ours.source
+
+
+def test_a_changed_script_needs_a_decision_on_the_name_of_the_library():
+    digest = hashlib.sha256(lua.library().source.encode()).hexdigest()[:12]
+    assert digest == "9962f33eb4ed", (
+        "The source of the Redis functions has changed. If the scripts now behave differently, choose a new "
+        f"_LIBRARY_NAME in rdzv_redis/lua.py, and put the old one ({lua.library().name}) first in _RELEASED_LIBRARIES, "
+        "unless it was never released. If they behave as before, keep the name, so that administrators need not "
+        "install anything. In both cases, then write the new digest into this test."
+    )
+    assert lua.library().name not in lua._RELEASED_LIBRARIES

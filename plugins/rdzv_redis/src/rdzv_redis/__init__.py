@@ -4,7 +4,7 @@ Begin with ``creators`` and ``backend``. ``set_state()`` goes from there through
 ``scripts/set_state.lua``.
 
 * The backend: ``register`` (``get_state``, ``set_state``, ``wait_state``), ``roster`` (the live nodes),
-  ``subscription`` (messages of channels), ``listing`` (all runs), ``keys`` (their names), and ``store`` (a torch Store).
+  ``subscription`` (messages of channels), ``listing`` (all runs), ``keys`` (names of keys), ``store`` (a torch Store).
 * What the server runs: ``scripts/``. ``lua`` calls the scripts, and ``functions`` installs them.
 * Settings: ``options``, ``urls``, and ``target`` (the parsed endpoint with its options).
 * Calls: ``link`` (retries), ``attempt`` (the error of a call), ``answers`` (the form of replies), and ``refusals``

@@ -187,8 +187,8 @@ def _try_message(link: Link, publish_command: str) -> str | None:
 
 
 def _advise_rule(target: Target, rule: str) -> str:
-    """Say how to give the user this ACL rule. Nobody should restrict the user ``default``, which may be the only administrator."""
-    if target.username in (None, "default"):
+    """Say how to give the user this ACL rule."""
+    if target.username in (None, "default"):  # nobody should restrict this user: it may be the only administrator
         return "Create a user for each team, as the README of rdzv-redis shows."
     return f"Run 'ACL SETUSER {target.username} {rule}'."
 

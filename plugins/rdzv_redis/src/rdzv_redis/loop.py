@@ -65,7 +65,7 @@ class Tap(asyncio.BufferedProtocol):
 
         if self.partial_size > LARGEST_ANSWER:
             self.failure = TooLarge(f"more than {LARGEST_ANSWER} bytes")
-        elif is_first and data and data[0] not in _FIRST_BYTES_OF_RESP:
+        elif is_first and data[:1] not in _FIRST_BYTES_OF_RESP:
             self.failure = NotRedis(repr(data[:40]))
 
         if self.failure and self.transport:

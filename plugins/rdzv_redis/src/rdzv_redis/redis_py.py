@@ -50,7 +50,7 @@ _COPIED_FROM_CLIENT = re.compile("client_name|ssl_(?!.*ocsp).*")  # the connecti
 
 def new_connection(target: Target, **settings: Any) -> Any:
     """Make a connection of ``redis.asyncio``. It does not connect yet."""
-    connection_class: type
+    connection_class: Any
     if target.has_tls:
         connection_class = SSLConnection
     elif "path" in settings:
@@ -65,7 +65,7 @@ def new_connection(target: Target, **settings: Any) -> Any:
     if hasattr(redis, "DriverInfo"):  # otherwise these versions parse their own metadata
         settings["driver_info"] = None
 
-    connection = connection_class(db=target.database, socket_timeout=None, **settings)
+    connection: Any = connection_class(db=target.database, socket_timeout=None, **settings)
     connection.driver_info = connection.lib_name = connection.lib_version = None  # saves two commands
     if target.has_tls and not target.is_of_client:  # redis-py would also trust the system's authorities
         connection.ssl_context.context = target.read_certificates()

@@ -26,6 +26,7 @@ from rdzv_core.errors import RendezvousConnectionError, RendezvousStateError
 
 from .answers import data_in, data_or_none
 from .keys import RunKeys
+from .stream import Word
 from .subscription import Channels, Closed, Subscription
 
 __all__ = ["Register"]
@@ -101,7 +102,7 @@ class Register:
         """
         state = bytes(state)
         write_id = secrets.token_urlsafe(9)  # by it, the script recognizes a retry of a write that has won
-        arguments = (state, _expected_token(token), write_id, *audience)
+        arguments: tuple[Word, ...] = (state, _expected_token(token), write_id, *audience)
         keys = (self._keys.register, self._keys.pages)
         run_script = partial(self._link.run, "write the register", script, keys, read=partial(_parse_write, state))
 

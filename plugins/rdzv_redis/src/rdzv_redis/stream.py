@@ -379,7 +379,7 @@ class Stream:
     def _deliver_push(self, reply: Any) -> bool:
         """Return False if it is none. redis-py returns a push as a plain list, so only its form tells it apart."""
         match reply:
-            # Each channel of ours has "}:" in its name. A list of keys that begins with "message" is no push.
+            # Each channel of ours has "}:" in its name. A reply with a list of names may begin with "message" too.
             case [b"message" | b"smessage", bytes(channel), bytes(message)] if b"}:" in channel:
                 for inbox in self._inboxes:
                     if channel in inbox.channels:
