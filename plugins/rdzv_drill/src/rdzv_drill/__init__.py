@@ -3,6 +3,8 @@
 - ``probe/`` runs inside the job, and writes fingerprints of each step into a journal.
 - ``running/`` starts the command, follows the journal, and ends all processes.
 - ``judging/`` plans the starts, and turns their journals into a verdict. It is pure.
+- ``drill`` connects those three, and ``report`` prints the verdict.
+- ``probe/guesses.py`` has all that the drill guesses about a script, each with its reason.
 
 Functions import what takes long, because ``rdzv --help`` imports this module.
 """
@@ -57,8 +59,9 @@ def drill_command(parser: ArgumentParser) -> Action:
             parser.error("name the command of the job, as in: rdzv drill -- python train.py")
         if given.kill_at is not None and given.kill_at < 2:
             parser.error("--kill-at must be 2 or more: a checkpoint and a step must come before the kill")
-        if not given.timeout > 0:
+        if not given.timeout > 0:  # this also refuses nan
             parser.error("--timeout must be more than 0")
+
         options = Options(
             kill_at=given.kill_at, timeout=given.timeout, is_quick=given.quick, may_overwrite=given.overwrite
         )

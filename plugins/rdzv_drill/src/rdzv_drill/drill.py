@@ -22,9 +22,8 @@ def drill(command: Sequence[str], options: Options, *, as_json: bool) -> int:
     _say("The script runs several times, and writes its real checkpoints. Give it a new output folder.")
     if not options.may_overwrite:
         _say("Older checkpoints are protected from Python code, but not from shell commands, native code or uploads.")
-    for number in (signal.SIGTERM, signal.SIGHUP):  # so that the job has ended when this process has
-        if signal.getsignal(number) == signal.SIG_DFL:
-            signal.signal(number, lambda number, _: sys.exit(128 + number))
+    _exit_cleanly_on_signals()
+
     folder = None
     try:
         folder = Path(tempfile.mkdtemp(prefix="rdzv-drill-"))
@@ -32,18 +31,30 @@ def drill(command: Sequence[str], options: Options, *, as_json: bool) -> int:
         verdict = drill_in(folder, command, options)
     except OSError as error:  # the status 1 of other commands would blame the script
         verdict = Verdict(outcome=Outcome.UNKNOWN, reason=f"The drill itself has failed: {error}")
+
+    # The logs stay if the user may need them.
     if folder and verdict.outcome is Outcome.RIGHT:
         shutil.rmtree(folder, ignore_errors=True)
         folder = None
+
+    render = report.as_json if as_json else report.as_text
     with suppress(BrokenPipeError):  # the status must still tell the verdict
-        print((report.as_json if as_json else report.as_text)(verdict, folder), flush=True)  # noqa: T201
+        print(render(verdict, folder), flush=True)  # noqa: T201
     return verdict.outcome.status
 
 
 def drill_in(folder: Path, command: Sequence[str], options: Options) -> Verdict:
     """Run all starts, with their logs and journals in ``folder``, and judge them."""
     runner = Runner(command, folder, options, _say)
-    return replace(run_trials(runner.run, options), checkpoints=runner.leftovers.existing())
+    verdict = run_trials(runner.run, options)
+    return replace(verdict, checkpoints=runner.leftovers.existing())
+
+
+def _exit_cleanly_on_signals() -> None:
+    """Unwind the stack, so that the job has ended when this process has."""
+    for number in (signal.SIGTERM, signal.SIGHUP):
+        if signal.getsignal(number) == signal.SIG_DFL:  # an ignored signal stays so, as under nohup
+            signal.signal(number, lambda number, _: sys.exit(128 + number))
 
 
 def _say(text: str) -> None:

@@ -8,7 +8,7 @@ from collections.abc import Sequence
 from dataclasses import asdict
 from pathlib import Path
 
-from rdzv_drill.judging.findings import Cost, Leftover, Outcome, Verdict
+from rdzv_drill.judging.findings import Cost, Finding, Leftover, Outcome, Verdict
 
 HEADLINES = {
     Outcome.WRONG: "The script does not resume correctly.",
@@ -18,18 +18,15 @@ HEADLINES = {
 
 def as_text(verdict: Verdict, logs: Path | None) -> str:
     """Return a table, the remedies, the gaps, the checkpoints and the cost. The last line is the verdict."""
-    width = max((len(finding.part) for finding in verdict.findings), default=0)
-    rows = [f"{one.part:{width}}  {one.result.value:12}  {one.detail}".rstrip() for one in verdict.findings]
-    remedies = [f"{one.text} See {one.link}" for one in dict.fromkeys(row.remedy for row in verdict.findings) if one]
-    output = _listing("The last output of the job:", verdict.output)
-    untried = _listing("Not tried:", [f"{one.what}: {one.how}" for one in verdict.not_tried])
-    left = _listing("The drill left these checkpoints, and the real job would find them:", _files(verdict.checkpoints))
-    end = [
-        *([_cost(verdict.cost)] if verdict.cost else []),
-        *([f"The logs are in {logs}."] if logs else []),
-        f"{HEADLINES.get(verdict.outcome, '')} {verdict.reason}".strip(),
+    untried = [f"{item.what}: {item.how}" for item in verdict.not_tried]
+    sections = [
+        _listing("The last output of the job:", verdict.output),
+        _table(verdict.findings),
+        _remedies(verdict.findings),
+        _listing("Not tried:", untried),
+        _listing("The drill left these checkpoints, and the real job would find them:", _files(verdict.checkpoints)),
+        _conclusion(verdict, logs),
     ]
-    sections = output, rows, remedies, untried, left, end
     return "".join("\n" + "\n".join(lines) + "\n" for lines in sections if lines).rstrip()
 
 
@@ -37,7 +34,28 @@ def as_json(verdict: Verdict, logs: Path | None) -> str:
     """Return one JSON object."""
     fields = asdict(verdict)
     outcome = {"verdict": fields.pop("outcome"), "status": verdict.outcome.status}
-    return json.dumps({**outcome, **fields, "logs": logs and str(logs)}, indent=2)
+    return json.dumps({**outcome, **fields, "logs": str(logs) if logs else None}, indent=2)
+
+
+def _table(rows: Sequence[Finding]) -> list[str]:
+    width = max((len(row.part) for row in rows), default=0)
+    return [f"{row.part:{width}}  {row.result.value:12}  {row.detail}".rstrip() for row in rows]
+
+
+def _remedies(rows: Sequence[Finding]) -> list[str]:
+    distinct = dict.fromkeys(row.remedy for row in rows if row.remedy)
+    return [f"{remedy.text} See {remedy.link}" for remedy in distinct]
+
+
+def _conclusion(verdict: Verdict, logs: Path | None) -> list[str]:
+    lines = []
+    if verdict.cost:
+        lines.append(_cost(verdict.cost))
+    if logs:
+        lines.append(f"The logs are in {logs}.")
+    headline = HEADLINES.get(verdict.outcome, "")
+    lines.append(f"{headline} {verdict.reason}".strip())
+    return lines
 
 
 def _listing(title: str, lines: Sequence[str]) -> list[str]:
@@ -47,8 +65,9 @@ def _listing(title: str, lines: Sequence[str]) -> list[str]:
 def _files(checkpoints: Sequence[Leftover]) -> list[str]:
     """Return a line for each folder."""
     folders = defaultdict(list)
-    for one in checkpoints:
-        folders[Path(one.path).parent].append(Path(one.path).name + " (damaged)" * one.is_damaged)
+    for checkpoint in checkpoints:
+        path = Path(checkpoint.path)
+        folders[path.parent].append(f"{path.name} (damaged)" if checkpoint.is_damaged else path.name)
     return [f"{folder}: {', '.join(names)}" for folder, names in folders.items()]
 
 

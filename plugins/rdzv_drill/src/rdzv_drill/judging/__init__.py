@@ -1,1 +1,7 @@
-"""Turns what the probe has seen into a verdict. Nothing here has a clock, a file or a process."""
+"""Turns what the probe has seen into a verdict. Nothing here has a clock, a file or a process.
+
+- ``trials`` plans the starts of the job, ``goals`` says when each is killed, and ``starts`` holds what each has done.
+- ``history`` joins the earlier starts, and ``pairing`` pairs each repeated step with its first run.
+- ``state``, ``tensors``, ``data``, ``epochs`` and ``results`` compare those pairs.
+- ``verdict`` draws the conclusion, in the terms of ``findings``.
+"""

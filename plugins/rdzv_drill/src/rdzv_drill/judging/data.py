@@ -1,8 +1,13 @@
-"""Compares the batches of one rank. Other samples are a fault, but the same samples with other noise are none."""
+"""Compares the batches of one rank. Other samples are a fault, but the same samples with other noise are none.
+
+*Inputs* are the tensors that enter the model. A *delivery* is the last batch that a ``DataLoader`` has delivered, and
+its *parts* are its tensors. *Noise* is any random change to the samples, such as augmentation. ``was`` is the first run
+of a step, and ``now`` is its repetition.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from enum import Enum, auto
 from itertools import groupby
@@ -36,62 +41,107 @@ class _Step:
     """A generator was used outside the model, and has another state now."""
 
 
+class _FirstRuns:
+    """The fingerprints of each step's batch in the history."""
+
+    def __init__(self, history: Sequence[Update]) -> None:
+        self._by_step: dict[int, set[str]] = {}
+        for step, updates in groupby(history, lambda update: update.step):
+            self._by_step[step] = _fingerprints(_join(list(updates)))
+        self._first_steps: Mapping[str, int] = {
+            fingerprint: step for step in reversed(self._by_step) for fingerprint in self._by_step[step]
+        }
+
+    def of_neighbours(self, step: int) -> set[str]:
+        return self._by_step.get(step - 1, set()) | self._by_step.get(step + 1, set())
+
+    def find_source(self, batch: Batch, step: int) -> int | None:
+        """Return the other step whose batch the repetition of ``step`` has got, if there is one."""
+        unexpected = _fingerprints(batch) - self._by_step[step]
+        source = max((self._first_steps.get(fingerprint, 0) for fingerprint in unexpected), default=0)
+        return source if source and unexpected <= self._by_step[source] else None
+
+
 def compare_data(replay: Replay) -> Iterator[Finding]:
     """Yield a finding for each repeated step."""
-    steps = {step: _join(list(updates)) for step, updates in groupby(replay.history, lambda update: update.step)}
-    marks = {step: _marks(batch) for step, batch in steps.items()}
-    groups = [list(pairs) for _, pairs in groupby(replay.pairs, lambda pair: pair[0].step)]
-    if len(groups) > 1 and len(groups[-1]) < len(groups[-2]):
-        groups.pop()  # the kill came before the other optimizers, which may be those that get the data
-    seen = [pairs for pairs in groups if _marks(_join([was for was, _ in pairs]))]
-    if not seen:
+    steps = _pairs_by_step(replay)
+    steps_with_data = [pairs for pairs in steps if _fingerprints(_join([was for was, _ in pairs]))]
+    if not steps_with_data:
         detail = "the drill saw no batch enter a torch.nn.Module, and none leave a DataLoader"
         yield Finding(part=PART, result=Result.UNKNOWN, detail=detail)
-    sources = {mark: step for step in reversed(marks) for mark in marks[step]}
-    epochs = {update.step: loader for loader, update in epoch_starts(replay.history)}
-    reshuffled = None
-    for pairs in seen:
+        return
+
+    first_runs = _FirstRuns(replay.history)
+    new_epochs = {update.step: loader for loader, update in epoch_starts(replay.history)}
+    reshuffled_loader = None
+    for pairs in steps_with_data:
         number = pairs[0][0].step
-        step = _step(pairs, marks.get(number - 1, set()) | marks.get(number + 1, set()), is_first=pairs is groups[0])
-        strange = _marks(step.now) - marks[number]
-        source = max((sources.get(mark, 0) for mark in strange), default=0)
-        if number in epochs:
-            reshuffled = epochs[number] if _has_new_order(step, epochs[number]) else None
-        match = Match.RESHUFFLED if reshuffled and _is_in_step(step, reshuffled) else _match(step)
-        yield _finding(match, number, source if source and strange <= marks[source] else None)
+        step = _describe_step(pairs, first_runs.of_neighbours(number), is_first=pairs is steps[0])
+
+        # A new order is harmless only if it begins with the epoch: each sample then still comes once.
+        if number in new_epochs:
+            loader = new_epochs[number]
+            reshuffled_loader = loader if _has_new_order(step, loader) else None
+
+        if reshuffled_loader and _is_at_same_position(step, reshuffled_loader):
+            match = Match.RESHUFFLED
+        else:
+            match = _match(step)
+        yield _finding(match, number, first_runs.find_source(step.now, number))
+
+
+def _pairs_by_step(replay: Replay) -> list[list[Pair]]:
+    steps = [list(pairs) for _, pairs in groupby(replay.pairs, lambda pair: pair[0].step)]
+    if len(steps) > 1 and len(steps[-1]) < len(steps[-2]):
+        steps.pop()  # the kill came before the other optimizers, which may be those that get the data
+    return steps
 
 
 def _has_new_order(step: _Step, loader: str) -> bool:
-    return _is_in_step(step, loader) and step.was.deliveries[loader].indices != step.now.deliveries[loader].indices
+    if not _is_at_same_position(step, loader):
+        return False
+    return step.was.deliveries[loader].indices != step.now.deliveries[loader].indices
 
 
-def _is_in_step(step: _Step, loader: str) -> bool:
+def _is_at_same_position(step: _Step, loader: str) -> bool:
     """Whether both starts are equally far into a pass over the same samples."""
-    was, now = step.was.deliveries.get(loader), step.now.deliveries.get(loader)
+    was = step.was.deliveries.get(loader)
+    now = step.now.deliveries.get(loader)
     if not (was and now and was.samples):
         return False
     return (was.samples, was.left, was.is_new_epoch) == (now.samples, now.left, now.is_new_epoch)
 
 
 def _finding(match: Match, step: int, source: int | None) -> Finding:
+    """``source`` is the other step whose batch this one has got."""
     if match is Match.SAME:
         return Finding(part=PART, result=Result.RESTORED)
+
     if match is Match.NOISY:
         detail = "the samples are the same, but random changes to them differ"
         return Finding(part=PART, result=Result.REMARK, detail=detail, remedy=findings.RANDOM)
+
     if match is Match.RESHUFFLED:
         order = "a new order" if source is None else f"the order that began at step {source}"
         detail = f"the epoch that begins at step {step} has the same samples in {order}"
         return Finding(part=PART, result=Result.REMARK, detail=detail, remedy=findings.SHUFFLE)
-    if match is Match.UNCLEAR and source is None:
+
+    if match is Match.UNCLEAR and source is None:  # noise cannot explain the batch of another step
         detail = f"step {step} gets other inputs, which may be other samples or only other random changes to them"
         return Finding(part=PART, result=Result.UNKNOWN, detail=detail, remedy=findings.RANDOM)
-    batch = "another batch" if source is None else f"the batch of step {source}" + " again" * (source < step)
+
+    if source is None:
+        batch = "another batch"
+    elif source < step:
+        batch = f"the batch of step {source} again"
+    else:
+        batch = f"the batch of step {source}"
     return Finding(part=PART, result=Result.NOT_RESTORED, detail=f"step {step} gets {batch}", remedy=findings.DATA)
 
 
-def _step(pairs: Sequence[Pair], common: set[str], *, is_first: bool) -> _Step:
-    was, now = _join([was for was, _ in pairs]), _join([now for _, now in pairs])
+def _describe_step(pairs: Sequence[Pair], common: set[str], *, is_first: bool) -> _Step:
+    was = _join([was for was, _ in pairs])
+    now = _join([now for _, now in pairs])
     if is_first and was.inputs:  # a script may warm up with a batch of its own
         now = Batch(inputs=now.inputs[-len(was.inputs) :], deliveries=now.deliveries, random=now.random)
     has_other_noise = any(was.random.get(name) != now.random.get(name) for name in was.drawn)
@@ -99,51 +149,81 @@ def _step(pairs: Sequence[Pair], common: set[str], *, is_first: bool) -> _Step:
 
 
 def _match(step: _Step) -> Match:
+    """The inputs of the model are the main evidence. Where they prove nothing, the loaders decide."""
     was, now = step.was, step.now
-    loaders = [(old, now.deliveries[name]) for name, old in was.deliveries.items() if name in now.deliveries]
-    delivered = min((_match_delivery(*pair, step) for pair in loaders), key=lambda one: one.value, default=None)
+    by_loaders = _match_loaders(step)
     if not was.inputs or not now.inputs:
-        return delivered or Match.UNCLEAR
+        return by_loaders or Match.UNCLEAR
+
     if len(was.inputs) != len(now.inputs):  # random numbers may also decide how often a model is called
-        is_explained = step.has_other_noise and delivered is not Match.OTHER
-        return Match.UNCLEAR if is_explained else Match.OTHER
-    both = list(zip(was.inputs, now.inputs, strict=True))
-    changed = [old for old, new in both if old.fingerprint != new.fingerprint]
-    has_proof = any(old == new and not old.is_computed and old.fingerprint not in step.common for old, new in both)
-    if not changed:
-        return Match.SAME if has_proof else delivered or Match.SAME
+        may_be_noise = step.has_other_noise and by_loaders is not Match.OTHER
+        return Match.UNCLEAR if may_be_noise else Match.OTHER
+
+    # An unchanged input proves that the samples are the same, unless a module has made it or other steps have it too.
+    inputs = list(zip(was.inputs, now.inputs, strict=True))
+    unchanged = [old for old, new in inputs if old == new]
+    has_proof = any(not old.is_computed and old.fingerprint not in step.common for old in unchanged)
+
+    # What a module has computed may differ by rounding or by dropout, so that is no sign of other samples.
+    changed = [old for old, new in inputs if old.fingerprint != new.fingerprint]
     if all(old.is_computed for old in changed):
-        return Match.SAME if has_proof else delivered or Match.UNCLEAR
-    if delivered is Match.SAME:
+        if has_proof:
+            return Match.SAME
+        if by_loaders:
+            return by_loaders
+        return Match.UNCLEAR if changed else Match.SAME
+
+    # The data differs. If the loaders delivered the same, the script has changed it afterwards.
+    if by_loaders is Match.SAME:
         return Match.NOISY if step.has_other_noise else Match.UNCLEAR
-    if delivered:
-        return delivered
+    if by_loaders:
+        return by_loaders
+
+    # Without a loader, only other random numbers can excuse the difference.
     if not step.has_other_noise:
         return Match.OTHER
     return Match.NOISY if has_proof else Match.UNCLEAR
 
 
+def _match_loaders(step: _Step) -> Match | None:
+    """Return the worst match of the loaders that have delivered in both runs."""
+    matches = [
+        _match_delivery(delivery, step.now.deliveries[loader], step)
+        for loader, delivery in step.was.deliveries.items()
+        if loader in step.now.deliveries
+    ]
+    return min(matches, key=lambda match: match.value, default=None)
+
+
 def _match_delivery(was: Delivery, now: Delivery, step: _Step) -> Match:
     if was.parts and was.parts == now.parts:
         return Match.SAME
-    if (set(was.parts) & set(now.parts)) - step.common:  # such as the labels
-        return Match.NOISY if was.indices == now.indices else Match.UNCLEAR
+
+    has_same_indices = was.indices == now.indices
+    same_parts = set(was.parts) & set(now.parts)
+    if same_parts - step.common:  # such as the labels
+        return Match.NOISY if has_same_indices else Match.UNCLEAR
+
+    # Equal indices alone prove nothing: the dataset may be split anew. A loader's workers have their own generators.
     may_be_noise = was.has_workers or step.has_other_noise or not was.parts
-    return Match.UNCLEAR if may_be_noise and was.indices == now.indices else Match.OTHER
+    return Match.UNCLEAR if may_be_noise and has_same_indices else Match.OTHER
 
 
 def _join(updates: Sequence[Update]) -> Batch:
+    """Return the data of all updates of a step as one batch."""
     batches = [update.batch for update in updates]
     return Batch(
-        inputs=tuple(one for batch in batches for one in batch.inputs),
-        deliveries={name: one for batch in batches for name, one in batch.deliveries.items()},
+        inputs=tuple(tensor for batch in batches for tensor in batch.inputs),
+        deliveries={loader: delivery for batch in batches for loader, delivery in batch.deliveries.items()},
         random=batches[0].random,
         drawn=tuple(name for batch in batches for name in batch.drawn),
     )
 
 
-def _marks(batch: Batch) -> set[str]:
-    """Return the fingerprints by which a batch is known again."""
-    given = {one.fingerprint for one in batch.inputs if not one.is_computed}
+def _fingerprints(batch: Batch) -> set[str]:
+    """Return the fingerprints by which a batch is known again. Computed inputs are the last resort."""
+    given = {tensor.fingerprint for tensor in batch.inputs if not tensor.is_computed}
     delivered = {part for delivery in batch.deliveries.values() for part in delivery.parts}
-    return given | delivered or {one.fingerprint for one in batch.inputs}
+    if given or delivered:
+        return given | delivered
+    return {tensor.fingerprint for tensor in batch.inputs}

@@ -102,7 +102,8 @@ def worst_of_each_part(rows: Iterable[Finding]) -> list[Finding]:
     order = list(Result)
     worst: dict[str, Finding] = {}
     for row in rows:
-        worst[row.part] = min(worst.get(row.part, row), row, key=lambda one: order.index(one.result))
+        if row.part not in worst or order.index(row.result) < order.index(worst[row.part].result):
+            worst[row.part] = row
     return list(worst.values())
 
 

@@ -1,4 +1,8 @@
-"""Decides after which step a start is killed."""
+"""Decides after which step a start is killed.
+
+A *start* is one run of the job's command. An *update* is one call of an optimizer's ``step()``, with the state before
+it. A *save* is known by the step after which the script made it.
+"""
 
 from __future__ import annotations
 
@@ -28,6 +32,7 @@ class Goal:
     without_load: Goal | None = None
     """What to do instead if the job starts over."""
     optimizers: int = 0
+    """How many the job has."""
     awaits_save: bool = False
     awaits_epoch: bool = False
     """Only a save counts that follows the end of an epoch."""
@@ -50,6 +55,7 @@ class Progress:
 
     step: int = 0
     turn: int = 0
+    """Unlike the step, it grows with the update of each optimizer."""
     began: float | None = None
     seconds: float = 0.0
     """Since the first step."""
@@ -62,12 +68,25 @@ class Progress:
 
     def after(self, update: Update, goal: Goal) -> Progress:
         """Return the progress with the next update."""
-        step, began = update.step, self.began or update.at
-        served = (*self.served[-2:], update) if update.batch.deliveries else self.served
-        new = replace(self, step=step, turn=update.turn, began=began, seconds=update.at - began, served=served)
-        new = replace(new, last_steps={**self.last_steps, update.optimizer: step})
-        if self.loaded_after is None and goal.saved_weights.get(update.state.weights, step) != step:
-            return replace(new, loaded_after=step - 1, epoch_ended_after=None)
+        step = update.step
+        began = self.began or update.at
+        served = (*self.served[-2:], update) if update.batch.deliveries else self.served  # epoch_starts() needs three
+        new = replace(
+            self,
+            step=step,
+            turn=update.turn,
+            began=began,
+            seconds=update.at - began,
+            served=served,
+            last_steps={**self.last_steps, update.optimizer: step},
+        )
+
+        # A job that starts over may reach saved weights too, but in the same step as before.
+        step_with_these_weights = goal.saved_weights.get(update.state.weights)
+        shows_load = step_with_these_weights is not None and step_with_these_weights != step
+        if self.loaded_after is None and shows_load:
+            return replace(new, loaded_after=step - 1, epoch_ended_after=None)  # an epoch of the warm-up does not count
+
         if self.epoch_ended_after is None and any(first is update for _, first in epoch_starts(served)):
             return replace(new, epoch_ended_after=step - 1)
         return new
@@ -78,8 +97,8 @@ def repeating(history: Start) -> Goal:
     saves = set(history.saves)
     return Goal(
         steps=max(history.last_step - max(history.checkpoints, default=0), FEW_STEPS),
-        saved_weights={one.state.weights: one.step for one in history.updates if one.step - 1 in saves},
-        optimizers=max((one.optimizer for one in history.updates), default=0),
+        saved_weights={update.state.weights: update.step for update in history.updates if update.step - 1 in saves},
+        optimizers=max((update.optimizer for update in history.updates), default=0),
         needs_optimizer=bool(history.full_saves),
     )
 
@@ -89,18 +108,38 @@ def is_reached(goal: Goal, progress: Progress, saves: Sequence[int], *, is_in_ba
     step = progress.step
     if step < (progress.loaded_after or 0) + goal.steps:
         return False
+
+    # No load so far. The job may still be warming up, but not if it saves.
     if goal.saved_weights and progress.loaded_after is None:
         return bool(saves) or step > LONGEST_DELAY
-    if not goal.awaits_save or step >= goal.most_steps or progress.seconds >= goal.most_seconds:
+
+    if not goal.awaits_save:
         return True
-    earliest = progress.epoch_ended_after if goal.awaits_epoch else goal.steps if goal.interrupts_save else 0
-    wanted = [save for save in saves if earliest is not None and save >= earliest]
+    if step >= goal.most_steps or progress.seconds >= goal.most_seconds:
+        return True
+
+    wanted = _wanted_saves(goal, progress, saves)
     # The training loop may complete a background save as late as at the next one. An interruption gets a second chance.
     if is_in_background or goal.interrupts_save:
         wanted = wanted[1:]
     if not wanted:
         return False
-    return step >= min(wanted[-1] + FEW_STEPS, wanted[0] + FEW_STEPS + 1)  # a job may save after each step
+
+    # A job may save after each step, and then never gets a few steps past its last save.
+    return step >= wanted[-1] + FEW_STEPS or step > wanted[0] + FEW_STEPS
+
+
+def _wanted_saves(goal: Goal, progress: Progress, saves: Sequence[int]) -> list[int]:
+    """Return the saves that come late enough for the goal."""
+    if goal.awaits_epoch:
+        if progress.epoch_ended_after is None:
+            return []
+        earliest = progress.epoch_ended_after
+    elif goal.interrupts_save:
+        earliest = goal.steps
+    else:
+        earliest = 0
+    return [save for save in saves if save >= earliest]
 
 
 def has_used_each_optimizer(goal: Goal, progress: Progress, saves: Sequence[int]) -> bool:

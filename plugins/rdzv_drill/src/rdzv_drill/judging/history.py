@@ -1,4 +1,8 @@
-"""Joins the starts of a job into one history, which is the reference for the next start."""
+"""Joins the starts of a job into one history, which is the reference for the next start.
+
+A *start* is one run of the job's command, and counts its steps from 1. An update shows the state *before* its step, so
+the update of step 11 shows what a save after step 10 holds. *Moments* are the state of an optimizer.
+"""
 
 from __future__ import annotations
 
@@ -7,29 +11,41 @@ from dataclasses import replace
 from itertools import pairwise
 
 from rdzv_drill.judging.starts import Start
-from rdzv_drill.probe.records import Update
+from rdzv_drill.probe.records import State, Update
 
 
 def without_warm_up(history: Start, start: Start) -> Start:
     """Drop the steps that a start has made before it loaded its checkpoint."""
-    old, saves = history.by_rank(), set(history.saves)
-    steps = (_steps_before_load(old.get(rank, []), saves, new) for rank, new in start.by_rank().items())
-    return _shifted(start, -min(steps, default=0))
+    old = history.by_rank()
+    saves = set(history.saves)
+    warm_ups = [_steps_before_load(old.get(rank, []), saves, new) for rank, new in start.by_rank().items()]
+    return _shifted(start, -min(warm_ups, default=0))
 
 
 def _steps_before_load(old: Sequence[Update], saves: set[int], new: Sequence[Update]) -> int:
-    """A load is a jump to a saved state. A job that starts over may reach that state too, but from the one before."""
-    old, new = ([one for one in updates if one.optimizer == 1] for updates in (old, new))
-    saved = [(before.state, one.state) for before, one in pairwise(old) if one.step - 1 in saves]
-    led_to = {state.weights: (before.weights, before.moments) for before, state in saved}
-    moments = {state.weights: state.moments for _, state in saved}
-    jumps = [one for one in new[:1] if one.state.weights in led_to] + [
-        one
-        for before, one in pairwise(new)
-        if led_to.get(one.state.weights) not in (None, (before.state.weights, before.state.moments))
-    ]
-    load = max(jumps, key=lambda one: one.state.moments == moments[one.state.weights], default=None)
-    return load.step - 1 if load else 0
+    saved: dict[str, State] = {}  # both by the weights in a checkpoint
+    before_saved: dict[str, State] = {}
+    for previous, update in pairwise(_of_first_optimizer(old)):
+        if update.step - 1 in saves:
+            saved[update.state.weights] = update.state
+            before_saved[update.state.weights] = previous.state
+
+    # A load is a jump to a saved state. A job that starts over may reach that state too, but from the one before.
+    jumps = []
+    new = _of_first_optimizer(new)
+    for index, update in enumerate(new):
+        weights = update.state.weights
+        if weights not in saved:
+            continue
+        if index == 0 or not _has_same_values(new[index - 1].state, before_saved[weights]):
+            jumps.append(update)
+    if not jumps:
+        return 0
+
+    # The first jump that also has the saved moments is the load. If the moments are lost, it is the first of all.
+    complete_jumps = [jump for jump in jumps if jump.state.moments == saved[jump.state.weights].moments]
+    load = complete_jumps[0] if complete_jumps else jumps[0]
+    return load.step - 1
 
 
 def is_beyond(history: Start, start: Start) -> bool:
@@ -37,34 +53,56 @@ def is_beyond(history: Start, start: Start) -> bool:
 
     Its weights and its optimizer's state are then new, and its first batch does not follow the last known checkpoint.
     """
-    old = [one for one in history.of_one_rank() if one.optimizer == 1]
-    moments = {one.state.moments for one in old}
-    return not any(
-        any(one.state.weights == new.state.weights for one in old)
-        or {new.state.moments} < moments
-        or [one.step - 1 for one in old if one.batch.inputs == new.batch.inputs] == [history.checkpoints[-1]]
-        for new in start.of_one_rank()[:1]
-    )
+    updates = start.of_one_rank()
+    if not updates:
+        return True
+    first = updates[0]
+    old = _of_first_optimizer(history.of_one_rank())
+
+    if any(update.state.weights == first.state.weights for update in old):
+        return False
+
+    # Moments that never change, as those of plain SGD, prove nothing.
+    old_moments = {update.state.moments for update in old}
+    if len(old_moments) > 1 and first.state.moments in old_moments:
+        return False
+
+    steps_with_same_batch = [update.step for update in old if update.batch.inputs == first.batch.inputs]
+    return steps_with_same_batch != [history.checkpoints[-1] + 1]
 
 
 def joined(history: Start, start: Start, resumed_after: int) -> Start:
     """Return the history up to the checkpoint, continued by the start that has loaded it."""
     start = _shifted(start, resumed_after)
+
     # The first step keeps its first run: its repetition also shows the set-up of the process, such as a new loader.
-    kept = (one for one in history.updates if one.step <= resumed_after + 1)
+    old_updates = [update for update in history.updates if update.step <= resumed_after + 1]
+    new_updates = [update for update in start.updates if update.step > resumed_after + 1]
+
+    old_saves = [step for step in history.saves if step <= resumed_after]
+    old_full_saves = [step for step in history.full_saves if step <= resumed_after]
     return replace(
         start,
-        updates=(*kept, *(one for one in start.updates if one.step > resumed_after + 1)),
-        saves=(*(step for step in history.saves if step <= resumed_after), *start.saves),
-        full_saves=(*(step for step in history.full_saves if step <= resumed_after), *start.full_saves),
+        updates=(*old_updates, *new_updates),
+        saves=(*old_saves, *start.saves),
+        full_saves=(*old_full_saves, *start.full_saves),
     )
 
 
 def _shifted(start: Start, by: int) -> Start:
+    """Add a number to all steps, and drop what then comes before step 1."""
     return replace(
         start,
         last_step=start.last_step + by,
-        updates=tuple(replace(one, step=one.step + by) for one in start.updates if one.step + by > 0),
+        updates=tuple(replace(update, step=update.step + by) for update in start.updates if update.step + by > 0),
         saves=tuple(step + by for step in start.saves if step + by > 0),
         full_saves=tuple(step + by for step in start.full_saves if step + by > 0),
     )
+
+
+def _of_first_optimizer(updates: Sequence[Update]) -> list[Update]:
+    return [update for update in updates if update.optimizer == 1]
+
+
+def _has_same_values(state: State, other: State) -> bool:
+    return state.weights == other.weights and state.moments == other.moments

@@ -1,15 +1,22 @@
-"""Finds the step from which the second start goes on, and pairs the repeated updates with their first run."""
+"""Finds the step from which the second start goes on, and pairs the repeated updates with their first run.
+
+A *start* is one run of the job's command. An *update* is one call of an optimizer's ``step()``, with the state before
+it. A *survey* lists all tensors of the process before an update. In a pair, ``was`` is the first run, and ``now`` is
+the repetition.
+"""
 
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
-from itertools import takewhile
+from typing import NamedTuple
 
 from rdzv_drill.probe.records import Held, Update
 
 Pair = tuple[Update, Update]
 """An update of the first start, and its repetition."""
+
+Survey = Sequence[Held]
 
 HEAD = 16
 """This many updates of the second start decide where it continues."""
@@ -30,58 +37,103 @@ class Replay:
     @property
     def loaded(self) -> list[Pair]:
         """The first pair of each optimizer. No arithmetic has touched what the second start has loaded for it."""
-        firsts: dict[int, Pair] = {}
-        for pair in self.pairs:
-            firsts.setdefault(pair[0].optimizer, pair)
-        return list(firsts.values())
+        first_pairs: dict[int, Pair] = {}
+        for was, now in self.pairs:
+            first_pairs.setdefault(was.optimizer, (was, now))
+        return list(first_pairs.values())
 
     @property
-    def surveys(self) -> list[tuple[Sequence[Held], Sequence[Held]]]:
+    def surveys(self) -> list[tuple[Survey, Survey]]:
         """The surveys of both starts before the first repeated step and after it, as far as both have them."""
-        return list(takewhile(all, [(was.survey, now.survey) for was, now in self.pairs if was.optimizer == 1][:2]))
+        pairs = [(was, now) for was, now in self.pairs if was.optimizer == 1]  # only that optimizer gets surveys
+        surveys: list[tuple[Survey, Survey]] = []
+        for was, now in pairs[:2]:
+            if not was.survey or not now.survey:
+                break
+            surveys.append((was.survey, now.survey))
+        return surveys
+
+
+class _Score(NamedTuple):
+    """How well the second start fits a place in the history. An earlier field outweighs all later ones.
+
+    Trained values weigh most. Steps that have changed no weight are told apart by their batch and their rate.
+    """
+
+    trained_values: int = 0
+    same_inputs: int = 0
+    same_rates: int = 0
+    same_deliveries: int = 0
+
+
+class _Candidate(NamedTuple):
+    """A place in the history of one rank, from which the second start may go on."""
+
+    position: int
+    score: _Score
 
 
 def find_replays(old: Mapping[int, Sequence[Update]], new: Mapping[int, Sequence[Update]]) -> dict[int, Replay] | None:
     """Choose the one step that fits all ranks best. Return None if the second start has nothing that was trained."""
-    options: dict[int, dict[int, tuple[tuple[int, ...], int]]] = {}
+    candidates: dict[int, dict[int, _Candidate]] = {}  # by step and rank
     for rank, history in old.items():
-        initial = {update.optimizer: update for update in reversed(history)}
-        for place, update in enumerate(history):
-            replay = _replay(history, place, new[rank][:HEAD])
-            fit, best = _fit(replay, initial), options.setdefault(update.step, {})
-            if rank not in best or fit > best[rank][0]:
-                best[rank] = fit, place
+        for step, candidate in _best_of_each_step(history, new[rank][:HEAD]).items():
+            candidates.setdefault(step, {})[rank] = candidate
 
-    def total(step: int) -> tuple[int, ...]:
-        return (*map(sum, zip(*(fit for fit, _ in options[step].values()), strict=True)), step)
-
-    step = max(options, key=total)
-    if not total(step)[0]:
+    totals = {step: _total_score(by_rank) for step, by_rank in candidates.items()}
+    best_step = max(totals, key=lambda step: (totals[step], step))  # of equally good steps, the latest
+    if not totals[best_step].trained_values:
         return None
-    return {rank: _replay(old[rank], place, new[rank]) for rank, (_, place) in options[step].items()}
+    return {rank: _replay(old[rank], found.position, new[rank]) for rank, found in candidates[best_step].items()}
 
 
-def _replay(history: Sequence[Update], place: int, new: Sequence[Update]) -> Replay:
-    both = list(zip(history[place : place + len(new)], new, strict=False))
-    pairs = list(takewhile(lambda pair: (pair[0].kind, pair[0].shapes) == (pair[1].kind, pair[1].shapes), both))
-    stray = both[len(pairs)][0] if len(pairs) < len(both) else None
-    return Replay(history=history, resumed=new, pairs=pairs, stray=stray)
+def _best_of_each_step(history: Sequence[Update], new: Sequence[Update]) -> dict[int, _Candidate]:
+    """With several optimizers, a step has several updates. The second start may go on from any of them."""
+    first_updates = {update.optimizer: update for update in reversed(history)}
+    best: dict[int, _Candidate] = {}
+    for index, update in enumerate(history):
+        score = _score(_replay(history, index, new), first_updates)
+        if update.step not in best or score > best[update.step].score:
+            best[update.step] = _Candidate(index, score)
+    return best
 
 
-def _fit(replay: Replay, initial: Mapping[int, Update]) -> tuple[int, ...]:
-    """Trained values weigh most. Steps that have changed no weight are told apart by their batch and their rate."""
-    trained = 0
+def _total_score(by_rank: Mapping[int, _Candidate]) -> _Score:
+    scores = [candidate.score for candidate in by_rank.values()]
+    return _Score(*(sum(column) for column in zip(*scores, strict=True)))
+
+
+def _replay(history: Sequence[Update], index: int, new: Sequence[Update]) -> Replay:
+    """Pair the new updates with those from ``index`` on, as long as the same optimizers make them."""
+    pairs: list[Pair] = []
+    for was, now in zip(history[index : index + len(new)], new, strict=False):
+        if was.kind != now.kind or was.shapes != now.shapes:
+            return Replay(history=history, resumed=new, pairs=pairs, stray=was)
+        pairs.append((was, now))
+    return Replay(history=history, resumed=new, pairs=pairs)
+
+
+def _score(replay: Replay, first_updates: Mapping[int, Update]) -> _Score:
+    if not replay.pairs:
+        return _Score()
+
+    # Initial values do not count: a job that starts over has them too.
+    trained_values = 0
     for was, now in replay.loaded:
-        first = initial[was.optimizer].state
-        trained += 2 * (now.state.weights == was.state.weights != first.weights)
-        trained += now.state.moments == was.state.moments != first.moments
-    return (
-        trained,
-        sum(was.batch.inputs == now.batch.inputs for was, now in replay.pairs[:1]),
-        sum((was.state.rates, was.state.scale) == (now.state.rates, now.state.scale) for was, now in replay.pairs[:1]),
-        sum(_delivered(was) == _delivered(now) for was, now in replay.pairs[:1]),
+        initial = first_updates[was.optimizer].state
+        if now.state.weights == was.state.weights and was.state.weights != initial.weights:
+            trained_values += 2
+        if now.state.moments == was.state.moments and was.state.moments != initial.moments:
+            trained_values += 1
+
+    was, now = replay.pairs[0]
+    return _Score(
+        trained_values=trained_values,
+        same_inputs=int(was.batch.inputs == now.batch.inputs),
+        same_rates=int(was.state.rates == now.state.rates and was.state.scale == now.state.scale),
+        same_deliveries=int(_delivered(was) == _delivered(now)),
     )
 
 
 def _delivered(update: Update) -> list[tuple[str, ...]]:
-    return [one.parts for one in update.batch.deliveries.values()]
+    return [delivery.parts for delivery in update.batch.deliveries.values()]

@@ -1,4 +1,8 @@
-"""Compares what a repeated step produces. That finds lost state of any kind, if it enters the step."""
+"""Compares what a repeated step produces. That finds lost state of any kind, if it enters the step.
+
+A *survey* lists all tensors of the process before a step, with a few numbers of each. A *copy* is a weight that no
+optimizer trains, such as a moving average. In a pair of updates, ``was`` is the first run, and ``now`` the repetition.
+"""
 
 from __future__ import annotations
 
@@ -12,117 +16,183 @@ from statistics import median
 
 from rdzv_drill.judging import findings
 from rdzv_drill.judging.findings import Finding, Result, check
-from rdzv_drill.judging.pairing import Replay
+from rdzv_drill.judging.pairing import Replay, Survey
 from rdzv_drill.judging.tensors import is_rounded
+from rdzv_drill.probe import guesses
 from rdzv_drill.probe.records import Held, Role, Update
 
 PART = "step result"
 
-EXACT, ROUGH = 0.01, 0.1
-"""The share of its change by which a number may differ: in full precision on a CPU, and otherwise."""
-
 MOST_TENSORS = 32
-STEADY_STEPS = 10
+"""Of each role, at most this many tensors are compared."""
+
+_FULL_PRECISION = 1e-6
+"""The rounding error of float32 is below this, and that of half precision is above."""
 
 
 def compare_movement(replay: Replay) -> Iterator[Finding]:
     """A weight that has moved in each of the last steps must move again, whatever the inputs are."""
     for was, now in replay.loaded:
-        before, after = _moves(replay.history, was.optimizer)[-STEADY_STEPS:], _moves(replay.resumed, now.optimizer)
-        if before and after and (stuck := reduce(and_, before) & ~reduce(or_, after)):
+        old_masks = _masks_of_moved_weights(replay.history, was.optimizer)[-guesses.STEADY_STEPS :]
+        new_masks = _masks_of_moved_weights(replay.resumed, now.optimizer)
+        if not old_masks or not new_masks:
+            continue
+
+        always_moved = reduce(and_, old_masks)
+        moved_again = reduce(or_, new_masks)
+        if stuck := always_moved & ~moved_again:
             detail = f"{stuck.bit_count()} of the weight tensors of {was.kind} no longer change"
             yield Finding(part="learning", result=Result.NOT_RESTORED, detail=detail, remedy=findings.LEARNING)
 
 
-def _moves(updates: Sequence[Update], optimizer: int) -> list[int]:
-    steps = pairwise(one for one in updates if one.optimizer == optimizer)
-    return [int(after.state.moved, 16) for one, after in steps if one.pid == after.pid and not one.is_skipped]
+def _masks_of_moved_weights(updates: Sequence[Update], optimizer: int) -> list[int]:
+    """Return a mask for each update, with a bit for each weight that it has changed."""
+    masks = []
+    for update, following in pairwise(update for update in updates if update.optimizer == optimizer):
+        # Only the next update of the same process shows what has moved. A skipped update moves nothing.
+        if update.pid == following.pid and not update.is_skipped:
+            masks.append(int(following.state.moved, 16))
+    return masks
 
 
 def compare_decay(replay: Replay) -> Iterator[Finding]:
     """An average moves a share of the way to its weight. That share depends on no input and no random number."""
-    if len(replay.surveys) == 2:
-        was, now = (_share(*surveys) for surveys in zip(*replay.surveys, strict=True))
-        if was and now and not math.isclose(was, now, rel_tol=ROUGH):
-            detail = f"the decay of an average of the weights is {1 - now:.4g}, and was {1 - was:.4g}"
-            yield Finding(part=PART, result=Result.NOT_RESTORED, detail=detail, remedy=findings.RESULT)
+    if len(replay.surveys) < 2:
+        return
+    (was_before, now_before), (was_after, now_after) = replay.surveys
+    was = _share_moved(was_before, was_after)
+    now = _share_moved(now_before, now_after)
+    if was and now and not math.isclose(was, now, rel_tol=guesses.ROUGH_TOLERANCE):
+        detail = f"the decay of an average of the weights is {1 - now:.4g}, and was {1 - was:.4g}"
+        yield Finding(part=PART, result=Result.NOT_RESTORED, detail=detail, remedy=findings.RESULT)
 
 
-def _share(before: Sequence[Held], after: Sequence[Held]) -> float | None:
-    """Return None unless most numbers have moved by the same share."""
-    before, after = _only_in(before, after), _only_in(after, before)
+def _share_moved(before: Survey, after: Survey) -> float | None:
+    """Return the share of the way to their weights that the copies have moved in a step, if they are an average."""
+    old_tensors = _only_in(before, after)
+    new_tensors = _only_in(after, before)
+    weights = [tensor for tensor in new_tensors if tensor.role is Role.TRAINED]
+
     shares = []
-    for average in _sample(Role.COPY, after):
-        weight = _nearest(average, [one for one in after if one.role is Role.TRAINED])
-        numbers = zip(_same_in(before, average), average.numbers, weight, strict=False)
-        shares += [(new - old) / (target - old) for old, new, target in numbers if target != old]
-    usual = median(shares or [0.0])
-    return usual if 2 * sum(math.isclose(one, usual, rel_tol=EXACT) for one in shares) > len(shares) > 4 else None
+    for average in _sample(Role.COPY, new_tensors):
+        old_numbers = _numbers_in(old_tensors, average)
+        targets = _nearest_numbers(average, weights)
+        for old, new, target in zip(old_numbers, average.numbers, targets, strict=False):
+            if target != old:
+                shares.append((new - old) / (target - old))
+    if len(shares) < guesses.FEWEST_NUMBERS_OF_AVERAGE:
+        return None
+
+    # In an average, most numbers move by the same share.
+    usual = median(shares)
+    agreeing = [share for share in shares if math.isclose(share, usual, rel_tol=guesses.EXACT_TOLERANCE)]
+    return usual if 2 * len(agreeing) > len(shares) else None
 
 
 def is_repeatable(replay: Replay) -> bool:
     """Whether the first repeated step has the inputs and the random numbers of its first run."""
     if not replay.pairs:
         return False
-    step = replay.pairs[0][0].step
-    # What only some steps draw outside the model belongs to an evaluation, or to the start of a loader.
-    later = {was.step for was, _ in replay.pairs if was.step > step}
-    if replay.pairs[-1][0].optimizer < len(replay.loaded) and len(later) > 1:
-        later.remove(max(later))  # the kill came before the other optimizers
-    draws = {(was.step, name) for was, _ in replay.pairs if was.step in later for name in was.batch.drawn}
-    drawn = {name for _, name in draws if all((one, name) in draws for one in later)}
-    return all(_is_alike(was, now, drawn) for was, now in replay.pairs if was.step == step)
+    first_step = replay.pairs[0][0].step
+    generators = _drawn_in_each_step_after(first_step, replay)
+    return all(_has_same_conditions(was, now, generators) for was, now in replay.pairs if was.step == first_step)
 
 
-def _is_alike(was: Update, now: Update, drawn: set[str]) -> bool:
+def _drawn_in_each_step_after(first_step: int, replay: Replay) -> set[str]:
+    """Return the generators that the training draws from outside the model.
+
+    What only some steps draw belongs to an evaluation, or to the start of a loader.
+    """
+    first_runs = [was for was, _ in replay.pairs]
+    steps = {update.step for update in first_runs if update.step > first_step}
+    is_last_step_incomplete = first_runs[-1].optimizer < len(replay.loaded)  # the kill came before other optimizers
+    if is_last_step_incomplete and len(steps) > 1:
+        steps.remove(max(steps))
+
+    steps_by_generator: dict[str, set[int]] = {}
+    for update in first_runs:
+        if update.step in steps:
+            for generator in update.batch.drawn:
+                steps_by_generator.setdefault(generator, set()).add(update.step)
+    return {generator for generator, drawn_in in steps_by_generator.items() if drawn_in == steps}
+
+
+def _has_same_conditions(was: Update, now: Update, generators: set[str]) -> bool:
+    if was.is_skipped != now.is_skipped:
+        return False
     old, new = was.batch, now.batch
-    inputs = zip(reversed(old.inputs), reversed(new.inputs), strict=False)
-    return (
-        was.is_skipped == now.is_skipped
-        and all(one == other or one.is_computed for one, other in inputs)
-        and all(one.parts == new.deliveries.get(name, one).parts for name, one in old.deliveries.items())
-        and all(old.random.get(name) == new.random.get(name) for name in (*old.spent, *drawn))
-    )
+
+    # From the end, because a script may warm up with a batch of its own. What a module computes may differ by rounding.
+    for old_input, new_input in zip(reversed(old.inputs), reversed(new.inputs), strict=False):
+        if old_input != new_input and not old_input.is_computed:
+            return False
+
+    for loader, delivery in old.deliveries.items():
+        if loader in new.deliveries and new.deliveries[loader].parts != delivery.parts:
+            return False
+
+    return all(old.random.get(name) == new.random.get(name) for name in (*old.spent, *generators))
 
 
-def compare_result(replay: Replay, exact: float = EXACT) -> Iterator[Finding]:
-    """Most numbers must agree, not all: Adam turns the rounding error of a zero gradient into a full step."""
+def compare_result(replay: Replay, tolerance: float = guesses.EXACT_TOLERANCE) -> Iterator[Finding]:
+    """Compare how the first repeated step changes the weights and their averages."""
     if len(replay.surveys) < 2:
         return
-    (before, _), (after, again) = replay.surveys
-    before, after = _only_in(before, after), _only_in(after, before)
+    (before, _), (after, after_repetition) = replay.surveys
+    old_tensors = _only_in(before, after)
+    new_tensors = _only_in(after, before)
+
     for role, what in ((Role.TRAINED, "the weights"), (Role.COPY, "an average of the weights")):
-        if votes := [vote for one in _sample(role, after) for vote in _votes(one, before, again, exact)]:
+        votes: list[bool] = []
+        for tensor in _sample(role, new_tensors):
+            votes += _votes(tensor, old_tensors, after_repetition, tolerance)
+        if votes:
+            # Most numbers must agree, not all: Adam turns the rounding error of a zero gradient into a full step.
+            is_same = votes.count(True) >= votes.count(False)
             detail = f"step {replay.pairs[0][0].step} changes {what} differently, although its inputs are the same"
-            yield check(PART, 2 * sum(votes) >= len(votes), detail, findings.RESULT)
+            yield check(PART, is_same, detail, findings.RESULT)
 
 
-def _votes(result: Held, before: Sequence[Held], again: Sequence[Held], exact: float) -> Iterator[bool]:
+def _votes(result: Held, before: Survey, after_repetition: Survey, tolerance: float) -> Iterator[bool]:
     """Yield for each number that the step has changed whether the repeated step agrees."""
-    if result.is_used and is_rounded(result, before):  # a frozen weight, after a merge
+    if result.is_used and is_rounded(result, before):  # a frozen weight, after an adapter was merged and taken out
         return
-    share = exact if result.is_on_cpu and result.epsilon < 1e-6 else ROUGH
-    for old, new, repeated in zip(_same_in(before, result), result.numbers, _same_in(again, result), strict=False):
+
+    is_exact = result.is_on_cpu and result.epsilon < _FULL_PRECISION
+    if not is_exact:
+        tolerance = guesses.ROUGH_TOLERANCE
+
+    old_numbers = _numbers_in(before, result)
+    repeated_numbers = _numbers_in(after_repetition, result)
+    for old, new, repeated in zip(old_numbers, result.numbers, repeated_numbers, strict=False):
         if old != new:
-            yield abs(repeated - new) <= share * abs(new - old) + result.epsilon * abs(new)
+            rounding = result.epsilon * abs(new)
+            yield abs(repeated - new) <= tolerance * abs(new - old) + rounding
 
 
-def _only_in(survey: Sequence[Held], other: Sequence[Held]) -> list[Held]:
+def _only_in(survey: Survey, other: Survey) -> list[Held]:
     """Return the tensors whose values the other survey lacks. A copy that lies in both hides none."""
-    surplus = Counter((one.role, one.value) for one in survey) - Counter((one.role, one.value) for one in other)
-    return [one for one in survey if (one.role, one.value) in surplus]
+    surplus = _count_values(survey) - _count_values(other)
+    return [tensor for tensor in survey if (tensor.role, tensor.value) in surplus]
 
 
-def _sample(role: Role, survey: Sequence[Held]) -> list[Held]:
-    tensors = [one for one in survey if one.role is role and not one.is_snapshot]
-    return tensors[:: len(tensors) // MOST_TENSORS + 1]
+def _count_values(survey: Survey) -> Counter[tuple[Role, str]]:
+    return Counter((tensor.role, tensor.value) for tensor in survey)
 
 
-def _same_in(survey: Sequence[Held], held: Held) -> tuple[float, ...]:
-    """Names are not unique, so a tensor is known again by its numbers."""
-    return _nearest(held, [one for one in survey if (one.name, one.role) == (held.name, held.role)])
+def _sample(role: Role, survey: Survey) -> list[Held]:
+    """Return tensors from all over the model, without plain copies of the trained weights."""
+    tensors = [tensor for tensor in survey if tensor.role is role and not tensor.is_snapshot]
+    stride = len(tensors) // MOST_TENSORS + 1
+    return tensors[::stride]
 
 
-def _nearest(held: Held, others: Sequence[Held]) -> tuple[float, ...]:
-    alike = (one.numbers for one in others if len(one.numbers) == len(held.numbers))
-    return min(alike, key=lambda numbers: math.dist(numbers, held.numbers), default=())
+def _numbers_in(survey: Survey, tensor: Held) -> tuple[float, ...]:
+    """Return the numbers that a tensor has in another survey. Names are not unique, so the nearest numbers decide."""
+    namesakes = [other for other in survey if other.name == tensor.name and other.role is tensor.role]
+    return _nearest_numbers(tensor, namesakes)
+
+
+def _nearest_numbers(tensor: Held, others: Survey) -> tuple[float, ...]:
+    candidates = (other.numbers for other in others if len(other.numbers) == len(tensor.numbers))
+    return min(candidates, key=lambda numbers: math.dist(numbers, tensor.numbers), default=())

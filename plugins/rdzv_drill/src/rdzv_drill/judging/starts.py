@@ -1,4 +1,7 @@
-"""What is known of one start of the command, and when a start is over."""
+"""What is known of one start of the command, and when a start is over.
+
+The *probe* is the drill's code inside the job. A *save* is known by the step after which the script made it.
+"""
 
 from __future__ import annotations
 
@@ -78,7 +81,11 @@ class Start:
     @property
     def completed(self) -> tuple[int, ...]:
         """The checkpoints whose end the drill has seen."""
-        return () if self.is_saving else self.checkpoints[: -1 if self.saves_in_background else None]
+        if self.is_saving:
+            return ()
+        if self.saves_in_background:  # the training loop may complete a save as late as at the next one
+            return self.checkpoints[:-1]
+        return self.checkpoints
 
     @property
     def steps(self) -> int:
@@ -105,7 +112,6 @@ class Watch:
 
 def ending_of(watch: Watch, timeout: float) -> Ending | None:
     """Say why a start is over; None if it goes on."""
-    is_late = watch.seconds_without_step > GRACE
     if isinstance(watch.end, str):
         return Ending.NOT_STARTED
     if watch.is_guarded:
@@ -114,10 +120,18 @@ def ending_of(watch: Watch, timeout: float) -> Ending | None:
         return Ending.PROBE_FAILED
     if watch.ranks_at_end >= watch.world or watch.is_interrupted:
         return Ending.KILLED
-    if watch.end is not None and (watch.end != 0 or not watch.has_processes or is_late):
-        return Ending.EXITED
-    if watch.ranks_at_end and (is_late or watch.seconds_without_step > timeout):
+
+    is_late = watch.seconds_without_step > GRACE
+    has_timed_out = watch.seconds_without_step > timeout
+    if watch.end is not None:
+        # A shell script may put the job into the background, and exit with 0.
+        may_run_in_background = watch.end == 0 and watch.has_processes and not is_late
+        if not may_run_in_background:
+            return Ending.EXITED
+
+    # Some ranks have made their last step, so the others should follow soon.
+    if watch.ranks_at_end and (is_late or has_timed_out):
         return Ending.RANKS_MISSING
     if watch.seconds_unseen > GRACE:
         return Ending.UNSEEN
-    return Ending.TIMED_OUT if watch.seconds_without_step > timeout else None
+    return Ending.TIMED_OUT if has_timed_out else None

@@ -1,14 +1,18 @@
-"""Compares what one rank has loaded with what it had: weights, optimizers, rates, the scaler and random state."""
+"""Compares what one rank has loaded with what it had: weights, optimizers, rates, the scaler and random state.
+
+In a pair of updates, ``was`` is the first run, and ``now`` is the repetition. Each shows the state before its step.
+"""
 
 from __future__ import annotations
 
 import math
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from itertools import pairwise, takewhile
+from itertools import pairwise
 
 from rdzv_drill.judging import findings
 from rdzv_drill.judging.findings import Finding, Result, check
-from rdzv_drill.judging.pairing import Replay
+from rdzv_drill.judging.pairing import Pair, Replay
+from rdzv_drill.probe import guesses
 from rdzv_drill.probe.records import Update
 
 
@@ -16,83 +20,132 @@ def compare_state(replay: Replay) -> Iterator[Finding]:
     """Yield findings. A part may get several, and the worst counts."""
     kinds = {update.optimizer: update.kind for update in replay.history}
 
-    def name(number: int) -> str:
-        return f"optimizer {number} ({kinds[number]})" if len(kinds) > 1 else kinds[number]
+    # The texts say which optimizer they mean only if there are several.
+    if len(kinds) > 1:
+        names = {number: f"optimizer {number} ({kind})" for number, kind in kinds.items()}
+        suffixes = {number: f" of {name}" for number, name in names.items()}
+    else:
+        names = kinds
+        suffixes = dict.fromkeys(kinds, "")
 
-    for was, now in replay.loaded:
-        which, after = name(was.optimizer), f"after step {was.step - 1}"
-        weights = f"the weights of {which}" if len(kinds) > 1 else "they"
-        is_same = was.state.weights == now.state.weights
-        yield check("weights", is_same, f"{weights} are not those {after}", findings.WEIGHTS)
-        is_same = was.state.moments == now.state.moments
-        yield check("optimizer", is_same, f"the state of {which} is not that {after}", findings.OPTIMIZER)
-    if replay.stray:
-        detail = (
-            f"step {replay.stray.step} does not update the parameters of {name(replay.stray.optimizer)} in its turn"
-        )
-        yield check("optimizer", False, detail, findings.COUNTER)
-    for number in sorted(kinds.keys() - {was.optimizer for was, _ in replay.pairs}):
-        detail = f"{name(number)} makes no update in the repeated steps, so kill the job later"
-        yield Finding(part="optimizer", result=Result.UNKNOWN, detail=detail)
-    yield from _rates(replay, {number: f" of {name(number)}" * (len(kinds) > 1) for number in kinds})
-    yield from _scale(replay)
-    yield from _counters(replay)
+    yield from _compare_optimizers(replay, names)
+    yield from _compare_rates(replay, suffixes)
+    yield from _compare_schedules(replay, suffixes)
+    yield from _compare_scale(replay)
+    yield from _compare_counters(replay)
 
 
 def compare_random(replay: Replay) -> Iterator[Finding]:
     """Compare the generators that the steps use. Other numbers are only a remark."""
-    part, changing = "random numbers", _changing(replay.history, lambda update: update.batch.random)
-    for was, now in replay.pairs[:1]:
-        used = [name for name in was.batch.random if name in changing]
-        if others := [name for name in used if was.batch.random[name] != now.batch.random.get(name)]:
-            detail = f"those of {' and '.join(others)} differ, as for dropout"
-            yield Finding(part=part, result=Result.REMARK, detail=detail, remedy=findings.RANDOM)
+    if not replay.pairs:
+        return
+    was, now = replay.pairs[0]
+    changing = _names_that_change(replay.history, lambda update: update.batch.random)
+    used = [name for name in was.batch.random if name in changing]
+    different = [name for name in used if was.batch.random[name] != now.batch.random.get(name)]
+
+    part = "random numbers"
+    if different:
+        detail = f"those of {' and '.join(different)} differ, as for dropout"
+        yield Finding(part=part, result=Result.REMARK, detail=detail, remedy=findings.RANDOM)
+    else:
+        yield Finding(part=part, result=Result.RESTORED if used else Result.NOT_USED)
+
+
+def _compare_optimizers(replay: Replay, names: Mapping[int, str]) -> Iterator[Finding]:
+    for was, now in replay.loaded:
+        name = names[was.optimizer]
+        weights = f"the weights of {name}" if len(names) > 1 else "they"
+        detail = f"{weights} are not those after step {was.step - 1}"
+        yield check("weights", was.state.weights == now.state.weights, detail, findings.WEIGHTS)
+        detail = f"the state of {name} is not that after step {was.step - 1}"
+        yield check("optimizer", was.state.moments == now.state.moments, detail, findings.OPTIMIZER)
+
+    # Optimizers that take turns by the number of the step get out of order if that number is lost.
+    if stray := replay.stray:
+        detail = f"step {stray.step} does not update the parameters of {names[stray.optimizer]} in its turn"
+        yield check("optimizer", False, detail, findings.COUNTER)
+
+    # Only an update shows the state of an optimizer.
+    repeated = {was.optimizer for was, _ in replay.pairs}
+    for number in sorted(names.keys() - repeated):
+        detail = f"{names[number]} makes no update in the repeated steps, so kill the job later"
+        yield Finding(part="optimizer", result=Result.UNKNOWN, detail=detail)
+
+
+def _compare_rates(replay: Replay, suffixes: Mapping[int, str]) -> Iterator[Finding]:
+    for was, now in (*replay.loaded, *_pairs_with_fixed_rates(replay)):
+        for old, new in zip(was.state.rates, now.state.rates, strict=False):
+            if not math.isclose(old, new, rel_tol=guesses.RATE_TOLERANCE):
+                detail = f"the rate{suffixes[was.optimizer]} in step {was.step} is {new:.7g}, and was {old:.7g}"
+                yield check("learning rate", False, detail, findings.SCHEDULE)
+                break
         else:
-            yield Finding(part=part, result=Result.RESTORED if used else Result.NOT_USED)
+            yield Finding(part="learning rate", result=Result.RESTORED)
 
 
-def _rates(replay: Replay, names: dict[int, str]) -> Iterator[Finding]:
+def _pairs_with_fixed_rates(replay: Replay) -> Iterator[Pair]:
     """Later rates count only while they cannot depend on new arithmetic: on an overflow, or on the loss."""
-    later = takewhile(lambda pair: pair[0].is_skipped == pair[1].is_skipped, replay.pairs)
-    fixed = [pair for pair in later if not any("Plateau" in kind for kind, _ in pair[0].state.schedules)]
-    for was, now in (*replay.loaded, *fixed):
-        rates = zip(was.state.rates, now.state.rates, strict=False)
-        old, new = next((pair for pair in rates if not math.isclose(*pair, rel_tol=1e-6)), (0.0, 0.0))
-        detail = f"the rate{names[was.optimizer]} in step {was.step} is {new:.7g}, and was {old:.7g}"
-        yield check("learning rate", old == new, detail, findings.SCHEDULE)
-    for number, of_which in names.items():
-        lost = [_lost_schedules(was, now) for was, now in replay.pairs if was.optimizer == number]
-        if lost and all(lost):
-            detail = f"the {lost[0][0]}{of_which} is at another place of its schedule, so later rates will differ"
+    for was, now in replay.pairs:
+        if was.is_skipped != now.is_skipped:  # an overflow in only one of the runs
+            return
+        follows_loss = any(guesses.SCHEDULER_BY_LOSS in kind for kind, _ in was.state.schedules)
+        if not follows_loss:
+            yield was, now
+
+
+def _compare_schedules(replay: Replay, suffixes: Mapping[int, str]) -> Iterator[Finding]:
+    """A schedule counts as lost if its future differs in all repeated steps."""
+    for number, suffix in suffixes.items():
+        lost_in_each_step = [_lost_schedules(was, now) for was, now in replay.pairs if was.optimizer == number]
+        if lost_in_each_step and all(lost_in_each_step):
+            kind = lost_in_each_step[0][0]
+            detail = f"the {kind}{suffix} is at another place of its schedule, so later rates will differ"
             yield check("learning rate", False, detail, findings.SCHEDULE)
 
 
 def _lost_schedules(was: Update, now: Update) -> list[str]:
-    kinds = dict(now.state.schedules)
-    return [one[0] for one in was.state.schedules if one[1] and one[0] in kinds and one not in now.state.schedules]
+    """Return the classes of the schedulers that both runs have, but with different futures."""
+    kinds_now = {kind for kind, _ in now.state.schedules}
+    lost = []
+    for kind, future in was.state.schedules:
+        if not future:  # it is over, or not known
+            continue
+        if kind in kinds_now and (kind, future) not in now.state.schedules:
+            lost.append(kind)
+    return lost
 
 
-def _scale(replay: Replay) -> Iterator[Finding]:
-    for was, now in replay.pairs[:1]:
-        if was.state.scale is not None and now.state.scale is not None:
-            detail = f"the scale is {now.state.scale:g}, and was {was.state.scale:g}"
-            yield check("gradient scaler", was.state.scale == now.state.scale, detail, findings.SCALER)
+def _compare_scale(replay: Replay) -> Iterator[Finding]:
+    if not replay.pairs:
+        return
+    was, now = replay.pairs[0]
+    if was.state.scale is not None and now.state.scale is not None:
+        detail = f"the scale is {now.state.scale:g}, and was {was.state.scale:g}"
+        yield check("gradient scaler", was.state.scale == now.state.scale, detail, findings.SCALER)
 
 
-def _counters(replay: Replay) -> Iterator[Finding]:
+def _compare_counters(replay: Replay) -> Iterator[Finding]:
     """A number in a scheduler counts if it changes in training, and differs in all repeated steps."""
-    for first, _ in replay.loaded:
-        own = [one for one in replay.history if one.optimizer == first.optimizer]
-        pairs = [
-            (was.state.counters, now.state.counters) for was, now in replay.pairs if was.optimizer == first.optimizer
-        ]
-        for name in sorted(_changing(own, lambda update: update.state.counters)):
-            if all(name in was and name in now and was[name] != now[name] for was, now in pairs):
-                was, now = pairs[0]
-                yield check("learning rate", False, f"{name} is {now[name]}, and was {was[name]}", findings.SCHEDULE)
+    for first, repetition in replay.loaded:
+        history = [update for update in replay.history if update.optimizer == first.optimizer]
+        pairs = [(was, now) for was, now in replay.pairs if was.optimizer == first.optimizer]
+        for name in sorted(_names_that_change(history, lambda update: update.state.counters)):
+            if all(_does_counter_differ(name, was, now) for was, now in pairs):
+                detail = f"{name} is {repetition.state.counters[name]}, and was {first.state.counters[name]}"
+                yield check("learning rate", False, detail, findings.SCHEDULE)
 
 
-def _changing(updates: Sequence[Update], values: Callable[[Update], Mapping[str, str]]) -> set[str]:
+def _does_counter_differ(name: str, was: Update, now: Update) -> bool:
+    old, new = was.state.counters, now.state.counters
+    return name in old and name in new and old[name] != new[name]
+
+
+def _names_that_change(updates: Sequence[Update], values_of: Callable[[Update], Mapping[str, str]]) -> set[str]:
     """Return the names of the values that change within a start."""
-    steps = ((values(one), values(other)) for one, other in pairwise(updates) if one.pid == other.pid)
-    return {name for before, after in steps for name in after if before.get(name) != after[name]}
+    names: set[str] = set()
+    for update, following in pairwise(updates):
+        if update.pid == following.pid:
+            before, after = values_of(update), values_of(following)
+            names.update(name for name in after if before.get(name) != after[name])
+    return names

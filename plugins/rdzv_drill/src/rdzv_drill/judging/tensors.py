@@ -1,98 +1,169 @@
-"""Compares the tensors that no optimizer holds: buffers, frozen weights and averages."""
+"""Compares the tensors that no optimizer holds: buffers, frozen weights and averages.
+
+A *survey* lists all tensors of the process before a step. ``was`` is the survey of the step's first run, and ``now``
+that of its repetition. A *copy* is a weight that no optimizer trains, and a *snapshot* is a copy with a value that the
+optimizer has had. A tensor *is used* if its module was called in the step. Names of tensors are not unique.
+"""
 
 from __future__ import annotations
 
 import math
 from collections import Counter, defaultdict
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 
 from rdzv_drill.judging import findings
 from rdzv_drill.judging.findings import Finding, Remedy, Result, check
-from rdzv_drill.judging.pairing import Replay
+from rdzv_drill.judging.pairing import Replay, Survey
+from rdzv_drill.probe import guesses
 from rdzv_drill.probe.records import Held, Role
-
-Survey = Sequence[Held]
 
 
 def compare_tensors(replay: Replay, has_effect: bool | None) -> Iterator[Finding]:
     """``has_effect`` says whether the repeated step has a different result. It is None if that is not known."""
-    if surveys := replay.surveys:
-        (was, now), (was_next, now_next) = surveys[0], surveys[-1]
-        yield from _buffers(was, now, has_effect)
-        yield from _frozen(was, was_next, now, has_effect)
-        yield from _averages(was, was_next, now, now_next)
+    surveys = replay.surveys
+    if not surveys:
+        return
+    was, now = surveys[0]
+    was_next, now_next = surveys[-1]
+    yield from _compare_buffers(was, now, has_effect)
+    yield from _compare_frozen_weights(was, was_next, now, has_effect)
+    yield from _compare_averages(was, was_next, now, now_next)
 
 
-def is_rounded(held: Held, survey: Survey) -> bool:
+def is_rounded(tensor: Held, survey: Survey) -> bool:
     """Whether a survey has this tensor apart from rounding, as after an adapter was merged and taken out again."""
-    limit = 4 * held.epsilon * math.hypot(*held.numbers)
-    alike = (one.numbers for one in survey if one.name == held.name and len(one.numbers) == len(held.numbers))
-    return any(math.dist(numbers, held.numbers) < limit for numbers in alike)
+    limit = guesses.ROUNDING_ERRORS * tensor.epsilon * math.hypot(*tensor.numbers)
+    namesakes = (other for other in survey if other.name == tensor.name and len(other.numbers) == len(tensor.numbers))
+    return any(math.dist(other.numbers, tensor.numbers) < limit for other in namesakes)
 
 
-def _difference(part: str, held: Held, has_effect: bool | None, remedy: Remedy) -> Finding:
+def _difference(part: str, tensor: Held, has_effect: bool | None, remedy: Remedy) -> Finding:
+    """A tensor that differs is a fault only if that has an effect."""
     if has_effect:
-        return check(part, False, f"{held.full_name} differs", remedy)
+        return check(part, False, f"{tensor.full_name} differs", remedy)
     if has_effect is None:
-        detail = f"{held.full_name} differs, and the step result could not show whether that matters"
+        detail = f"{tensor.full_name} differs, and the step result could not show whether that matters"
         return Finding(part=part, result=Result.UNKNOWN, detail=detail, remedy=findings.RANDOM)
-    return Finding(part=part, result=Result.REMARK, detail=f"{held.full_name} differs, but the drill saw no effect")
+    return Finding(part=part, result=Result.REMARK, detail=f"{tensor.full_name} differs, but the drill saw no effect")
 
 
-def _buffers(was: Survey, now: Survey, has_effect: bool | None) -> Iterator[Finding]:
-    """A buffer counts if it changes in training or enters a step. A checkpoint that stays in memory does neither."""
-    values = {(one.name, value) for one in now for value in (one.value, *one.earlier)}
-    names, used = {one.name for one in now}, {one.name for one in now if one.is_used}
-    for one in was:
-        effects = {Role.STATISTICS: True, Role.BUFFER: one.is_used and has_effect, Role.CACHE: False}
-        if one.role in effects and ((one.has_changed and one.name in names) or (one.is_used and one.name in used)):
-            if not any((one.name, value) in values for value in (one.value, *one.earlier)):
-                yield _difference("buffers", one, not is_rounded(one, now) and effects[one.role], findings.BUFFERS)
-            elif one.role is not Role.CACHE:
-                yield Finding(part="buffers", result=Result.RESTORED)
+def _compare_buffers(was: Survey, now: Survey, has_effect: bool | None) -> Iterator[Finding]:
+    values_now = {(tensor.name, value) for tensor in now for value in _values_of(tensor)}
+    names_now = {tensor.name for tensor in now}
+    used_now = {tensor.name for tensor in now if tensor.is_used}
 
-
-def _frozen(was: Survey, was_next: Survey, now: Survey, has_effect: bool | None) -> Iterator[Finding]:
-    """A module that only one of these steps calls belongs to an evaluation."""
-    kept, loaded = {(one.name, one.value, one.is_used) for one in was_next}, defaultdict(list)
-    for one in (one for one in now if one.role is Role.COPY):
-        loaded[one.name, one.is_used].append(one)
-    for one in (one for one in was if one.role is Role.COPY and (one.name, one.value, one.is_used) in kept):
-        others = loaded[one.name, True] + loaded[one.name, False] * (not one.is_used)
-        if any(other.value == one.value for other in others):
-            if one.is_used:
-                yield Finding(part="frozen weights", result=Result.RESTORED)
-        elif others and (one.is_used or ("." in one.name and not one.has_changed)):
-            # A reference that was copied after the load needs no further evidence.
-            is_trained_now = any(other.is_snapshot and other.full_name == one.full_name for other in others)
-            effect = True if has_effect is None and is_trained_now else has_effect
-            is_suspect = one.is_used and (is_trained_now or not is_rounded(one, others))
-            yield _difference("frozen weights", one, is_suspect and effect, findings.FROZEN)
-
-
-def _averages(was: Survey, was_next: Survey, now: Survey, now_next: Survey) -> Iterator[Finding]:
-    """A value that the step replaces must be replaced again. If it only lies in memory, it was not loaded."""
-    replaced, replaced_again, present = _replaced(was, was_next), _replaced(now, now_next), _copies(now)
-    precision = max((one.epsilon for one in was if one.role is Role.TRAINED), default=0)
-    for one in was:
-        if one.role is not Role.COPY or one.is_snapshot:
+    for buffer in was:
+        if buffer.role not in (Role.STATISTICS, Role.BUFFER, Role.CACHE):
             continue
-        detail = f"weights that change without an optimizer, such as a moving average, differ: {one.full_name}"
-        may_be_merged = one.is_used if one.value in replaced else one.has_changed
-        if may_be_merged and one.value not in present and is_rounded(one, now):
-            yield _difference("model copies", one, False, findings.COPIES)
-        elif one.value in replaced:
-            # Rounding may keep some tensors from moving.
-            is_same = one.value in present and not replaced.isdisjoint(replaced_again)
-            yield check("model copies", is_same, detail, findings.COPIES)
-        elif one.has_changed and one.epsilon <= precision:  # with less precision, it is a cast for an evaluation
-            yield check("model copies", one.value in present, detail, findings.COPIES)
+
+        # A buffer counts if it changes in training or enters a step. A checkpoint that stays in memory does neither.
+        changes_in_training = buffer.has_changed and buffer.name in names_now
+        enters_step = buffer.is_used and buffer.name in used_now
+        if not changes_in_training and not enters_step:
+            continue
+
+        is_same = any((buffer.name, value) in values_now for value in _values_of(buffer))
+        if not is_same:
+            yield _difference("buffers", buffer, _effect_of_buffer(buffer, now, has_effect), findings.BUFFERS)
+        elif buffer.role is not Role.CACHE:  # no checkpoint has a cache, so it was not "restored"
+            yield Finding(part="buffers", result=Result.RESTORED)
 
 
-def _copies(survey: Survey) -> Counter[str]:
-    return Counter(one.value for one in survey if one.role is Role.COPY)
+def _values_of(buffer: Held) -> tuple[str, ...]:
+    """The forward pass may change a buffer, and differently after dropout. So its earlier values count too."""
+    return buffer.value, *buffer.earlier
 
 
-def _replaced(before: Survey, after: Survey) -> set[str]:
-    old, new = _copies(before), _copies(after)
+def _effect_of_buffer(buffer: Held, now: Survey, has_effect: bool | None) -> bool | None:
+    """Whether it matters that this buffer differs. None if that is not known."""
+    if is_rounded(buffer, now):
+        return False
+    if buffer.role is Role.STATISTICS:  # no step reads them, but the trained model does
+        return True
+    if buffer.role is Role.CACHE:  # its module keeps it out of state_dict()
+        return False
+    return has_effect if buffer.is_used else False
+
+
+def _compare_frozen_weights(was: Survey, was_next: Survey, now: Survey, has_effect: bool | None) -> Iterator[Finding]:
+    # A frozen weight is the same in the next step. A module that only one of the steps calls belongs to an evaluation.
+    in_next_step = {(tensor.name, tensor.value, tensor.is_used) for tensor in was_next}
+    frozen = [copy for copy in _copies(was) if (copy.name, copy.value, copy.is_used) in in_next_step]
+
+    loaded = defaultdict(list)
+    for copy in _copies(now):
+        loaded[copy.name, copy.is_used].append(copy)
+
+    for weight in frozen:
+        # A weight that was used must be used again. It is not enough that its value lies in memory.
+        counterparts = loaded[weight.name, True]
+        if not weight.is_used:
+            counterparts = counterparts + loaded[weight.name, False]
+        if not counterparts:
+            continue
+
+        if any(other.value == weight.value for other in counterparts):
+            if weight.is_used:
+                yield Finding(part="frozen weights", result=Result.RESTORED)
+            continue
+
+        # An unused copy that changes may be an average, which has its own comparison.
+        is_in_module = "." in weight.name
+        if weight.is_used or (is_in_module and not weight.has_changed):
+            effect = _effect_of_frozen_weight(weight, counterparts, has_effect)
+            yield _difference("frozen weights", weight, effect, findings.FROZEN)
+
+
+def _effect_of_frozen_weight(weight: Held, counterparts: Survey, has_effect: bool | None) -> bool | None:
+    """Whether it matters that this weight differs. None if that is not known."""
+    if not weight.is_used:
+        return False
+
+    # A reference model that was copied after the load needs no further evidence.
+    has_trained_value_now = any(other.is_snapshot and other.full_name == weight.full_name for other in counterparts)
+    if has_trained_value_now:
+        return True if has_effect is None else has_effect
+
+    return False if is_rounded(weight, counterparts) else has_effect
+
+
+def _compare_averages(was: Survey, was_next: Survey, now: Survey, now_next: Survey) -> Iterator[Finding]:
+    replaced = _replaced_values(was, was_next)
+    replaced_again = _replaced_values(now, now_next)
+    values_now = _count_values(now)
+    trained_epsilon = max((tensor.epsilon for tensor in was if tensor.role is Role.TRAINED), default=0)
+
+    for copy in _copies(was):
+        if copy.is_snapshot:  # a plain copy of the trained weights needs no checkpoint
+            continue
+        detail = f"weights that change without an optimizer, such as a moving average, differ: {copy.full_name}"
+        is_present = copy.value in values_now
+        is_replaced_by_step = copy.value in replaced
+
+        # A frozen weight also changes, by rounding, if an adapter is merged into it and taken out again.
+        may_be_merged = copy.is_used if is_replaced_by_step else copy.has_changed
+        if may_be_merged and not is_present and is_rounded(copy, now):
+            yield _difference("model copies", copy, False, findings.COPIES)
+        elif is_replaced_by_step:
+            # The repeated step must replace such values again. If they only lie in memory, they were not loaded.
+            # One is enough, because rounding may keep some tensors from moving.
+            is_updated_again = not replaced.isdisjoint(replaced_again)
+            yield check("model copies", is_present and is_updated_again, detail, findings.COPIES)
+        elif copy.has_changed and copy.epsilon <= trained_epsilon:
+            # An average that rarely changes. With less precision than the weights, it is a cast for an evaluation.
+            yield check("model copies", is_present, detail, findings.COPIES)
+
+
+def _copies(survey: Survey) -> list[Held]:
+    return [tensor for tensor in survey if tensor.role is Role.COPY]
+
+
+def _count_values(survey: Survey) -> Counter[str]:
+    return Counter(copy.value for copy in _copies(survey))
+
+
+def _replaced_values(before: Survey, after: Survey) -> set[str]:
+    """Return the values of copies that a step has replaced. If no new value has come, the copies were only freed."""
+    old = _count_values(before)
+    new = _count_values(after)
     return set(old - new) if new - old else set()

@@ -1,4 +1,8 @@
-"""The course of a drill: which starts it makes, and what it leaves untried."""
+"""The course of a drill: which starts it makes, and what it leaves untried.
+
+A *start* is one run of the job's command, and its *goal* says when it is killed. The *history* joins the steps of all
+starts so far. A *trial* is a harder case that follows the first resume. A *row* is a finding in the report.
+"""
 
 from __future__ import annotations
 
@@ -16,10 +20,13 @@ from rdzv_drill.judging.starts import Ending, Start
 from rdzv_drill.judging.verdict import judge, obstacle
 from rdzv_drill.probe.records import Role
 
-SECOND_RESUME, KILL_IN_SAVE, NEW_EPOCH = TRIALS = "second resume", "kill during a save", "epoch change"
+SECOND_RESUME = "second resume"
+KILL_IN_SAVE = "kill during a save"
+NEW_EPOCH = "epoch change"
+TRIALS = (SECOND_RESUME, KILL_IN_SAVE, NEW_EPOCH)
 
 NEAR = 200
-"""A later start makes at most twice the steps of the first, and this many more."""
+"""A later start makes at most twice the steps of the first, and this many more. It waits so long for an epoch."""
 
 Run = Callable[[Goal], Start]
 """Starts the job, and kills it at its goal."""
@@ -46,52 +53,75 @@ class Options:
 def run_trials(run: Run, options: Options) -> Verdict:
     """Start the job again and again. The first resume that does not pass ends the drill."""
     first = run(Goal(steps=options.kill_at) if options.kill_at else Goal(awaits_save=True))
-    return obstacle(first) or _Trials(run, options, first).verdict()
+    if verdict := obstacle(first):
+        return verdict
+    return _Trials(run, options, first).carry_out()
 
 
 class _Trials:
     """Each start is the test of the kill before it, and runs on to prepare the next kill."""
 
     def __init__(self, run: Run, options: Options, first: Start) -> None:
-        self._run, self._options = run, options
-        self._first = self._last = self._history = first
+        self._run = run
+        self._options = options
+        self._first = first
+        self._last = first
+        self._history = first
         self._most_steps = 2 * first.last_step + NEAR
         self._epoch_length = epoch_length(first.of_one_rank())
         self._verdicts: list[Verdict] = []
         self._resumed_after: list[int] = []
+        """The checkpoint of each resume that has passed."""
         self._rows: list[Finding] = []
 
-    def verdict(self) -> Verdict:
+    def carry_out(self) -> Verdict:
         trial = None
-        for goal, prepared in self._course():
+        for goal, next_trial in self._plan_restarts():
             if not self._restart(trial, goal):
                 break
-            trial = prepared
-        last, rows = self._verdicts[-1], worst_of_each_part(self._rows)
-        has_started_over = not self._resumed_after and not (last.cost and last.cost.resumed_after)
-        if has_started_over and _is_resumable(self._last) and not _is_resumable(self._first):
-            return _Trials(self._run, self._options, self._last).verdict()
-        if last.outcome is Outcome.RIGHT:
+            trial = next_trial
+
+        # The first save may have been only an export. If the job has a real checkpoint now, begin again from that.
+        if self._has_started_over() and _is_resumable(self._last) and not _is_resumable(self._first):
+            return _Trials(self._run, self._options, self._last).carry_out()
+        return self._sum_up()
+
+    def _has_started_over(self) -> bool:
+        cost = self._verdicts[-1].cost
+        has_loaded_checkpoint = cost is not None and cost.resumed_after != 0
+        return not self._resumed_after and not has_loaded_checkpoint
+
+    def _sum_up(self) -> Verdict:
+        """Return the verdict on the last start, with the rows of all starts and the cost of the first restart."""
+        verdict = self._verdicts[-1]
+        if verdict.outcome is Outcome.RIGHT:
             *earlier, latest = map(str, sorted(set(self._resumed_after)))
             which = f"resumes after steps {', '.join(earlier)} and" if earlier else "resume after step"
-            last = replace(last, reason=f"The {which} {latest} repeated correctly.", not_tried=self._untried())
-        rows.sort(key=lambda row: row.part in TRIALS)
-        return replace(last, findings=tuple(rows), cost=self._verdicts[0].cost)
+            verdict = replace(verdict, reason=f"The {which} {latest} repeated correctly.", not_tried=self._untried())
 
-    def _course(self) -> Iterator[tuple[Goal, str | None]]:
-        """Yield the goal of each restart, and the trial that its kill prepares. The job may end with the epoch."""
+        rows = worst_of_each_part(self._rows)
+        rows.sort(key=lambda row: row.part in TRIALS)  # the trials come last
+        return replace(verdict, findings=tuple(rows), cost=self._verdicts[0].cost)
+
+    def _plan_restarts(self) -> Iterator[tuple[Goal, str | None]]:
+        """Yield the goal of each restart, and the trial that its kill prepares. Each depends on the starts before."""
         goal = repeating(self._history) if self._options.is_quick else self._until_save()
         if self._first.saves and not _is_resumable(self._first):
-            patient = Goal(awaits_save=True, needs_optimizer=True, most_seconds=self._options.timeout)
-            goal = replace(goal, without_load=patient)
+            # The job may start over with good reason. It then gets the time to write a real checkpoint.
+            until_full_save = Goal(awaits_save=True, needs_optimizer=True, most_seconds=self._options.timeout)
+            goal = replace(goal, without_load=until_full_save)
         yield goal, SECOND_RESUME
         if self._options.is_quick:
             return
+
         yield replace(self._until_save(), interrupts_save=True), KILL_IN_SAVE
         if not self._last.interruption:
             return
+
+        # This trial comes last, because the job may end with the epoch.
         yield replace(self._until_save(), awaits_epoch=self._needs_epoch()), NEW_EPOCH
-        if self._epoch_of(self._history.checkpoints[-1]) > max(map(self._epoch_of, self._resumed_after)):
+        best_tried = max(map(self._epoch_of, self._resumed_after))
+        if self._epoch_of(self._history.checkpoints[-1]) > best_tried:
             yield repeating(self._history), None
 
     def _until_save(self) -> Goal:
@@ -100,20 +130,26 @@ class _Trials:
 
     def _restart(self, trial: str | None, goal: Goal) -> bool:
         """Make a start and judge it. Return whether it has passed, and has left something new to resume from."""
-        before, start = self._last, without_warm_up(self._history, self._run(goal))
+        before = self._last
+        start = without_warm_up(self._history, self._run(goal))
         verdict = judge(self._history, start, proven_steps=before.steps if before.interruption else 0)
-        is_blamed = verdict.outcome is Outcome.WRONG and not start.status
-        if before.interruption and is_blamed and is_beyond(self._history, start):
+
+        # The interrupted save may have been usable. A job that has loaded it repeats no step, and that is no fault.
+        is_wrong_without_crash = verdict.outcome is Outcome.WRONG and not start.status
+        if before.interruption and is_wrong_without_crash and is_beyond(self._history, start):
             return False
+
         if trial and verdict.outcome is not Outcome.RIGHT:
-            verdict = _failed(trial, verdict, before)
+            verdict = _name_trial(trial, verdict, before)
         self._last = start
         self._verdicts.append(verdict)
         self._rows += verdict.findings
         if verdict.outcome is not Outcome.RIGHT or not verdict.cost:
             return False
+
         self._note_pass(trial, verdict.cost.resumed_after)
-        if has_saved := bool(start.full_saves if goal.needs_optimizer else start.saves):
+        has_saved = bool(start.full_saves if goal.needs_optimizer else start.saves)
+        if has_saved:  # otherwise the next start repeats the same steps
             self._history = joined(self._history, start, verdict.cost.resumed_after)
         return start.ending is Ending.KILLED and (has_saved or start.interruption is not None)
 
@@ -136,15 +172,21 @@ class _Trials:
 
     def _needs_epoch(self) -> bool:
         """Whether no checkpoint follows the end of an epoch yet, and such an end is near."""
-        checkpoint, length = self._history.checkpoints[-1], self._epoch_length
-        return bool(length and -checkpoint % length <= NEAR and self._epoch_of(checkpoint) is _Epoch.SAME)
+        if not self._epoch_length:
+            return False
+        checkpoint = self._history.checkpoints[-1]
+        steps_to_end = -checkpoint % self._epoch_length
+        return steps_to_end <= NEAR and self._epoch_of(checkpoint) is _Epoch.SAME
 
     def _untried(self) -> tuple[Untried, ...]:
         parts = [row.part for row in self._rows]
         untried = [Untried(what=trial, how=self._how_to_try(trial)) for trial in TRIALS if trial not in parts]
-        if parts.count(results.PART) < len(self._resumed_after):
+        if parts.count(results.PART) < len(self._resumed_after):  # not each resume could compare it
             untried.append(Untried(what=results.PART, how=findings.HOW_TO_REPEAT))
-        survey = [held for one in self._first.updates if one.step == self._resumed_after[0] + 1 for held in one.survey]
+
+        # The probe lists the tensors of rank 0 in the step after a save, if it has seen that save.
+        first_repeated = [update for update in self._first.updates if update.step == self._resumed_after[0] + 1]
+        survey = [held for update in first_repeated for held in update.survey]
         if not survey:
             untried.append(findings.OTHER_TENSORS)
         if names := [held.full_name for held in survey if held.role is Role.UNREADABLE]:
@@ -176,7 +218,7 @@ def _is_resumable(start: Start) -> bool:
     return bool(start.full_saves and start.completed) and not obstacle(start)
 
 
-def _failed(trial: str, verdict: Verdict, before: Start) -> Verdict:
+def _name_trial(trial: str, verdict: Verdict, before: Start) -> Verdict:
     """Say which trial a start has not passed."""
     verdict = replace(verdict, reason=f"{verdict.reason} That was after the {trial}.")
     if verdict.outcome is Outcome.UNKNOWN:
@@ -185,6 +227,8 @@ def _failed(trial: str, verdict: Verdict, before: Start) -> Verdict:
     if not before.interruption:
         row = replace(fault, part=trial, detail="only the earlier resumes were correct", remedy=None)
         return replace(verdict, findings=(*verdict.findings, row))
+
+    # The earlier resumes were correct. So all that differs now comes from the interrupted save, and one row says so.
     name = basename(before.interruption.path)
     when = f"with {name} incomplete" if before.interruption.is_damaged else f"just before the new {name}"
     row = replace(fault, part=trial, detail=f"{when}: {fault.detail}", remedy=findings.ATOMIC)

@@ -1,4 +1,8 @@
-"""The verdict on two starts. What the drill has not seen is neither a pass nor a fault."""
+"""The verdict on two starts. What the drill has not seen is neither a pass nor a fault.
+
+A *start* is one run of the job's command. The *first* start stands for the whole history, and the *second* one resumes
+from it. A *replay* pairs the steps that one rank has repeated with their first run. A *row* is a finding in the report.
+"""
 
 from __future__ import annotations
 
@@ -11,10 +15,11 @@ from rdzv_drill.judging.data import compare_data
 from rdzv_drill.judging.epochs import compare_epochs
 from rdzv_drill.judging.findings import Cost, Finding, Outcome, Result, Verdict, worst_of_each_part
 from rdzv_drill.judging.pairing import Replay, find_replays
-from rdzv_drill.judging.results import EXACT, compare_decay, compare_movement, compare_result, is_repeatable
+from rdzv_drill.judging.results import compare_decay, compare_movement, compare_result, is_repeatable
 from rdzv_drill.judging.starts import Ending, Start
 from rdzv_drill.judging.state import compare_random, compare_state
 from rdzv_drill.judging.tensors import compare_tensors
+from rdzv_drill.probe import guesses
 
 _UNSEEN = (
     "The drill reaches Python through PYTHONPATH. So the command may only append to that variable, "
@@ -26,7 +31,9 @@ def obstacle(first: Start) -> Verdict | None:
     """Return a verdict if the first start gives nothing to compare with."""
     if first.ending is not Ending.KILLED or _has_restarted(first):
         return _unknown(_why_over(first), first)
-    return None if first.saves or first.has_written else _unknown(_no_checkpoint(first))
+    if first.saves or first.has_written:  # what it wrote may be a checkpoint that the drill has not recognized
+        return None
+    return _unknown(_no_checkpoint(first))
 
 
 def judge(first: Start, second: Start, proven_steps: int = 0) -> Verdict:
@@ -39,64 +46,92 @@ def judge(first: Start, second: Start, proven_steps: int = 0) -> Verdict:
     is_whole = second.ending in (Ending.KILLED, Ending.EXITED) and not _has_restarted(second)
     if not is_whole or old.keys() != new.keys():
         return _judge_end(first, second, ())
-    if (replays := find_replays(old, new)) is None:
+
+    replays = find_replays(old, new)
+    if replays is None:
         return _judge_fresh_start(first, second)
+
     rows = _compare(replays)
     cost = _cost(first, second, _first_repeated(replays))
     if any(save > cost.resumed_after for save in first.completed):
         detail = f"it loads that of step {cost.resumed_after}, although it has saved after step {first.completed[-1]}"
         rows.append(Finding(part="checkpoint", result=Result.REMARK, detail=detail, ranks=tuple(old)))
+
+    # A difference is a fault, however the start has ended.
     if wrong := [row.part for row in rows if row.result is Result.NOT_RESTORED]:
         reason = f"Not restored: {', '.join(wrong)}."
         return Verdict(outcome=Outcome.WRONG, reason=reason, findings=tuple(rows), cost=cost)
-    if second.ending is Ending.EXITED and second.status and second.steps > max(cost.steps, proven_steps):
-        reason = f"{_why_over(second)} No earlier start came that far, so the resume may not be the cause."
-        return replace(_unknown(reason, second), findings=tuple(rows), cost=cost)
-    if second.ending is Ending.EXITED and (second.status or second.steps < cost.steps):
-        return _judge_end(first, second, rows)
+
+    # A job may finish by itself, but only with success, and after all the steps that it has made before.
+    if second.ending is Ending.EXITED:
+        has_come_further = second.steps > max(cost.steps, proven_steps)
+        if second.status and has_come_further:
+            reason = f"{_why_over(second)} No earlier start came that far, so the resume may not be the cause."
+            return replace(_unknown(reason, second), findings=tuple(rows), cost=cost)
+        if second.status or second.steps < cost.steps:
+            return _judge_end(first, second, rows)
+
     if unknown := [f"{row.part.capitalize()}: {row.detail}." for row in rows if row.result is Result.UNKNOWN]:
         return Verdict(outcome=Outcome.UNKNOWN, reason=" ".join(unknown), findings=tuple(rows), cost=cost)
     return Verdict(outcome=Outcome.RIGHT, findings=tuple(rows), cost=cost)
 
 
 def _compare(replays: Mapping[int, Replay]) -> list[Finding]:
-    """Results are compared only if nothing else is lost, because each such loss changes them too."""
+    """Compare the state, and then the result of a step. That result shows whether a tensor that differs matters."""
+    # Results are compared only if nothing else is lost, because each such loss changes them too.
+    if _has_fault(_compare_all_state(replays, has_effect=False)):
+        return _compare_all_state(replays, has_effect=None)
 
-    def rows_of(*comparisons: Callable[[Replay], Iterable[Finding]]) -> list[Finding]:
-        return _merge({rank: [row for compare in comparisons for row in compare(one)] for rank, one in replays.items()})
+    # These two comparisons need no equal inputs and random numbers. That of the results does.
+    movements = _compare_each_rank(replays, compare_movement, compare_decay)
+    if _has_fault(movements) or not all(map(is_repeatable, replays.values())):
+        return _compare_all_state(replays, has_effect=None) + movements
 
-    def has_fault(rows: Iterable[Finding]) -> bool:
-        return any(row.result is Result.NOT_RESTORED for row in rows)
-
-    def all_state(has_effect: bool | None) -> list[Finding]:
-        tensors = partial(compare_tensors, has_effect=has_effect)
-        return rows_of(compare_state, tensors, compare_data, compare_epochs, compare_random)
-
-    if has_fault(all_state(has_effect=False)):
-        return all_state(has_effect=None)
-    if has_fault(moves := rows_of(compare_movement, compare_decay)) or not all(map(is_repeatable, replays.values())):
-        return all_state(has_effect=None) + moves
     # A tensor that differs may have only a small effect, as a reference model has.
-    strict = rows_of(partial(compare_result, exact=EXACT / 100))
-    return all_state(has_effect=has_fault(strict) if strict else None) + rows_of(compare_result)
+    strict_results = _compare_each_rank(replays, partial(compare_result, tolerance=guesses.EFFECT_TOLERANCE))
+    has_effect = _has_fault(strict_results) if strict_results else None
+    return _compare_all_state(replays, has_effect=has_effect) + _compare_each_rank(replays, compare_result)
+
+
+def _compare_all_state(replays: Mapping[int, Replay], *, has_effect: bool | None) -> list[Finding]:
+    """``has_effect`` says whether the repeated step has a different result. It is None if that is not known."""
+    tensors = partial(compare_tensors, has_effect=has_effect)
+    return _compare_each_rank(replays, compare_state, tensors, compare_data, compare_epochs, compare_random)
+
+
+def _compare_each_rank(
+    replays: Mapping[int, Replay], *comparisons: Callable[[Replay], Iterable[Finding]]
+) -> list[Finding]:
+    by_rank = {}
+    for rank, replay in replays.items():
+        by_rank[rank] = [row for compare in comparisons for row in compare(replay)]
+    return _merge(by_rank)
+
+
+def _has_fault(rows: Iterable[Finding]) -> bool:
+    return any(row.result is Result.NOT_RESTORED for row in rows)
 
 
 def _judge_fresh_start(first: Start, second: Start) -> Verdict:
-    """The second start has nothing that the first one has trained."""
-    old, new = first.by_rank(), second.by_rank()
+    """The second start has nothing that the first one has trained. That is a fault if it had a checkpoint to load."""
     if not first.completed:
         return _unknown(_no_checkpoint(first))
+
+    old, new = first.by_rank(), second.by_rank()
     is_initial = all(new[rank][0].state.weights == old[rank][0].state.weights for rank in old)
     if is_initial and not _has_trained(first):
         return _unknown(
             f"No weight has changed before the checkpoint of step {first.saves[-1]}. "
             "So a resume looks like a new start. Check that the model learns, or choose a later step."
         )
+
+    # The drill has timed its kill by a save that may be only an export.
     if not first.is_step_chosen and not first.full_saves:
         return _unknown(
             f"The job did not resume from its save after step {first.saves[-1]}, which has no optimizer state. "
             "No full checkpoint followed in time. Save the optimizer too, save sooner, or raise --timeout."
         )
+
     if is_initial:
         detail = f"it begins at step 0 again, although it has saved after step {first.saves[-1]}"
     else:
@@ -108,18 +143,23 @@ def _judge_fresh_start(first: Start, second: Start) -> Verdict:
 
 def _has_trained(first: Start) -> bool:
     """Whether the last checkpoint has other weights than the first step."""
-    early = {(one.rank, one.optimizer, one.state.weights) for one in first.updates if one.step <= first.saves[-1] + 1}
-    return len(early) > len({(rank, optimizer) for rank, optimizer, _ in early})
+    first_weights: dict[tuple[int, int], str] = {}
+    for update in first.updates:
+        if update.step <= first.saves[-1] + 1:  # an update shows the weights before its step
+            initial = first_weights.setdefault((update.rank, update.optimizer), update.state.weights)
+            if update.state.weights != initial:
+                return True
+    return False
 
 
 def _judge_end(first: Start, second: Start, rows: Sequence[Finding]) -> Verdict:
     """The second start has not made its steps. That is the script's fault if it has ended by itself."""
     reason = _why_over(second)
-    is_own_end = second.ending is Ending.EXITED and second.status is not None and 0 <= second.status < 126
-    if not is_own_end or second.is_disturbed or not second.is_probed:
+    if not _has_ended_by_itself(second):
         return _unknown(reason, second)
-    if not first.completed and not rows:
+    if not first.completed and not rows:  # it may have had no whole checkpoint to load
         return _unknown(f"{reason} {_no_checkpoint(first)}", second)
+
     how = f"fails with status {second.status}" if second.status else "ends"
     when = f"after {second.steps} of the repeated steps" if second.steps else "before its first step"
     detail = f"the {second.name} start {how} {when}"
@@ -127,6 +167,14 @@ def _judge_end(first: Start, second: Start, rows: Sequence[Finding]) -> Verdict:
     row = Finding(part="restart", result=Result.NOT_RESTORED, detail=detail, remedy=remedy)
     reason = f"{detail.capitalize()}."
     return Verdict(outcome=Outcome.WRONG, reason=reason, findings=(*rows, row), output=second.output)
+
+
+def _has_ended_by_itself(start: Start) -> bool:
+    """Whether the script has ended, and no signal, shell or taken port is to blame."""
+    if start.ending is not Ending.EXITED or start.status is None:
+        return False
+    is_status_of_script = 0 <= start.status < guesses.LOWEST_FOREIGN_STATUS
+    return is_status_of_script and start.is_probed and not start.is_disturbed
 
 
 def _unknown(reason: str, start: Start | None = None) -> Verdict:
@@ -147,8 +195,6 @@ def _has_restarted(start: Start) -> bool:
 
 def _why_over(start: Start) -> str:
     """Say why a start has not made its steps."""
-    subject = f"The {start.name} start"
-    no_optimizer = "The drill saw no step of an optimizer of torch.optim."
     if start.ending is Ending.NOT_STARTED:
         return f"The command did not start: {start.error}."
     if start.ending is Ending.GUARDED:
@@ -162,14 +208,21 @@ def _why_over(start: Start) -> str:
         return f"Several processes of the {start.name} start have trained as the same rank. A worker may have crashed."
     if start.ending is Ending.UNSEEN:
         return f"A process of the job uses torch, but the drill cannot see into it. {_UNSEEN}"
-    if start.ending is Ending.KILLED:
-        return f"{subject} has other ranks than the first."
+    if start.ending is Ending.KILLED:  # it has made its steps, so only its ranks can be the trouble
+        return f"The {start.name} start has other ranks than the first."
     if start.ending is Ending.RANKS_MISSING:
         done = len({update.rank for update in start.updates if update.step >= start.last_step})
         return (
             f"Only {done} of {start.updates[-1].world} ranks have reached step {start.last_step}. "
             "The whole job must run on this host, and each rank needs an optimizer."
         )
+    return _why_steps_ended(start)
+
+
+def _why_steps_ended(start: Start) -> str:
+    """Explain a start that has exited or timed out."""
+    subject = f"The {start.name} start"
+    no_optimizer = "The drill saw no step of an optimizer of torch.optim."
     when = f"after step {start.steps}" if start.steps else "before its first step"
     if start.status:
         how = f"was killed by signal {-start.status}" if start.status < 0 else f"failed with status {start.status}"
@@ -178,7 +231,11 @@ def _why_over(start: Start) -> str:
         return f"{subject} captured a CUDA graph, and showed no further step {when}. {findings.GRAPHS.how}"
     if start.ending is Ending.TIMED_OUT:
         reason = f"{subject} stood still {when}, for longer than --timeout."
-        return reason if start.steps else f"{reason} {no_optimizer if start.is_probed else _UNSEEN}"
+        if start.steps:
+            return reason
+        return f"{reason} {no_optimizer if start.is_probed else _UNSEEN}"
+
+    # It has exited with success, but too early.
     if start.steps and not start.is_step_chosen:
         why = "too soon after its first checkpoint" if start.saves else "and the drill saw no checkpoint"
         return f"{subject} ended {when}, {why}. Let the script save sooner, or train for longer."
@@ -212,10 +269,13 @@ def _merge(by_rank: Mapping[int, Sequence[Finding]]) -> list[Finding]:
     """Keep the first of the worst findings of each part, and name its ranks unless all have it."""
     rows = []
     for worst in worst_of_each_part(finding for found in by_rank.values() for finding in found):
-        own = [(rank, finding) for rank, found in by_rank.items() for finding in found if finding.part == worst.part]
-        ranks = tuple(dict.fromkeys(rank for rank, finding in own if finding.result is worst.result))
+        results = {rank: [row.result for row in found if row.part == worst.part] for rank, found in by_rank.items()}
+        compared_ranks = [rank for rank in results if results[rank]]
+        worst_ranks = tuple(rank for rank in results if worst.result in results[rank])
+
         detail = worst.detail
-        if detail and len(ranks) < len({rank for rank, _ in own}):
-            detail = f"on rank{'s' * (len(ranks) > 1)} {', '.join(map(str, ranks))}, {detail}"
-        rows.append(replace(worst, detail=detail, ranks=ranks))
+        if detail and len(worst_ranks) < len(compared_ranks):
+            noun = "ranks" if len(worst_ranks) > 1 else "rank"
+            detail = f"on {noun} {', '.join(map(str, worst_ranks))}, {detail}"
+        rows.append(replace(worst, detail=detail, ranks=worst_ranks))
     return rows

@@ -2,6 +2,14 @@
 
 It needs only torch and the standard library, and its imports are relative: the job may have an environment of its own.
 It never imports torch first, draws no random number, and changes no tensor.
+
+- ``site/sitecustomize.py`` loads the probe, ``imports`` waits for torch, and ``hooks`` connects the rest to torch.
+- ``journal`` is the file that the drill reads, and ``records`` says what it holds.
+- ``updates`` writes a record for each step. It has the data from ``batches``, ``loaders`` and ``randomness``, the state
+  from ``states`` and ``schedules``, and other tensors from ``surveys``. ``fingerprints`` and ``heap`` serve those.
+- ``saves`` notices and interrupts saves, and ``targets`` chooses the file for that.
+- ``guard`` protects older checkpoints, and ``files`` recognizes them.
+- ``guesses`` has all that the drill guesses about a script, also for the code outside the job.
 """
 
 from __future__ import annotations
@@ -24,7 +32,7 @@ def install() -> None:
     if os.environ.get(IS_RESTART):
         _pose_as_a_restart()
 
-    def watch() -> None:
+    def watch_torch() -> None:
         with journal.catching():
             from .hooks import hook_into_torch
 
@@ -32,7 +40,7 @@ def install() -> None:
 
     journal.greet()
     os.register_at_fork(after_in_child=journal.greet)
-    after_import("torch", watch)
+    after_import("torch", watch_torch)
 
 
 def _pose_as_a_restart() -> None:

@@ -1,4 +1,7 @@
-"""Collects the data of the next update: what enters the model, and what the loaders deliver."""
+"""Collects the data of the next update: what enters the model, and what the loaders deliver.
+
+An *update* is one call of an optimizer's ``step()``. A *generator* is a global source of random numbers.
+"""
 
 from __future__ import annotations
 
@@ -32,14 +35,17 @@ class Call:
 
 
 class Batches:
-    """Of one process."""
+    """Collects the calls and the deliveries of this process from one update to the next."""
 
     def __init__(self) -> None:
         self._calls: deque[Call] = deque(maxlen=MOST_CALLS)
         self._deliveries: dict[str, Delivery] = {}
         self._taken = 0
+        """The number of updates so far."""
         self._random: dict[str, str] = {}
+        """The state of each generator at the end of the last call or update."""
         self._drawn: set[str] = set()
+        """The generators that were used outside the model."""
         self._computed: weakref.WeakValueDictionary[int, Any] = weakref.WeakValueDictionary()
         """The memory of outputs. It is known again after ``detach()``."""
 
@@ -53,13 +59,15 @@ class Batches:
             Input(fingerprint=of_value(leaf, DATA_RUNS), is_computed=self._is_computed(leaf))
             for leaf in data_in(arguments)
         )
-        self._calls.append(call := Call(inputs=inputs, random=random))
+        call = Call(inputs=inputs, random=random)
+        self._calls.append(call)
         return call
 
     def leave(self, call: Call | None, output: object) -> None:
         """Note the result of a call."""
         for tensor in leaves(output):
-            if (memory := _memory_of(tensor)) is not None:
+            memory = _memory_of(tensor)
+            if memory is not None:
                 self._computed[id(memory)] = memory
             if call and getattr(tensor, "grad_fn", None) is not None:
                 tensor.register_hook(call.note_backward)
@@ -71,21 +79,30 @@ class Batches:
         self._deliveries[epoch.name] = epoch.deliver(batch, self._taken)
 
     def take(self) -> Batch:
-        """Return the data since the last update. A call without a backward pass was an evaluation."""
+        """Return the data since the last update."""
+        # A call without a backward pass was an evaluation, unless no call has one.
         calls = [call for call in self._calls if call.has_backward] or list(self._calls)
         distinct = dict.fromkeys(call.inputs for call in calls)  # a line search repeats a batch, any number of times
+
         self._random = random_states()
-        before = calls[0].random if calls else self._random
+        if calls:
+            before = calls[0].random
+            spent = [name for name, state in self._random.items() if before.get(name) != state]
+        else:  # the forward pass was not seen, so it may have used any generator
+            before = self._random
+            spent = list(self._random)
+
         batch = Batch(
-            inputs=tuple(one for inputs in distinct for one in inputs),
+            inputs=tuple(tensor for inputs in distinct for tensor in inputs),
             deliveries=self._deliveries,
             random=before,
             drawn=tuple(sorted(self._drawn)),
-            spent=tuple(name for name, state in self._random.items() if not calls or before.get(name) != state),
+            spent=tuple(spent),
         )
         self._taken += 1
         self._calls.clear()
-        self._deliveries, self._drawn = {}, set()
+        self._deliveries = {}
+        self._drawn = set()
         return batch
 
     def _is_computed(self, leaf: Any) -> bool:

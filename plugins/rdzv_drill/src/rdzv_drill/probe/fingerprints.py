@@ -1,4 +1,7 @@
-"""Fingerprints of tensors. They read a sample of a large tensor, and do no arithmetic."""
+"""Fingerprints of tensors. They read a sample of a large tensor, and do no arithmetic.
+
+A *fingerprint* is a short text that is equal for equal values. *Leaves* are the values inside nested containers.
+"""
 
 from __future__ import annotations
 
@@ -14,12 +17,16 @@ import torch
 RUN = 64
 """A sample consists of runs of so many neighbours, spread over the tensor. Single numbers would each miss the cache."""
 
-WEIGHT_RUNS, DATA_RUNS = 32, 1024
+WEIGHT_RUNS = 32
+DATA_RUNS = 1024
 """Data gets the larger sample, because much of it may be padding."""
 
 NUMBERS = 32
+"""How many numbers :func:`numbers_of` returns at most."""
 
 _DEEPEST = 6
+"""Containers are searched to this depth. They may refer to themselves."""
+
 _PLAIN = (str, bytes, int, float)
 
 
@@ -31,12 +38,18 @@ def of_text(value: object) -> str:
 def of_value(value: Any, runs: int = WEIGHT_RUNS) -> str:
     """Return the fingerprint of one of the :func:`leaves`. A single number has the same one in any type."""
     if isinstance(value, torch.Tensor):
-        sample = value if type(value) is torch.Tensor and not value.ndim else sample_of(value, runs)
+        is_scalar = type(value) is torch.Tensor and not value.ndim
+        sample = value if is_scalar else sample_of(value, runs)
         if sample.numel() != 1:
             return _digest(ctypes.string_at(sample.data_ptr(), sample.numel() * sample.element_size()))
         value = sample.item()
+
     if _is_array(value):
-        return of_text(value.tolist()) if value.dtype.hasobject else _digest(value.tobytes())
+        if value.dtype.hasobject:  # its bytes are addresses, which differ in each process
+            return of_text(value.tolist())
+        return _digest(value.tobytes())
+
+    # A counter may be an int before a save, and a float or a tensor after the load.
     return of_text(float(value) if hasattr(value, "__float__") else value)
 
 
@@ -47,28 +60,33 @@ def sample_of(tensor: Any, runs: int = WEIGHT_RUNS) -> Any:
         tensor = _values_of(tensor)
     if tensor.is_meta or not tensor.untyped_storage().nbytes():  # FSDP frees the memory of tensors that live on
         return torch.empty(0, device="cpu")
+
     tensor = tensor.contiguous()
-    if (size := tensor.numel()) > runs * RUN:
-        tensor = tensor.as_strided((runs, RUN), ((size - RUN) // (runs - 1), 1)).contiguous()
+    size = tensor.numel()
+    if size > runs * RUN:
+        distance = (size - RUN) // (runs - 1)  # the first run is at the start, and the last one near the end
+        tensor = tensor.as_strided((runs, RUN), (distance, 1)).contiguous()
     return tensor if tensor.is_cpu else tensor.cpu()
 
 
 def numbers_of(tensor: Any) -> Any:
     """Return a few numbers from all over a tensor, for comparisons with a tolerance."""
     sample = sample_of(tensor).flatten()
-    return sample[:: max(1, len(sample) // NUMBERS)][:NUMBERS].double()
+    stride = max(1, len(sample) // NUMBERS)
+    return sample[::stride][:NUMBERS].double()
 
 
 def _values_of(tensor: Any) -> Any:
     """Return the dense tensor inside a sharded, nested, sparse or quantized one."""
-    if hasattr(tensor, "to_local"):
+    if hasattr(tensor, "to_local"):  # a DTensor
         tensor = tensor.to_local()
     if tensor.is_nested:
         return tensor.values()
     if tensor.layout != torch.strided:
         return tensor.to_sparse_coo().coalesce().values()
-    if hasattr(tensor, "__tensor_flatten__"):
-        return _values_of(getattr(tensor, tensor.__tensor_flatten__()[0][0]))
+    if hasattr(tensor, "__tensor_flatten__"):  # a subclass that wraps other tensors, as for quantization
+        inner_names = tensor.__tensor_flatten__()[0]
+        return _values_of(getattr(tensor, inner_names[0]))
     return tensor
 
 
@@ -77,10 +95,11 @@ def leaves(value: Any, depth: int = 0) -> Iterator[Any]:
     if isinstance(value, (torch.Tensor, torch.nn.Module, int, float)) or type(value).__module__ == "numpy":
         yield value
         return
+
     if isinstance(value, Mapping):
         members = [value[key] for key in sorted(value, key=str)]
     elif isinstance(value, (list, tuple)):
-        if value and all(isinstance(member, _PLAIN) for member in value):
+        if value and all(isinstance(member, _PLAIN) for member in value):  # such as texts or token ids
             yield list(value)
             return
         members = list(value)
@@ -90,6 +109,7 @@ def leaves(value: Any, depth: int = 0) -> Iterator[Any]:
         members = [getattr(value, "__dict__", None)]
     else:
         return
+
     if depth < _DEEPEST:
         for member in members:
             yield from leaves(member, depth + 1)

@@ -14,27 +14,46 @@ class Guard:
     """Protects the checkpoints that were last changed before a time, in nanoseconds. It needs no torch."""
 
     def __init__(self, journal: Journal, before: int) -> None:
-        self._journal, self._before, self._project = journal, before, os.getcwd()
+        self._journal = journal
+        self._before = before
+        self._project = os.getcwd()
 
     def check(self, path: str, *, is_save: bool = False) -> None:
         """Return only if the file may be destroyed. What a save replaces is a checkpoint, whatever its name."""
-        with suppress(OSError, ValueError):
-            is_old = min(os.stat(path).st_mtime_ns, os.lstat(path).st_mtime_ns) < self._before
-            if is_old and ((is_save and os.path.getsize(path)) or is_checkpoint(path, self._before, self._project)):
+        with suppress(OSError, ValueError):  # no such file, so nothing is lost
+            changed_at = min(os.stat(path).st_mtime_ns, os.lstat(path).st_mtime_ns)  # of a link, or of its target
+            if changed_at >= self._before:
+                return
+            is_replaced_by_save = is_save and os.path.getsize(path) > 0
+            if is_replaced_by_save or is_checkpoint(path, self._before, self._project):
                 self._journal.write("guarded", path)
                 self._journal.await_kill()
 
     def audit(self, event: str, arguments: tuple[Any, ...]) -> None:
         """The hook for Python's audit events, which come before the action."""
-        if event == "os.truncate" or (event == "open" and arguments[2] & (os.O_WRONLY | os.O_RDWR)):
-            path = path_of(arguments[0])
-            if event != "open" or not arguments[2] & os.O_APPEND or is_named_for_tensors(path):
-                self.check(path)
+        if event == "open":
+            self._check_open(arguments[0], flags=arguments[2])
+        elif event == "os.truncate":
+            self.check(path_of(arguments[0]))
         elif event == "os.remove":
             self.check(path_of(*arguments))
         elif event == "os.rename":
-            self.check(path_of(*arguments[1::2]))
-        elif event == "shutil.rmtree":  # check all files before the first one goes
-            for folder, folders, names in os.walk(path_of(*arguments)):
-                for name in names + [one for one in folders if os.path.islink(os.path.join(folder, one))]:
-                    self.check(os.path.join(folder, name))
+            _, target, _, target_folder = arguments
+            self.check(path_of(target, target_folder))
+        elif event == "shutil.rmtree":
+            self._check_tree(path_of(*arguments))
+
+    def _check_open(self, file: object, flags: int) -> None:
+        if not flags & (os.O_WRONLY | os.O_RDWR):
+            return
+        path = path_of(file)
+        # To append to a text destroys nothing, even in a checkpoint's folder.
+        if not flags & os.O_APPEND or is_named_for_tensors(path):
+            self.check(path)
+
+    def _check_tree(self, top: str) -> None:
+        """Check all files and links before the first one goes."""
+        for folder, subfolders, files in os.walk(top):
+            links = [name for name in subfolders if os.path.islink(os.path.join(folder, name))]
+            for name in files + links:
+                self.check(os.path.join(folder, name))

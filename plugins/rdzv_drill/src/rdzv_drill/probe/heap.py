@@ -10,5 +10,6 @@ from typing import Any
 def instances(is_wanted: Callable[[type], bool]) -> list[Any]:
     """Return all objects of the wanted classes. It calls no code of any object, as ``isinstance()`` could."""
     everything = gc.get_objects()
-    wanted = set(filter(is_wanted, set(map(type, everything))))
-    return [one for one in everything if type(one) in wanted]
+    kinds = set(map(type, everything))
+    wanted_kinds = set(filter(is_wanted, kinds))
+    return [found for found in everything if type(found) in wanted_kinds]

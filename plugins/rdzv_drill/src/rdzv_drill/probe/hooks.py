@@ -32,11 +32,18 @@ def hook_into_torch(journal: Journal, guard: Guard) -> None:
     """Watch this process from now on."""
     batches = Batches()
     updates = Updates(journal, batches)
-    to_interrupt, times = json.loads(os.environ[INTERRUPT])
-    _watch_models(batches, updates.surveys)
+    earliest_save, previous_training = json.loads(os.environ[INTERRUPT])
+    to_interrupt = Save(**earliest_save) if earliest_save else None
+    saves = Saves(journal, guard, updates, to_interrupt, Targets(*previous_training))
+
+    observe = _make_observer(batches, updates.surveys)
+    _watch_modules(observe)
+    _watch_compiled_functions(observe)
     _watch_loaders(batches)
     _watch_optimizers(updates)
-    _watch_saves(Saves(journal, guard, updates, to_interrupt and Save(**to_interrupt), Targets(*times)))
+    _watch_saves(saves)
+    _watch_safetensors(saves)
+    sys.addaudithook(saves.audit)
     _watch_graphs(journal)
 
 
@@ -60,41 +67,51 @@ def _precede(owner: Any, name: str, act: Callable[[], None]) -> None:
 
     @_wrap(owner, name)
     def _call(old: Function, /, *arguments: Any, **keywords: Any) -> Any:
-        if not torch.compiler.is_compiling():
+        if not torch.compiler.is_compiling():  # torch.compile would trace the probe
             act()
         return old(*arguments, **keywords)
 
 
-def _watch_models(batches: Batches, surveys: Surveys) -> None:
-    """The global hooks of modules get no keywords before the call, and ``torch.compile`` would trace them."""
+def _make_observer(batches: Batches, surveys: Surveys) -> Function:
+    """Return a function that makes a call of a model, and notes its inputs and outputs."""
     thread = threading.local()
 
     @torch._disable_dynamo  # type: ignore[untyped-decorator]
-    def enter(module: Any, arguments: object) -> Any:
+    def enter(module: Any, arguments: object) -> tuple[bool, Any]:
+        """Return whether the call gets a batch, and what ``leave()`` needs. A compiled function has no ``module``."""
         with suppress(Exception):  # such as the tensors of vmap, which have no values
             surveys.note_use(module)
-            if not getattr(thread, "is_inside", False) and _is_plain_call():
-                surveys.note_call()
-                if module is None or next(module.parameters(), None) is not None:
-                    return [batches.enter(arguments)]
-        return None
+            if getattr(thread, "is_inside", False) or not _is_plain_call():  # only the outermost call gets the batch
+                return False, None
+            surveys.note_call()
+            # A module without parameters, such as a loss or a transform, is no model.
+            if module is None or next(module.parameters(), None) is not None:
+                return True, batches.enter(arguments)
+        return False, None
 
     @torch._disable_dynamo  # type: ignore[untyped-decorator]
     def leave(call: Any, output: object) -> None:
-        with suppress(Exception):
+        with suppress(Exception):  # an error of the probe must not reach the script
             batches.leave(call, output)
 
     def observe(function: Function, module: Any, arguments: tuple[Any, ...], keywords: dict[str, Any]) -> Any:
-        if not (entered := enter(module, (*arguments, keywords))):
+        gets_batch, call = enter(module, (*arguments, keywords))
+        if not gets_batch:
             return function(*arguments, **keywords)
+
         thread.is_inside = True
         try:
             output = function(*arguments, **keywords)
         finally:
             thread.is_inside = False
-        leave(entered[0], output)
+        leave(call, output)
         return output
 
+    return observe
+
+
+def _watch_modules(observe: Function) -> None:
+    """The global hooks of modules get no keywords before the call, and ``torch.compile`` would trace them."""
     call_module = torch.nn.Module.__call__
 
     @functools.wraps(call_module)
@@ -105,10 +122,15 @@ def _watch_models(batches: Batches, surveys: Surveys) -> None:
 
     torch.nn.Module.__call__ = call
 
+
+def _watch_compiled_functions(observe: Function) -> None:
+    """A compiled function hides the modules that it calls, so its own arguments are the batch."""
+
     @_wrap(torch, "compile")
     def _compile(old: Function, /, *arguments: Any, **keywords: Any) -> Any:
-        """A compiled function hides the modules that it calls, so its own arguments are the batch."""
-        compiled, model = old(*arguments, **keywords), arguments[0] if arguments else keywords.get("model")
+        compiled = old(*arguments, **keywords)
+        model = arguments[0] if arguments else keywords.get("model")
+        # Without a model, torch returns a decorator. A compiled module is still a module, and is watched as one.
         if model is None or isinstance(model, torch.nn.Module):
             return compiled
 
@@ -123,11 +145,13 @@ def _watch_models(batches: Batches, surveys: Surveys) -> None:
 
 def _is_plain_call() -> bool:
     """Not so in a backward pass that computes activations anew, or while torch records the call for later."""
-    return torch._C._current_graph_task_id() == -1 and not torch.jit.is_tracing() and not is_capturing()
+    is_in_backward = torch._C._current_graph_task_id() != -1
+    return not is_in_backward and not torch.jit.is_tracing() and not is_capturing()
 
 
 def _watch_loaders(batches: Batches) -> None:
-    iterator, key = torch.utils.data.dataloader._BaseDataLoaderIter, "_rdzv_drill_epoch"
+    iterator = torch.utils.data.dataloader._BaseDataLoaderIter
+    key = "_rdzv_drill_epoch"  # our attribute of each iterator
 
     def epoch_of(loader: Any) -> Epoch:
         epoch: Epoch = vars(loader).get(key) or vars(loader).setdefault(key, Epoch(loader))
@@ -135,12 +159,14 @@ def _watch_loaders(batches: Batches) -> None:
 
     @_wrap(iterator, "_reset")
     def _reset(old: Function, loader: Any, /, *arguments: Any, **keywords: Any) -> Any:
-        vars(loader).pop(key, None)
+        vars(loader).pop(key, None)  # with persistent workers, one iterator serves all epochs
         return old(loader, *arguments, **keywords)
 
     @_wrap(iterator, "_next_index")
     def _next_index(old: Function, loader: Any) -> Any:
-        epoch_of(loader).asked.append(indices := old(loader))
+        epoch = epoch_of(loader)
+        indices = old(loader)
+        epoch.asked.append(indices)
         return indices
 
     @_wrap(iterator, "__next__")
@@ -160,10 +186,12 @@ def _watch_optimizers(updates: Updates) -> None:
     def _step(old: Function, scaler: Any, /, optimizer: Any, *arguments: Any, **keywords: Any) -> Any:
         if not scaler.is_enabled() or is_capturing():
             return old(scaler, optimizer, *arguments, **keywords)
-        updates.scaler, count = scaler, updates.count
+
+        updates.scaler = scaler
+        count = updates.count
         try:
             result = old(scaler, optimizer, *arguments, **keywords)
-            if updates.count == count:
+            if updates.count == count:  # after an overflow, the scaler does not call the optimizer
                 updates.skip(optimizer)
             return result
         finally:
@@ -185,6 +213,10 @@ def _watch_saves(saves: Saves) -> None:
         old(thread)
         saves.note_thread(thread)
 
+
+def _watch_safetensors(saves: Saves) -> None:
+    """It opens its files in native code, which raises no audit event."""
+
     def save_file(old: Function, /, tensors: Any, filename: Any, *arguments: Any, **keywords: Any) -> Any:
         saves.safetensors_save(filename)
         return old(tensors, filename, *arguments, **keywords)
@@ -193,12 +225,12 @@ def _watch_saves(saves: Saves) -> None:
         saves.note_read(filename)
         return old(filename, *arguments, **keywords)
 
-    def watch_safetensors() -> None:
-        for function in (save_file, load_file):
-            _wrap(sys.modules["safetensors.torch"], function.__name__)(function)
+    def wrap_functions() -> None:
+        module = sys.modules["safetensors.torch"]
+        _wrap(module, "save_file")(save_file)
+        _wrap(module, "load_file")(load_file)
 
-    after_import("safetensors.torch", watch_safetensors)
-    sys.addaudithook(saves.audit)
+    after_import("safetensors.torch", wrap_functions)
 
 
 def _watch_graphs(journal: Journal) -> None:

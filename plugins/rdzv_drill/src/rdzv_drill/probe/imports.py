@@ -18,8 +18,11 @@ def after_import(name: str, act: Callable[[], None]) -> None:
 
 
 class _Finder:
+    """Lets the other finders find the module, and wraps its loader."""
+
     def __init__(self, name: str, act: Callable[[], None]) -> None:
-        self._name, self._act = name, act
+        self._name = name
+        self._act = act
         self._is_off = False
 
     def find_spec(self, name: str, path: Any = None, target: ModuleType | None = None) -> ModuleSpec | None:
@@ -27,7 +30,8 @@ class _Finder:
             return None
         self._is_off = True  # another finder may ask all finders in turn
         try:
-            specs = (one.find_spec(name, path, target) for one in sys.meta_path if hasattr(one, "find_spec"))
+            finders = (finder for finder in sys.meta_path if hasattr(finder, "find_spec"))
+            specs = (finder.find_spec(name, path, target) for finder in finders)
             spec = next(filter(None, specs), None)
         finally:
             self._is_off = False
@@ -41,8 +45,11 @@ class _Finder:
 
 
 class _Loader:
+    """Stands in for the real loader until the module runs. The module itself sees only the real one."""
+
     def __init__(self, loader: Any, act: Callable[[], None]) -> None:
-        self._loader, self._act = loader, act
+        self._loader = loader
+        self._act = act
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._loader, name)

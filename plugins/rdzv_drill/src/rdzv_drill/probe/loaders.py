@@ -12,16 +12,22 @@ import torch
 from .fingerprints import DATA_RUNS, data_in, leaves, of_text, of_value
 from .records import Delivery
 
+_HEAD = 64
+"""So many samples at the start of each column identify a dataset."""
+
 
 class Epoch:
     """A loader asks for indices ahead of time, and delivers their batches in the same order."""
 
     def __init__(self, iterator: Any) -> None:
         self.asked: deque[Any] = deque(maxlen=10_000)
-        self._dataset, self._sampler = iterator._dataset, iterator._index_sampler
+        """The indices of the batches that are still to come."""
+        self._dataset = iterator._dataset
+        self._sampler = iterator._index_sampler
         self._has_workers = iterator._num_workers > 0
         self._delivered = 0
         self._first_update: int | None = None
+
         self._subsets = []
         while isinstance(self._dataset, torch.utils.data.Subset):  # a random split hides behind equal indices
             self._subsets.append(self._dataset.indices)
@@ -31,27 +37,31 @@ class Epoch:
     @property
     def name(self) -> str:
         """A name of the loader that is the same in each start."""
-        return f"{type(self._dataset).__name__} {'' if self._is_stream else _length(self._dataset)}"
+        size = "" if self._is_stream else _length(self._dataset)
+        return f"{type(self._dataset).__name__} {size}"
 
     def deliver(self, batch: object, update: int) -> Delivery:
         """Describe the next batch, which comes before this update."""
         self._delivered += 1
         if self._first_update is None:
             self._first_update = update
+
+        # A stream has no indices, and a sampler may yield other keys than numbers.
         asked = self.asked.popleft() if self.asked and not self._is_stream else None
-        is_plain = isinstance(asked, list) and all(hasattr(one, "__index__") for one in asked)
-        indices = self._resolve(asked) if is_plain else asked
+        are_numbers = isinstance(asked, list) and all(hasattr(index, "__index__") for index in asked)
+        indices = self._resolve(asked) if are_numbers else asked
         return Delivery(
-            indices=None if asked is None else of_text([of_value(one) for one in leaves(indices)]),
+            indices=None if asked is None else of_text([of_value(leaf) for leaf in leaves(indices)]),
             parts=tuple(of_value(leaf, DATA_RUNS) for leaf in data_in(batch)),
             has_workers=self._has_workers,
             samples=self._samples,
             left=None if self._batches is None else self._batches - self._delivered,
             is_new_epoch=update == self._first_update,
-            is_shuffled=is_plain and asked != sorted(asked or ()),
+            is_shuffled=are_numbers and asked != sorted(asked or ()),
         )
 
     def _resolve(self, indices: Any) -> list[int]:
+        """Turn the loader's indices into those of the dataset below all subsets."""
         for subset in self._subsets:
             indices = [subset[index] for index in indices]
         return [int(index) for index in indices]
@@ -63,15 +73,22 @@ class Epoch:
     @cached_property
     def _samples(self) -> str | None:
         """A split is made by a sampler's indices, by a subset, or by the columns of the dataset itself."""
-        with suppress(Exception):
-            sampler = getattr(self._sampler, "sampler", self._sampler)
-            chosen = getattr(sampler, "indices", range(len(self._subsets[0])) if self._subsets else ())
-            dataset, size = self._dataset, len(self._dataset)
-            members = [dataset, *getattr(dataset, "tensors", ()), *getattr(dataset, "__dict__", {}).values()]
-            columns = [one for one in members if isinstance(one, list) or hasattr(one, "dtype")]
-            heads = [of_value(leaf) for one in columns if _length(one) == size for leaf in leaves(one[:64])]
+        with suppress(Exception):  # datasets and samplers are the script's own classes
+            sampler = getattr(self._sampler, "sampler", self._sampler)  # the one inside a BatchSampler
+            whole_subset = range(len(self._subsets[0])) if self._subsets else ()
+            chosen = getattr(sampler, "indices", whole_subset)
+            heads = _heads_of_columns(self._dataset)
             return of_text([sorted(self._resolve(chosen)), heads])
         return None
+
+
+def _heads_of_columns(dataset: Any) -> list[str]:
+    """Return fingerprints of the first samples in each list, array or tensor that is as long as the dataset."""
+    size = len(dataset)
+    members = [dataset, *getattr(dataset, "tensors", ()), *getattr(dataset, "__dict__", {}).values()]
+    sequences = [member for member in members if isinstance(member, list) or hasattr(member, "dtype")]
+    columns = (sequence for sequence in sequences if _length(sequence) == size)
+    return [of_value(leaf) for column in columns for leaf in leaves(column[:_HEAD])]
 
 
 def _length(value: Any) -> int | None:

@@ -1,4 +1,7 @@
-"""What the probe notes of a job. A fingerprint is a short text: equal values have equal fingerprints."""
+"""What the probe notes of a job. A fingerprint is a short text: equal values have equal fingerprints.
+
+A *start* is one run of the job's command. A *survey* lists all tensors of the process before an update.
+"""
 
 from __future__ import annotations
 
@@ -70,8 +73,10 @@ class Held:
     name: str
     """The same in each start, but not unique."""
     full_name: str
+    """With its path in the model, for the report."""
     role: Role
     value: str = ""
+    """Its fingerprint."""
     earlier: tuple[str, ...] = ()
     """The values of a buffer at the save, and before the forward pass."""
     is_used: bool = False
@@ -81,6 +86,7 @@ class Held:
     is_snapshot: bool = False
     """The optimizer has had the same value."""
     numbers: tuple[float, ...] = ()
+    """A few of its numbers, for comparisons with a tolerance."""
     epsilon: float = 0.0
     """The relative rounding error of its type."""
     is_on_cpu: bool = True
@@ -147,3 +153,4 @@ class Interruption:
     step: int
     path: str
     is_damaged: bool
+    """The file is incomplete. Otherwise the kill came just before the script replaced it."""

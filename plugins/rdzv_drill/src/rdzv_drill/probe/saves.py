@@ -1,4 +1,8 @@
-"""Notices that a checkpoint is saved, and interrupts a save if the drill asks for that."""
+"""Notices that a checkpoint is saved, and interrupts a save if the drill asks for that.
+
+The *targets* are the files that this process has read to resume. An *export* is a save that no resume reads, such as
+``best.pt``. The *guard* stops the job before it destroys a checkpoint that is older than the drill.
+"""
 
 from __future__ import annotations
 
@@ -10,7 +14,7 @@ from typing import Any
 
 import torch
 
-from .files import is_log, is_named_for_tensors, path_of
+from .files import is_log, is_named_as_export, is_named_for_tensors, path_of
 from .fingerprints import leaves
 from .guard import Guard
 from .journal import Journal
@@ -27,22 +31,31 @@ class Saves:
     """
 
     def __init__(self, journal: Journal, guard: Guard, updates: Updates, to_interrupt: Save | None, targets: Targets):
-        self._journal, self._guard, self._updates = journal, guard, updates
-        self._to_interrupt, self._targets = to_interrupt, targets
+        self._journal = journal
+        self._guard = guard
+        self._updates = updates
+        self._to_interrupt = to_interrupt
+        self._targets = targets
         self._due_steps: set[int] = set()
+        """The steps of the saves that could have been interrupted."""
         self._asked: Save | None = None
         """The state that was asked for, until it is written. A thread may do so some steps later."""
         self._written: Save | None = None
+        """The last save. More files of it may follow in the same step."""
         self._draft = ""
         """The last file that was written, if no other file has changed since."""
 
     def note_state(self, *, of_optimizer: bool = False) -> None:
         """The script has called ``state_dict()``."""
-        if step := self._updates.step:
-            complete = Save(step=step, has_optimizer=True)
-            self._asked = complete if of_optimizer or self._current == complete else Save(step=step)
-            if of_optimizer:
-                self._updates.surveys.note_save(step)
+        step = self._updates.step
+        if not step:  # before the training, there is nothing to resume from
+            return
+
+        # A save stays a full one if the script asks for the model after the optimizer.
+        has_optimizer = of_optimizer or self._current == Save(step=step, has_optimizer=True)
+        self._asked = Save(step=step, has_optimizer=has_optimizer)
+        if of_optimizer:
+            self._updates.surveys.note_save(step)
 
     def note_load(self) -> None:
         """The script has called ``load_state_dict()``."""
@@ -51,21 +64,24 @@ class Saves:
     def torch_save(self, write: Callable[[], None], value: object, file: Any) -> None:
         """Run ``torch.save()``. An interruption leaves half of the file."""
         with suppress(Exception):  # it may be any object
+            # A script may save a whole model, without a call of state_dict().
             if any(isinstance(leaf, (torch.nn.Module, torch.nn.Parameter)) for leaf in leaves(value)):
                 self.note_state()
-        if path := path_of(file):
+
+        path = path_of(file)
+        if path:
             self._guard.check(path, is_save=bool(self._asked))
         write()
-        # pickle.dump() saves each tensor into a buffer, while its file waits.
-        is_waiting = os.path.isfile(self._draft) and not os.path.getsize(self._draft) and not is_log(self._draft)
-        path = path or _path_behind(file) or (self._draft if is_waiting else "")
+
+        path = path or _path_behind(file) or self._waiting_draft()
         if os.path.isfile(path) and self._is_due(path):
             self._interrupt(path, keep=0.5)
         self._note_write(path)
 
     def safetensors_save(self, file: object) -> None:
         """Call this before safetensors writes. It may do so atomically, so an interruption leaves the file alone."""
-        self._guard.check(path := path_of(file), is_save=bool(self._current))
+        path = path_of(file)
+        self._guard.check(path, is_save=bool(self._current))
         if self._is_due(path, is_atomic=True):
             self._interrupt(path)
         self._note_write(path)
@@ -77,7 +93,8 @@ class Saves:
 
     def note_read(self, file: object) -> None:
         """The script reads a file. If it has just written it, a thread may be uploading the checkpoint."""
-        if (path := path_of(file)) == self._draft and is_named_for_tensors(path):
+        path = path_of(file)
+        if path == self._draft and is_named_for_tensors(path):
             self._journal.write("write", (path, threading.get_native_id()))
         if self._to_interrupt:
             self._targets.note_read(path)
@@ -86,74 +103,108 @@ class Saves:
         """The hook for Python's audit events."""
         if event in ("os.remove", "os.mkdir", "os.link", "os.symlink"):
             self._draft = ""
-        elif event in ("open", "os.rename"):
+        elif event == "os.rename":
             with suppress(OSError, ValueError):  # the script's own call will raise it
-                if event == "os.rename":
-                    self._rename(path_of(*arguments[::2]), path_of(*arguments[1::2]))
-                elif arguments[2] & (os.O_TRUNC | os.O_CREAT):
-                    self._open(path_of(arguments[0]), arguments[2])
-                elif not arguments[2] & os.O_WRONLY:
-                    self.note_read(arguments[0])
+                old, new, old_folder, new_folder = arguments
+                self._before_rename(path_of(old, old_folder), path_of(new, new_folder))
+        elif event == "open":
+            with suppress(OSError, ValueError):
+                file, _, flags = arguments
+                if flags & (os.O_TRUNC | os.O_CREAT):
+                    self._before_write(path_of(file), truncates=bool(flags & os.O_TRUNC))
+                elif not flags & os.O_WRONLY:
+                    self.note_read(file)
 
-    def _rename(self, old: str, new: str) -> None:
-        """If the script has only just written what it renames, the kill may as well come during that write."""
+    def _waiting_draft(self) -> str:
+        """Return the file that is open and still empty, if any. ``pickle.dump()`` saves tensors into a buffer first."""
+        is_waiting = os.path.isfile(self._draft) and not os.path.getsize(self._draft) and not is_log(self._draft)
+        return self._draft if is_waiting else ""
+
+    def _before_rename(self, old: str, new: str) -> None:
         if self._may_interrupt and self._targets.is_hit_by_rename(old, new):
+            # If the script has only just written what it renames, the kill may as well come during that write.
             if is_within(self._draft, old):
                 self._interrupt(self._draft, keep=0.5)
             self._interrupt(new)
         self._draft = ""
         self._journal.write("rename", (old, new))
 
-    def _open(self, path: str, flags: int) -> None:
-        """An interruption leaves the file as ``open()`` does: empty."""
-        if not path or (os.path.exists(path) and not os.path.isfile(path)):
+    def _before_write(self, path: str, *, truncates: bool) -> None:
+        """The script opens a file to write it. An interruption leaves the file as ``open()`` does: empty."""
+        if not path or (os.path.exists(path) and not os.path.isfile(path)):  # a descriptor, a device or a pipe
             return
-        self._draft = path if flags & os.O_TRUNC else ""
-        is_serialized = bool(self._current and not self._asked) and not is_log(path)
-        has_tensors = is_serialized or is_named_for_tensors(path)
-        if flags & os.O_TRUNC and self._is_due(path, has_tensors=has_tensors):
+        if not truncates:  # a save writes its files anew
+            self._draft = ""
+            return
+        self._draft = path
+
+        # If the state was saved into a buffer in this step, a file of any name may get it.
+        is_serialized = self._current is not None and self._asked is None
+        has_tensors = (is_serialized and not is_log(path)) or is_named_for_tensors(path)
+        if self._is_due(path, has_tensors=has_tensors):
             self._interrupt(path, keep=0)
-        if flags & os.O_TRUNC and has_tensors:
+        if has_tensors:
             self._note_write(path)
 
     @property
     def _current(self) -> Save | None:
         """The save that is under way."""
-        return self._asked or (self._written if self._written and self._written.step == self._updates.step else None)
+        if asked := self._asked:
+            return asked
+        if self._written and self._written.step == self._updates.step:
+            return self._written
+        return None
 
     def _note_write(self, path: str) -> None:
+        """The script writes tensors. The path is empty for a buffer."""
+        # Outside a save, neither a buffer nor a log can be part of a checkpoint.
         if self._asked or (path and (self._current or not is_log(path))):
             self._draft = path or self._draft
             self._journal.write("write", (path, threading.get_native_id()))
-        if save := self._asked:
-            if save.has_optimizer and "best" in os.path.basename(path):  # an export; the checkpoint may follow
-                save = Save(step=save.step)
-            else:
-                self._asked, self._written = None, save
-            self._journal.write("save", save)
-            self._updates.surveys.note_save(save.step)
+
+        save = self._asked
+        if not save:  # tensors alone are no save
+            return
+        if save.has_optimizer and is_named_as_export(path):  # the checkpoint may follow, so the state stays asked for
+            save = Save(step=save.step)
+        else:
+            self._asked = None
+            self._written = save
+        self._journal.write("save", save)
+        self._updates.surveys.note_save(save.step)
 
     @property
     def _may_interrupt(self) -> bool:
         return bool(self._to_interrupt and self._updates.step >= self._to_interrupt.step)
 
     def _is_due(self, path: str, *, has_tensors: bool = True, is_atomic: bool = False) -> bool:
-        """Without targets, or after a save that has missed them, the kill hits the first tensors of a checkpoint."""
-        if not (self._to_interrupt and self._may_interrupt):
+        """Whether to kill the job while it writes this file."""
+        if not self._may_interrupt:
             return False
-        save, is_export = self._current, self._to_interrupt.has_optimizer and "best" in os.path.basename(path)
-        if has_tensors and not is_export and save and save.has_optimizer >= self._to_interrupt.has_optimizer:
+
+        # Without targets, or after a save that has missed them, the kill hits the first tensors of a checkpoint.
+        save = self._current
+        if has_tensors and save and self._is_wanted(save, path):
             self._due_steps.add(save.step)
-            if len(self._due_steps) > 1 or not self._targets.pending:
+            has_missed_a_save = len(self._due_steps) > 1
+            if has_missed_a_save or not self._targets.pending:
                 return True
+
         return self._targets.is_hit(path, tears_tensors=has_tensors and not is_atomic)
+
+    def _is_wanted(self, save: Save, path: str) -> bool:
+        """If the job's checkpoints have the optimizer's state, any other save is only an export."""
+        if self._to_interrupt and self._to_interrupt.has_optimizer:
+            return save.has_optimizer and not is_named_as_export(path)
+        return True
 
     def _interrupt(self, path: str, *, keep: float | None = None) -> None:
         """Cut the file to this share of its size, and hold the writer."""
         if keep is not None:
             with open(path, "ab") as file:
                 file.truncate(int(keep * file.tell()))
-        step = (self._current or self._updates).step
+        save = self._current
+        step = save.step if save else self._updates.step
         self._journal.write("interruption", Interruption(step=step, path=path, is_damaged=keep is not None))
         self._journal.await_kill()
 

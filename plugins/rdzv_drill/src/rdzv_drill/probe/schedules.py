@@ -7,28 +7,31 @@ from typing import Any
 
 import torch
 
+from . import guesses
+
 _AHEAD = (1, 10, 100, 1_000, 10_000, 100_000)
+"""The function of a ``LambdaLR`` is asked for its factor so many steps from now."""
 
 
 def is_scheduler(kind: type) -> bool:
-    """Whether a class may be a scheduler. Many libraries do not derive theirs from torch's."""
-    return any(re.search("Schedul|Plateau|Warm[uU]p|Decay|Anneal|LR", base.__name__) for base in kind.__mro__)
+    """Whether a class may be a scheduler."""
+    return any(re.search(guesses.SCHEDULER_CLASS, base.__name__) for base in kind.__mro__)
 
 
 def drives(scheduler: Any, optimizer: Any) -> bool:
     """Whether a scheduler holds this optimizer, or a wrapper of it."""
     members = getattr(scheduler, "__dict__", {}).values()
-    optimizers = (one for one in members if torch.optim.Optimizer in type(one).__mro__)
-    return any(getattr(one, "param_groups", None) is optimizer.param_groups for one in optimizers)
+    optimizers = (member for member in members if torch.optim.Optimizer in type(member).__mro__)
+    return any(getattr(other, "param_groups", None) is optimizer.param_groups for other in optimizers)
 
 
 def counters(scheduler: Any) -> dict[str, str]:
     """Return the numbers in a scheduler that has no :func:`outlook`, apart from those that decide nothing."""
     if outlook(scheduler) is not None:
         return {}
-    idle = {"_step_count", "_last_lr", "last_lr"}
+    idle = set(guesses.IDLE_SCHEDULER_ATTRIBUTES)
     if isinstance(scheduler, torch.optim.lr_scheduler.ReduceLROnPlateau):
-        idle.add("last_epoch")
+        idle.add("last_epoch")  # its rate follows the loss, and not the step
     return {
         f"{type(scheduler).__name__}.{name}": f"{value:.7g}"
         for name, value in vars(scheduler).items()
@@ -38,8 +41,11 @@ def counters(scheduler: Any) -> dict[str, str]:
 
 def outlook(scheduler: Any) -> str | None:
     """Return a text that is equal for two schedulers with the same future: empty if it is over, None if not known."""
-    known, kind, now = torch.optim.lr_scheduler, type(scheduler), getattr(scheduler, "last_epoch", 0)
-    if kind is known.StepLR:
+    known = torch.optim.lr_scheduler
+    kind = type(scheduler)  # a subclass may compute its rates in another way
+    now = getattr(scheduler, "last_epoch", 0)
+
+    if kind is known.StepLR:  # only the place within a period matters
         return str(now % scheduler.step_size) if scheduler.gamma != 1 else ""
     if kind is known.MultiStepLR:
         return " ".join(str(milestone - now) for milestone in sorted(scheduler.milestones) if milestone > now)
@@ -49,8 +55,11 @@ def outlook(scheduler: Any) -> str | None:
         return str(scheduler.T_max - now)
     if kind is known.LambdaLR:
         factors = [_factor(scheduler.lr_lambdas[0], now + ahead) for ahead in _AHEAD]
-        return " ".join(factors) if len(set(factors)) > 1 else ""
-    return "" if kind is known.ExponentialLR else None
+        is_constant = len(set(factors)) == 1
+        return "" if is_constant else " ".join(factors)
+    if kind is known.ExponentialLR:  # each step does the same, wherever it stands
+        return ""
+    return None
 
 
 def _factor(function: Any, step: int) -> str:

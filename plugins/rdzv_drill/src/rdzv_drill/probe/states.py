@@ -1,4 +1,7 @@
-"""Reads what a checkpoint must restore: the state of an optimizer, and of the objects around it."""
+"""Reads what a checkpoint must restore: the state of an optimizer, and of the objects around it.
+
+A *fingerprint* is a short text that is equal for equal values. *Moments* are an optimizer's state and settings.
+"""
 
 from __future__ import annotations
 
@@ -23,7 +26,7 @@ def parameters_of(optimizer: Any) -> list[Any]:
 
 
 class States:
-    """Of one process."""
+    """Reads the optimizers of this process, and remembers what it has seen."""
 
     def __init__(self) -> None:
         self._numbers: dict[tuple[type, int], int] = {}
@@ -32,6 +35,7 @@ class States:
         self._trained: set[str] = set()
         """All fingerprints that trained parameters have had. A plain copy of one needs no checkpoint."""
         self._weights: dict[int, list[str]] = {}
+        """The latest fingerprints, by the number of the optimizer."""
         self._moments: set[str] = set()
         self._schedulers: list[weakref.ref[Any]] = []
 
@@ -45,35 +49,63 @@ class States:
 
     def find_schedulers(self) -> None:
         """Search the heap. A scheduler that the script has replaced must not be found."""
-        found = [weakref.ref(one) for one in instances(lambda kind: is_scheduler(kind) and kind.__weakrefoffset__ != 0)]
-        if len(found) > max(1, len(self._schedulers)):
+        found = [weakref.ref(scheduler) for scheduler in instances(_is_scheduler_with_weak_references)]
+        if len(found) > max(1, len(self._schedulers)):  # some may be garbage, and their references then die
             gc.collect()
         self._schedulers = found
 
     def number_of(self, optimizer: Any) -> int:
         """Count the optimizers from 1. A new one for the same parameters gets the old number."""
-        key = type(optimizer), id(next(iter(parameters_of(optimizer)), None))
+        first_parameter = next(iter(parameters_of(optimizer)), None)
+        key = type(optimizer), id(first_parameter)
         return self._numbers.setdefault(key, len(self._numbers) + 1)
 
     def read(self, optimizer: Any, scaler: Any = None) -> State:
         """Take the fingerprints before an update."""
-        number, parameters = self.number_of(optimizer), parameters_of(optimizer)
-        # If two optimizers share a parameter, the second one sees the arithmetic of the first.
-        weights = [of_value(one) for one in parameters if self._owners.setdefault(id(one), number) == number]
+        number = self.number_of(optimizer)
+        parameters = parameters_of(optimizer)
+
+        weights = []
+        for parameter in parameters:
+            # If two optimizers share a parameter, the second one sees the arithmetic of the first.
+            owner = self._owners.setdefault(id(parameter), number)
+            if owner == number:
+                weights.append(of_value(parameter))
         self._trained.update(weights)
-        settings = [[group.get(name) for name in SETTINGS] for group in optimizer.param_groups]
-        state = leaves([*(optimizer.state.get(one) for one in parameters), *settings])
-        moments = [of_value(leaf) for leaf in state if not isinstance(leaf, torch.nn.Module)]
-        before = self._weights.get(number, weights)
-        self._weights[number], self._moments = weights, set(moments)
-        moved = sum((old != new) << place for place, (old, new) in enumerate(zip(before, weights, strict=False)))
-        schedulers = [one for reference in self._schedulers if drives(one := reference(), optimizer)]
+
+        moments = _read_moments(optimizer, parameters)
+        moved = _mask_of_changes(self._weights.get(number, weights), weights)
+        self._weights[number] = weights
+        self._moments = set(moments)
+
+        known_schedulers = (reference() for reference in self._schedulers)
+        schedulers = [scheduler for scheduler in known_schedulers if drives(scheduler, optimizer)]
         return State(
             weights=of_text(weights),
             moments=of_text(moments),
             rates=tuple(float(group["lr"]) for group in optimizer.param_groups if group.get("lr") is not None),
-            schedules=tuple(sorted((type(one).__name__, outlook(one) or "") for one in schedulers)),
+            schedules=tuple(sorted((type(scheduler).__name__, outlook(scheduler) or "") for scheduler in schedulers)),
             scale=None if scaler is None else float(scaler.get_scale()),
-            counters=dict(sorted(pair for one in schedulers for pair in counters(one).items())),
+            counters=dict(sorted(item for scheduler in schedulers for item in counters(scheduler).items())),
             moved=f"{moved:x}",
         )
+
+
+def _is_scheduler_with_weak_references(kind: type) -> bool:
+    return is_scheduler(kind) and kind.__weakrefoffset__ != 0
+
+
+def _read_moments(optimizer: Any, parameters: list[Any]) -> list[str]:
+    settings = [[group.get(name) for name in SETTINGS] for group in optimizer.param_groups]
+    states = [optimizer.state.get(parameter) for parameter in parameters]
+    # A module is a leaf too, but it has no value to compare.
+    return [of_value(leaf) for leaf in leaves([*states, *settings]) if not isinstance(leaf, torch.nn.Module)]
+
+
+def _mask_of_changes(before: list[str], after: list[str]) -> int:
+    """Return a number with a bit for each fingerprint that has changed."""
+    mask = 0
+    for index, (old, new) in enumerate(zip(before, after, strict=False)):
+        if old != new:
+            mask |= 1 << index
+    return mask

@@ -1,4 +1,7 @@
-"""Lists the tensors of the whole process. That is slow, so it happens only after a start, a load and a save."""
+"""Lists the tensors of the whole process. That is slow, so it happens only after a start, a load and a save.
+
+Such a list is a *survey*. It shows what no optimizer holds: buffers, frozen weights and moving averages.
+"""
 
 from __future__ import annotations
 
@@ -11,6 +14,7 @@ from typing import Any
 import torch
 from torch.utils.weak import WeakIdKeyDictionary
 
+from . import guesses
 from .fingerprints import leaves, numbers_of, of_value, sample_of
 from .heap import instances
 from .records import Held, Role
@@ -19,24 +23,26 @@ from .states import States, parameters_of
 STEPS = 2
 """One survey shows the state before a step, and the next one shows the result."""
 
-LATEST_LOAD = 100
-"""A load after this step is part of the training, as for a target network."""
-
 Slot = tuple[int, str]
 """The id of a module and the name of its tensor; or the id of a tensor outside modules, and no name."""
 
 
 class Surveys:
-    """Of one process."""
+    """Decides when this process needs a survey, and collects it."""
 
     def __init__(self, states: States) -> None:
         self._states = states
-        self._steps_left, self._saved_at = STEPS, 0
+        self._steps_left = STEPS
+        self._saved_at = 0
+        """The step of the last save."""
         self._found: dict[Slot, Held] = {}
         self._buffers: dict[Slot, set[str]] = defaultdict(set)
+        """The values that each buffer has had since the previous update."""
         self._called: set[int] = set()
+        """The ids of the modules that were called since then."""
         self._grad_modes: set[bool] = set()
         self._first_values: Any = WeakIdKeyDictionary()
+        """By owner and name, the value that a tensor had in its first survey."""
 
     @property
     def is_beginning(self) -> bool:
@@ -45,14 +51,16 @@ class Surveys:
 
     def note_load(self, step: int) -> None:
         """Survey the next steps, and read the buffers again."""
-        if step <= LATEST_LOAD and not self._saved_at:
+        may_be_resume = step <= guesses.LATEST_LOAD and not self._saved_at
+        if may_be_resume:
             self._steps_left = STEPS
             self._grad_modes.clear()
 
     def note_save(self, step: int) -> None:
         """Survey the next steps."""
         if step > self._saved_at:
-            self._steps_left, self._saved_at = STEPS, step
+            self._steps_left = STEPS
+            self._saved_at = step
             self._read_buffers()
 
     def note_use(self, module: Any) -> None:
@@ -61,6 +69,7 @@ class Surveys:
 
     def note_call(self) -> None:
         """Call this before a forward pass, which may change buffers."""
+        # Once with gradients and once without, because an evaluation may come before the step's own pass.
         if self.is_beginning and torch.is_grad_enabled() not in self._grad_modes:
             self._grad_modes.add(torch.is_grad_enabled())
             self._read_buffers()
@@ -69,14 +78,17 @@ class Surveys:
         """Take the fingerprints before an update."""
         if not self._steps_left:
             return
-        objects = instances(lambda kind: _is_module(kind) or kind.__name__ in ("Tensor", "Parameter", "DTensor"))
-        self._found, paths = {}, _paths([one for one in objects if _is_module(type(one))])
-        for owner, key, tensor, role in self._tensors(optimizer, objects):
+        objects = instances(_is_module_or_tensor)
+        modules = [found for found in objects if _is_module(type(found))]
+        paths = _paths(modules)
+
+        self._found = {}
+        for owner, key, tensor, role in self._tensors(optimizer, modules, objects):
             name = f"{type(owner).__name__}.{key}" if key else f"a tensor of shape {list(tensor.shape)}"
             full_name = f"{paths[id(owner)]}.{key}" if id(owner) in paths else name
             held = Held(name=name, full_name=full_name, role=Role.UNREADABLE)
             with suppress(Exception):  # such as lazy and fake tensors, which have no values
-                if sample_of(tensor).numel() or not tensor.numel():
+                if _has_memory(tensor):
                     held = self._describe(held, owner, key, tensor, role)
             self._found[id(owner), key] = held
 
@@ -87,45 +99,57 @@ class Surveys:
             for slot, held in self._found.items()
         )
         self._steps_left = max(0, self._steps_left - 1)
-        self._found, self._buffers, self._called, self._grad_modes = {}, defaultdict(set), set(), set()
+        self._found = {}
+        self._buffers = defaultdict(set)
+        self._called = set()
+        self._grad_modes = set()
         return survey
 
     def _read_buffers(self) -> None:
         for module in instances(_is_module):
             for name, buffer in _members(module, "_buffers"):
-                with suppress(Exception):
+                with suppress(Exception):  # it may have no values
                     self._buffers[id(module), name].add(of_value(buffer))
 
-    def _tensors(self, optimizer: Any, objects: list[Any]) -> Iterator[tuple[Any, str, Any, Role]]:
-        """Yield the owner, the name, the tensor and its role."""
+    def _tensors(self, optimizer: Any, modules: list[Any], objects: list[Any]) -> Iterator[tuple[Any, str, Any, Role]]:
+        """Yield the owner, the name, the tensor and its role. A tensor outside modules is its own owner."""
         weights = parameters_of(optimizer)
-        yield from ((one, "", one, Role.TRAINED) for one in weights)
-        loose = {id(one): one for one in objects if isinstance(one, torch.Tensor) and not self._states.is_trained(one)}
-        # By address, because state_dict() returns other objects for the same memory.
-        known = set(map(_address, weights))
-        for module in (one for one in objects if _is_module(type(one))):
+        for weight in weights:
+            yield weight, "", weight, Role.TRAINED
+
+        # Any other tensor may be a moving average, unless it turns out to be something else.
+        tensors = (found for found in objects if isinstance(found, torch.Tensor))
+        unexplained = {id(tensor): tensor for tensor in tensors if not self._states.is_trained(tensor)}
+        explained_memory = set(map(_address, weights))  # state_dict() returns other objects for the same memory
+
+        for module in modules:
             for name, buffer in _members(module, "_buffers"):
-                role = Role.CACHE if name in vars(module).get("_non_persistent_buffers_set", ()) else Role.BUFFER
-                role = Role.STATISTICS if "track_running_stats" in vars(module) else role
-                if role is not Role.BUFFER:  # other buffers may hold an average
-                    known.add(_address(buffer))
+                role = _role_of_buffer(module, name)
+                if role is not Role.BUFFER:  # an ordinary buffer may hold an average
+                    explained_memory.add(_address(buffer))
                 yield module, name, buffer, role
             for name, parameter in _members(module, "_parameters"):
-                loose.pop(id(parameter), None)
+                unexplained.pop(id(parameter), None)
                 if not self._states.is_trained(parameter):
                     yield module, name, parameter, Role.COPY
-        for other in leaves([[one.grad, optimizer.state.get(one)] for one in weights]):
-            loose.pop(id(other), None)
-        others = [one for one in loose.values() if _address(one) not in known]
-        yield from ((one, "", one, Role.COPY) for one in _averages_among(others, weights))
+
+        # Gradients and the optimizer's state have the shapes of the weights too.
+        for leaf in leaves([[weight.grad, optimizer.state.get(weight)] for weight in weights]):
+            unexplained.pop(id(leaf), None)
+
+        candidates = [tensor for tensor in unexplained.values() if _address(tensor) not in explained_memory]
+        for average in _averages_among(candidates, weights):
+            yield average, "", average, Role.COPY
 
     def _describe(self, held: Held, owner: Any, name: str, tensor: Any, role: Role) -> Held:
-        value, is_float = of_value(tensor), tensor.is_floating_point()
+        value = of_value(tensor)
+        is_float = tensor.is_floating_point()
+        first_value = self._first_values.setdefault(owner, {}).setdefault(name, value)
         return replace(
             held,
             role=role,
             value=value,
-            has_changed=self._first_values.setdefault(owner, {}).setdefault(name, value) != value,
+            has_changed=value != first_value,
             is_snapshot=role is Role.COPY and self._states.has_seen(value),
             numbers=tuple(numbers_of(tensor).nan_to_num().tolist()) if is_float else (),
             epsilon=torch.finfo(tensor.dtype).eps if is_float else 0.0,
@@ -133,9 +157,24 @@ class Surveys:
         )
 
 
+def _has_memory(tensor: Any) -> bool:
+    """Not so on the meta device, or after FSDP has freed it. An empty tensor needs none."""
+    return bool(sample_of(tensor).numel()) or not tensor.numel()
+
+
+def _role_of_buffer(module: Any, name: str) -> Role:
+    if "track_running_stats" in vars(module):  # such as BatchNorm
+        return Role.STATISTICS
+    if name in vars(module).get("_non_persistent_buffers_set", ()):
+        return Role.CACHE
+    return Role.BUFFER
+
+
 def _address(tensor: Any) -> int:
-    with suppress(RuntimeError):  # a sparse tensor has none
-        return (type(tensor) in (torch.Tensor, torch.nn.Parameter) and tensor.data_ptr()) or id(tensor)
+    """Return the address of a plain tensor's memory, or else the id of the object."""
+    if type(tensor) in (torch.Tensor, torch.nn.Parameter):
+        with suppress(RuntimeError):  # a sparse tensor has none
+            return tensor.data_ptr() or id(tensor)
     return id(tensor)
 
 
@@ -143,34 +182,47 @@ def _is_module(kind: type) -> bool:
     return torch.nn.Module in kind.__mro__
 
 
+def _is_module_or_tensor(kind: type) -> bool:
+    return _is_module(kind) or kind.__name__ in ("Tensor", "Parameter", "DTensor")
+
+
 def _paths(modules: list[Any]) -> dict[int, str]:
     """Return the name of each module within its outermost model, by id."""
-    paths, children = {}, {id(child) for module in modules for _, child in _members(module, "_modules")}
-    for model in (one for one in modules if id(one) not in children):
+    children = {id(child) for module in modules for _, child in _members(module, "_modules")}
+    models = [module for module in modules if id(module) not in children]
+
+    paths = {}
+    for model in models:
         with suppress(Exception):  # it may be half built
-            paths.update({id(one): path for path, one in model.named_modules(prefix=type(model).__name__)})
+            paths.update({id(module): path for path, module in model.named_modules(prefix=type(model).__name__)})
     return paths
 
 
 def _members(module: Any, table: str) -> list[tuple[str, Any]]:
-    return [(name, one) for name, one in vars(module).get(table, {}).items() if one is not None]
+    """Return a module's own buffers, parameters or children, without a call of its code."""
+    return [(name, member) for name, member in vars(module).get(table, {}).items() if member is not None]
 
 
 def _averages_among(tensors: list[Any], weights: list[Any]) -> list[Any]:
-    """An average has the shape of a weight, and points in a similar direction.
-
-    A batch or a gradient may do so by chance, but not for most of the model's shapes.
-    """
-    by_shape, found = defaultdict(list), []
+    """An average has the shape of a weight, and points in a similar direction."""
+    weights_by_shape = defaultdict(list)
     for weight in weights:
-        if weight.numel() > 1:
-            by_shape[weight.shape].append(weight)
-    samples: dict[object, Any] = {}
+        if weight.numel() > 1:  # a single number has no direction to speak of
+            weights_by_shape[weight.shape].append(weight)
+
+    similar = []
+    samples: dict[object, Any] = {}  # of the weights, by shape
     for tensor in tensors:
-        with suppress(Exception):
-            if (shape := tensor.shape) in by_shape and tensor.is_floating_point():
-                if shape not in samples:
-                    samples[shape] = torch.stack([numbers_of(weight) for weight in by_shape[shape]])
-                if torch.cosine_similarity(samples[shape], numbers_of(tensor)[None]).max() > 0.5:
-                    found.append(tensor)
-    return found if 2 * len({one.shape for one in found}) > len(by_shape) else []
+        with suppress(Exception):  # it may have no values
+            shape = tensor.shape
+            if shape not in weights_by_shape or not tensor.is_floating_point():
+                continue
+            if shape not in samples:
+                samples[shape] = torch.stack([numbers_of(weight) for weight in weights_by_shape[shape]])
+            similarities = torch.cosine_similarity(samples[shape], numbers_of(tensor)[None])
+            if similarities.max() > guesses.AVERAGE_SIMILARITY:
+                similar.append(tensor)
+
+    # A batch or a gradient may be similar by chance, but not for most of the model's shapes.
+    similar_shapes = {tensor.shape for tensor in similar}
+    return similar if 2 * len(similar_shapes) > len(weights_by_shape) else []

@@ -1,4 +1,7 @@
-"""Chooses the moment of a kill during a save, by the files that this process has read to resume."""
+"""Chooses the moment of a kill during a save, by the files that this process has read to resume.
+
+Those files are the *targets*: a resume needs them, so a kill among them shows whether the save is atomic.
+"""
 
 from __future__ import annotations
 
@@ -6,12 +9,15 @@ import os
 import re
 from contextlib import suppress
 
+from . import guesses
+
 
 class Targets:
     """Only files count that the previous start has written while it trained: between these two times."""
 
     def __init__(self, since: float, until: float) -> None:
-        self._since, self._until = since, until
+        self._since = since
+        self._until = until
         self.pending: dict[str, float] = {}
         """The files that the save has still to replace, with their times."""
         self._has_replaced = False
@@ -19,29 +25,59 @@ class Targets:
     def note_read(self, path: str) -> None:
         """The script opens this file."""
         with suppress(OSError):
-            is_data = os.path.isfile(path) and os.path.getsize(path) and not path.endswith(".pyc")
-            if is_data and self._since < (changed := os.path.getmtime(path)) < self._until:
-                self.pending[os.path.realpath(path)] = changed
+            is_data = os.path.isfile(path) and os.path.getsize(path) > 0 and not path.endswith(".pyc")
+            if not is_data:
+                return
+            changed_at = os.path.getmtime(path)
+            if self._since < changed_at < self._until:
+                self.pending[os.path.realpath(path)] = changed_at
 
     def is_hit(self, path: str, *, tears_tensors: bool = False) -> bool:
         """Note that the script writes a file, or renames something to this path. Return whether to kill it there.
 
         The kill hits tensors that are overwritten in place, the file after a replaced one, or else the last file.
         """
-        path, pending, has_replaced = os.path.realpath(path), self.pending, self._has_replaced
-        if found := [one for one in pending if is_within(one, path)]:
+        path = os.path.realpath(path)
+        pending = self.pending
+        follows_replaced_file = self._has_replaced
+
+        reached = [target for target in pending if is_within(target, path)]
+        if reached:
             self._has_replaced = True
-        elif found := [one for one in pending if is_within(re.sub(r"\d+", "0", one), re.sub(r"\d+", "0", path))]:
-            found += [one for one in pending if pending[one] < pending[found[0]]]  # native code may have written them
-            tears_tensors = False
-        self.pending = {one: changed for one, changed in pending.items() if one not in found}
-        return bool(found) and (tears_tensors or has_replaced or not self.pending)
+        else:
+            reached = _succeeded_by(path, pending)
+            tears_tensors = False  # the old file stays whole
+
+        self.pending = {target: changed_at for target, changed_at in pending.items() if target not in reached}
+        if not reached:
+            return False
+        is_last_file = not self.pending
+        return tears_tensors or follows_replaced_file or is_last_file
 
     def is_hit_by_rename(self, old: str, new: str) -> bool:
-        """To rotate old files is no save. A rename to another file system fails, and ``shutil.move()`` then copies."""
+        """Like :meth:`is_hit`, for a rename."""
         source = os.stat(old)
-        is_save = source.st_mtime > self._until and source.st_dev == os.stat(os.path.dirname(new)).st_dev
-        return is_save and self.is_hit(new)
+        if source.st_mtime <= self._until:  # to rotate old files is no save
+            return False
+        # A rename to another file system fails, and shutil.move() then copies.
+        if source.st_dev != os.stat(os.path.dirname(new)).st_dev:
+            return False
+        return self.is_hit(new)
+
+
+def _succeeded_by(path: str, pending: dict[str, float]) -> list[str]:
+    """Return the targets that a save under a new number has passed when it writes this path."""
+    pattern = _without_counters(path)
+    namesakes = [target for target in pending if is_within(_without_counters(target), pattern)]
+    if not namesakes:
+        return []
+    # The last save wrote these before. This one may have done so too, unseen, in native code.
+    earlier = [target for target in pending if pending[target] < pending[namesakes[0]]]
+    return namesakes + earlier
+
+
+def _without_counters(path: str) -> str:
+    return re.sub(guesses.COUNTER_IN_PATH, "0", path)
 
 
 def is_within(path: str, other: str) -> bool:

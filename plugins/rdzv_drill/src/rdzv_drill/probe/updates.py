@@ -1,4 +1,8 @@
-"""Writes a record for each update of an optimizer, and holds the process until the drill has read it."""
+"""Writes a record for each update of an optimizer, and holds the process until the drill has read it.
+
+An *update* is one call of an optimizer's ``step()``. With several optimizers, a *step* has several updates, and their
+*turn* tells them apart. A *survey* lists all tensors of the process.
+"""
 
 from __future__ import annotations
 
@@ -18,18 +22,22 @@ from .states import States, parameters_of
 from .surveys import Surveys
 
 TURNS_PER_STEP = 1024
+"""Each step begins at a multiple of this, so that ranks with different numbers of optimizers agree on its turn."""
 
 
 class Updates:
-    """Of one process."""
+    """Counts and records the updates of this process."""
 
     def __init__(self, journal: Journal, batches: Batches) -> None:
-        self._journal, self._batches = journal, batches
+        self._journal = journal
+        self._batches = batches
         self._states = States()
         self.surveys = Surveys(self._states)
         self._counts: Counter[int] = Counter()
+        """The updates of each optimizer."""
         self._turn = 0
         self._begun: dict[int, State] = {}
+        """By the id of an optimizer whose ``step()`` runs now, its state before that."""
         self.scaler: Any = None
         """The gradient scaler whose ``step()`` runs now."""
 
@@ -44,12 +52,15 @@ class Updates:
         return self._counts.total()
 
     def begin(self, optimizer: Any, arguments: tuple[Any, ...], keywords: dict[str, Any]) -> None:
-        """The hook before ``step()``. With a closure, as in Lightning, the forward pass is still to come."""
+        """The hook before ``step()``."""
         if is_capturing():
             return
         with self._journal.catching():
+            if _is_wrapper(optimizer):  # the optimizer inside gets the hook too
+                return
+            # With a closure, as in Lightning, the forward pass is still to come. So it is no sign if gradients lack.
             has_closure = any(map(callable, (*arguments[1:], *keywords.values())))
-            if "param_groups" in vars(optimizer) and (has_closure or not _is_empty(optimizer)):
+            if has_closure or not _is_empty(optimizer):
                 self._begun[id(optimizer)] = self._read(optimizer)
 
     def end(self, optimizer: Any, *_: object) -> None:
@@ -61,16 +72,17 @@ class Updates:
     def skip(self, optimizer: Any) -> None:
         """Note a step that the scaler has left out. It has used its batch."""
         with self._journal.catching():
-            while "param_groups" not in vars(optimizer):  # a framework's wrapper
+            while _is_wrapper(optimizer):
                 optimizer = vars(optimizer).get("optimizer") or optimizer._optimizer
             self._write(optimizer, self._read(optimizer), is_skipped=True)
 
     def _read(self, optimizer: Any) -> State:
+        # A search of the heap is slow. So only the first optimizer makes one, and only rank 0 a survey.
         is_first = self._states.number_of(optimizer) == 1
         if is_first and self.surveys.is_beginning:
             self._states.find_schedulers()
         state = self._states.read(optimizer, self.scaler)
-        if is_first and _place()[0] == 0:
+        if is_first and _rank_and_world_size()[0] == 0:
             self.surveys.read(optimizer)
         return state
 
@@ -79,7 +91,7 @@ class Updates:
             number = self._states.number_of(optimizer)
             self._counts[number] += 1
             self._turn = max(self._turn + 1, self.step * TURNS_PER_STEP)
-            rank, world = _place()
+            rank, world = _rank_and_world_size()
             update = Update(
                 pid=os.getpid(),
                 rank=rank,
@@ -87,7 +99,7 @@ class Updates:
                 step=self.step,
                 optimizer=number,
                 kind=type(optimizer).__name__,
-                shapes=of_text([tuple(one.shape) for one in parameters_of(optimizer)]),
+                shapes=of_text([tuple(parameter.shape) for parameter in parameters_of(optimizer)]),
                 state=state,
                 batch=self._batches.take(),
                 at=time.monotonic(),
@@ -105,14 +117,20 @@ def is_capturing() -> bool:
     return bool(torch.cuda.is_initialized() and torch.cuda.is_current_stream_capturing())
 
 
+def _is_wrapper(optimizer: Any) -> bool:
+    """Whether this is a framework's wrapper around the real optimizer."""
+    return "param_groups" not in vars(optimizer)
+
+
 def _is_empty(optimizer: Any) -> bool:
     """``get_state_dict()`` makes a step without a rate and without gradients, only to create the state."""
     if any(group.get("lr") != 0 for group in optimizer.param_groups):
         return False
-    return not any(one.grad is not None and sample_of(one.grad).any() for one in parameters_of(optimizer))
+    gradients = (parameter.grad for parameter in parameters_of(optimizer) if parameter.grad is not None)
+    return not any(sample_of(gradient).any() for gradient in gradients)
 
 
-def _place() -> tuple[int, int]:
+def _rank_and_world_size() -> tuple[int, int]:
     if torch.distributed.is_available() and torch.distributed.is_initialized():
         return torch.distributed.get_rank(), torch.distributed.get_world_size()
     return int(os.environ.get("RANK") or 0), int(os.environ.get("WORLD_SIZE") or 1)

@@ -1,4 +1,7 @@
-"""One start of the command, below a keeper and with the probe in its environment."""
+"""One start of the command, below a keeper and with the probe in its environment.
+
+The *keeper* is a process that kills the job when its input closes. The *probe* is the drill's code inside the job.
+"""
 
 from __future__ import annotations
 
@@ -55,13 +58,16 @@ class Job:
         return self
 
     def __exit__(self, *_: object) -> None:
-        self._keeper.communicate()
+        self._keeper.communicate()  # closes its input, and waits until it has killed the job
 
     def end(self) -> int | str | None:
         """Return the command's exit status, or why it did not start; None while it runs."""
         assert self._keeper.stdout
-        if self._end is None and select.select([self._keeper.stdout], [], [], 0)[0]:
-            self._end = json.loads(self._keeper.stdout.readline() or '"the process that keeps the job has ended"')
+        if self._end is None:
+            readable, _, _ = select.select([self._keeper.stdout], [], [], 0)
+            if readable:
+                line = self._keeper.stdout.readline()
+                self._end = json.loads(line) if line else "the process that keeps the job has ended"
         return self._end
 
     def processes(self) -> list[int]:

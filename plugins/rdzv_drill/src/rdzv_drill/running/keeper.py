@@ -26,22 +26,31 @@ PATIENCE = 60.0
 def keep(command: list[str], variables: dict[str, str]) -> None:
     """Run the command with these further variables. Its output goes to our standard error."""
     ctypes.CDLL(None).prctl(_SET_CHILD_SUBREAPER, 1, 0, 0, 0)
-    signal.signal(signal.SIGCHLD, signal.SIG_DFL)
+    signal.signal(signal.SIGCHLD, signal.SIG_DFL)  # if it is ignored, exit statuses are lost
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(1))
+
     try:
         job = subprocess.Popen(
             command, env=os.environ | variables, stdin=subprocess.DEVNULL, stdout=sys.stderr, start_new_session=True
         )
     except OSError as error:
-        _tell(f"{command[0]}: {error.strerror}")
+        _report(f"{command[0]}: {error.strerror}")
         return
+
     try:
-        while not select.select([sys.stdin], [], [], 0.05)[0]:
-            if (status := _reap().get(job.pid)) is not None:
-                _tell(status)
+        while not _is_input_closed(timeout=0.05):
+            statuses = _reap()
+            if job.pid in statuses:
+                _report(statuses[job.pid])
     finally:
-        signal.signal(signal.SIGTERM, signal.SIG_IGN)
+        signal.signal(signal.SIGTERM, signal.SIG_IGN)  # nothing may cut the killing short
         _kill_all()
+
+
+def _is_input_closed(timeout: float) -> bool:
+    """The drill writes nothing to it, so it becomes readable only at its end."""
+    readable, _, _ = select.select([sys.stdin], [], [], timeout)
+    return bool(readable)
 
 
 def _kill_all() -> None:
@@ -50,19 +59,23 @@ def _kill_all() -> None:
     while (pids := descendants(os.getpid())) and time.monotonic() < deadline:
         for number in (signal.SIGSTOP, signal.SIGKILL):
             for pid in pids:
-                with suppress(OSError):
+                with suppress(OSError):  # it has ended meanwhile
                     os.kill(pid, number)
         time.sleep(0.01)
     _reap()
 
 
 def _reap() -> dict[int, int]:
+    """Return the exit status of each child that has ended since the last call."""
     statuses = {}
-    with suppress(ChildProcessError):
-        while (ended := os.waitpid(-1, os.WNOHANG))[0]:
-            statuses[ended[0]] = os.waitstatus_to_exitcode(ended[1])
+    with suppress(ChildProcessError):  # no child is left
+        while True:
+            pid, status = os.waitpid(-1, os.WNOHANG)
+            if not pid:
+                break
+            statuses[pid] = os.waitstatus_to_exitcode(status)
     return statuses
 
 
-def _tell(news: int | str) -> None:
+def _report(news: int | str) -> None:
     os.write(1, json.dumps(news).encode() + b"\n")

@@ -7,10 +7,11 @@ import zipfile
 from contextlib import suppress
 
 from rdzv_drill.judging.findings import Leftover
+from rdzv_drill.probe import guesses
 
 
 class Leftovers:
-    """Of all starts."""
+    """The files that the job has written in all its starts, under their latest names."""
 
     def __init__(self) -> None:
         self._cut_to: dict[str, int | None] = {}
@@ -22,9 +23,12 @@ class Leftovers:
 
     def note_rename(self, old: str, new: str) -> None:
         """The job renames a file or a folder."""
-        known = self._cut_to
-        for path in [old] if old in known else [path for path in known if path.startswith(old + os.sep)]:
-            known[new + path.removeprefix(old)] = known.pop(path)
+        if old in self._cut_to:
+            moved = [old]
+        else:
+            moved = [path for path in self._cut_to if path.startswith(old + os.sep)]
+        for path in moved:
+            self._cut_to[new + path.removeprefix(old)] = self._cut_to.pop(path)
 
     def existing(self) -> tuple[Leftover, ...]:
         """Return the files that are still there."""
@@ -38,5 +42,6 @@ class Leftovers:
 def _is_truncated(path: str) -> bool:
     """``torch.save()`` writes a zip archive, whose index comes last."""
     with suppress(OSError, zipfile.BadZipFile), open(path, "rb") as file:
-        return file.read(2) == b"PK" and not path.endswith(".distcp") and not zipfile.is_zipfile(file)
+        should_be_archive = file.read(2) == b"PK" and not path.endswith(guesses.SHARD_SUFFIX)
+        return should_be_archive and not zipfile.is_zipfile(file)
     return False

@@ -8,17 +8,24 @@ from collections import defaultdict
 from contextlib import suppress
 from pathlib import Path
 
+from rdzv_drill.probe import guesses
+
 
 def descendants(ancestor: int) -> list[int]:
     """Return the living processes below one, parents first."""
-    children, zombies = defaultdict(list), set()
+    children = defaultdict(list)
+    zombies = set()
     for pid in map(int, filter(str.isdigit, os.listdir("/proc"))):
-        if fields := _read(pid, "stat").rpartition(b")")[2].split():
-            children[int(fields[1])].append(pid)
-            if fields[0] == b"Z" and fields[17] in (b"0", b"1"):  # with more threads, only the first has ended
-                zombies.add(pid)
+        fields = _read(pid, "stat").rpartition(b")")[2].split()  # after the name, which may hold any character
+        if not fields:
+            continue
+        state, parent, threads = fields[0], int(fields[1]), fields[17]
+        children[parent].append(pid)
+        if state == b"Z" and threads in (b"0", b"1"):  # with more threads, only the first has ended
+            zombies.add(pid)
+
     found = children.pop(ancestor, [])
-    for pid in found:
+    for pid in found:  # the list grows while the loop runs
         found += children.pop(pid, [])
     return [pid for pid in found if pid not in zombies]
 
@@ -30,12 +37,14 @@ def has_torch(pid: int) -> bool:
 
 def bytes_written(pid: int) -> int:
     """Return what a process has written so far; 0 if the kernel does not say."""
-    return int((_read(pid, "io").partition(b"wchar:")[2].split() or [b"0"])[0])
+    words = _read(pid, "io").partition(b"wchar:")[2].split()
+    return int(words[0]) if words else 0
 
 
 def is_busy(thread: int) -> bool:
     """Whether a thread lives, and does not wait for its next task."""
-    return bool(_read(thread, "cmdline")) and not re.search(rb"futex|poll|select|pipe|unix", _read(thread, "wchan"))
+    is_alive = bool(_read(thread, "cmdline"))
+    return is_alive and not re.search(guesses.IDLE_THREAD, _read(thread, "wchan"))
 
 
 def _read(pid: int, name: str) -> bytes:

@@ -1,4 +1,8 @@
-"""Reads a journal while it grows, and the end of a log."""
+"""Reads a journal while it grows, and the end of a log.
+
+The *journal* is the file into which the probe writes its records from inside the job. After each update, the job waits
+at the *gate*, until the drill lets that update's *turn* pass.
+"""
 
 from __future__ import annotations
 
@@ -9,25 +13,27 @@ from pathlib import Path
 
 import msgspec
 
+from rdzv_drill.probe import guesses
 from rdzv_drill.probe.journal import GATE
 from rdzv_drill.probe.records import Interruption, Save, Update
 from rdzv_drill.running.leftovers import Leftovers
 
 LAST_LINES = 12
+_LONGEST_LINE = 300
 _TAIL = 64 * 1024
-_EXCEPTION = re.compile(r"(\[rank\d+\]: )?[\w.]*(Error|Exception)\b")
-_STOPPING = re.compile(r"Sending process \d+ closing signal")
-_LAUNCHER_REPORT = re.compile(r"elastic.*failed \(exitcode")
 
 
 class JournalReader:
     """Creates the journal, and holds all that was read from it."""
 
     def __init__(self, path: Path, leftovers: Leftovers) -> None:
-        self._gate, self._leftovers = Path(f"{path}{GATE}"), leftovers
+        self._path = path
+        self._offset = 0
+        self._leftovers = leftovers
+        self._gate = Path(f"{path}{GATE}")
         self._gate.touch()
         path.touch()
-        self._path, self._offset = path, 0
+
         self.probed: set[int] = set()
         """The processes that have the probe."""
         self.updates: list[Update] = []
@@ -39,7 +45,9 @@ class JournalReader:
         self.interruption: Interruption | None = None
         self.has_graph = False
         self.guarded: list[str] = []
+        """The old checkpoints that the job was about to destroy."""
         self.troubles: list[str] = []
+        """The errors of the probe."""
 
     @property
     def background_writers(self) -> set[int]:
@@ -48,8 +56,10 @@ class JournalReader:
 
     def saves(self, *, needs_optimizer: bool = False) -> tuple[int, ...]:
         """Return the steps of the saves before any interruption, in order."""
-        steps = sorted({save.step for save in self._saves if save.has_optimizer >= needs_optimizer})
-        return tuple(step for step in steps if not self.interruption or step < self.interruption.step)
+        steps = {save.step for save in self._saves if save.has_optimizer or not needs_optimizer}
+        if self.interruption:
+            steps = {step for step in steps if step < self.interruption.step}
+        return tuple(sorted(steps))
 
     def open_gate(self, turn: int) -> None:
         """Let the job continue after this update."""
@@ -72,11 +82,12 @@ class JournalReader:
             case "hello":
                 self.probed.add(msgspec.convert(value, int))
             case "update":
-                self.updates.append(update := msgspec.convert(value, Update))
+                update = msgspec.convert(value, Update)
+                self.updates.append(update)
                 self.latest[update.rank] = update
             case "save":
                 self._saves.add(msgspec.convert(value, Save))
-            case "write" if self.updates:
+            case "write" if self.updates:  # what the job writes before its first step is no checkpoint
                 path, thread = msgspec.convert(value, tuple[str, int])
                 self.writers.add(thread)
                 self._leftovers.note_write(path)
@@ -95,19 +106,24 @@ class JournalReader:
 
 def last_output(log: Path) -> tuple[str, ...]:
     """Return the lines that most likely say why a job has ended: up to its first exception, or to torchrun's report."""
-    lines = [line.rstrip()[:300] for line in _tail(log).splitlines() if line.strip() and not _STOPPING.search(line)]
-    for at, line in enumerate(lines):
-        if _EXCEPTION.match(line) or _LAUNCHER_REPORT.search(line):
-            return tuple(lines[: at + 1][-LAST_LINES:])
+    lines = []
+    for line in _tail(log).splitlines():
+        if not line.strip() or re.search(guesses.STOPPING_LINE, line):
+            continue
+        shown = line.rstrip()[:_LONGEST_LINE]
+        lines.append(shown)
+        if re.search(guesses.EXCEPTION_LINE, shown) or re.search(guesses.LAUNCHER_REPORT_LINE, shown):
+            break
     return tuple(lines[-LAST_LINES:])
 
 
 def is_disturbed(log: Path) -> bool:
     """Whether a port was taken, or torchrun reports that a worker was killed, as for lack of memory."""
-    return re.search(r"address already in use|exitcode\s*: -9\b", _tail(log), re.IGNORECASE) is not None
+    return re.search(guesses.OUTSIDE_CAUSE, _tail(log), re.IGNORECASE) is not None
 
 
 def _tail(log: Path) -> str:
     with log.open("rb") as file:
-        file.seek(max(0, file.seek(0, os.SEEK_END) - _TAIL))
+        size = file.seek(0, os.SEEK_END)
+        file.seek(max(0, size - _TAIL))
         return file.read().decode(errors="replace")

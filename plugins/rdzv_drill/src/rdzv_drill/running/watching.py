@@ -1,4 +1,8 @@
-"""Follows each start until it has reached its goal, or cannot reach it."""
+"""Follows each start until it has reached its goal, or cannot reach it.
+
+A *start* is one run of the job's command, and its *goal* says when it is killed. The *probe* inside the job writes each
+update of an optimizer into the *journal*, and then waits at the *gate* until the drill lets that update's *turn* pass.
+"""
 
 from __future__ import annotations
 
@@ -10,6 +14,7 @@ from pathlib import Path
 from rdzv_drill.judging.goals import LONGEST_DELAY, Goal, Progress, has_used_each_optimizer, is_reached
 from rdzv_drill.judging.starts import Ending, Start, Watch, ending_of
 from rdzv_drill.judging.trials import Options
+from rdzv_drill.probe import guesses
 from rdzv_drill.probe.journal import pause
 from rdzv_drill.probe.records import Update
 from rdzv_drill.running.job import Job, variables_for
@@ -19,30 +24,46 @@ from rdzv_drill.running.reading import JournalReader, is_disturbed, last_output
 
 NAMES = ("first", "second", "third", "fourth", "fifth", "sixth")
 
-LOOK_EVERY, SAY_EVERY = 1.0, 5.0
-"""Seconds between two looks at the processes, and two lines of progress."""
+LOOK_EVERY = 1.0
+"""Seconds between two looks for a process that uses torch without the probe."""
 
-QUIET, LONGEST_SAVE = 0.3, 60.0
-"""The kill waits until the job has written nothing for the first of these times, but no longer than the second."""
+SAY_EVERY = 5.0
+"""Seconds between two lines of progress."""
+
+QUIET = 0.3
+"""The kill waits until the job has written nothing for so many seconds."""
+
+LONGEST_SAVE = 60.0
+"""It waits no longer than this."""
+
+_FILE_CLOCK_LAG = 0.02
+"""The times of files come from a coarser clock than ``time.time()``, which lags by up to a tick."""
 
 
 class Runner:
     """Starts the command again and again, with the logs and journals in ``folder``."""
 
     def __init__(self, command: Sequence[str], folder: Path, options: Options, say: Callable[[str], None]) -> None:
-        self._command, self._folder, self._timeout, self._say = command, folder, options.timeout, say
+        self._command = command
+        self._folder = folder
+        self._timeout = options.timeout
+        self._say = say
         self._names = iter(NAMES)
         folder.touch()  # the times of files come from a coarser clock than time.time()
         self._guard_before = 0 if options.may_overwrite else folder.stat().st_mtime_ns
         self._previous: tuple[float, float] | None = None
+        """From when to when the last start has trained."""
         self.leftovers = Leftovers()
 
     def run(self, goal: Goal) -> Start:
         """Run the command, and kill it at its goal."""
         name = next(self._names)
         self._say(f"{name.capitalize()} start: {_describe(goal)}.")
-        log, path = self._folder / f"{name}.log", self._folder / f"{name}.journal"
-        journal, began = JournalReader(path, self.leftovers), time.monotonic()
+        log = self._folder / f"{name}.log"
+        path = self._folder / f"{name}.journal"
+        journal = JournalReader(path, self.leftovers)
+
+        began = time.monotonic()
         variables = variables_for(
             path, guard_before=self._guard_before, to_interrupt=goal.to_interrupt, previous=self._previous
         )
@@ -51,8 +72,12 @@ class Runner:
             is_saving = ending is Ending.KILLED and not self._await_saves(job, journal)
             end = job.end()
         journal.read_on()
+
         trained_for = time.monotonic() - min((update.at for update in journal.updates), default=began)
-        self._previous = time.time() - trained_for - 0.02, time.time()  # the clock of files lags by a tick
+        self._previous = time.time() - trained_for - _FILE_CLOCK_LAG, time.time()
+
+        problems = journal.guarded + journal.troubles
+        first_problem = problems[0] if problems else ""
         return Start(
             name=name,
             ending=Ending.GUARDED if journal.guarded else ending,
@@ -69,36 +94,48 @@ class Runner:
             has_graph=journal.has_graph,
             is_probed=bool(journal.probed),
             status=end if isinstance(end, int) else None,
-            error=end if isinstance(end, str) else next(iter(journal.guarded + journal.troubles), ""),
+            error=end if isinstance(end, str) else first_problem,
             output=last_output(log),
             is_disturbed=is_disturbed(log),
         )
 
     def _follow(self, job: Job, journal: JournalReader, goal: Goal) -> tuple[Ending, int]:
         """Return why the start is over, and its last step."""
-        stepped_at = looked_at = seen_at = time.monotonic()
-        pacer, count, is_unseen = _Pacer(journal, goal, self._say), 0, False
+        pacer = _Pacer(journal, goal, self._say)
+        updates_taken = 0
+        has_unseen_process = False
+        stepped_at = looked_at = all_seen_at = time.monotonic()
         while True:
-            end, now = job.end(), time.monotonic()
+            end = job.end()
+            now = time.monotonic()
             has_processes = end is None or bool(job.processes())
+
             journal.read_on()  # after those looks, so that no step of an ended job is missed
-            for update in journal.updates[count:]:
+            for update in journal.updates[updates_taken:]:
                 pacer.take(update)
-                count, stepped_at = count + 1, now
-            if now - looked_at > LOOK_EVERY and not count:
-                looked_at, is_unseen = now, any(pid not in journal.probed and has_torch(pid) for pid in job.processes())
-            if not is_unseen or count:
-                seen_at = now
+                updates_taken += 1
+                stepped_at = now
+
+            # A process without the probe matters only as long as no step has come.
+            if updates_taken:
+                has_unseen_process = False
+            elif now - looked_at > LOOK_EVERY:
+                looked_at = now
+                has_unseen_process = any(pid not in journal.probed and has_torch(pid) for pid in job.processes())
+            if not has_unseen_process:
+                all_seen_at = now
+
+            ranks_at_end = [rank for rank, update in journal.latest.items() if update.turn >= pacer.last_turn]
             watch = Watch(
-                world=journal.updates[-1].world if count else 1,
-                ranks_at_end=sum(update.turn >= pacer.last_turn for update in journal.latest.values()),
+                world=journal.updates[-1].world if updates_taken else 1,
+                ranks_at_end=len(ranks_at_end),
                 end=end,
                 has_processes=has_processes,
                 has_trouble=bool(journal.troubles),
                 is_guarded=bool(journal.guarded),
                 is_interrupted=journal.interruption is not None,
                 seconds_without_step=now - stepped_at,
-                seconds_unseen=now - seen_at,
+                seconds_unseen=now - all_seen_at,
             )
             if ending := ending_of(watch, self._timeout):
                 return ending, pacer.progress.step
@@ -106,16 +143,23 @@ class Runner:
 
     def _await_saves(self, job: Job, journal: JournalReader) -> bool:
         """Return whether the job has stopped writing. Only an interruption is meant to damage a checkpoint."""
-        deadline, before = time.monotonic() + LONGEST_SAVE, -math.inf
+        deadline = time.monotonic() + LONGEST_SAVE
         if journal.background_writers and not journal.interruption:
             self._say(f"  waiting up to {LONGEST_SAVE:.0f} s for a save in the background")
+
+        written_before = None  # at the last look, if all writers were idle then
         while time.monotonic() < deadline:
             journal.read_on()
-            written = sum(map(bytes_written, job.processes()))
-            is_idle = not any(map(is_busy, journal.background_writers))
-            if journal.interruption or journal.guarded or (is_idle and written - before < 4096):  # a log writes less
+            if journal.interruption or journal.guarded:  # the probe holds the writer, so its save never ends
                 return True
-            before = written if is_idle else -math.inf
+
+            written = sum(map(bytes_written, job.processes()))
+            if any(map(is_busy, journal.background_writers)):
+                written_before = None
+            elif written_before is not None and written - written_before < guesses.LOG_BYTES:
+                return True
+            else:
+                written_before = written
             time.sleep(QUIET)
         return False
 
@@ -124,33 +168,53 @@ class _Pacer:
     """Lets the job make one step after the other. So all ranks stop after the same step, however fast they are."""
 
     def __init__(self, journal: JournalReader, goal: Goal, say: Callable[[str], None]) -> None:
-        self._journal, self._goal, self._say = journal, goal, say
+        self._journal = journal
+        self._goal = goal
+        self._say = say
         self._said_at = 0.0
+        self._reached_at = math.inf
+        """The step in which the goal was first reached."""
         self.progress = Progress()
-        self.last_turn = self._reached_at = math.inf
+        self.last_turn = math.inf
+        """The turn after which the job is killed, once that is decided."""
 
     def take(self, update: Update) -> None:
-        if update.turn <= self.progress.turn or update.turn > self.last_turn:
+        """Let the job go on after this update, unless it is the last."""
+        if update.turn <= self.progress.turn or update.turn > self.last_turn:  # the fastest rank has decided already
             return
-        self.progress = progress = self.progress.after(update, self._goal)
-        goal = self._goal if progress.loaded_after is not None else self._goal.without_load or self._goal
+        self.progress = self.progress.after(update, self._goal)
+
+        goal = self._goal
+        if self.progress.loaded_after is None and goal.without_load:
+            goal = goal.without_load
         saves = self._journal.saves(needs_optimizer=goal.needs_optimizer)
-        if is_last := is_reached(goal, progress, saves, is_in_background=bool(self._journal.background_writers)):
-            self._reached_at = min(self._reached_at, update.step)
-            is_last = has_used_each_optimizer(goal, progress, saves) or update.step > self._reached_at + LONGEST_DELAY
+
+        is_last = self._is_last_update(goal, saves)
         if is_last:
             self.last_turn = update.turn
         else:
             self._journal.open_gate(update.turn)
+
         if is_last or self.progress.seconds - self._said_at > SAY_EVERY:
             self._said_at = self.progress.seconds
             saved = f"saved after step {saves[-1]}" if saves else "no save yet"
             self._say(f"  in this start: step {update.step}, {saved}")
 
+    def _is_last_update(self, goal: Goal, saves: Sequence[int]) -> bool:
+        progress = self.progress
+        if not is_reached(goal, progress, saves, is_in_background=bool(self._journal.background_writers)):
+            return False
+
+        # Wait for an optimizer that rarely steps, but not for ever.
+        self._reached_at = min(self._reached_at, progress.step)
+        return has_used_each_optimizer(goal, progress, saves) or progress.step > self._reached_at + LONGEST_DELAY
+
 
 def _describe(goal: Goal) -> str:
     if goal.interrupts_save:
         return "it is killed during its next save"
+    if goal.awaits_save and goal.awaits_epoch:
+        return "it is killed a few steps after a save in the next epoch"
     if goal.awaits_save:
-        return "it is killed a few steps after a save" + " in the next epoch" * goal.awaits_epoch
+        return "it is killed a few steps after a save"
     return f"it is killed after {goal.steps} steps"
