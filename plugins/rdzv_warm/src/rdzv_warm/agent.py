@@ -1,4 +1,8 @@
-"""Puts standbys where torch's agent starts its workers. Only this module knows torch's launcher."""
+"""Puts standbys where torch's agent starts its workers. Only this module knows torch's launcher.
+
+A *standby* is a process that runs the program's imports in advance, and then becomes the worker.
+A worker that starts without one starts *cold*.
+"""
 
 from __future__ import annotations
 
@@ -22,28 +26,37 @@ _PRIVATE_NAMES = {"_popen", "_stdout", "_stderr", "local_rank_id"}
 @contextmanager
 def warm_workers(spec: Any, options: Mapping[str, Any]) -> Iterator[None]:
     """Keep standbys for the agent that runs in this thread, and has this ``WorkerSpec``."""
-    handler, agent_thread = _subprocess_handler(), threading.get_ident()
-    obstacle = find_obstacle((spec.entrypoint, *spec.args)) if handler else "this torch starts them in an unknown way"
+    handler = _subprocess_handler()
+    if handler:
+        obstacle = find_obstacle((spec.entrypoint, *spec.args))
+    else:
+        obstacle = "this torch starts them in an unknown way"
     if obstacle:
         logger.warning("The workers of this node start cold: %s.", obstacle)
         yield
         return
+
+    agent_thread = threading.get_ident()
     start_cold = handler._popen
 
     def start(self: Any, args: Sequence[str], env: dict[str, str]) -> Popen[bytes]:
-        warm = None
-        if threading.get_ident() == agent_thread:
-            outputs = self._stdout.fileno() if self._stdout else 1, self._stderr.fileno() if self._stderr else 2
-            warm = pool.take(self.local_rank_id, Command(tuple(args), env, tuple(map(os.isatty, outputs))), outputs)
+        if threading.get_ident() != agent_thread:  # all agents of this process share the class
+            return start_cold(self, args, env)
+
+        stdout = self._stdout.fileno() if self._stdout else 1
+        stderr = self._stderr.fileno() if self._stderr else 2
+        command = Command(tuple(args), env, terminals=(os.isatty(stdout), os.isatty(stderr)))
+        warm = pool.take(self.local_rank_id, command, (stdout, stderr))
         return warm or start_cold(self, args, env)
 
     names = predict_round(options)
-    with closing(Pool([_predict_command(spec, rank, names) for rank in range(spec.local_world_size)])) as pool:
+    commands = [_predict_command(spec, rank, names) for rank in range(spec.local_world_size)]
+    with closing(Pool(commands)) as pool:
         handler._popen = start
         try:
             yield
         finally:
-            if handler._popen is start:
+            if handler._popen is start:  # otherwise other code has wrapped it since, and still needs its wrapper
                 handler._popen = start_cold
 
 
@@ -51,11 +64,13 @@ def _subprocess_handler() -> Any:
     """Return torch's class that starts a worker; None if it is not as we know it."""
     try:
         handler = import_module("torch.distributed.elastic.multiprocessing.subprocess_handler").SubprocessHandler
-        used, popen = handler.__init__.__code__.co_names, handler._popen.__code__
+        used_names = handler.__init__.__code__.co_names
+        popen = handler._popen.__code__
     except (ImportError, AttributeError):
         return None
     parameters = popen.co_varnames[: popen.co_argcount + popen.co_kwonlyargcount]
-    return handler if _PRIVATE_NAMES.issubset(used) and parameters == ("self", "args", "env") else None
+    is_known = _PRIVATE_NAMES.issubset(used_names) and parameters == ("self", "args", "env")
+    return handler if is_known else None
 
 
 def predict_round(options: Mapping[str, Any]) -> set[str]:
@@ -84,7 +99,15 @@ def _predict_command(spec: Any, local_rank: int, of_the_round: set[str]) -> Comm
         "TORCHELASTIC_USE_AGENT_STORE": str(spec.rdzv_handler.use_agent_store),
     }
     if getattr(spec, "virtual_local_rank", False):  # each worker sees one GPU
-        devices = os.environ.get("CUDA_VISIBLE_DEVICES", "").split(",")[local_rank:]
-        environment |= {"LOCAL_RANK": "0", "CUDA_VISIBLE_DEVICES": "".join(devices[:1]).strip() or str(local_rank)}
-    arguments = import_module("torch.distributed.elastic.utils").macros.substitute(list(spec.args), str(local_rank))
+        environment |= {"LOCAL_RANK": "0", "CUDA_VISIBLE_DEVICES": _device_of(local_rank)}
+
+    macros = import_module("torch.distributed.elastic.utils").macros
+    arguments = macros.substitute(list(spec.args), str(local_rank))
     return Command((spec.entrypoint, *map(str, arguments)), environment, (os.isatty(1), os.isatty(2)))
+
+
+def _device_of(local_rank: int) -> str:
+    """Return this rank's entry in ``CUDA_VISIBLE_DEVICES``, or else the rank itself."""
+    devices = os.environ.get("CUDA_VISIBLE_DEVICES", "").split(",")
+    device = devices[local_rank].strip() if local_rank < len(devices) else ""
+    return device or str(local_rank)

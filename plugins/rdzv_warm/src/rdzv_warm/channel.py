@@ -14,8 +14,13 @@ import socket
 from collections.abc import Sequence
 from typing import Any
 
-WAITS, CHECK, CHECKED, STARTS = "waits", "check", "checked", "starts"
-DECLINES, IS_OUTDATED, NEVER = "declines", "is outdated", "never"
+WAITS = "waits"
+CHECK = "check"
+CHECKED = "checked"
+STARTS = "starts"
+DECLINES = "declines"
+IS_OUTDATED = "is outdated"
+NEVER = "never"
 
 VARIABLE = "RDZV_WARM_STANDBY"
 """Has the arguments of a standby, as JSON. The program never sees it."""

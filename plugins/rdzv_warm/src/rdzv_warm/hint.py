@@ -13,13 +13,15 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from time import monotonic
 
+from rdzv_warm import guesses
+
 logger = logging.getLogger("rdzv_core.warm")
 
-SLOW = 2.0
-"""CPU seconds from which a start is worth the hint."""
+INTERVAL = 0.1
+"""Seconds between two looks at the new workers."""
 
-INTERVAL, PATIENCE = 0.1, 300.0
-"""Seconds between two looks at the new workers, and until the last look."""
+PATIENCE = 300.0
+"""Seconds until the last look."""
 
 _launchers: dict[int, _Hint] = {}
 """By the thread of the agent."""
@@ -29,7 +31,8 @@ _launchers: dict[int, _Hint] = {}
 def suggest_warm_workers() -> Iterator[None]:
     """Watch the restarts of the agent that runs in this thread."""
     thread = threading.get_native_id()
-    hint = _launchers[thread] = _Hint(thread)
+    hint = _Hint(thread)
+    _launchers[thread] = hint
     try:
         yield
     finally:
@@ -51,20 +54,31 @@ class _Hint:
 
     def note_round(self) -> None:
         self._rounds += 1
-        if self._rounds > 1 and not self.is_over.is_set():
-            with suppress(OSError, RuntimeError):  # an error would keep the node out of its round
-                arguments = self._rounds, set(self._children.read_text().split())
-                threading.Thread(target=self._watch, args=arguments, name="rdzv-warm-hint", daemon=True).start()
+        is_restart = self._rounds > 1
+        if not is_restart or self.is_over.is_set():
+            return
+        with suppress(OSError, RuntimeError):  # an error would keep the node out of its round
+            arguments = self._rounds, set(self._read_children())
+            threading.Thread(target=self._watch, args=arguments, name="rdzv-warm-hint", daemon=True).start()
 
-    def _watch(self, number: int, others: set[str]) -> None:
+    def _watch(self, round_number: int, old_children: set[str]) -> None:
+        """Wait for the first connection of a new worker, and give the hint if that took much CPU time."""
         began = monotonic()
-        while not self.is_over.wait(INTERVAL) and number == self._rounds and monotonic() < began + PATIENCE:
-            with suppress(OSError, StopIteration):  # no worker yet, or it has just ended or closed a file
-                worker = Path("/proc", next(pid for pid in self._children.read_text().split() if pid not in others))
+        while not self.is_over.wait(INTERVAL):
+            if round_number != self._rounds or monotonic() >= began + PATIENCE:
+                return
+            with suppress(OSError):  # the worker has just ended, or closed a file
+                workers = [pid for pid in self._read_children() if pid not in old_children]
+                if not workers:
+                    continue
+                worker = Path("/proc", workers[0])
                 if _has_socket(worker):
-                    if _cpu_seconds(worker) >= SLOW:
+                    if _cpu_seconds(worker) >= guesses.SLOW_START:
                         self._say(monotonic() - began)
                     return
+
+    def _read_children(self) -> list[str]:
+        return self._children.read_text().split()
 
     def _say(self, seconds: float) -> None:
         self.is_over.set()
@@ -76,10 +90,11 @@ class _Hint:
 
 
 def _has_socket(process: Path) -> bool:
-    """Under systemd, stdout is one too."""
+    """The standard streams do not count: under systemd, stdout is a socket too."""
     return any(int(file.name) > 2 and os.readlink(file).startswith("socket:") for file in (process / "fd").iterdir())
 
 
 def _cpu_seconds(process: Path) -> float:
-    user, system = (process / "stat").read_bytes().rpartition(b")")[2].split()[11:13]
+    fields = (process / "stat").read_bytes().rpartition(b")")[2].split()  # after the name, which may hold spaces
+    user, system = fields[11:13]
     return (int(user) + int(system)) / os.sysconf("SC_CLK_TCK")

@@ -26,8 +26,11 @@ def rdzv_launcher(spec: Any, options: OptionValues) -> AbstractContextManager[ob
         from rdzv_warm.agent import warm_workers
 
         return warm_workers(spec, options)
-    is_open = options.sources.get("warm_workers") == "default" and spec.entrypoint == sys.executable
-    return hint.suggest_warm_workers() if is_open else None
+
+    has_user_chosen = options.sources.get("warm_workers") != "default"
+    if has_user_chosen or spec.entrypoint != sys.executable:  # only a Python program can have a standby
+        return None
+    return hint.suggest_warm_workers()
 
 
 @hookimpl(trylast=True)

@@ -1,4 +1,8 @@
-"""The standbys of one launcher: when they start, when they are used, and when they must go."""
+"""The standbys of one launcher: when they start, when they are used, and when they must go.
+
+A *standby* is a process that runs the program's imports in advance, and then becomes the worker.
+A worker that starts without one starts *cold*. A *replacement* is a new standby for one that has ended in this round.
+"""
 
 from __future__ import annotations
 
@@ -23,13 +27,16 @@ CHECK_INTERVAL = 0.5
 SMALLEST_SIZE = 256 << 20
 """Bytes that a standby counts as, until a larger one is measured. Twice the size must be available for each worker."""
 
-CGROUP_INTERVAL, CGROUP_RESERVE = 0.1, 2 << 30
+CGROUP_INTERVAL = 0.1
+CGROUP_RESERVE = 2 << 30
 """Under a cgroup's limit: seconds between two checks, and more bytes than a worker can fill in that time.
 
 At that limit, Kubernetes, systemd and Slurm may end all processes, and not only a standby. So it must go in time.
 """
 
-STEADY, FIRST_PAUSE, LONGEST_PAUSE = 60.0, 2.0, 600.0
+STEADY = 60.0
+FIRST_PAUSE = 2.0
+LONGEST_PAUSE = 600.0
 """Seconds. If a replacement ends before it was ready for ``STEADY``, the pause before the next one doubles."""
 
 
@@ -37,13 +44,18 @@ class Pool:
     """Keeps a standby for each of ``commands``, which are in the order of the local ranks."""
 
     def __init__(self, commands: Sequence[Command]) -> None:
-        self._workers, self._size, self._interval = len(commands), SMALLEST_SIZE, CHECK_INTERVAL
+        self._workers = len(commands)
+        self._size = SMALLEST_SIZE
+        """The bytes of the largest standby so far."""
+        self._interval = CHECK_INTERVAL
         self._pauses: dict[int, float] = {}
         """Seconds before the latest replacement in this round, by rank."""
         self._planned = {rank: (monotonic(), command) for rank, command in enumerate(commands)}
+        """When to start a standby, and for which command, by rank."""
         self._standbys: dict[int, StandbyProcess] = {}
         self._lock = threading.RLock()
         self._is_closed = threading.Event()
+
         self._check()
         threading.Thread(target=self._keep_checking, name="rdzv-warm", daemon=True).start()
 
@@ -55,8 +67,12 @@ class Pool:
             if rank == 0:  # torch starts the workers one by one, but their checks may be slow, or hang
                 for standby in self._standbys.values():
                     standby.begin_check()
-            was_planned, was_replaced = rank in self._planned, self._pauses.pop(rank, None) is not None
+
+            # Plan the standby for the next round, whatever becomes of this one.
+            was_planned = rank in self._planned
+            was_replaced = self._pauses.pop(rank, None) is not None
             self._planned[rank] = monotonic() + DELAY, command
+
             if rank not in self._standbys:
                 if was_planned:  # otherwise the log has the reason already
                     why = "its standby has ended" if was_replaced else "the last round was too short for a standby"
@@ -76,7 +92,8 @@ class Pool:
             self._is_closed.set()
             self._planned.clear()
             while self._standbys:
-                self._standbys.popitem()[1].kill()
+                _, standby = self._standbys.popitem()
+                standby.kill()
 
     def _log_start(self, rank: int) -> None:
         logger.info("Local rank %d starts %s.", rank, _describe_start(self._standbys[rank]))
@@ -90,40 +107,64 @@ class Pool:
         try:
             if shortage := self._find_shortage():
                 self._give_up(shortage)
-            for rank in [rank for rank, (due, _) in self._planned.items() if due <= monotonic()]:
-                self._standbys[rank] = StandbyProcess(self._planned.pop(rank)[1])
+            self._start_planned()
         except OSError as error:
             self._give_up(f"a standby cannot be started ({error})")
+
         for rank in list(self._standbys):
-            try:
-                if rank in self._standbys and (where := self._standbys[rank].news()):
-                    _log_ready(rank, where, self._standbys[rank].missing)
-            except Unusable as error:
-                # A replacement may have met an edit or an install that was half done.
-                if not error.is_permanent and (error.is_passing or rank in self._pauses):
-                    self._replace(rank, error)
-                else:
-                    self._drop(rank, error)
+            if rank in self._standbys:  # the news of an earlier one may have closed the pool
+                self._read_news(rank)
+
+    def _start_planned(self) -> None:
+        due_ranks = [rank for rank, (due_at, _) in self._planned.items() if due_at <= monotonic()]
+        for rank in due_ranks:
+            _, command = self._planned.pop(rank)
+            self._standbys[rank] = StandbyProcess(command)
+
+    def _read_news(self, rank: int) -> None:
+        standby = self._standbys[rank]
+        try:
+            if where := standby.news():
+                _log_ready(rank, where, standby.missing)
+        except Unusable as error:
+            # A replacement gets another try in any case: it may have met an edit or an install that was half done.
+            is_worth_a_retry = error.is_transient or rank in self._pauses
+            if is_worth_a_retry and not error.is_permanent:
+                self._replace(rank, error)
+            else:
+                self._drop(rank, error)
 
     def _find_shortage(self) -> str:
-        self._size = max([self._size, *(standby.measure_size() for standby in self._standbys.values())])
-        rooms = [("", available_memory(), 2 * self._size)]
-        if (in_cgroup := available_in_cgroup()) is not None:
+        """Say where memory is short; empty if there is enough."""
+        sizes = [standby.measure_size() for standby in self._standbys.values()]
+        self._size = max([self._size, *sizes])
+        on_host = available_memory()
+        in_cgroup = available_in_cgroup()
+
+        if in_cgroup is not None:
             self._interval = CGROUP_INTERVAL
-            rooms.insert(0, (" under the limit of the cgroup", in_cgroup, 2 * self._size + CGROUP_RESERVE))
-        for where, available, reserve in rooms:
-            if available < (wanted := reserve * self._workers):
-                return f"memory is short{where} ({available >> 20} MiB available, {wanted >> 20} MiB wanted)"
-        return ""
+            wanted = (2 * self._size + CGROUP_RESERVE) * self._workers
+            if in_cgroup < wanted:
+                return f"memory is short under the limit of the cgroup {_describe_memory(in_cgroup, wanted)}"
+
+        wanted = 2 * self._size * self._workers
+        return f"memory is short {_describe_memory(on_host, wanted)}" if on_host < wanted else ""
 
     def _replace(self, rank: int, error: Unusable) -> None:
         standby = self._standbys.pop(rank)
         standby.kill()
+
+        # Replacements that keep ending come ever later, so that their imports do not slow the workers down.
         was_steady = standby.ready_at is not None and monotonic() >= standby.ready_at + STEADY
-        is_again = rank in self._pauses and not was_steady
-        pause = self._pauses[rank] = min(max(FIRST_PAUSE, 2 * self._pauses[rank]), LONGEST_PAUSE) if is_again else 0
+        if rank in self._pauses and not was_steady:
+            pause = min(max(FIRST_PAUSE, 2 * self._pauses[rank]), LONGEST_PAUSE)
+        else:
+            pause = 0
+        self._pauses[rank] = pause
         self._planned[rank] = monotonic() + pause, standby.command
-        logger.info("Local rank %d gets a new standby%s: %s.", rank, f" in {pause:g} s" if pause else "", error)
+
+        when = f" in {pause:g} s" if pause else ""
+        logger.info("Local rank %d gets a new standby%s: %s.", rank, when, error)
 
     def _drop(self, rank: int, error: Unusable) -> None:
         self._standbys.pop(rank).kill()
@@ -145,6 +186,10 @@ def _log_ready(rank: int, where: str, missing: Sequence[str]) -> None:
         logger.warning("%s Without torch, it saves little: import the large libraries before that line.", text)
     else:
         logger.info("%s", text)
+
+
+def _describe_memory(available: int, wanted: int) -> str:
+    return f"({available >> 20} MiB available, {wanted >> 20} MiB wanted)"
 
 
 def _describe_start(standby: StandbyProcess) -> str:

@@ -1,4 +1,8 @@
-"""One standby, as its launcher sees it."""
+"""One standby, as its launcher sees it.
+
+A *standby* is a process that runs the program's imports in advance, and then becomes the worker.
+Its *lifeline* is a pipe that kills it when the launcher ends. ``channel`` describes the messages between the two.
+"""
 
 from __future__ import annotations
 
@@ -40,22 +44,31 @@ class Command(NamedTuple):
 class Unusable(Exception):
     """A standby cannot become the worker.
 
-    With ``is_permanent``, the next ones could not either. With ``is_passing``, a new one probably could.
+    With ``is_permanent``, the next ones could not either. With ``is_transient``, a new one probably could.
     """
 
-    def __init__(self, reason: str, *, is_permanent: bool = False, is_passing: bool = False) -> None:
+    def __init__(self, reason: str, *, is_permanent: bool = False, is_transient: bool = False) -> None:
         super().__init__(reason)
-        self.is_permanent, self.is_passing = is_permanent, is_passing
+        self.is_permanent = is_permanent
+        self.is_transient = is_transient
 
 
 def find_obstacle(arguments: Sequence[object]) -> str:
     """Say why a command cannot have a standby; empty if it can."""
-    if tuple(arguments[:2]) != (sys.executable, "-u") or (str(arguments[2]).startswith("-") and arguments[2] != "-m"):
+    if not _runs_script_or_module(arguments):
         return "a standby needs a script or -m, without --no-python, --run-path and PYTHON_EXEC"
+
     # A Python that skips our sitecustomize would not wait, but run the whole program.
     probe = [sys.executable, "-c", "import sys; print(sys.modules['sitecustomize'].__file__)"]
     found = subprocess.run(probe, env=_with_site(os.environ), capture_output=True, check=False).stdout
     return "" if os.fsencode(SITE) in found else "this Python does not take sitecustomize from PYTHONPATH"
+
+
+def _runs_script_or_module(arguments: Sequence[object]) -> bool:
+    """Whether this is torch's usual command: ``python -u SCRIPT`` or ``python -u -m MODULE``, with our own Python."""
+    if tuple(arguments[:2]) != (sys.executable, "-u"):
+        return False
+    return arguments[2] == "-m" or not str(arguments[2]).startswith("-")
 
 
 class StandbyProcess:
@@ -69,26 +82,33 @@ class StandbyProcess:
         self.ready_at: float | None = None
         self.missing: list[str] = []
         """Once it is ready: the packages that it has not imported."""
+        self.command = command
         self._checked_by: float | None = None
-        self.command, self._inherited = command, _inherited()
+        """The deadline for its answer, once it was asked to check its files."""
+        self._inherited = _inherited()
+
+        # The standby's ends are closed here in any case, and ours only if it cannot be started.
         with ExitStack() as ours, ExitStack() as theirs:
             self._channel, other_end = socket.socketpair(type=socket.SOCK_SEQPACKET)
             ours.enter_context(self._channel)
             theirs.enter_context(other_end)
             os.set_blocking(other_end.fileno(), True)  # the standby does not know of our default timeout
-            lifeline, _ = _pipe(theirs, ours)
-            self._printed, outputs = zip(_pipe(ours, theirs), _pipe(ours, theirs), strict=True)
+            lifeline, _ = _pipe(reader=theirs, writer=ours)
+
+            # What the imports print stays in these pipes, until the worker's real outputs are known.
+            printed_out, stdout = _pipe(reader=ours, writer=theirs)
+            printed_err, stderr = _pipe(reader=ours, writer=theirs)
+            self._printed = printed_out, printed_err
             for pipe in self._printed:
                 os.set_blocking(pipe, False)
-                with suppress(OSError):
+                with suppress(OSError):  # then it keeps the default size
                     fcntl.fcntl(pipe, fcntl.F_SETPIPE_SZ, channel.MOST_PRINTED)
-            settings = [command.environment.get("PYTHONPATH"), other_end.fileno(), lifeline, command.terminals]
-            settings += [name for name in command.environment if channel.is_of_the_round(name)]
+
             self._process = subprocess.Popen(
                 command.arguments,
-                env={**_with_site(_lasting(command.environment)), channel.VARIABLE: json.dumps(settings)},
-                stdout=outputs[0],
-                stderr=outputs[1],
+                env=_standby_environment(command, other_end.fileno(), lifeline),
+                stdout=stdout,
+                stderr=stderr,
                 pass_fds=(other_end.fileno(), lifeline),
                 start_new_session=True,
             )
@@ -114,7 +134,12 @@ class StandbyProcess:
         Raises:
             Unusable: It has ended.
         """
-        return self._receive()[1] if self._checked_by is None and channel.has_message(self._channel, 0) else ""
+        if self._checked_by is not None:  # the next messages are for become()
+            return ""
+        if not channel.has_message(self._channel, 0):
+            return ""
+        _, where = self._receive()
+        return where
 
     def begin_check(self) -> None:
         """Let the standby check its files. Call :meth:`become` next."""
@@ -132,20 +157,18 @@ class StandbyProcess:
         Raises:
             Unusable: It would differ from a new process, has ended, or does not answer.
         """
-        if command.arguments != self.command.arguments:
-            raise Unusable("torch changes their command, as with --numa-binding", is_permanent=True)
-        if changed := _lasting(command.environment).items() ^ _lasting(self.command.environment).items():
-            raise Unusable(f"the variable {min(changed)[0]} has changed")
-        if changed := _inherited().items() ^ self._inherited.items():
-            raise Unusable(f"the launcher has changed its {min(changed)[0]}")
-        variables = {name: value for name, value in command.environment.items() if channel.is_of_the_round(name)}
+        self._require_same_start(command)
+
         self.begin_check()
         assert self._checked_by is not None
         self._await(channel.CHECKED, self._checked_by)
+
+        variables = {name: value for name, value in command.environment.items() if channel.is_of_the_round(name)}
         self._send(variables, [*self._printed, *outputs])
         self._await(channel.STARTS, monotonic() + ANSWER_SECONDS)
+
         announce()
-        self._files.close()
+        self._files.close()  # the worker goes on when the channel closes
         return self._process
 
     def kill(self) -> None:
@@ -155,27 +178,47 @@ class StandbyProcess:
         self._await_exit()
         self._files.close()
 
+    def _require_same_start(self, command: Command) -> None:
+        """Raise :class:`Unusable` if a new process for ``command`` would start differently than the standby did."""
+        if command.arguments != self.command.arguments:
+            raise Unusable("torch changes their command, as with --numa-binding", is_permanent=True)
+
+        variable = _first_difference(_lasting(command.environment), _lasting(self.command.environment))
+        if variable is not None:
+            raise Unusable(f"the variable {variable} has changed")
+
+        setting = _first_difference(_inherited(), self._inherited)
+        if setting is not None:
+            raise Unusable(f"the launcher has changed its {setting}")
+
     def _send(self, message: object, files: Sequence[int] = ()) -> None:
         with suppress(OSError):  # it has ended, and may have said why
             channel.send(self._channel, message, files)
 
     def _await(self, kind: str, deadline: float) -> None:
         while channel.has_message(self._channel, max(0.0, deadline - monotonic())):
-            if self._receive()[0] == kind:
+            received, _ = self._receive()
+            if received == kind:
                 return
         raise Unusable(f"its standby has not answered for {ANSWER_SECONDS:g} s")
 
     def _receive(self) -> tuple[str, str]:
-        message = channel.receive(self._channel)[0]
+        """Return the kind and the text of the next message. Raise :class:`Unusable` if the standby gives up."""
+        message, _ = channel.receive(self._channel)
+
+        # If it was ready, its imports work. So a new standby would probably do better, as also after a kill.
         if message is None:
             text = self._describe_exit()
-            raise Unusable(mask_secrets(text), is_passing=self.is_ready or (self._process.returncode or 0) < 0)
+            was_killed = (self._process.returncode or 0) < 0
+            raise Unusable(mask_secrets(text), is_transient=self.is_ready or was_killed)
+
         kind, text, missing = message
         if kind in (channel.DECLINES, channel.IS_OUTDATED, channel.NEVER):
-            is_passing = kind == channel.IS_OUTDATED or self.is_ready
-            raise Unusable(mask_secrets(text), is_permanent=kind == channel.NEVER, is_passing=is_passing)
+            is_transient = kind == channel.IS_OUTDATED or self.is_ready
+            raise Unusable(mask_secrets(text), is_permanent=kind == channel.NEVER, is_transient=is_transient)
         if kind == channel.WAITS:
-            self.ready_at, self.missing = monotonic(), missing
+            self.ready_at = monotonic()
+            self.missing = missing
         return kind, text
 
     def _await_exit(self) -> None:
@@ -184,19 +227,38 @@ class StandbyProcess:
 
     def _describe_exit(self) -> str:
         self._await_exit()
-        text = "its standby has ended" + (f" with status {status}" if (status := self._process.returncode) else "")
-        with suppress(BlockingIOError, IndexError):
-            last_line = os.read(self._printed[1], channel.MOST_PRINTED).decode(errors="replace").splitlines()[-1]
-            text += f" ({mask_secrets(last_line)[:200]})"
+        text = "its standby has ended"
+        if status := self._process.returncode:
+            text += f" with status {status}"
+
+        with suppress(BlockingIOError):  # it has printed nothing
+            _, stderr = self._printed
+            lines = os.read(stderr, channel.MOST_PRINTED).decode(errors="replace").splitlines()
+            if lines:
+                text += f" ({mask_secrets(lines[-1])[:200]})"
         return text
 
 
+def _standby_environment(command: Command, launcher: int, lifeline: int) -> dict[str, str]:
+    """Return the worker's environment without the round's variables, and with the arguments for ``sitecustomize``."""
+    names_of_round = [name for name in command.environment if channel.is_of_the_round(name)]
+    arguments = [command.environment.get("PYTHONPATH"), launcher, lifeline, command.terminals, *names_of_round]
+    return {**_with_site(_lasting(command.environment)), channel.VARIABLE: json.dumps(arguments)}
+
+
 def _lasting(environment: Mapping[str, str]) -> dict[str, str]:
+    """Return the variables that are the same in each round."""
     return {name: value for name, value in environment.items() if not channel.is_of_the_round(name)}
 
 
 def _with_site(environment: Mapping[str, str]) -> dict[str, str]:
-    return {**environment, "PYTHONPATH": os.pathsep.join(filter(None, [str(SITE), environment.get("PYTHONPATH")]))}
+    path = [str(SITE), environment.get("PYTHONPATH")]
+    return {**environment, "PYTHONPATH": os.pathsep.join(filter(None, path))}
+
+
+def _first_difference(new: dict[str, str], old: dict[str, str]) -> str | None:
+    """Return a key whose value differs, or that only one of them has."""
+    return min((key for key, _ in new.items() ^ old.items()), default=None)
 
 
 def _inherited() -> dict[str, str]:
@@ -210,6 +272,7 @@ def _inherited() -> dict[str, str]:
 
 
 def _pipe(reader: ExitStack, writer: ExitStack) -> tuple[int, int]:
+    """Return both ends of a new pipe. Each is closed with its stack."""
     read_end, write_end = os.pipe()
     reader.callback(os.close, read_end)
     writer.callback(os.close, write_end)

@@ -97,7 +97,7 @@ IDLE_THREAD = rb"futex|poll|select|pipe|unix"
 """A thread that sleeps in such a function of the kernel waits for its next task, and not for the disk."""
 
 LOWEST_FOREIGN_STATUS = 126
-"""From this exit status on, a shell reports a command that it could not run or that was killed, not a script's fault."""
+"""From this status on, a shell reports a command that it could not run or that was killed. The script did not fail."""
 
 OUTSIDE_CAUSE = r"address already in use|exitcode\s*: -9\b"
 """In the log: a port was taken, or a worker was killed, as for lack of memory. The resume is then not to blame."""

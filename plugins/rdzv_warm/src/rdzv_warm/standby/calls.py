@@ -7,27 +7,13 @@ only its own code, which is watched in the same way, and the parts of Python tha
 from __future__ import annotations
 
 import ast
-import os
 import sys
 from collections import ChainMap, defaultdict
-from functools import reduce
 from inspect import getattr_static
 from types import BuiltinFunctionType, FrameType, FunctionType, MethodDescriptorType, MethodType, ModuleType
 
+from rdzv_warm import guesses
 from rdzv_warm.standby.sources import is_own
-
-_HARMLESS_PACKAGES = frozenset(
-    {"abc", "builtins", "collections", "contextlib", "copy", "dataclasses", "enum", "functools", "genericpath"}
-    | {"importlib", "logging", "math", "os", "pathlib", "posixpath", "re", "sys", "textwrap", "types", "typing"}
-    | {"warnings", "_warnings", "packaging", "typing_extensions", "rdzv_warm"}
-)
-_HARMLESS_MODULES = frozenset({"dotenv.main", "torch.autograd.grad_mode", "torch.utils._contextlib"})
-_HARMLESS_FUNCTIONS = (os.getcwd, os.fspath, os.cpu_count)
-_CALL_OTHERS = (map, filter, eval, exec)
-_PLAIN_METHODS = frozenset(
-    {name for name in dir(str) if not name.startswith("_")} | {"resolve", "absolute", "setLevel"}
-)
-"""They may be called on a value that is not known before the line runs."""
 
 _UNKNOWN = object()
 
@@ -39,54 +25,91 @@ class Calls:
         self._callees: dict[tuple[int, bool], list[ast.expr]] = defaultdict(list)
         """By line, and by whether they are in a lambda."""
         self._collect(tree, is_lambda=False)
-        functions = (node for node in ast.walk(tree) if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef))
-        self._in_functions = {part for node in functions for line in node.body for part in ast.walk(line)}
-        classes = (node for node in ast.walk(tree) if isinstance(node, ast.ClassDef) and node not in self._in_functions)
-        self._top_classes = {min([node.lineno, *(one.lineno for one in node.decorator_list)]) for node in classes}
-        """The first lines of the classes that are in no function."""
 
-    def find_doubt(self, frame: FrameType) -> str | None:
+        self._in_functions: set[ast.AST] = set()
+        """All nodes in the bodies of functions."""
+        for node in ast.walk(tree):
+            if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef):
+                for statement in node.body:
+                    self._in_functions.update(ast.walk(statement))
+
+        self._top_classes: set[int] = set()
+        """The first lines of the classes that are in no function."""
+        for node in ast.walk(tree):
+            if isinstance(node, ast.ClassDef) and node not in self._in_functions:
+                self._top_classes.add(min([node.lineno, *(decorator.lineno for decorator in node.decorator_list)]))
+
+    def find_unsafe_call(self, frame: FrameType) -> str | None:
         """Return what the line that ``frame`` is about to run calls, if it must wait."""
-        callees = self._callees.get((frame.f_lineno, frame.f_code.co_name == "<lambda>"), ())
-        if frame.f_code.co_name == "<module>" or frame.f_code.co_firstlineno in self._top_classes:
-            callees = [callee for callee in callees if callee not in self._in_functions]  # as in "def f(): g()"
-        return next((ast.unparse(callee)[-80:] for callee in callees if not _may_call(callee, frame)), None)
+        code = frame.f_code
+        callees = self._callees.get((frame.f_lineno, code.co_name == "<lambda>"), ())
+
+        # A module or a class that runs the line "def f(): g()" does not call g.
+        if code.co_name == "<module>" or code.co_firstlineno in self._top_classes:
+            callees = [callee for callee in callees if callee not in self._in_functions]
+
+        for callee in callees:
+            if not _may_call(callee, frame):
+                return ast.unparse(callee)[-80:]
+        return None
 
     def _collect(self, node: ast.AST, *, is_lambda: bool) -> None:
-        calls = [(node, node.func)] if isinstance(node, ast.Call) else []
-        decorators = [(part, part) for part in getattr(node, "decorator_list", ()) if not isinstance(part, ast.Call)]
-        for whole, callee in (*calls, *decorators):
-            for line in range(whole.lineno, (whole.end_lineno or whole.lineno) + 1):
-                self._callees[line, is_lambda].append(callee)
+        if isinstance(node, ast.Call):
+            self._add(node.func, spanning=node, is_lambda=is_lambda)
+        for decorator in getattr(node, "decorator_list", ()):
+            if not isinstance(decorator, ast.Call):  # "@name" is a call too
+                self._add(decorator, spanning=decorator, is_lambda=is_lambda)
+
         for child in ast.iter_child_nodes(node):
-            self._collect(child, is_lambda=is_lambda or (isinstance(node, ast.Lambda) and child is node.body))
+            is_body_of_lambda = isinstance(node, ast.Lambda) and child is node.body
+            self._collect(child, is_lambda=is_lambda or is_body_of_lambda)
+
+    def _add(self, callee: ast.expr, *, spanning: ast.expr, is_lambda: bool) -> None:
+        """A call that spans several lines counts for each of them."""
+        for line in range(spanning.lineno, (spanning.end_lineno or spanning.lineno) + 1):
+            self._callees[line, is_lambda].append(callee)
 
 
 def _may_call(callee: ast.expr, frame: FrameType) -> bool:
+    # Split "root.a.b" into its root and its attributes.
+    root = callee
     attributes: list[str] = []
-    while isinstance(callee, ast.Attribute):
-        attributes.insert(0, callee.attr)
-        callee = callee.value
+    while isinstance(root, ast.Attribute):
+        attributes.insert(0, root.attr)
+        root = root.value
+
     names = ChainMap(frame.f_locals, frame.f_globals, frame.f_builtins)
-    if not isinstance(callee, ast.Name) or callee.id not in names:
-        return bool(attributes) and attributes[-1] in _PLAIN_METHODS
-    return _is_harmless(reduce(lambda owner, name: getattr_static(owner, name, _UNKNOWN), attributes, names[callee.id]))
+    if not isinstance(root, ast.Name) or root.id not in names:
+        # The object is not known before the line runs, so only the name of the method can tell.
+        return bool(attributes) and attributes[-1] in guesses.HARMLESS_METHODS
+
+    target = names[root.id]
+    for attribute in attributes:
+        target = getattr_static(target, attribute, _UNKNOWN)  # runs no property of the program
+    return _is_harmless(target)
 
 
 def _is_harmless(callee: object) -> bool:
-    """Runs no code of the program, as ``isinstance()`` might."""
+    """Runs no code of the program, as ``isinstance()`` and ``==`` might."""
+    if any(callee is function for function in guesses.HARMLESS_FUNCTIONS):
+        return True
+    if any(callee is function for function in guesses.CALL_OTHER_CODE):
+        return False
+
+    # A method is as harmless as its function, or as its native class.
     kind = type(callee)
-    if any(callee is known for known in (*_CALL_OTHERS, *_HARMLESS_FUNCTIONS)):
-        return any(callee is known for known in _HARMLESS_FUNCTIONS)
     if kind in (MethodType, staticmethod, classmethod):
         return _is_harmless(getattr(callee, "__func__", None))
     if kind is MethodDescriptorType:
         return _is_harmless(getattr(callee, "__objclass__", None))
+
     if type(callee) is FunctionType:
         return _is_watched(callee.__globals__)
     if type(callee) is BuiltinFunctionType:
-        owner = callee.__self__
+        owner = callee.__self__  # its module, or the object whose method it is
         return _is_listed(owner.__name__) if type(owner) is ModuleType else _is_harmless(type(owner))
+
+    # The call of a class may run code of any of its bases. Other callable objects are not known.
     return issubclass(kind, type) and all(map(_is_harmless_class, getattr(callee, "__mro__", ())))
 
 
@@ -97,9 +120,11 @@ def _is_harmless_class(kind: type) -> bool:
 
 
 def _is_watched(names: dict[str, object]) -> bool:
-    module, file = str(names.get("__name__")), names.get("__file__")
+    """Whether the guards see all that the module with these globals does."""
+    module = str(names.get("__name__"))
+    file = names.get("__file__")
     return _is_listed(module) or (isinstance(file, str) and is_own(module, file))
 
 
 def _is_listed(module: str) -> bool:
-    return module.partition(".")[0] in _HARMLESS_PACKAGES or module in _HARMLESS_MODULES
+    return module.partition(".")[0] in guesses.HARMLESS_PACKAGES or module in guesses.HARMLESS_MODULES

@@ -9,10 +9,7 @@ from collections.abc import Collection, Iterable
 from contextlib import suppress
 from pathlib import Path
 
-_SETTING = re.compile(rb"\b(TORCH_?DYNAMO|(TORCH|AOT)?_?INDUCTOR|TORCH_COMPILER?|TRITON|SYMPY)_\w*")
-"""Most of the environment variables that it reads when it is imported."""
-
-_READ_AGAIN = {"TORCHINDUCTOR_CACHE_DIR", "TMPDIR", "TEMP", "TMP", "HOME"}
+from rdzv_warm import guesses
 
 
 def is_wanted() -> bool:
@@ -24,7 +21,7 @@ def find_setting(files: Iterable[str]) -> str | None:
     """Return a variable of the compiler that the program names, and so may set later."""
     for file in files:
         with suppress(OSError):
-            if found := _SETTING.search(Path(file).read_bytes()):
+            if found := re.search(guesses.COMPILER_SETTING, Path(file).read_bytes()):
                 return found[0].decode()
     return None
 
@@ -33,7 +30,9 @@ def preload() -> None:
     """Import the compiler, and leave the environment as it was."""
     had_cache = "TORCHINDUCTOR_CACHE_DIR" in os.environ
     temporary_folder = getattr(sys.modules.get("tempfile"), "tempdir", None)
+
     __import__("torch._dynamo")
+
     if "tempfile" in sys.modules:
         vars(sys.modules["tempfile"])["tempdir"] = temporary_folder  # the program may still set TMPDIR
     if not had_cache:
@@ -42,7 +41,7 @@ def preload() -> None:
 
 def warn_of_changes(variables: Collection[str]) -> None:
     """From now on, warn if the program sets one of the compiler's ``variables``, which it has read already."""
-    watched = {os.fsencode(name) for name in variables if name not in _READ_AGAIN}
+    watched = {os.fsencode(name) for name in variables if name not in guesses.COMPILER_READS_AGAIN}
     put = os.putenv
 
     def put_and_warn(name: bytes, value: bytes) -> None:

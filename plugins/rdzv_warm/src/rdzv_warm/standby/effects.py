@@ -18,6 +18,8 @@ from traceback import walk_stack
 from types import FrameType
 from typing import Any
 
+from rdzv_warm import guesses
+from rdzv_warm.standby.frames import module_of, package_of
 from rdzv_warm.standby.sources import Sources, is_own
 
 FUNCTIONS = (
@@ -32,9 +34,9 @@ _NEVER = frozenset(
     | {"signal.signal"}  # a scheduler may signal all processes, and the handler may save a checkpoint
     | {"os.mkfifo", "os.mknod", "os.system", "_posixshmem.shm_open"}
 )
+"""Not even a library may do this before the round."""
+
 _COMMANDS = frozenset({"os.posix_spawn", "subprocess.Popen"})
-_ONLY_REPORT = frozenset({"file", "getconf", "ldd", "lscpu", "nproc", "nvidia-smi", "uname", "which"})
-_ASK_FOR_VERSION = (["--version"], ["-V"], ["version"], ["-dumpversion"])
 _FOLLOWS_LINKS = frozenset({"os.lstat", "os.readlink"})
 _LISTS = frozenset({"os.listdir", "os.scandir"})
 _CHANGES: dict[str, dict[int, int | None]] = {
@@ -57,6 +59,8 @@ _OTHERS = frozenset(
     | {"socket.__new__", "socket.bind", "socket.getaddrinfo", "socket.gethostbyname"}
     | {"_thread.start_new_thread", "_thread.start_joinable_thread"}
 )
+"""A library may do this, but not the user's own modules."""
+
 EVENTS = _NEVER | _COMMANDS | _FOLLOWS_LINKS | _LISTS | _OTHERS | _CHANGES.keys()
 
 _WRITES = os.O_WRONLY | os.O_RDWR | os.O_CREAT | os.O_TRUNC
@@ -66,7 +70,8 @@ _LOCKS = {getattr(fcntl, name, None) for name in ("F_SETLK", "F_SETLKW", "F_OFD_
 def is_change(event: str, arguments: tuple[Any, ...]) -> bool:
     """Whether one of :data:`EVENTS` may create, lock or change a file."""
     if event == "open":
-        return bool(arguments[2] & _WRITES and _path(arguments[0]))
+        file, _, flags = arguments
+        return bool(flags & _WRITES and _path(file))
     if event == "fcntl.fcntl":
         return arguments[1] in _LOCKS
     if event == "sqlite3.connect":
@@ -81,21 +86,28 @@ def may_run_ahead(
 
     ``actor`` is the frame of the module that is being imported. ``caller`` is the frame that makes the call.
     """
-    is_users = is_own(str(actor.f_globals.get("__name__")), actor.f_code.co_filename)
+    is_users = is_own(module_of(actor), actor.f_code.co_filename)
     path = _path(arguments[0] if arguments else None)
-    reads = event in ("os.stat", "os.access") or (event == "open" and not arguments[2] & _WRITES)
-    if event in _FOLLOWS_LINKS or (reads and (path.endswith(".py") or not is_users)):
+
+    # Anybody may resolve links and read source code. Only libraries may read other files.
+    is_read = event in ("os.stat", "os.access") or (event == "open" and not arguments[2] & _WRITES)
+    may_read = path.endswith(guesses.SOURCE_SUFFIX) or not is_users
+    if event in _FOLLOWS_LINKS or (is_read and may_read):
         if path:
             sources.note_file(path)
         return True
+
     if is_users or event in _NEVER:
         return False
+
+    # The rest is for libraries.
     if is_change(event, arguments):
         return _may_change(event, arguments, sources, actor=actor, caller=caller)
     if event in _COMMANDS:
         return _only_reports(arguments[1], caller)
-    if event == "socket.bind":
-        return isinstance(address := arguments[1], tuple) and address[1] == 0
+    if event == "socket.bind":  # the running worker may need a fixed port, but not one that the kernel picks
+        address = arguments[1]
+        return isinstance(address, tuple) and address[1] == 0
     if event in _LISTS and path:
         sources.note_listing(path)
     return True
@@ -103,25 +115,33 @@ def may_run_ahead(
 
 def _only_reports(command: Sequence[Any], caller: FrameType) -> bool:
     """Whether a command is known to change nothing. No guard sees what it does."""
-    if any(frame.f_globals.get("__name__") == "ctypes.util" for frame, _ in walk_stack(caller)):  # find_library()
+    if any(module_of(frame) == guesses.RUNS_REPORTING_COMMANDS for frame, _ in walk_stack(caller)):
         return True
-    program, *rest = map(os.fsdecode, command or [""])
-    return os.path.basename(program) in _ONLY_REPORT or rest in _ASK_FOR_VERSION
+    program, *arguments = map(os.fsdecode, command or [""])
+    return os.path.basename(program) in guesses.REPORTING_COMMANDS or arguments in guesses.VERSION_ARGUMENTS
 
 
 def _may_change(
     event: str, arguments: tuple[Any, ...], sources: Sources, *, actor: FrameType, caller: FrameType
 ) -> bool:
-    paths = [_resolve(arguments[file], folder and arguments[folder]) for file, folder in _CHANGES[event].items()]
-    if _package(caller) == "tempfile" and event in ("open", "os.mkdir"):
+    """A library may change only what this standby has created with ``tempfile``."""
+    paths = []
+    for file_index, folder_index in _CHANGES[event].items():
+        folder = None if folder_index is None else arguments[folder_index]
+        paths.append(_resolve(arguments[file_index], folder))
+
+    if package_of(caller) == "tempfile" and event in ("open", "os.mkdir"):
         sources.note_temporary(_path(arguments[0]))
         return True
-    ensures_folder = event == "os.mkdir" and _package(caller) in ("os", "pathlib") and caller.f_locals.get("exist_ok")
-    if ensures_folder and os.path.isdir(paths[0]):
-        return True
-    if ensures_folder and _package(actor) == "torch":  # its compiler's cache; to others a folder may mean "is built"
-        sources.forget_file(_path(arguments[0]))
-        return True
+
+    # With exist_ok, the library does not learn who has created the folder.
+    if event == "os.mkdir" and package_of(caller) in ("os", "pathlib") and caller.f_locals.get("exist_ok"):
+        if os.path.isdir(paths[0]):
+            return True
+        if package_of(actor) == guesses.CREATES_CACHE_FOLDER:  # to others, a folder may mean "is built"
+            sources.forget_file(_path(arguments[0]))
+            return True
+
     return all(map(sources.is_temporary, paths))
 
 
@@ -133,11 +153,7 @@ def _resolve(file: Any, folder: int | None) -> str:
     return os.path.realpath(os.path.join(start, os.fsdecode(file)))
 
 
-def _package(frame: FrameType) -> str:
-    return str(frame.f_globals.get("__name__")).partition(".")[0]
-
-
 def _path(argument: object) -> str:
     """Empty if it is no path, or if the kernel makes up the file."""
     path = os.fsdecode(argument) if isinstance(argument, str | bytes | os.PathLike) else ""
-    return "" if re.match(r"/(dev(?!/shm)|proc|sys)(/|$)", path) else path
+    return "" if re.match(guesses.KERNEL_FILE, path) else path

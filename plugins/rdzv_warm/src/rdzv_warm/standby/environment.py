@@ -44,19 +44,25 @@ class PrivateCopy:
 
     def __init__(self, frame: FrameType, variable: str, round_: RoundVariables, wait: Callable[[str], object]) -> None:
         self._frame: FrameType | None = frame
-        self._variable, self._round, self._wait = variable, round_, wait
+        self._variable = variable
+        self._round = round_
+        self._wait = wait
         self.names = [WatchedName(name) for name in round_.names]
         for name in self.names:
             name.copy = self
 
     def fill(self, used: WatchedName) -> None:
         """Wait for the values, unless the dictionary is still being built or is gone."""
-        copy = self._frame and self._frame.f_locals.get(self._variable)
-        if type(copy) is dict and any(key is used for key in copy):
-            self._frame = None
-            self._wait(str(used))
-            for name in self.names:
-                copy[name] = self._round.values[name]
+        if self._frame is None:  # it is filled already
+            return
+        copy = self._frame.f_locals.get(self._variable)
+        if type(copy) is not dict or not any(key is used for key in copy):
+            return
+
+        self._frame = None  # first, because the assignments below hash the names again
+        self._wait(str(used))
+        for name in self.names:
+            copy[name] = self._round.values[name]
 
 
 class WatchedName(str):
@@ -68,7 +74,8 @@ class WatchedName(str):
 
     def is_being_copied(self) -> bool:
         """Only the first read of this name from the environment is the one for the copy."""
-        is_first, self.is_copied = not hasattr(self, "is_copied"), True
+        is_first = not hasattr(self, "is_copied")
+        self.is_copied = True
         return is_first
 
     def __hash__(self) -> int:
@@ -76,9 +83,10 @@ class WatchedName(str):
         return super().__hash__()
 
     def __eq__(self, other: object) -> bool:
-        if (is_equal := super().__eq__(other)) is True:
+        is_equal = super().__eq__(other)
+        if is_equal is True:  # and not NotImplemented
             self.copy.fill(self)
         return is_equal
 
     def __reduce__(self) -> tuple[Any, ...]:
-        return str, (str(self),)
+        return str, (str(self),)  # a copy or a pickle of it is a plain string

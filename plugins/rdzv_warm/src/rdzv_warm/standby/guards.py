@@ -2,6 +2,10 @@
 
 That is a line of the script after its leading imports, a use of the round's variables, or a call that ``effects``
 or ``calls`` does not allow.
+
+A *standby* is a process that runs the program's imports in advance, and then becomes the worker. A *judge* is a
+function that returns where the program is if it must wait for the round, and otherwise None. The user's *own* modules
+are those that no installed library holds.
 """
 
 from __future__ import annotations
@@ -11,7 +15,7 @@ import os
 import re
 import sys
 import threading
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from functools import partial, wraps
 from importlib.machinery import FileFinder
 from itertools import takewhile
@@ -20,25 +24,25 @@ from pathlib import Path
 from types import FrameType, ModuleType
 from typing import Any, TypeVar
 
+from rdzv_warm import guesses
 from rdzv_warm.channel import is_of_the_round
 from rdzv_warm.standby import compiler, effects
 from rdzv_warm.standby.calls import Calls
-from rdzv_warm.standby.environment import PrivateCopy, WatchedName
+from rdzv_warm.standby.environ_guard import EnvironGuard
+from rdzv_warm.standby.frames import (
+    find_actor,
+    find_caller,
+    find_direct_caller,
+    is_importing_torch,
+    module_of,
+    place_of,
+    stack,
+)
 from rdzv_warm.standby.leading import imported_packages, lines_that_wait
-from rdzv_warm.standby.listings import NameTest, find_name_test, find_private_copy
 from rdzv_warm.standby.sources import find_hidden_module, is_own, own_files
-from rdzv_warm.standby.waiting import WORKER_API, Standby
+from rdzv_warm.standby.waiting import Standby
 
 Result = TypeVar("Result")
-
-_COPY_FOR_A_COMMAND = frozenset({"ctypes.util", "platform"})
-"""They copy the environment only to ask a program about this machine."""
-
-_DOTENV = "dotenv.main"
-"""Copies the environment, to expand the variables that its file names."""
-
-_READ_FOR_THE_USER = ("importlib.metadata", _DOTENV)
-"""The user's code may call these modules. Their reads count as those of a library."""
 
 _WRITES_BYTECODE = ("importlib._bootstrap_external", "_frozen_importlib_external")
 """Two names of one module. It replaces a file in ``__pycache__`` at once, without a lock."""
@@ -48,29 +52,38 @@ class Guards:
     """Watches what the program does, until ``standby`` has become the worker."""
 
     def __init__(self, standby: Standby) -> None:
-        self._standby, self._sources, self._round = standby, standby.sources, standby.round
+        self._standby = standby
+        self._sources = standby.sources
+        self._environ = EnvironGuard(standby, self._guard, self._unwatched)
         self._lock = threading.RLock()
         self._is_judging = False
         """What the guards do themselves is not watched."""
         self._lines_that_wait: set[int] | None = None
+        """Of the script; None until it begins."""
         self._own_calls: dict[str, Calls] = {}
         """By file."""
         self._not_traced: set[str] = set()
         self._last_error = ""
-        self._variables_read: set[str] = set()
 
     def install(self) -> None:
         """Begin to watch."""
-        if sys.gettrace() is not None:
+        if sys.gettrace() is not None:  # there can be only one tracer
             self._standby.decline("a debugger or coverage traces the program")
-        self._watch_environment()
+
+        self._environ.install()
         self._watch_searches()
         for module, name in effects.FUNCTIONS:
             self._watch_function(module, name)
+        self._watch_lines()
+        self._watch_audit_events()
+
+    def _watch_lines(self) -> None:
         self._standby.undo.callback(setattr, sys, "gettrace", sys.gettrace)
         sys.gettrace = self._hide_trace  # libraries would take it for a debugger: dotenv then reads another file
         sys.settrace(self._trace_call)
         self._standby.undo.callback(sys.settrace, None)
+
+    def _watch_audit_events(self) -> None:
         # An audit hook cannot be removed. This one turns into a built-in function that does nothing.
         hook: Any = partial(self._audit)
         self._standby.undo.callback(hook.__setstate__, ({}.get, (), None, None))
@@ -81,7 +94,10 @@ class Guards:
         where = self._unwatched(judge, *arguments)
         if where is None:
             return
-        if compiler.is_wanted() and threading.current_thread() is threading.main_thread() and not _is_importing_torch():
+
+        # Use the wait to import torch's compiler. That needs a torch whose own import is complete.
+        is_main_thread = threading.current_thread() is threading.main_thread()
+        if compiler.is_wanted() and is_main_thread and not is_importing_torch():
             if setting := self._unwatched(compiler.find_setting, own_files()):
                 where += f", without torch._dynamo, since the program may set {setting}"
             else:
@@ -89,6 +105,7 @@ class Guards:
         self._unwatched(self._standby.wait, where)
 
     def _unwatched(self, work: Callable[..., Result], *arguments: Any) -> Result | None:
+        """Call ``work`` with the guards off. If they are off already, do nothing: the call is our own, or too late."""
         with self._lock:  # other threads stop here while one waits
             if self._is_judging or self._standby.is_worker:
                 return None
@@ -101,13 +118,13 @@ class Guards:
                 self._is_judging = False
 
     def _preload_compiler(self) -> None:
-        self._variables_read.clear()
+        self._environ.variables_read.clear()  # to learn which ones this import reads
         try:
             compiler.preload()
         except Exception as error:  # half of it stays imported, and may make the program's own import fail
             self._unwatched(self._standby.decline, f"its standby cannot import torch._dynamo ({error!r:.200})")
         else:
-            compiler.warn_of_changes(self._variables_read)
+            compiler.warn_of_changes(self._environ.variables_read)
 
     # --- the lines of the script, and of the user's own modules ------------------------------------------
 
@@ -115,10 +132,11 @@ class Guards:
         return None if gettrace() == self._trace_call else gettrace()
 
     def _trace_call(self, frame: FrameType, _event: str, _argument: object) -> Any:
+        """Return the tracer for the lines of a new frame. Libraries get none, so they run at full speed."""
         file = frame.f_code.co_filename
         if file in self._not_traced:
             return None
-        if _module(frame) == "__main__" and self._lines_that_wait is None:
+        if module_of(frame) == "__main__" and self._lines_that_wait is None:
             self._guard(self._read_script, file)
             return self._trace_script
         if file not in self._own_calls:
@@ -126,12 +144,16 @@ class Guards:
         return self._trace_module if file in self._own_calls else None
 
     def _read_module(self, frame: FrameType) -> str | None:
-        file, origin = frame.f_code.co_filename, frame.f_globals.get("__file__")
-        if file.startswith("<") or not isinstance(origin, str) or not is_own(_module(frame), origin):
+        """Prepare to trace a file, if it is one of the user's own modules."""
+        file = frame.f_code.co_filename
+        origin = frame.f_globals.get("__file__")
+        is_generated = file.startswith("<")  # frozen into Python, or the text of an exec()
+        if is_generated or not isinstance(origin, str) or not is_own(module_of(frame), origin):
             self._not_traced.add(file)
             return None
+
         try:
-            self._sources.note_own(file)
+            self._sources.note_own(file)  # before the read, so that no edit is missed
             tree = ast.parse(Path(file).read_bytes())
         except (OSError, SyntaxError, ValueError):
             return f"{origin}, whose source cannot be read"
@@ -142,11 +164,11 @@ class Guards:
     def _trace_module(self, frame: FrameType, event: str, _argument: object) -> Any:
         if event == "line":
             self._guard(self._judge_line, frame)
-        return self._trace_module if not self._standby.is_worker else self._stop_tracing(frame)
+        return self._stop_tracing(frame) if self._standby.is_worker else self._trace_module
 
     def _judge_line(self, frame: FrameType) -> str | None:
-        callee = self._own_calls[frame.f_code.co_filename].find_doubt(frame)
-        return callee and f"{_place(frame)}, which calls {callee}"
+        callee = self._own_calls[frame.f_code.co_filename].find_unsafe_call(frame)
+        return f"{place_of(frame)}, which calls {callee}" if callee else None
 
     def _stop_tracing(self, frame: FrameType) -> Any:
         if sys.gettrace() == self._trace_call:  # another thread has waited
@@ -154,106 +176,28 @@ class Guards:
         frame.f_trace = None
 
     def _read_script(self, file: str) -> None:
-        if hidden := find_hidden_module():
+        if hidden := find_hidden_module():  # a cold worker would import that file instead
             self._standby.decline(f"{hidden} has the name of a module of Python")
         source = Path(file).read_bytes()
         self._lines_that_wait = lines_that_wait(source)
         self._sources.note_own(file, imported_packages(ast.parse(source), in_functions=True))
 
     def _trace_script(self, frame: FrameType, event: str, argument: Any) -> Any:
-        if event == "exception":
+        if event == "exception":  # the script may still catch it
             self._last_error = repr(argument[1])[:200]
-        elif event == "return" and not opname[frame.f_code.co_code[frame.f_lasti]].startswith("RETURN"):
+        elif event == "return" and _is_left_by_exception(frame):
             self._guard(self._standby.decline, f"an import of its standby has failed: {self._last_error}")
         elif event == "return" or frame.f_lineno in (self._lines_that_wait or ()):
-            self._guard(_place, frame)
-        return self._trace_script if not self._standby.is_worker else self._stop_tracing(frame)
-
-    # --- the environment ---------------------------------------------------------------------------------
-
-    def _watch_environment(self) -> None:
-        plain = type(os.environ)
-
-        def watched(method: str) -> Callable[..., Any]:
-            def call(environ: object, *arguments: Any) -> Any:
-                if method == "__getitem__" and type(arguments[0]) is WatchedName and arguments[0].is_being_copied():
-                    return ""
-                self._guard(self._judge_variable, *arguments[:1])
-                return getattr(plain, method)(environ, *arguments)
-
-            return call
-
-        names = ("__getitem__", "__setitem__", "__delitem__", "__repr__", "__reduce_ex__", "values")
-        methods = {name: watched(name) for name in names}
-        methods["__iter__"] = lambda environ: iter(self._list_names(environ, plain))
-        methods["__len__"] = lambda environ: len(self._list_names(environ, plain))
-        methods["keys"] = lambda environ: self._keys(environ, plain)
-        methods["items"] = lambda environ: self._items(environ, plain)
-        guarded = type(plain.__name__, (plain,), methods)
-        for environ in (os.environ, os.environb):
-            environ.__class__ = guarded
-            self._standby.undo.callback(setattr, environ, "__class__", plain)
-
-    def _judge_variable(self, name: object = None) -> str | None:
-        if isinstance(name, str | bytes):
-            variable = str(os.fsdecode(name))
-            self._variables_read.add(variable)
-            if not is_of_the_round(variable) or _module(_actor()) == WORKER_API:
-                return None
-            return f"{_place(_caller())}, which uses {variable}"
-        return f"{_place(_caller())}, which reads the whole environment"
-
-    def _list_names(self, environ: Any, plain: Any) -> list[Any]:
-        """Those of the round come first: a loop that reads or deletes each variable waits before it has begun."""
-
-        def list_ahead() -> list[Any]:
-            self._round.note_listing(_place(_caller()))
-            return [*(_as_key(name, environ) for name in self._round.names), *plain.__iter__(environ)]
-
-        return self._unwatched(list_ahead) or list(plain.__iter__(environ))
-
-    def _keys(self, environ: Any, plain: Any) -> Any:
-        """``dict()`` and ``update()`` also call ``keys()``, and then read each value."""
-        frame = _caller()
-        if _module(frame) in (*_COPY_FOR_A_COMMAND, _DOTENV):
-            return list(plain.__iter__(environ))
-        if environ is os.environ and (names := self._unwatched(self._list_for_copy, frame, plain)):
-            return names
-        if "keys" not in frame.f_code.co_names:  # it would wait at the first value, but rely on the names by then
-            self._guard(self._judge_variable)
-        return plain.keys(environ)
-
-    def _list_for_copy(self, frame: FrameType, plain: Any) -> list[str] | None:
-        if not (variable := find_private_copy(frame, os.environ)):
-            return None
-        self._round.note_listing(_place(frame))
-        copy = PrivateCopy(frame, variable, self._round, partial(self._guard, _place_of_use, frame))
-        return [*copy.names, *plain.__iter__(os.environ)]
-
-    def _items(self, environ: Any, plain: Any) -> Any:
-        if test := self._unwatched(find_name_test, _caller(), environ):
-            return self._tested_items(environ, plain, test)
-        self._guard(self._judge_variable)
-        return plain.items(environ)
-
-    def _tested_items(self, environ: Any, plain: Any, test: NameTest) -> Iterator[tuple[Any, Any]]:
-        """Leave out the items of the round if the loop would skip them all."""
-        self._guard(self._judge_test, environ, test)
-        for name in plain.__iter__(environ):
-            yield name, environ[name]
-
-    def _judge_test(self, environ: Any, test: NameTest) -> str | None:
-        loop = _caller()
-        may_use = test.bind(loop)
-        if any(may_use(_as_key(name, environ)) for name in self._round.names):
-            return self._judge_variable()
-        self._round.note_listing(_place(loop), lambda name: may_use(_as_key(name, environ)))
-        return None
+            # A script that has only imports waits at its end.
+            self._guard(place_of, frame)
+        return self._stop_tracing(frame) if self._standby.is_worker else self._trace_script
 
     # --- files, processes and the network ----------------------------------------------------------------
 
     def _watch_function(self, module: ModuleType, name: str) -> None:
-        plain, event = getattr(module, name), f"{module.__name__}.{name}"
+        """Treat each call of a function as an audit event."""
+        plain = getattr(module, name)
+        event = f"{module.__name__}.{name}"
 
         @wraps(plain)
         def watched(*arguments: Any, **options: Any) -> Any:
@@ -263,6 +207,8 @@ class Guards:
 
         setattr(module, name, staticmethod(watched))  # a class may keep it, as it may a built-in function
         self._standby.undo.callback(setattr, module, name, plain)
+
+        # shutil and others look a function up in these sets, to learn what it can do.
         for functions in (os.supports_dir_fd, os.supports_fd, os.supports_follow_symlinks, os.supports_effective_ids):
             if plain in functions:
                 functions.add(getattr(module, name))
@@ -280,97 +226,69 @@ class Guards:
 
     def _audit(self, event: str, arguments: tuple[Any, ...]) -> None:
         if event in effects.EVENTS:
-            # A thread that looks for a module holds the import lock. It stops only if an import hook changes a file.
-            frame = _actor()
-            if frame is None and effects.is_change(event, arguments) and _module(_caller()) not in _WRITES_BYTECODE:
-                frame = _caller()
-            if frame:
+            if frame := _find_responsible_frame(event, arguments):
                 self._guard(self._judge_event, frame, event, arguments)
-        elif event in ("exec", "import"):
-            self._guard(self._note_code, event, arguments)
+        elif event == "exec":
+            self._guard(self._note_code_file, getattr(arguments[0], "co_filename", None))
+        elif event == "import":
+            self._guard(self._judge_import, arguments[0], arguments[1])
 
-    def _note_code(self, event: str, arguments: tuple[Any, ...]) -> str | None:
-        file = getattr(arguments[0], "co_filename", None) if event == "exec" else arguments[1]
+    def _note_code_file(self, file: str | None) -> None:
         if file and not file.startswith("<"):
             self._sources.note_file(file)
-        if event != "import":
-            return None
-        if file and is_own(arguments[0], file):  # the event has a file only for an extension module
+
+    def _judge_import(self, module: str, file: str | None) -> str | None:
+        """The event has a file only for an extension module."""
+        self._note_code_file(file)
+        if file and is_own(module, file):  # no guard sees what it does
             return f"{file}, which is native code of the program"
-        self._sources.note_import(arguments[0])
+        self._sources.note_import(module)
         self._standby.pause()
         return None
 
     def _judge_event(self, frame: FrameType, event: str, arguments: tuple[Any, ...]) -> str | None:
-        caller = next(outer for outer in _frames() if _module(outer) != __name__)
+        caller = find_direct_caller()
         actor = _reader_for_the_user(frame) or frame
-        if event == "open" and _module(caller) == _DOTENV:
-            self._sources.note_own(arguments[0])
-            if _may_need_round(arguments[0]):
-                return f"{_place(frame)}, which loads {arguments[0]}: it may use a variable of the round"
+
+        # A .env file is edited like the user's code. dotenv gets no variables of the round, so it must not need any.
+        if event == "open" and module_of(caller) == guesses.DOTENV:
+            dotenv = arguments[0]
+            self._sources.note_own(dotenv)
+            if _may_need_round(dotenv):
+                return f"{place_of(frame)}, which loads {dotenv}: it may use a variable of the round"
+
         if effects.may_run_ahead(event, arguments, self._sources, actor=actor, caller=caller):
             return None
-        return f"{_place(frame)}, which calls {event}"
+        return f"{place_of(frame)}, which calls {event}"
 
 
-def _frames() -> Iterator[FrameType]:
-    frame: FrameType | None = sys._getframe()
-    while frame is not None:
-        yield frame
-        frame = frame.f_back
+def _find_responsible_frame(event: str, arguments: tuple[Any, ...]) -> FrameType | None:
+    """Return the frame that an event is blamed on; None if the event needs no judgement."""
+    if actor := find_actor():
+        return actor
+
+    # A thread that looks for a module holds the import lock. It stops only if an import hook changes a file.
+    if not effects.is_change(event, arguments):
+        return None
+    caller = find_caller()
+    return None if module_of(caller) in _WRITES_BYTECODE else caller
 
 
-def _caller() -> FrameType:
-    """Return the innermost frame that uses ``os`` or ``os.environ``."""
-    between = (__name__, "os", "collections.abc", "_collections_abc")
-    return next(frame for frame in _frames() if _module(frame) not in between)
-
-
-def _actor() -> FrameType | None:
-    """Return the frame of the innermost module that is being imported, or else of the function that a thread runs.
-
-    None while Python looks for a module.
-    """
-    outermost = None
-    for frame in _frames():
-        if frame.f_code.co_filename.startswith("<frozen importlib"):
-            return None
-        if frame.f_code.co_name == "<module>" and not frame.f_code.co_filename.startswith("<"):
-            return frame
-        if _module(frame) != "threading":
-            outermost = frame
-    return None if threading.current_thread() is threading.main_thread() else outermost
-
-
-def _as_key(name: str, environ: Any) -> Any:
-    """Return a name as ``os.environ`` or ``os.environb`` has it."""
-    return environ.decodekey(os.fsencode(name))
-
-
-def _place_of_use(frame: FrameType, variable: str) -> str:
-    return f"{_place(frame)}, which uses {variable}"
+def _is_left_by_exception(frame: FrameType) -> bool:
+    """A tracer gets the event "return" then too. Only the last instruction tells the two apart."""
+    instruction = opname[frame.f_code.co_code[frame.f_lasti]]
+    return not instruction.startswith("RETURN")
 
 
 def _may_need_round(dotenv: str) -> bool:
-    """A pipe can be read only once."""
-    if not os.path.isfile(dotenv) or not os.access(dotenv, os.R_OK):
+    """Whether a ``.env`` file names a variable of the round, or cannot be searched for one."""
+    if not os.path.isfile(dotenv) or not os.access(dotenv, os.R_OK):  # a pipe can be read only once
         return True
-    return any(map(is_of_the_round, re.findall(r"\w+", os.fsdecode(Path(dotenv).read_bytes()))))
+    words = re.findall(r"\w+", os.fsdecode(Path(dotenv).read_bytes()))
+    return any(map(is_of_the_round, words))
 
 
 def _reader_for_the_user(actor: FrameType) -> FrameType | None:
-    """Return a frame of :data:`_READ_FOR_THE_USER` that ``actor`` has called."""
-    called = takewhile(lambda frame: frame is not actor, _frames())
-    return next((frame for frame in called if _module(frame) in _READ_FOR_THE_USER), None)
-
-
-def _is_importing_torch() -> bool:
-    return any(frame.f_code.co_name == "<module>" and _module(frame).split(".")[0] == "torch" for frame in _frames())
-
-
-def _module(frame: FrameType | None) -> str:
-    return str(frame and frame.f_globals.get("__name__"))
-
-
-def _place(frame: FrameType) -> str:
-    return f"{frame.f_code.co_filename}:{frame.f_lineno}"
+    """Return the frame of a module that ``actor`` has called, and whose reads count as those of a library."""
+    called = takewhile(lambda frame: frame is not actor, stack())
+    return next((frame for frame in called if module_of(frame) in guesses.READ_FOR_THE_USER), None)

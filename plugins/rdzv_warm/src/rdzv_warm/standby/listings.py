@@ -20,6 +20,8 @@ from typing import Any, NamedTuple
 _TEST_METHODS = frozenset(
     {name for name in dir(str) if not name.startswith(("_", "format"))} | {"match", "search", "fullmatch", "decode"}
 )
+"""A test may use these methods of strings and regular expressions. ``format()`` could reach any attribute."""
+
 _TEST_FUNCTIONS = (re, any, all, len, tuple)
 _LOOKUPS = frozenset({"get", "keys", "pop", "setdefault"})
 _SEE_ALL_VARIABLES = frozenset({"locals", "vars", "eval", "exec"})
@@ -41,13 +43,17 @@ class NameTest(NamedTuple):
         The test gets only plain data, so it runs no code of the program. If it needs more, the answer is yes.
         """
         code = compile(ast.fix_missing_locations(ast.Expression(self.test)), "<test of a name>", "eval")
+
+        # The item's value stays undefined, so a test that reads it fails.
         found = {
             node.id: _resolve(node, frame)
             for node in ast.walk(self.test)
             if isinstance(node, ast.Name) and node.id != self.value
         }
         known = {name: copy(value) for name, value in found.items() if _is_plain(value)}
-        known |= {name: value for name, value in found.items() if any(value is one for one in _TEST_FUNCTIONS)}
+        known |= {
+            name: value for name, value in found.items() if any(value is function for function in _TEST_FUNCTIONS)
+        }
 
         def may_use(name: object) -> bool:
             try:
@@ -62,13 +68,18 @@ def find_name_test(frame: FrameType, environ: object) -> NameTest | None:
     """If ``frame`` calls ``environ.items()`` for a loop that first tests each name, return that test."""
     nodes = _nodes_at(frame.f_code.co_filename, frame.f_lineno)
     methods = [node for node in nodes if isinstance(node, ast.Attribute) and node.attr == "items"]
-    if len(methods) != 1 or _resolve(methods[0].value, frame) is not environ:
+    if len(methods) != 1:  # the frame does not tell which of several calls it makes
         return None
-    for loop in (loop for node in nodes for loop in getattr(node, "generators", [node])):
-        match loop:
-            case ast.For(iter=ast.Call(func=method)) | ast.comprehension(iter=ast.Call(func=method)):
-                if method is methods[0]:
-                    return _read_test(loop)
+    [items] = methods
+    if _resolve(items.value, frame) is not environ:
+        return None
+
+    for node in nodes:
+        for loop in getattr(node, "generators", [node]):  # the loops of a comprehension have no lines of their own
+            match loop:
+                case ast.For(iter=ast.Call(func=method)) | ast.comprehension(iter=ast.Call(func=method)):
+                    if method is items:
+                        return _read_test(loop)
     return None
 
 
@@ -77,26 +88,42 @@ def find_private_copy(frame: FrameType, environ: object) -> str | None:
     code = frame.f_code
     nodes = _nodes_at(code.co_filename, frame.f_lineno)
     functions = [node for node in nodes if isinstance(node, ast.FunctionDef) and node.name == code.co_name]
-    match [node for node in nodes if isinstance(node, ast.stmt) and node.lineno == frame.f_lineno]:
-        case [ast.Assign(targets=[ast.Name(id=variable)], value=value)] if functions and code.co_flags & CO_OPTIMIZED:
-            is_local = variable in code.co_varnames and variable not in code.co_cellvars
-            if is_local and _is_copy(value, frame, environ) and _only_looks_up(functions[-1], variable, value):
+    if not functions or not code.co_flags & CO_OPTIMIZED:  # other code can see the variables of a module or a class
+        return None
+
+    statements = [node for node in nodes if isinstance(node, ast.stmt) and node.lineno == frame.f_lineno]
+    match statements:
+        case [ast.Assign(targets=[ast.Name(id=variable)], value=value)]:
+            is_private = variable in code.co_varnames and variable not in code.co_cellvars  # no closure has it
+            if is_private and _is_copy(value, frame, environ) and _only_looks_up(functions[-1], variable, value):
                 return variable
     return None
 
 
 def _read_test(loop: ast.For | ast.comprehension) -> NameTest | None:
-    tests = loop.ifs if isinstance(loop, ast.comprehension) else []
-    match getattr(loop, "body", None):
-        case [ast.If(test=test, body=[ast.Continue()]), *_]:
-            tests = [ast.UnaryOp(ast.Not(), test)]
-        case [ast.If(test=test, orelse=[])]:
-            tests = [test]
-    whole = ast.BoolOp(ast.And(), [ast.Constant(value=True), *tests])
+    conditions = _conditions_of(loop)
+    if not conditions:
+        return None
+    test = ast.BoolOp(ast.And(), [ast.Constant(value=True), *conditions])  # "and" needs at least two operands
+    if not all(map(_changes_nothing, ast.walk(test))):  # the standby will run the test itself
+        return None
+
     match loop.target:
-        case ast.Tuple(elts=[ast.Name(id=name), ast.Name(id=value)]) if tests and name != value:
-            return NameTest(whole, name, value) if all(map(_changes_nothing, ast.walk(whole))) else None
+        case ast.Tuple(elts=[ast.Name(id=name), ast.Name(id=value)]) if name != value:  # for name, value in ...
+            return NameTest(test, name, value)
     return None
+
+
+def _conditions_of(loop: ast.For | ast.comprehension) -> list[ast.expr]:
+    """Return what must hold before a loop does anything with an item."""
+    if isinstance(loop, ast.comprehension):
+        return loop.ifs
+    match loop.body:
+        case [ast.If(test=test, body=[ast.Continue()]), *_]:  # it begins with "if test: continue"
+            return [ast.UnaryOp(ast.Not(), test)]
+        case [ast.If(test=test, orelse=[])]:  # all of it is under "if test:"
+            return [test]
+    return []
 
 
 def _changes_nothing(node: ast.AST) -> bool:
@@ -106,6 +133,7 @@ def _changes_nothing(node: ast.AST) -> bool:
 
 
 def _is_plain(value: Any) -> bool:
+    """Whether a value is only data. A subclass could run code of the program."""
     if type(value) in (tuple, list, set, frozenset, dict):
         parts = [*value, *value.values()] if type(value) is dict else value
         return all(type(part) in (str, bytes, int) for part in parts)
@@ -114,11 +142,11 @@ def _is_plain(value: Any) -> bool:
 
 def _is_copy(value: ast.expr, frame: FrameType, environ: object) -> bool:
     match value:
-        case ast.Call(func=ast.Attribute(value=source, attr="copy"), args=[], keywords=[]):
+        case ast.Call(func=ast.Attribute(value=source, attr="copy"), args=[], keywords=[]):  # environ.copy()
             return _resolve(source, frame) is environ
-        case ast.Call(func=function, args=[source], keywords=[]):
+        case ast.Call(func=function, args=[source], keywords=[]):  # dict(environ)
             return _resolve(function, frame) is dict and _resolve(source, frame) is environ
-        case ast.Dict(keys=[None], values=[source]):
+        case ast.Dict(keys=[None], values=[source]):  # {**environ}
             return _resolve(source, frame) is environ
     return False
 
@@ -128,7 +156,7 @@ def _only_looks_up(function: ast.FunctionDef, variable: str, copying: ast.expr) 
     allowed = {*ast.walk(copying), *_looked_into(function)}
     for node in ast.walk(function):
         match node:
-            case ast.AugAssign(target=ast.Name(id=name)) if name == variable:
+            case ast.AugAssign(target=ast.Name(id=name)) if name == variable:  # "|=" passes it to other code
                 return False
             case ast.Name(id=name, ctx=ast.Load()):
                 if name in _SEE_ALL_VARIABLES or (name == variable and node not in allowed):
@@ -137,6 +165,7 @@ def _only_looks_up(function: ast.FunctionDef, variable: str, copying: ast.expr) 
 
 
 def _looked_into(function: ast.FunctionDef) -> Iterator[ast.expr]:
+    """Yield each ``x`` in ``x[name]``, ``for name in x``, ``name in x``, ``x.get(name)`` and the like."""
     for node in ast.walk(function):
         match node:
             case ast.Subscript(value=mapping) | ast.For(iter=mapping) | ast.comprehension(iter=mapping):

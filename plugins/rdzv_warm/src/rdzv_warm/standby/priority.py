@@ -22,7 +22,9 @@ class LowPriority:
     """Lowers the priority of this process, as far as the system allows."""
 
     def __init__(self) -> None:
-        self._ran = self._waited = 0
+        self._ran = 0
+        self._waited = 0
+        """Nanoseconds on a core and in the queue for one, until the last pause."""
         self._name = _exchange(_PROCESS / "comm", NAME)
         self._oom_score = _exchange(_PROCESS / "oom_score_adj", b"1000")  # out of memory, the kernel kills it first
         self._is_batch = _change_policy(0, os.SCHED_OTHER, os.SCHED_BATCH)
@@ -33,8 +35,11 @@ class LowPriority:
             ran, waited, _ = map(int, (_PROCESS / "schedstat").read_bytes().split())
         except OSError:
             return 0.0
+
+        # It has shared the core for as long as it has both run and waited.
         shared = min(ran - self._ran, waited - self._waited)
-        self._ran, self._waited = ran, waited
+        self._ran = ran
+        self._waited = waited
         return PAUSE_FACTOR * shared / 1e9
 
     def restore(self) -> None:
@@ -43,12 +48,13 @@ class LowPriority:
         for thread in (_PROCESS / "task").iterdir():
             if self._is_batch:
                 _change_policy(int(thread.name), os.SCHED_BATCH, os.SCHED_OTHER)
-            with suppress(OSError):
-                if (thread / "comm").read_bytes() == NAME:
+            with suppress(OSError):  # the thread has ended
+                if (thread / "comm").read_bytes() == NAME:  # a library may have named its thread
                     _exchange(thread / "comm", self._name)
 
 
 def _exchange(setting: Path, value: bytes) -> bytes:
+    """Write a file of /proc if that is allowed, and return what it held."""
     before = b""
     with suppress(OSError):
         before = setting.read_bytes()
@@ -57,6 +63,7 @@ def _exchange(setting: Path, value: bytes) -> bytes:
 
 
 def _change_policy(thread: int, old: int, new: int) -> bool:
+    """Change the scheduling policy only if it is ``old``: any other was somebody's choice. Return whether it did."""
     with suppress(OSError):
         if os.sched_getscheduler(thread) == old:
             os.sched_setscheduler(thread, new, os.sched_param(0))

@@ -1,4 +1,7 @@
-"""The files that a standby has used: which are the user's own, and whether they are still the same."""
+"""The files that a standby has used: which are the user's own, and whether they are still the same.
+
+A *standby* runs the program's imports in advance. It may become the worker only if a new process would import the same.
+"""
 
 from __future__ import annotations
 
@@ -12,6 +15,8 @@ from inspect import getattr_static
 from stat import S_ISDIR
 from types import ModuleType
 from typing import NamedTuple
+
+from rdzv_warm import guesses
 
 
 class Sources:
@@ -27,7 +32,9 @@ class Sources:
         self._temporary: set[str] = set()
         self._own: set[str] = set()
         self._libraries_changed_at: list[int | None] = []
+        """For each folder of libraries. An install changes it."""
         self._wanted: dict[str, None] = {}
+        """The packages that the user's files import, in order."""
         self._tried: set[str] = set()
 
     def note_own(self, path: str, packages: Iterable[str] = ()) -> None:
@@ -44,15 +51,18 @@ class Sources:
         """Return the packages that the program names and has not imported to their end; first torch."""
 
         def is_missing(name: str) -> bool:
-            if (module := sys.modules.get(name)) is None:
+            module = sys.modules.get(name)
+            if module is None:  # an import that was tried has failed, so the package is optional
                 return name == "torch" or name not in self._tried
-            return bool(getattr(getattr_static(module, "__spec__", None), "_initializing", False))
+            spec = getattr_static(module, "__spec__", None)  # a lazy module would load on access
+            return bool(getattr(spec, "_initializing", False))
 
         return list(filter(is_missing, {"torch": None, **self._wanted}))
 
     def note_file(self, path: str) -> None:
         """Remember the version of a file that is about to be used."""
-        if (path := os.path.abspath(path)) not in self._versions and not self.is_temporary(path):
+        path = os.path.abspath(path)
+        if path not in self._versions and not self.is_temporary(path):
             self._versions[path] = _version(path)
 
     def note_listing(self, folder: str) -> None:
@@ -93,27 +103,37 @@ class Sources:
 
     def find_change(self) -> str | None:
         """Return a file that a new process would see differently."""
-        for path in filter(self._has_changed, self._versions):
-            return path
+        for path in self._versions:
+            if self._has_changed(path):
+                return path
+
         for folder, names in self._listings.items():
             if _names(folder) != names:
                 return folder
+
         for folder, names in self._distributions.items():
-            for name in _distributions(folder) ^ names:
-                return os.path.join(folder, name)
+            if different := _distributions(folder) ^ names:
+                return os.path.join(folder, next(iter(different)))
+
         for folder, search in list(self._searches.items()):
-            for name in _names(folder) ^ search.names if _changed_at(folder) != search.changed_at else ():
-                if name.partition(".")[0] in search.modules and _is_module(path := os.path.join(folder, name)):
-                    return path
+            if module := _find_changed_module(folder, search):
+                return module
+
+        # Python remembers the entries of sys.path that did not exist, and does not look at them again.
         missing = (folder for folder, finder in list(sys.path_importer_cache.items()) if finder is None)
         return next(filter(os.path.isdir, missing), None)
 
     def _has_changed(self, path: str) -> bool:
-        """A hard link changes the ctime of a file, and uv makes one for each install into another environment."""
-        old, new = self._versions[path], _version(path)
+        old = self._versions[path]
+        new = _version(path)
         if old is None or new is None:
             return old != new
-        return old.identity != new.identity or (old.changed_at != new.changed_at and old.links == new.links == 1)
+        if old.identity != new.identity:
+            return True
+
+        # A hard link changes the ctime of a file, and uv makes one for each install into another environment.
+        has_hard_links = old.links != 1 or new.links != 1
+        return old.changed_at != new.changed_at and not has_hard_links
 
 
 class _Version(NamedTuple):
@@ -125,15 +145,31 @@ class _Version(NamedTuple):
 class _Search(NamedTuple):
     changed_at: int | None
     names: set[str]
+    """What the folder held at the first search."""
     modules: set[str]
+    """What Python has looked for in it."""
+
+
+def _find_changed_module(folder: str, search: _Search) -> str | None:
+    """Return a module that Python has looked for in a folder, and that has come or gone since."""
+    if _changed_at(folder) == search.changed_at:
+        return None
+    for name in _names(folder) ^ search.names:
+        path = os.path.join(folder, name)
+        if name.partition(".")[0] in search.modules and _is_module(path):
+            return path
+    return None
 
 
 def find_hidden_module() -> str | None:
     """Return a file beside the program that would replace a module which the standby itself has imported."""
     for name in _names(sys.path[0]):
-        module, path = name.partition(".")[0], os.path.join(sys.path[0], name)
-        spec = getattr(sys.modules.get(module), "__spec__", None) if module in sys.stdlib_module_names else None
-        if spec and spec.has_location and _is_module(path):
+        module = name.partition(".")[0]
+        if module not in sys.stdlib_module_names:
+            continue
+        spec = getattr(sys.modules.get(module), "__spec__", None)
+        path = os.path.join(sys.path[0], name)
+        if spec and spec.has_location and _is_module(path):  # no file can replace a built-in or frozen module
             return path
     return None
 
@@ -149,17 +185,24 @@ def own_files() -> Iterator[str]:
 def is_own(module: str, file: str) -> bool:
     """Whether a module belongs to the user's program, and not to Python or to an installed library."""
     package = module.partition(".")[0]
-    if package == "__main__" or (sys.orig_argv[2] == "-m" and package == sys.orig_argv[3].partition(".")[0]):
+    if package == "__main__":
         return True
-    if package in sys.stdlib_module_names or package in ("rdzv_core", "rdzv_engine", "rdzv_launcher", "rdzv_warm"):
+    # What "python -u -m MODULE" runs is the program, even if it is installed.
+    if sys.orig_argv[2] == "-m" and package == sys.orig_argv[3].partition(".")[0]:
+        return True
+    if package in sys.stdlib_module_names or package in guesses.OUR_PACKAGES:
         return False
-    folder = max((folder for folder in map(str, sys.path) if file.startswith(folder + os.sep)), key=len, default="")
-    return not _has_libraries(folder)
+
+    # The innermost folder decides: a virtual environment may lie inside the user's project.
+    folders = [folder for folder in map(str, sys.path) if file.startswith(folder + os.sep)]
+    return not _has_libraries(max(folders, key=len, default=""))
 
 
 @cache
 def _has_libraries(folder: str) -> bool:
-    return folder.endswith("-packages") or bool(folder and any(iglob("*.dist-info/RECORD", root_dir=folder)))
+    if folder.endswith(guesses.LIBRARY_FOLDER_SUFFIX):
+        return True
+    return bool(folder) and any(iglob(guesses.LIBRARY_RECORD, root_dir=folder))
 
 
 def _is_module(path: str) -> bool:
@@ -174,7 +217,7 @@ def _names(folder: str) -> set[str]:
 
 
 def _distributions(folder: str) -> set[str]:
-    return {name for name in _names(folder) if name.endswith((".dist-info", ".egg-info"))}
+    return {name for name in _names(folder) if name.endswith(guesses.DISTRIBUTION_SUFFIXES)}
 
 
 def _changed_at(folder: str) -> int | None:

@@ -1,4 +1,8 @@
-"""Waits for the round, and turns this process into the worker."""
+"""Waits for the round, and turns this process into the worker.
+
+Until then it is a *standby*, which runs the program's imports in advance. To *decline* is to exit, so that the launcher
+starts a new process instead. ``channel`` describes the messages.
+"""
 
 from __future__ import annotations
 
@@ -8,14 +12,14 @@ import os
 import signal
 import socket
 import sys
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, suppress
 from functools import partial
 from pathlib import Path
 from time import monotonic
 from typing import Any, NoReturn
 
-from rdzv_warm import channel
+from rdzv_warm import channel, guesses
 from rdzv_warm.standby.environment import RoundVariables
 from rdzv_warm.standby.priority import LowPriority
 from rdzv_warm.standby.sources import Sources
@@ -32,7 +36,8 @@ LOG_SECONDS = 1.0
 SLICE = 0.05
 """Seconds of imports between two pauses."""
 
-EDIT_INTERVAL, EDIT_FACTOR = 1.0, 200
+EDIT_INTERVAL = 1.0
+EDIT_FACTOR = 200
 """A standby looks for edits every so many seconds, or after so many times as long as a look takes."""
 
 
@@ -52,19 +57,25 @@ class Standby:
         self.round = RoundVariables(names)
         self.undo = ExitStack()
         """Closed when this process becomes the worker."""
-        self._launcher, self._lifeline = socket.socket(fileno=launcher), lifeline
+        self._launcher = socket.socket(fileno=launcher)
+        self._lifeline = lifeline
         for descriptor in (launcher, lifeline):
             os.set_inheritable(descriptor, False)
         self._priority = LowPriority()
         self._paused_at = monotonic()
         self._terminals = terminals
         self._guessed: set[int] = set()
-        for index, stream in enumerate((sys.stdout, sys.stderr)):
-            vars(stream)["isatty"] = partial(self._guess_terminal, os.isatty, 1 + index)
+        """The outputs for which an import has relied on ``terminals``: 0 is stdout, and 1 is stderr."""
+        self._replace_isatty()
+        _stop_ignoring_signals()
+
+    def _replace_isatty(self) -> None:
+        """The outputs are pipes until the round. But libraries decide at their import whether to use colours."""
+        for descriptor, stream in ((1, sys.stdout), (2, sys.stderr)):
+            vars(stream)["isatty"] = partial(self._guess_terminal, os.isatty, descriptor)
             self.undo.callback(vars(stream).pop, "isatty", None)
         self.undo.callback(setattr, os, "isatty", os.isatty)
         os.isatty = partial(self._guess_terminal, os.isatty)
-        _stop_ignoring_signals()
 
     def pause(self) -> None:
         """Leave the core to the workers if they need it. If the round is there, become the worker."""
@@ -73,13 +84,13 @@ class Standby:
         if channel.has_message(self._launcher, self._priority.next_pause()):
             self._become_worker()
         else:
-            self._refuse_to_hold()
+            self._decline_if_holding_resources()
         self._paused_at = monotonic()
 
     def wait(self, where: str) -> None:
         """Wait for the round, and become the worker."""
         if not channel.has_message(self._launcher, 0):
-            self._refuse_to_hold()
+            self._decline_if_holding_resources()
             self._say(channel.WAITS, where, self.sources.missing_packages()[:MOST_NAMED])
             self._watch_for_edits()
         self._become_worker()
@@ -99,33 +110,41 @@ class Standby:
             took = [took[1], monotonic() - began]
 
     def _become_worker(self) -> None:
-        self._receive()
+        self._receive()  # CHECK
         self.undo.close()
         self._priority.restore()
         if changed := self.sources.find_change():
             self.decline(f"{changed} has changed")
         self._say(channel.CHECKED)
+
         variables, files = self._receive()
         printed, outputs = files[:2], files[2:]
-        if any(os.isatty(outputs[index]) != self._terminals[index] for index in self._guessed):
-            self.decline("an import has asked whether the output is a terminal, and that has changed")
-        if _has_children():
-            self.decline("an import has started a process, which lacks the variables of the round")
-        if surprise := self.round.find_surprise(variables):
-            self.decline(surprise)
+        self._decline_if_round_differs(variables, outputs)
+
         self.round.values = variables
         os.environ.update(variables)
         for pipe, output in zip(printed, outputs, strict=True):
             _redirect(pipe, output)
-        if (api := sys.modules.get(WORKER_API)) and hasattr(api, "progress"):  # else its import has not ended
+        api = sys.modules.get(WORKER_API)
+        if api and hasattr(api, "progress"):  # else its import has not ended
             importlib.reload(api)
-        fcntl.fcntl(self._lifeline, fcntl.F_SETFL, 0)
+
+        fcntl.fcntl(self._lifeline, fcntl.F_SETFL, 0)  # the launcher closes it next, and that must not kill the worker
         self._say(channel.STARTS)
         channel.has_message(self._launcher, LOG_SECONDS)  # until the launcher closes its end
         self._launcher.close()
         for descriptor in (*files, self._lifeline):
             os.close(descriptor)
         self.is_worker = True
+
+    def _decline_if_round_differs(self, variables: Mapping[str, str], outputs: Sequence[int]) -> None:
+        """Exit if the imports would have had another result in this round."""
+        if any(os.isatty(outputs[index]) != self._terminals[index] for index in self._guessed):
+            self.decline("an import has asked whether the output is a terminal, and that has changed")
+        if _has_children():
+            self.decline("an import has started a process, which lacks the variables of the round")
+        if surprise := self.round.find_surprise(variables):
+            self.decline(surprise)
 
     def _receive(self) -> tuple[Any, list[int]]:
         message, files = channel.receive(self._launcher)
@@ -145,22 +164,31 @@ class Standby:
         self._guessed.add(descriptor - 1)
         return self._terminals[descriptor - 1]
 
-    def _refuse_to_hold(self) -> None:
+    def _decline_if_holding_resources(self) -> None:
         """Exit if native code has taken what the running worker may need: a lock, or GPU memory for a CUDA context."""
         for file in _locked_files():
             if not self.sources.is_temporary(file):
                 self.decline(f"an import locks {file}", channel.NEVER)
-        is_initialized = getattr(sys.modules.get("torch.cuda"), "is_initialized", bool)
-        if is_initialized() or b"/dev/nvidia-uvm" in Path("/proc/self/maps").read_bytes():
+        if _has_cuda_context():
             self.decline("an import initialises CUDA", channel.NEVER)
+
+
+def _has_cuda_context() -> bool:
+    is_initialized = getattr(sys.modules.get("torch.cuda"), "is_initialized", None)  # its import may not have ended
+    if is_initialized is not None and is_initialized():
+        return True
+    return guesses.CUDA_DEVICE in Path("/proc/self/maps").read_bytes()  # another library may have made one
 
 
 def _stop_ignoring_signals() -> None:
     """torch handles these signals just before it starts workers. So only SIGHUP stays ignored in a cold worker."""
     for name in os.environ.get("TORCHELASTIC_SIGNALS_TO_HANDLE", "SIGTERM,SIGINT,SIGHUP,SIGQUIT").split(","):
         number = signal.Signals.__members__.get(name.strip())
-        if number and number != signal.SIGHUP and signal.getsignal(number) == signal.SIG_IGN:
-            signal.signal(number, signal.default_int_handler if number == signal.SIGINT else signal.SIG_DFL)
+        if not number or number == signal.SIGHUP:
+            continue
+        if signal.getsignal(number) == signal.SIG_IGN:
+            default = signal.default_int_handler if number == signal.SIGINT else signal.SIG_DFL
+            signal.signal(number, default)
 
 
 def _locked_files() -> Iterator[str]:
@@ -171,6 +199,7 @@ def _locked_files() -> Iterator[str]:
 
 
 def _has_children() -> bool:
+    """Whether this process has children, and none of them has ended. It reaps none."""
     try:
         return os.waitid(os.P_ALL, 0, os.WEXITED | os.WNOHANG | os.WNOWAIT) is None
     except ChildProcessError:

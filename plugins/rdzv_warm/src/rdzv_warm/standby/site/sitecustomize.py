@@ -6,11 +6,13 @@ import sys
 
 
 def _become_standby(python_path: str | None, channel: int, lifeline: int, terminals: list[bool], *names: str) -> None:
+    # The program and its children must see the path that a cold worker has.
     sys.path.remove(os.path.dirname(__file__))
     if python_path is None:
         del os.environ["PYTHONPATH"]
     else:
         os.environ["PYTHONPATH"] = python_path
+
     from rdzv_warm.standby.guards import Guards
     from rdzv_warm.standby.waiting import Standby
 

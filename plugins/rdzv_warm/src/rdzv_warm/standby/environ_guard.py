@@ -1,0 +1,141 @@
+"""Stops a standby before it gets the value of a variable of the round, such as ``RANK``.
+
+A *standby* runs the program's imports before its round. It knows the names of the round's variables, but not their
+values. Each ``_judge`` method returns where the program is if it must wait for the round, and otherwise None.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable, Iterator
+from functools import partial
+from types import FrameType
+from typing import Any
+
+from rdzv_warm import guesses
+from rdzv_warm.channel import is_of_the_round
+from rdzv_warm.standby.environment import PrivateCopy, WatchedName
+from rdzv_warm.standby.frames import find_actor, find_caller, module_of, place_of
+from rdzv_warm.standby.listings import NameTest, find_name_test, find_private_copy
+from rdzv_warm.standby.waiting import WORKER_API, Standby
+
+_USE_VALUES = ("__getitem__", "__setitem__", "__delitem__", "__repr__", "__reduce_ex__", "values")
+"""These methods use the variable that their first argument names, or else all variables."""
+
+
+class EnvironGuard:
+    """Watches ``os.environ`` and ``os.environb``.
+
+    Args:
+        guard: Calls a judge with some arguments, and waits for the round if it says so.
+        unwatched: Calls a function while the guards are off. If they are off already, it only returns None.
+    """
+
+    def __init__(self, standby: Standby, guard: Callable[..., None], unwatched: Callable[..., Any]) -> None:
+        self.variables_read: set[str] = set()
+        self._standby = standby
+        self._round = standby.round
+        self._guard = guard
+        self._unwatched = unwatched
+        self._plain: Any = type(os.environ)
+
+    def install(self) -> None:
+        """Change the class of both objects, so that code which already holds them is watched too."""
+        methods = {name: self._watched_method(name) for name in _USE_VALUES}
+        methods["__iter__"] = lambda environ: iter(self._list_names(environ))
+        methods["__len__"] = lambda environ: len(self._list_names(environ))
+        methods["keys"] = lambda environ: self._keys(environ)
+        methods["items"] = lambda environ: self._items(environ)
+        guarded = type(self._plain.__name__, (self._plain,), methods)
+
+        for environ in (os.environ, os.environb):
+            environ.__class__ = guarded
+            self._standby.undo.callback(setattr, environ, "__class__", self._plain)
+
+    def _watched_method(self, method: str) -> Callable[..., Any]:
+        def call(environ: object, *arguments: Any) -> Any:
+            if method == "__getitem__" and type(arguments[0]) is WatchedName and arguments[0].is_being_copied():
+                return ""  # a PrivateCopy gets the real value when the program looks it up
+            self._guard(self._judge_variable, *arguments[:1])
+            return getattr(self._plain, method)(environ, *arguments)
+
+        return call
+
+    def _judge_variable(self, name: object = None) -> str | None:
+        if not isinstance(name, str | bytes):
+            return f"{place_of(find_caller())}, which reads the whole environment"
+
+        variable = str(os.fsdecode(name))
+        self.variables_read.add(variable)
+        if not is_of_the_round(variable):
+            return None
+        if module_of(find_actor()) == WORKER_API:  # the worker loads that module again
+            return None
+        return _place_of_use(find_caller(), variable)
+
+    def _list_names(self, environ: Any) -> list[Any]:
+        """Those of the round come first: a loop that reads or deletes each variable waits before it has begun."""
+
+        def list_with_round() -> list[Any]:
+            self._round.note_listing(place_of(find_caller()))
+            of_round = [_as_key(name, environ) for name in self._round.names]
+            return [*of_round, *self._plain.__iter__(environ)]
+
+        return self._unwatched(list_with_round) or list(self._plain.__iter__(environ))
+
+    def _keys(self, environ: Any) -> Any:
+        """``dict()`` and ``update()`` also call ``keys()``, and then read each value."""
+        frame = find_caller()
+        if module_of(frame) in (*guesses.COPY_ENVIRONMENT_FOR_A_COMMAND, guesses.DOTENV):
+            return list(self._plain.__iter__(environ))  # their copy needs no variable of the round
+
+        if environ is os.environ:
+            names = self._unwatched(self._list_for_private_copy, frame)
+            if names:
+                return names
+
+        # Any other copy would wait at the first value, but rely on the names by then. So it waits now.
+        is_copying = "keys" not in frame.f_code.co_names
+        if is_copying:
+            self._guard(self._judge_variable)
+        return self._plain.keys(environ)
+
+    def _list_for_private_copy(self, frame: FrameType) -> list[str] | None:
+        """If ``frame`` makes a copy in which it only looks up names, return keys that wait when they are looked up."""
+        variable = find_private_copy(frame, os.environ)
+        if not variable:
+            return None
+        self._round.note_listing(place_of(frame))
+        copy = PrivateCopy(frame, variable, self._round, wait=partial(self._guard, _place_of_use, frame))
+        return [*copy.names, *self._plain.__iter__(os.environ)]
+
+    def _items(self, environ: Any) -> Any:
+        if test := self._unwatched(find_name_test, find_caller(), environ):
+            return self._tested_items(environ, test)
+        self._guard(self._judge_variable)
+        return self._plain.items(environ)
+
+    def _tested_items(self, environ: Any, test: NameTest) -> Iterator[tuple[Any, Any]]:
+        """Leave out the items of the round if the loop would skip them all."""
+        self._guard(self._judge_test, environ, test)
+        for name in self._plain.__iter__(environ):
+            yield name, environ[name]
+
+    def _judge_test(self, environ: Any, test: NameTest) -> str | None:
+        loop = find_caller()
+        may_use = test.bind(loop)
+        if any(may_use(_as_key(name, environ)) for name in self._round.names):
+            return self._judge_variable()
+
+        # The round may yet bring another name, which would pass the test.
+        self._round.note_listing(place_of(loop), lambda name: may_use(_as_key(name, environ)))
+        return None
+
+
+def _as_key(name: str, environ: Any) -> Any:
+    """Return a name as ``os.environ`` or ``os.environb`` has it."""
+    return environ.decodekey(os.fsencode(name))
+
+
+def _place_of_use(frame: FrameType, variable: str) -> str:
+    return f"{place_of(frame)}, which uses {variable}"
