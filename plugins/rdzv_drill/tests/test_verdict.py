@@ -14,7 +14,7 @@ from rdzv_drill.judging.goals import Goal, Progress, is_reached, repeating
 from rdzv_drill.judging.history import without_warm_up
 from rdzv_drill.judging.starts import GRACE, Ending, Start, Watch, ending_of
 from rdzv_drill.judging.verdict import judge, obstacle
-from rdzv_drill.probe.records import Batch, Delivery, Held, Input, Role, State, Update
+from rdzv_drill.probe.records import Batch, Delivery, Input, Role, State, TensorInfo, Update
 
 RIGHT, WRONG, UNKNOWN = Outcome
 
@@ -51,7 +51,7 @@ def loader(indices: str | None, *parts: str, has_workers: bool = False):
 def held(*values: str, role: Role = Role.COPY, **fields):
     return {
         "survey": lambda n: tuple(
-            Held(name="A.x", full_name="B.a.x", role=role, value=one.format(n=n), **fields) for one in values
+            TensorInfo(name="A.x", full_name="B.a.x", role=role, value=one.format(n=n), **fields) for one in values
         )
     }
 
@@ -61,7 +61,7 @@ def result(*errors: float, **fields):
 
     def survey(n: int):
         numbers = tuple(n + error * (n > 3) for error in errors)
-        return (Held(name="w", full_name="w", role=Role.TRAINED, value=str(numbers), numbers=numbers, **fields),)
+        return (TensorInfo(name="w", full_name="w", role=Role.TRAINED, value=str(numbers), numbers=numbers, **fields),)
 
     return {"survey": survey}
 

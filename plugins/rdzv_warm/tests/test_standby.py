@@ -19,7 +19,7 @@ from pathlib import Path
 
 import psutil
 import pytest
-from rdzv_warm import hint, pool, process
+from rdzv_warm import guesses, hint, pool, process
 from rdzv_warm.process import Command, StandbyProcess, Unusable, find_obstacle
 from rdzv_warm.standby.leading import lines_that_wait
 
@@ -900,7 +900,7 @@ def test_standbys_go_long_before_the_limit_of_a_cgroup(monkeypatch: pytest.Monke
 
 
 @slow
-@pytest.mark.parametrize("seconds", [0, hint.SLOW + 0.1])
+@pytest.mark.parametrize("seconds", [0, guesses.SLOW_START + 0.1])
 def test_a_slow_restart_is_followed_by_one_hint(caplog, seconds: float):
     program = f"import socket, time\nwhile time.process_time() < {seconds}: pass\ns = socket.socket()\ninput()"
     terminal, keyboard = socket.socketpair()

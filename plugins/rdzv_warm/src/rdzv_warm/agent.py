@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import os
 import threading
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import closing, contextmanager
 from importlib import import_module
 from subprocess import Popen
@@ -37,7 +37,7 @@ def warm_workers(spec: Any, options: Mapping[str, Any]) -> Iterator[None]:
         return
 
     agent_thread = threading.get_ident()
-    start_cold = handler._popen
+    start_cold: Callable[..., Popen[bytes]] = handler._popen
 
     def start(self: Any, args: Sequence[str], env: dict[str, str]) -> Popen[bytes]:
         if threading.get_ident() != agent_thread:  # all agents of this process share the class

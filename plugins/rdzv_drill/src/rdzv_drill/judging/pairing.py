@@ -11,12 +11,12 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import NamedTuple
 
-from rdzv_drill.probe.records import Held, Update
+from rdzv_drill.probe.records import TensorInfo, Update
 
 Pair = tuple[Update, Update]
 """An update of the first start, and its repetition."""
 
-Survey = Sequence[Held]
+Survey = Sequence[TensorInfo]
 
 HEAD = 16
 """This many updates of the second start decide where it continues."""

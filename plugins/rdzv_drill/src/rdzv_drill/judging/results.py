@@ -19,7 +19,7 @@ from rdzv_drill.judging.findings import Finding, Result, check
 from rdzv_drill.judging.pairing import Replay, Survey
 from rdzv_drill.judging.tensors import is_rounded
 from rdzv_drill.probe import guesses
-from rdzv_drill.probe.records import Held, Role, Update
+from rdzv_drill.probe.records import Role, TensorInfo, Update
 
 PART = "step result"
 
@@ -153,7 +153,7 @@ def compare_result(replay: Replay, tolerance: float = guesses.EXACT_TOLERANCE) -
             yield check(PART, is_same, detail, findings.RESULT)
 
 
-def _votes(result: Held, before: Survey, after_repetition: Survey, tolerance: float) -> Iterator[bool]:
+def _votes(result: TensorInfo, before: Survey, after_repetition: Survey, tolerance: float) -> Iterator[bool]:
     """Yield for each number that the step has changed whether the repeated step agrees."""
     if result.is_used and is_rounded(result, before):  # a frozen weight, after an adapter was merged and taken out
         return
@@ -170,7 +170,7 @@ def _votes(result: Held, before: Survey, after_repetition: Survey, tolerance: fl
             yield abs(repeated - new) <= tolerance * abs(new - old) + rounding
 
 
-def _only_in(survey: Survey, other: Survey) -> list[Held]:
+def _only_in(survey: Survey, other: Survey) -> list[TensorInfo]:
     """Return the tensors whose values the other survey lacks. A copy that lies in both hides none."""
     surplus = _count_values(survey) - _count_values(other)
     return [tensor for tensor in survey if (tensor.role, tensor.value) in surplus]
@@ -180,19 +180,19 @@ def _count_values(survey: Survey) -> Counter[tuple[Role, str]]:
     return Counter((tensor.role, tensor.value) for tensor in survey)
 
 
-def _sample(role: Role, survey: Survey) -> list[Held]:
+def _sample(role: Role, survey: Survey) -> list[TensorInfo]:
     """Return tensors from all over the model, without plain copies of the trained weights."""
     tensors = [tensor for tensor in survey if tensor.role is role and not tensor.is_snapshot]
     stride = len(tensors) // MOST_TENSORS + 1
     return tensors[::stride]
 
 
-def _numbers_in(survey: Survey, tensor: Held) -> tuple[float, ...]:
+def _numbers_in(survey: Survey, tensor: TensorInfo) -> tuple[float, ...]:
     """Return the numbers that a tensor has in another survey. Names are not unique, so the nearest numbers decide."""
     namesakes = [other for other in survey if other.name == tensor.name and other.role is tensor.role]
     return _nearest_numbers(tensor, namesakes)
 
 
-def _nearest_numbers(tensor: Held, others: Survey) -> tuple[float, ...]:
+def _nearest_numbers(tensor: TensorInfo, others: Survey) -> tuple[float, ...]:
     candidates = (other.numbers for other in others if len(other.numbers) == len(tensor.numbers))
     return min(candidates, key=lambda numbers: math.dist(numbers, tensor.numbers), default=())

@@ -15,7 +15,7 @@ from rdzv_drill.judging import findings
 from rdzv_drill.judging.findings import Finding, Remedy, Result, check
 from rdzv_drill.judging.pairing import Replay, Survey
 from rdzv_drill.probe import guesses
-from rdzv_drill.probe.records import Held, Role
+from rdzv_drill.probe.records import Role, TensorInfo
 
 
 def compare_tensors(replay: Replay, has_effect: bool | None) -> Iterator[Finding]:
@@ -30,14 +30,14 @@ def compare_tensors(replay: Replay, has_effect: bool | None) -> Iterator[Finding
     yield from _compare_averages(was, was_next, now, now_next)
 
 
-def is_rounded(tensor: Held, survey: Survey) -> bool:
+def is_rounded(tensor: TensorInfo, survey: Survey) -> bool:
     """Whether a survey has this tensor apart from rounding, as after an adapter was merged and taken out again."""
     limit = guesses.ROUNDING_ERRORS * tensor.epsilon * math.hypot(*tensor.numbers)
     namesakes = (other for other in survey if other.name == tensor.name and len(other.numbers) == len(tensor.numbers))
     return any(math.dist(other.numbers, tensor.numbers) < limit for other in namesakes)
 
 
-def _difference(part: str, tensor: Held, has_effect: bool | None, remedy: Remedy) -> Finding:
+def _difference(part: str, tensor: TensorInfo, has_effect: bool | None, remedy: Remedy) -> Finding:
     """A tensor that differs is a fault only if that has an effect."""
     if has_effect:
         return check(part, False, f"{tensor.full_name} differs", remedy)
@@ -69,12 +69,12 @@ def _compare_buffers(was: Survey, now: Survey, has_effect: bool | None) -> Itera
             yield Finding(part="buffers", result=Result.RESTORED)
 
 
-def _values_of(buffer: Held) -> tuple[str, ...]:
+def _values_of(buffer: TensorInfo) -> tuple[str, ...]:
     """The forward pass may change a buffer, and differently after dropout. So its earlier values count too."""
     return buffer.value, *buffer.earlier
 
 
-def _effect_of_buffer(buffer: Held, now: Survey, has_effect: bool | None) -> bool | None:
+def _effect_of_buffer(buffer: TensorInfo, now: Survey, has_effect: bool | None) -> bool | None:
     """Whether it matters that this buffer differs. None if that is not known."""
     if is_rounded(buffer, now):
         return False
@@ -114,7 +114,7 @@ def _compare_frozen_weights(was: Survey, was_next: Survey, now: Survey, has_effe
             yield _difference("frozen weights", weight, effect, findings.FROZEN)
 
 
-def _effect_of_frozen_weight(weight: Held, counterparts: Survey, has_effect: bool | None) -> bool | None:
+def _effect_of_frozen_weight(weight: TensorInfo, counterparts: Survey, has_effect: bool | None) -> bool | None:
     """Whether it matters that this weight differs. None if that is not known."""
     if not weight.is_used:
         return False
@@ -154,7 +154,7 @@ def _compare_averages(was: Survey, was_next: Survey, now: Survey, now_next: Surv
             yield check("model copies", is_present, detail, findings.COPIES)
 
 
-def _copies(survey: Survey) -> list[Held]:
+def _copies(survey: Survey) -> list[TensorInfo]:
     return [tensor for tensor in survey if tensor.role is Role.COPY]
 
 

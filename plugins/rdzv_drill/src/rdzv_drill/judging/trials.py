@@ -186,10 +186,10 @@ class _Trials:
 
         # The probe lists the tensors of rank 0 in the step after a save, if it has seen that save.
         first_repeated = [update for update in self._first.updates if update.step == self._resumed_after[0] + 1]
-        survey = [held for update in first_repeated for held in update.survey]
+        survey = [tensor for update in first_repeated for tensor in update.survey]
         if not survey:
             untried.append(findings.OTHER_TENSORS)
-        if names := [held.full_name for held in survey if held.role is Role.UNREADABLE]:
+        if names := [tensor.full_name for tensor in survey if tensor.role is Role.UNREADABLE]:
             untried.append(Untried(what="unreadable tensors", how=f"Compare them by hand. One is {min(names)}."))
         if self._first.has_graph:
             untried.append(findings.GRAPHS)

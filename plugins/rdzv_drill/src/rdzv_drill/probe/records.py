@@ -67,7 +67,7 @@ class Role(str, Enum):
 
 
 @dataclass(frozen=True, kw_only=True)
-class Held:
+class TensorInfo:
     """A tensor that the process holds before an update."""
 
     name: str
@@ -134,7 +134,7 @@ class Update:
     thread: int = 0
     is_skipped: bool = False
     """A gradient scaler has left it out."""
-    survey: tuple[Held, ...] = ()
+    survey: tuple[TensorInfo, ...] = ()
     """Only rank 0 has one, in the steps after a start, a load or a save."""
 
 

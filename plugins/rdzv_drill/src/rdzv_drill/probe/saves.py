@@ -42,7 +42,7 @@ class Saves:
         """The state that was asked for, until it is written. A thread may do so some steps later."""
         self._written: Save | None = None
         """The last save. More files of it may follow in the same step."""
-        self._draft = ""
+        self._last_file = ""
         """The last file that was written, if no other file has changed since."""
 
     def note_state(self, *, of_optimizer: bool = False) -> None:
@@ -73,7 +73,7 @@ class Saves:
             self._guard.check(path, is_save=bool(self._asked))
         write()
 
-        path = path or _path_behind(file) or self._waiting_draft()
+        path = path or _path_behind(file) or self._file_awaiting_data()
         if os.path.isfile(path) and self._is_due(path):
             self._interrupt(path, keep=0.5)
         self._note_write(path)
@@ -94,7 +94,7 @@ class Saves:
     def note_read(self, file: object) -> None:
         """The script reads a file. If it has just written it, a thread may be uploading the checkpoint."""
         path = path_of(file)
-        if path == self._draft and is_named_for_tensors(path):
+        if path == self._last_file and is_named_for_tensors(path):
             self._journal.write("write", (path, threading.get_native_id()))
         if self._to_interrupt:
             self._targets.note_read(path)
@@ -102,7 +102,7 @@ class Saves:
     def audit(self, event: str, arguments: tuple[Any, ...]) -> None:
         """The hook for Python's audit events."""
         if event in ("os.remove", "os.mkdir", "os.link", "os.symlink"):
-            self._draft = ""
+            self._last_file = ""
         elif event == "os.rename":
             with suppress(OSError, ValueError):  # the script's own call will raise it
                 old, new, old_folder, new_folder = arguments
@@ -115,18 +115,20 @@ class Saves:
                 elif not flags & os.O_WRONLY:
                     self.note_read(file)
 
-    def _waiting_draft(self) -> str:
+    def _file_awaiting_data(self) -> str:
         """Return the file that is open and still empty, if any. ``pickle.dump()`` saves tensors into a buffer first."""
-        is_waiting = os.path.isfile(self._draft) and not os.path.getsize(self._draft) and not is_log(self._draft)
-        return self._draft if is_waiting else ""
+        is_waiting = (
+            os.path.isfile(self._last_file) and not os.path.getsize(self._last_file) and not is_log(self._last_file)
+        )
+        return self._last_file if is_waiting else ""
 
     def _before_rename(self, old: str, new: str) -> None:
         if self._may_interrupt and self._targets.is_hit_by_rename(old, new):
             # If the script has only just written what it renames, the kill may as well come during that write.
-            if is_within(self._draft, old):
-                self._interrupt(self._draft, keep=0.5)
+            if is_within(self._last_file, old):
+                self._interrupt(self._last_file, keep=0.5)
             self._interrupt(new)
-        self._draft = ""
+        self._last_file = ""
         self._journal.write("rename", (old, new))
 
     def _before_write(self, path: str, *, truncates: bool) -> None:
@@ -134,9 +136,9 @@ class Saves:
         if not path or (os.path.exists(path) and not os.path.isfile(path)):  # a descriptor, a device or a pipe
             return
         if not truncates:  # a save writes its files anew
-            self._draft = ""
+            self._last_file = ""
             return
-        self._draft = path
+        self._last_file = path
 
         # If the state was saved into a buffer in this step, a file of any name may get it.
         is_serialized = self._current is not None and self._asked is None
@@ -159,7 +161,7 @@ class Saves:
         """The script writes tensors. The path is empty for a buffer."""
         # Outside a save, neither a buffer nor a log can be part of a checkpoint.
         if self._asked or (path and (self._current or not is_log(path))):
-            self._draft = path or self._draft
+            self._last_file = path or self._last_file
             self._journal.write("write", (path, threading.get_native_id()))
 
         save = self._asked

@@ -17,7 +17,7 @@ from torch.utils.weak import WeakIdKeyDictionary
 from . import guesses
 from .fingerprints import leaves, numbers_of, of_value, sample_of
 from .heap import instances
-from .records import Held, Role
+from .records import Role, TensorInfo
 from .states import States, parameters_of
 
 STEPS = 2
@@ -35,7 +35,7 @@ class Surveys:
         self._steps_left = STEPS
         self._saved_at = 0
         """The step of the last save."""
-        self._found: dict[Slot, Held] = {}
+        self._found: dict[Slot, TensorInfo] = {}
         self._buffers: dict[Slot, set[str]] = defaultdict(set)
         """The values that each buffer has had since the previous update."""
         self._called: set[int] = set()
@@ -86,17 +86,17 @@ class Surveys:
         for owner, key, tensor, role in self._tensors(optimizer, modules, objects):
             name = f"{type(owner).__name__}.{key}" if key else f"a tensor of shape {list(tensor.shape)}"
             full_name = f"{paths[id(owner)]}.{key}" if id(owner) in paths else name
-            held = Held(name=name, full_name=full_name, role=Role.UNREADABLE)
+            info = TensorInfo(name=name, full_name=full_name, role=Role.UNREADABLE)
             with suppress(Exception):  # such as lazy and fake tensors, which have no values
                 if _has_memory(tensor):
-                    held = self._describe(held, owner, key, tensor, role)
-            self._found[id(owner), key] = held
+                    info = self._describe(info, owner, key, tensor, role)
+            self._found[id(owner), key] = info
 
-    def take(self) -> tuple[Held, ...]:
+    def take(self) -> tuple[TensorInfo, ...]:
         """Return the survey of the step that ends; empty if it has none."""
         survey = tuple(
-            replace(held, is_used=slot[0] in self._called, earlier=tuple(self._buffers[slot]))
-            for slot, held in self._found.items()
+            replace(info, is_used=slot[0] in self._called, earlier=tuple(self._buffers[slot]))
+            for slot, info in self._found.items()
         )
         self._steps_left = max(0, self._steps_left - 1)
         self._found = {}
@@ -141,12 +141,12 @@ class Surveys:
         for average in _averages_among(candidates, weights):
             yield average, "", average, Role.COPY
 
-    def _describe(self, held: Held, owner: Any, name: str, tensor: Any, role: Role) -> Held:
+    def _describe(self, info: TensorInfo, owner: Any, name: str, tensor: Any, role: Role) -> TensorInfo:
         value = of_value(tensor)
         is_float = tensor.is_floating_point()
         first_value = self._first_values.setdefault(owner, {}).setdefault(name, value)
         return replace(
-            held,
+            info,
             role=role,
             value=value,
             has_changed=value != first_value,
@@ -207,7 +207,7 @@ def _averages_among(tensors: list[Any], weights: list[Any]) -> list[Any]:
     """An average has the shape of a weight, and points in a similar direction."""
     weights_by_shape = defaultdict(list)
     for weight in weights:
-        if weight.numel() > 1:  # a single number has no direction to speak of
+        if weight.numel() > 1:  # a single number has only a sign, and no direction
             weights_by_shape[weight.shape].append(weight)
 
     similar = []

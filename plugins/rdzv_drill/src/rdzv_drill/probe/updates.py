@@ -58,7 +58,7 @@ class Updates:
         with self._journal.catching():
             if _is_wrapper(optimizer):  # the optimizer inside gets the hook too
                 return
-            # With a closure, as in Lightning, the forward pass is still to come. So it is no sign if gradients lack.
+            # With a closure, as in Lightning, the forward pass is still to come. So it may have no gradients yet.
             has_closure = any(map(callable, (*arguments[1:], *keywords.values())))
             if has_closure or not _is_empty(optimizer):
                 self._begun[id(optimizer)] = self._read(optimizer)
