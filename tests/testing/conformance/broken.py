@@ -16,7 +16,8 @@ from dataclasses import dataclass, replace
 from hashlib import sha256
 from typing import Any, TypeVar
 
-from rdzv_testing.memory import MemoryBackend, MemoryStore, _Lease, _Pages
+from rdzv_testing.memory import MemoryBackend, MemoryStore
+from rdzv_testing.memory_run import Lease, PageGroup
 
 from rdzv_core import open_handler
 from rdzv_core.backend import Finding, Roster
@@ -438,7 +439,7 @@ class SecondDeliveryIsRefused(MemoryBackend):
     def announce(self, node_id, seq, record, ttl, *, lead=True):
         with self._reading() as run:
             if node_id in run.records and run.records[node_id].seq == seq:
-                return run.keep_alive(node_id, self._store.now(), known=False)
+                return run.answer(node_id, self._store.now(), known=False)
         return super().announce(node_id, seq, record, ttl, lead=lead)
 
 
@@ -507,7 +508,7 @@ class KeepAliveRenewsNothing(MemoryBackend):
     def keep_alive(self, node_id, seq, ttl, *, lead=True, keep=0.0, group=""):
         with self._reading() as run:
             known = run.records.get(node_id)
-            return run.keep_alive(node_id, self._store.now(), known=known is not None and known.seq == seq)
+            return run.answer(node_id, self._store.now(), known=known is not None and known.seq == seq)
 
 
 @breaks("test_a_silent_node_is_gone_after_its_ttl_and_not_before")
@@ -610,7 +611,7 @@ class StrangerLeads(MemoryBackend):
     def keep_alive(self, node_id, seq, ttl, *, lead=True, keep=0.0, group=""):
         with self._reading() as run:
             if run.lease is None and lead:
-                run.lease = _Lease(node_id, self._store.now() + ttl)
+                run.lease = Lease(node_id, self._store.now() + ttl)
         return super().keep_alive(node_id, seq, ttl, lead=lead, keep=keep, group=group)
 
 
@@ -814,7 +815,7 @@ class GroupsMix(MemoryBackend):
     def publish(self, group, pages, keep):
         with self._reading() as run:
             for n, page in enumerate(pages):
-                run.pages[f"{group}{n}"] = _Pages((page,), self._store.now() + keep)
+                run.pages[f"{group}{n}"] = PageGroup((page,), self._store.now() + keep)
 
     def page(self, group, index):
         return super().page(f"{group}{index}", 0)

@@ -1,4 +1,7 @@
-"""The names of laws and the helpers that earlier releases offered to the tests of a backend."""
+"""The names of laws and the helpers that earlier releases offered to the tests of a backend.
+
+A *law* is a conformance test. A *weakness* is a law that a backend declares to break.
+"""
 
 from __future__ import annotations
 
@@ -28,21 +31,27 @@ RENAMED_LAWS = {
 
 def ends(suite: Any, what: str, holds: Callable[[], bool], *, earliest: float, latest: float) -> None:
     """Check that ``holds`` becomes false between two times of ``time.monotonic``."""
-    suite.end_after_ttl({what: holds}, earliest - suite.ttl, latest - suite.ttl - suite.soon)
+    # end_after_ttl() adds these times again.
+    began = earliest - suite.ttl
+    done = latest - suite.ttl - suite.soon
+    suite.end_after_ttl({what: holds}, began, done)
 
 
 def holds_for(suite: Any, seconds: float, look: Callable[[], None], *, begin: Callable[[], None], lasts: float) -> None:
     """Call ``look`` for so many seconds. Start again if it fails after a pause of more than ``lasts`` seconds."""
     for tries_left in reversed(range(5)):
-        looked = time.monotonic()
+        last_success = time.monotonic()
         begin()
         end = time.monotonic() + seconds
         try:
             while (began := time.monotonic()) < end:
                 look()
-                looked = began
+                last_success = began
                 time.sleep(suite.ttl / 6)
             return
         except AssertionError:
-            if not tries_left or time.monotonic() - looked < lasts:
+            if not tries_left:
+                raise
+            # After a longer pause the value may rightly have expired: the machine was too slow to renew it.
+            if time.monotonic() - last_success < lasts:
                 raise

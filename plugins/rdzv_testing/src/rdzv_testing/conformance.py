@@ -1,5 +1,7 @@
 """The laws of a backend, as tests: inherit a suite, and give it a backend and a back door.
 
+A *law* is a conformance test. The *back door* reads and writes the store without the backend.
+
 ``docs/extending/write-a-backend.md`` shows how. :class:`RegisterConformance` is for a level-1 backend,
 :class:`CoordinationConformance` for level 2, with the laws of both.
 """

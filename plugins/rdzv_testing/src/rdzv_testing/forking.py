@@ -1,4 +1,4 @@
-"""Runs a part of a law in a forked child, and notices if that touches a connection of its parent."""
+"""Runs a part of a test in a forked child, and notices if that touches a connection of its parent."""
 
 from __future__ import annotations
 
@@ -11,6 +11,7 @@ import warnings
 from collections.abc import Callable
 from contextlib import suppress
 from multiprocessing.connection import wait
+from typing import NoReturn
 
 import pytest
 
@@ -22,33 +23,49 @@ def in_a_child(call: Callable[[], None], *, within: float) -> None:
 
     Two processes on one connection get wrong answers only now and then. So the child's inherited sockets lead to us.
     """
-    (alarm, trap), (outcome, report) = socket.socketpair(), socket.socketpair()
-    with alarm, trap, outcome, report, warnings.catch_warnings():
+    trap_reader, trap_writer = socket.socketpair()
+    result_reader, result_writer = socket.socketpair()
+    with trap_reader, trap_writer, result_reader, result_writer, warnings.catch_warnings():
         warnings.simplefilter("ignore", DeprecationWarning)  # Python warns of a fork while threads run
-        if (child := os.fork()) == 0:
-            try:
-                _replace_sockets(trap.fileno(), but=report.fileno())
-                call()
-                report.sendall(_DONE)
-            except BaseException:
-                report.sendall(traceback.format_exc().encode())
-            finally:
-                os._exit(0)
+        child_pid = os.fork()
+        if child_pid == 0:
+            _run_as_child(call, trap_writer, result_writer)
+
         try:
-            report.close()
-            if not wait([alarm, outcome], within):
-                pytest.fail(f"a forked child hangs for {within:g} s: does it wait for a thread of its parent?")
-            if wait([alarm], 0):
-                pytest.fail("a forked child has used a connection of its parent: see rdzv_core.kit.forks.PerProcess")
-            if (said := outcome.recv(65536)) != _DONE:
-                pytest.fail(f"a forked child has failed:\n{said.decode(errors='replace') or 'it crashed'}")
+            result_writer.close()  # so that the reader sees the end of a child that crashes
+            _check_child(trap_reader, result_reader, within)
         finally:
-            os.kill(child, signal.SIGKILL)
-            os.waitpid(child, 0)
+            os.kill(child_pid, signal.SIGKILL)
+            os.waitpid(child_pid, 0)
+
+
+def _run_as_child(call: Callable[[], None], trap: socket.socket, result: socket.socket) -> NoReturn:
+    try:
+        _replace_sockets(trap.fileno(), but=result.fileno())
+        call()
+        result.sendall(_DONE)
+    except BaseException:
+        result.sendall(traceback.format_exc().encode())
+    finally:
+        os._exit(0)  # the child must not return into pytest
+
+
+def _check_child(trap: socket.socket, result: socket.socket, within: float) -> None:
+    if not wait([trap, result], within):
+        pytest.fail(f"a forked child hangs for {within:g} s: does it wait for a thread of its parent?")
+    if wait([trap], 0):
+        pytest.fail("a forked child has used a connection of its parent: see rdzv_core.kit.forks.PerProcess")
+
+    message = result.recv(65536)
+    if message != _DONE:
+        reason = message.decode(errors="replace") if message else "it crashed"
+        pytest.fail(f"a forked child has failed:\n{reason}")
 
 
 def _replace_sockets(trap: int, *, but: int) -> None:
-    for descriptor in set(map(int, os.listdir("/dev/fd"))) - {0, 1, 2, trap, but}:
-        with suppress(OSError):
+    """Make each inherited socket a copy of ``trap``, except for the standard streams and ``but``."""
+    descriptors = {int(name) for name in os.listdir("/dev/fd")}
+    for descriptor in descriptors - {0, 1, 2, trap, but}:
+        with suppress(OSError):  # the descriptor of the listing itself is closed by now
             if stat.S_ISSOCK(os.fstat(descriptor).st_mode):
                 os.dup2(trap, descriptor)

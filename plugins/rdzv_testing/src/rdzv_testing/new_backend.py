@@ -15,7 +15,7 @@ __all__ = ["new_backend"]
 
 TEMPLATE = Path(__file__).with_name("template")
 
-NEXT = """\
+NEXT_STEPS = """\
 {folder} holds a backend that works. Its store is an SQLite file. Install and test it:
 
     cd {folder}
@@ -34,7 +34,7 @@ def command(parser: ArgumentParser) -> Callable[[Namespace], None]:
     parser.add_argument(
         "--level", type=int, choices=(1, 2), default=1, help="1: up to a few hundred nodes; 2: thousands"
     )
-    return lambda given: new_backend(given.name, given.folder, level=given.level)
+    return lambda arguments: new_backend(arguments.name, arguments.folder, level=arguments.level)
 
 
 def new_backend(name: str, folder: str | None = None, *, level: int = 1) -> None:
@@ -48,32 +48,53 @@ def new_backend(name: str, folder: str | None = None, *, level: int = 1) -> None
     Raises:
         ValueError: The name is invalid or taken, a file exists, or the folder cannot be written.
     """
-    from rdzv_core.registry import EXTRAS  # `rdzv --help` imports this module
-
     if not re.fullmatch(r"[a-z][a-z0-9]*(-[a-z0-9]+)*", name):
         raise ValueError(f"The name '{name}' must consist of lower-case letters, digits and single hyphens: my-store2.")
-    module, installed = f"rdzv_{name.replace('-', '_')}", Discovery()
-    if name in {*installed.names(BACKENDS), *installed.names(TORCHRUN), *EXTRAS} or find_spec(module):
+    module = f"rdzv_{name.replace('-', '_')}"
+    if name in _backend_names() or find_spec(module):
         raise ValueError(f"The name '{name}' is taken by a backend or by the installed package {module}. Use another.")
-    words = {"rdzv_mystore": module, "Mystore": name.title().replace("-", ""), "mystore": name}
-    if level == 2:
-        words["RegisterConformance"] = "CoordinationConformance"
+
     target = Path(folder or f"rdzv-{name}")
-    texts = {
-        target / _replaced(path.name, words): _replaced(path.read_text(encoding="utf-8"), words)
-        for path in (*TEMPLATE.glob("*.*"), *TEMPLATE.glob(f"level{level}/*.py"))
-    }
-    for path in texts:
+    _write_new_files(target, _fill_template(name, module, level))
+    sys.stdout.write(NEXT_STEPS.format(folder=target, module=module))
+
+
+def _backend_names() -> set[str]:
+    """Return the names of the installed backends, and of those that an extra of rdzv-core would install."""
+    from rdzv_core.registry import EXTRAS  # not at the top: `rdzv --help` imports this module
+
+    installed = Discovery()
+    return {*installed.names(BACKENDS), *installed.names(TORCHRUN), *EXTRAS}
+
+
+def _fill_template(name: str, module: str, level: int) -> dict[str, str]:
+    """Return the text of each new file, by its name."""
+    replacements = {"rdzv_mystore": module, "Mystore": name.title().replace("-", ""), "mystore": name}
+    if level == 2:  # both levels share the test file, which is written for level 1
+        replacements["RegisterConformance"] = "CoordinationConformance"
+
+    texts = {}
+    for source in (*TEMPLATE.glob("*.*"), *TEMPLATE.glob(f"level{level}/*.py")):
+        file_name = _replace_words(source.name, replacements)
+        texts[file_name] = _replace_words(source.read_text(encoding="utf-8"), replacements)
+    return texts
+
+
+def _replace_words(text: str, replacements: dict[str, str]) -> str:
+    """Replace all words in one pass, since the new name may contain the template's: ``mystore2``."""
+    return re.sub("|".join(replacements), lambda match: replacements[match[0]], text)
+
+
+def _write_new_files(folder: Path, texts: dict[str, str]) -> None:
+    """Write the files, or none if one of them exists."""
+    for file_name in texts:
+        path = folder / file_name
         if path.exists():
             raise ValueError(f"The file {path} exists, so nothing was written. Name another folder.")
+
     try:
-        target.mkdir(parents=True, exist_ok=True)
-        for path, text in texts.items():
-            path.write_text(text, encoding="utf-8")
+        folder.mkdir(parents=True, exist_ok=True)
+        for file_name, text in texts.items():
+            (folder / file_name).write_text(text, encoding="utf-8")
     except OSError as error:
-        raise ValueError(f"Cannot write to the folder {target}: {error}. Name another folder.") from error
-    sys.stdout.write(NEXT.format(folder=target, module=module))
-
-
-def _replaced(text: str, words: dict[str, str]) -> str:
-    return re.sub("|".join(words), lambda found: words[found[0]], text)
+        raise ValueError(f"Cannot write to the folder {folder}: {error}. Name another folder.") from error

@@ -1,6 +1,7 @@
 """The pytest plugin. pytest loads it in every session where rdzv-core is installed.
 
-Failing laws show the values that they compared, and ``-m rdzv_register`` or ``-m rdzv_coordination`` selects laws.
+A *law* is a conformance test. With this plugin, failing laws show the values that they compared, and
+``-m rdzv_register`` or ``-m rdzv_coordination`` selects laws.
 """
 
 from __future__ import annotations
@@ -24,6 +25,8 @@ def pytest_configure(config: pytest.Config) -> None:
 
 def pytest_itemcollected(item: pytest.Item) -> None:
     """Mark each law with its level."""
-    marker = _LAWS.get(getattr(getattr(item, "function", None), "__module__", ""))
+    function = getattr(item, "function", None)  # not each item is a function: a doctest has none
+    module = getattr(function, "__module__", "")
+    marker = _LAWS.get(module)
     if marker is not None:
         item.add_marker(marker)

@@ -1,4 +1,7 @@
-"""A TCP proxy that simulates network failures between a client and a server."""
+"""A TCP proxy that simulates network failures between a client and a server.
+
+A *back door* is what the conformance tests use to reach a store without the backend, and to make it fail.
+"""
 
 from __future__ import annotations
 
@@ -14,7 +17,7 @@ import time
 from collections import deque
 from dataclasses import dataclass, field
 from types import TracebackType
-from typing import ClassVar
+from typing import ClassVar, NamedTuple
 
 from rdzv_core.kit.servers import free_port
 from rdzv_testing.tls_end import TlsEnd
@@ -28,11 +31,20 @@ _RESET_ON_CLOSE = struct.pack("ii", 1, 0)  # SO_LINGER: on, zero seconds
 
 def _listen() -> socket.socket:
     while True:
-        try:  # not a port from the system, which it could give away while this proxy is dead
+        try:
+            # Not port 0: the system could give such a port away between die() and revive().
             return socket.create_server(("127.0.0.1", free_port()), backlog=_BACKLOG)
         except OSError as error:
-            if error.errno != errno.EADDRINUSE:
+            if error.errno != errno.EADDRINUSE:  # another process may have taken the port first
                 raise
+
+
+class _Delivery(NamedTuple):
+    """Data that the proxy has yet to send."""
+
+    due: float
+    receiver: socket.socket
+    data: bytes
 
 
 @dataclass(slots=True, eq=False)
@@ -41,12 +53,14 @@ class _Pipe:
 
     client: socket.socket
     server: socket.socket
-    # Delayed data: when to send it, the receiver, the bytes.
-    waiting: deque[tuple[float, socket.socket, bytes]] = field(default_factory=deque)
+    deliveries: deque[_Delivery] = field(default_factory=deque)
     tls: dict[socket.socket, TlsEnd] = field(default_factory=dict)
-    open: bool = True
-    forgotten: bool = False
+    """The TLS state of both sockets; empty without TLS."""
+    is_open: bool = True
+    is_forgotten: bool = False
+    """Whether all its data is dropped, after :meth:`FaultProxy.forget`."""
     loses_reply: bool = False
+    """Whether the server's next data ends the connection, after :meth:`FaultProxy.lose_replies`."""
 
 
 class FaultProxy:
@@ -84,9 +98,11 @@ class FaultProxy:
         self._lock = threading.Lock()
         self._running = True
         self._replies_to_lose = 0
-        self._lost_request = b""
+        self._lose_replies_to = b""
         self._most_connections = 0
-        self.delay = self.drip = 0.0
+
+        self.delay = 0.0
+        self.drip = 0.0
         self.drop_replies = False
         self.drop_requests = False
         self.refuse = False
@@ -121,7 +137,8 @@ class FaultProxy:
     def most_connections(self) -> int:
         """Return how many connections clients had open at once since the last call."""
         with self._lock:
-            most, self._most_connections = self._most_connections, self._count_open()
+            most = self._most_connections
+            self._most_connections = self._count_open()
             return most
 
     def traffic(self) -> int:
@@ -140,6 +157,7 @@ class FaultProxy:
         self._running = False
         self._wake()
         self._thread.join()
+
         self.cut()
         self._selector.close()
         for each in (self._listener, self._wake_reader, self._wake_writer):
@@ -158,7 +176,8 @@ class FaultProxy:
         With ``to``, only requests that contain these bytes count: a write, for example, and not the login before it.
         """
         with self._lock:
-            self._replies_to_lose, self._lost_request = count, to
+            self._replies_to_lose = count
+            self._lose_replies_to = to
 
     def half_open(self) -> None:
         """Drop all data in both directions. Connections stay open."""
@@ -168,7 +187,7 @@ class FaultProxy:
         """Drop all data of the open connections from now on, as a firewall does that has forgotten them."""
         with self._lock:
             for pipe in self._pipes:
-                pipe.forgotten = True
+                pipe.is_forgotten = True
 
     def die(self) -> None:
         """Close all connections and stop listening, as if the server had ended."""
@@ -192,8 +211,11 @@ class FaultProxy:
         """Undo all failures."""
         with self._lock:
             self._replies_to_lose = 0
-        self.delay = self.drip = 0.0
-        self.drop_replies = self.drop_requests = self.refuse = False
+        self.delay = 0.0
+        self.drip = 0.0
+        self.drop_replies = False
+        self.drop_requests = False
+        self.refuse = False
 
     # -- the thread
 
@@ -203,43 +225,63 @@ class FaultProxy:
 
     def _run(self) -> None:
         while self._running:
-            ready = self._selector.select(self._until_next())
+            ready = self._selector.select(self._time_to_next_delivery())
             with self._lock:
                 for key, _ in ready:
-                    if key.fileobj is self._listener:
-                        self._accept()
-                    elif key.data is None:
-                        with contextlib.suppress(OSError):
-                            self._wake_reader.recv(_CHUNK)
-                    elif key.data.open:
-                        self._carry(key.data, key.fileobj)  # type: ignore[arg-type]
+                    self._handle_readable(key)
                 for pipe in list(self._pipes):
-                    self._flush(pipe)
+                    self._send_due(pipe)
 
-    def _until_next(self) -> float | None:
+    def _time_to_next_delivery(self) -> float | None:
         with self._lock:
-            moments = [pipe.waiting[0][0] for pipe in self._pipes if pipe.waiting]
-        return max(0.0, min(moments) - time.monotonic()) if moments else None
+            due_times = [pipe.deliveries[0].due for pipe in self._pipes if pipe.deliveries]
+        if not due_times:
+            return None
+        return max(0.0, min(due_times) - time.monotonic())
+
+    def _handle_readable(self, key: selectors.SelectorKey) -> None:
+        if key.fileobj is self._listener:
+            self._accept()
+        elif key.fileobj is self._wake_reader:
+            with contextlib.suppress(OSError):
+                self._wake_reader.recv(_CHUNK)
+        elif key.data.is_open:  # the pipe may have ended since select() returned
+            self._receive(key.data, key.fileobj)  # type: ignore[arg-type]
 
     def _accept(self) -> None:
         try:
             client, _ = self._listener.accept()
-        except OSError:
+        except OSError:  # as after die()
             return
         self.connections += 1
-        try:
-            server = None if self.refuse else socket.create_connection(self._target, timeout=5)
-        except OSError:
-            server = None
+
+        server = self._connect_to_server()
         if server is None:
             client.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, _RESET_ON_CLOSE)
             client.close()
             return
+        self._open_pipe(client, server)
+
+    def _connect_to_server(self) -> socket.socket | None:
+        """Return a new connection. None if the server is unreachable, or must seem so."""
+        if self.refuse:
+            return None
+        try:
+            return socket.create_connection(self._target, timeout=5)
+        except OSError:
+            return None
+
+    def _open_pipe(self, client: socket.socket, server: socket.socket) -> None:
         for each in (client, server):
             each.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+
         pipe = _Pipe(client, server)
         if self._tls:
-            pipe.tls = {client: TlsEnd(client, self._tls[0]), server: TlsEnd(server, self._tls[1], self._target[0])}
+            serving_context, connecting_context = self._tls
+            pipe.tls[client] = TlsEnd(client, serving_context)
+            server_name, _ = self._target
+            pipe.tls[server] = TlsEnd(server, connecting_context, server_name)
+
         self._pipes.add(pipe)
         self._most_connections = max(self._most_connections, self._count_open())
         for each in (client, server):
@@ -247,53 +289,81 @@ class FaultProxy:
 
     def _count_open(self) -> int:
         """Count the connections without those that a client has closed, and whose last data is still to be read."""
-        closed = select.poll()
+        poller = select.poll()
         for pipe in self._pipes:
-            closed.register(pipe.client, select.POLLRDHUP)
-        return len(self._pipes) - len(closed.poll(0))
+            poller.register(pipe.client, select.POLLRDHUP)
+        closed_by_client = poller.poll(0)
+        return len(self._pipes) - len(closed_by_client)
 
-    def _carry(self, pipe: _Pipe, source: socket.socket) -> None:
+    def _receive(self, pipe: _Pipe, source: socket.socket) -> None:
+        """Read from one socket of a pipe, and pass the data on."""
         try:
             data = source.recv(_CHUNK)
-            if data and pipe.tls and not (data := pipe.tls[source].decrypt(data)):
-                return
+            if data and pipe.tls:
+                data = pipe.tls[source].decrypt(data)
+                if not data:  # a part of the handshake, or of a TLS record
+                    return
         except OSError:
             data = b""
-        if not data:
+
+        if not data:  # the connection is closed or broken
             self._end(pipe, reset=False)
+        elif pipe.is_forgotten:
             return
-        from_client = source is pipe.client
-        if pipe.forgotten or (self.drop_requests if from_client else self.drop_replies):
+        elif source is pipe.client:
+            self._forward_request(pipe, data)
+        else:
+            self._forward_reply(pipe, data)
+
+    def _forward_request(self, pipe: _Pipe, data: bytes) -> None:
+        if self.drop_requests:
             return
-        if not from_client and pipe.loses_reply:
+
+        # A connection ends at its first lost reply, so it counts only once.
+        may_lose_reply = self._replies_to_lose and not pipe.loses_reply
+        if may_lose_reply and self._lose_replies_to in data:
+            self._replies_to_lose -= 1
+            self.unanswered.append(data)
+            pipe.loses_reply = True
+
+        self.to_server += len(data)
+        pipe.deliveries.append(_Delivery(time.monotonic() + self.delay, pipe.server, data))
+
+    def _forward_reply(self, pipe: _Pipe, data: bytes) -> None:
+        if self.drop_replies:
+            return
+        if pipe.loses_reply:
             self._end(pipe, reset=True)
             return
-        if from_client:
-            if self._replies_to_lose and self._lost_request in data and not pipe.loses_reply:
-                self._replies_to_lose -= 1
-                self.unanswered.append(data)
-                pipe.loses_reply = True
-            self.to_server += len(data)
-        else:
-            self.to_client += len(data)
-        pipe.waiting.append((time.monotonic() + self.delay, pipe.server if from_client else pipe.client, data))
 
-    def _flush(self, pipe: _Pipe) -> None:
-        while pipe.open and pipe.waiting and pipe.waiting[0][0] <= time.monotonic():
-            _, target, data = pipe.waiting.popleft()
-            if self.drip and target is pipe.client and len(data) > 1:
-                pipe.waiting.appendleft((time.monotonic() + self.drip, target, data[1:]))
+        self.to_client += len(data)
+        pipe.deliveries.append(_Delivery(time.monotonic() + self.delay, pipe.client, data))
+
+    def _send_due(self, pipe: _Pipe) -> None:
+        """Send the data whose delay is over."""
+        while pipe.is_open and pipe.deliveries:
+            if pipe.deliveries[0].due > time.monotonic():
+                return
+            _, receiver, data = pipe.deliveries.popleft()
+
+            # With `drip`, a client gets one byte now, and the rest waits again.
+            if self.drip and receiver is pipe.client and len(data) > 1:
+                pipe.deliveries.appendleft(_Delivery(time.monotonic() + self.drip, receiver, data[1:]))
                 data = data[:1]
+
+            connection = pipe.tls[receiver] if pipe.tls else receiver
             try:
-                pipe.tls.get(target, target).sendall(data)
+                connection.sendall(data)
             except OSError:
                 self._end(pipe, reset=True)
 
     def _end(self, pipe: _Pipe, *, reset: bool) -> None:
-        if not pipe.open:
+        """Close both sockets of a pipe. Each step may fail on a broken one, and the others must still happen."""
+        if not pipe.is_open:
             return
-        pipe.open = False
+        pipe.is_open = False
         self._pipes.discard(pipe)
+
         for each in (pipe.client, pipe.server):
             with contextlib.suppress(KeyError, ValueError, RuntimeError):
                 self._selector.unregister(each)
@@ -333,7 +403,7 @@ class ProxyBackDoor:
     def mend(self) -> None:
         """Make the store reachable again."""
         self.proxy.mend()
-        self.proxy.cut(reset=False)  # they have lost data
+        self.proxy.cut(reset=False)  # the open connections have lost data
         self.let_calls_take(self.patient)
 
     def forget_connections(self) -> None:
@@ -344,7 +414,7 @@ class ProxyBackDoor:
     def slow_down(self) -> None:
         """Make each answer take twice the timeout of a call, until ``mend()``."""
         self.let_calls_take(self.hasty)
-        self.proxy.delay = self.hasty
+        self.proxy.delay = self.hasty  # for the request, and again for the answer
 
     def connections_made(self) -> int:
         """Return how many connections the backends have opened."""

@@ -1,8 +1,9 @@
 """What both sets of laws share: fixtures, declarations and helpers.
 
-A law is a test; its docstring says what a backend promises. An author declares the *powers* of the back door, since
-laws that need others are skipped, and the *weaknesses* of the backend: laws that it breaks. A weakness that passes is a
-failure.
+A *law* is a conformance test; its docstring says what a backend promises. The *back door* reads and writes the store
+without the backend. Its *powers* are what else it can do; a law that needs an undeclared power is skipped. A *weakness*
+is a law that the backend declares to break; if that law passes, the suite fails. The *register* is the one value of a
+run that all nodes share.
 """
 
 from __future__ import annotations
@@ -67,6 +68,7 @@ class Power(enum.Enum):
 
 
 _FIRST_POWERS = frozenset({Power.ROLL_BACK, Power.CUT, Power.LOSE_ANSWER})
+"""What ``frozenset(Power)`` means in a suite that was written for the first release."""
 
 
 def needs(*powers: Power) -> Callable[[Law], Law]:
@@ -99,17 +101,13 @@ class ConformanceSuite:
 
     def __init_subclass__(cls, **kwargs: Any) -> None:
         super().__init_subclass__(**kwargs)
+
+        # Only what this class defines itself: its bases have been through here already.
         for name, law in tuple(cls.__dict__.items()):
             if name.startswith("test_"):
-                setattr(cls, name, _limited(law))
-        for declared, reason in cls.__dict__.get("weaknesses", {}).items():
-            name = declared if hasattr(cls, declared) else RENAMED_LAWS.get(declared, declared)
-            law = getattr(cls, name, None)
-            if law is None or not name.startswith("test_"):
-                raise TypeError(
-                    f"{cls.__name__} declares a weakness in {declared!r}, but there is no such conformance test"
-                )
-            setattr(cls, name, _expected_to_fail(law, reason, strict=name == declared))
+                setattr(cls, name, _with_time_limit(law))
+        for declared_name, reason in cls.__dict__.get("weaknesses", {}).items():
+            _mark_weakness(cls, declared_name, reason)
 
     @pytest.fixture
     def make_backend(self) -> MakeBackend:
@@ -142,10 +140,12 @@ class ConformanceSuite:
         opened: list[Any] = []
         test = request.node.name
 
+        # Both steps run in a thread, so that one that hangs fails this test and does not stop the others.
         def open_one(run_id: str) -> Any:
-            making = Waiting(functools.partial(make_backend, run_id), f"make_backend() for {test}")
-            opened.append(making.result(within=self.limit))
-            return opened[-1]
+            opening = Waiting(functools.partial(make_backend, run_id), f"make_backend() for {test}")
+            backend = opening.result(within=self.limit)
+            opened.append(backend)
+            return backend
 
         yield open_one
         for backend in opened:
@@ -169,25 +169,35 @@ class ConformanceSuite:
 
     @pytest.fixture(autouse=True)
     def _only_declared_powers(self, request: pytest.FixtureRequest) -> None:
-        needed = getattr(request.function, "needs", ())
-        missing = [
-            p.name for p in needed if p not in self.powers or self._predates(p, request.getfixturevalue("back_door"))
-        ]
+        """Skip a law that needs a power that the back door lacks."""
+        missing = []
+        for power in getattr(request.function, "needs", ()):
+            # The fixture is asked for only here, so that a law without needs does not set up a back door.
+            if power not in self.powers or self._predates(power, request.getfixturevalue("back_door")):
+                missing.append(power.name)
         if missing:
             pytest.skip(f"{type(self).__name__} declares no back door with {', '.join(missing)}")
 
     def _predates(self, power: Power, back_door: BackDoor) -> bool:
         """Return whether the suite says ``frozenset(Power)``, and was written before this power existed."""
-        return self.powers == frozenset(Power) and power not in _FIRST_POWERS and not hasattr(back_door, power.value[0])
+        declares_all_powers = self.powers == frozenset(Power)
+        if not declares_all_powers or power in _FIRST_POWERS:
+            return False
+        first_method = power.value[0]
+        return not hasattr(back_door, first_method)
 
     def test_the_back_door_has_the_powers_that_it_declares(self, back_door: BackDoor) -> None:
         """The back door has the methods of its declared powers."""
         declared = [power for power in self.powers if not self._predates(power, back_door)]
-        lacking = {p.name: m for p in declared for m in p.value if not callable(getattr(back_door, m, None))}
+        lacking = {}
+        for power in declared:
+            for method in power.value:
+                if not callable(getattr(back_door, method, None)):
+                    lacking[power.name] = method
         assert not lacking, f"declared powers without their methods: {lacking}"
 
 
-def _limited(law: Callable[..., None]) -> Callable[..., None]:
+def _with_time_limit(law: Callable[..., None]) -> Callable[..., None]:
     """Run the test in a thread, so that a call that hangs fails it and does not stop the others."""
 
     @functools.wraps(law)
@@ -197,7 +207,26 @@ def _limited(law: Callable[..., None]) -> Callable[..., None]:
     return limited
 
 
+def _mark_weakness(suite: type[ConformanceSuite], declared_name: str, reason: str) -> None:
+    """Expect a law to fail in this suite. It may be declared under its name in an earlier release."""
+    name = declared_name
+    if not hasattr(suite, name):
+        name = RENAMED_LAWS.get(declared_name, declared_name)
+
+    law = getattr(suite, name, None)
+    if law is None or not name.startswith("test_"):
+        raise TypeError(
+            f"{suite.__name__} declares a weakness in {declared_name!r}, but there is no such conformance test"
+        )
+
+    # A law that has taken the place of another is not the same test, so it may pass.
+    is_renamed = name != declared_name
+    setattr(suite, name, _expected_to_fail(law, reason, strict=not is_renamed))
+
+
 def _expected_to_fail(law: Callable[..., None], reason: str, *, strict: bool) -> Callable[..., None]:
+    """Mark a wrapper of the law. A mark on the law itself would apply to all suites that inherit it."""
+
     @functools.wraps(law)
     def weak(*args: Any, **kwargs: Any) -> None:
         law(*args, **kwargs)
@@ -232,11 +261,12 @@ def eventually(
     """
     deadline = time.monotonic() + within
     while True:
-        late = time.monotonic() >= deadline
+        # The clock comes first, so that the last look begins after the deadline, however slow the machine is.
+        is_late = time.monotonic() >= deadline
         seen = look()
         if seen is not None and until(seen):
             return seen
-        if late:
+        if is_late:
             pytest.fail(f"not within {within:g} s: {what}; last seen: {seen!r}")
         time.sleep(every)
 
@@ -253,10 +283,15 @@ class _Worker(threading.Thread):
 
     def run(self) -> None:
         while True:
-            self.calls.get()()
+            call = self.calls.get()
+            call()
+            del call  # an idle thread must not keep the call's backend alive
 
 
-os.register_at_fork(after_in_child=_Worker.idle.clear)
+os.register_at_fork(after_in_child=_Worker.idle.clear)  # a forked child does not have the threads
+
+_WORKER_FRAMES = 4
+"""The frames around a call in its thread: two of ``threading``, ``_Worker.run`` and ``Waiting._run``."""
 
 
 class Waiting(Generic[T]):
@@ -269,12 +304,14 @@ class Waiting(Generic[T]):
 
     def __init__(self, call: Callable[[], T], name: str = "a blocked call") -> None:
         self._name = name
-        self._outcome: tuple[T | None, BaseException | None] = (None, None)
+        self._value: T | None = None
+        self._error: BaseException | None = None
         self.began = time.monotonic()
         self.ended = 0.0
         """When the call returned, on ``time.monotonic``."""
         self._done = threading.Event()
-        try:
+
+        try:  # no check before: another thread could take the last idle one in between
             self._worker = _Worker.idle.pop()
         except IndexError:
             self._worker = _Worker()
@@ -282,9 +319,9 @@ class Waiting(Generic[T]):
 
     def _run(self, call: Callable[[], T]) -> None:
         try:
-            self._outcome = call(), None
-        except BaseException as error:
-            self._outcome = None, error
+            self._value = call()
+        except BaseException as error:  # pytest.fail() and pytest.skip() raise no Exception
+            self._error = error
         self.ended = time.monotonic()
         _Worker.idle.append(self._worker)
         self._done.set()
@@ -297,12 +334,12 @@ class Waiting(Generic[T]):
         """Return or raise the call's result; fail after ``within`` seconds."""
         if self.blocks(within):
             frame = sys._current_frames()[self._worker.ident or 0]
-            where = "".join(traceback.format_stack(frame)[4:])  # without the worker's own
+            where = "".join(traceback.format_stack(frame)[_WORKER_FRAMES:])
             pytest.fail(f"{self._name} did not return within {within:g} s. It hangs here:\n{where}")
-        value, error = self._outcome
-        if error is not None:
-            raise error
-        return value
+
+        if self._error is not None:
+            raise self._error
+        return self._value
 
 
 def all_block(waiting: Iterable[Waiting[Any]], seconds: float = ENTERING) -> bool:
