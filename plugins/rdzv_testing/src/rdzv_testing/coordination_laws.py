@@ -1,5 +1,13 @@
 """The laws of level 2: records that expire, a leader lease, waits that a write wakes, and pages.
 
+A *law* is a conformance test. The *back door* reads and writes the store without the backend, and can make it fail.
+
+The *register* is the one value of a run that all nodes share; its *token* identifies one write. A *record* is the value
+that a node writes about itself, with ``announce()``. It expires unless the node sends keep-alives. The *roster* is the
+live records, in order of arrival. A *tombstone* is the mark that a node leaves for one TTL when it withdraws. A *page*
+is a part of the list of a round's members. A node numbers its writes with a growing ``seq``, so that a late request
+cannot undo a newer one.
+
 Time is real here. Laws about expiry check both limits: not before the TTL, counted from before the call, and not later
 than the TTL plus ``notice`` and ``slack``, counted from after it.
 """
@@ -70,17 +78,19 @@ class CoordinationConformance(RegisterConformance):
         record = b'\0{"v": 1}\xff\n'
         assert backend.announce("n1", 1, record, LONG).known
         for client in (backend, other):
-            assert [(e.node_id, e.record) for e in read(client).records] == [("n1", record)]
+            assert [(entry.node_id, entry.record) for entry in read(client).records] == [("n1", record)]
 
     def test_the_roster_is_in_order_of_arrival(self, backend: CoordinationBackend, other: CoordinationBackend) -> None:
         """Records are in the order of their first announce, for all clients."""
         names = [f"n{n}" for n in (7, 3, 11, 1, 9, 2, 10, 5, 12, 4)]
-        for n, name in enumerate(names):
-            (backend, other)[n % 2].announce(name, 20 - n, b"", LONG)
+        for n, name in enumerate(names):  # neither the name, nor the seq, nor the client gives the order
+            client = other if n % 2 else backend
+            client.announce(name, 20 - n, b"", LONG)
+
         for client in (backend, other):
             roster = read(client)
             assert ids(roster) == names
-            arrivals = [e.arrival for e in roster.records]
+            arrivals = [entry.arrival for entry in roster.records]
             assert arrivals == sorted(set(arrivals)), "arrival numbers must grow"
 
     def test_arrival_is_kept_over_a_new_announce(self, backend: CoordinationBackend) -> None:
@@ -182,9 +192,11 @@ class CoordinationConformance(RegisterConformance):
             done,
         )
         assert read(other).withdrawn == frozenset(), "silence was taken for a withdrawal"
+
         late = backend.keep_alive("silent", 5, LONG)
         assert (late.known, late.leads) == (False, False)
         assert ids(read(other)) == ["heir"]
+
         assert backend.announce("silent", 6, b"", LONG).known
         assert ids(read(other)) == ["heir", "silent"]
 
@@ -209,25 +221,32 @@ class CoordinationConformance(RegisterConformance):
         """
         if not hasattr(back_door, "traffic"):
             pytest.skip(f"the back door of {type(self).__name__} has no traffic()")
-        leader, names, token = open_backend(run_id), ["n1", "n2", "n3", "n4"], None
+        leader = open_backend(run_id)
+        names = ["n1", "n2", "n3", "n4"]
 
-        def cost() -> int:
+        def cost_of_a_first_read() -> int:
             before = back_door.traffic()
             with contextlib.closing(open_backend(run_id)) as reader:
                 assert reader.get_state() is not None
                 assert ids(read(reader)) == names
                 return int(back_door.traffic() - before)
 
-        costs = []
+        # Several rounds are measured, since a backend may clean up only now and then.
+        early_rounds = (5, 10, 15)
+        late_rounds = (50, 55, 60)
+        costs = {}
+        token = None
         for number in range(1, 61):
             for name in names:
                 leader.announce(name, number, b"round %02d" % number, self.limit)
             leader.roster(None, BRIEF)
-            token = written(leader.set_state(b"round %02d" % number, token))[1]
-            if number in (5, 10, 15, 50, 55, 60):  # several, since a backend may clean up only now and then
-                costs.append(cost())
-        young, old = max(costs[:3]), min(costs[3:])
-        assert old <= 1.5 * young, f"a first read costs {young} in the first 15 rounds, and {old} after 50"
+            token = written(leader.set_state(b"round %02d" % number, token)).token
+            if number in early_rounds or number in late_rounds:
+                costs[number] = cost_of_a_first_read()
+
+        early = max(costs[number] for number in early_rounds)
+        late = min(costs[number] for number in late_rounds)
+        assert late <= 1.5 * early, f"a first read costs {early} in the first 15 rounds, and {late} after 50"
 
     def test_a_leader_that_is_alive_keeps_all_that_it_has(
         self, backend: CoordinationBackend, other: CoordinationBackend
@@ -237,17 +256,19 @@ class CoordinationConformance(RegisterConformance):
         seqs = itertools.count(1)
 
         def begin(ttl: float) -> Callable[[], None]:
-            seq = next(seqs)
+            seq = next(seqs)  # counts the attempts
             other.keep_alive("follower", 1, LONG, lead=False)
             assert backend.announce("leader", seq, b"", ttl).leads
             if seq > 1:  # the register of the last attempt is about to expire
                 backend.keep_alive("leader", seq, ttl, keep=LONG)
             written(backend.set_state(b"state"))
             backend.publish("g", [b"page"], LONG)
+
+            # Another node leaves, and lets register and pages expire after one TTL.
             other.announce("leaves", 2 * seq, b"", LONG, lead=False)
             other.withdraw("leaves", 2 * seq + 1, ttl, keep=ttl)
 
-            def keeps() -> None:
+            def renew_and_check() -> None:
                 assert not other.keep_alive("follower", 1, LONG).leads, "the lease ended though its owner is alive"
                 answer = backend.keep_alive("leader", seq, ttl, keep=ttl, group="g")
                 assert answer.known, "the record expired though its node is alive"
@@ -256,7 +277,7 @@ class CoordinationConformance(RegisterConformance):
                 assert backend.get_state() is not None, "the register expired under a leader"
                 assert backend.page("g", 0) == b"page", "the pages expired under a leader"
 
-            return keeps
+            return renew_and_check
 
         self.holds_beyond_ttl(begin)
 
@@ -286,8 +307,10 @@ class CoordinationConformance(RegisterConformance):
         answers = together([functools.partial(client.announce, name, 1, b"", LONG) for name, client in clients.items()])
         leaders = [name for name, answer in zip(clients, answers, strict=True) if answer.leads]
         assert len(leaders) == 1
+
         for _ in range(3):
-            assert [n for n, client in clients.items() if client.keep_alive(n, 1, LONG).leads] == leaders
+            later_leaders = [name for name, client in clients.items() if client.keep_alive(name, 1, LONG).leads]
+            assert later_leaders == leaders
 
     def test_a_withdrawal_gives_the_lease_up(self, backend: CoordinationBackend, other: CoordinationBackend) -> None:
         """When the leader withdraws, another node can take the lease at once."""
@@ -310,12 +333,16 @@ class CoordinationConformance(RegisterConformance):
     def test_lease_left_says_how_long(self, backend: CoordinationBackend, other: CoordinationBackend) -> None:
         """Answers contain the remaining time of the lease; 0 if there is no leader."""
         assert backend.announce("n1", 1, b"", LONG, lead=False).lease_remaining == 0.0
+
         began = time.monotonic()
         most = LONG + 0.001  # (now + LONG) - now can be a little more than LONG
         assert 0 < backend.announce("leader", 1, b"", LONG).lease_remaining <= most
+
         first = other.keep_alive("n1", 1, LONG)
         assert not first.leads
-        assert LONG - (time.monotonic() - began) - self.notice <= first.lease_remaining <= most
+        least = LONG - (time.monotonic() - began) - self.notice
+        assert least <= first.lease_remaining <= most
+
         eventually(
             "lease_remaining shrinks",
             lambda: other.keep_alive("n1", 1, LONG),
@@ -337,7 +364,7 @@ class CoordinationConformance(RegisterConformance):
         assert backend.keep_alive("n1", 1, LONG).token is None
         token = None
         for seq, state in enumerate((b"one", b"two"), start=1):
-            _, token, _ = written(other.set_state(state, token))
+            token = written(other.set_state(state, token)).token
             assert backend.keep_alive("n1", seq, LONG).token == token_of(backend)
             assert backend.announce("n1", seq + 1, b"", LONG).token == token_of(backend)
             assert backend.keep_alive("n1", 99, LONG).token == token_of(backend), "an unknown node is not told"
@@ -383,12 +410,16 @@ class CoordinationConformance(RegisterConformance):
     def test_an_expiry_wakes_the_roster(self, backend: CoordinationBackend, other: CoordinationBackend) -> None:
         """An expired record wakes a blocked reader within a second, without any other call."""
 
-        def seen_alive() -> Roster:
+        def announce_and_read() -> Roster:
             other.announce("silent", 1, b"", self.ttl)
             return read(backend)
 
-        seen = eventually("it is there", seen_alive, within=self.soon, until=lambda roster: ids(roster) == ["silent"])
+        # On a busy machine, the record may expire before it is read.
+        seen = eventually(
+            "it is there", announce_and_read, within=self.soon, until=lambda roster: ids(roster) == ["silent"]
+        )
         done = time.monotonic()
+
         roster = backend.roster(seen.version, LONG)
         assert roster is not None
         assert ids(roster.onto(seen)) == []
@@ -400,24 +431,26 @@ class CoordinationConformance(RegisterConformance):
     ) -> None:
         """After random announces and withdrawals, changes applied to an old roster give the current one."""
         rng = random.Random(seed)
-        model = _Model()
+        model = _RosterModel()
         kept: Roster | None = None
         for step in range(80):
             client = rng.choice([backend, other])
-            node_id, seq = f"n{rng.randrange(6)}", rng.randrange(step // 4 + 3)
+            node_id = f"n{rng.randrange(6)}"
+            seq = rng.randrange(step // 4 + 3)  # grows slowly, so that some requests are new and some are late
             if rng.random() < 0.6:
                 record = b"%d" % step
                 assert client.announce(node_id, seq, record, LONG).known == model.announce(node_id, seq, record)
             else:
                 client.withdraw(node_id, seq, LONG)
                 model.withdraw(node_id, seq)
-            if rng.random() < 0.4:
+
+            if rng.random() < 0.4:  # not at each step, so that an answer may span several changes
                 answer = backend.roster(None if kept is None else kept.version)
-                if answer is not None:
+                if answer is not None:  # else nothing has changed
                     kept = answer.onto(kept)
-                    assert kept.withdrawn == set(model.withdrawn), f"at step {step}"
+                    assert kept.withdrawn == model.withdrawn, f"at step {step}"
                 assert kept is not None
-                assert [(e.node_id, e.record) for e in kept.records] == model.listed(), f"at step {step}"
+                assert [(entry.node_id, entry.record) for entry in kept.records] == model.listed(), f"at step {step}"
 
     # --- waiting for the register
 
@@ -425,8 +458,8 @@ class CoordinationConformance(RegisterConformance):
         self, backend: CoordinationBackend, other: CoordinationBackend, back_door: BackDoor, run_id: str
     ) -> None:
         """A reader with any other token than the current one gets the register at once."""
-        first = written(other.set_state(b"one"))[1]
-        second = written(other.set_state(b"two", first))[1]
+        first = written(other.set_state(b"one")).token
+        second = written(other.set_state(b"two", first)).token
         for stale in (None, first, "no token of this store", object()):
             assert self.told_at_once(backend, stale) == b"two"
         back_door.write_register(run_id, b"by a stranger")
@@ -435,9 +468,9 @@ class CoordinationConformance(RegisterConformance):
     @needs(Power.ROLL_BACK)
     def test_a_register_that_fell_back_is_returned_at_once(self, backend: CoordinationBackend, back_door: Any) -> None:
         """After a rollback, a reader with a newer token gets the older register at once."""
-        first = written(backend.set_state(b"old"))[1]
+        first = written(backend.set_state(b"old")).token
         back_door.snapshot()
-        second = written(backend.set_state(b"new", first))[1]
+        second = written(backend.set_state(b"new", first)).token
         back_door.roll_back()
         assert self.told_at_once(backend, second) == b"old"
 
@@ -445,29 +478,31 @@ class CoordinationConformance(RegisterConformance):
         self, backend: CoordinationBackend, back_door: BackDoor, run_id: str
     ) -> None:
         """A lost register ends the wait."""
-        token = written(backend.set_state(b"state"))[1]
+        token = written(backend.set_state(b"state")).token
         back_door.wipe(run_id)
         assert Waiting(lambda: backend.wait_state(token, LONG)).result(within=self.soon) is None
 
     def test_a_register_that_is_the_same_blocks_until_the_timeout(self, backend: CoordinationBackend) -> None:
         """Without a change, the call returns None after ``timeout``, with or without a register."""
         assert backend.wait_state(None, 0.0) is None
-        token = None
-        for state in (None, b"state"):
-            if state is not None:
-                token = written(backend.set_state(state))[1]
+
+        def check_timeout(token: object) -> None:
             waiting = Waiting(functools.partial(backend.wait_state, token, BRIEF))
             assert waiting.result(within=BRIEF + self.soon) is None
             assert waiting.ended - waiting.began >= BRIEF, "the call did not wait"
 
+        check_timeout(None)
+        check_timeout(written(backend.set_state(b"state")).token)
+
     def test_a_write_wakes_the_waiters(self, open_backend: MakeBackend, run_id: str) -> None:
         """A write wakes all blocked readers within a second, also the first one of a run."""
-        writer, *readers = (open_backend(run_id) for _ in range(4))
+        writer = open_backend(run_id)
+        readers = [open_backend(run_id) for _ in range(3)]
         token = None
         for state in (b"first", b"second"):
-            waiting = [Waiting(functools.partial(r.wait_state, token_of(r), LONG)) for r in readers]
+            waiting = [Waiting(functools.partial(reader.wait_state, token_of(reader), LONG)) for reader in readers]
             assert all_block(waiting), "a call did not wait"
-            _, token, _ = written(writer.set_state(state, token))
+            token = written(writer.set_state(state, token)).token
             for reader, waiter in zip(readers, waiting, strict=True):
                 assert waiter.result(within=self.soon) == (state, token_of(reader))
 
@@ -478,11 +513,15 @@ class CoordinationConformance(RegisterConformance):
         second.announce("second", 1, b"", LONG, lead=False)
         waiting = Waiting(lambda: first.wait_state(None, LONG))
         assert waiting.blocks(), "the call did not wait"
+
+        # The leader begins a round.
         leader.publish("g", [b"zero", b"one"], LONG)
         audience = Audience(first="first", group="g", readers=[["first"], ["second"]])
         written(leader.set_state_for(b"round", None, audience))
         assert waiting.result(within=self.soon) == (b"round", token_of(first))
         assert leader.set_state_for(b"rival", None, audience) == (b"round", token_of(leader), False)
+
+        # Rank 0 writes its address.
         waiting = Waiting(functools.partial(second.wait_state, token_of(second), LONG))
         written(first.set_state(b"address", token_of(first)))
         assert waiting.result(within=self.soon) == (b"address", token_of(second))
@@ -492,32 +531,35 @@ class CoordinationConformance(RegisterConformance):
         self, backend: CoordinationBackend, other: CoordinationBackend
     ) -> None:
         """When a leader gives up its lease, blocked readers wake within a second, so that one takes over."""
-        token = written(backend.set_state(b"state"))[1]
+        token = written(backend.set_state(b"state")).token
         other.announce("waits", 1, b"", LONG, lead=False)
-        ways: list[Callable[[int], object]] = [
+        ways_to_give_up: list[Callable[[int], object]] = [
             lambda seq: backend.keep_alive("leader", seq, LONG, lead=False),
             lambda seq: backend.withdraw("leader", seq, LONG),
         ]
         seqs = itertools.count(1)
-        for gives_up in ways:
-            other.wait_state(token, 0.0)  # it may have kept the news of the last way
+        for give_up in ways_to_give_up:
+            other.wait_state(token, 0.0)  # it may still have to report the lease that was given up before
             waiting = Waiting(lambda: other.wait_state(token, LONG))
             assert waiting.blocks()
+
+            # Again and again: the thread may be slow to begin its wait, and need not see what happened before.
             latest = time.monotonic() + self.soon
-            while waiting.blocks() and time.monotonic() < latest:  # a wait that begins later is not woken
+            while waiting.blocks() and time.monotonic() < latest:
                 seq = next(seqs)
                 assert backend.announce("leader", seq, b"", LONG).leads
-                gives_up(seq)
+                give_up(seq)
             waiting.result(within=0)
 
     def test_a_wait_blocks_nobody_else(self, backend: CoordinationBackend) -> None:
         """While one thread waits for the register and one for the roster, all other calls work."""
         backend.announce("n1", 1, b"", LONG)
-        token = written(backend.set_state(b"state"))[1]
+        token = written(backend.set_state(b"state")).token
         version = read(backend).version
         for_register = Waiting(lambda: backend.wait_state(token, LONG))
         for_roster = Waiting(lambda: backend.roster(version, LONG))
         assert all_block([for_register, for_roster])
+
         calls: list[Callable[[], object]] = [
             lambda: backend.keep_alive("n1", 1, LONG),
             backend.get_state,
@@ -529,24 +571,27 @@ class CoordinationConformance(RegisterConformance):
         ]
         for call in calls:
             Waiting(call).result(within=self.soon)
+
+        # The last two calls have ended the waits.
         assert for_register.result(within=self.soon) is not None
         assert for_roster.result(within=self.soon) is not None
 
     def test_close_wakes_the_waiters(self, backend: CoordinationBackend) -> None:
         """Closing wakes blocked calls: they return None or raise one of our errors."""
         backend.announce("n1", 1, b"", LONG)
-        token = written(backend.set_state(b"state"))[1]
+        token = written(backend.set_state(b"state")).token
         version = read(backend).version
         waiting: list[Waiting[Any]] = [
             Waiting(lambda: backend.wait_state(token, LONG)),
             Waiting(lambda: backend.roster(version, LONG)),
         ]
         assert all_block(waiting), "a call did not wait"
+
         backend.close()
         for waiter in waiting:
             with contextlib.suppress(RendezvousError):
                 assert waiter.result(within=self.soon) is None
-        backend.close()
+        backend.close()  # a second one is no error
 
     # --- pages
 
@@ -592,6 +637,7 @@ class CoordinationConformance(RegisterConformance):
         for name in names:
             backend.announce(name, 1, name.encode(), LONG)
             backend.publish(name, [f"{name} {n}".encode() for n in range(12)], LONG)
+
         roster = other.roster()
         assert roster is not None
         assert {entry.node_id: entry.record for entry in roster.records} == {name: name.encode() for name in names}
@@ -604,15 +650,19 @@ class CoordinationConformance(RegisterConformance):
         self, open_backend: MakeBackend, run_id: str
     ) -> None:
         """After a withdrawal, the tombstone stays for ``ttl``; register and pages for ``keep``, if it is given."""
-        backend, other, without_keep = (open_backend(run) for run in (run_id, run_id, f"{run_id}-without-keep"))
+        backend = open_backend(run_id)
+        other = open_backend(run_id)
+        without_keep = open_backend(f"{run_id}-without-keep")
         for client in (backend, without_keep):
             client.announce("last", 1, b"", LONG)
             written(client.set_state(b"state"))
             client.publish("g", [b"page"], LONG)
+
         without_keep.withdraw("last", 2, self.ttl)
         began = time.monotonic()
         backend.withdraw("last", 2, self.ttl, keep=self.ttl)
         done = time.monotonic()
+
         assert ids(read(other)) == []
         self.end_after_ttl(
             {
@@ -623,7 +673,8 @@ class CoordinationConformance(RegisterConformance):
             began,
             done,
         )
-        assert written(other.set_state(b"new life"))[2], "an expired register takes a first write"
+        assert written(other.set_state(b"new life")).did_set, "an expired register takes a first write"
+
         assert token_of(without_keep) is not None
         assert without_keep.page("g", 0) == b"page"
 
@@ -635,10 +686,12 @@ class CoordinationConformance(RegisterConformance):
             backend.announce(name, 1, b"", LONG)
         written(backend.set_state(b"state"))
         backend.publish("g", [b"page"], LONG)
+
         with pytest.raises(RendezvousStateError) as refusal:
             backend.forget()
         assert "alice" in str(refusal.value)
         assert "bob" in str(refusal.value)
+
         assert ids(read(backend)) == ["alice", "bob"]
         assert token_of(backend) is not None
         assert backend.page("g", 0) == b"page"
@@ -650,17 +703,20 @@ class CoordinationConformance(RegisterConformance):
         neighbour = open_backend(f"{run_id}-neighbour")
         neighbour.announce("neighbour", 1, b"", LONG)
         written(neighbour.set_state(b"neighbour"))
+
         backend.announce("n1", 7, b"", LONG)
         written(backend.set_state(b"state"))
         backend.publish("g", [b"page"], LONG)
         backend.withdraw("n1", 8, LONG)
         backend.forget()
+
         assert backend.get_state() is None
         assert back_door.read_register(run_id) is None
         assert backend.page("g", 0) is None
         roster = read(backend)
         assert (roster.records, roster.withdrawn) == ((), frozenset())
         assert backend.announce("n1", 1, b"", LONG).leads
+
         assert token_of(neighbour) is not None
         assert ids(read(neighbour)) == ["neighbour"]
 
@@ -676,14 +732,16 @@ class CoordinationConformance(RegisterConformance):
         open_backend(f"{run_id}2").remember(b"elsewhere", LONG)
         backend.announce("n1", 1, b"", LONG)
         entries = tuple(f"entry {number}".encode() for number in range(12))
-        for entry in (*entries, b""):
+        for entry in (*entries, b""):  # an empty one only renews the history
             backend.remember(entry, LONG)
         backend.withdraw("n1", 2, LONG, keep=LONG)
+
         kept = open_backend(run_id).history()
         assert kept in ((), entries)
         backend.forget()
         assert backend.history() == ()
-        if not kept:
+
+        if not kept:  # only now: the calls above must work even without a history
             pytest.skip(f"{type(backend).__name__} keeps no history()")
 
     def test_an_empty_entry_renews_the_history(self, open_backend: MakeBackend, run_id: str) -> None:
@@ -693,14 +751,14 @@ class CoordinationConformance(RegisterConformance):
             pytest.skip("this backend keeps no history()")
 
         def begin(ttl: float) -> Callable[[], None]:
-            backend = open_backend(f"{run_id}-{round(1000 * ttl)}")
+            backend = open_backend(f"{run_id}-{round(1000 * ttl)}")  # a new run for each attempt
             backend.remember(b"first", ttl)
 
-            def renews() -> None:
+            def renew_and_check() -> None:
                 backend.remember(b"", ttl)
                 assert backend.history() == (b"first",), "the history expired though it was renewed"
 
-            return renews
+            return renew_and_check
 
         self.holds_beyond_ttl(begin)
 
@@ -717,13 +775,15 @@ class CoordinationConformance(RegisterConformance):
 
     def test_the_runs_of_a_store_are_listed_or_none(self, open_backend: MakeBackend, run_id: str) -> None:
         """Each run with a node or a register is listed, or ``runs()`` returns None."""
-        other = f"{run_id}/2"
+        other_run_id = f"{run_id}/2"
         open_backend(run_id).announce("n1", 1, b"", LONG)
-        open_backend(other).set_state(b"state")
+        open_backend(other_run_id).set_state(b"state")
+
         backend = open_backend(run_id)
-        if (found := backend.runs()) is None:
+        found = backend.runs()
+        if found is None:
             pytest.skip(f"{type(backend).__name__} has no runs()")
-        assert {run_id, other} <= {*found}
+        assert {run_id, other_run_id} <= set(found)
         assert list(found) == sorted(found)
 
     def test_the_runs_with_a_history_are_listed_or_none(self, backend: CoordinationBackend, run_id: str) -> None:
@@ -759,31 +819,41 @@ class CoordinationConformance(RegisterConformance):
 
     def test_a_node_that_has_left_deletes_nothing_that_is_needed(self, open_backend: MakeBackend, run_id: str) -> None:
         """``after_leaving()`` keeps the register, the history and the records of others, and raises no error."""
-        first, last = open_backend(run_id), open_backend(run_id)
+        first = open_backend(run_id)
+        last = open_backend(run_id)
         _skip_if_inherited(first, "after_leaving")
         first.announce("n1", 1, b"", LONG)
         last.announce("n2", 1, b"", LONG)
-        token = written(first.set_state(b"state"))[1]
+        token = written(first.set_state(b"state")).token
         first.remember(b"entry", LONG)
         history = first.history()
-        for node, node_id, keep, others in ((first, "n1", None, ["n2"]), (last, "n2", LONG, [])):
+
+        def leave(node: CoordinationBackend, node_id: str, *, keep: float | None, remaining: list[str]) -> None:
             node.withdraw(node_id, 2, LONG, keep=keep)
             node.after_leaving()
             reader = open_backend(run_id)
-            assert (reader.get_state(), reader.history(), ids(read(reader))) == ((b"state", token), history, others)
+            assert reader.get_state() == (b"state", token)
+            assert reader.history() == history
+            assert ids(read(reader)) == remaining
+
+        leave(first, "n1", keep=None, remaining=["n2"])
+        leave(last, "n2", keep=LONG, remaining=[])  # a withdrawal has a `keep` when the run has ended
 
     # --- failures
 
     def test_runs_share_nothing_but_the_store(self, open_backend: MakeBackend, run_id: str) -> None:
         """Each run has its own records, lease and tombstones."""
-        here, there = open_backend(run_id), open_backend(f"{run_id}2")
-        assert here.announce("n1", 5, b"here", LONG).leads
-        assert ids(read(there)) == []
-        assert there.announce("n1", 1, b"there", LONG).leads
-        there.withdraw("n1", 9, LONG)
-        roster = read(here)
+        backend = open_backend(run_id)
+        neighbour = open_backend(f"{run_id}2")
+        assert backend.announce("n1", 5, b"here", LONG).leads
+
+        assert ids(read(neighbour)) == []
+        assert neighbour.announce("n1", 1, b"there", LONG).leads
+        neighbour.withdraw("n1", 9, LONG)
+
+        roster = read(backend)
         assert (ids(roster), roster.withdrawn) == (["n1"], frozenset())
-        assert here.keep_alive("n1", 5, LONG).leads
+        assert backend.keep_alive("n1", 5, LONG).leads
 
     @needs(Power.CUT)
     def test_each_call_without_a_store_is_a_connection_error_in_time(
@@ -803,21 +873,24 @@ class CoordinationConformance(RegisterConformance):
         """If each answer takes longer than the timeout of a call, calls still come to succeed, on few connections."""
         if not self.is_patient:
             pytest.skip(f"{type(self).__name__} does not set 'is_patient'")
-        backend.announce("n1", 1, b"", 2 * self.limit)
-        before, known = back_door.connections_made(), list[bool]()
+        endless_ttl = 2 * self.limit  # longer than any test
+        backend.announce("n1", 1, b"", endless_ttl)
+        connections_before = back_door.connections_made()
+        was_known: list[bool] = []
 
         def has_succeeded_often() -> bool:
             with contextlib.suppress(RendezvousConnectionError):
-                known.append(backend.keep_alive("n1", 1, 2 * self.limit).known)
-            return len(known) >= 3
+                was_known.append(backend.keep_alive("n1", 1, endless_ttl).known)
+            return len(was_known) >= 3
 
         back_door.slow_down()
         try:
             eventually("keep-alives succeed", has_succeeded_often, within=self.soon)
         finally:
             back_door.mend()
-        assert all(known)
-        assert back_door.connections_made() - before <= self.connections
+
+        assert all(was_known)
+        assert back_door.connections_made() - connections_before <= self.connections
 
     def test_a_forgotten_connection_is_replaced_and_hides_no_node(
         self, open_backend: MakeBackend, back_door: Any, run_id: str
@@ -825,30 +898,41 @@ class CoordinationConformance(RegisterConformance):
         """A reader whose connections a firewall has forgotten takes no live node for dead, and sees changes again."""
         if self.reconnect is None:
             pytest.skip(f"{type(self).__name__} declares no reconnect")
-        for doubled in itertools.count():  # again if the machine was too slow for the keep-alive
-            run = f"{run_id}-{doubled}"
+        endless_ttl = 2 * self.limit  # longer than any test
+
+        # The reader sees a record with a short TTL, and misses its renewal.
+        for attempt in itertools.count():
+            run = f"{run_id}-{attempt}"
             reader = open_backend(run)
-            reader.announce("reader", 1, b"", 2 * self.limit)
-            open_backend(run).announce("alive", 1, b"", self.ttl * 2**doubled)
+            reader.announce("reader", 1, b"", endless_ttl)
+            open_backend(run).announce("alive", 1, b"", self.ttl * 2**attempt)
             seen = read(reader)
-            reader.roster(seen.version, BRIEF)
+            reader.roster(seen.version, BRIEF)  # a backend may keep the connections of these waits
             reader.wait_state(None, BRIEF)
+
             back_door.forget_connections()
             writer = open_backend(run)
-            if writer.keep_alive("alive", 1, 2 * self.limit).known:
+            if writer.keep_alive("alive", 1, endless_ttl).known:  # else the machine was too slow for this TTL
                 break
-        writer.announce("new", 1, b"", 2 * self.limit)
+
+        writer.announce("new", 1, b"", endless_ttl)
         written(writer.set_state(b"state"))
 
         def has_caught_up() -> bool:
+            """Calls may fail until the reader has replaced its connections."""
             nonlocal seen
             with contextlib.suppress(RendezvousConnectionError):
-                seen = (reader.roster(seen.version, BRIEF) or seen).onto(seen)
+                changes = reader.roster(seen.version, BRIEF)
+                if changes is not None:
+                    seen = changes.onto(seen)
             assert "alive" in ids(seen), "a silent connection was taken for a silent node"
-            with contextlib.suppress(RendezvousConnectionError):
-                reader.keep_alive("reader", 1, 2 * self.limit)
-                return reader.wait_state(None, BRIEF) is not None and "new" in ids(seen)
-            return False
+
+            try:
+                reader.keep_alive("reader", 1, endless_ttl)
+                sees_register = reader.wait_state(None, BRIEF) is not None
+            except RendezvousConnectionError:
+                return False
+            return sees_register and "new" in ids(seen)
 
         eventually("the reader sees the new node and the register", has_caught_up, within=self.reconnect + self.soon)
 
@@ -860,23 +944,55 @@ class CoordinationConformance(RegisterConformance):
         backend.announce("n1", 1, b"old", LONG)  # connects, so that not the answer to a login is lost
         back_door.lose_next_answer()
         try:
-            told = backend.announce("n1", 2, b"new", LONG).known
+            maybe_applied = backend.announce("n1", 2, b"new", LONG).known
         except RendezvousConnectionError as error:
-            told = error.maybe_applied
-        assert told, f"announce() was reported as refused, or as surely not applied. {lost_answer(back_door)}"
+            maybe_applied = error.maybe_applied
+        assert maybe_applied, f"announce() was reported as refused, or as surely not applied. {lost_answer(back_door)}"
+
         assert backend.announce("n1", 2, b"new", LONG).known
-        assert [e.record for e in read(other).records] == [b"new"]
+        assert [entry.record for entry in read(other).records] == [b"new"]
+
+    # --- fork()
+
+    def test_a_forked_child_has_its_own_waits(self, backend: CoordinationBackend) -> None:
+        """Changes wake a child of ``fork()`` and its parent. When the child closes, the parent's node still leads."""
+        assert backend.announce("parent", 1, b"", LONG).leads
+        token = written(backend.set_state(b"parent")).token
+        backend.wait_state(token, BRIEF)  # a backend may keep the connections of these waits
+        backend.roster(read(backend).version, BRIEF)
+
+        def check_that_changes_wake(node_id: str) -> None:
+            state = Waiting(functools.partial(backend.wait_state, token_of(backend), LONG))
+            roster = Waiting(functools.partial(backend.roster, read(backend).version, LONG))
+            all_block([state, roster])  # gives the waits time to begin
+
+            written(backend.set_state(node_id.encode(), token_of(backend)))
+            backend.announce(node_id, 1, b"", LONG, lead=False)
+            state.result(within=self.soon)
+            roster.result(within=self.soon)
+
+        def child() -> None:
+            check_that_changes_wake("child")
+            backend.close()
+
+        self.in_a_child(backend.close)  # a child that closes it without having used it
+        self.in_a_child(child)
+
+        assert backend.keep_alive("parent", 1, LONG).leads
+        check_that_changes_wake("later")
 
     # --- helpers
 
+    # For suites of earlier releases.
     ends = compat.ends
     holds_for = compat.holds_for
 
     def each_call_fails(self, backend: CoordinationBackend, cut: Callable[[], None], mend: Callable[[], None]) -> None:
         """Check that all calls fail in time between ``cut()`` and ``mend()``, and work again afterwards."""
         backend.announce("n1", 1, b"", LONG)
-        token = written(backend.set_state(b"state"))[1]
+        token = written(backend.set_state(b"state")).token
         version = read(backend).version
+
         cut()
         try:
             calls: dict[str, Callable[[], object]] = {
@@ -891,11 +1007,14 @@ class CoordinationConformance(RegisterConformance):
             }
             for name, call in calls.items():
                 self.fails_in_time(call, name)
+
+            # A wait may also end as if nothing had changed.
             waiting = Waiting(lambda: backend.wait_state(token, BRIEF))
             with contextlib.suppress(RendezvousConnectionError):
                 assert waiting.result(within=BRIEF + self.deadline + self.slack) is None
         finally:
             mend()
+
         eventually("the roster is back", lambda: ids(read(backend)) == ["n1"], within=self.soon)
         assert backend.announce("n1", 3, b"", LONG).known
 
@@ -907,6 +1026,7 @@ class CoordinationConformance(RegisterConformance):
         seen = read(backend)
         waiting = Waiting(lambda: backend.roster(seen.version, LONG))
         assert waiting.blocks(), "the call did not wait"
+
         change()
         roster = waiting.result(within=self.soon)
         assert roster is not None
@@ -929,18 +1049,20 @@ class CoordinationConformance(RegisterConformance):
         Args:
             begin: Takes a TTL, and returns a function that checks the things and renews them.
         """
-        for doubled in range(6):
-            ttl = self.ttl * 2**doubled
-            renewed = time.monotonic()
-            look = begin(ttl)
+        for attempt in range(6):
+            ttl = self.ttl * 2**attempt
+            renewed_at = time.monotonic()
+            renew_and_check = begin(ttl)
             end = time.monotonic() + ttl + self.notice
             try:
                 while (began := time.monotonic()) < end:
-                    look()
-                    renewed = began
+                    renew_and_check()
+                    renewed_at = began
                     time.sleep(ttl / 6)
             except AssertionError:
-                if time.monotonic() - renewed < ttl / 2:  # KeyValueBackend renews once half of the time is over
+                # KeyValueBackend renews only once half of the TTL is over. So a longer pause may end a value rightly.
+                was_in_time = time.monotonic() - renewed_at < ttl / 2
+                if was_in_time:
                     raise
             else:
                 return
@@ -954,74 +1076,60 @@ class CoordinationConformance(RegisterConformance):
             began: The time before the call that started the TTL.
             done: The time after that call.
         """
-        earliest, latest = began + self.ttl, done + self.ttl + self.soon
-        left = dict(things)
-        while left:
-            for what, holds in tuple(left.items()):
+        earliest = began + self.ttl
+        latest = done + self.ttl + self.soon
+        remaining = dict(things)
+        while remaining:
+            for what, exists in tuple(remaining.items()):
+                # The store has answered at some time between these two. Each check takes the one in its favour.
                 look_began = time.monotonic()
-                held = holds()
+                did_exist = exists()
                 look_ended = time.monotonic()
-                if held:
+
+                if did_exist:
                     assert look_began <= latest, f"{what} outlived its time by more than {self.soon:g} s"
                 else:
                     assert look_ended >= earliest, f"{what} ended {earliest - look_ended:.2f} s before its time"
-                    del left[what]
+                    del remaining[what]
             time.sleep(0.01)
 
-    def test_a_forked_child_has_its_own_waits(self, backend: CoordinationBackend) -> None:
-        """Changes wake a child of ``fork()`` and its parent. When the child closes, the parent's node still leads."""
-        assert backend.announce("parent", 1, b"", LONG).leads
-        _, token, _ = written(backend.set_state(b"parent"))
-        backend.wait_state(token, BRIEF)  # a backend may keep the connections of these waits
-        backend.roster(read(backend).version, BRIEF)
 
-        def is_woken(node_id: str) -> None:
-            state = Waiting(functools.partial(backend.wait_state, token_of(backend), LONG))
-            roster = Waiting(functools.partial(backend.roster, read(backend).version, LONG))
-            all_block([state, roster])
-            written(backend.set_state(node_id.encode(), token_of(backend)))
-            backend.announce(node_id, 1, b"", LONG, lead=False)
-            state.result(within=self.soon)
-            roster.result(within=self.soon)
-
-        def child() -> None:
-            is_woken("child")
-            backend.close()
-
-        self.in_a_child(backend.close)
-        self.in_a_child(child)
-        assert backend.keep_alive("parent", 1, LONG).leads
-        is_woken("later")
-
-
-class _Model:
-    """A simple model of the roster."""
+class _RosterModel:
+    """What the roster must be after announces and withdrawals, if nothing expires."""
 
     def __init__(self) -> None:
-        self.live: dict[str, tuple[int, bytes]] = {}
-        self.withdrawn: dict[str, int] = {}
+        self.records: dict[str, bytes] = {}
+        self.withdrawn: set[str] = set()
+        self._last_seq: dict[str, int] = {}
+        """Of each node's record or tombstone."""
 
     def announce(self, node_id: str, seq: int, record: bytes) -> bool:
-        if self._newer(node_id, seq) or self.withdrawn.get(node_id) == seq:
+        if self._is_late(node_id, seq):
             return False
-        self.withdrawn.pop(node_id, None)
-        self.live[node_id] = seq, record
+        if node_id in self.withdrawn and seq == self._last_seq[node_id]:  # at the same seq, the withdrawal counts
+            return False
+
+        self._last_seq[node_id] = seq
+        self.withdrawn.discard(node_id)
+        self.records[node_id] = record
         return True
 
     def withdraw(self, node_id: str, seq: int) -> None:
-        if not self._newer(node_id, seq):
-            self.live.pop(node_id, None)
-            self.withdrawn[node_id] = seq
+        if self._is_late(node_id, seq):
+            return
+        self._last_seq[node_id] = seq
+        self.records.pop(node_id, None)
+        self.withdrawn.add(node_id)
 
     def listed(self) -> list[tuple[str, bytes]]:
-        return [(node_id, record) for node_id, (_, record) in self.live.items()]
+        return list(self.records.items())
 
-    def _newer(self, node_id: str, seq: int) -> bool:
-        stored = self.live.get(node_id, (-1, b""))[0]
-        return max(stored, self.withdrawn.get(node_id, -1)) > seq
+    def _is_late(self, node_id: str, seq: int) -> bool:
+        return seq < self._last_seq.get(node_id, -1)
 
 
 def _skip_if_inherited(backend: CoordinationBackend, method: str) -> None:
+    """Skip the test of an optional method that the backend does not override."""
     if getattr(type(backend), method, None) is getattr(CoordinationBackend, method):
         pytest.skip(f"{type(backend).__name__} has no {method}()")
 
@@ -1036,4 +1144,4 @@ def read(backend: CoordinationBackend) -> Roster:
 
 def ids(roster: Roster) -> list[str]:
     """Return the node ids in order."""
-    return [e.node_id for e in roster.records]
+    return [entry.node_id for entry in roster.records]

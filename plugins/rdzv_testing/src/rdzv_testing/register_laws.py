@@ -1,4 +1,9 @@
-"""The laws of level 1: a register that is written by compare-and-set."""
+"""The laws of level 1: a register that is written by compare-and-set.
+
+A *law* is a conformance test. The *register* is the one value of a run that all nodes share. A *token* identifies one
+write of it, and a write with an old token fails. The *back door* reads and writes the store without the backend; its
+*powers* are what else it can do, such as to cut the connection.
+"""
 
 from __future__ import annotations
 
@@ -7,7 +12,7 @@ import pickle
 import random
 import time
 from collections.abc import Callable
-from typing import Any, ClassVar
+from typing import Any, ClassVar, NamedTuple
 
 import pytest
 
@@ -35,6 +40,8 @@ LONG = 60.0
 """A TTL that does not end during a test, in seconds."""
 
 RIVALS = 8
+"""How many clients write at the same time in a race."""
+
 NASTY_RUN_IDS = (
     "a",
     "A",
@@ -93,7 +100,7 @@ class RegisterConformance(ConformanceSuite):
         self, backend: RendezvousBackend, back_door: BackDoor, run_id: str
     ) -> None:
         """A write without a token fails if the register is not empty."""
-        _, token, _ = written(backend.set_state(b"first"))
+        token = written(backend.set_state(b"first")).token
         assert backend.set_state(b"second") == (b"first", token, False)
         assert back_door.read_register(run_id) == b"first"
 
@@ -106,22 +113,22 @@ class RegisterConformance(ConformanceSuite):
             _, token, did_set = written(backend.set_state(state, token))
             assert did_set
             assert backend.get_state() == (state, token)
-            held = other.get_state()
-            assert held is not None
-            assert held[0] == state
+            content = other.get_state()
+            assert content is not None
+            assert content[0] == state
             assert back_door.read_register(run_id) == state
 
     def test_a_write_behind_its_back_is_seen(
         self, backend: RendezvousBackend, back_door: BackDoor, run_id: str
     ) -> None:
         """A write by another program is seen, and makes older tokens stale."""
-        _, token, _ = written(backend.set_state(b"mine"))
+        token = written(backend.set_state(b"mine")).token
         back_door.write_register(run_id, b"theirs")
-        held = backend.get_state()
-        assert held is not None
-        assert held[0] == b"theirs"
-        assert held[1] != token
-        assert backend.set_state(b"mine again", token) == (*held, False)
+        content = backend.get_state()
+        assert content is not None
+        assert content[0] == b"theirs"
+        assert content[1] != token
+        assert backend.set_state(b"mine again", token) == (*content, False)
 
     def test_bytes_are_kept_exactly(self, backend: RendezvousBackend, back_door: BackDoor, run_id: str) -> None:
         """All bytes are stored unchanged: none, NUL, line ends, invalid UTF-8, the largest value."""
@@ -131,17 +138,18 @@ class RegisterConformance(ConformanceSuite):
             try:
                 _, token, did_set = written(backend.set_state(state, token))
             except RendezvousError as error:
-                if state is not noise:
+                if state is not noise:  # only the largest value can be over a limit
                     raise
                 advice = "If the store has a lower limit, set the attribute `largest` of the test class."
                 raise AssertionError(f"A register of {self.largest} bytes was refused. {advice}") from error
             assert did_set
 
-            held = backend.get_state()
-            assert held is not None
-            kept, behind = held[0], back_door.read_register(run_id)
-            assert kept == state, f"{len(state)} bytes ({state[:12]!r}) came back as {len(kept)} ({kept[:12]!r})"
-            assert behind == state, f"the store does not hold the {len(state)} bytes that were written"
+            content = backend.get_state()
+            assert content is not None
+            read = content[0]
+            stored = back_door.read_register(run_id)
+            assert read == state, f"{len(state)} bytes ({state[:12]!r}) came back as {len(read)} ({read[:12]!r})"
+            assert stored == state, f"the store does not hold the {len(state)} bytes that were written"
 
     # --- races
 
@@ -149,73 +157,72 @@ class RegisterConformance(ConformanceSuite):
         """When all nodes start at the same time, each can write, even if the store has yet to be set up."""
 
         def first_call(n: int) -> bool:
-            return written(open_backend(run_id).set_state(b"%d" % n))[2]
+            return written(open_backend(run_id).set_state(b"%d" % n)).did_set
 
-        assert sum(together([functools.partial(first_call, n) for n in range(RIVALS)])) == 1
+        did_set = together([functools.partial(first_call, n) for n in range(RIVALS)])
+        assert did_set.count(True) == 1
 
     def test_one_of_many_rivals_wins(self, open_backend: MakeBackend, back_door: BackDoor, run_id: str) -> None:
         """Of several writers with the same token, or without one, exactly one succeeds."""
         rivals = [open_backend(run_id) for _ in range(RIVALS)]
-        for turn in range(3):
+        for turn in range(3):  # in the first, the register is empty, so nobody has a token
             tokens = [token_of(rival) for rival in rivals]
-            answers = together(
-                [
-                    functools.partial(rival.set_state, b"%d by %d" % (turn, n), token)
-                    for n, (rival, token) in enumerate(zip(rivals, tokens, strict=True))
-                ]
-            )
-            winners = [n for n, answer in enumerate(answers) if written(answer)[2]]
+            states = [b"%d by %d" % (turn, n) for n in range(RIVALS)]
+            answers = _write_together(rivals, states, tokens)
+
+            winners = [n for n, answer in enumerate(answers) if answer.did_set]
             assert len(winners) == 1, f"{len(winners)} of {RIVALS} rivals were told that they had won"
-            assert back_door.read_register(run_id) == b"%d by %d" % (turn, winners[0])
+            assert back_door.read_register(run_id) == states[winners[0]]
 
     def test_a_loser_is_shown_what_it_lost_to(self, backend: RendezvousBackend, other: RendezvousBackend) -> None:
         """A write that lost returns the winner's bytes and token, and that token is valid."""
-        stale = written(backend.set_state(b"start"))[1]
-        _, token, _ = written(backend.set_state(b"winner", stale))
+        stale = written(backend.set_state(b"start")).token
+        token = written(backend.set_state(b"winner", stale)).token
         assert backend.set_state(b"loser", stale) == (b"winner", token, False)
         state, shown, did_set = written(other.set_state(b"loser", stale))
         assert (state, did_set) == (b"winner", False)
-        assert written(other.set_state(b"revenge", shown))[2]
+        assert written(other.set_state(b"revenge", shown)).did_set
 
     def test_of_rivals_with_equal_bytes_at_most_one_is_told_yes(self, open_backend: MakeBackend, run_id: str) -> None:
         """Of several writers with the same token and equal bytes, at most one is told that it succeeded."""
         rivals = [open_backend(run_id) for _ in range(RIVALS)]
-        for base in (None, b"start"):
+        for state, is_first_write in ((b"start", True), (b"equal", False)):
             tokens = [token_of(rival) for rival in rivals]
-            assert (base is None) == (tokens[0] is None)
-            answers = together(
-                [
-                    functools.partial(rival.set_state, b"start" if base is None else b"equal", token)
-                    for rival, token in zip(rivals, tokens, strict=True)
-                ]
-            )
-            winners = sum(written(answer)[2] for answer in answers)
-            assert winners == 1, f"{winners} of {RIVALS} rivals with equal bytes were told yes"
+            assert is_first_write == (tokens[0] is None)
+            answers = _write_together(rivals, [state] * RIVALS, tokens)
+
+            winners = [answer for answer in answers if answer.did_set]
+            assert len(winners) == 1, f"{len(winners)} of {RIVALS} rivals with equal bytes were told yes"
+
+        # The same without a race: the second finds its own bytes in the register, but has not written them.
         stale = token_of(rivals[0])
-        assert written(rivals[0].set_state(b"again", stale))[2]
-        assert not written(rivals[1].set_state(b"again", stale))[2], "the second of two equal writes was told yes"
+        assert written(rivals[0].set_state(b"again", stale)).did_set
+        assert not written(rivals[1].set_state(b"again", stale)).did_set, "the second of two equal writes was told yes"
 
     def test_it_is_safe_from_many_threads(self, backend: RendezvousBackend) -> None:
         """Threads may share a client: no write is lost when each appends to the register."""
+        writes_per_thread = 5
 
-        def add(mark: bytes) -> None:
-            left = 5
-            while left:
+        def append(mark: bytes) -> None:
+            wins = 0
+            while wins < writes_per_thread:
                 before, token = backend.get_state() or (b"", None)
-                left -= written(backend.set_state(before + mark, token))[2]
+                if written(backend.set_state(before + mark, token)).did_set:
+                    wins += 1
 
         marks = [b"a", b"b", b"c", b"d", b"e", b"f"]
-        together([functools.partial(add, mark) for mark in marks])
-        held = backend.get_state()
-        assert held is not None
-        assert sorted(held[0]) == sorted(b"".join(marks) * 5)
+        together([functools.partial(append, mark) for mark in marks])
+
+        content = backend.get_state()
+        assert content is not None
+        assert sorted(content[0]) == sorted(b"".join(marks) * writes_per_thread)
 
     # --- tokens
 
     def test_a_stale_token_never_wins(self, backend: RendezvousBackend, back_door: BackDoor, run_id: str) -> None:
         """After a write, older tokens are stale."""
-        first = written(backend.set_state(b"one"))[1]
-        second = written(backend.set_state(b"two", first))[1]
+        first = written(backend.set_state(b"one")).token
+        second = written(backend.set_state(b"two", first)).token
         assert first != second
         assert backend.set_state(b"late", first) == (b"two", second, False)
         assert back_door.read_register(run_id) == b"two"
@@ -224,9 +231,9 @@ class RegisterConformance(ConformanceSuite):
         self, backend: RendezvousBackend, other: RendezvousBackend, back_door: BackDoor, run_id: str
     ) -> None:
         """A token stays stale when the same bytes are written again."""
-        old = written(backend.set_state(b"A"))[1]
-        between = written(other.set_state(b"B", old))[1]
-        present = written(other.set_state(b"A", between))[1]
+        old = written(backend.set_state(b"A")).token
+        between = written(other.set_state(b"B", old)).token
+        present = written(other.set_state(b"A", between)).token
         assert old != present
         assert backend.set_state(b"C", old) == (b"A", present, False)
         assert back_door.read_register(run_id) == b"A"
@@ -236,20 +243,22 @@ class RegisterConformance(ConformanceSuite):
         self, backend: RendezvousBackend, other: RendezvousBackend, back_door: Any, run_id: str
     ) -> None:
         """A store that was rolled back does not repeat tokens."""
-        base = written(backend.set_state(b"base"))[1]
+        base = written(backend.set_state(b"base")).token
         back_door.snapshot()
-        lost = written(backend.set_state(b"lost in the failover", base))[1]
+        lost = written(backend.set_state(b"lost in the failover", base)).token
         back_door.roll_back()
-        survivor = written(other.set_state(b"survivor", token_of(other)))[1]
+
+        # If tokens are only a counter, this write gets the token of the lost one.
+        survivor = written(other.set_state(b"survivor", token_of(other))).token
         assert survivor != lost
-        assert not written(backend.set_state(b"late", lost))[2]
+        assert not written(backend.set_state(b"late", lost)).did_set
         assert back_door.read_register(run_id) == b"survivor"
 
     def test_no_token_wins_against_an_emptied_register(
         self, backend: RendezvousBackend, back_door: BackDoor, run_id: str
     ) -> None:
         """If the register was lost, a write with an old token fails, and returns None."""
-        token = written(backend.set_state(b"before"))[1]
+        token = written(backend.set_state(b"before")).token
         back_door.wipe(run_id)
         assert backend.set_state(b"after", token) is None
         assert backend.get_state() is None
@@ -260,8 +269,8 @@ class RegisterConformance(ConformanceSuite):
     ) -> None:
         """A write with any other token loses, without an error."""
         elsewhere = open_backend(f"{run_id}-elsewhere")
-        foreign = written(elsewhere.set_state(b"state"))[1]
-        token = written(backend.set_state(b"state"))[1]
+        foreign = written(elsewhere.set_state(b"state")).token
+        token = written(backend.set_state(b"state")).token
         for wrong in (*damaged(token), foreign):
             answer = backend.set_state(b"intruder", wrong)
             assert answer == (b"state", token, False), f"with the token {wrong!r}"
@@ -271,28 +280,33 @@ class RegisterConformance(ConformanceSuite):
 
     def test_two_runs_never_meet(self, open_backend: MakeBackend, run_id: str) -> None:
         """Each run has its own register, even if the ids are similar or contain special characters."""
-        clients = {f"{nasty}{run_id}": open_backend(f"{nasty}{run_id}") for nasty in NASTY_RUN_IDS}
-        clients |= {f"{run_id}{nasty}": open_backend(f"{run_id}{nasty}") for nasty in NASTY_RUN_IDS}
+        names = [f"{nasty}{run_id}" for nasty in NASTY_RUN_IDS]
+        names += [f"{run_id}{nasty}" for nasty in NASTY_RUN_IDS]
+        clients = {name: open_backend(name) for name in names}
+
         for name, client in clients.items():
             assert client.get_state() is None, f"run {name!r} is not empty at first"
-            assert written(client.set_state(name.encode()))[2], f"run {name!r} is not empty at first"
+            assert written(client.set_state(name.encode())).did_set, f"run {name!r} is not empty at first"
+
         for name, client in clients.items():
-            held = client.get_state()
-            assert held is not None
-            assert held[0] == name.encode(), f"run {name!r} met another"
+            content = client.get_state()
+            assert content is not None
+            assert content[0] == name.encode(), f"run {name!r} met another"
 
     def test_close_is_idempotent_and_leaves_the_store_alone(
         self, open_backend: MakeBackend, back_door: BackDoor, run_id: str
     ) -> None:
         """Closing a client, even twice, does not change the store."""
-        leaving, staying = open_backend(run_id), open_backend(run_id)
+        leaving = open_backend(run_id)
+        staying = open_backend(run_id)
         written(leaving.set_state(b"stays"))
         close(leaving)
         close(leaving)
+
         assert back_door.read_register(run_id) == b"stays"
-        held = staying.get_state()
-        assert held is not None
-        assert written(staying.set_state(b"goes on", held[1]))[2]
+        content = staying.get_state()
+        assert content is not None
+        assert written(staying.set_state(b"goes on", content[1])).did_set
 
     def test_it_survives_pickling_or_refuses_with_a_sentence(self, backend: RendezvousBackend) -> None:
         """A client can be pickled, or the error names its class."""
@@ -316,8 +330,9 @@ class RegisterConformance(ConformanceSuite):
         """The installed backend makes handlers from an endpoint and options, and two of them complete a round."""
         pytest.importorskip("torch")
         options = {"join_timeout": self.deadline + self.slack, "peer_connections": False, **options}
-        asked = RendezvousParameters(backend.name, endpoint, run_id, 2, 2, "127.0.0.1", **options)
-        nodes = [get_rendezvous_handler(asked) for _ in range(2)]
+        parameters = RendezvousParameters(backend.name, endpoint, run_id, 2, 2, "127.0.0.1", **options)
+        nodes = [get_rendezvous_handler(parameters) for _ in range(2)]
+
         try:
             rounds = together([node.next_rendezvous for node in nodes])
             assert sorted((each.rank, each.world_size) for each in rounds) == [(0, 2), (1, 2)]
@@ -330,26 +345,12 @@ class RegisterConformance(ConformanceSuite):
         self, backend: RendezvousBackend, back_door: Any, run_id: str
     ) -> None:
         """A node has at most ``connections`` open at once, also while it leads, waits and writes the history."""
+        # A real node uses a level-1 backend through this adapter.
         node = backend if isinstance(backend, CoordinationBackend) else RegisterCoordination(backend, run_id=run_id)
         back_door.most_connections()  # counts anew from here
         for seq in (1, 2):
-            token = node.announce("leader", seq, b"", LONG).token
-            roster = node.roster()
-            assert roster is not None
-            waits: list[Waiting[object]] = [
-                Waiting(functools.partial(node.wait_state, token, LONG)),
-                Waiting(functools.partial(node.roster, roster.version, LONG)),
-            ]
-            calls: list[Callable[[], object]] = [
-                functools.partial(node.keep_alive, "leader", seq, LONG),
-                functools.partial(node.remember, b"entry", LONG),
-            ]
-            together(calls)
-            all_block(waits)
-            written(node.set_state(b"round %d" % seq, token))
-            node.announce("other", seq, b"%d" % seq, LONG)
-            for wait in waits:
-                wait.result()
+            _lead_one_round(node, seq)
+
         most = back_door.most_connections()
         assert most <= self.connections, (
             f"{type(self).__name__} states that a node opens at most {self.connections} connections, "
@@ -386,43 +387,55 @@ class RegisterConformance(ConformanceSuite):
         self, backend: RendezvousBackend, back_door: Any, run_id: str
     ) -> None:
         """If the answer to a write is lost, the backend finds out what happened, or sets ``maybe_applied``."""
-        token = written(backend.set_state(b"before"))[1]
+        token = written(backend.set_state(b"before")).token
         back_door.lose_next_answer()
         try:
-            told = written(backend.set_state(b"unsure", token))[2]
+            maybe_applied = written(backend.set_state(b"unsure", token)).did_set
         except RendezvousConnectionError as error:
-            told = error.maybe_applied
-        assert told, f"set_state() was reported as lost, or as surely not applied. {lost_answer(back_door)}"
+            maybe_applied = error.maybe_applied
+
+        assert maybe_applied, f"set_state() was reported as lost, or as surely not applied. {lost_answer(back_door)}"
         assert back_door.read_register(run_id) == b"unsure", f"The write was not applied. {lost_answer(back_door)}"
+
+    # --- fork()
+
+    def test_a_forked_child_has_its_own_connections(self, backend: RendezvousBackend) -> None:
+        """A child of ``fork()`` may use and close its parent's backend. Data loaders and workers are such children."""
+        token = written(backend.set_state(b"parent")).token
+
+        def write() -> None:
+            assert written(backend.set_state(b"child", token)).did_set
+            close(backend)
+
+        self.in_a_child(functools.partial(close, backend))  # a child that closes it without having used it
+        self.in_a_child(write)
+
+        late = written(backend.set_state(b"late", token))
+        assert (late.state, late.did_set) == (b"child", False)
+
+    # --- helpers
 
     def fails_without_a_store(self, backend: RendezvousBackend, cut: Any, mend: Any) -> None:
         """Check that reads and writes fail in time between ``cut()`` and ``mend()``, and work again afterwards."""
         if callable(cut):
-            token = written(backend.set_state(b"before"))[1]
-        else:  # the first release took the back door and the register's token
-            cut, mend, token = cut.cut, cut.mend, mend
+            token = written(backend.set_state(b"before")).token
+        else:  # suites for the first release pass the back door and the register's token instead
+            back_door = cut
+            token = mend
+            cut = back_door.cut
+            mend = back_door.mend
+
         cut()
         try:
             self.fails_in_time(backend.get_state, "get_state()")
             self.fails_in_time(functools.partial(backend.set_state, b"during", token), "set_state()")
         finally:
             mend()
-        held = backend.get_state()
-        assert held is not None
-        assert held[0] in (b"before", b"during")
-        assert written(backend.set_state(b"after", held[1]))[2]
 
-    def test_a_forked_child_has_its_own_connections(self, backend: RendezvousBackend) -> None:
-        """A child of ``fork()`` may use and close its parent's backend. Data loaders and workers are such children."""
-        _, token, _ = written(backend.set_state(b"parent"))
-
-        def write() -> None:
-            assert written(backend.set_state(b"child", token))[2]
-            close(backend)
-
-        self.in_a_child(functools.partial(close, backend))
-        self.in_a_child(write)
-        assert written(backend.set_state(b"late", token))[::2] == (b"child", False)
+        content = backend.get_state()
+        assert content is not None
+        assert content[0] in (b"before", b"during")  # a write that has failed may have arrived all the same
+        assert written(backend.set_state(b"after", content[1])).did_set
 
     def fails_in_time(self, call: Callable[[], object], name: str = "the call") -> None:
         """Check that the call raises a connection error in time."""
@@ -434,8 +447,49 @@ class RegisterConformance(ConformanceSuite):
         else:
             pytest.fail(f"{name} returned {answer!r} without a store; it must raise RendezvousConnectionError")
         took = time.monotonic() - began
+
         assert took <= self.deadline + self.slack, f"{name} took {took:.1f} s to notice a lost connection"
         assert len(text.split()) >= 4, f"the error of {name} is no sentence: {text!r}"
+
+
+class WriteAnswer(NamedTuple):
+    """The answer of ``set_state``: what the register holds now, and whether this call wrote it."""
+
+    state: bytes
+    token: Token
+    did_set: bool
+
+
+def _write_together(clients: list[RendezvousBackend], states: list[bytes], tokens: list[Token]) -> list[WriteAnswer]:
+    """Let each client write its state with its token, all at the same time."""
+    calls = []
+    for client, state, token in zip(clients, states, tokens, strict=True):
+        calls.append(functools.partial(client.set_state, state, token))
+    return [written(answer) for answer in together(calls)]
+
+
+def _lead_one_round(node: CoordinationBackend, seq: int) -> None:
+    """Be as busy as a leader can be: two threads wait for changes, one renews the lease, and one writes the history."""
+    token = node.announce("leader", seq, b"", LONG).token
+    roster = node.roster()
+    assert roster is not None
+
+    waits: list[Waiting[object]] = [
+        Waiting(functools.partial(node.wait_state, token, LONG)),
+        Waiting(functools.partial(node.roster, roster.version, LONG)),
+    ]
+    calls: list[Callable[[], object]] = [
+        functools.partial(node.keep_alive, "leader", seq, LONG),
+        functools.partial(node.remember, b"entry", LONG),
+    ]
+    together(calls)
+    all_block(waits)  # gives the waits time to connect
+
+    # Each of these changes ends one wait.
+    written(node.set_state(b"round %d" % seq, token))
+    node.announce("other", seq, b"%d" % seq, LONG)
+    for wait in waits:
+        wait.result()
 
 
 def lost_answer(back_door: object) -> str:
@@ -447,26 +501,28 @@ def lost_answer(back_door: object) -> str:
     return f"{lost}. It must be the write's: the back door's `write` says how to recognise one."
 
 
-def written(answer: tuple[bytes, Token, bool] | None) -> tuple[bytes, Token, bool]:
-    """Return the answer of ``set_state``, which must not be None."""
+def written(answer: tuple[bytes, Token, bool] | None) -> WriteAnswer:
+    """Check the form of an answer of ``set_state``, and return it. The write may have lost: see ``did_set``."""
     assert answer is not None, "set_state answered that the register is empty and was not written"
     state, token, did_set = answer
     assert isinstance(state, bytes)
     assert token is not None, "None is no token: it means that the register is empty"
     assert isinstance(did_set, bool)
-    return state, token, did_set
+    return WriteAnswer(state, token, did_set)
 
 
 def token_of(backend: RendezvousBackend) -> Token | None:
     """Return the current token, or None if the register is empty."""
-    held = backend.get_state()
-    return None if held is None else held[1]
+    content = backend.get_state()
+    return None if content is None else content[1]
 
 
 def damaged(token: Token) -> list[Token]:
     """Return tokens of several types that differ from this one."""
     wrong: list[Token] = [0, 1, -1, True, 10**40, 1.5, "", "0", "1", "x", "ä", b"", b"\xff\xfe", (), (1, "x"), object()]
     wrong += [[token], {"token": token}, str(token) + " ", repr(token)]
+
+    # Near misses, in the type of the real token.
     match token:
         case str() | bytes() | tuple():
             wrong += [token[:-1], token * 2, token[::-1]]
@@ -474,4 +530,4 @@ def damaged(token: Token) -> list[Token]:
             wrong += [token + 1, token - 1, -token, float(token) + 0.5]
         case _:
             pass
-    return [t for t in wrong if t != token]
+    return [candidate for candidate in wrong if candidate != token]

@@ -1,4 +1,4 @@
-"""The laws that each backend keeps, and a job that loses a node. Run ``pip install --editable .`` first."""
+"""The tests that each backend must pass, and a job that loses a node. Run ``pip install --editable .`` first."""
 
 import subprocess
 import sys
@@ -10,14 +10,14 @@ from rdzv_testing import conformance
 
 
 class TestMystore(conformance.RegisterConformance):
-    # A file has no answers to lose, and no connections to count.
+    # What back_door.py can do to the store. A file has no answers to lose, and no connections to count.
     powers = frozenset(conformance.Power) - {conformance.Power.LOSE_ANSWER, conformance.Power.COUNT}
     connections = 0
     forks = True
 
     @pytest.fixture
     def folder(self, tmp_path):
-        folder = tmp_path / "here"
+        folder = tmp_path / "here"  # not tmp_path itself: the back door renames it
         folder.mkdir()
         return folder
 
@@ -50,10 +50,12 @@ def test_a_job_continues_when_a_node_is_killed(tmp_path):
     command = [sys.executable, "-m", "torch.distributed.run", "--nnodes=2:3", "--max-restarts=3"]
     command += ["--rdzv-backend=mystore", f"--rdzv-endpoint={tmp_path}/rdzv.db", "--rdzv-id=job"]
     nodes = [subprocess.Popen([*command, tmp_path / "worker.py", tmp_path]) for _ in range(3)]
+
     try:
         conformance.eventually("three nodes work", (tmp_path / "node 2 of 3").exists, within=200)
         nodes[0].kill()
         conformance.eventually("the other two work", (tmp_path / "node 1 of 2").exists, within=200)
+
         (tmp_path / "end").touch()
         assert [node.wait(200) for node in nodes[1:]] == [0, 0]
     finally:

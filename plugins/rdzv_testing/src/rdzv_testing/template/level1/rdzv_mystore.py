@@ -1,4 +1,7 @@
-"""A rendezvous backend for the processes of one machine. Its store is an SQLite file: replace it by yours."""
+"""A rendezvous backend for the processes of one machine. Its store is an SQLite file: replace it by yours.
+
+The *register* is the one value of a run that all nodes share. Its *token* identifies one write.
+"""
 
 import secrets
 import sqlite3
@@ -23,26 +26,34 @@ class MystoreBackend(RendezvousBackend):
     name = "mystore"
 
     def __init__(self, path, run_id, lock_timeout=LOCK_TIMEOUT.default):
-        self._path, self._run_id, self._lock_timeout = path, run_id, lock_timeout
+        self._path = path
+        self._run_id = run_id
+        self._lock_timeout = lock_timeout
 
     def get_state(self):
+        """Return the register's bytes and token, or None if it is empty."""
         with self._transaction() as db:
-            return self._register(db)
+            return self._read_register(db)
 
     def set_state(self, state, token=None):
+        """Write if the register's token is still `token`. Return its bytes, its token, and whether this call wrote."""
         with self._transaction() as db:
-            held = self._register(db)
-            if token != (held[1] if held else None):
-                return held and (*held, False)
-            new = secrets.token_hex(8)  # never used before, even if the file is restored
-            db.execute("INSERT OR REPLACE INTO register VALUES (?, ?, ?)", (self._run_id, state, new))
-            return state, new, True
+            stored_state, stored_token = self._read_register(db) or (None, None)
+            if token != stored_token:
+                if stored_token is None:  # the caller has seen a register that is lost by now
+                    return None
+                return stored_state, stored_token, False  # another node wrote first
 
-    def _register(self, db):
+            new_token = secrets.token_hex(8)  # never used before, even if the file is restored
+            db.execute("INSERT OR REPLACE INTO register VALUES (?, ?, ?)", (self._run_id, state, new_token))
+            return state, new_token, True
+
+    def _read_register(self, db):
         return db.execute("SELECT state, token FROM register WHERE run = ?", (self._run_id,)).fetchone()
 
     @contextmanager
     def _transaction(self):
+        """Make the statements of one call atomic, and turn the errors of SQLite into ours."""
         maybe_applied = False
         try:
             with closing(sqlite3.connect(self._path, timeout=self._lock_timeout, isolation_level=None)) as db:
@@ -63,6 +74,7 @@ class MystoreBackend(RendezvousBackend):
 
 
 def create_handler(params):
+    """Return the handler for a launcher. The entry point in pyproject.toml names this function."""
     path = params.endpoint.removeprefix("mystore://")  # the command rdzv passes the whole URL
     if not path.startswith("/"):
         raise ValueError(f"The endpoint '{params.endpoint}' must be a file path that begins with '/'.")

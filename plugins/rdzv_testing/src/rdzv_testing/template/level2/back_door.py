@@ -1,4 +1,7 @@
-"""Reads and writes the store without the backend, so that the backend cannot confirm its own mistakes."""
+"""Reads and writes the store without the backend, so that the backend cannot confirm its own mistakes.
+
+The *register* is the one value of a run that all nodes share.
+"""
 
 import shutil
 import sqlite3
@@ -8,7 +11,9 @@ import msgspec
 
 class BackDoor:
     def __init__(self, folder):
-        self.folder, self.file, self.lock = folder, folder / "rdzv.db", None
+        self.folder = folder
+        self.file = folder / "rdzv.db"
+        self.lock = None
 
     def sql(self, statement, *values):
         db = sqlite3.connect(self.file)
@@ -16,6 +21,8 @@ class BackDoor:
             rows = db.execute(statement, values).fetchall()
         db.close()
         return rows
+
+    # --- each back door has these three
 
     def read_register(self, run_id):
         rows = self.sql("SELECT value FROM store WHERE run = ? AND key = 'run.register'", run_id)
@@ -28,6 +35,8 @@ class BackDoor:
     def wipe(self, run_id):
         self.sql("DELETE FROM store WHERE run = ?", run_id)
 
+    # --- optional: the test class declares them in `powers`
+
     def snapshot(self):
         shutil.copy(self.file, self.folder / "copy")
 
@@ -35,13 +44,16 @@ class BackDoor:
         shutil.copy(self.folder / "copy", self.file)
 
     def cut(self):
+        """Make the store unreachable."""
         self.folder.rename(self.folder.with_name("away"))
 
     def silence(self):
+        """Leave all calls without an answer."""
         self.lock = sqlite3.connect(self.file)
         self.lock.execute("BEGIN EXCLUSIVE")
 
     def mend(self):
+        """Undo silence() or cut()."""
         if self.lock:
             self.lock.close()
         else:

@@ -1,4 +1,8 @@
-"""A rendezvous backend for the processes of one machine. Its store is an SQLite file: replace it by yours."""
+"""A rendezvous backend for the processes of one machine. Its store is an SQLite file: replace it by yours.
+
+It only stores values that expire, and ``KeyValueBackend`` builds the rest on them. The *register* is the one value of a
+run that all nodes share. A value's *version* is a number that grows with each write to the store.
+"""
 
 import sqlite3
 import time
@@ -27,47 +31,61 @@ TABLE = """CREATE TABLE IF NOT EXISTS store (
 PAUSE = 0.05
 """Seconds between two reads while a call waits for a change."""
 
+ABSENT = (None, 0)
+"""The value and the version of a key that does not exist."""
+
 
 class MystoreBackend(KeyValueBackend):
     name = "mystore"
 
     def __init__(self, path, run_id, lock_timeout=LOCK_TIMEOUT.default):
         super().__init__(run_id)
-        self._path, self._lock_timeout, self._closed = path, lock_timeout, False
+        self._path = path
+        self._lock_timeout = lock_timeout
+        self._closed = False
 
     def read_value(self, key):
+        """Return a value and its version."""
         with self._transaction() as db:
-            return self._find(db, key).get(key, (None, 0))
+            return self._find(db, key).get(key, ABSENT)
 
     def write_value(self, key, value, ttl, version):
+        """Write if the key still has this version. Return the new version, or None if another node wrote first."""
         with self._transaction() as db:
-            if self._find(db, key).get(key, (None, 0))[1] != version:
+            _, stored_version = self._find(db, key).get(key, ABSENT)
+            if stored_version != version:
                 return None
+
             row = self.run_id, key, value, time.monotonic() + ttl
-            return db.execute("REPLACE INTO store (run, key, value, expires) VALUES (?, ?, ?, ?)", row).lastrowid
+            cursor = db.execute("REPLACE INTO store (run, key, value, expires) VALUES (?, ?, ?, ?)", row)
+            return cursor.lastrowid  # the column `version`
 
     def watch_values(self, prefix, is_news, timeout):
-        end = time.monotonic() + timeout
+        """Return all values below `prefix`, as soon as `is_news` accepts them or the time is over."""
+        deadline = time.monotonic() + timeout
         while True:  # if your store can wake a client, use that instead
             with self._transaction() as db:
                 found = self._find(db, f"{prefix}*")
-            left = end - time.monotonic()
-            if is_news(found) or left <= 0 or self._closed:
+
+            time_left = deadline - time.monotonic()
+            if is_news(found) or time_left <= 0 or self._closed:
                 return found
-            time.sleep(min(PAUSE, left))
+            time.sleep(min(PAUSE, time_left))
 
     def delete_values(self):
         with self._transaction() as db:
             db.execute("DELETE FROM store WHERE run = ?", (self.run_id,))
 
     def runs(self):
+        """Return the ids of the runs that have a register or a node, for `rdzv list`. Optional."""
         return tuple(sorted(self._runs_with(REGISTER) | self._runs_with(f"{NODES}*")))
 
     def remembered_runs(self):
+        """Return the ids of the runs that have a history, for `rdzv list --all`. Optional."""
         return tuple(sorted(self._runs_with(HISTORY)))
 
     def close(self):
-        self._closed = True
+        self._closed = True  # ends the calls that wait
 
     def _runs_with(self, pattern):
         with self._transaction() as db:
@@ -79,6 +97,7 @@ class MystoreBackend(KeyValueBackend):
 
     @contextmanager
     def _transaction(self):
+        """Make the statements of one call atomic, and turn the errors of SQLite into ours."""
         maybe_applied = False
         try:
             with closing(sqlite3.connect(self._path, timeout=self._lock_timeout, isolation_level=None)) as db:
@@ -100,6 +119,7 @@ class MystoreBackend(KeyValueBackend):
 
 
 def create_handler(params):
+    """Return the handler for a launcher. The entry point in pyproject.toml names this function."""
     path = params.endpoint.removeprefix("mystore://")  # the command rdzv passes the whole URL
     if not path.startswith("/"):
         raise ValueError(f"The endpoint '{params.endpoint}' must be a file path that begins with '/'.")
