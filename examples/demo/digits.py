@@ -24,15 +24,22 @@ _FONT = (
 
 def draw(count: int, seed: int) -> tuple[Tensor, Tensor]:
     """Draw ``count`` images, each SIDE x SIDE floats, and say which digit each shows. Same seed, same images."""
-    dice = torch.Generator().manual_seed(seed)
-    dots = torch.tensor([[[row >> bit & 1 for bit in (4, 3, 2, 1, 0)] for row in glyph] for glyph in _FONT])
-    _, height, width = dots.shape
-    labels = torch.randint(len(_FONT), (count,), generator=dice)
-    tops = torch.randint(1, SIDE - height, (count,), generator=dice)
-    lefts = torch.randint(1, SIDE - width, (count,), generator=dice)
+    generator = torch.Generator().manual_seed(seed)
+    glyphs = torch.tensor([[_dots_of(row) for row in glyph] for glyph in _FONT])
+    _, height, width = glyphs.shape
+
+    labels = torch.randint(len(_FONT), (count,), generator=generator)
+    tops = torch.randint(1, SIDE - height, (count,), generator=generator)
+    lefts = torch.randint(1, SIDE - width, (count,), generator=generator)
     images = torch.zeros(count, SIDE, SIDE)
     for image, label, top, left in zip(images, labels, tops, lefts, strict=True):
-        image[top : top + height, left : left + width] = dots[label]
-    ink = 0.6 + 0.4 * torch.rand(count, 1, 1, generator=dice)
-    noise = 0.2 * torch.randn(images.shape, generator=dice)
-    return images * ink + noise, labels
+        image[top : top + height, left : left + width] = glyphs[label]
+
+    brightness = 0.6 + 0.4 * torch.rand(count, 1, 1, generator=generator)
+    noise = 0.2 * torch.randn(images.shape, generator=generator)
+    return images * brightness + noise, labels
+
+
+def _dots_of(row: int) -> list[int]:
+    """Return a row's five bits, from left to right."""
+    return [int(bit) for bit in f"{row:05b}"]

@@ -1,4 +1,7 @@
-"""The demo's nodes: launchers on this machine, and what their workers write in their diaries."""
+"""The demo's nodes: launchers on this machine, and the events that their workers write to a file.
+
+A *round* is one agreed set of nodes. A *standby* is a worker that was started early for the next round.
+"""
 
 from __future__ import annotations
 
@@ -18,12 +21,16 @@ from typing import Any
 TRAIN = Path(__file__).with_name("train.py")
 GRACE = 5.0
 """Seconds that a launcher has to end its workers when it is told to stop."""
+PR_SET_PDEATHSIG = 1
+
+Event = dict[str, Any]
+"""One line of a node's event log; see ``EventLog`` in train.py."""
 
 
 def end_with_parent() -> None:
     """Ask the kernel to stop this launcher, and so its workers, when the demo itself dies."""
     if sys.platform == "linux":
-        ctypes.CDLL(None).prctl(1, signal.SIGTERM)  # PR_SET_PDEATHSIG
+        ctypes.CDLL(None).prctl(PR_SET_PDEATHSIG, signal.SIGTERM)
 
 
 @dataclass(slots=True, kw_only=True)
@@ -43,16 +50,23 @@ class Node:
         """What launcher and worker print."""
         return self.folder / f"node-{self.name}.log"
 
-    def diary(self, event: str | None = None) -> list[dict[str, Any]]:
-        """The lines that this node's workers have written so far; only ``event`` if given."""
+    def events(self, kind: str) -> list[Event]:
+        """The events of this kind that the node's workers have written so far."""
         path = self.folder / f"node-{self.name}.jsonl"
-        lines = path.read_text().splitlines(keepends=True) if path.exists() else []
-        found = [json.loads(line) for line in lines if line.endswith("\n")]
-        return [line for line in found if event is None or line["event"] == event]
+        if not path.exists():
+            return []
+        lines = path.read_text().splitlines(keepends=True)
+        events = [json.loads(line) for line in lines if line.endswith("\n")]  # the last may be half written
+        return [event for event in events if event["event"] == kind]
 
     def is_warm(self) -> bool:
         """Whether the standby for the next round is ready."""
-        return "local rank 0 is ready" in self.log.read_text().rpartition("Local rank 0 starts")[2]
+        _, _, since_last_start = self.log.read_text().rpartition("Local rank 0 starts")
+        return "local rank 0 is ready" in since_last_start
+
+    def has_failed(self) -> bool:
+        """Whether the launcher has ended with an error that the demo did not cause."""
+        return bool(self.process.poll()) and not self.stopped
 
     def preempt(self) -> None:
         """Send SIGTERM to the launcher, as a scheduler does before it takes a machine away."""
@@ -66,7 +80,8 @@ class Node:
         own, where neither the launcher's death nor a signal to its group reaches it.
         """
         self.stopped = True
-        for pid in [self.process.pid, *(line["pid"] for line in self.diary("begun"))]:
+        worker_pids = [event["pid"] for event in self.events("begun")]
+        for pid in [self.process.pid, *worker_pids]:
             _kill_group(pid)
         self.process.wait()
 
@@ -76,7 +91,7 @@ class Nodes:
     """All nodes of the demo; they run the same command.
 
     Attributes:
-        folder: Logs, diaries and the checkpoint.
+        folder: Logs, events and the checkpoint.
         launcher: Arguments of torchrun.
         program: Arguments of the training program.
     """
@@ -98,41 +113,49 @@ class Nodes:
                 preexec_fn=end_with_parent,  # the demo has one thread
                 env={**os.environ, "DEMO_NODE": name, "OMP_NUM_THREADS": "1"},
             )
-        node = self.all[name] = Node(name=name, folder=self.folder, process=process, began=time.monotonic())
+
+        node = Node(name=name, folder=self.folder, process=process, began=time.monotonic())
+        self.all[name] = node
         return node
 
     def alive(self) -> list[Node]:
         """The nodes whose launcher runs."""
         return [node for node in self.all.values() if node.process.poll() is None]
 
-    def gathered(self, since: float = 0.0) -> dict[int, dict[str, dict[str, Any]]]:
-        """For each round that workers gathered in after ``since``: who, and what they wrote of it."""
-        rounds: dict[int, dict[str, dict[str, Any]]] = {}
+    def rounds(self, since: float = 0.0) -> dict[int, dict[str, Event]]:
+        """The rounds that workers joined after ``since``, by number. Each has its nodes' events, by name."""
+        rounds: dict[int, dict[str, Event]] = {}
         for node in self.all.values():
-            for line in node.diary("gathered"):
-                if line["at"] > since:
-                    rounds.setdefault(line["round"], {})[node.name] = line
+            for event in node.events("gathered"):
+                if event["at"] > since:
+                    rounds.setdefault(event["round"], {})[node.name] = event
         return rounds
 
-    def last(self, event: str) -> dict[str, Any] | None:
-        """The latest line about ``event`` in any diary."""
-        lines = [line for node in self.all.values() for line in node.diary(event)[-1:]]
-        return max(lines, key=lambda line: line["at"], default=None)
+    def events(self, kind: str) -> list[Event]:
+        """The events of this kind, of all nodes."""
+        return [event for node in self.all.values() for event in node.events(kind)]
+
+    def last(self, kind: str) -> Event | None:
+        """The latest event of this kind, of any node."""
+        return max(self.events(kind), key=lambda event: event["at"], default=None)
 
     def stop(self) -> None:
         """End whatever still runs: asked first, so that launchers take their workers along; then killed."""
         alive = self.alive()
         for node in alive:
             node.process.send_signal(signal.SIGINT)  # after SIGTERM it would wait for the workers to save
+
         deadline = time.monotonic() + GRACE
         for node in alive:
             with suppress(subprocess.TimeoutExpired):
                 node.process.wait(max(0.0, deadline - time.monotonic()))
+
         for node in alive:
             node.kill()
 
 
 def _kill_group(pid: int) -> None:
+    """Kill a process, and the group that it leads, if any. Both may have ended already."""
     for kill in (os.killpg, os.kill):
         with suppress(ProcessLookupError, PermissionError):
             kill(pid, signal.SIGKILL)

@@ -24,7 +24,7 @@ from rdzv_core import RendezvousError
 from rdzv_core.discovery import SERVERS, Discovery
 from rdzv_core.kit.servers import DevServer
 
-sys.path.append(str(Path(__file__).resolve().parents[2]))
+sys.path.append(str(Path(__file__).resolve().parents[2]))  # scripts/ is in the clone, and is not installed
 from scripts.clean_start import start_clean
 
 OPTIONS = {
@@ -51,6 +51,7 @@ def name_for_torchrun(backend: str, plugins: Discovery) -> str:
     for name in (backend, f"rdzv-{backend}", *versions):
         if name in installed:
             return name
+
     if backend in plugins.names("rdzv_core.backends") and backend != "static":  # that one would be torch's
         return backend
     raise DemoError(f"no plugin offers '{backend}' to torchrun. Installed: {', '.join(installed) or 'nothing'}.")
@@ -63,25 +64,52 @@ def endpoint_for(backend: str, port: int, folder: Path, plugins: Discovery) -> I
     Raises:
         DemoError: There is no such plugin, no server program, or the port is taken.
     """
-    if backend == "folder":
+    if backend == "folder":  # it needs no server
         yield str(folder.resolve() / "rdzv")
         return
+
+    # The backend `etcd-v3` has the server `etcd`.
     fitting = [name for name in plugins.names(SERVERS) if name in backend.split("-")]
     if not fitting:
         raise DemoError(f"no plugin offers a server for '{backend}'. Installed: {', '.join(plugins.names(SERVERS))}.")
+
     try:
-        server: DevServer = plugins.load(SERVERS, fitting[0])(port=port)
+        server_class = plugins.load(SERVERS, fitting[0])
+        server: DevServer = server_class(port=port)
         server.start()
     except (ValueError, OSError, RendezvousError) as error:
         raise DemoError(str(error)) from error
+
     try:
         yield server.endpoint
     finally:
         server.stop()
 
 
-def main() -> int:
-    """Run the demo; 0 if all went as told."""
+def torchrun_arguments(backend: str, endpoint: str, run_id: str) -> list[str]:
+    """Return the arguments that all nodes pass to torchrun."""
+    return [
+        "--nnodes=2:4",
+        "--nproc-per-node=1",
+        "--max-restarts=10",
+        f"--rdzv-backend={backend}",
+        f"--rdzv-endpoint={endpoint}",
+        f"--rdzv-id={run_id}",
+        "--rdzv-conf=" + ",".join(f"{name}={value}" for name, value in OPTIONS.items()),
+        "--local-addr=127.0.0.1",
+    ]
+
+
+def play(story: Story) -> None:
+    """Play all chapters, and leave no node running."""
+    try:
+        for chapter in CHAPTERS:
+            chapter(story)
+    finally:
+        story.nodes.stop()
+
+
+def parse_arguments() -> argparse.Namespace:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--backend", default="redis", help="the rendezvous backend (default: redis)")
     parser.add_argument("--port", type=int, default=0, help="port of the server (default: a free one)")
@@ -90,17 +118,24 @@ def main() -> int:
         "--folder", type=Path, help="where to keep logs and the checkpoint (default: removed at the end)"
     )
     parser.add_argument("--json", action="store_true", help="print one JSON object per line")
-    arguments = parser.parse_args()
+    return parser.parse_args()
+
+
+def main() -> int:
+    """Run the demo. Return its exit status."""
+    arguments = parse_arguments()
     if importlib.util.find_spec("torch") is None:
         print("demo: torch is not installed here; `make demo TORCH=yes` lets pip fetch it", file=sys.stderr)
         return 1
 
+    # Variables of the user's shell, such as GLOO_SOCKET_IFNAME, could break the demo.
     start_clean(keep=("TMPDIR", "RDZV_REDIS_BINARY", "TORCHELASTIC_ETCD_BINARY_PATH"))
-    signal.signal(signal.SIGTERM, lambda *_: sys.exit(128 + signal.SIGTERM))
+    signal.signal(signal.SIGTERM, lambda *_: sys.exit(128 + signal.SIGTERM))  # so that the clean-up runs
+
     folder = arguments.folder or Path(tempfile.mkdtemp(prefix="rdzv-demo-"))
     folder.mkdir(parents=True, exist_ok=True)
+    keep_folder = arguments.folder is not None
     display = Display(as_json=arguments.json)
-    keep = arguments.folder is not None
     story = None
     try:
         plugins = Discovery()
@@ -109,39 +144,32 @@ def main() -> int:
             display.tell("server", f"{backend} at {endpoint}; logs in {folder}", folder=str(folder))
             nodes = Nodes(
                 folder=folder,
-                launcher=[
-                    "--nnodes=2:4",
-                    "--nproc-per-node=1",
-                    "--max-restarts=10",
-                    f"--rdzv-backend={backend}",
-                    f"--rdzv-endpoint={endpoint}",
-                    f"--rdzv-id=demo-{folder.name}",
-                    "--rdzv-conf=" + ",".join(f"{name}={value}" for name, value in OPTIONS.items()),
-                    "--local-addr=127.0.0.1",
-                ],
+                launcher=torchrun_arguments(backend, endpoint, run_id=f"demo-{folder.name}"),
                 program=[f"--folder={folder}", f"--steps={arguments.steps}"],
             )
             story = Story(nodes, display, arguments.steps)
-            try:
-                for chapter in CHAPTERS:
-                    chapter(story)
-            finally:
-                nodes.stop()
+            play(story)
     except DemoError as error:
-        keep = keep or story is not None
-        where = f" while {story.chapter}; logs: {folder}" if story else ""
+        where = ""
+        if story is not None:  # nodes have run, and their logs may say why
+            keep_folder = True
+            where = f" while {story.chapter}; logs: {folder}"
         display.close()
         print(f"demo: failed{where}: {error}", file=sys.stderr)
         return 1
     except KeyboardInterrupt:
         display.close()
         print("demo: interrupted, all nodes stopped", file=sys.stderr)
-        return 130
+        return 128 + signal.SIGINT
     finally:
         display.close()
-        if not keep:
+        if not keep_folder:
             shutil.rmtree(folder, ignore_errors=True)
-    display.tell("demo", "ok") if arguments.json else print("demo: ok")
+
+    if arguments.json:
+        display.tell("demo", "ok")
+    else:
+        print("demo: ok")
     return 0
 
 

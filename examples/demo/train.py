@@ -28,7 +28,7 @@ BATCH = 240
 """Images per step in all, so that the world size does not change what is learnt; divisible by 1 to 6."""
 
 
-class Diary:
+class EventLog:
     """What this worker does, as JSON lines that the demo reads: one file per node, a line per event."""
 
     def __init__(self, folder: Path) -> None:
@@ -56,21 +56,33 @@ def build_network() -> nn.Module:
 
 def load(path: Path) -> dict[str, Any]:
     """(2) The last checkpoint as rank 0 finds it, the same for everybody; a fresh start if there is none."""
-    saved = bytearray(path.read_bytes() if dist.get_rank() == 0 and path.exists() else b"")
+    saved = bytearray()
+    if dist.get_rank() == 0 and path.exists():
+        saved = bytearray(path.read_bytes())
+
     size = torch.tensor(len(saved))
     dist.broadcast(size, 0)
     if not size:
         return {"step": 0, "round": 0, "model": None, "optimizer": None}
-    saved = saved or bytearray(int(size))
+
+    if dist.get_rank() != 0:
+        saved = bytearray(int(size))  # room for rank 0's bytes
     dist.broadcast(torch.frombuffer(saved, dtype=torch.uint8), 0)  # broadcast_object_list would need NumPy
     return torch.load(io.BytesIO(saved), weights_only=True)
 
 
 def save(path: Path, **state: Any) -> None:
     """(3) Write beside, then rename: whoever looks sees the old checkpoint or the new one, never half of one."""
-    beside = path.with_suffix(".new")
-    torch.save(state, beside)
-    beside.replace(path)
+    draft = path.with_suffix(".new")
+    torch.save(state, draft)
+    draft.replace(path)
+
+
+def accuracy_of(network: nn.Module, images: torch.Tensor, labels: torch.Tensor) -> float:
+    """The share of the images that the network reads correctly."""
+    with torch.no_grad():
+        is_correct = network(images).argmax(1) == labels
+    return is_correct.float().mean().item()
 
 
 def any_worker_has_notice() -> bool:
@@ -88,17 +100,21 @@ def pace(folder: Path) -> float:
         return 0.0
 
 
-def main() -> None:
-    """Train to the last step, however often the round changes on the way."""
+def parse_arguments() -> argparse.Namespace:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--folder", type=Path, required=True, help="shared by all nodes: checkpoint and diaries")
     parser.add_argument("--steps", type=int, default=400)
     parser.add_argument("--checkpoint-every", type=int, default=10, help="steps between checkpoints")
-    arguments = parser.parse_args()
+    return parser.parse_args()
 
+
+def main() -> None:
+    """Train to the last step, however often the round changes on the way."""
+    arguments = parse_arguments()
     arguments.folder.mkdir(parents=True, exist_ok=True)
-    diary = Diary(arguments.folder)
-    diary.write("begun", pid=os.getpid())
+    events = EventLog(arguments.folder)
+    events.write("begun", pid=os.getpid())
+
     torch.set_num_threads(1)
     torch.manual_seed(0)
     images, labels = draw(4000, seed=1)
@@ -115,39 +131,41 @@ def main() -> None:
         network.load_state_dict(state["model"])
         optimizer.load_state_dict(state["optimizer"])
     model = DistributedDataParallel(network)
-    number = state["round"] + 1
-    diary.write("gathered", round=number, rank=rank, world=world, step=state["step"])
 
-    for step in range(state["step"] + 1, arguments.steps + 1):
+    round_number = state["round"] + 1
+    first_step = state["step"] + 1
+    events.write("gathered", round=round_number, rank=rank, world=world, step=state["step"])
+
+    for step in range(first_step, arguments.steps + 1):
         began = time.monotonic()
         batch = torch.randint(len(images), (BATCH,), generator=torch.Generator().manual_seed(step))
-        mine = batch[rank::world]
-        loss = nn.functional.cross_entropy(model(images[mine]), labels[mine])
+        share = batch[rank::world]
+        loss = nn.functional.cross_entropy(model(images[share]), labels[share])
         optimizer.zero_grad()
         loss.backward()
         optimizer.step()
         worker.progress(step)  # (4) lets the launcher tell a job that hangs from one that works
-        must_save = any_worker_has_notice()
+
+        has_notice = any_worker_has_notice()
         if rank == 0:
-            diary.write("step", round=number, world=world, step=step, loss=round(loss.item(), 4))
-            if must_save or step % arguments.checkpoint_every == 0 or step in (state["step"] + 1, arguments.steps):
-                with torch.no_grad():
-                    right = (network(unseen_images).argmax(1) == unseen_labels).float().mean().item()
-                save(
-                    checkpoint,
-                    step=step,
-                    round=number,
-                    model=network.state_dict(),
-                    optimizer=optimizer.state_dict(),
-                )
-                diary.write("checkpoint", step=step, accuracy=round(right, 3))
-                print(f"step {step} of {arguments.steps} on {world} workers: {right:.0%} of unseen digits read")
-        if must_save:
+            events.write("step", round=round_number, world=world, step=step, loss=round(loss.item(), 4))
+
+        # The first step is saved too: the next round takes its number from the checkpoint.
+        is_save_due = step % arguments.checkpoint_every == 0 or step in (first_step, arguments.steps)
+        if rank == 0 and (has_notice or is_save_due):
+            accuracy = accuracy_of(network, unseen_images, unseen_labels)
+            save(
+                checkpoint, step=step, round=round_number, model=network.state_dict(), optimizer=optimizer.state_dict()
+            )
+            events.write("checkpoint", step=step, accuracy=round(accuracy, 3))
+            print(f"step {step} of {arguments.steps} on {world} workers: {accuracy:.0%} of unseen digits read")
+        if has_notice:
             worker.saved(wait=True)  # until the launcher restarts this worker
+
         time.sleep(max(0.0, pace(arguments.folder) - (time.monotonic() - began)))
 
     dist.barrier()
-    diary.write("finished", step=arguments.steps)
+    events.write("finished", step=arguments.steps)
     dist.destroy_process_group()
 
 

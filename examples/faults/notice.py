@@ -1,4 +1,4 @@
-"""Saves its step before a preemption."""
+"""Saves its step when it gets a notice: the warning before a planned restart or a preemption."""
 
 import os
 import time
@@ -15,6 +15,7 @@ print(f"rank {dist.get_rank()} of {dist.get_world_size()} starts after step {don
 
 for step in range(done + 1, 3001):
     time.sleep(0.1)  # one step of training
+
     notices = torch.tensor(int(worker.notice() is not None))
     dist.all_reduce(notices)  # so that all workers decide alike
     if notices:
@@ -22,4 +23,4 @@ for step in range(done + 1, 3001):
             Path("checkpoint.tmp").write_text(str(step))
             os.replace("checkpoint.tmp", "checkpoint")
             print(f"saved step {step}", flush=True)
-        worker.saved(wait=True)
+        worker.saved(wait=True)  # until the launcher stops this worker

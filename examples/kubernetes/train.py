@@ -14,19 +14,24 @@ from rdzv_core import worker
 parser = argparse.ArgumentParser(description=__doc__)
 parser.add_argument("--steps", type=int, default=3000)
 parser.add_argument("--checkpoint", type=Path, default=Path(tempfile.gettempdir(), "checkpoint.pt"))
-given = parser.parse_args()
+arguments = parser.parse_args()
 
 dist.init_process_group("gloo")
 rank, world = dist.get_rank(), dist.get_world_size()
+
+# A checkpoint is a step and the weights. Each node has its own, and a new node has none, so all take the newest.
+own_checkpoint = (0, torch.zeros(8))
+if arguments.checkpoint.exists():
+    own_checkpoint = torch.load(arguments.checkpoint, weights_only=True)
 checkpoints = [None] * world
-mine = torch.load(given.checkpoint, weights_only=True) if given.checkpoint.exists() else (0, torch.zeros(8))
-dist.all_gather_object(checkpoints, mine)
+dist.all_gather_object(checkpoints, own_checkpoint)
 done, weights = max(checkpoints, key=lambda checkpoint: checkpoint[0])
+
 weights.requires_grad_()
 torch.manual_seed(done * world + rank)
 print(f"rank {rank} of {world} starts after step {done}", flush=True)
 
-for step in range(done + 1, given.steps + 1):
+for step in range(done + 1, arguments.steps + 1):
     inputs = torch.randn(64, 8)
     loss = (inputs @ weights - inputs @ torch.arange(8.0)).square().mean()
     (gradient,) = torch.autograd.grad(loss, weights)
@@ -35,14 +40,17 @@ for step in range(done + 1, given.steps + 1):
     time.sleep(0.1)  # so that you can watch
     worker.progress(step)
 
-    must_save = torch.tensor(int(worker.notice() is not None))
-    dist.all_reduce(must_save)
-    if (must_save or step % 10 == 0) and os.environ["LOCAL_RANK"] == "0":
-        beside = given.checkpoint.with_suffix(f".{rank}")
-        torch.save((step, weights.detach()), beside)
-        beside.replace(given.checkpoint)
+    # A notice is the warning before a planned restart or a preemption. All workers must act on it in the same step.
+    has_notice = torch.tensor(int(worker.notice() is not None))
+    dist.all_reduce(has_notice)
+
+    must_save = has_notice or step % 10 == 0
+    if must_save and os.environ["LOCAL_RANK"] == "0":  # one worker of each node
+        draft = arguments.checkpoint.with_suffix(f".{rank}")  # renamed when complete: a kill leaves no half checkpoint
+        torch.save((step, weights.detach()), draft)
+        draft.replace(arguments.checkpoint)
         print(f"step {step} on {world} workers: loss {loss.item():.3f}", flush=True)
-    if must_save:
-        worker.saved(wait=True)
+    if has_notice:
+        worker.saved(wait=True)  # until the launcher stops this worker
 
 dist.destroy_process_group()

@@ -21,6 +21,7 @@ from rdzv_core.endpoint import parse_endpoint
 from rdzv_core.kit.forks import PerProcess
 
 STREAM = "rdzv"
+RUN_MARK = "x"  # before a run id in a subject, so that this part is never empty
 
 ANOTHER_WROTE_FIRST = 10071, 10164  # error codes of the server
 
@@ -38,7 +39,9 @@ class Link:
     """The connection of one backend in one process."""
 
     def __init__(self):
-        self.client, self.connecting, self.is_closed = Client(), asyncio.Lock(), False
+        self.client = Client()
+        self.connecting = asyncio.Lock()
+        self.is_closed = False
 
 
 def blocking(method):
@@ -57,11 +60,13 @@ class NatsBackend(KeyValueBackend):
     def __init__(self, endpoint, run_id):
         super().__init__(run_id)
         self.endpoint = endpoint
-        self._subject = f"{STREAM}.x{run_id.encode().hex()}."
+        # In hex: a run id can be any text, but a subject cannot.
+        self._subject = f"{STREAM}.{RUN_MARK}{run_id.encode().hex()}."
         self._link = PerProcess(Link)
         self.request_timeout = 1.0
 
     def __reduce__(self):
+        """Pickle without the connection."""
         return NatsBackend, (self.endpoint, self.run_id)
 
     # --- the values of a run
@@ -72,7 +77,7 @@ class NatsBackend(KeyValueBackend):
             message = await self._stream.get_last_msg(STREAM, self._subject + key)
         except NotFoundError:
             return None, 0
-        return message.data or None, message.seq
+        return value_of(message), message.seq
 
     @blocking
     async def write_value(self, key, value, ttl, version):
@@ -81,19 +86,21 @@ class NatsBackend(KeyValueBackend):
             written = await self._stream.publish(self._subject + key, value, headers=headers, msg_ttl=math.ceil(ttl))
             return written.seq
         except BadRequestError as error:
-            if error.err_code not in ANOTHER_WROTE_FIRST:
-                raise
+            if error.err_code in ANOTHER_WROTE_FIRST:
+                return None
+            raise
 
     @blocking
     async def watch_values(self, prefix, is_news, timeout):
-        found, end = {}, time.monotonic() + timeout
+        found = {}
+        deadline = time.monotonic() + timeout
         client = self._link.get().client
         messages = await client.subscribe(client.new_inbox())
 
-        async def take(seconds):
+        async def receive_one(seconds):
             message = await messages.next_msg(seconds)
             key = message.subject.removeprefix(self._subject)
-            found[key] = message.data or None, message.metadata.sequence.stream
+            found[key] = value_of(message), message.metadata.sequence.stream
 
         try:
             consumer = await self._stream.add_consumer(
@@ -104,11 +111,18 @@ class NatsBackend(KeyValueBackend):
                 ack_policy=AckPolicy.NONE,
                 mem_storage=True,
             )
-            for _ in range(consumer.delivered.consumer_seq + consumer.num_pending):
-                await take(self.request_timeout)
-            while not is_news(found) and (left := end - time.monotonic()) > 0:
+
+            # The server first sends the present values. Only all of them together can be judged.
+            present_values = consumer.delivered.consumer_seq + consumer.num_pending
+            for _ in range(present_values):
+                await receive_one(self.request_timeout)
+
+            while not is_news(found):
+                time_left = deadline - time.monotonic()
+                if time_left <= 0:
+                    break
                 with suppress(TimeoutError):
-                    await take(min(left, 1.0))  # a call that has begun may miss the end of the connection
+                    await receive_one(min(time_left, 1.0))  # a call that has begun may miss the end of the connection
             return found
         finally:
             with suppress(Error):
@@ -121,8 +135,8 @@ class NatsBackend(KeyValueBackend):
     @blocking
     async def runs(self):
         found = await self._stream.stream_info(STREAM, subjects_filter=f"{STREAM}.>")
-        words = {subject.split(".")[1] for subject in found.state.subjects or ()}
-        return tuple(sorted(bytes.fromhex(word[1:]).decode() for word in words))
+        run_ids = {run_id_of(subject) for subject in found.state.subjects or ()}
+        return tuple(sorted(run_ids))
 
     # --- the connection
 
@@ -131,27 +145,28 @@ class NatsBackend(KeyValueBackend):
         return self._link.get().client.jetstream(timeout=self.request_timeout)
 
     async def _call(self, method, *args):
-        may_write = False
+        maybe_applied = False
         try:
             await asyncio.wait_for(self._connect(), self.request_timeout)
-            may_write = True
+            maybe_applied = True  # from here on, a write may reach the server even if the call fails
             return await method(self, *args)
         except (Error, OSError, asyncio.TimeoutError) as error:
             raise RendezvousConnectionError(
                 f"Cannot use NATS at {self.endpoint} for run {self.run_id!r}: {str(error) or 'no answer'}. "
                 "Does the server run with --jetstream?",
-                maybe_applied=may_write,
-                permanent="Authorization" in str(error),
+                maybe_applied=maybe_applied,
+                permanent="Authorization" in str(error),  # a retry does not help with a wrong password
                 run_id=self.run_id,
             ) from error
 
     async def _connect(self):
         link = self._link.get()
-        async with link.connecting:
+        async with link.connecting:  # calls of several threads share one connection
             if link.is_closed:
                 raise ConnectionClosedError
             if link.client.is_connected:
                 return
+
             await close(link.client)
             link.client = Client()
             await link.client.connect(
@@ -159,26 +174,29 @@ class NatsBackend(KeyValueBackend):
                 user=self.endpoint.user,
                 password=self.endpoint.password,
                 error_cb=ignore,
-                allow_reconnect=False,
+                allow_reconnect=False,  # rdzv-core repeats a call that failed, and that connects again
                 max_reconnect_attempts=1,
                 reconnect_time_wait=0,
                 dont_randomize=True,  # the job may have seeded the generator
                 ping_interval=1,  # two without an answer end the connection
             )
+
             try:
-                await self._stream.add_stream(
-                    name=STREAM,
-                    subjects=[f"{STREAM}.>"],
-                    max_msgs_per_subject=1,
-                    allow_msg_ttl=True,
-                    allow_rollup_hdrs=True,
-                    subject_delete_marker_ttl=1,
-                )
-            except BadRequestError:
-                pass  # it exists with other settings, such as replicas
+                await self._create_stream()
             except BaseException:
                 await close(link.client)  # so that the next call tries again
                 raise
+
+    async def _create_stream(self):
+        with suppress(BadRequestError):  # it exists with other settings, such as replicas
+            await self._stream.add_stream(
+                name=STREAM,
+                subjects=[f"{STREAM}.>"],
+                max_msgs_per_subject=1,
+                allow_msg_ttl=True,
+                allow_rollup_hdrs=True,
+                subject_delete_marker_ttl=1,  # the empty message after an expiry
+            )
 
     def close(self):
         asyncio.run_coroutine_threadsafe(self._close(), LOOP.get()).result()
@@ -188,6 +206,17 @@ class NatsBackend(KeyValueBackend):
         async with link.connecting:
             link.is_closed = True
             await close(link.client)
+
+
+def value_of(message):
+    """Return a message's value. None for the empty message that the server writes after an expiry."""
+    return message.data or None
+
+
+def run_id_of(subject):
+    """Return the run id in a subject, which has the form STREAM.RUN.KEY."""
+    run = subject.split(".")[1]
+    return bytes.fromhex(run[len(RUN_MARK) :]).decode()
 
 
 async def close(client):
@@ -201,4 +230,8 @@ async def ignore(error):
 
 def create_handler(params):
     endpoint = parse_endpoint(params.endpoint, default_port=4222, schemes=("nats", "tls"), allow_list=True)
-    return open_handler(params, lambda _: (NatsBackend(endpoint, params.run_id), endpoint))
+
+    def connect(_options):
+        return NatsBackend(endpoint, params.run_id), endpoint
+
+    return open_handler(params, connect)

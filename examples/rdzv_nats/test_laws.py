@@ -1,4 +1,8 @@
-"""The laws of a backend, on a real server and through a proxy that fails on demand. Install the package first."""
+"""The conformance tests, on a real server and through a proxy that fails on demand. Install the package first.
+
+The *back door* reads and writes the store without the backend. The *register* is the one value of a run that all nodes
+share.
+"""
 
 from __future__ import annotations
 
@@ -44,7 +48,7 @@ class NatsServer(ProgramServer):
 class NatsBackDoor(ProxyBackDoor):
     """Reads and writes the stream with nats-py."""
 
-    write = b"Nats-Expected-Last-Subject-Sequence"
+    write = b"Nats-Expected-Last-Subject-Sequence"  # by this header, the proxy recognizes a write
 
     def __init__(self, server: NatsServer, proxy: FaultProxy, backends: list[Any]) -> None:
         self.server = server
@@ -53,6 +57,8 @@ class NatsBackDoor(ProxyBackDoor):
         self.saved: list[Any] = []
 
     def do(self, work: Callable[[JetStreamContext], Awaitable[Any]]) -> Any:
+        """Run ``work`` on a new connection that does not lead through the proxy."""
+
         async def connected() -> Any:
             async with await nats.connect(self.server.endpoint) as client:
                 return await work(client.jetstream())
@@ -67,7 +73,9 @@ class NatsBackDoor(ProxyBackDoor):
             message = self.do(lambda js: js.get_last_msg("rdzv", f"{self.subject(run_id)}.run.register"))
         except NotFoundError:
             return None
-        return msgspec.msgpack.decode(message.data)["state"] if message.data else None
+        if not message.data:  # the server writes an empty message after an expiry
+            return None
+        return msgspec.msgpack.decode(message.data)["state"]
 
     def write_register(self, run_id: str, state: bytes) -> None:
         message = msgspec.msgpack.encode({"state": state, "token": "of-a-stranger", "ttl": 60})
@@ -138,9 +146,10 @@ class TestNats(CoordinationConformance):
         from rdzv_nats import NatsBackend
 
         def make(run_id):
-            backends.append(NatsBackend(parse_endpoint(endpoint, default_port=4222), run_id))
-            backends[-1].request_timeout = NatsBackDoor.patient
-            return backends[-1]
+            backend = NatsBackend(parse_endpoint(endpoint, default_port=4222), run_id)
+            backend.request_timeout = NatsBackDoor.patient
+            backends.append(backend)  # so that the back door can change its timeout
+            return backend
 
         return make
 

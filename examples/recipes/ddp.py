@@ -10,16 +10,22 @@ import torch.distributed as dist
 from rdzv_core import worker
 
 STEPS = int(sys.argv[1]) if len(sys.argv) > 1 else 60
-GLOBAL_BATCH, SAVE_EVERY = 48, 10
+GLOBAL_BATCH = 48
+SAVE_EVERY = 10
 CHECKPOINT = Path("checkpoint.pt")
 
-rank, world = int(os.environ["RANK"]), int(os.environ["WORLD_SIZE"])
+rank = int(os.environ["RANK"])
+world = int(os.environ["WORLD_SIZE"])
 if GLOBAL_BATCH % world:
     sys.exit(f"{world} workers cannot share a global batch of {GLOBAL_BATCH}. Change --nnodes, or the batch.")
-device = torch.device(f"cuda:{os.environ['LOCAL_RANK']}" if torch.cuda.is_available() else "cpu")
-if device.type == "cuda":
+
+if torch.cuda.is_available():
+    device = torch.device(f"cuda:{os.environ['LOCAL_RANK']}")
     torch.cuda.set_device(device)
-dist.init_process_group("nccl" if device.type == "cuda" else "gloo")
+    dist.init_process_group("nccl")
+else:
+    device = torch.device("cpu")
+    dist.init_process_group("gloo")
 
 torch.manual_seed(0)
 inputs = torch.randn(960, 8)
@@ -32,9 +38,10 @@ parts = {"model": model, "optimizer": optimizer, "schedule": schedule}
 
 def samples_of(step):
     """Return this rank's sample indices for a step. The global batch does not depend on the world size."""
-    epoch, place = divmod(step, len(inputs) // GLOBAL_BATCH)
+    epoch, index = divmod(step, len(inputs) // GLOBAL_BATCH)
     order = torch.randperm(len(inputs), generator=torch.Generator().manual_seed(epoch))
-    return order[place * GLOBAL_BATCH : (place + 1) * GLOBAL_BATCH][rank::world]
+    global_batch = order[index * GLOBAL_BATCH : (index + 1) * GLOBAL_BATCH]
+    return global_batch[rank::world]
 
 
 def save(step):
@@ -47,41 +54,49 @@ def save(step):
     draft.replace(CHECKPOINT)
 
 
+# Resume from the checkpoint, if there is one. A restart repeats the same command.
 step = 0
 if CHECKPOINT.exists():
     state = torch.load(CHECKPOINT, map_location="cpu")
     step = state["step"]
     for name, part in parts.items():
         part.load_state_dict(state[name])
-found = torch.zeros(world, dtype=torch.int64, device=device)
-found[rank] = step
-dist.all_reduce(found)
-if len(steps := found.unique().tolist()) > 1:
+
+# With local disks, each node would have another checkpoint.
+step_of_rank = torch.zeros(world, dtype=torch.int64, device=device)
+step_of_rank[rank] = step
+dist.all_reduce(step_of_rank)
+steps = step_of_rank.unique().tolist()
+if len(steps) > 1:
     sys.exit(f"The ranks would resume from different steps: {steps}. All nodes must share the checkpoint folder.")
 if rank == 0:
     print(f"world size {world}, steps done: {step}", flush=True)
 
 parallel = torch.nn.parallel.DistributedDataParallel(model)
 while step < STEPS:
-    mine = samples_of(step)
+    samples = samples_of(step)
     optimizer.zero_grad()
-    torch.nn.functional.mse_loss(parallel(inputs[mine].to(device)), targets[mine].to(device)).backward()
+    outputs = parallel(inputs[samples].to(device))
+    loss = torch.nn.functional.mse_loss(outputs, targets[samples].to(device))
+    loss.backward()
     optimizer.step()
     schedule.step()
     step += 1
     worker.progress(step)
 
+    # A notice is the warning before a planned restart or a preemption.
     has_notice = torch.tensor(int(worker.notice() is not None), device=device)
     dist.all_reduce(has_notice)  # workers may first see a notice in different steps
     if has_notice or step % SAVE_EVERY == 0 or step == STEPS:
-        worker.progress(pause=600)
+        worker.progress(pause=600)  # a save of up to ten minutes is no hang
         if rank == 0:
             save(step)
     if has_notice:
-        worker.saved(wait=True)
+        worker.saved(wait=True)  # until the launcher stops this worker
 
 if rank == 0:
     with torch.no_grad():
-        print(f"step {step}: loss {torch.nn.functional.mse_loss(model(inputs.to(device)).cpu(), targets):.4f}")
+        loss = torch.nn.functional.mse_loss(model(inputs.to(device)).cpu(), targets)
+    print(f"step {step}: loss {loss:.4f}")
 dist.barrier()
 dist.destroy_process_group()

@@ -14,16 +14,23 @@ from torch.distributed.fsdp import fully_shard
 
 from rdzv_core import worker
 
-STEPS, GLOBAL_BATCH, SAVE_EVERY = 60, 48, 10
+STEPS = 60
+GLOBAL_BATCH = 48
+SAVE_EVERY = 10
 CHECKPOINTS = Path("checkpoints")
 
-rank, world = int(os.environ["RANK"]), int(os.environ["WORLD_SIZE"])
+rank = int(os.environ["RANK"])
+world = int(os.environ["WORLD_SIZE"])
 if GLOBAL_BATCH % world:
     sys.exit(f"{world} workers cannot share a global batch of {GLOBAL_BATCH}. Change --nnodes, or the batch.")
-device = torch.device(f"cuda:{os.environ['LOCAL_RANK']}" if torch.cuda.is_available() else "cpu")
-if device.type == "cuda":
+
+if torch.cuda.is_available():
+    device = torch.device(f"cuda:{os.environ['LOCAL_RANK']}")
     torch.cuda.set_device(device)
-dist.init_process_group("nccl" if device.type == "cuda" else "gloo")
+    dist.init_process_group("nccl")
+else:
+    device = torch.device("cpu")
+    dist.init_process_group("gloo")
 
 torch.manual_seed(0)
 inputs = torch.randn(960, 8)
@@ -38,9 +45,10 @@ schedule = torch.optim.lr_scheduler.StepLR(optimizer, step_size=25, gamma=0.5)
 
 def samples_of(step):
     """Return this rank's sample indices for a step. The global batch does not depend on the world size."""
-    epoch, place = divmod(step, len(inputs) // GLOBAL_BATCH)
+    epoch, index = divmod(step, len(inputs) // GLOBAL_BATCH)
     order = torch.randperm(len(inputs), generator=torch.Generator().manual_seed(epoch))
-    return order[place * GLOBAL_BATCH : (place + 1) * GLOBAL_BATCH][rank::world]
+    global_batch = order[index * GLOBAL_BATCH : (index + 1) * GLOBAL_BATCH]
+    return global_batch[rank::world]
 
 
 def state_after(step):
@@ -52,41 +60,51 @@ def save(step):
     """Each worker writes its shard. When all have, torch adds the file .metadata by a rename."""
     folder = CHECKPOINTS / f"step-{step:09}"
     dcp.save(state_after(step), checkpoint_id=folder)
+
     if rank == 0:
         for older in CHECKPOINTS.glob("step-*"):
-            if older < folder:
+            if older < folder:  # with their leading zeros, the names sort by step
                 shutil.rmtree(older)
 
 
-whole = sorted(CHECKPOINTS.glob("step-*/.metadata"))
-step = int(whole[-1].parent.name.removeprefix("step-")) if whole else 0
-found = torch.zeros(world, dtype=torch.int64, device=device)
-found[rank] = step
-dist.all_reduce(found)
-if len(steps := found.unique().tolist()) > 1:
+# Resume from the newest complete checkpoint, if there is one. A restart repeats the same command.
+complete = [metadata.parent for metadata in CHECKPOINTS.glob("step-*/.metadata")]
+newest = max(complete, default=None)
+step = int(newest.name.removeprefix("step-")) if newest else 0
+
+# With local disks, each node would have another checkpoint.
+step_of_rank = torch.zeros(world, dtype=torch.int64, device=device)
+step_of_rank[rank] = step
+dist.all_reduce(step_of_rank)
+steps = step_of_rank.unique().tolist()
+if len(steps) > 1:
     sys.exit(f"The ranks would resume from different steps: {steps}. All nodes must share the checkpoint folder.")
-if whole:
-    state = state_after(0)
-    dcp.load(state, checkpoint_id=whole[-1].parent)  # cuts the shards anew for this world
+
+if newest:
+    state = state_after(0)  # load() fills this in
+    dcp.load(state, checkpoint_id=newest)  # cuts the shards anew for this world
     set_state_dict(model, optimizer, model_state_dict=state["model"], optim_state_dict=state["optimizer"])
     schedule.load_state_dict(state["schedule"])
 
 while step < STEPS:
-    mine = samples_of(step)
+    samples = samples_of(step)
     optimizer.zero_grad()
-    torch.nn.functional.mse_loss(model(inputs[mine].to(device)), targets[mine].to(device)).backward()
+    outputs = model(inputs[samples].to(device))
+    loss = torch.nn.functional.mse_loss(outputs, targets[samples].to(device))
+    loss.backward()
     optimizer.step()
     schedule.step()
     step += 1
     worker.progress(step)
 
+    # A notice is the warning before a planned restart or a preemption.
     has_notice = torch.tensor(int(worker.notice() is not None), device=device)
     dist.all_reduce(has_notice)  # workers may first see a notice in different steps
     if has_notice or step % SAVE_EVERY == 0 or step == STEPS:
-        worker.progress(pause=600)
+        worker.progress(pause=600)  # a save of up to ten minutes is no hang
         save(step)
     if has_notice:
-        worker.saved(wait=True)
+        worker.saved(wait=True)  # until the launcher stops this worker
 
 with torch.no_grad():
     loss = torch.nn.functional.mse_loss(model(inputs.to(device)).cpu(), targets)  # needs the shards of all workers

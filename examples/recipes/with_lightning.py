@@ -11,10 +11,13 @@ from lightning.pytorch.plugins import TorchCheckpointIO
 
 from rdzv_core.worker.lightning import RendezvousCallback
 
-STEPS, GLOBAL_BATCH, SAVE_EVERY = 60, 48, 10
+STEPS = 60
+GLOBAL_BATCH = 48
+SAVE_EVERY = 10
 CHECKPOINTS = Path("checkpoints")
 
-rank, world = int(os.environ["RANK"]), int(os.environ["WORLD_SIZE"])
+rank = int(os.environ["RANK"])
+world = int(os.environ["WORLD_SIZE"])
 if GLOBAL_BATCH % world:
     sys.exit(f"{world} workers cannot share a global batch of {GLOBAL_BATCH}. Change --nnodes, or the batch.")
 
@@ -32,10 +35,11 @@ class Batches:
         return len(data) // GLOBAL_BATCH
 
     def __iter__(self):
-        epoch, first = divmod(trainer.global_step, len(self))
+        epoch, batches_done = divmod(trainer.global_step, len(self))
         order = torch.randperm(len(data), generator=torch.Generator().manual_seed(epoch))
-        for place in range(first, len(self)):
-            yield order[place * GLOBAL_BATCH : (place + 1) * GLOBAL_BATCH][rank::world].tolist()
+        for index in range(batches_done, len(self)):
+            global_batch = order[index * GLOBAL_BATCH : (index + 1) * GLOBAL_BATCH]
+            yield global_batch[rank::world].tolist()
 
 
 class Loader(torch.utils.data.DataLoader):
@@ -67,16 +71,24 @@ class Model(lightning.LightningModule):
         self.layers = torch.nn.Sequential(torch.nn.Linear(8, 32), torch.nn.GELU(), torch.nn.Linear(32, 1))
 
     def setup(self, **_stage):
-        """Lightning calls this when the workers have met, and before it loads the checkpoint."""
-        step = torch.load(newest, map_location="cpu", mmap=True)["global_step"] if newest else 0
-        found = trainer.strategy.all_gather(torch.tensor(step, device=trainer.strategy.root_device))
-        if len(steps := found.unique().tolist()) > 1:
+        """Check that all ranks resume from the same step. With local disks, each node has another checkpoint.
+
+        Lightning calls this when the workers have met, and before it loads the checkpoint.
+        """
+        step = 0
+        if newest:
+            step = torch.load(newest, map_location="cpu", mmap=True)["global_step"]
+
+        step_of_rank = trainer.strategy.all_gather(torch.tensor(step, device=trainer.strategy.root_device))
+        steps = step_of_rank.unique().tolist()
+        if len(steps) > 1:
             sys.exit(
                 f"The ranks would resume from different steps: {steps}. All nodes must share the checkpoint folder."
             )
 
     def training_step(self, batch):
-        return torch.nn.functional.mse_loss(self.layers(batch[0]), batch[1])
+        batch_inputs, batch_targets = batch
+        return torch.nn.functional.mse_loss(self.layers(batch_inputs), batch_targets)
 
     def configure_optimizers(self):
         optimizer = torch.optim.AdamW(self.parameters(), lr=0.02)
@@ -89,13 +101,15 @@ trainer = lightning.Trainer(
     devices=int(os.environ["LOCAL_WORLD_SIZE"]),
     strategy="ddp",
     max_steps=STEPS,
-    use_distributed_sampler=False,
+    use_distributed_sampler=False,  # Batches gives each worker its share
     logger=False,
     plugins=[WholeFiles()],
     callbacks=[
         ModelCheckpoint(CHECKPOINTS, every_n_train_steps=SAVE_EVERY),
-        RendezvousCallback(CHECKPOINTS / "notice.ckpt"),
+        RendezvousCallback(CHECKPOINTS / "notice.ckpt"),  # saves there before a planned restart or a preemption
     ],
 )
+
+# Resume from the newest checkpoint, if there is one. A restart repeats the same command.
 newest = max(CHECKPOINTS.glob("*.ckpt"), key=os.path.getmtime, default=None)
 trainer.fit(Model(), Loader(data, batch_sampler=Batches()), ckpt_path=newest)

@@ -10,10 +10,14 @@ import transformers
 
 from rdzv_core.worker.huggingface import RendezvousCallback
 
-EPOCHS, GLOBAL_BATCH, DEVICE_BATCH, SAVE_EVERY = 3, 48, 2, 10
+EPOCHS = 3
+GLOBAL_BATCH = 48
+DEVICE_BATCH = 2
+SAVE_EVERY = 10
 CHECKPOINTS = Path("checkpoints")
 
-rank, world = int(os.environ["RANK"]), int(os.environ["WORLD_SIZE"])
+rank = int(os.environ["RANK"])
+world = int(os.environ["WORLD_SIZE"])
 if GLOBAL_BATCH % (world * DEVICE_BATCH):
     sys.exit(
         f"{world} workers cannot share a global batch of {GLOBAL_BATCH} in parts of {DEVICE_BATCH}. "
@@ -42,27 +46,39 @@ class MarkWhole(transformers.TrainerCallback):
             (CHECKPOINTS / f"checkpoint-{state.global_step}" / "whole").touch()
 
 
+def step_of(folder):
+    return int(folder.name.removeprefix("checkpoint-"))
+
+
 arguments = transformers.TrainingArguments(
     str(CHECKPOINTS),
     per_device_train_batch_size=DEVICE_BATCH,
-    gradient_accumulation_steps=GLOBAL_BATCH // (world * DEVICE_BATCH),
+    gradient_accumulation_steps=GLOBAL_BATCH // (world * DEVICE_BATCH),  # the same global batch in any world
     num_train_epochs=EPOCHS,
     learning_rate=0.02,
     save_steps=SAVE_EVERY,
-    save_total_limit=3,
+    save_total_limit=3,  # not less: old ones are deleted before the new one is marked, and the best one counts too
     use_cpu=not torch.cuda.is_available(),
     ddp_find_unused_parameters=False,
     report_to=[],
 )
 trainer = transformers.Trainer(Model(), arguments, train_dataset=data, callbacks=[MarkWhole(), RendezvousCallback()])
 
-folders = sorted(CHECKPOINTS.glob("checkpoint-*"), key=lambda folder: int(folder.name.partition("-")[2]))
-whole = [folder for folder in folders if (folder / "whole").exists()]
-step = int(whole[-1].name.partition("-")[2]) if whole else 0
-found = trainer.accelerator.gather(torch.tensor([step], device=arguments.device))
-if len(steps := found.unique().tolist()) > 1:
+# resume_from_checkpoint=True would fail at the first start, and take the newest checkpoint even if it is incomplete.
+folders = sorted(CHECKPOINTS.glob("checkpoint-*"), key=step_of)
+complete = [folder for folder in folders if (folder / "whole").exists()]
+newest = complete[-1] if complete else None
+step = step_of(newest) if newest else 0
+
+# With local disks, each node would have another checkpoint.
+step_of_rank = trainer.accelerator.gather(torch.tensor([step], device=arguments.device))
+steps = step_of_rank.unique().tolist()
+if len(steps) > 1:
     sys.exit(f"The ranks would resume from different steps: {steps}. All nodes must share the checkpoint folder.")
-if rank == 0 and whole:
-    for folder in folders[folders.index(whole[-1]) + 1 :]:  # half written: save_total_limit would count it
-        shutil.rmtree(folder)
-trainer.train(resume_from_checkpoint=str(whole[-1]) if whole else None)
+
+if rank == 0 and newest:
+    for folder in folders:
+        if step_of(folder) > step:  # half written: save_total_limit would count it
+            shutil.rmtree(folder)
+
+trainer.train(resume_from_checkpoint=str(newest) if newest else None)
