@@ -137,7 +137,8 @@ class Nodes:
 
     def last(self, kind: str) -> Event | None:
         """The latest event of this kind, of any node."""
-        return max(self.events(kind), key=lambda event: event["at"], default=None)
+        last_of_each_node = [events[-1] for node in self.all.values() if (events := node.events(kind))]
+        return max(last_of_each_node, key=lambda event: event["at"], default=None)
 
     def stop(self) -> None:
         """End whatever still runs: asked first, so that launchers take their workers along; then killed."""

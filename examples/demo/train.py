@@ -29,7 +29,7 @@ BATCH = 240
 
 
 class EventLog:
-    """What this worker does, as JSON lines that the demo reads: one file per node, a line per event."""
+    """A node's diary: what its worker does, as one JSON line per event. The demo reads it."""
 
     def __init__(self, folder: Path) -> None:
         self.node = os.environ.get("DEMO_NODE", f"{os.uname().nodename}-{os.environ['LOCAL_RANK']}")

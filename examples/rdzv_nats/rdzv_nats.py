@@ -21,7 +21,7 @@ from rdzv_core.endpoint import parse_endpoint
 from rdzv_core.kit.forks import PerProcess
 
 STREAM = "rdzv"
-RUN_MARK = "x"  # before a run id in a subject, so that this part is never empty
+RUN_MARK = "x"  # stands before the run id in a subject
 
 ANOTHER_WROTE_FIRST = 10071, 10164  # error codes of the server
 

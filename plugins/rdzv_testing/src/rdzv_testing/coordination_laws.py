@@ -952,7 +952,7 @@ class CoordinationConformance(RegisterConformance):
         assert backend.announce("n1", 2, b"new", LONG).known
         assert [entry.record for entry in read(other).records] == [b"new"]
 
-    # --- fork()
+    # --- forked children
 
     def test_a_forked_child_has_its_own_waits(self, backend: CoordinationBackend) -> None:
         """Changes wake a child of ``fork()`` and its parent. When the child closes, the parent's node still leads."""

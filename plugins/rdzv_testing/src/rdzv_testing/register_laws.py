@@ -397,7 +397,7 @@ class RegisterConformance(ConformanceSuite):
         assert maybe_applied, f"set_state() was reported as lost, or as surely not applied. {lost_answer(back_door)}"
         assert back_door.read_register(run_id) == b"unsure", f"The write was not applied. {lost_answer(back_door)}"
 
-    # --- fork()
+    # --- forked children
 
     def test_a_forked_child_has_its_own_connections(self, backend: RendezvousBackend) -> None:
         """A child of ``fork()`` may use and close its parent's backend. Data loaders and workers are such children."""
