@@ -28,16 +28,16 @@ CPU = 0.1
 """Or it uses this share of a core."""
 
 BYTES_WHILE_WAITING = 1024 * 1024
-"""A worker that waits for its peers must show more."""
+"""Replaces :data:`BYTES` for a worker that waits for its peers. Only a large use of the machine is work then."""
 
 MANY_READS = 10
 """A monitor that reads ``/proc`` makes more reads than this in a second."""
 
 SMALL_READ = 1024
-"""It gets fewer than so many bytes each time."""
+"""Such a monitor gets fewer than so many bytes in each read."""
 
 BUSY = 0.5
-"""It uses less than this share of a core."""
+"""Such a monitor uses less than this share of a core."""
 
 WAKES = 2
 """A helper works if it wakes up at least so many times as often as it did before the job stood still."""
@@ -115,6 +115,8 @@ class Activity:
 
         uses = _add_up_uses(changes, traffic, situation, seconds)
         work = self._find_large_use(uses, situation, seconds)
+
+        # For each kind of work, a process with a large use is named rather than one with a small use.
         for thread_id, change in changes.items():
             if kind := self._find_small_use(thread_id, change, situation, seconds):
                 work.setdefault(kind, change.process)
@@ -125,14 +127,18 @@ class Activity:
         known_processes = {thread.process for thread in self._threads.values()}
         changes = {}
         for thread_id, new in threads.items():
-            # A process counts from its second look on. A monitor may start a short program again and again.
+            # A process counts only from its second look on. Otherwise a monitor that starts a short program again and
+            # again would seem to work.
             if new.process in known_processes:
                 old = self._threads.get(thread_id, Thread(new.process, state=""))
                 changes[thread_id] = _subtract(new, old)
         return changes
 
     def _note_usual_wakes(self, threads: Mapping[int, Thread], situation: Situation) -> None:
-        """Keep the rate that each thread has at its first look. A new one may belong to the task, and has none."""
+        """Keep the rate at which each thread has woken up before its first look.
+
+        A thread that is younger than the last move may belong to the task. Its usual rate is 0, so all its wakes count.
+        """
         for thread_id, thread in threads.items():
             rate = thread.wakes / thread.age if situation.is_old(thread) else 0.0
             self._usual_wakes.setdefault(thread_id, rate)
@@ -153,34 +159,38 @@ class Activity:
         if self._adds_up("cpu", uses["cpu"].total(), CPU, seconds):
             work["computed"] = _busiest_process(uses["cpu"], situation)
 
-        # A worker that waits for its peers must show more than page faults.
+        # Page faults are weak evidence. They count only for a worker that does not wait for its peers.
         if not situation.waits_for_peers and self._adds_up("faults", uses["faults"].total(), FAULTS, seconds):
             work["computed"] = _busiest_process(uses["faults"], situation)
         return work
 
     def _find_small_use(self, thread_id: int, change: Thread, situation: Situation, seconds: float) -> Work | None:
-        """Return the work of one thread that counts although it is little."""
-        # A disk completes its requests. With a dead disk, the thread would never wake up.
+        """Return the kind of work that one thread shows although it uses little; None if it shows none."""
+        # The thread waited for the disk at both looks, and has woken up in between. So the disk completes its requests:
+        # with a dead disk, the thread would never wake up.
         if change.state == _WAITING_FOR_DISK and change.wakes:
             return "read"
         if situation.waits_for_peers:
-            return None  # such a worker must show more
+            return None  # for a worker that waits for its peers, no other small use counts as work
 
         # The main thread is no monitor, so each of its bytes counts.
-        if thread_id == situation.program:
+        is_main_thread = thread_id == situation.program
+        if is_main_thread:
             if change.wrote:
                 return "wrote"
             return "read" if change.read else None
 
-        may_be_of_task = situation.waits_for_task and _is_helper(thread_id, change, situation)
-        if may_be_of_task and self._wakes_more(thread_id, change, seconds):
+        # A task may use almost nothing, like a child that only prints. It still wakes up more often than a heartbeat.
+        may_run_task = situation.waits_for_task and _is_helper(thread_id, change, situation)
+        if may_run_task and self._wakes_more(thread_id, change, seconds):
             return "computed"
         return None
 
     def _wakes_more(self, thread_id: int, change: Thread, seconds: float) -> bool:
         """Whether a thread wakes up more often than before. A heartbeat or a log keeps its rate."""
-        # A thread counts from its second look on. A heartbeat may start a new timer for each beat.
-        wakes = change.wakes if change.age > seconds else 0
+        # The wakes of a thread that has just started do not count: a heartbeat may start a new timer for each beat.
+        existed_at_last_look = change.age > seconds
+        wakes = change.wakes if existed_at_last_look else 0
         rate = WAKES * self._usual_wakes[thread_id]
         return self._adds_up(thread_id, wakes, rate, seconds, least=WAKES)
 
@@ -208,7 +218,7 @@ def _subtract(new: Thread, old: Thread) -> Thread:
 def _add_up_uses(
     changes: Mapping[int, Thread], traffic: Mapping[int, Bytes], situation: Situation, seconds: float
 ) -> dict[_Use, Counter[int]]:
-    """Add up by process what may be work."""
+    """Return each kind of use in the last ``seconds``, by process. Leave out what monitors and spinning threads use."""
     uses: dict[_Use, Counter[int]] = {use: Counter() for use in ("read", "wrote", "sent", "cpu", "faults")}
     for process, carried in traffic.items():
         uses["read"][process] = carried.received
@@ -220,11 +230,12 @@ def _add_up_uses(
         cpu = seconds if has_never_slept else change.cpu
         uses["wrote"][change.process] += change.wrote
 
-        # A monitor makes many small reads of /proc. These never count, and the rest only if the thread is busy.
+        # A monitor makes many small reads of /proc, and uses little CPU time. Only its writes are counted.
         has_small_reads = change.reads > MANY_READS * seconds and change.read < SMALL_READ * change.reads
-        if has_small_reads and cpu < BUSY * seconds:
+        is_monitor = has_small_reads and cpu < BUSY * seconds
+        if is_monitor:
             continue
-        if not has_small_reads:
+        if not has_small_reads:  # small reads do not count for a busy thread either
             uses["read"][change.process] += change.read
 
         uses["faults"][change.process] += change.faults
@@ -234,16 +245,20 @@ def _add_up_uses(
 
 
 def _may_spin(thread_id: int, thread: Thread, situation: Situation) -> bool:
-    """CUDA and NCCL spin while a rank waits for its peers. In any other rank, a busy thread may compute."""
+    """Whether the CPU time of a thread proves nothing: CUDA and NCCL spin while a rank waits for its peers."""
     if not situation.waits_for_peers:
         return False
 
-    # A thread of autograd looks like one of Python after it has run a hook, but it is still torch's.
+    # Any thread but a helper may be in CUDA or NCCL. A thread of autograd may be there too, although it is listed
+    # among the Python threads once it has run a hook.
     return thread.name.startswith("pt_autograd") or not _is_helper(thread_id, thread, situation)
 
 
 def _is_helper(thread_id: int, thread: Thread, situation: Situation) -> bool:
-    """The native threads of the program may be those of torch, gloo and NCCL, which wake up all the time."""
+    """Whether a thread is a further Python thread of the program, or belongs to another process.
+
+    The native threads of the program are no helpers: those of torch, gloo and NCCL wake up all the time.
+    """
     if thread_id == situation.program:
         return False
     return thread.process != situation.program or thread_id in situation.python_threads

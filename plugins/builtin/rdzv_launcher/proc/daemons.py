@@ -23,14 +23,14 @@ class Daemons:
         """By session."""
 
     def look(self, now: float, connections: Connections) -> None:
-        """Look whether those save that the family has found last."""
+        """Look whether the daemons save. It does not search for new ones: :meth:`Family.look` does."""
         for session, pids in self._by_session().items():
             if self._saves[session].is_due(now):
                 self._saves[session].look(pids, now, connections)
 
     @property
     def saving(self) -> list[int]:
-        """The processes of those that were seen to save or upload."""
+        """The processes of the daemons that were ever seen to save or upload."""
         saving = []
         for session, pids in self._by_session().items():
             if self._saves[session].last > -math.inf:

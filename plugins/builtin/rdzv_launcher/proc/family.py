@@ -26,7 +26,7 @@ class Family:
         self.members: dict[int, Stat] = {first: found} if found else {}
         """As of the last :meth:`look`, and with zombies."""
         self.has_session = found is not None and found.session != os.getsid(0)
-        """A function runs in the session of its launcher."""
+        """Whether the worker has a session of its own. A worker that is a function runs in that of its launcher."""
         self._sessions = {found.session} if found and self.has_session else set()
         """Those in which a member counts as attached."""
 
@@ -37,7 +37,7 @@ class Family:
 
     @property
     def attached(self) -> list[int]:
-        """Those of them that have not left the worker's session, as a daemon does."""
+        """The living members that have not left the worker's session, as a daemon does."""
         if not self.has_session:
             return self.living
         return [pid for pid in self.living if self.members[pid].session in self._sessions]
@@ -47,13 +47,14 @@ class Family:
         if children is None:
             children = processes.find_children()
 
+        # Search below each known member, and not only below the first: the parent of a member may have ended.
         members: dict[int, Stat] = {}
         for pid, before in self.members.items():
             _add_tree(members, pid, children, started=before.started)
         self._add_orphans(members, children)
         self.members = members
 
-        # The id of an empty session is free again, and another program may get it.
+        # Forget the sessions without a member. Their ids are free again, and another program may get one of them.
         self._sessions &= {stat.session for stat in members.values()}
 
     def include(self, program: int) -> None:
@@ -103,9 +104,9 @@ class Family:
         self.send(self.living, signal.SIGKILL)
 
     def _add_orphans(self, members: dict[int, Stat], children: Children) -> None:
-        """Add the processes whose parent has ended. They are children of the launcher now."""
+        """Add to ``members`` the processes whose parent has ended. The launcher has become their parent."""
         seen: set[int] = set()
-        while True:  # one of them may end meanwhile, and leave the next orphan
+        while True:  # search again, because an orphan may end during the search, and leave its own children as orphans
             orphans = set(filter(self._is_orphan, children(os.getpid())))
             new_orphans = orphans - seen - members.keys()
             if not new_orphans:
@@ -127,19 +128,23 @@ class Family:
 
 
 def _add_tree(members: dict[int, Stat], root: int, children: Children, *, started: int | None = None) -> None:
-    """Add a process and all below it. If ``started`` is given, the process must have started at that time."""
+    """Add the process ``root`` and its descendants to ``members``.
+
+    For a root that is known from an earlier look, ``started`` is the time of its start.
+    """
     to_visit = [(root, started)]
     while to_visit:
         pid, known_start = to_visit.pop()
         if pid in members:
-            continue
-        if known_start is None and processes.is_thread(pid):
-            continue  # gVisor lists threads as children too
+            continue  # it is below a member that was added earlier
+        is_known = known_start is not None
+        if not is_known and processes.is_thread(pid):
+            continue  # the sandbox gVisor lists the threads of a process among its children
 
         found = processes.stat(pid)
         if found is None:
             continue  # it has gone
-        if known_start is not None and found.started != known_start:
+        if is_known and found.started != known_start:
             continue  # another process has got its id
 
         members[pid] = found

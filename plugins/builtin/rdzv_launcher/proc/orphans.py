@@ -29,7 +29,8 @@ class Orphans:
     """Adopts orphans until :meth:`close`.
 
     Args:
-        owns_process: This process is torchrun. Any other program may ask for the status of its children at any time.
+        owns_process: This process is torchrun, so a zombie that nobody claims for long can be reaped. Any other
+            program may ask for the status of its children at any time.
     """
 
     def __init__(self, *, owns_process: bool) -> None:
@@ -48,10 +49,11 @@ class Orphans:
         return now >= self._looked_at + INTERVAL
 
     def reap(self, now: float, families: Iterable[Family], awaited: Container[int]) -> None:
-        """Reap the orphans that have ended. The statuses of the ``awaited`` processes are for somebody else."""
+        """Reap the orphans that have ended. Leave the ``awaited`` processes: other code waits for their statuses."""
         self._looked_at = now
-        earlier_zombies, self._zombies = self._zombies, {}
-        if not may_have_zombie():  # this saves the search
+        earlier_zombies = self._zombies
+        self._zombies = {}
+        if not may_have_zombie():  # this cheap test avoids the search of /proc
             return
 
         descendants = _descendants(families)
@@ -61,17 +63,18 @@ class Orphans:
                 continue
             found = processes.stat(pid)
             if found is None or found.is_alive:
-                continue
+                continue  # only a zombie can be reaped
 
             identity = pid, found.started
             zombie_since = earlier_zombies.get(identity, now)
             self._zombies[identity] = zombie_since
 
-            # A child that this process has started itself is in its session, or leads a new one.
-            # Its status is left for the code that has started it.
-            may_be_own_child = found.session in (os.getsid(0), pid) and identity not in descendants
+            # Other code in this process may have started a child, and may still ask for its status. Such a child is in
+            # our session or leads a new one, and does not come from a worker. Any other child is an orphan.
+            is_in_our_session_or_leads_one = found.session in (os.getsid(0), pid)
+            is_orphan = not is_in_our_session_or_leads_one or identity in descendants
             is_unclaimed = self._owns_process and now >= zombie_since + UNCLAIMED_SECONDS
-            if not may_be_own_child or is_unclaimed:
+            if is_orphan or is_unclaimed:
                 with suppress(ChildProcessError):
                     os.waitpid(pid, os.WNOHANG)
 

@@ -83,7 +83,7 @@ def stat(pid: int | str) -> Stat | None:
     if not fields:
         return None
 
-    # The manual page proc(5) numbers the fields. The state is its third, and has the index 0 here.
+    # The manual page proc(5) describes the fields. Its field number N has the index N - 3 here.
     return Stat(
         name=head.partition(b"(")[2].decode(errors="replace"),
         state=fields[0].decode(),
@@ -139,7 +139,7 @@ def read_io(pid: int | str, *names: bytes) -> tuple[int, ...]:
 
 
 def waits_for_child(pid: int) -> bool:
-    """Return whether the main thread does, as that of a shell or of ``timeout``."""
+    """Return whether the main thread of a process waits for a child, as that of a shell or of ``timeout`` does."""
     return re.search(rb"do_wait|sigtimedwait|sigsuspend", read(f"{pid}/wchan")) is not None
 
 

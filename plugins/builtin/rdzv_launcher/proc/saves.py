@@ -89,33 +89,35 @@ class _Process:
     def __init__(self, pid: int, written: _Written, now: float, *, is_old: bool) -> None:
         self._pid = pid
         self._is_old = is_old
-        """It was there at the first look."""
+        """The process was there at the first look."""
         found = processes.stat(pid)
         self._is_fork = found is not None and found.is_fork
 
         self.files: dict[int, _File] | None = None
-        """By descriptor: those that were open for writing when they were last read; None before that."""
+        """By descriptor: the files that were open for writing when :meth:`read_files` last read them; None before."""
         self.old_paths: set[str] = set()
-        """Those that it had open at the first look. They are known once its files were read."""
+        """The files that were open at the first look. The first :meth:`read_files` fills it."""
         self._written = written
-        """When the files were last read, or at the first look."""
+        """The bytes that the process had written when its files were last read, or at the first look."""
         self._descriptors = processes.count_descriptors(pid)
-        """Their number at that time."""
+        """The number of its descriptors at that time."""
         self._next_read = -math.inf
+        """The earliest time at which its files may be read again."""
         self._threads_read_at = now
 
     def may_have_other_files(self, written: _Written, *, is_first_look: bool) -> bool:
-        """Whether its files are worth reading."""
-        # Most workers end within the first interval after SIGTERM, so the first look must cost little.
+        """Whether the open files may differ from :attr:`files`, and are worth the cost of reading them."""
+        # Most workers end within the first interval after SIGTERM, so the first look must cost little. It leaves out
+        # large processes, and forks: a process of a DataLoader may have inherited thousands of files.
         if is_first_look:
             return not self._is_fork and self._descriptors <= FEW_DESCRIPTORS
 
-        # Each process is read once, except an old fork: that of a DataLoader may have inherited thousands of files.
+        # Read the files of each process at least once. Only an old fork must first show a change, because of the cost.
         is_old_fork = self._is_fork and self._is_old
         if self.files is None and not is_old_fork:
             return True
 
-        # Otherwise only a change is worth it.
+        # Read them if the process has written since, or has opened or closed a descriptor.
         return written != self._written or processes.count_descriptors(self._pid) != self._descriptors
 
     def read_files(self, written: _Written, now: float) -> dict[int, _File]:
@@ -125,7 +127,8 @@ class _Process:
 
         links = processes.open_files(self._pid)
         files = _written_files(self._pid, links)
-        if self.files is None and self._is_old:  # all files of a new process are new
+        is_first_read = self.files is None
+        if is_first_read and self._is_old:  # only an old process can have old files
             self.old_paths = self._find_old_paths(files, written, len(links))
 
         self.files = files
@@ -144,20 +147,25 @@ class _Process:
         return {file.path for file in files.values() if file.position > new_bytes}
 
     def waits_for_file_system(self, now: float) -> bool:
-        """Whether one of its threads waits for that. No counter moves meanwhile, and in ``close()`` no file is open."""
+        """Whether a thread is blocked while the file system writes or sends a file.
+
+        Nothing else shows such a save: no counter changes meanwhile, and during ``close()`` the file is not listed.
+        """
         if self._is_sending_file(self._pid):  # the main thread, which has the id of the process
             return True
-        if self.files and processes.odd_state(self._pid) == processes.IN_KERNEL:  # not every system tells the calls
+
+        # Not every system shows the system call of a thread. A wait in the kernel with a file open then counts instead.
+        if self.files and processes.odd_state(self._pid) == processes.IN_KERNEL:
             return True
 
-        # The more threads it has, the less often they are read.
+        # Reading the other threads costs more. So the more of them there are, the less often they are read.
         interval = processes.count_threads(self._pid) / THREADS_PER_SECOND
         if now < self._threads_read_at + interval:
             return False
 
         others = (thread for thread in processes.list_numbers(f"{self._pid}/task") if thread != self._pid)
         if any(self._is_sending_file(thread) for thread in others):
-            return True  # and the next look reads them again, to see whether that goes on
+            return True  # _threads_read_at stays, so that the next look sees whether the thread is still blocked
         self._threads_read_at = now
         return False
 
@@ -180,16 +188,16 @@ class Saves:
 
     def __init__(self) -> None:
         self.last = -math.inf
-        """When they were last seen to save."""
+        """When a process of the worker was last seen to save."""
         self._looked_at = -math.inf
         self._processes: dict[int, _Process] = {}
         self._old_paths: set[str] = set()
-        """Those that were open from the start. A log that is not appended to is among them."""
+        """The files that have been open since the first look. They may be logs, even without ``O_APPEND``."""
         self._traffic = Traffic()
 
         self._window_began = -math.inf
         self._written: dict[int, _Written] = {}
-        """By process, at the start of the window."""
+        """By process: the bytes that it had written at the start of the present :data:`WINDOW`."""
         self._carried = Bytes()
         """The traffic of all processes since then."""
 
@@ -211,7 +219,7 @@ class Saves:
             return
 
         writes_much = self._look_at_amounts(written, now, connections)
-        if uses_files or writes_much or self._is_any_waiting_for_file_system(now):  # the last one costs most
+        if uses_files or writes_much or self._is_any_waiting_for_file_system(now):  # the costliest test comes last
             self.last = now
 
     def _update_processes(self, written: Mapping[int, _Written], now: float, *, is_first: bool) -> None:
@@ -223,44 +231,57 @@ class Saves:
             self._processes[pid] = _Process(pid, baseline, now, is_old=is_first)
 
     def _look_at_files(self, written: Mapping[int, _Written], now: float, *, is_first: bool) -> bool:
-        """Return whether a process has got further in a file, or has a new one open."""
-        has_advanced = False
-        for pid, process in self._processes.items():
-            # A process with a new file is read in any case, because no counter may show that it has closed it.
-            before = process.files
-            had_new_file = bool(_paths(before) - self._old_paths)
-            if not had_new_file and not process.may_have_other_files(written[pid], is_first_look=is_first):
-                continue
-
-            files = process.read_files(written[pid], now)
-            if before is None:  # they were read for the first time, so there are no positions to compare
-                self._old_paths |= process.old_paths
-            elif _has_moved(before, files):
-                has_advanced = True
+        """Bring the open files and the old paths up to date. Return whether the files show a save."""
+        has_advanced = self._read_files_again(written, now, is_first=is_first)
 
         open_paths: set[str] = set()
         for process in self._processes.values():
             open_paths |= _paths(process.files)
 
-        # An old file that is closed and opened again counts as new.
+        # Forget the old files that were closed. If one of them is opened again, it counts as new.
         self._old_paths &= open_paths
-        has_new_file = bool(open_paths - self._old_paths)
-        return has_advanced or has_new_file
+        return has_advanced or self._has_new_file(open_paths)
+
+    def _read_files_again(self, written: Mapping[int, _Written], now: float, *, is_first: bool) -> bool:
+        """Read the open files of each process where that is worth it. Return whether a position has moved in one."""
+        has_advanced = False
+        for pid, process in self._processes.items():
+            before = process.files
+
+            # A new file counts as a save until it is seen closed, and the counters of its process may not change when
+            # it is closed. So a process that had a new file open is always read.
+            had_new_file = self._has_new_file(_paths(before))
+            must_read = had_new_file or process.may_have_other_files(written[pid], is_first_look=is_first)
+            if not must_read:
+                continue
+
+            files = process.read_files(written[pid], now)
+            if before is None:  # the first read shows which files are old, and has no positions to compare with
+                self._old_paths |= process.old_paths
+            elif _has_moved(before, files):
+                has_advanced = True
+        return has_advanced
+
+    def _has_new_file(self, paths: set[str]) -> bool:
+        return not paths.issubset(self._old_paths)
 
     def _look_at_amounts(self, written: Mapping[int, _Written], now: float, connections: Connections) -> bool:
-        """Return whether the processes have written or uploaded much in this window."""
+        """Return whether the processes have written or uploaded enough for a save in the present :data:`WINDOW`."""
         to_disk = anywhere = 0
         for pid, total in written.items():
             before = self._written.get(pid, _Written())
             to_disk += total.to_disk - before.to_disk
             anywhere += total.anywhere - before.anywhere
-        has_written = min(to_disk, anywhere) >= SOME or max(to_disk, anywhere) >= MUCH
+        is_some_in_both_counts = min(to_disk, anywhere) >= SOME
+        is_much_in_one_count = max(to_disk, anywhere) >= MUCH
+        has_written = is_some_in_both_counts or is_much_in_one_count
 
         for carried in self._traffic.look(written.keys(), connections).values():
             self._carried = self._carried.plus(carried)
         has_uploaded = self._carried.sent >= max(UPLOAD, UPLOAD_RATIO * self._carried.received)
 
-        # The same bytes must not count twice, and the lines of a log must not add up over a long time.
+        # Begin a new window after a save, so that its bytes do not count twice. Also begin one when the time is over,
+        # so that the lines of a log do not add up to a save.
         is_much = has_written or has_uploaded
         if is_much or now >= self._window_began + WINDOW:
             self._begin_window(written, now)
@@ -286,13 +307,13 @@ def _has_moved(before: Mapping[int, _File], files: Mapping[int, _File]) -> bool:
 
 
 def _written_files(pid: int, links: Mapping[int, str]) -> dict[int, _File]:
-    """Of these descriptors, return the files that are open for writing, without the output and the logs."""
+    """Of these descriptors, return the files that are open for writing, except for logs and standard output."""
     outputs = links.get(_STDOUT), links.get(_STDERR)
     files = {}
     for descriptor, path in links.items():
         if path in outputs or _NO_FILE.match(path):
             continue
-        if _is_read_only(pid, descriptor):
+        if _is_read_only(pid, descriptor):  # this cheap test avoids reading fdinfo for most descriptors
             continue
         info = _POSITION_AND_FLAGS.match(processes.read(f"{pid}/fdinfo/{descriptor}"))
         if info is None:  # closed meanwhile
@@ -307,7 +328,10 @@ def _written_files(pid: int, links: Mapping[int, str]) -> dict[int, _File]:
 
 
 def _find_written_file(pid: int, descriptor: int) -> _File | None:
-    """Return the file of one descriptor, if it counts. A fork may block in a write before any counter has moved."""
+    """Return the file of one descriptor; None unless :func:`_written_files` would list it.
+
+    This reads ``/proc`` anew: a fork may block in a write before any counter has changed, so its files were never read.
+    """
     links = {}
     for number in (_STDOUT, _STDERR, descriptor):  # the file does not count if it is the same as an output
         with suppress(OSError):

@@ -36,11 +36,11 @@ def missing() -> tuple[Source, ...]:
         Source.IO: _counts_reads(pid),
         Source.SOCK_DIAG: traffic.kernel_lists_connections(),
     }
-    return tuple(source for source in is_present if not is_present[source])
+    return tuple(source for source, is_there in is_present.items() if not is_there)
 
 
 def _counts_reads(pid: int) -> bool:
-    """This process has just read a file. So if the counters work, one of its threads has some bytes."""
+    """Whether the counters of I/O work. This process has just read a file, so one of its threads must show bytes."""
     for thread in processes.list_numbers(f"{pid}/task"):
         bytes_read, _, _ = processes.read_io(f"{pid}/task/{thread}", b"rchar", b"syscr", b"wchar")
         if bytes_read:

@@ -47,7 +47,7 @@ def collect(pids: Mapping[int, int]) -> dict[int, str]:
     incomplete = [rank for rank, text in stacks.items() if text.endswith(_MORE_THREADS)]
     main_stacks = _ask({rank: _find_offer(pids[rank], MAIN_STACK_FILE) for rank in incomplete})
     for rank, main_stack in main_stacks.items():
-        # The last stack is taken for that of the main thread, so the others alone would mislead.
+        # Readers take the last stack for that of the main thread. So if that stack is still missing, give none at all.
         stacks[rank] = f"{stacks[rank]}\n{main_stack}" if main_stack else ""
     return stacks
 
@@ -66,7 +66,10 @@ def collect_of_forks(program: int, forks: Iterable[int]) -> Iterable[str]:
 
 
 def read_lines(places: Collection[tuple[str, int]]) -> dict[tuple[str, int], str]:
-    """Return these lines of source files. One is left out if its file server does not answer in time."""
+    """Return the text of source lines, by file and line number. A line is left out if it cannot be read in time.
+
+    Each line is read in a thread of its own, because a file server may hang.
+    """
     found: dict[tuple[str, int], str] = {}
 
     def read(place: tuple[str, int]) -> None:
@@ -113,10 +116,13 @@ def _has_handler(pid: int, number: int) -> bool:
 
 
 def _ask(offers: Mapping[int, _Offer | None], pause: float = 0.1) -> dict[int, str]:
-    """Send the signal of each offer, and return what each process writes then; empty for one that gives nothing."""
+    """Send the signal of each offer, and return the stacks that each process then writes, under the same keys.
+
+    The text is empty for a process that has no offer or does not answer. The files are read every ``pause`` seconds.
+    """
     asked = {key: offer for key, offer in offers.items() if offer}
 
-    # A file may have stacks from an earlier signal, or from another process that shares it.
+    # Skip what a file already has: stacks from an earlier signal, or from another process that shares the file.
     old_sizes = {key: len(processes.read(offer.file)) for key, offer in asked.items()}
     for offer in asked.values():
         if stat := processes.stat(offer.pid):

@@ -96,25 +96,21 @@ class Traffic:
         if self._counted is None:  # what was carried before the first look does not count
             self._counted = dict(totals)
 
-        uncounted: dict[str, Bytes] = {}
-        for name, total in totals.items():
-            new = _subtract(total, self._counted.get(name))
-            if new.sent or new.received:
-                uncounted[name] = new
+        uncounted = _find_uncounted(totals, self._counted)
         self._forget_ended(totals, pids)
 
-        # The search for owners costs much, so a heartbeat does not start one at each look.
+        # The search for owners costs much. So wait until enough bytes have added up, or each heartbeat would start one.
         ownerless = [name for name in uncounted if name not in self._owners]
         ownerless_bytes = sum(uncounted[name].sent + uncounted[name].received for name in ownerless)
         if ownerless_bytes >= WORTH_A_SEARCH:
             self._find_owners(ownerless, pids)
 
-        # The bytes of a connection whose owner is unknown stay uncounted, and add up.
+        # Count the connections whose owner was searched for. The bytes of the others stay uncounted for a later look.
         carried: dict[int, Bytes] = {}
         for name in uncounted.keys() & self._owners.keys():
             self._counted[name] = totals[name]
             owner = self._owners[name]
-            if owner is not None:  # otherwise it is not this worker's
+            if owner is not None:  # None marks a connection of some other program on this host
                 carried[owner] = carried.get(owner, Bytes()).plus(uncounted[name])
         return carried
 
@@ -122,12 +118,14 @@ class Traffic:
         """Forget the connections and the processes that have ended, and the owners that may have changed."""
         assert self._counted is not None
 
-        # A connection may outlive its owner, because a fork has inherited it. Its owner is then looked for again.
+        # Keep only the owners that still live. A connection may outlive its owner, because a fork has inherited it.
+        # The next search then finds that fork.
         valid_owners: set[int | None] = set(pids)
 
-        # A connection that seemed to be of no process of the worker may be that of one which was just found.
-        has_new_process = not self._pids.issuperset(pids)
-        if not has_new_process:
+        # The owner None says that no process of the worker has the connection. That stays true only while the worker
+        # has the same processes or fewer: a process that was just found may have the connection.
+        were_all_known = self._pids.issuperset(pids)
+        if were_all_known:
             valid_owners.add(None)
         self._pids = set(pids)
 
@@ -157,6 +155,16 @@ class Traffic:
             sockets = {name for name in processes.open_files(pid).values() if name.startswith("socket:")}
             self._sockets[pid] = clock, sockets
         return sockets
+
+
+def _find_uncounted(totals: Mapping[str, Bytes], counted: Mapping[str, Bytes]) -> dict[str, Bytes]:
+    """Return the connections that have carried more than is ``counted``, each with the difference."""
+    uncounted = {}
+    for name, total in totals.items():
+        new = _subtract(total, counted.get(name))
+        if new.sent or new.received:
+            uncounted[name] = new
+    return uncounted
 
 
 def _subtract(total: Bytes, before: Bytes | None) -> Bytes:
@@ -189,17 +197,19 @@ def _list_connections(family: int) -> Iterator[tuple[str, Bytes]]:
         kernel.settimeout(1.0)
         kernel.send(_pack_request(family))
 
-        while True:
+        while True:  # a long list comes in several datagrams
             for kind, message in _split(kernel.recv(64 * 1024), _HEADER):
-                # Any other kind is the end, or an error. Both begin with a status, which is 0 for success.
+                # A message that describes no connection ends the list. It begins with a status of four bytes.
                 if kind != _SOCK_DIAG_BY_FAMILY:
-                    if any(message[:4]):
+                    is_error = any(message[:4])  # the status is 0 for success
+                    if is_error:
                         raise OSError("the kernel does not list its connections")
                     return
 
                 attributes = dict(_split(message[_INODE.size :], _ATTRIBUTE))
                 tcp_info = attributes.get(_INET_DIAG_INFO, b"")
-                if len(tcp_info) >= _BYTES.size:  # a shorter one has no counts of bytes
+                has_byte_counts = len(tcp_info) >= _BYTES.size
+                if has_byte_counts:
                     (inode,) = _INODE.unpack_from(message)
                     yield f"socket:[{inode}]", Bytes(*_BYTES.unpack_from(tcp_info))
 

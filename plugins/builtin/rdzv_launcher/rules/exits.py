@@ -19,15 +19,15 @@ def may_hang_at_exit(signs: Signs) -> bool:
 
 
 def hangs_at_exit(signs: Signs, now: float, exit_timeout: float) -> bool:
-    """Whether such a worker has failed: it has been idle for a while, or has used up its time."""
+    """Whether a worker that lives on after an uncaught exception has failed: it is idle, or has used up its time."""
     if not may_hang_at_exit(signs):
         return False
 
-    # A busy worker may compress a checkpoint, or only spin in CUDA. So CPU time counts only for exit_timeout after
-    # its exception or its last save.
-    saved_at = max(signs.raised, signs.last(SAVE))
-    computed_at = min(signs.computed, saved_at + exit_timeout)
-    worked_at = max(saved_at, computed_at)
+    # A worker that uses the CPU may compress a checkpoint, or may only spin in CUDA. So CPU time counts as work only
+    # within exit_timeout after the worker's exception or its last save.
+    raised_or_saved_at = max(signs.raised, signs.last(SAVE))
+    computed_at = min(signs.computed, raised_or_saved_at + exit_timeout)
+    worked_at = max(raised_or_saved_at, computed_at)
 
     # Even a worker that keeps saving must not hold the job for ever.
     latest = signs.raised + max(LONGEST_SAVE, exit_timeout)

@@ -33,9 +33,9 @@ MOVE = Proof(("counted", "stepped", "ended"))
 AGAINST_STALL = Proof(("stepped", "ended"), ("paused_until", "step_paused_until"))
 """These start ``stall_timeout`` anew."""
 AGAINST_HANG = Proof((*MOVE.signs, *_WORK, "unmeasured", "unknown", "debugged"), ("paused_until",))
-"""These start ``hang_timeout`` anew. The pause of a callback is not among them: it would hide a hang."""
+"""These start ``hang_timeout`` anew. The pause of a callback is not among them, because it would hide a hang."""
 AGAINST_LIMIT = Proof((*MOVE.signs, "unknown", "debugged"), ("paused_until",))
-"""Against ``stall_timeout`` in a program that reports no steps."""
+"""These start ``stall_timeout`` anew in a program that reports no steps."""
 SAVE = Proof(("saving",), ("paused_until", "step_paused_until"))
 """The worker should get more time to end."""
 
@@ -107,7 +107,7 @@ class Signs(Struct, frozen=True, kw_only=True):
     is_mute: bool = False
     """It has a process group, and a call holds the GIL. So it may be waiting, and may have begun more collectives."""
     raised_timeout: float = 0.0
-    """The timeout of its process group, if that is above torch's default."""
+    """The timeout of its process group, if the script has increased it above torch's default; otherwise 0."""
     stack: str = ""
     state: str = ""
     """What is odd about its process, such as ``stopped by a signal``."""
@@ -126,7 +126,7 @@ class Signs(Struct, frozen=True, kw_only=True):
 
     @property
     def reports_steps(self) -> bool:
-        """Whether its program does, or will. One that only announces pauses does not."""
+        """Whether its program reports steps, or has a callback that will. Announcing pauses does not count."""
         return self.calls > 0 or self.step is not None or self.has_callback
 
     def last(self, proof: Proof) -> float:
@@ -143,10 +143,14 @@ class Signs(Struct, frozen=True, kw_only=True):
 
 
 def last_saving(workers: Iterable[Signs], now: float, *, have_hung: bool = False) -> float:
-    """Return when one of these workers was last seen to save; ``now`` if one is in a pause that it has announced."""
+    """Return when one of these workers was last seen to save; ``now`` if one is in a pause that it has announced.
+
+    ``have_hung`` says that the workers are being stopped because they hang.
+    """
     saved_at = NEVER
     for signs in workers:
-        # Our callbacks announce pauses just in case. These do not count for a worker that hangs, or only waits.
+        # Our callbacks announce a pause wherever a save might follow. So for a worker that hangs, or only waits for its
+        # peers, only a pause of the program itself counts.
         is_stuck = have_hung or signs.is_blocked
         pause_end = signs.paused_until if is_stuck else signs.pause_end(SAVE)
         if signs.is_at_work and now < pause_end:

@@ -57,7 +57,7 @@ def result_after(error: RendezvousError, outcome: str | None, *, is_replaced: bo
     if isinstance(error, RendezvousVetoError):
         return LauncherResult.UNFIT
 
-    # The job has ended while this node waited, perhaps as a spare. It then exits as the members do.
+    # The job has ended while this node waited to join it. The node then exits with the same status as the members.
     if outcome is not None and isinstance(error, RendezvousClosedError | RendezvousGracefulExitError):
         return LauncherResult.STAYED
 
@@ -67,6 +67,7 @@ def result_after(error: RendezvousError, outcome: str | None, *, is_replaced: bo
     if is_replaced and is_temporary:
         return LauncherResult.TIMED_OUT
 
+    # The job goes on, and the join has let this node go without a fault.
     if isinstance(error, RendezvousGracefulExitError):
         return LauncherResult.RELEASED
     return LauncherResult.FAILED

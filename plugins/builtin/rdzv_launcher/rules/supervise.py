@@ -17,6 +17,9 @@ ends at a fixed time, and a *soft* one lasts longer while workers save. During a
 another has failed: it may be saving.
 
 The *outcome* says how the whole job has ended, such as ``success``. The *store* is the backend in which the nodes meet.
+A *member* is a node of the present round. It is *silent* if the others no longer hear from it. It is *done* if it has
+reported that its workers have finished. A restart is *planned* if the workers of all members still ran when it was
+ordered.
 """
 
 from __future__ import annotations
@@ -199,11 +202,12 @@ Step: TypeAlias = tuple[State, Order]
 
 def supervise(state: State, facts: Facts, limits: Limits) -> Step:
     """Return the next state of a launcher, and what it must do now."""
-    # A worker often fails before the loss of its peer is noticed. The late news takes the cost back.
+    # A worker often fails before the loss of another node is noticed. When such a cause becomes known later, the
+    # failure no longer costs one of --max-restarts.
     if state.is_charged and _is_restart_free(facts):
         state = replace(state, is_charged=False, is_final=False)
 
-    # After SIGTERM there is no way back, and the exit of a worker says nothing about its work.
+    # This launcher has sent SIGTERM. It completes the stop whatever happens, and no longer judges how workers exit.
     if state.terminated_at is not None:
         if facts.has_processes:
             return _escalate(state, facts, limits)
@@ -217,7 +221,8 @@ def supervise(state: State, facts: Facts, limits: Limits) -> Step:
     if _must_stop(state, facts, limits):
         return _stop(state, facts, limits)
 
-    # A restart may have been called off, as when a silent member comes back. The next one begins anew.
+    # The workers need not stop. A stop may have been under way and was called off, as when a silent member comes back.
+    # Forget its preparations, so that a later stop begins anew.
     state = replace(state, grace_since=None, has_gathered=False)
     if _is_in_notice(facts, limits):
         return _let_save(state, facts)
@@ -240,16 +245,18 @@ def _judge(state: State, facts: Facts, limits: Limits) -> Step:
     ended_at = facts.now if state.ended_at is None else state.ended_at
     state = replace(state, ended_at=ended_at)
 
-    # The SIGTERM that has ended a worker may still reach the launcher, and become this node's notice.
-    # The leader must hear of that notice first. A crash has nothing to do with it, and is reported at once.
+    # A scheduler's SIGTERM may have ended the workers, and reach this launcher a moment later. With leave_notice, the
+    # signal then becomes this node's notice, and the leader must hear of the notice before it hears of the workers.
+    # So wait that moment, unless a worker has crashed without any SIGTERM.
     may_get_notice = bool(limits.leave_notice) and facts.sigterm_at is None
     has_crashed = facts.work is Work.FAILED and not facts.died_of_sigterm
-    if may_get_notice and not has_crashed and facts.now < ended_at + SIGNAL_SECONDS:
+    should_await_sigterm = may_get_notice and not has_crashed
+    if should_await_sigterm and facts.now < ended_at + SIGNAL_SECONDS:
         return state, Wait(until=ended_at + SIGNAL_SECONDS)
 
-    # A trainer's handler of SIGTERM may exit with 0. Without a notice, that is a failure too.
-    was_terminated = facts.died_of_sigterm and not _has_notice_or_sigterm(facts)
-    if facts.work is Work.FAILED or was_terminated:
+    # A trainer's handler of SIGTERM may exit with 0. If no notice explains the signal, that exit is a failure too.
+    has_unexplained_sigterm = facts.died_of_sigterm and not _has_notice_or_sigterm(facts)
+    if facts.work is Work.FAILED or has_unexplained_sigterm:
         return _report_failure(state, facts)
 
     has_finished = _have_finished(facts)
@@ -269,15 +276,16 @@ def _have_finished(facts: Facts) -> bool:
     if not facts.has_ranks:
         return False  # their ranks were only assumed, so their round must restart in any case
     if not _has_notice_or_sigterm(facts):
-        return True
+        return True  # nothing has asked them to end early
 
-    # A script may learn of its own node's preemption from the cloud, and exit before it sees our notice.
+    # On a node that is being preempted, status 0 proves nothing. The script may have learnt of the preemption from the
+    # cloud, and have saved and exited without ever seeing our notice.
     is_preempted = facts.news.has_own_notice or facts.sigterm_at is not None or facts.died_of_sigterm
     if is_preempted:
         return False
 
-    # A notice may come during the final export. A restart would then repeat a finished job.
-    # The job succeeds only if the workers of all nodes are unaware of the notice.
+    # Workers that never saw the notice cannot have ended because of it. It may have come after their training loop,
+    # during the final export, and a restart would then repeat a finished job.
     return facts.are_unaware
 
 
@@ -303,15 +311,17 @@ def _after_finish(state: State, facts: Facts, limits: Limits) -> Step:
         return state, _exit(Ending.NO_STORE, facts, LauncherResult.STAYED)
 
     must_rejoin = _is_needed_again(news) and limits.can_restart
-    if not must_rejoin:
+    if not must_rejoin:  # also forget the grace period of a restart that was called off
         state = replace(state, grace_since=None)
         return state, _wait_or_leave(state, facts, limits, rejoin_at=math.inf)
 
-    # While no round can form, stay done: a silent member may come back, and finish too.
+    # The round must restart. If too few nodes are here for the next round, first wait for exit_timeout: a silent member
+    # may come back and finish too, and then the job succeeds without a restart.
     since = _grace_start(state, facts)
     rejoin_at = since + limits.exit_timeout if news.lacks_nodes else facts.now
     if facts.now >= rejoin_at:
-        return _terminate(state, facts, limits.kill_timeout)  # no process of this round may go into the next one
+        # Joining again begins with a stop, because the workers may have left processes behind.
+        return _terminate(state, facts, limits.kill_timeout)
     state = replace(state, grace_since=since)
     return state, _wait_or_leave(state, facts, limits, rejoin_at=rejoin_at)
 
@@ -329,7 +339,10 @@ def _is_needed_again(news: News) -> bool:
 
 
 def _wait_or_leave(state: State, facts: Facts, limits: Limits, *, rejoin_at: float) -> Wait | Exit:
-    """Let a node whose workers have finished wait, until SIGTERM or ``finish_timeout`` ends that."""
+    """Let a node whose workers have finished wait until ``rejoin_at``, unless it must exit before.
+
+    It exits ``leave_notice`` after a SIGTERM, or when ``finish_timeout`` is over.
+    """
     # After SIGTERM the node stays for leave_notice: the job may still succeed in that time.
     notice_ends_at = math.inf if facts.sigterm_at is None else facts.sigterm_at + limits.leave_notice
     if facts.now >= notice_ends_at:
@@ -338,7 +351,10 @@ def _wait_or_leave(state: State, facts: Facts, limits: Limits, *, rejoin_at: flo
     leave_at = _finish_deadline(state, facts, limits)
     if facts.now < leave_at:
         return Wait(until=min(rejoin_at, notice_ends_at, leave_at))
-    if facts.hosts_store and not facts.news.is_over:
+
+    # The round is over when the next one has formed or the run is closed. Until then, other workers may still train.
+    is_store_in_use = facts.hosts_store and not facts.news.is_over
+    if is_store_in_use:
         why = "finish_timeout is over, but this node stays: it is rank 0, and others use its TCPStore."
         return Wait(until=min(rejoin_at, notice_ends_at), why=why)
     return _exit(Ending.FINISH_TIMEOUT, facts, LauncherResult.STAYED)
@@ -351,9 +367,10 @@ def _finish_deadline(state: State, facts: Facts, limits: Limits) -> float:
     if not _is_in_notice(facts, limits):
         return deadline
 
-    # Other members may give up at the notice. The next round then needs this node.
+    # The workers of other members may save and exit at the notice, without having finished. The next round then needs
+    # this node, so it stays at least until the notice is over.
     if facts.news.restart is not None:
-        return math.inf  # they have given up, and this node joins that round
+        return math.inf  # the restart is already decided, and this node will join the next round
     return max(deadline, _notice_deadline(facts))
 
 
@@ -373,12 +390,14 @@ def _notice_deadline(facts: Facts) -> float:
 
 
 def _let_save(state: State, facts: Facts) -> Step:
-    """Stay in the round, also without workers: others may be saving, and may need this node's TCPStore for that."""
-    # The leader waits until each member has saved or stopped (rule 19). These workers will never save.
+    """Wait while a notice runs. A node whose workers have ended waits too: others may need its TCPStore to save."""
+    # The leader waits until each member has saved or stopped (rule 19). If the workers of this node have failed and
+    # are all gone, report the stop, so that the leader does not wait for their save.
     cannot_save = state.work is Work.FAILED and not facts.has_workers
     if cannot_save and not state.has_reported_stop:
         return replace(state, has_reported_stop=True), ReportStop()
 
+    # The time to save is over. The leader orders the restart, so that all nodes stop together.
     if facts.now >= facts.notice_ends_at:
         return state, Wait(until=_notice_deadline(facts), why=_describe_end_of_notice(facts.news))
     if state.work is Work.RUNNING:
@@ -386,7 +405,7 @@ def _let_save(state: State, facts: Facts) -> Step:
     if state.work is Work.FAILED:
         why = "A worker has failed during a notice. The others run until they have saved, or until the notice is over."
         return state, Wait(until=facts.notice_ends_at, why=why)
-    return state, Wait(until=facts.notice_ends_at)
+    return state, Wait(until=facts.notice_ends_at)  # the workers have given up: they have exited with 0 at the notice
 
 
 def _describe_end_of_notice(news: News) -> str:
@@ -402,11 +421,13 @@ def _describe_end_of_notice(news: News) -> str:
 
 
 def _must_stop(state: State, facts: Facts, limits: Limits) -> bool:
-    is_round_over = facts.news.waiting or facts.store_error is not None
-    if is_round_over or not facts.has_ranks:
+    is_told_to_stop = facts.news.waiting > 0  # as torch's num_nodes_waiting() tells an agent
+    if is_told_to_stop or facts.store_error is not None:
         return True
+    if not facts.has_ranks:
+        return True  # workers whose ranks were only assumed must restart in any case
 
-    # No failure ends a notice (rule 19). The deadline does, in case the leader is gone.
+    # During a notice, a failure stops no worker (rule 19). The deadline stops them, in case the leader is gone.
     if _is_in_notice(facts, limits):
         return facts.now >= _notice_deadline(facts)
     return state.work is not Work.RUNNING
@@ -416,17 +437,21 @@ def _stop(state: State, facts: Facts, limits: Limits) -> Step:
     """Send SIGTERM to the workers, or first give them the time that the reason for the stop allows."""
     news = facts.news
 
-    # The job has ended in a later round. What these workers still save would replace its result.
+    # The job has ended in a later round, without this node. Stop at once: a checkpoint that these workers still save
+    # would replace the job's result.
     if news.is_left_behind:
         return _terminate(state, facts, limits.kill_timeout)
 
+    # "Ending" means that no next round is expected.
     is_ending = news.outcome is not None or facts.store_error is not None or _awaits_verdict(state, facts)
     if not is_ending:
-        # All members are at work. A worker whose peer is stopped first would fail, and that would cost a restart.
+        # In a planned restart, first wait until all members know of it. Otherwise a worker whose peer is stopped
+        # earlier would fail, and that would cost one of --max-restarts.
         if news.is_planned and not state.has_gathered:
             return replace(state, has_gathered=True), Gather()
 
-        # Healthy workers can run their handlers of SIGTERM. Stalled ones may be blocked in NCCL, and cannot.
+        # In a planned restart, or in one that a person or a notice has requested, the workers are healthy. They get
+        # SIGTERM now, and time for their handlers. Stalled workers may be blocked in NCCL, and cannot run a handler.
         is_orderly = news.is_planned or news.restart is Restart.REQUEST
         if is_orderly and news.restart is not Restart.STALL:
             return _terminate(state, facts, _orderly_kill_timeout(state, facts, limits))
@@ -445,8 +470,9 @@ def _awaits_verdict(state: State, facts: Facts) -> bool:
 
 def _orderly_kill_timeout(state: State, facts: Facts, limits: Limits) -> float:
     """Return the time from SIGTERM to SIGKILL in a restart that is planned or requested."""
-    # Members gather only if all are still at work. So without that, a peer has gone during the notice, unless this
-    # node is the one that leaves. The workers may then hang in a collective, and they have had their time to save.
+    # Members gather only if the workers of all of them still run. So if a notice ends without a gathering, a peer has
+    # gone, unless this node is itself the one that leaves. The workers may then hang in a collective with that peer.
+    # They have had their time to save, so they get only the short timeout.
     has_lost_peer = facts.has_notice and not state.has_gathered and facts.sigterm_at is None
     return limits.kill_timeout if has_lost_peer else limits.shutdown_timeout
 
@@ -460,26 +486,27 @@ def _grace_period(since: float, state: State, facts: Facts, limits: Limits, *, i
     if is_ending:
         return _let_exit(since, facts, limits, situation="No next round is expected")
 
-    # While no round can form, the wait delays nobody, and a silent member may come back. That does not help a node
-    # that must leave after SIGTERM, nor workers that must restart because their ranks were only assumed.
+    # While too few nodes are here for the next round, let the workers run: that delays nobody, and a silent member may
+    # come back. Its return would not help if this node must leave after SIGTERM, or if the ranks were only assumed.
     must_stop_anyway = facts.sigterm_at is not None or not facts.has_ranks
     if facts.news.lacks_nodes and not must_stop_anyway:
         return _let_exit(since, facts, limits, situation="Too few nodes are here for the next round")
 
-    # Another node has failed, perhaps as a victim of this one. The leader needs all errors to blame the right host.
+    # The workers of another node have failed, and the cause may be on this node. Give our workers time to show an error
+    # of their own: the leader needs all errors to blame the right host.
     may_show_error = state.work is Work.RUNNING and not facts.has_error
     if facts.news.restart is Restart.FAILURE and may_show_error:
         return Wait(until=since + limits.evidence_timeout)
-    return Wait(until=since)
+    return Wait(until=since)  # no grace period: the next round waits for this node
 
 
 def _let_exit(since: float, facts: Facts, limits: Limits, *, situation: str) -> Wait:
     """No round waits for the workers, so give them time to complete a save, or to print their error."""
     if not facts.has_workers and not facts.has_processes:
-        return Wait(until=since)
+        return Wait(until=since)  # nothing is left to wait for
 
-    # Each write renews the time. A function that has returned is no worker any more, but its process stays until it
-    # is stopped. So that gets only a moment to show that it writes.
+    # The wait ends when no worker has written for allowed_gap. Processes may be left although all workers have ended:
+    # that of a worker function stays after the function has returned. Those get only a short gap.
     short_gap = min(limits.exit_timeout, limits.kill_timeout)
     allowed_gap = limits.exit_timeout if facts.has_workers else short_gap
     until = max(since, facts.wrote_at) + allowed_gap
@@ -495,9 +522,10 @@ def _let_exit(since: float, facts: Facts, limits: Limits, *, situation: str) -> 
     why = ""
     if facts.has_workers:
         why = f"{situation}, so the workers get {grace}, and longer while they write."
-    elif has_orphans and facts.now >= since + limits.kill_timeout:  # most orphans end at once
+    elif has_orphans and facts.now >= since + limits.kill_timeout:  # most orphans end sooner, and need no message
         why = f"{situation}, so the children of the workers get {grace}, and longer while they write steadily."
 
+    # Even a process that keeps writing must not hold the launcher for ever.
     latest = since + max(LONGEST_SAVE, limits.exit_timeout)
     return Wait(until=min(until, latest), why=why)
 
@@ -519,6 +547,7 @@ def _escalate(state: State, facts: Facts, limits: Limits) -> Step:
     if state.killed_at is not None:
         return state, _after_kill(state.killed_at, facts, was_saving=was_saving)
 
+    # A worker that saves gets torch's longer time, so that SIGKILL does not cut its checkpoint off.
     timeout = state.kill_timeout
     why = ""
     if was_saving and limits.shutdown_timeout > timeout:
@@ -536,7 +565,7 @@ def _after_kill(killed_at: float, facts: Facts, *, was_saving: bool) -> Wait | E
     if facts.now < killed_at + UNKILLABLE_SECONDS:
         return Wait(until=killed_at + UNKILLABLE_SECONDS)
 
-    # A slow file server may hold a process that was saving.
+    # A process that was saving may be blocked on a slow file server, and cannot die before that answers.
     if was_saving and facts.now < killed_at + LONGEST_SAVE:
         why = f"A killed worker has not ended. It was saving, so its file system gets {LONGEST_SAVE:g} s."
         return Wait(until=killed_at + LONGEST_SAVE, why=why)
@@ -554,22 +583,25 @@ def _after_stop(state: State, facts: Facts, limits: Limits) -> Step:
         return state, order
 
     # A scheduler's SIGTERM may have ended the workers, and reach this launcher a little later. The node is then
-    # preempted, and its failure should neither end the job nor cost a restart.
+    # preempted, and its failure should neither end the job nor cost a restart. So wait a moment for the signal if the
+    # failure would end the job, or if it would cost a restart and a worker has got SIGTERM.
     ended_at = facts.now if state.ended_at is None else state.ended_at
-    may_get_sigterm = state.is_final or (state.is_charged and facts.died_of_sigterm)
+    is_charged_for_sigterm = state.is_charged and facts.died_of_sigterm
+    may_get_sigterm = state.is_final or is_charged_for_sigterm
     if may_get_sigterm and facts.now < ended_at + SIGNAL_SECONDS:
         return state, Wait(until=ended_at + SIGNAL_SECONDS)
 
     if not _awaits_verdict(state, facts):
         return state, Rejoin()
 
-    # The leader decides when all members have reported: a lost node or a bad host may explain the failure (rule 15).
+    # A member has failed with no restart left. The leader decides whether the job fails once all members have reported
+    # their stop, because a lost node or a bad host may still explain the failure (rule 15).
     if not state.has_reported_stop:
         return replace(state, has_reported_stop=True), ReportStop()
     if facts.news.is_failing:
-        return state, Wait()  # the leader knows of the failure, so it will decide
+        return state, Wait()  # the leader has announced the failure, so its decision will follow
 
-    # A leader of an older release never answers.
+    # The leader has not reacted to this node's failure. A leader of an older release never does, so limit the wait.
     give_up_at = ended_at + limits.verdict_timeout
     if facts.now < give_up_at:
         return state, Wait(until=give_up_at)
@@ -580,11 +612,12 @@ def _exit_after_stop(state: State, facts: Facts, limits: Limits) -> Exit | None:
     """Return the order to exit if this node can have no next round; otherwise None."""
     outcome = facts.news.outcome
 
-    # SIGTERM does not hide a success that has become known during the stop.
+    # A launcher that got SIGTERM exits as terminated, unless it has learnt during the stop that the job has succeeded.
     if facts.sigterm_at is not None and outcome != "success":
         return _exit(Ending.SIGTERM, facts, LauncherResult.TERMINATED)
 
-    # "ended" means that another node has closed the run, and has not said how. The own failure then gives the status.
+    # The outcome "ended" means that another node has closed the run without saying whether the job has succeeded.
+    # If the workers of this node have failed, the launcher then exits as failed.
     if outcome == "ended" and state.work is Work.FAILED:
         return _exit(Ending.OUTCOME, facts, LauncherResult.FAILED)
     if outcome is not None:

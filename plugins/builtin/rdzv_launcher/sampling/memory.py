@@ -23,7 +23,7 @@ from rdzv_launcher.worker.samples import LauncherSamples, Request, Sample
 logger = logging.getLogger("rdzv_core.torchrun")
 
 LONGEST_PATIENCE = 10.0
-"""See :attr:`Request.patience`. It is at most half of a timeout."""
+"""The most seconds that a worker's counts of collectives stand still before it searches for a pending collective."""
 
 
 def timeouts_of(options: Mapping[str, Any]) -> list[float]:
@@ -43,7 +43,10 @@ def _request_of(options: Mapping[str, Any]) -> Request:
 
 
 class SharedMemory:
-    """The workers that this process starts next will find it. If the system has none to give, they seem silent."""
+    """Creates the three parts, which the workers that this process starts next will find.
+
+    If the system has no shared memory to give, the workers run without it, and seem to report nothing.
+    """
 
     def __init__(self, run_id: str, workers: int, options: Mapping[str, Any]) -> None:
         self._board: LauncherBoard | None = None
@@ -53,15 +56,16 @@ class SharedMemory:
 
         try:
             self._board = self._open.enter_context(closing(LauncherBoard(run_id, workers)))
+            # With leave_notice, a worker outlives SIGTERM if its launcher gets the signal too, so that it can save.
             self._board.sigterm = Sigterm.MAY_BE_NOTICE if options["leave_notice"] else Sigterm.ENDS
             self._notes = self._open.enter_context(closing(LauncherNotes(run_id, workers)))
-            if options["hang_timeout"] or options["stall_timeout"]:  # only these need samples
+            if options["hang_timeout"] or options["stall_timeout"]:  # only these two timeouts need samples
                 request = _request_of(options)
                 self._samples = self._open.enter_context(closing(LauncherSamples(run_id, workers, request)))
         except OSError as error:
             logger.warning("Cannot share memory with the workers (%s): stalls and notices go unnoticed.", error)
 
-        parts = [part for part in (self._board, self._notes) if part]
+        parts = [part for part in (self._board, self._notes) if part]  # after an error, some are missing
         self._all_slots = [part.slot(rank) for part in parts for rank in range(workers)]
 
     def copy_slots(self) -> bytes:

@@ -51,7 +51,7 @@ def create_watchers(handler: DynamicRendezvousHandler) -> list[Watcher]:
 
 
 def carry_out(actions: Iterable[Action], handler: DynamicRendezvousHandler, memory: SharedMemory | None = None) -> None:
-    """Do what a watcher has asked for."""
+    """Do what a watcher has asked for. ``memory`` is shared with the workers; None if no workers run."""
     for action in actions:
         match action:
             case Say():
@@ -59,7 +59,7 @@ def carry_out(actions: Iterable[Action], handler: DynamicRendezvousHandler, memo
             case Emit():
                 handler.report_event(action.kind, **action.facts)
             case Notice():
-                if memory is not None:  # without it, no workers are left to warn
+                if memory is not None:
                     memory.post(action)
             case _:  # news of the workers, for the leader
                 handler.report_workers(action)
@@ -86,12 +86,12 @@ class Monitor:
 
         self._checked_at = NEVER
         self._timers_reset = NEVER
-        """The time until then does not count toward a timeout."""
+        """When the job last had a notice or was suspended. The time before that does not count toward a timeout."""
         self._busy_time = processes.read_own_busy_time()
-        """That of the launcher, at the last check."""
+        """The seconds in which the launcher had run or waited for a CPU, at the last check."""
 
         self._snapshot: object = None
-        """All that a scene depends on, at the last check."""
+        """All that a scene depends on, at the last check. A job is *calm* if this has not changed for a while."""
         self._changed_at = NEVER
         self._shown_at = NEVER
         """When the watchers last got a scene."""
@@ -108,7 +108,7 @@ class Monitor:
     def check(self, now: float) -> None:
         """Look at the workers. Call it regularly until they are stopped."""
         if self._round is None:
-            return
+            return  # no workers run
 
         # Workers make no steps while they save for a notice, or while the job is suspended. Neither is a stall.
         was_suspended = self._has_timeout and self._was_suspended(self._round, now)
@@ -116,6 +116,7 @@ class Monitor:
             self._timers_reset = now
         self._checked_at = now
 
+        # The watchers of a calm job would find nothing new, so they get fewer scenes.
         if self._is_calm(now) and now < self._shown_at + CALM_INTERVAL:
             return
         self._shown_at = now
@@ -124,7 +125,7 @@ class Monitor:
             self._carry_out(watcher.look(scene))
 
     def find_exits(self, now: float) -> None:
-        """For workers whose exit status only the agent knows: note those whose process has gone."""
+        """Note which workers have exited, by looking for their processes. For when only the agent gets their status."""
         if sources.Source.PROC in sources.missing():
             return  # each process would seem to have gone
         for sampler in self.samplers.values():
@@ -133,15 +134,19 @@ class Monitor:
                 sampler.note_exit(now)
 
     def explain(self, now: float) -> None:
-        """If the workers have stalled, report where they are. Call it before any launcher stops its workers."""
+        """If the workers have stalled, report where they are, once in a round.
+
+        Call it before any launcher stops its workers.
+        """
         if self._round is None or self._has_explained:
             return
         scene = self._take_scene(self._round, now)
         if not scene.at_work:
-            return
+            return  # all programs have ended, so there are no stacks to take
         if not any(watcher.needs_stacks(scene) for watcher in self._watchers):
-            return
+            return  # the workers are stopped for another reason than a stall
 
+        # The first scene may rest on an earlier look at the processes. The report needs their present state.
         scene = self._take_scene(self._round, now, closely=True)
         self._has_explained = True
         stacks_by_rank = self._collect_stacks(scene)
@@ -169,14 +174,15 @@ class Monitor:
         return idle_seconds > current.check_interval + SUSPENDED_SECONDS
 
     def _is_calm(self, now: float) -> bool:
-        """Whether the watchers have seen the same scene for a while, and wait for no time."""
+        """Whether nothing has changed for :data:`CALM_SECONDS`, and no timer runs. It updates the snapshot too."""
         # With a timeout or a notice, the mere passing of time may make a watcher act.
         if self._has_timeout or self._handler.notice:
             self._snapshot = None
             return False
 
         signs = [sampler.signs for sampler in self.samplers.values()]
-        snapshot = self.memory.copy_slots(), self.memory.read_warning(), self._handler.news.restart, signs
+        written_by_workers = self.memory.copy_slots(), self.memory.read_warning()
+        snapshot = written_by_workers, self._handler.news.restart, signs
         if snapshot != self._snapshot:
             self._changed_at = now
         self._snapshot = snapshot
@@ -185,12 +191,15 @@ class Monitor:
     def _take_scene(self, current: Round, now: float, *, closely: bool = False) -> Scene:
         """Bring the signs up to date, and return them. ``closely`` reads the processes even if that is not due."""
         connections = Connections()
-        news = self._handler.news  # first: a hard notice may replace a soft one meanwhile
+
+        # Another thread may replace a soft notice by a hard one between these two reads. In this order, a soft notice
+        # is never taken for a hard one.
+        news = self._handler.news
         notice = self._handler.notice
 
         for sampler in self.samplers.values():
             sampler.look(now, connections, closely=closely)
-            if news.has_soft_notice:  # it lasts while workers save
+            if news.has_soft_notice:  # such a notice lasts while workers save, so the watchers must see the saves
                 sampler.watch_saves(now, connections)
 
         return Scene(

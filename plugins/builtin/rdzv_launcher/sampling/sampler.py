@@ -7,7 +7,11 @@
 - The program writes its steps to a *slot* and a *note* in shared memory, if it has imported ``rdzv_core.worker``.
 - A *sample* is what our thread in the program has last seen of its collectives and its main thread.
 - A worker is *mute* if a call holds the GIL, so that this thread cannot run. *Blindness* is the reason why the launcher
-  cannot judge a worker at all.
+  cannot judge a worker at all: it has ``no sample`` of the program, or torch has ``no counters`` that show which
+  collectives are complete.
+- A sample says whom the main thread *awaits*: its ``PEERS``, a ``LOADER`` of data, or a ``TASK``, which is a thread, a
+  pool or a child process of its own. ``EXIT`` marks the last sample, at Python's exit.
+- The *stage* of a sampled Python is ``STARTED`` until it imports torch, and ``JOINED`` once it has a process group.
 """
 
 from __future__ import annotations
@@ -64,8 +68,10 @@ class WorkerSampler:
         self._slot, self._note = memory.slots(rank)
         """Views of the shared memory: their numbers change when the worker writes."""
         self._last_numbers: tuple[Any, ...] = ()
+        """A copy of the slot and the note, to notice when the worker has written."""
         self._sample: Sample | None = None
         self._has_raised = False
+        """Whether the slot showed an uncaught exception when it was last read."""
 
         self._looked_at = NEVER
         self._looked_for_error_at = NEVER
@@ -76,7 +82,7 @@ class WorkerSampler:
         """The traffic of the whole host, at the last look for work."""
         self._saves = Saves()
         self._work_meters: tuple[Activity, Traffic] | None = None
-        """None while the worker moves."""
+        """They measure the work during one standstill; None while the worker moves."""
 
     def look(self, now: float, connections: Connections, *, closely: bool = False) -> None:
         """Bring the signs up to date. Unless ``closely``, most calls only read the shared memory."""
@@ -92,21 +98,24 @@ class WorkerSampler:
             self._look_at_program(now, connections)
 
     def look_for_error(self, error_file: str, now: float, connections: Connections) -> None:
-        """If the worker has had an exception, look at how it goes on."""
-        if self.signs.recorded == NEVER and now >= self._looked_for_error_at + ERROR_INTERVAL:
+        """Note when the worker's error file appears. After an uncaught exception, note whether it still works."""
+        has_seen_file = self.signs.recorded != NEVER
+        if not has_seen_file and now >= self._looked_for_error_at + ERROR_INTERVAL:
             self._looked_for_error_at = now
-            if os.path.isfile(error_file):  # with --log-dir=/dev/null, it is that device
+            if os.path.isfile(error_file):  # not exists(): with --log-dir=/dev/null, the path is that device
                 self._update(recorded=now)
 
-        # A program that lives on after an uncaught exception gets more time while it computes or saves.
         if not may_hang_at_exit(self.signs) or not self._saves.is_due(now):
             return
+
+        # The program lives on after an uncaught exception. It gets more time while it computes or saves.
         self.family.look()
         self._look_for_cpu_use(now)
         self.look_for_save(now, connections)
 
+        # If the program has ended after all, it does not hang. Forget its exception: a shell may start another program.
         if self.program not in self.family.living:
-            self._update(raised=NEVER)  # a shell may go on with another program
+            self._update(raised=NEVER)
 
     def hangs_at_exit(self, now: float) -> bool:
         """Whether the worker has failed although it lives, as of the last :meth:`look_for_error`."""
@@ -119,7 +128,7 @@ class WorkerSampler:
             self.look_for_save(now, connections)
 
     def look_for_save(self, now: float, connections: Connections) -> None:
-        """Look whether the processes save that the family has found last."""
+        """Look whether the worker's processes save. It does not search for new ones: :meth:`Family.look` does."""
         # A new file counts as a save. After a long gap, begin anew: a file that was opened meanwhile may be a log.
         if now > self._looked_for_save_at + 2 * LONGEST_INTERVAL:
             self._saves = Saves()
@@ -151,15 +160,16 @@ class WorkerSampler:
             self.program = program
             self.family.include(program)
 
-        # The slot has no time for an exception, so it counts from now. The next program of a shell clears the mark.
+        # At an uncaught exception, the program writes RAISED in place of its pause, but not the time. So the exception
+        # counts from now. If a shell then starts another program, that one removes RAISED, and the worker runs again.
         has_raised = slot.pause == RAISED
         if has_raised != self._has_raised and not self.signs.has_exited:
             raised_at = now if has_raised else NEVER
             self._update(raised=raised_at, ended=raised_at)
         self._has_raised = has_raised
 
-        # The slot also has the pauses of our callbacks, and the note only those of the program itself.
-        # A worker of an earlier release writes no note, so each of its pauses counts as the program's.
+        # The slot has the last pause, whether the program or one of our callbacks for trainers has announced it. The
+        # note has only the program's own. An earlier release writes no note, so there each pause counts as its own.
         any_pause_end = slot.at + slot.pause if slot.pause > 0 else NEVER
         own_pause_end = _time_or_never(note.paused_until) if note.is_written else any_pause_end
 
@@ -170,7 +180,7 @@ class WorkerSampler:
             paused_until=own_pause_end,
             step=int(slot.step) if has_step else None,
             first_step=int(slot.first) if has_step and _is_step(slot.first) else None,
-            recounts=has_step and slot.first == RECOUNTED,
+            recounts=has_step and slot.first == RECOUNTED,  # its steps have gone down, as in each epoch
             calls=int(slot.calls),
             work=slot.work,
             saved=_time_or_never(slot.saved),
@@ -183,12 +193,13 @@ class WorkerSampler:
     # --- its program and its samples -------------------------------------------------------------------------
 
     def _look_at_program(self, now: float, connections: Connections) -> None:
+        """Update the signs from the program's sample and from its processes."""
         # Without /proc nothing can be measured, and no timeout may end a worker that could be at work.
         if self._has_timeout and Source.PROC in sources.missing():
             self._update(unknown=now)
             return
 
-        # While the worker writes a sample, none can be read. The last one then stays.
+        # No sample can be read while the worker writes one. Keep the previous sample in that case.
         if new_sample := self._memory.read_sample(self.rank):
             self._sample = new_sample
         sample = self._sample
@@ -199,8 +210,8 @@ class WorkerSampler:
         if sample is not None:
             self._take_sample(sample, now)
 
-        # Only hang_timeout needs signs of work. While the worker moves, its moves say enough, and cost less.
-        # A move shows in the next sample, so it may be one interval of the samples older.
+        # Signs of work are costly to measure. Only hang_timeout needs them, and only for a worker that has not moved
+        # since the last look. A move shows only in the worker's next sample, so allow INTERVAL more for it.
         has_moved = now - self.signs.last(MOVE) < self._interval + INTERVAL
         if not self._hang_timeout or has_moved:
             self._work_meters = None
@@ -208,7 +219,7 @@ class WorkerSampler:
         self._look_at_standstill(program, sample, now, connections)
 
     def _find_living_program(self, sample: Sample | None) -> int:
-        """Return the process of the program; 0 if it has ended. Until one has named itself, it is the first one."""
+        """Return the process of the program; 0 if it has ended. Without a sample or a slot, take the first process."""
         sampled_pid = sample.pid if sample else 0
         candidates = [pid for pid in (sampled_pid, self.program) if pid]
         if not candidates:
@@ -225,7 +236,9 @@ class WorkerSampler:
     def _update_state(self, program: int, now: float) -> None:
         """Note why the program cannot run, or else why its wrapper cannot."""
         state = processes.odd_state(program)
-        if state == self.signs.state == processes.DEBUGGED:  # twice, because a profiler stops it for a moment
+
+        # A debugger counts only if two looks in a row see it, because a profiler stops the program too, for a moment.
+        if state == self.signs.state == processes.DEBUGGED:
             self._update(debugged=now)
 
         if not state and program != self.family.first:
@@ -237,15 +250,18 @@ class WorkerSampler:
         is_fresh = now - sample.at < MUTE_SECONDS
         awaited = _find_awaited(sample, is_fresh=is_fresh)
 
-        # Samples end when Python exits. Otherwise a late one has three causes: exec() has replaced the program,
-        # the process cannot run, or a call holds the GIL. That call may be a collective only if it has begun some.
+        # An old sample is no surprise after Python's exit. It also says nothing if it has no counts of collectives.
         is_late = not is_fresh and sample.has_counts and sample.awaited != Awaited.EXIT
+
+        # A sample is late because exec() has replaced the program, because the process cannot run, or because a call
+        # holds the GIL. That call can be a collective only in a worker that has begun collectives.
         is_replaced = is_late and self._memory.was_dropped_by(sample.pid)
         can_run = not self.signs.state
         is_mute = is_late and not is_replaced and can_run and bool(sample.begun)
 
-        # A mute worker has run to take the GIL. A worker of an older release does not count a loop that sleeps as
-        # running, and says "polls" instead. The loop of a DataLoader that waits for a batch is no work.
+        # In two cases the main thread has run until the time of the sample, although moved_at does not show it. A mute
+        # worker has run to get to the call that holds the GIL. And a worker of an older release sets "polls" for a loop
+        # that sleeps; that loop counts as running, unless it is a DataLoader's wait for a batch.
         is_polling = sample.polls and sample.awaited != Awaited.LOADER
         ran_at = sample.at if is_mute or is_polling else sample.moved_at
 
@@ -268,7 +284,7 @@ class WorkerSampler:
             blindness=_find_blindness(sample, is_replaced=is_replaced),
             sampling_error=sample.error,
             gaps=frozenset(gap for gap in Gap if gap in sample.gaps),  # a later release may know more kinds
-            doers={**self.signs.doers, "ran": self._describe_process(sample.pid)},
+            doers={**self.signs.doers, "ran": self._describe_process(sample.pid)},  # which process has shown each sign
         )
 
     # --- what its processes do -------------------------------------------------------------------------------
@@ -277,17 +293,17 @@ class WorkerSampler:
         """The worker does not move. Find out whether it works. ``program`` is 0 if that has ended."""
         self.family.look()
         if not program:
-            self._look_for_work(None, now, connections)
+            self._look_for_work(None, now, connections)  # a shell may still run whatever follows the program
             return
 
-        # The sample says nothing if another process may be the one that trains.
-        if sample is None or sample.pid != program or self._may_hide_program(sample):
+        # The worker can be judged only by a sample of the process that trains.
+        if sample is None or sample.pid != program or self._may_another_process_train(sample):
             self._update(blindness="no sample", is_mute=False)
 
-        # A worker that cannot be judged counts as working, unless a signal has stopped it.
         if not self.signs.blindness:
             self._look_for_work(sample, now, connections)
         elif self.signs.state != processes.STOPPED:
+            # The worker cannot be judged, and may be working. Only one that a signal has stopped is certainly idle.
             self._assume_work(sample, now)
 
     def _assume_work(self, sample: Sample | None, now: float) -> None:
@@ -299,43 +315,51 @@ class WorkerSampler:
         else:
             self._update(unknown=now)
 
-    def _may_hide_program(self, sample: Sample) -> bool:
-        """Whether another process may be the one that trains. Our module does not enter the children of a Python."""
-        is_training = sample.stage == Stage.JOINED or sample.awaited in (Awaited.PEERS, Awaited.LOADER)
-        if is_training:
+    def _may_another_process_train(self, sample: Sample) -> bool:
+        """Guess whether the sampled process is only a wrapper or a helper, and another process trains.
+
+        That other process would have no samples: our thread is not started in the children of a Python.
+        """
+        does_sampled_train = sample.stage == Stage.JOINED or sample.awaited in (Awaited.PEERS, Awaited.LOADER)
+        if does_sampled_train:
             return False
 
         family = self.family
         others = set(family.living) - {sample.pid, *family.ancestors(sample.pid)}
-        if any(map(processes.trains, others)):
+        if any(map(processes.trains, others)):  # it has the threads that torch starts for training
             return True
 
-        # A fork runs the same program, and a process that has left the worker's session is a daemon.
-        other_programs = [pid for pid in others.intersection(family.attached) if not family.members[pid].is_fork]
+        # Keep the processes that are in the worker's session (no daemons) and run a program of their own (no forks).
+        in_session = others.intersection(family.attached)
+        other_programs = [pid for pid in in_session if not family.members[pid].is_fork]
 
-        # A Python without torch may be a wrapper, such as conda run: it waits for a child, or has started a Python.
+        # A Python without torch may be a wrapper, such as conda run. It is taken for one if it waits for a task while
+        # any other program runs, or if another Python runs.
         if sample.stage == Stage.STARTED:
             if self.signs.awaited is Awaited.TASK:
                 return bool(other_programs)
             return any(map(processes.is_python, other_programs))
 
-        # A shell may have started a helper first, which is sampled. The program is then beside it, and not below it.
+        # The sampled Python has imported torch. If the agent has started it directly, it is the program.
         if sample.pid == family.first:
             return False
-        beside = (pid for pid in other_programs if sample.pid not in family.ancestors(pid))
-        return any(map(processes.is_python, beside))
+
+        # Otherwise a shell may have started it as a helper. The program is then a Python that is not its descendant.
+        non_descendants = (pid for pid in other_programs if sample.pid not in family.ancestors(pid))
+        return any(map(processes.is_python, non_descendants))
 
     def _look_for_work(self, sample: Sample | None, now: float, connections: Connections) -> None:
         """Note the signs of work. Without a ``sample``, the program has ended, and a shell runs whatever follows it."""
         if self._work_meters is None:
-            self._work_meters = Activity(window=self._hang_timeout / 4), Traffic()  # so slow work shows in time
+            # Slow work must add up over the window before it counts. So the window is well below the timeout.
+            self._work_meters = Activity(window=self._hang_timeout / 4), Traffic()
         activity, traffic = self._work_meters
 
         situation = Situation(
             program=sample.pid if sample else self.family.first,
             still_seconds=now - self.signs.last(MOVE),
             waits_for_peers=sample is not None and self.signs.awaited is Awaited.PEERS,
-            waits_for_task=sample is None or self.signs.awaited is Awaited.TASK,
+            waits_for_task=sample is None or self.signs.awaited is Awaited.TASK,  # a shell waits for its children
             python_threads=sample.threads if sample else (),
         )
         if self._may_work_unseen():
@@ -355,16 +379,17 @@ class WorkerSampler:
         """Whether the worker may read, write or send, and this system does not tell."""
         missing = sources.missing()
         if Source.IO in missing:
-            return True
+            return True  # there are no counters of reads and writes
         if Source.SOCK_DIAG not in missing:
-            return False
+            return False  # the kernel's sock_diag gives the traffic of each connection, so all work can be seen
 
         # Without sock_diag, the traffic of the whole host is an upper limit for that of the worker.
         before = self._host_bytes
         self._host_bytes = carried_by_host()
         if not before:
             return True  # this is the first look, or the host's traffic is unknown too
-        return abs(self._host_bytes - before) >= BYTES * self._interval
+        least_bytes_of_work = BYTES * self._interval
+        return abs(self._host_bytes - before) >= least_bytes_of_work
 
     def _look_for_cpu_use(self, now: float) -> None:
         """Note whether the family has computed since the last look for a save."""
@@ -397,7 +422,7 @@ def _is_step(number: float) -> bool:
 
 def _find_awaited(sample: Sample, *, is_fresh: bool) -> Awaited:
     """Return whom the main thread of a worker waits for."""
-    if is_fresh and sample.pending:
+    if is_fresh and sample.pending:  # a collective is not complete
         return Awaited.PEERS
 
     # No sample follows the one at Python's exit. A process group is destroyed then, which waits for the peers.

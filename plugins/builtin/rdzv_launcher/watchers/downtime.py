@@ -29,12 +29,16 @@ class Downtime(Watcher):
     _stop: _Stop | None = None
     """None unless the cost of a restart is still to be reported."""
     _resumed_at: float | None = None
+    """The first progress after that restart."""
     _round = 0
     _stride: int | None = None
     _recounts = False
     """The steps have gone down within a round, as in each epoch. Then they do not show how many are repeated."""
     _after_warm_up: Signs | None = None
-    """The busiest worker of this round, early but after its first step: that one may include the warm-up."""
+    """The signs of the worker with most calls, soon after its first step of this round.
+
+    The time between calls is measured from there, because the first step may include a warm-up.
+    """
     _call_seconds = 0.0
     """The mean time between two calls."""
 
@@ -52,11 +56,12 @@ class Downtime(Watcher):
         return self._report_cost(scene, can_wait=True)
 
     def end(self, scene: Scene, /) -> Iterator[Action]:
+        """Report the cost of the previous restart if that is still open, and note where this round has stopped."""
         yield from self._report_cost(scene, can_wait=False)
 
         progressing = _progressing(scene)
         if not progressing:
-            return  # the outage goes on, and still counts from the earlier stop
+            return  # this round has made no progress, so the outage still counts from the stop of an earlier round
 
         self._measure_call_seconds(_busiest(progressing))
         last_progress = max(signs.stepped for signs in progressing)
@@ -86,20 +91,23 @@ class Downtime(Watcher):
         """
         stop = self._stop  # read once: hear() runs in another thread
         if stop is None:
-            return
+            return  # there was no restart, or its cost is already reported
         progressing = _progressing(scene)
         if not progressing:
-            return
+            return  # the outage goes on
         if self._resumed_at is None:
             self._resumed_at = min(signs.stepped for signs in progressing)
 
         signs = _busiest(progressing)
         stride = self._stride or 1
-        repeated = None
+        repeated = None  # unknown
         if stop.step is not None and signs.first_step is not None and not self._recounts:
-            first_step = self._find_first_step(signs) if signs.first_step < stop.step else signs.first_step
+            # If the workers seem to have gone back, their first call may have come before they loaded a checkpoint.
+            seems_to_repeat = signs.first_step < stop.step
+            first_step = self._find_first_step(signs) if seems_to_repeat else signs.first_step
             if first_step is not None:
-                repeated = max(0, stop.step - first_step + stride)  # the first call comes after one stride
+                resumed_from = first_step - stride  # the first call comes one stride after the checkpoint
+                repeated = max(0, stop.step - resumed_from)
             elif can_wait:
                 return
 
@@ -107,7 +115,8 @@ class Downtime(Watcher):
         self._stop = None
         self._resumed_at = None
         if repeated:
-            facts["repeated_seconds"] = round(repeated / stride * self._call_seconds, 3)
+            repeated_calls = repeated / stride
+            facts["repeated_seconds"] = round(repeated_calls * self._call_seconds, 3)
         yield Emit(ProgressResumed, {"rank": scene.round.node_rank, **facts})
 
     def _find_first_step(self, signs: Signs) -> int | None:
@@ -125,8 +134,9 @@ class Downtime(Watcher):
         if not has_loaded_checkpoint:
             return signs.first_step
 
-        # Count back to its second call, which was the first one after the checkpoint.
-        return (signs.step or 0) - stride * (signs.calls - 2)
+        # The second call was the first one after the checkpoint was loaded. Count back to its step.
+        calls_after_second = signs.calls - 2
+        return (signs.step or 0) - stride * calls_after_second
 
 
 def _progressing(scene: Scene) -> list[Signs]:

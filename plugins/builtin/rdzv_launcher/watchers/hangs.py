@@ -7,6 +7,11 @@ The leader judges the reports of all nodes, in ``rdzv_engine/machine/hangs.py``.
 - It *works* if it shows any sign of activity, such as running Python code or writing. That prevents a restart.
 - It is *at work* until its program ends, even if it is idle.
 - A *standstill* is this node's report that workers do not move. It is *overdue* if it has reached ``stall_timeout``.
+  It has the *position* of each worker: its counts, its place in the source, and whether it waits or works.
+- A *sample* is what our thread in a worker has last seen of its collectives and its stack. A worker is *mute* if a call
+  holds the GIL, so that this thread cannot run.
+- *Blindness* says why the launcher cannot judge a worker: it has ``no sample`` of the program, or torch has
+  ``no counters`` that show which collectives are complete. A *gap* is a smaller limit, such as the use of CUDA graphs.
 """
 
 from __future__ import annotations
@@ -34,7 +39,10 @@ UNCOUNTED_SECONDS = 10.0
 """If a single worker has run so long after its last collective, its counts do not show how far it has got."""
 
 FIRST_GROUP = "-"
-"""A count of the set-up of the first process group, so that a rank that has not come to it is behind."""
+"""The name of an invented count: 1 for a rank that waits, and 0 for a rank that has not joined a process group.
+
+So a rank that never comes to ``init_process_group()`` is behind the ranks that wait for it there.
+"""
 
 _SIGN_TEXTS = {
     "paused_until": "it has announced a pause",
@@ -91,10 +99,10 @@ class Hangs(Watcher):
 
     def look(self, scene: Scene, /) -> Iterator[Action]:
         if not self._timeout:
-            return
+            return  # hang_timeout is off
 
-        # New samples come only once in each interval. But the end of the last worker cannot wait: the leader must hear
-        # that the workers have ended before it hears that they are done.
+        # New samples come only once in each INTERVAL, so earlier looks are skipped. The exception is the end of the
+        # last program: the leader must get this report before it hears that the node's workers have finished.
         end_times = [signs.ended for signs in scene.workers.values()]
         have_all_just_ended = not scene.at_work and end_times != self._end_times
         if scene.now < self._looked_at + INTERVAL and not have_all_just_ended:
@@ -115,18 +123,22 @@ class Hangs(Watcher):
         return self._reported is not None and scene.restart is Restart.STALL
 
     def explain(self, scene: Scene, places: Mapping[int, Place], /) -> Iterator[Action]:
+        """Send the leader a last report before the workers are stopped, so that it can name the suspect."""
         if self._reported is not None:
             yield from _say_why(self._reported, self._timeout)
-        elif not all(signs.has_joined and not signs.blindness for signs in scene.at_work.values()):
-            return  # counts name the suspect of a stall of steps too, but only if those of all workers are known
+        elif not _are_all_counts_known(scene):
+            # No standstill was reported, so it is the reported steps that have stalled. The counts can name the suspect
+            # of such a stall too, but not if some of them are unknown.
+            return
 
         # The stacks that were just taken replace the places from the samples.
         standstill = self._describe(scene)
         where = {rank: place.where for rank, place in places.items()}
-        positions = tuple(
-            replace(position, where=where.get(position.rank) or position.where) for position in standstill.positions
-        )
-        yield WorkersCounted(replace(standstill, positions=positions), is_last=True)
+        positions = []
+        for position in standstill.positions:
+            new_where = where.get(position.rank)  # empty for a worker that gave no stack
+            positions.append(replace(position, where=new_where or position.where))
+        yield WorkersCounted(replace(standstill, positions=tuple(positions)), is_last=True)
 
     def _is_report_due(self, standstill: Standstill | None, scene: Scene) -> bool:
         if _deciding_facts(standstill) != _deciding_facts(self._reported):
@@ -146,8 +158,8 @@ class Hangs(Watcher):
 
     def _is_overdue(self, scene: Scene) -> bool:
         """Whether no worker has moved for ``stall_timeout``. Signs of work do not extend this limit; a pause does."""
-        # Reported steps have their own limit, in stalls.py. A node whose programs have all ended applies this one in
-        # any case, since it cannot know whether the other nodes report steps.
+        # For workers that report steps, stalls.py applies stall_timeout. But once all programs of this node have ended,
+        # it is applied here in any case: this node cannot know whether the other nodes report steps.
         is_limited_by_steps = self._has_had_steps and bool(scene.at_work)
         limit = math.inf if is_limited_by_steps else limit_without_steps(self.options, scene)
 
@@ -157,10 +169,12 @@ class Hangs(Watcher):
         return scene.now >= max(counts_from + limit, pause_end)
 
     def _describe(self, scene: Scene) -> Standstill:
+        """Return the report for the leader: the position of each worker, and for how long the node has stood still."""
         positions = tuple(self._position(rank, signs, scene) for rank, signs in scene.workers.items())
         since_move = {rank: _quiet_seconds(signs, MOVE, scene) for rank, signs in scene.workers.items()}
 
-        # The length of a standstill is that of the longest wait. If nobody waits, any worker may give it.
+        # The standstill is as long as the longest wait for peers. If no worker waits, take the longest time without a
+        # move among the workers that have not ended, or among all if all have.
         timed_ranks = [position.rank for position in positions if position.waits]
         if not timed_ranks:
             timed_ranks = list(scene.at_work or scene.workers)
@@ -169,26 +183,29 @@ class Hangs(Watcher):
         is_overdue = self._is_overdue(scene)
         are_all_idle = not any(position.waits or position.works for position in positions)
         if self._timeout and are_all_idle and not is_overdue:
-            # The work after the last collective was no standstill, and may be all that the job does.
+            # Count only from the last sign of work. The time of a standstill is reported as lost, but the work after
+            # the last collective was useful: it may be all that the job does.
             seconds = min(_quiet_seconds(signs, AGAINST_HANG, scene) for signs in scene.workers.values())
 
         some_move = min(since_move.values()) < self._timeout
         return Standstill(seconds=seconds, positions=positions, moves=some_move, overdue=is_overdue)
 
     def _position(self, rank: int, signs: Signs, scene: Scene) -> Position:
+        """Describe one worker for the report."""
         works = _quiet_seconds(signs, AGAINST_HANG, scene) < self._timeout
         sign = _describe_work(signs, since=scene.now - self._timeout) if works else ""
 
         if not signs.is_at_work:
             return Position(rank=rank, works=works, sign=sign, begun=_usable_counts(signs, scene), exited=True)
         if signs.is_mute:
-            # The thread that takes its samples needs the GIL, so its counts and its stack are out of date.
+            # Leave out the worker's counts and its stack: without new samples, both are out of date.
             return Position(rank=rank, where="a call that holds the GIL", works=works, sign=sign, mute=True)
 
         waits = signs.awaited is Awaited.PEERS
         loads = signs.awaited is Awaited.LOADER
         if waits:
-            # The suspect is a rank that is behind in a group in which this one waits. Other groups do not matter.
+            # Give only the counts of the groups in which this worker has a pending collective. The leader suspects a
+            # rank that is behind in one of those groups.
             begun = {group: signs.begun[group] for group in signs.pending} | {FIRST_GROUP: 1}
         else:
             begun = _usable_counts(signs, scene)
@@ -199,11 +216,12 @@ class Hangs(Watcher):
 
     def _warn_of_blind_spots(self, scene: Scene) -> Iterator[Action]:
         """Warn once of each thing that ``hang_timeout`` cannot see, or would take for a hang."""
-        has_started = scene.now - scene.round.began > max(self._timeout, START_SECONDS)
+        had_time_to_start = scene.now - scene.round.began > max(self._timeout, START_SECONDS)
         for rank, signs in scene.at_work.items():
             for gap in sorted(signs.gaps):
                 yield from self._say_once(gap, WARNING, f"is limited in this job: rank {rank} {_GAP_TEXTS[gap]}")
 
+            # A script that increases the timeout of its process group expects long waits, which would count as hangs.
             if signs.raised_timeout > self._timeout:
                 text = (
                     f"is {show_duration(self._timeout)}, but the script has raised the timeout of its process group "
@@ -212,12 +230,13 @@ class Hangs(Watcher):
                 )
                 yield from self._say_once("timeout", WARNING, text)
 
-            yield from self._warn_of_missing_counts(rank, signs, has_started=has_started)
+            yield from self._warn_of_missing_counts(rank, signs, had_time_to_start=had_time_to_start)
 
-    def _warn_of_missing_counts(self, rank: int, signs: Signs, *, has_started: bool) -> Iterator[Action]:
-        has_other_warning = Gap.SEQUENCE_NUMBERS in signs.gaps  # it already says why there are no counters
+    def _warn_of_missing_counts(self, rank: int, signs: Signs, *, had_time_to_start: bool) -> Iterator[Action]:
+        """Warn if the launcher cannot count the collectives of a worker, and say why."""
+        has_other_warning = Gap.SEQUENCE_NUMBERS in signs.gaps  # the warning of this gap explains the missing counters
         if signs.sampling_error:
-            if has_started:  # before that, a half-imported module may cause an error that passes
+            if had_time_to_start:  # during the start, a half-imported module may cause an error that passes
                 text = (
                     f"has no effect while rank {rank} cannot be watched: {mask_secrets(signs.sampling_error)}. "
                     "If this lasts, only stall_timeout with reported steps ends a hang."
@@ -230,7 +249,7 @@ class Hangs(Watcher):
                 "limits the time between two collectives, or between two steps if you report them."
             )
             yield from self._say_once(signs.blindness, ERROR, text)
-        elif signs.blindness == "no sample" and has_started:
+        elif signs.blindness == "no sample" and had_time_to_start:
             text = (
                 f"has no effect so far: the launcher does not see the program of rank {rank}. A wrapper may have "
                 "replaced PYTHONPATH, or is itself written in Python. Then import rdzv_core.worker in the program."
@@ -259,6 +278,10 @@ def _quiet_seconds(signs: Signs, proof: Proof, scene: Scene) -> float:
     return scene.now - max(signs.quiet_since(proof), scene.round.began, scene.timers_reset)
 
 
+def _are_all_counts_known(scene: Scene) -> bool:
+    return all(signs.has_joined and not signs.blindness for signs in scene.at_work.values())
+
+
 def _usable_counts(signs: Signs, scene: Scene) -> dict[str, int]:
     """Return how many collectives the worker has begun, by group; nothing if that does not show how far it is."""
     if signs.blindness:
@@ -283,13 +306,13 @@ def _describe_work(signs: Signs, since: float) -> str:
 
 
 def _deciding_facts(standstill: Standstill | None) -> object:
-    """Return the part of a report that the leader decides by. A change in it is reported at once."""
+    """Return the parts of a report that the leader decides by, only to compare them with those of another report."""
     if standstill is None:
         return None
 
     workers = []
     for position in standstill.positions:
-        # A working rank prevents the restart whatever its counts are.
+        # Leave out the counts of a rank that works: it prevents the restart whatever they are.
         counts = None if position.works else position.begun
         workers.append(
             (position.rank, position.waits, position.loads, position.exited, position.mute, position.works, counts)

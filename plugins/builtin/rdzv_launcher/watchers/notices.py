@@ -35,6 +35,7 @@ class Notices(Watcher):
     """When a worker last wrote, or was in a pause, during a soft notice."""
 
     def begin(self, _round: Round, /) -> Iterator[Action]:
+        """Forget the last round. In the first round, tell the user what SIGTERM now does."""
         self._would_save = False
         self._has_saved = False
         self._is_out_of_time = False
@@ -50,13 +51,14 @@ class Notices(Watcher):
         yield from self._report_would_save(scene)
 
         if scene.notice is None:
+            # The saves so far were not for a notice, so they will not count when one comes.
             self._saves_count_from = scene.now - EARLY_SAVE_SECONDS
             return
 
         yield scene.notice  # this passes it on to the workers
         if not self._has_saved:
             yield from self._report_saved(scene)
-        if scene.has_soft_notice:  # the leader alone ends a hard notice
+        if scene.has_soft_notice:  # any other notice ends at its deadline, without a report of the members
             yield from self._report_out_of_time(scene, scene.notice)
 
     def _report_would_save(self, scene: Scene) -> Iterator[Action]:
@@ -69,22 +71,25 @@ class Notices(Watcher):
             yield WorkersSaved(would_within=seconds)
 
     def _report_saved(self, scene: Scene) -> Iterator[Action]:
+        """Tell the leader when no worker of this node has anything left to save."""
         living = [signs for signs in scene.workers.values() if not signs.has_exited]
         if not living:
-            return  # they may have finished the job, so the supervisor reports on them
+            return  # the workers may have finished the job. rules/supervise.py decides that, and tells the leader
 
         # A worker that has raised an uncaught exception will not save, so nobody waits for it.
         may_save = [signs for signs in living if signs.raised == NEVER]
         if all(signs.saved > self._saves_count_from for signs in may_save):
             self._has_saved = True
-            if may_save:
+            if may_save:  # if all workers have raised, nothing was saved
                 yield Say(INFO, "The workers of this node have saved their work.")
             yield WorkersSaved()
 
     def _report_out_of_time(self, scene: Scene, notice: Notice) -> Iterator[Action]:
-        """The leader ends a soft notice when all members are out of time. A worker that begins to save takes it back.
+        """Tell the leader whether this node is out of time: the deadline has passed, and no worker is saving.
 
-        This goes on after the workers have saved: those of another node may have waited for their turn.
+        The leader ends a soft notice when all members are out of time. A node takes its report back if a worker begins
+        to save again. It keeps reporting after its own workers have saved, because the workers of another node may
+        have waited for their turn.
         """
         living = [signs for signs in scene.workers.values() if not signs.has_exited]
         self._saving_at = max(self._saving_at, last_saving(living, scene.now))

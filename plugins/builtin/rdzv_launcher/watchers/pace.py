@@ -49,30 +49,39 @@ class Pace(Watcher):
 
         if scene.now < self._next_report_at or not self._samples:
             return
+
+        # The node is as slow as its slowest worker.
         paces = [median(samples) for samples in self._samples.values() if len(samples) >= FEWEST_SAMPLES]
         pace = max(paces, default=0.0)
-        if abs(pace - self._reported_pace) > PACE_CHANGE * self._reported_pace:
+        has_changed_much = abs(pace - self._reported_pace) > PACE_CHANGE * self._reported_pace
+        if has_changed_much:
             self._reported_pace = pace
             self._next_report_at = scene.now + PACE_SECONDS
             yield WorkersPaced(pace)
 
     def _sample(self, rank: int, before: Signs, signs: Signs, timers_reset: float) -> None:
+        """Add a sample for the steps that a worker has made between two looks, with the signs ``before`` and now."""
         new_calls = signs.calls - before.calls
-        if new_calls <= 0 or before.calls <= 1:  # the first step may include a warm-up
+        if new_calls <= 0:
             return
+        if before.calls <= 1:
+            return  # the time up to the second call is that of the first step, which may include a warm-up
         seconds = time_between(before, signs, timers_reset)
         if seconds is None:
-            return
+            return  # the time includes an announced pause, a notice, or a suspension of the job
         interval = seconds / new_calls
 
-        if 0 < signs.work < math.inf:
+        # Prefer the time of its own work, which the worker may give with progress(work=...).
+        has_work_time = 0 < signs.work < math.inf
+        if has_work_time:
             if not self._has_work_times:
                 self._samples.clear()  # whole steps include the wait for other workers, so the two kinds must not mix
             self._has_work_times = True
             self._samples[rank].append(max(signs.work, LEAST_WORK * interval))
             return
 
-        # A worker that reports the same step again may be evaluating alone. It must not seem slow.
+        # Otherwise take the time of a whole step. Skip a call that repeats its step: the worker may be evaluating
+        # alone, and must not seem slow.
         repeats_step = signs.step is not None and signs.step == before.step
         if not self._has_work_times and not repeats_step:
             self._samples[rank].append(interval)

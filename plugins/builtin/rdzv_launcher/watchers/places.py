@@ -78,8 +78,10 @@ def _describe(frames: list[Frame]) -> str:
     if not candidates:
         candidates = frames
 
-    # The function is the innermost public one. A function of the program itself may have any name.
+    # The user's own line is in the innermost frame that belongs to no installed package.
     program_frame = next((frame for frame in candidates if not _PACKAGE.search(frame.file)), None)
+
+    # Name the innermost function that is public or is the user's own. If there is none, name the innermost of all.
     named_frame = frames[0]
     for frame in candidates:
         if frame is program_frame or not _PRIVATE_NAME.match(frame.function):

@@ -43,7 +43,7 @@ class Resumes(Watcher):
     furthest = Furthest()
     _last_first_step: int | None = None
     _left_out = 0
-    """Samples that the training has left out, as the last workers that trained have said."""
+    """How many samples of its data the training has left out, according to the last round that has trained."""
     _run_id = ""
 
     def begin(self, this: Round, /) -> Iterable[Action]:
@@ -56,6 +56,7 @@ class Resumes(Watcher):
         if not self._has_judged_start:
             yield from self._judge_start(scene)
 
+        # Our callbacks for trainers warn if a resume repeats samples, leaves some out, or changes the global batch.
         warning = scene.resume_warning
         if warning is not None and warning != self._warning:
             self._warning = warning
@@ -63,24 +64,28 @@ class Resumes(Watcher):
             facts = {"rank": scene.round.node_rank, "reason": warning.text, "left_out": warning.left_out}
             yield Emit(TrainingChanged, facts)
 
-        # If this round trains without the warning of an earlier one, its resume may be the correct one.
+        # An earlier round has warned of samples that were left out, but this round trains without a warning. It may
+        # have resumed correctly and trained on those samples, so forget them.
         has_only_old_warning = self._left_out != 0 and self._warning is None
         if has_only_old_warning and any(signs.calls for signs in scene.workers.values()):
             self._left_out = 0
 
     def end(self, scene: Scene, /) -> Iterator[Action]:
+        """Note how far the job has got. Tell the leader the last step, and whether the job has advanced."""
         yield from self.look(scene)
 
         workers = scene.workers.values()
         for signs in workers:
             self._update_furthest(signs, scene.round.number)
 
-        # Whatever its last step is, a job has advanced if it has resumed from another checkpoint, or begun a new epoch.
+        # The leader compares the last steps of the rounds. But even without a higher step, the job has advanced if it
+        # has begun a new epoch, or if this round has resumed from another checkpoint than the previous round.
         has_advanced = any(signs.recounts for signs in workers)
         first_steps = [signs.first_step for signs in workers if signs.first_step is not None]
         if first_steps:
             first_step = min(first_steps)
-            if self._last_first_step is not None and first_step != self._last_first_step:
+            has_other_checkpoint = self._last_first_step is not None and first_step != self._last_first_step
+            if has_other_checkpoint:
                 has_advanced = True
             self._last_first_step = first_step
         yield WorkersEnded(furthest_step(workers), advanced=has_advanced)
@@ -100,7 +105,7 @@ class Resumes(Watcher):
             expected = stored
             stored = bytes(store.compare_set(KEY, expected, ours)).decode()  # returns what the store holds afterwards
             if stored == expected:
-                return  # another attempt would get the same answer
+                return  # the store has neither taken our value nor shown a new one, so another attempt would not help
 
     def learn(self, store: Any, /) -> None:
         if store.check([KEY]):
@@ -114,17 +119,20 @@ class Resumes(Watcher):
             signs for signs in scene.workers.values() if signs.recounts or signs.step != signs.first_step
         ]
         if not past_first_step:
-            return
+            return  # a later look will judge
         self._has_judged_start = True
 
         furthest = self.furthest
-        if furthest.step < FAR or furthest.recounts:
+        if furthest.step < FAR:
             return
+        if furthest.recounts:
+            return  # in a job that counts its steps anew in each epoch, a low step does not mean that it started over
 
+        # If the step has grown by more than the calls explain, the worker has jumped to the step of a checkpoint.
         foremost = max(past_first_step, key=lambda signs: signs.step or 0)
-        # More steps than its calls explain are the jump to a checkpoint.
         has_loaded_checkpoint = steps_advanced(foremost) > furthest.stride * max(1, foremost.calls)
-        if foremost.first_step in (0, 1) and not has_loaded_checkpoint:
+        began_at_start = foremost.first_step in (0, 1)  # programs count from either number
+        if began_at_start and not has_loaded_checkpoint:
             facts = {"step": foremost.first_step, "last_round": furthest.round, "reached": furthest.step}
             yield Emit(StartedOver, {"rank": scene.round.node_rank, **facts})
 

@@ -28,6 +28,9 @@ AUTO_STEPS = 10
 AUTO_SHORTEST = 30.0
 """``stall_timeout=auto`` is never less than so many seconds."""
 
+_CALLS_OF_FIRST_STEP = 2
+"""A program may make its first call before its first step. So only its second call shows that this step is over."""
+
 _HEALTHY = WorkersStalled(None)
 
 
@@ -46,6 +49,7 @@ class Stalls(Watcher):
         return ()
 
     def look(self, scene: Scene, /) -> Iterator[Action]:
+        """Tell the leader and the log when this node begins or ceases to count as stalled."""
         if not self.options["stall_timeout"]:
             return
 
@@ -66,6 +70,7 @@ class Stalls(Watcher):
         elif previous.stall and not news.stall:
             yield Say(INFO, "The workers of this node no longer count as stalled.")
 
+        # If the node is still silent after its start, the program may never call progress().
         if news.silent and scene.now - scene.round.began > START_SECONDS:
             yield from self._warn_if_unused(scene)
 
@@ -92,34 +97,39 @@ class Stalls(Watcher):
             yield from self._warn_if_unused(scene)
 
     def _judge(self, scene: Scene) -> WorkersStalled:
-        """Decide what the leader should know. The node has stalled only if the time of each worker is over."""
-        timeout = self._times.timeout
+        """Decide what the leader should know. The node has stalled only if every worker has exceeded its time."""
+        timeout = self._times.timeout  # None while stall_timeout=auto has seen no whole step
         allowed = timeout or AUTO_SHORTEST
         at_work = scene.at_work.values()
 
+        # A worker has just ended. The others may have waited for it until now, so they get the allowed time anew.
         if any(scene.now <= signs.ended + allowed for signs in scene.workers.values()):
-            return WorkersStalled(None, just_ended=True)  # the others may have waited for this worker until now
+            return WorkersStalled(None, just_ended=True)
         if any(scene.now <= signs.debugged + allowed for signs in at_work):
             return _HEALTHY  # the time in a debugger counts as a pause
 
         pauses = [self._allowed_pause(signs, timeout) for signs in at_work]
         has_any_limit = any(pauses) or any(_is_timed(signs, timeout) for signs in at_work)
         if not has_any_limit:
-            # The workers get one timeout to start, before the leader stops waiting for their steps.
+            # No worker can stall yet. For the allowed time after the start, the node counts as healthy. Then it becomes
+            # silent, so that it does not prevent a restart for the stall of other nodes.
             return WorkersStalled(None, silent=scene.now - scene.round.began > allowed)
 
         for signs, pause in zip(at_work, pauses, strict=True):
-            seconds = scene.now - max(signs.last(AGAINST_STALL), scene.timers_reset)
+            # The time before a notice or a suspension of the job has ended does not count.
+            quiet_seconds = scene.now - max(signs.last(AGAINST_STALL), scene.timers_reset)
             has_called = signs.stepped > NEVER
-            if has_called and seconds <= max(allowed, pause):
+            if has_called and quiet_seconds <= max(allowed, pause):
                 return _HEALTHY
 
-        if not self._has_had_steps and limit_without_steps(self.options, scene) < math.inf:
-            return WorkersStalled(None, silent=True)  # it has only announced pauses, so its collectives decide
+        # A program that has only announced pauses reports no steps. If hangs.py can judge its collectives, leave it so.
+        is_judged_by_collectives = not self._has_had_steps and limit_without_steps(self.options, scene) < math.inf
+        if is_judged_by_collectives:
+            return WorkersStalled(None, silent=True)
         return WorkersStalled(_find_suspect(scene))
 
     def _allowed_pause(self, signs: Signs, timeout: float | None) -> float:
-        """Return the seconds that may pass after the worker's last call, apart from the timeout; 0 for none."""
+        """Return the seconds of the pause that applies after the worker's last call; 0 if none applies."""
         if pause := announced_pause(signs):
             return pause
 
@@ -127,8 +137,9 @@ class Stalls(Watcher):
         if not is_in_first_steps:
             return 0.0
 
-        # The timeout does not apply yet, but a bad host may hang in the first steps. So the pause that was announced at
-        # the start limits them too, once an earlier round has shown how long they take.
+        # The timeout does not apply to the first steps, but a bad host may hang in them. So they are limited by the
+        # pause that the program has announced at its start. That is safe only once an earlier round has shown how long
+        # the first steps take, and the limit is never below that time.
         if self._last_pause and self._first_steps_timeout:
             return max(self._last_pause, self._first_steps_timeout)
         return 0.0
@@ -141,13 +152,15 @@ class Stalls(Watcher):
 
         if not self.options["stall_timeout"]:
             return
+
+        # Without calls, the timeout still has an effect if hangs.py can apply it to the time between collectives.
         has_effect = _has_calls(scene) or limit_without_steps(self.options, scene) < math.inf
         if has_effect:
             return
 
-        if scene.round.world == 1:  # it has no collectives that could stand in for the calls
+        if scene.round.world == 1:  # a single worker has no collectives that could stand in for the calls
             remedy = "A job of one worker needs such calls."
-        elif self.options["stall_timeout"] == "auto":
+        elif self.options["stall_timeout"] == "auto":  # "auto" can learn its time only from calls
             remedy = "For a program without such calls, give it a time such as 1h, and set hang_timeout too."
         else:
             remedy = "For a program without such calls, set hang_timeout too."
@@ -193,28 +206,35 @@ class StepTimes:
         self._before = scene.workers
 
     def _see_worker(self, before: Signs, signs: Signs, timers_reset: float) -> None:
+        """Learn from the calls that one worker has made between two looks, with the signs ``before`` and now."""
+        # None without a new call, or if the time includes an announced pause, a notice or a suspension of the job.
         seconds = time_between(before, signs, timers_reset)
+
+        # For the first and the longest step, do not divide by the number of calls: a single long step may have taken
+        # nearly all of the time.
         if seconds is not None:
-            # These two take the whole time, and no mean: short steps may have followed a long one since the last look.
-            if before.calls == 1:
+            was_in_first_step = before.calls == 1
+            if was_in_first_step:
                 self._first_step_seconds = max(self._first_step_seconds, seconds)
             else:
                 self._longest_step_seconds = max(self._longest_step_seconds, seconds)
 
         new_calls = signs.calls - before.calls
-        was_past_first_step = before.calls >= 2
+        calls_after_first_step = signs.calls - _CALLS_OF_FIRST_STEP
+        was_past_first_step = before.calls >= _CALLS_OF_FIRST_STEP
         if was_past_first_step:
             if seconds is not None and new_calls > 0:
                 self._intervals.append(seconds / new_calls)
-        elif signs.calls > 2:
-            # All steps after the first fell between two looks, so they took at most this long. Without a sample,
-            # "auto" would never end a hang that began before the next look.
-            self._intervals.append(self._check_interval / (signs.calls - 2))
+        elif calls_after_first_step > 0:
+            # The first step has ended since the last look, and further steps have followed. Together they took at most
+            # the time between two looks. Use that estimate: without any sample, "auto" would never end a hang that
+            # begins before the next look.
+            self._intervals.append(self._check_interval / calls_after_first_step)
 
 
 def _is_timed(signs: Signs, timeout: float | None) -> bool:
-    """Whether the timeout applies to a worker. Its first call may precede its first step, and ``auto`` must learn."""
-    return signs.calls >= 2 and timeout is not None
+    """Whether the timeout applies to a worker: its first step is over, and ``auto`` has learnt a time."""
+    return signs.calls >= _CALLS_OF_FIRST_STEP and timeout is not None
 
 
 def _has_calls(scene: Scene) -> bool:
@@ -230,15 +250,16 @@ def _find_suspect(scene: Scene) -> Stall:
         if signs.stepped > NEVER:
             since = signs.stepped
         elif last_call_of_any == NEVER:
-            since = scene.now
+            since = scene.now  # no worker has made a call, so all are candidates, and none has a time to give
         elif signs.state:
-            since = last_call_of_any
+            since = last_call_of_any  # this worker makes no calls, but its process is in an odd state, such as stopped
         else:
             continue  # only other workers report steps, and nothing is odd about this one
         candidates.append(Stall(rank=rank, step=signs.step or 0, seconds=scene.now - since, state=signs.state))
 
-    # Prefer a process in an odd state, such as a stopped one; then the lowest step; then the oldest call.
-    return min(candidates, key=lambda stall: (not stall.state, stall.step, -stall.seconds))
+    # Prefer a process in an odd state. Among those that remain, take the lowest step, and then the oldest call.
+    in_odd_state = [stall for stall in candidates if stall.state]
+    return min(in_odd_state or candidates, key=lambda stall: (stall.step, -stall.seconds))
 
 
 def _deciding_facts(news: WorkersStalled) -> object:

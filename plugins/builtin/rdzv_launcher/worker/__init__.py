@@ -61,7 +61,9 @@ def progress(step: int | None = None, *, pause: float = 0.0, work: float = 0.0) 
         return
 
     now = monotonic()
-    slot[AT] = now  # first: the launcher must not see the end of a pause with the time of its start
+    # Write the time first. Otherwise the launcher could see that a long pause is over while the time is still that of
+    # the pause's start, and would take that for a stall.
+    slot[AT] = now
     _note()[notes.PAUSED_UNTIL] = now + pause if pause else 0.0
     slot[PAUSE] = pause
 
@@ -69,7 +71,7 @@ def progress(step: int | None = None, *, pause: float = 0.0, work: float = 0.0) 
         last_step = slot[STEP]
         if last_step < 0:  # none was reported yet
             slot[FIRST] = step
-        elif not last_step <= step:  # the steps have gone down: the program counts anew, as in each epoch
+        elif not last_step <= step:  # the step has gone down, or is NaN: the program counts anew, as in each epoch
             slot[FIRST] = RECOUNTED
         slot[STEP] = step
 
@@ -97,7 +99,7 @@ def notice() -> Notice | None:
     The workers of a job may first see a notice in different steps. With ``leave_notice``, the first call starts a
     thread, which lets this worker survive a SIGTERM that is sent to all processes.
     """
-    # _slot() also sets the process up, so a worker that only asks for notices offers its stacks too.
+    # Tell the launcher that this program asks for notices, so that it gets one before a planned restart.
     if _slot() is not None:
         _note()[notes.ASKS] = 1.0
 
@@ -108,6 +110,7 @@ def notice() -> Notice | None:
 
     current = board.notice()
     if current is not None and _slot() is not None:
+        # If this worker now exits with 0, the launcher knows that it may only have saved, and not have finished.
         _note()[notes.GOT_NOTICE] = 1.0
     return current
 
@@ -131,16 +134,21 @@ def saved(*, wait: bool = False) -> None:
 
     # Without a notice no restart is coming, so there is nothing to wait for.
     current = _await_notice() if wait else None
-    if current is not None and threading.current_thread() is threading.main_thread():  # no other may set a handler
-        # The launcher's SIGTERM must end the wait. A trainer's handler only sets a flag for its next step.
+    can_set_handler = threading.current_thread() is threading.main_thread()
+    if current is not None and can_set_handler:
+        # The launcher's SIGTERM must end the wait, so remove the handler. That of a trainer would only set a flag for
+        # a next step that never comes.
         signal.signal(signal.SIGTERM, signal.SIG_DFL)
     slot[SAVED] = monotonic()
 
     while current is not None:
         sleep(current.seconds_left + _STOP_SECONDS)
-        latest = notice()  # that of a preemption may have replaced that of a planned restart, and may end later
+
+        # The launcher should have ended this process by now. Wait on only if a new notice has come, as when a
+        # preemption replaces a planned restart. Otherwise the launcher is dead.
+        latest = notice()
         if latest == current:
-            return  # a living launcher would have ended this process by now
+            return
         current = latest
 
 
@@ -188,22 +196,24 @@ def _slot() -> memoryview[float] | None:
     samples = find_samples()
     evidence.record_sigterm(partial(_note_sigterm, slot, _note()))
 
-    # With hang_timeout, each Python imports this module, and a shell wrapper may start some that only help. The one
-    # that trains joins a process group, and claims the slot then.
+    # The process that trains *claims* the slot, by writing its process id there. With hang_timeout, the launcher makes
+    # each Python import this module, and a shell wrapper may start some that only help. So a Python that the launcher
+    # has not started itself claims the slot only later, when it joins a process group.
+    is_imported_by_each_python = samples is not None and samples.request.enters_workers
     may_be_helper = False
-    if samples is not None and samples.request.enters_workers:
+    if samples is not None and is_imported_by_each_python:
         may_be_helper = not _is_started_by(samples.request.launcher)
 
-    # If a living process has claimed the slot, this one is a child of the worker.
+    # A child of the worker must not take the slot away, so claim it only if no living process has it.
     if not may_be_helper and not os.path.exists(f"/proc/{slot[PID]:.0f}"):
         _claim(slot)
 
     if samples is not None:
         from rdzv_launcher.worker import execs, watch  # only when needed: watch imports ctypes
 
-        if samples.request.enters_workers:
-            execs.follow_execs(slot)
-        watch.start(samples, int(rank), partial(_claim, slot))
+        if is_imported_by_each_python:
+            execs.follow_execs(slot)  # the Python after an os.exec*() must import this module too
+        watch.start(samples, int(rank), partial(_claim, slot))  # it claims the slot when this process joins a group
     return slot
 
 
@@ -211,7 +221,9 @@ def _is_started_by(launcher: int) -> bool:
     """Whether the launcher has started this process itself."""
     if os.getppid() != launcher:
         return False
-    # The launcher is also the parent of the workers' orphans. If a worker has its own session, they are still in it.
+
+    # The launcher also becomes the parent of the workers' orphans. A worker leads a session, or is in that of its
+    # launcher. An orphan of a worker that leads a session does neither.
     return os.getsid(0) in (os.getpid(), os.getsid(launcher))
 
 

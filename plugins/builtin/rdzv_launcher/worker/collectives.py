@@ -41,6 +41,8 @@ UNCOUNTED = -1
 _FAKE = "fake"
 """A backend that sends nothing. A device mesh may have it for unused dimensions."""
 
+_UNKNOWN_BACKEND = ""
+
 _LONGEST_NAME = 8
 """A longer name of a group is replaced by its checksum, which has at most so many characters."""
 
@@ -73,20 +75,26 @@ def read_counters() -> list[Counter]:
     if not world:
         return []
 
-    # The main thread may create or destroy a group meanwhile. Several devices of a group may share one backend.
-    begun_by_key = {}
-    for group, group_name in world.pg_names.copy().items():
+    begun_by_key = {}  # by group and backend, because several devices of a group may share one backend
+    for group, group_name in world.pg_names.copy().items():  # the main thread may create or destroy a group meanwhile
         counts = [_read_count(group, device) for device in group._device_types]
-        if not counts:
-            counts = [("", UNCOUNTED)]
+        if not counts:  # the group names no device, so there is no backend to ask
+            counts = [(_UNKNOWN_BACKEND, UNCOUNTED)]
         for backend, begun in counts:
-            if not backend:  # look its name up. A group that has just ended is ignored, like a fake one
-                backend = world.pg_map.get(group, [_FAKE])[0]
+            if backend == _UNKNOWN_BACKEND:
+                backend = _look_up_backend(world, group)
             begun_by_key[group_name, backend] = begun
 
+    # Leave out the fake backends, unless there is no other: an empty list would say that the process has no group.
     counters = [Counter(group_name, backend, begun) for (group_name, backend), begun in begun_by_key.items()]
     real_counters = [counter for counter in counters if counter.backend != _FAKE]
-    return real_counters if real_counters else counters  # an empty list would say that it has joined no group
+    return real_counters if real_counters else counters
+
+
+def _look_up_backend(world: Any, group: Any) -> str:
+    """Return the name of a group's backend from torch's registry. A group that has just ended counts as fake."""
+    backend: str = world.pg_map.get(group, [_FAKE])[0]  # an entry begins with the name
+    return backend
 
 
 def _find_world() -> Any:
@@ -99,7 +107,7 @@ def _read_count(group: Any, device: Any) -> tuple[str, int]:
     with suppress(RuntimeError):
         backend = group._get_backend(device)
         return backend.name(), backend._get_sequence_number_for_group()
-    return "", UNCOUNTED
+    return _UNKNOWN_BACKEND, UNCOUNTED
 
 
 def read_raised_timeout() -> float:
@@ -118,9 +126,9 @@ def has_given_up() -> bool:
     if not world:
         return False
 
-    for group in world.pg_names.copy():
+    for group in world.pg_names.copy():  # another thread may create or destroy a group meanwhile
         for device in group._device_types:
-            with suppress(AttributeError, RuntimeError):  # gloo does not tell, nor does an older torch
+            with suppress(AttributeError, RuntimeError):  # get_error() fails for gloo, and in an older torch
                 if group._get_backend(device).get_error().name != "SUCCESS":
                     return True
     return False
@@ -133,6 +141,7 @@ def read_statuses(counters: Iterable[Counter]) -> list[Status] | None:
         if dump_recorder := _find_recorder(backend):
             dumps[backend] = json.loads(dump_recorder(False, False))  # without the entries
 
+    # A recorder that is switched off still answers, but knows no group.
     is_recording = any(dump.get("pg_config") or dump.get("pg_status") for dump in dumps.values())
     if not is_recording:
         return None
@@ -148,28 +157,33 @@ def read_statuses(counters: Iterable[Counter]) -> list[Status] | None:
 
 
 def lacks_recorder(counters: Iterable[Counter]) -> bool:
-    """Return whether nccl2 is in use, in a torch that has no recorder for it. It counts nothing while it connects."""
+    """Return whether nccl2 is in use, in a torch that has no recorder for it.
+
+    A missing status is then not explained by the time to connect: nccl2 counts no collective while it connects.
+    """
     return any(counter.backend == "nccl2" and _find_recorder(counter.backend) is None for counter in counters)
 
 
 def find_pending(counters: list[Counter], statuses: Iterable[Status], *, exactly: bool) -> list[Counter]:
     """Return the counters that may have a collective which is not complete.
 
-    Collectives may complete out of order, which a status shows as pending too. With ``exactly``, this goes through the
-    recorder's entries where that is safe. That may take a tenth of a second.
+    A status may look pending only because collectives have completed out of order. With ``exactly``, this rules that
+    out by reading the recorder's entries, except for the older NCCL backend. That may take a tenth of a second.
     """
     incomplete = [status for status in statuses if status.enqueued != status.completed]
     pending = []
     for backend in sorted({status.backend for status in incomplete}):
-        # A status has no name of a group, so any group of its backend may be the one.
+        # A status does not name its group, so begin with all groups of its backend.
         candidates = [counter for counter in counters if counter.backend == backend]
         if backend == "nccl":
-            # Reading its entries would ask the GPU. So find the group by the number of its last collective.
+            # Reading the entries of this recorder would query the GPU. Instead, keep the groups whose count is the
+            # number of an incomplete collective.
             numbers = {status.enqueued for status in incomplete if status.backend == backend}
             candidates = [counter for counter in candidates if counter.begun in numbers]
         elif exactly and (dump_recorder := _find_recorder(backend)):
             entries = json.loads(dump_recorder(True, True)).get("entries", ())  # only the active ones
-            groups = {entry["process_group"][0] for entry in entries if not entry["retired"]}
+            unfinished = [entry for entry in entries if not entry["retired"]]
+            groups = {entry["process_group"][0] for entry in unfinished}  # that field begins with the group's name
             candidates = [counter for counter in candidates if counter.group in groups]
         pending += candidates
     return pending
@@ -226,7 +240,7 @@ class Calls:
         self.count = 0
 
     def begin(self) -> None:
-        """Count from now on, if the class is imported. No method is wrapped twice."""
+        """Wrap the methods to count their calls, if the class is imported. No method is wrapped twice."""
         torch_class = getattr(sys.modules.get(self._module), self._class_name, None)
         if torch_class is None:
             return

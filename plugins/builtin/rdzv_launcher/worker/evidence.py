@@ -42,8 +42,9 @@ LATE_SUFFIX = ".late"
 def record_uncaught_exceptions(then: Callable[[], None]) -> None:
     """Write an exception that ends this process to torchrun's error file, as torch's ``@record`` does.
 
-    That includes one that another ``sys.excepthook`` prints, as rich's does, and one whose ``except`` block calls
-    ``sys.exit()``, as Hydra's does. ``then`` is called when an uncaught exception has been printed.
+    Three hooks are needed. ``sys.excepthook`` sees an ordinary uncaught exception. ``sys.exit`` sees an exception whose
+    ``except`` block exits, as Hydra's does. A function at shutdown sees an exception that went to another
+    ``sys.excepthook``, such as rich's. ``then`` is called when an uncaught exception has been printed.
     """
     worker_pid = os.getpid()
     previous_hook = sys.excepthook
@@ -53,7 +54,8 @@ def record_uncaught_exceptions(then: Callable[[], None]) -> None:
     def record(kind: type[BaseException], error: BaseException, trace: TracebackType | None) -> None:
         _write_error(error)
         previous_hook(kind, error, trace)
-        if _uncaught() is error:  # else a program that goes on has called the hook itself
+        ends_program = _uncaught() is error  # a program may also call the hook itself, and go on
+        if ends_program:
             then()
 
     @wraps(previous_exit)
@@ -69,11 +71,12 @@ def record_uncaught_exceptions(then: Callable[[], None]) -> None:
             return
 
         uncaught = _uncaught()
-        if uncaught is not None:  # the program may have replaced our hook
+        if uncaught is not None:  # record it here too, because the program may have replaced our sys.excepthook
             _write_error(uncaught)
             then()
             return
 
+        # The program may have called sys.exit() with a failure status while it handled an exception.
         cause = _skip_exit_requests(cause_of_exit)
         if isinstance(cause, Exception):  # a KeyboardInterrupt or a SystemExit is no error
             _write_error(cause, EXIT_SUFFIX)
@@ -81,7 +84,8 @@ def record_uncaught_exceptions(then: Callable[[], None]) -> None:
     sys.excepthook = record
     sys.exit = note_exit
 
-    # threading's list runs before Python waits for other threads, and before the functions of atexit. Both may hang.
+    # Prefer threading's private list of exit functions. It runs before Python waits for other threads and before the
+    # functions of atexit, and either of those may hang.
     register = getattr(threading, "_register_atexit", atexit.register)
     with suppress(RuntimeError):  # the shutdown has begun
         register(record_at_shutdown)
@@ -105,14 +109,18 @@ def _skip_exit_requests(error: BaseException | None) -> BaseException | None:
 
 
 def _write_error(error: BaseException, suffix: str = "") -> None:
-    """Write torchrun's error file, with a suffix after its name. The program's own error must still be printed."""
+    """Write torchrun's error file, with a suffix after its name.
+
+    A failure to write is ignored, because it must not keep the program's own exception from being printed.
+    """
     path = os.environ.get("TORCHELASTIC_ERROR_FILE")
     if not path or path == os.devnull:
-        return
+        return  # torchrun wants no error file
     with suppress(OSError):  # a cleaner may have emptied the temporary folder
         Path(path).parent.mkdir(parents=True, exist_ok=True)
 
-    # An exception after the watchdog's timeout may only be its result. The launcher then does not blame this worker.
+    # If NCCL's watchdog has already found a timeout or an error, this exception may only be a consequence. Leave a mark
+    # of that, so that the launcher does not blame this worker.
     with suppress(Exception):
         from rdzv_launcher.worker.collectives import has_given_up
 
@@ -147,7 +155,8 @@ class _Recording:
 def record_sigterm(record: Callable[[], None]) -> None:
     """Call ``record`` before each handler of SIGTERM that the program has set, or sets later.
 
-    A trainer's handler may end all ranks with status 0. The module ``signal`` still returns the program's own handlers.
+    A trainer's handler may end all ranks with status 0, and the launcher must not take that for a finished job. The
+    program does not see the wrapper: the functions of ``signal`` still return its own handlers.
     """
     native: Any = sys.modules["_signal"]  # the functions of the module signal call those of this one
     set_handler = native.signal

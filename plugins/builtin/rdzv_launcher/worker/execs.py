@@ -18,21 +18,25 @@ _PATH = "PYTHONPATH"
 
 
 def follow_execs(slot: memoryview[float]) -> None:
-    """Wrap ``os.execv`` and ``os.execve``, which all other ``os.exec*`` functions call."""
+    """Make each exec of this process give up the slot, and put our folder on the next program's ``PYTHONPATH``.
+
+    It wraps ``os.execv`` and ``os.execve``, which all other ``os.exec*`` functions call. A fork inherits the wrappers,
+    but its exec stays as it is: the children of a worker are not watched.
+    """
     worker_pid = os.getpid()
     execv = os.execv
     execve = os.execve
 
     @wraps(execv)
     def _execv(path: Any, argv: Any, /) -> Any:
-        if os.getpid() != worker_pid:  # a fork: the worker's children are not watched
+        if os.getpid() != worker_pid:  # a fork
             return execv(path, argv)
         with _released(slot), _path_with_site():
             return execv(path, argv)
 
     @wraps(execve)
     def _execve(path: Any, argv: Any, env: Any) -> Any:
-        if os.getpid() != worker_pid:
+        if os.getpid() != worker_pid:  # a fork
             return execve(path, argv, env)
         variables = {os.fsdecode(name): os.fsdecode(value) for name, value in env.items()}  # they may be bytes
         with _released(slot):
@@ -64,7 +68,7 @@ def _path_with_site() -> Iterator[None]:
 
 @contextmanager
 def _released(slot: memoryview[float]) -> Iterator[None]:
-    """The next program has the same process id, and must claim the slot anew."""
+    """Give up the slot during an exec. The next program has the same process id, and must claim the slot anew."""
     has_claimed = slot[PID] == os.getpid()
     if has_claimed:
         slot[PID] = 0

@@ -32,15 +32,17 @@ _FLAG_BITS = {
 
 
 def find_awaited(frames: Sequence[FrameType]) -> Awaited:
-    """Say whom the thread waits for, if it waits."""
+    """Guess whom the thread waits for: other ranks, a DataLoader, or a *task* (a thread, a pool or a child)."""
     stdlib_frames, callers = _split_off_stdlib(frames)
     if not callers:
-        return Awaited.UNKNOWN
+        return Awaited.UNKNOWN  # the thread is in no code of the program or of a package
 
-    # A native method has no frame, so only the names in the innermost line show it.
+    # A native method has no frame, so only the names in the calling line show it. If there are frames of the standard
+    # library, that line has called a Python function instead, and its names do not matter.
     names = frozenset() if stdlib_frames else _names_in_line(callers[0])
+    names_peer_call = any(name in _PEER_CALLS for name in names)
     is_other_wait = "sleep" in names or "os" in names  # as in time.sleep(wait) or os.wait()
-    calls_native_wait = not names.isdisjoint(_PEER_CALLS) and not is_other_wait
+    calls_native_wait = names_peer_call and not is_other_wait
     if is_in(callers[0], _PEER_MODULES) or calls_native_wait:
         return Awaited.PEERS
 
@@ -101,7 +103,8 @@ def _is_in_stdlib(frame: FrameType) -> bool:
 def _names_in_line(frame: FrameType) -> set[str]:
     """Return the global names and the attributes that the frame's present line loads.
 
-    ``dis`` would decode the whole function, and one that ``torch.compile`` generates has thousands of lines.
+    This decodes that line by hand. ``dis`` would decode the whole function, and a function that ``torch.compile``
+    generates has thousands of lines.
     """
     code = frame.f_code
     names = set()
@@ -114,7 +117,7 @@ def _names_in_line(frame: FrameType) -> set[str]:
                 continue  # it holds a higher byte of the next instruction's argument
 
             flag_bits = _FLAG_BITS.get(dis.opname[operation])
-            if flag_bits is not None:  # it loads a name
+            if flag_bits is not None:  # the instruction loads a name, whose index is its argument without the flags
                 names.add(code.co_names[argument >> flag_bits])
             argument = 0
     return names

@@ -48,18 +48,23 @@ class Loading:
         self._waited_before = None
 
     def end(self, workers: int, add_up: Callable[[int], int]) -> None:
-        """The batches are there. ``add_up`` returns the sum of a number over all ``workers``."""
+        """The batches of the step are loaded. Record the times, and update :attr:`delay`.
+
+        ``add_up`` returns the sum of a number over all ``workers``.
+        """
         if self._waited_before is not None:
             self._waits.append(_seconds_waited() - self._waited_before)
             self._batches.append(_last_batch[0])
-        self.skip()
+        self._waited_before = None  # the next step counts only after begin()
 
-        # The times for making a batch, in whole microseconds. add_up() is a collective, so each worker must call it.
+        # Compare the time for making a batch with the mean of the other workers. add_up() takes whole numbers, so the
+        # times are in microseconds. It is a collective, so each worker must call it, even if this step does not count.
         own = round(1e6 * _mean(self._batches))
         sum_of_others = add_up(own) - own
+        other_workers = workers - 1
 
-        # Compare with the mean of the others. If they have measured nothing, there is no evidence.
-        is_slow = sum_of_others > 0 and own * (workers - 1) >= SLOW * sum_of_others
+        have_others_measured = sum_of_others > 0
+        is_slow = have_others_measured and own * other_workers >= SLOW * sum_of_others
         self.delay = _mean(self._waits) if is_slow else 0.0
 
 

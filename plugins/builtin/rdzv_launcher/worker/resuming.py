@@ -35,13 +35,14 @@ class Feed:
 
     @classmethod
     def read(cls, stored: object) -> Feed:
-        """Read what :meth:`stored` has returned, also in a later release. Anything else is unknown."""
+        """Read what :meth:`stored` has returned, in any release. A missing or unusable field keeps its default."""
         if not isinstance(stored, dict):
             return cls()
 
         defaults = cls()
         values = {}
-        for name in (known.name for known in fields(cls)):
+        for known_field in fields(cls):
+            name = known_field.name
             has_expected_type = type(stored.get(name)) is type(getattr(defaults, name))
             if has_expected_type:
                 values[name] = stored[name]

@@ -133,6 +133,8 @@ class Samples:
         without_counts = Sample(
             sample.pid, sample.at, sample.counted_at, sample.moved_at, begun={}, pending=[], is_readable=False
         )
+
+        # Write the first of these that fits.
         for candidate in (sample, without_stack, without_counts):
             data = json.dumps(candidate).encode()
             if _SLOT_HEADER.size + len(data) <= _SLOT_SIZE:

@@ -38,28 +38,34 @@ def defer_sigterm(board: Board, is_released: Callable[[], bool] = lambda: False)
     In a process of a DataLoader, ``is_released`` says whether its parent exits. The signal then ends it in any case.
     """
     if board.sigterm == Sigterm.ENDS:
-        return
-    has_own_handler = signal.getsignal(signal.SIGTERM) != signal.SIG_DFL
-    if has_own_handler or os.getpid() in _deferring:
-        return
+        return  # this launcher takes no signal as a notice
+    if signal.getsignal(signal.SIGTERM) != signal.SIG_DFL:
+        return  # the program handles or ignores the signal itself
+    if os.getpid() in _deferring:
+        return  # this process already has the thread
     _deferring.add(os.getpid())
 
-    # faulthandler writes a stack to the pipe. The thread reads only one byte, and a full pipe must not block the rest.
+    # At each signal, faulthandler writes a stack to the pipe, which wakes the thread. The thread reads only one byte,
+    # so the pipe may fill up. The handler must not block then.
     reader, writer = os.pipe()
     os.set_blocking(writer, False)
     faulthandler.register(signal.SIGTERM, writer, all_threads=False)
 
-    os.register_at_fork(after_in_child=_restore)  # a child lacks the thread, and so does a process that ends
+    # Without the thread, SIGTERM would have no effect at all. So remove the handler in a fork, and when Python exits.
+    os.register_at_fork(after_in_child=_restore)
     atexit.register(_restore)
     threading.Thread(target=_deliver, args=(board, reader, is_released), name="rdzv-sigterm", daemon=True).start()
 
 
 def withhold_from_handler() -> None:
-    """Let the present handler of SIGTERM miss a signal that is a notice. A trainer's would stop without saving."""
+    """Wrap the present handler of SIGTERM, so that it is not called for a signal that is a notice.
+
+    The handler of a trainer would stop the training without saving.
+    """
     board = find_board()
     handler = signal.getsignal(signal.SIGTERM)
     if board is None or board.sigterm == Sigterm.ENDS:
-        return  # no signal is a notice
+        return  # there is no launcher, or it takes no signal as a notice
     if not callable(handler):
         return  # the trainer has set no handler
 
@@ -67,7 +73,7 @@ def withhold_from_handler() -> None:
         if not _is_notice(board):
             handler(number, frame)
 
-    if threading.current_thread() is threading.main_thread():  # no other may set a handler
+    if threading.current_thread() is threading.main_thread():  # only the main thread may set a handler
         signal.signal(signal.SIGTERM, unless_notice)
 
 
@@ -82,23 +88,28 @@ def protect_loaders() -> None:
 
 @cache  # once for each process
 def _protect_loaders_of(_pid: int) -> None:
-    """Wrap the function with which each process of a DataLoader sets its signal handlers."""
+    """Wrap the function with which each process of a DataLoader sets its signal handlers, so that it defers SIGTERM.
+
+    ``_pid`` only serves as the key of the cache.
+    """
     board = find_board()
     handling: Any = sys.modules["torch.utils.data._utils.signal_handling"]
     set_handlers = getattr(handling, "_set_worker_signal_handlers", None)
     if board is None or board.sigterm == Sigterm.ENDS:
-        return  # no signal is a notice
+        return  # there is no launcher, or it takes no signal as a notice
     if set_handlers is None:
-        return  # it is private, so another torch may lack it
+        return  # the function is private, so another version of torch may lack it
 
     parent_exits = mmap.mmap(-1, 1)  # a flag that the forks share with this process
 
     def set_handlers_and_defer() -> None:
-        signal.signal(signal.SIGTERM, signal.SIG_DFL)  # defer_sigterm() would give way to an inherited handler
+        # Remove an inherited handler first, because defer_sigterm() does nothing in a process that has one.
+        signal.signal(signal.SIGTERM, signal.SIG_DFL)
         set_handlers()
         defer_sigterm(board, lambda: bool(parent_exits[0]))
 
-    # At exit, multiprocessing runs this, sends SIGTERM to the processes that are left, and waits for them.
+    # When this process exits, multiprocessing sends SIGTERM to its children and waits for them. They must not defer
+    # that signal, so set the flag in a finalizer, which runs before.
     sys.modules["multiprocessing.util"].Finalize(None, partial(parent_exits.write_byte, 1), exitpriority=0)
     handling._set_worker_signal_handlers = set_handlers_and_defer
 

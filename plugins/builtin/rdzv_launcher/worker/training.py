@@ -94,14 +94,14 @@ class Training:
     def __init__(self, pause: float, notice_every: int) -> None:
         if not (pause > 0 and notice_every >= 0):
             raise ValueError(f"pause must be above 0 and notice_every at least 0, not {pause} and {notice_every}.")
-        worker._expect_steps()
+        worker._expect_steps()  # tells the launcher that steps will come, so stall_timeout does not limit the start
 
         self._pause = pause
         self._notice_every = notice_every
         self._is_running = False
         """The loop has finished its first batch, and has not ended."""
         self._key = ""
-        """In the workers' store: how many of them have this callback."""
+        """The key in the workers' store that counts how many of them have this callback."""
         self._loading = Loading()
         self.forward = Stopwatch()
         """Times the forward pass. Whole steps are equally long on all nodes, since each waits for the slowest."""
@@ -109,7 +109,10 @@ class Training:
     def prepare(self) -> None:
         """Before the loop: count this worker among those that have this callback."""
         self._is_running = False  # an exception may have ended the last loop
-        if worker._slot() is not None:  # the first call lets a fork of the launcher offer its stacks
+
+        # _slot() is None without a launcher. Its first call also installs our hooks, which a worker that is a fork of
+        # the launcher does not have yet.
+        if worker._slot() is not None:
             worker._expect_steps()
             time_loaders(torch.utils.data)
 
@@ -118,8 +121,8 @@ class Training:
             self._key = f"rdzv/callbacks/{number}/0.1.16"
             store.add(self._key, 1)
 
-            # Older callbacks count themselves under this key. They wait while the count is below the world size, and
-            # make further all-reduces if it is equal. With a count above it, they do neither.
+            # Callbacks of 0.1.15 or before count themselves under this second key. They wait while the count is below
+            # the world size, and make further all-reduces if it is equal. Push it above, so that they do neither.
             store.add(f"rdzv/callbacks/{number}", dist.get_world_size() + 1)
 
     def look_for_older_peers(self) -> None:
@@ -134,15 +137,18 @@ class Training:
     def begin_forward(self, step: int, device: Any) -> None:
         """Start the first forward pass of a step together with all workers, and time it.
 
-        It may have collectives, such as DDP's broadcast of buffers. A worker would wait in them for one that has loaded
-        its batch late, and seem slow itself.
+        The forward pass may have collectives, such as DDP's broadcast of buffers. Without a common start, a worker
+        would wait in them for a peer that has loaded its batch late, and would seem slow itself.
         """
         if not self._is_running:
-            worker._pause_steps(self._pause)  # limit the first step: another worker may hang before its first batch
+            # The first step is not timed. Announce a pause, which gives it a time limit: another worker may hang before
+            # its first batch.
+            worker._pause_steps(self._pause)
             return
         if self.has_older_peers:
             return  # they would not take part in the all-reduce
 
+        # Time only every notice_every steps. The all-reduce that compares the loaders is also the common start.
         if self._is_due(step):
             workers = dist.get_world_size() if _has_peers() else 1
             self._loading.end(workers, lambda number: _sum_of_all(number, device))

@@ -4,6 +4,9 @@ A *sample* tells the launcher how many collectives the worker has begun, and who
 count for one process group, and a *status* is what torch's flight recorder says about their completion. A *transfer* is
 a ``send`` or a ``recv``. A worker may have several Python processes, such as a wrapper and the script. Their *stage*
 says how far each has got towards a process group, and only the furthest one writes samples.
+
+A *gap* is something in the program that limits the detection of hangs; the launcher warns of each. A *replay* is a run
+of a CUDA graph. torch's counters show neither replays nor transfers, so this module counts their calls.
 """
 
 from __future__ import annotations
@@ -18,6 +21,7 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from time import monotonic
 from types import FrameType
+from typing import NamedTuple
 
 from rdzv_launcher.worker import collectives
 from rdzv_launcher.worker.frames import find_awaited, is_in_debugger, may_wait_for_gpu
@@ -31,6 +35,13 @@ _LONGEST_ERROR = 1000
 """Of an exception with more characters, a sample has only the name."""
 
 
+class _Counts(NamedTuple):
+    """All that shows cheaply whether a worker has moved."""
+
+    counters: list[collectives.Counter]
+    replays_and_transfers: int
+
+
 class Sampler:
     """Takes the samples of this process. While it begins collectives, each costs only a read of the counters."""
 
@@ -40,35 +51,41 @@ class Sampler:
         """Seconds for which the counts must stand still before the costly search for pending collectives."""
         self._replays = collectives.Calls(collectives.GRAPHS_MODULE, "CUDAGraph", "replay")
         self._transfers = collectives.Calls(collectives.NATIVE_MODULE, "ProcessGroup", "send", "recv")
-        self._counts: tuple[list[collectives.Counter], int] | None = None
-        """At the last sample: torch's counters, and the number of replays and transfers."""
+        self._counts: _Counts | None = None
+        """At the last sample."""
         self._statuses: list[collectives.Status] | None = None
+        """At the last closer look; None if the counts have changed since."""
         self._exact_pending: list[collectives.Counter] | None = None
         """The result of the costly search. It holds until the statuses change."""
         self._counted_at = 0.0
+        """When the counts or the statuses last changed."""
         self._moved_at = 0.0
+        """When the main thread was last seen to run Python code."""
         self._gaps: set[Gap] = set()
-        self._raised_timeout: float | None = None
+        self._increased_timeout: float | None = None
+        """The timeout of the first process group if that is above torch's default, else 0; None without a group."""
 
     def take(self, now: float, stage: Stage) -> Sample:
         """Return a new sample."""
         counters = collectives.read_counters()
-        self._replays.begin()  # each time, since the program may import the class at any time
+        self._replays.begin()  # wraps CUDAGraph.replay as soon as the program has imported that class
         counts_before = self._counts
-        self._counts = (counters, self._replays.count + self._transfers.count)
+        self._counts = _Counts(counters, replays_and_transfers=self._replays.count + self._transfers.count)
 
-        # Collect what limits hang_timeout in this program. The launcher warns of each.
         if self._replays.count:
             self._gaps.add(Gap.CUDA_GRAPHS)
         if collectives.waits_blocking(counters):
             self._gaps.add(Gap.BLOCKING_WAIT)
-        if counters and self._raised_timeout is None:
-            self._raised_timeout = collectives.read_raised_timeout()
         has_uncounted_group = any(counter.begun == collectives.UNCOUNTED for counter in counters)
-        if has_uncounted_group:
+        if has_uncounted_group:  # its backend has no sequence numbers
             self._gaps.add(Gap.SEQUENCE_NUMBERS)
 
-        # This is the sample of a worker that has just moved.
+        # The launcher warns if the script allows longer waits than hang_timeout does. The timeout is set with the first
+        # process group, so read it once, as soon as the counters show a group.
+        if counters and self._increased_timeout is None:
+            self._increased_timeout = collectives.read_raised_timeout()
+
+        # Begin with the sample of a worker that has just moved.
         sample = Sample(
             pid=os.getpid(),
             at=now,
@@ -79,12 +96,14 @@ class Sampler:
             is_readable=not has_uncounted_group,
             stage=stage,
             gaps=sorted(self._gaps),
-            raised_timeout=self._raised_timeout or 0.0,
+            raised_timeout=self._increased_timeout or 0.0,
         )
         if self._counts == counts_before:
+            # The worker may be busy or waiting in a group that cannot be counted. The other groups then prove nothing.
             usable_counters = [] if has_uncounted_group else counters
             return self._look_closer(sample, usable_counters, now)
 
+        # The worker has moved, so forget what the closer looks have found.
         self._statuses = None
         self._counted_at = now
         self._main_thread.forget()
@@ -92,7 +111,7 @@ class Sampler:
 
     def _look_closer(self, sample: Sample, counters: list[collectives.Counter], now: float) -> Sample:
         """The counts have not changed. Add what the flight recorder and the main thread's stack show."""
-        recorded = collectives.read_statuses(counters)
+        recorded = collectives.read_statuses(counters)  # None if no flight recorder works
         statuses = [] if recorded is None else recorded
         if statuses != self._statuses:  # a collective or a transfer has completed, or this is the first closer look
             self._statuses = statuses
@@ -101,15 +120,19 @@ class Sampler:
 
         pending = self._find_pending(counters, statuses, now)
         frames = self._main_thread.frames()
-        if not pending:  # NCCL's recorder begins only when it has connected
+        if not pending:  # a first collective may still be pending unseen: NCCL records nothing until it has connected
             pending = collectives.find_connecting(counters, statuses)
 
-        # Missing statuses are no defect while NCCL may still connect, in the first collective. With a blocking wait,
-        # the frames show the wait instead.
-        may_connect = sum(sample.begun.values()) < 2 and not collectives.lacks_recorder(counters)
+        # The launcher must know whether this worker's waits can be seen. Usually the statuses show them. Statuses may
+        # also be missing for a harmless reason: NCCL connects during the first collective. And with NCCL's blocking
+        # wait, the frames show a wait instead.
+        is_in_first_collective = sum(sample.begun.values()) <= 1
+        may_connect = is_in_first_collective and not collectives.lacks_recorder(counters)
         can_see_waits = recorded is not None or may_connect or Gap.BLOCKING_WAIT in self._gaps
-        if counters and (not can_see_waits or collectives.has_statuses_off(counters)):
-            # Only statuses show transfers, and a pipeline may train without collectives. So count the calls.
+
+        # A pipeline may train with transfers alone, and only statuses show those. Without statuses, count the calls.
+        has_group = bool(counters)
+        if has_group and (not can_see_waits or collectives.has_statuses_off(counters)):
             self._transfers.begin()
 
         sample = sample._replace(
@@ -130,7 +153,9 @@ class Sampler:
         is_exact = self._exact_pending is not None or is_all_nccl
         try:
             return self._add_guesses(sample, frames, is_exact=is_exact, has_transfer=has_transfer)
-        except Exception:  # another Python may raise anything. The worker then seems to work, and its counts stay
+        except Exception:
+            # The guesses read bytecode, which a new version of Python may break. Without them, the sample still has its
+            # counts, and says that the main thread has just run. So no working job is restarted.
             return sample
 
     def _find_pending(
@@ -146,22 +171,29 @@ class Sampler:
     def _add_guesses(
         self, sample: Sample, frames: Sequence[FrameType], *, is_exact: bool, has_transfer: bool
     ) -> Sample:
-        """Add what the frames say: whom the main thread waits for, and whether it works."""
+        """Add what the frames say: whom the main thread waits for, and whether it works.
+
+        ``is_exact`` says that the sample's pending collectives are certain, and ``has_transfer`` that a transfer may be
+        incomplete.
+        """
         awaited = find_awaited(frames)
         is_in_native_call = may_wait_for_gpu(frames)
         pending = sample.pending
 
-        # An open transfer is never certain: one that has completed out of order looks the same.
+        # The worker is blocked if it certainly waits for its peers. A transfer does not make that certain: a transfer
+        # that has completed out of order looks like an incomplete one.
         is_wait_certain = awaited is Awaited.PEERS or (bool(pending) and is_exact)
         is_blocked = is_in_native_call and is_wait_certain
 
         if pending:
             awaited = Awaited.PEERS
         elif awaited is Awaited.PEERS:
-            # No recorder shows recv() of gloo, or that NCCL connects. So it may wait in any of its groups.
+            # The frames show a wait that no recorder shows, such as recv() of gloo, or NCCL while it connects. Its
+            # group is unknown, so name all groups.
             pending = list(sample.begun)
         elif has_transfer and awaited is Awaited.UNKNOWN and is_in_native_call:
-            awaited = Awaited.PEERS  # NCCL returns at once, and the worker waits where it next needs the GPU
+            # A transfer of NCCL returns at once. The worker then waits in whichever native call next needs the GPU.
+            awaited = Awaited.PEERS
 
         if self._main_thread.has_moved(frames):
             self._moved_at = sample.at
@@ -214,14 +246,14 @@ class _Watch:
         _thread.start_new_thread(self._run, ())
 
     def _end(self) -> None:
-        """A thread that is inside torch when the interpreter ends would abort the process."""
+        """End the thread at exit. If it were inside torch when the interpreter ends, the process would abort."""
         if self._pid == os.getpid():  # a fork has no such thread
             self._may_end.release()
             self._has_ended.acquire(timeout=5)
 
     def _run(self) -> None:
         """Take samples, and begin again after each error."""
-        signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())  # they are for the program's threads
+        signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())  # leave all signals to the program's threads
         try:
             while True:
                 try:
@@ -236,25 +268,32 @@ class _Watch:
 
     def _take_samples(self) -> None:
         """Take samples until Python exits, or until it is clear that another process is the one that trains."""
-        if self._sampler is None:  # only one, also after an error, because it wraps methods of torch
+        # Keep the sampler when this is called again after an error. A second one would wrap torch's methods twice.
+        if self._sampler is None:
             self._sampler = Sampler(MainThreadProbe(), self._samples.request.patience)
         sampler = self._sampler
 
         has_joined = self._sample_until_joined(sampler)
-        if not has_joined or not self._is_furthest():
-            return
+        if not has_joined:
+            return  # Python exits
+        if not self._is_furthest():
+            return  # another process of this worker has joined a process group first
         self._on_join()
 
         self._write(sampler.take(monotonic(), Stage.JOINED))
         while not self._ends_within(INTERVAL):
             self._write(sampler.take(monotonic(), Stage.JOINED))
 
-        # The worker may still hang while it shuts its groups down, and this thread is gone by then.
+        # Python exits. The worker may still hang while it shuts its groups down, and this thread is gone by then. So
+        # mark the last sample, from which the launcher concludes that the worker waits for its peers.
         last_sample = sampler.take(monotonic(), Stage.JOINED)
         self._write(last_sample._replace(stack="", awaited=Awaited.EXIT))
 
     def _sample_until_joined(self, sampler: Sampler) -> bool:
-        """Return True when this process has joined a process group; False if Python exits first."""
+        """Take samples until this process has joined a process group, and return True; False if Python exits first.
+
+        It checks for the group every :data:`FIRST_INTERVAL`, but writes a sample only every ``INTERVAL``.
+        """
         next_sample_at = 0.0
         while True:
             self._stage = _own_stage()
