@@ -207,6 +207,8 @@ class _ChildFinder:
             self._lists_needed += threads
             if threads <= _FEW_THREADS or self._lists_needed <= len(_list_all_processes()):
                 return _listed_children(pid)
+
+            # The lists of the threads would cost more than reading each process of the host once.
             self._by_parent = _children_of_all()
         return self._by_parent.get(pid, [])
 

@@ -450,8 +450,8 @@ def _stop(state: State, facts: Facts, limits: Limits) -> Step:
         if news.is_planned and not state.has_gathered:
             return replace(state, has_gathered=True), Gather()
 
-        # In a planned restart, or in one that a person or a notice has requested, the workers are healthy. They get
-        # SIGTERM now, and time for their handlers. Stalled workers may be blocked in NCCL, and cannot run a handler.
+        # In a restart that is planned or requested, the workers get SIGTERM now, and time to run their handlers.
+        # A stall is the exception: those workers may be blocked in NCCL, and cannot run a handler.
         is_orderly = news.is_planned or news.restart is Restart.REQUEST
         if is_orderly and news.restart is not Restart.STALL:
             return _terminate(state, facts, _orderly_kill_timeout(state, facts, limits))

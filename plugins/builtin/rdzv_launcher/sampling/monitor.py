@@ -192,8 +192,8 @@ class Monitor:
         """Bring the signs up to date, and return them. ``closely`` reads the processes even if that is not due."""
         connections = Connections()
 
-        # Another thread may replace a soft notice by a hard one between these two reads. In this order, a soft notice
-        # is never taken for a hard one.
+        # Read the news before the notice: another thread may replace a soft notice by a hard one in between. The other
+        # order could pair the deadline of the soft notice with the news that the notice is hard.
         news = self._handler.news
         notice = self._handler.notice
 

@@ -326,7 +326,7 @@ class WorkerSampler:
 
         family = self.family
         others = set(family.living) - {sample.pid, *family.ancestors(sample.pid)}
-        if any(map(processes.trains, others)):  # it has the threads that torch starts for training
+        if any(map(processes.trains, others)):  # another process has the threads that torch starts for training
             return True
 
         # Keep the processes that are in the worker's session (no daemons) and run a program of their own (no forks).

@@ -51,7 +51,8 @@ class Downtime(Watcher):
     def look(self, scene: Scene, /) -> Iterable[Action]:
         if self._after_warm_up is None and (progressing := _progressing(scene)):
             busiest = _busiest(progressing)
-            if busiest.calls > 1:
+            is_past_first_step = busiest.calls > 1
+            if is_past_first_step:
                 self._after_warm_up = busiest
         return self._report_cost(scene, can_wait=True)
 
@@ -78,7 +79,7 @@ class Downtime(Watcher):
 
     def _measure_stride(self, signs: Signs) -> None:
         if signs.calls <= 1:
-            return
+            return  # a stride needs two calls
         stride = steps_advanced(signs) // (signs.calls - 1)
         if stride > 0:
             # A resume jumps many steps at once, so keep the smallest stride.

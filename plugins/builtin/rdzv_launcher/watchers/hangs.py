@@ -150,7 +150,7 @@ class Hangs(Watcher):
     def _stands_still(self, scene: Scene) -> bool:
         """Whether the leader needs a report: all workers have ended, or some have not moved for too long."""
         if not scene.at_work or self._is_overdue(scene):
-            return bool(scene.workers)
+            return bool(scene.workers)  # a node without any worker has nothing to report
 
         # A single worker has no collectives, so any sign of work counts for it.
         proof = AGAINST_HANG if scene.round.world == 1 else MOVE
@@ -286,7 +286,8 @@ def _usable_counts(signs: Signs, scene: Scene) -> dict[str, int]:
     """Return how many collectives the worker has begun, by group; nothing if that does not show how far it is."""
     if signs.blindness:
         return {}
-    if scene.round.world == 1 and signs.ran > signs.counted + UNCOUNTED_SECONDS:
+    has_run_long_without_collective = signs.ran > signs.counted + UNCOUNTED_SECONDS
+    if scene.round.world == 1 and has_run_long_without_collective:
         return {}
     if not signs.has_joined:
         return {FIRST_GROUP: 0}

@@ -140,7 +140,8 @@ class Resumes(Watcher):
         if signs.step is None:
             return
 
-        stride = math.ceil(steps_advanced(signs) / max(1, signs.calls - 1))
+        gaps_between_calls = max(1, signs.calls - 1)
+        stride = math.ceil(steps_advanced(signs) / gaps_between_calls)
         if self.furthest.step:  # a resume jumps many steps at once, so keep the smaller stride
             stride = min(stride, self.furthest.stride)
         reached = Furthest(recounts=int(signs.recounts), step=signs.step, round=round_number, stride=max(1, stride))

@@ -116,13 +116,14 @@ class Stalls(Watcher):
             return WorkersStalled(None, silent=scene.now - scene.round.began > allowed)
 
         for signs, pause in zip(at_work, pauses, strict=True):
-            # The time before a notice or a suspension of the job has ended does not count.
+            # A notice or a suspension of the job resets the timers, so count from its end at the earliest.
             quiet_seconds = scene.now - max(signs.last(AGAINST_STALL), scene.timers_reset)
             has_called = signs.stepped > NEVER
             if has_called and quiet_seconds <= max(allowed, pause):
                 return _HEALTHY
 
-        # A program that has only announced pauses reports no steps. If hangs.py can judge its collectives, leave it so.
+        # The program has announced pauses, but has never reported a step. If hangs.py can apply the timeout to its
+        # collectives, the decision is made there.
         is_judged_by_collectives = not self._has_had_steps and limit_without_steps(self.options, scene) < math.inf
         if is_judged_by_collectives:
             return WorkersStalled(None, silent=True)

@@ -134,10 +134,10 @@ def saved(*, wait: bool = False) -> None:
 
     # Without a notice no restart is coming, so there is nothing to wait for.
     current = _await_notice() if wait else None
-    can_set_handler = threading.current_thread() is threading.main_thread()
-    if current is not None and can_set_handler:
-        # The launcher's SIGTERM must end the wait, so remove the handler. That of a trainer would only set a flag for
-        # a next step that never comes.
+
+    # The launcher's SIGTERM must end the wait, so remove the handler, which only the main thread may do. The handler of
+    # a trainer would only set a flag for a next step that never comes.
+    if current is not None and threading.current_thread() is threading.main_thread():
         signal.signal(signal.SIGTERM, signal.SIG_DFL)
     slot[SAVED] = monotonic()
 
@@ -193,15 +193,14 @@ def _slot() -> memoryview[float] | None:
         return None
 
     slot = board.slot(int(rank))
-    samples = find_samples()
+    samples = find_samples()  # None unless the launcher watches for hangs
     evidence.record_sigterm(partial(_note_sigterm, slot, _note()))
 
     # The process that trains *claims* the slot, by writing its process id there. With hang_timeout, the launcher makes
     # each Python import this module, and a shell wrapper may start some that only help. So a Python that the launcher
     # has not started itself claims the slot only later, when it joins a process group.
-    is_imported_by_each_python = samples is not None and samples.request.enters_workers
     may_be_helper = False
-    if samples is not None and is_imported_by_each_python:
+    if samples is not None and samples.request.enters_workers:  # hang_timeout is set
         may_be_helper = not _is_started_by(samples.request.launcher)
 
     # A child of the worker must not take the slot away, so claim it only if no living process has it.
@@ -211,9 +210,9 @@ def _slot() -> memoryview[float] | None:
     if samples is not None:
         from rdzv_launcher.worker import execs, watch  # only when needed: watch imports ctypes
 
-        if is_imported_by_each_python:
+        if samples.request.enters_workers:
             execs.follow_execs(slot)  # the Python after an os.exec*() must import this module too
-        watch.start(samples, int(rank), partial(_claim, slot))  # it claims the slot when this process joins a group
+        watch.start(samples, int(rank), partial(_claim, slot))  # the thread claims the slot at the join of a group
     return slot
 
 

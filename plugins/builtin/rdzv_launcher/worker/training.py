@@ -41,7 +41,8 @@ class Stopwatch:
 
     def start(self, device: Any) -> None:
         """Begin a measurement, unless the last one is still to be read."""
-        if device.type in ("cpu", "cuda") and len(self._marks) < 2:
+        has_unread_measurement = len(self._marks) == 2
+        if device.type in ("cpu", "cuda") and not has_unread_measurement:
             self._device = device
             self._marks = [self._mark()]
 
@@ -220,7 +221,8 @@ class Training:
         if self.has_older_peers:
             return self._is_due(step)  # they check in exactly these steps
 
-        # A callback may pass over a step after which it cannot save. That check is made up for at the next call.
+        # A callback skips the check after a step at which it cannot save. So the check is due whenever a multiple of
+        # notice_every has been reached since the last one.
         return step // self._notice_every > self._checked_step // self._notice_every
 
 
