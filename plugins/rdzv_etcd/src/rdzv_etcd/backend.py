@@ -78,11 +78,12 @@ class EtcdV3RendezvousBackend(CoordinationBackend, Unpicklable):
         self._gateway = Gateway(target.cluster)
         self._has_examined_leases = False
 
-        watcher = Watcher(self._gateway)
+        watcher = Watcher(self._gateway)  # opens the watches of both the register and the roster
         self._register = Register(self._gateway, self._keys, watcher)
         self._nodes = Nodes(self._gateway, self._keys)
         self._retention = Retention(self._gateway, self._keys)
         self._history = History(self._gateway, self._keys)
+        # A forked child gets its own mirror and its own watch.
         self._mirror = PerProcess(lambda: Mirror(self._keys))
         self._roster_listener = PerProcess(
             lambda: Listener(self._gateway, "the roster", self._keys.roster, self._refresh_mirror, watcher)
@@ -143,27 +144,28 @@ class EtcdV3RendezvousBackend(CoordinationBackend, Unpicklable):
     # -- level 2: keep-alives
 
     def announce(self, node_id: str, seq: int, record: bytes, ttl: float, *, lead: bool = True) -> KeepAliveAnswer:
-        """Store the node's record. Two requests."""
-        self._gateway.patience.ttl = ttl  # the client must leave a dead server before the record expires
+        """Store the node's record, unless etcd has a later write of this node (by ``seq``). Two requests."""
+        # The client derives its timeouts from the TTL: it must give up a dead server before the record expires.
+        self._gateway.patience.ttl = ttl
         with self._translating_errors():
-            known, status = self._nodes.announce(node_id, seq, record, ttl, lead)
+            is_known, status = self._nodes.announce(node_id, seq, record, ttl, lead)
         self._register.note_lease(status)
 
-        # Warn once if this etcd lets strangers renew leases.
+        # Warn once if this version of etcd lets clients without a password renew the leases of our nodes.
         if not self._has_examined_leases:
             self._has_examined_leases = True
             for finding in examine_leases(self._target, self._gateway):
                 logger.warning("run '%s': %s %s", self._run_id, finding.text, finding.advice)
-        return self._nodes.answer(node_id, known, status)
+        return self._nodes.answer(node_id, is_known, status)
 
     def keep_alive(
         self, node_id: str, seq: int, ttl: float, *, lead: bool = True, keep: float = 0.0, group: str = ""
     ) -> KeepAliveAnswer:
         """Renew the node's record, and its lead. Two requests; sometimes two more for a leader."""
         with self._translating_errors():
-            known, status = self._nodes.keep_alive(node_id, seq, ttl, lead)
+            is_known, status = self._nodes.keep_alive(node_id, seq, ttl, lead)
             self._register.note_lease(status)
-            answer = self._nodes.answer(node_id, known, status)
+            answer = self._nodes.answer(node_id, is_known, status)
             if answer.leads and keep > 0:
                 self._retention.keep(status, keep, group)
         return answer
@@ -193,28 +195,30 @@ class EtcdV3RendezvousBackend(CoordinationBackend, Unpicklable):
         """Return the roster as soon as its version is not ``seen``; None at the deadline."""
         listener = self._roster_listener.get()
         while True:
-            listener.ensure_watch()  # a new watch refreshes the mirror first
+            listener.ensure_watch()  # if this opens a new watch, it first calls _refresh_mirror()
             if mirror.version != seen:
                 return mirror.roster()
 
             changes = listener.next(deadline - monotonic())
-            if changes is None:  # the watch has ended, and the next turn opens another
+            if changes is None:  # the watch has ended; if there is time left, the next turn opens another
                 if monotonic() >= deadline:
                     return None
             elif changes:
                 mirror.apply(changes)
-            else:  # the time is over
+            else:  # the watch has waited until the deadline, and nothing has changed
                 return None
 
     def _refresh_mirror(self, *, whole: bool = False) -> int:
-        """Update the mirror. Return the store's revision."""
+        """Update the mirror from etcd; with ``whole``, by reading all keys. Return the store's revision."""
         what = "read the roster"
         mirror = self._mirror.get()
 
-        # Try to read only what was written since the last time. That is not enough if keys were deleted.
-        if mirror.revision and not whole:
+        # Try to read only what was written since the last read.
+        was_read_before = mirror.revision != 0
+        if was_read_before and not whole:
             found, revision = self._gateway.range(what, Range(*self._keys.roster, changed_from=mirror.revision + 1))
-            if mirror.update(found, revision):
+            is_complete = mirror.update(found, revision)  # False if keys were deleted: this read does not show which
+            if is_complete:
                 return revision
 
         found, revision = self._gateway.range(what, Range(*self._keys.roster))

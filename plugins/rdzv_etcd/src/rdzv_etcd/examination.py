@@ -41,7 +41,10 @@ def _examine_protection(target: Target) -> Iterator[Finding]:
 
 
 def examine_leases(target: Target, gateway: Gateway | None = None) -> Iterator[Finding]:
-    """Warn if a password is all that protects the leases, unless ``gateway`` shows that this version checks it."""
+    """Warn if strangers can renew our leases: older versions of etcd ask for no password for that.
+
+    Without ``gateway`` the version cannot be read, and is taken to have this fault.
+    """
     relies_on_password = target.cluster.user is not None and target.cluster.cert is None
     if target.endpoint.is_loopback or not relies_on_password:
         return
@@ -56,10 +59,11 @@ def examine_leases(target: Target, gateway: Gateway | None = None) -> Iterator[F
 
 
 def _examine_rights(gateway: Gateway, target: Target) -> Finding:
-    """Try a read, since a user may not list its own rights."""
-    other = f"{target.key_prefix}-doctor-{secrets.token_hex(8)}"  # of a team whose prefix begins with ours
+    """Check whether the user can read keys outside our prefix. Try a read, since a user may not list its own rights."""
+    # This key begins with our prefix, but lies outside "<prefix>/". So a role that lacks the slash is found too.
+    foreign_key = f"{target.key_prefix}-doctor-{secrets.token_hex(8)}"
     try:
-        gateway.range("read another key", Range(other.encode()))
+        gateway.range("read another key", Range(foreign_key.encode()))
     except Refusal:
         return Finding(level="ok", check="rights", text=f"This user may not read keys outside '{target.key_prefix}/'.")
 
@@ -81,11 +85,13 @@ def _examine_rights(gateway: Gateway, target: Target) -> Finding:
 
 
 def _examine_server(gateway: Gateway) -> Finding:
+    """Report the version and the members, and warn if this version has known faults."""
     version = _read_version(gateway)
     text = f"This is etcd {version or 'of a version that this user may not read'}, with a quorum."
-    with suppress(EtcdError):  # nodes do not need the list
+    with suppress(EtcdError):  # a job works without the list of members, so a failure to read it is no finding
         voters, learners = gateway.members("list the members")
-        text += f" Members: {voters}. It can lose {(voters - 1) // 2} of them."
+        beyond_majority = (voters - 1) // 2
+        text += f" Members: {voters}. It can lose {beyond_majority} of them."
         if learners:
             text += f" Learners, which do not vote: {learners}."
 

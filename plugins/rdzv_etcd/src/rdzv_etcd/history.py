@@ -23,7 +23,7 @@ class History:
     def __init__(self, gateway: Gateway, keys: RunKeys) -> None:
         self._gateway = gateway
         self._keys = keys
-        self._last_written: dict[bytes, bytes] = {}  # the last entry of this client, and its key
+        self._last_written: dict[bytes, bytes] = {}  # maps only the last entry of this client to its key
 
     def read(self) -> tuple[bytes, ...]:
         """Return the entries, oldest first."""
@@ -31,13 +31,13 @@ class History:
         return tuple(kv.value for kv in _oldest_first(found))
 
     def add(self, entry: bytes, keep: float) -> None:
-        """Add an entry, and keep the history for ``keep`` more seconds. An empty entry only does the latter."""
+        """Add an entry, and keep the history for ``keep`` more seconds. An empty entry is not stored."""
         key = self._keys.history + secrets.token_hex(8).encode()
         found, _ = self._gateway.range(_WRITE, Range.under(self._keys.history, keys_only=True))
         entries = _oldest_first(found)
 
-        # A lease cannot change its length, so another length needs a new lease.
-        lease = self._lease_of(entries[-1]) if entries else 0
+        # Renew the lease of the newest entry. But the length of a lease is fixed, so another ``keep`` needs a new one.
+        lease = self._lease_of(entries[-1]) if entries else 0  # 0 is no lease, and has the length 0
         has_right_length = seconds_of(lease) == whole_seconds(keep)
         is_renewed = has_right_length and self._gateway.keep_alive(_WRITE, lease)
         if not is_renewed:
@@ -47,6 +47,7 @@ class History:
             self._gateway.txn(_WRITE, Txn([], then=[Put(key, bytes(entry), lease)]))
             self._last_written = {bytes(entry): key}
 
+        # Delete the oldest entries beyond the limit. If they are too many for one transaction, later calls go on.
         older_to_keep = HISTORY_LENGTH - 1  # the new entry counts too
         surplus = entries[:-older_to_keep]
         if surplus:
@@ -68,7 +69,7 @@ class History:
         if entry.lease:
             return entry.lease
 
-        # etcd 3.7 leaves the lease out of such an answer.
+        # etcd 3.7 leaves the lease out if only keys are read, so read the whole entry.
         found, _ = self._gateway.range(_WRITE, Range(entry.key))
         return 0 if found.only is None else found.only.lease
 

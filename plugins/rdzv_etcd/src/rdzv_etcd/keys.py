@@ -56,13 +56,14 @@ class RunKeys:
         self.history = self.all + b"history/"
         self.store = self.all + b"store/"
 
-        # Each range is a first key, and an end that it does not include. They rely on the names' alphabetical order.
+        # Each range is a first key, and an end that it does not include. etcd sorts keys alphabetically, so a range
+        # has the keys whose names lie between these two.
         self.watched = self.fence, prefix_end(self.all + b"run/")
         """The range that every node watches: fence, leader, register."""
         self.status = self.beat, self.register
-        """The range that a keep-alive reads: beat, fence, leader, but not the register."""
+        """The range that a keep-alive reads: beat, fence, leader. It ends just before the register."""
         self.roster = self.tombstones, prefix_end(self.nodes)
-        """The range of records and tombstones. It contains no other keys."""
+        """The range of tombstones (``left/``) and records (``node/``). No other name lies between them."""
 
     def node(self, node_id: str) -> bytes:
         """The record of a node."""

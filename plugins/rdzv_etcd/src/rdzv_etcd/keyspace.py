@@ -23,8 +23,9 @@ WORD_BYTES = 8
 
 _MOST_STEPS = 100  # per transaction; by default etcd allows 128
 _MOST_BYTES = 1_400_000  # per transaction; by default etcd allows 1.5 MiB
-_QUEUED = b"!"  # between a queue's name and the word of a value. It sorts before all characters of names.
-_LONGEST_WAIT = 5.0  # seconds; only a read shows that a member has stopped answering
+# The key of a value in a queue is <queue's name>!<random word>. The "!" sorts before all characters of names.
+_QUEUED = b"!"
+_LONGEST_WAIT = 5.0  # seconds; then the caller reads again, since a watch does not notice that etcd has fallen silent
 _RENEWALS_PER_LEASE = 10  # a lease is renewed once a tenth of it has passed
 
 
@@ -94,7 +95,7 @@ class GatewayKeyspace:
         self._seconds = seconds
         self._lock = PerProcess(threading.Lock)
         self._lease = 0
-        self._renewed_at = 0.0
+        self._renewed_at = 0.0  # when the lease was granted or last renewed
 
     @property
     def where(self) -> str:
@@ -109,10 +110,11 @@ class GatewayKeyspace:
         with self._lock.get():
             now = monotonic()
             is_renewal_due = now - self._renewed_at > self._seconds / _RENEWALS_PER_LEASE
-            if self._lease and not is_renewal_due:
+            has_lease = self._lease != 0
+            if has_lease and not is_renewal_due:
                 return self._lease
 
-            is_renewed = self._lease != 0 and self._gateway.keep_alive("keep a store", self._lease)
+            is_renewed = has_lease and self._gateway.keep_alive("keep a store", self._lease)
             if not is_renewed:
                 self._lease = self._gateway.grant("keep a store", self._seconds)
             self._renewed_at = now
@@ -141,9 +143,10 @@ class GatewayKeyspace:
             self._with_lease("set a key", lambda lease: Txn([], then=[Put(key, value, lease) for key, value in items]))
             return
         except Refusal as refusal:
-            if not can_split or not refusal.is_too_large:
+            can_splitting_help = can_split and refusal.is_too_large
+            if not can_splitting_help:
                 raise
-        self._put_in_halves(items)  # this etcd has lower limits
+        self._put_in_halves(items)  # the limits of this etcd are lower than the defaults
 
     def _put_in_halves(self, items: Sequence[tuple[bytes, bytes]]) -> None:
         middle = len(items) // 2
@@ -163,17 +166,17 @@ class GatewayKeyspace:
         if reply.succeeded:
             return True
         current = reply.range(0).only
-        if not reply.unsure:
+        if not reply.unsure:  # no earlier try of this request can have been applied
             return False
 
-        # An answer was lost, and the request was sent again. It may have failed only because the first one was applied.
-        if current is None:
+        # An answer was lost, and the request was sent again. Find out whether the first try was applied.
+        if current is None:  # the key was deleted, perhaps after our write
             raise Overtaken
-        if current.mod_revision == version:
+        if current.mod_revision == version:  # nothing was written
             return False
-        if current.value[:WORD_BYTES] == word:
+        if current.value[:WORD_BYTES] == word:  # the key holds our write
             return True
-        raise Overtaken
+        raise Overtaken  # the key holds another client's write, which may have replaced ours
 
     def _with_lease(self, what: str, make_txn: Callable[[int], Txn], *, repeatable: bool = True) -> TxnReply:
         """Run a transaction that needs the lease, and once more with a new lease if that has expired."""
@@ -221,10 +224,11 @@ class GatewayKeyspace:
 
     def wait(self, key: str, mark: int, timeout: float, *, queue: bool = False) -> None:
         """See :class:`Keyspace`. A wait for a key also ends when the queue of that name changes."""
+        # The keys of a queue's values follow directly after the key of the same name, so one range covers both.
         name = self._key(key)
         queue_prefix = name + _QUEUED
         first_key = queue_prefix if queue else name
-        watch = self._watcher.open("wait for a key", (first_key, prefix_end(queue_prefix)), mark + 1)
+        watch = self._watcher.open("wait for a key", (first_key, prefix_end(queue_prefix)), revision=mark + 1)
         if watch is None:  # watches do not work, so the caller polls
             self._watcher.pause(timeout)
             return
@@ -232,7 +236,8 @@ class GatewayKeyspace:
         try:
             watch.next(min(timeout, _LONGEST_WAIT))
         except WatchEnded:
-            self._gateway.pause(0.05)  # the caller reads again, and gets the error
+            # The caller reads again, and that read raises if etcd is down. The pause avoids a busy loop.
+            self._gateway.pause(0.05)
         finally:
             self._gateway.unwatch(watch)
 

@@ -32,18 +32,23 @@ class EtcdRendezvousHandler(DynamicRendezvousHandler):
     def next_rendezvous(self, timeout: float | None = None) -> RendezvousInfo:
         """Join a round, as the dynamic handler does. The store is a new, empty ``EtcdStore``.
 
-        It is the dynamic handler's store in three cases. The handler is from ``from_backend()``. The run has a
-        ``run_key``, which does not protect an ``EtcdStore``. Or a member is missing for 10 s: it has died, or has
-        version 0.1.2 or older.
+        In three cases the round keeps the store that the dynamic handler returns:
+
+        * This handler was made by ``from_backend()``.
+        * The run has a ``run_key``, which does not protect an ``EtcdStore``.
+        * A member does not ask for the ``EtcdStore`` within 10 s: it has died, or has version 0.1.2 or older.
         """
         backend = self.backend
-        if not isinstance(backend, _LegacyBackend):  # the first two of these cases
+        # from_backend() takes the caller's own backend, and a run_key wraps ours in another one.
+        if not isinstance(backend, _LegacyBackend):
             return super().next_rendezvous(timeout)
 
-        torch_distributed()  # before the round: the others would have to wait for the import
+        # Import torch now. After the round has formed, the other members would have to wait for the import.
+        torch_distributed()
         from .round_store import agree_on_store
 
-        backend.round = None  # drop the connection to the last round's TCPStore
+        # The backend holds on to the round, which keeps the connection to rank 0's TCPStore open. Release the old one.
+        backend.round = None
         info = super().next_rendezvous(timeout)
         backend.round = info
 
@@ -73,6 +78,7 @@ class _LegacyBackend(EtcdRendezvousBackend):
         super().__init__(client, run_id, key_prefix)
         self.clients = client
         self.stores = self._names.stores
+        """The directory in etcd for the stores of all rounds."""
         self.round: RendezvousInfo | None = None
         """Keeps the connection to rank 0's TCPStore."""
 

@@ -1,7 +1,7 @@
 """A watch that stays open from call to call, and restarts when it has ended.
 
-Where reads work and watches do not, as behind a proxy that buffers answers, it polls. The argument ``what`` says what a
-call does, for errors.
+Where reads work and watches do not, as behind a proxy that buffers answers, it polls: it tries no watch for a while,
+and its callers read again and again. The argument ``what`` says what a call does, for errors.
 """
 
 from __future__ import annotations
@@ -32,15 +32,15 @@ class Watcher:
     def __init__(self, gateway: Gateway) -> None:
         self._gateway = gateway
         self._failures = 0
-        self._polls_until = 0.0
-        self._counted_at = 0.0
-        self._read_seconds = 0.0  # of the read after the last watch that failed
+        self._polls_until = 0.0  # no watch is tried before this time
+        self._counted_at = 0.0  # when the last failure was counted
+        self._read_seconds = 0.0  # how long the read after the last failed watch took
         self._warned = threading.Lock()  # never released: only the thread that gets it warns
 
     def open(self, what: str, keys: tuple[bytes, bytes], revision: int, read_seconds: float = 0.0) -> Watch | None:
-        """Watch a range from ``revision`` on. None if that fails: then :meth:`pause`, and read again.
+        """Watch a range from ``revision`` on. If this returns None, the caller must :meth:`pause`, and read again.
 
-        A watch gets more time if the read before it took long: ``read_seconds``.
+        ``read_seconds`` is how long the caller's last read took. After a slow read, the watch gets more time to open.
 
         Raises:
             EtcdError: Reads fail too.
@@ -55,13 +55,17 @@ class Watcher:
         try:
             watch = self._gateway.watch(what, *keys, revision, within=within)
         except EtcdError as error:
-            # A small read shows whether only watches fail.
+            # A small read shows whether only watches fail. If reads fail too, it raises.
             failed_at = monotonic()
-            self._gateway.range(what, Range(keys[0], count_only=True))
+            first_key, _ = keys
+            self._gateway.range(what, Range(first_key, count_only=True))
             self._read_seconds = monotonic() - failed_at
 
-            is_busy = self._read_seconds > usual_limit / 4  # polling would make that worse
-            if not is_busy and began > self._counted_at:  # watches that fail together count once
+            # If even that read was slow, the server's load explains the failure, and polling would add to the load.
+            is_busy = self._read_seconds > usual_limit / 4
+            # Watches that were opened at the same time fail together, and count as one failure.
+            is_new_failure = began > self._counted_at
+            if is_new_failure and not is_busy:
                 self._count_failure(error)
             return None
 
@@ -73,6 +77,7 @@ class Watcher:
         self._gateway.pause(min(timeout, _POLL_INTERVAL))
 
     def _count_failure(self, error: EtcdError) -> None:
+        """Count a watch that failed although reads work. After several in a row, start to poll, and warn once."""
         self._failures += 1
         self._counted_at = monotonic()
         if self._failures < _FAILURES_BEFORE_POLLING:
@@ -114,7 +119,7 @@ class Listener:
         self._begun_at = -_SHORTEST_LIFE
 
     def ensure_watch(self) -> bool:
-        """Read the range and start a watch, unless there is one. Return whether it has read."""
+        """Unless a watch is open, read the range and try to open one. Return whether this call has read."""
         if self._watch is not None:
             return False
         if monotonic() - self._begun_at < _SHORTEST_LIFE:  # watches that end at once must not cause a busy loop
@@ -128,7 +133,7 @@ class Listener:
 
     def next(self, timeout: float) -> tuple[Change, ...] | None:
         """Return the next changes; empty after ``timeout`` seconds, None if the watch has ended."""
-        if self._watch is None:  # it could not be opened, so the caller polls
+        if self._watch is None:  # no watch could be opened, so the caller polls: it reads again after this pause
             self._watcher.pause(timeout)
             return None
 
@@ -137,7 +142,7 @@ class Listener:
         except WatchEnded:
             self.stop()
             return None
-        except BaseException:
+        except BaseException:  # the watch may be unusable now, so the next call starts with a read and a new one
             self.stop()
             raise
 

@@ -70,14 +70,15 @@ class Mirror:
             self.revision = revision
 
     def update(self, found: RangeReply, revision: int) -> bool:
-        """Add the keys written since the last read. False if the copy would not be complete."""
+        """Add the keys written since the last read. If the copy would not be complete, change nothing: return False."""
         with self._lock:
             if revision < self.revision:  # the store has gone back, as after a restore from a backup
                 return False
 
             written = {kv.key: self._parse(kv) for kv in found.kvs}
             merged = self._copies | written
-            if len(merged) != found.count:  # keys were deleted, and this read does not say which
+            # The count includes the unchanged keys. If it differs, keys were deleted, and this read does not say which.
+            if len(merged) != found.count:
                 return False
 
             if merged != self._copies:
@@ -93,14 +94,15 @@ class Mirror:
             for change in changes:
                 kv = change.kv
                 if kv.mod_revision <= self.revision:
-                    continue  # older than the last read
+                    continue  # the last read has already shown this change
                 if change.deleted:
                     self._copies.pop(kv.key, None)
                 else:
                     self._copies[kv.key] = self._parse(kv)
                 self._change_count += 1
                 last_revision = kv.mod_revision
-            self.revision = max(self.revision, last_revision)  # a watch skips nothing
+            # A watch delivers all changes in order, so the copy is now complete up to the last of them.
+            self.revision = max(self.revision, last_revision)
 
     def _parse(self, kv: KeyValue) -> _Copy:
         if kv.key.startswith(self._keys.tombstones):

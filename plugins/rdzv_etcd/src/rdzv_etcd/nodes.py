@@ -1,8 +1,9 @@
 """Writes the records of nodes, keeps them alive, and takes the lead for them.
 
 A *record* is the value that a node writes about itself. It is a key with a lease, and expires unless the node sends
-keep-alives. A node that withdraws leaves a *tombstone* instead. *seq* grows with each of these writes, so that etcd can
-ignore one that arrives late. The leader's key has the lease of the leader's record.
+keep-alives. A node that withdraws leaves a *tombstone* instead. *seq* grows with each of these writes. A write is
+*late* if a later one of the same node has reached etcd first, and is then ignored. The leader's key has the lease of
+the leader's record. The argument ``lead`` says whether the node wants to lead.
 
 A keep-alive is two requests. One renews the lease, and the other reads the *status*, which is three keys: the leader;
 the *beat*, which the leader writes with each keep-alive; and the *fence*, which identifies the last write of the run's
@@ -37,10 +38,10 @@ from .keys import RunKeys, is_seq, node_value, overtakes, tombstone_value, withd
 
 logger = logging.getLogger("rdzv_core.etcd")
 
-_TRIES = 5  # if a new lease has expired before its use
+_TRIES = 5  # of a write, if its lease has expired each time before the write arrived
 _NO_RECORD = -1  # in place of a seq
 _KEEP_ALIVE = "send a keep-alive"  # for errors
-_OVERDUE = 1.0  # seconds; etcd removes an expired lease in half of that
+_OVERDUE = 1.0  # seconds after its end by which a lease is surely gone; etcd needs half of that to remove it
 _WARNING_INTERVAL = 60.0  # seconds between two warnings of a full database
 
 
@@ -63,18 +64,21 @@ class _Beat:
 
 
 class Nodes:
-    """Writes the records of the nodes of one run. Each step returns whether it took effect, and the status."""
+    """Writes the records of the nodes of one run.
+
+    :meth:`announce`, :meth:`withdraw` and :meth:`keep_alive` return whether they took effect, and the status.
+    """
 
     def __init__(self, gateway: Gateway, keys: RunKeys) -> None:
         self._gateway = gateway
         self._keys = keys
         self._record_leases: dict[str, _RecordLease] = {}
         self._beat: _Beat | None = None
-        self._leader_seen: bytes | None = None
+        self._leader_seen: bytes | None = None  # the leader's id in the last answer; None if no node led
         self._warn_at = 0.0
 
     def announce(self, node_id: str, seq: int, record: bytes, ttl: float, lead: bool) -> tuple[bool, RangeReply]:
-        """Store the node's record, unless a later call has overtaken this one."""
+        """Store the node's record, unless this write is late."""
         record_key = self._keys.node(node_id)
         tombstone_key = self._keys.tombstone(node_id)
 
@@ -82,15 +86,16 @@ class Nodes:
             put_record = Put(record_key, node_value(seq, bytes(record)), lease)
             return [put_record, Delete(tombstone_key), self._lead_step(node_id, lease, lead)]
 
+        # A tombstone with the same seq counts as later than the record.
         has_withdrawn = withdrew_at_or_after(tombstone_key, seq)
-        lease, status = self._write("announce a node", node_id, seq, ttl, has_withdrawn, steps)
+        lease, status = self._write_unless_late("announce a node", node_id, seq, ttl, has_withdrawn, steps)
         if lease is None:
             return False, status
         self._record_leases[node_id] = _RecordLease(lease=lease, seq=seq)
         return True, status
 
     def withdraw(self, node_id: str, seq: int, ttl: float) -> tuple[bool, RangeReply]:
-        """Replace the node's record by a tombstone, unless a later call has overtaken this one."""
+        """Replace the node's record by a tombstone, unless this write is late."""
         record_key = self._keys.node(node_id)
         tombstone_key = self._keys.tombstone(node_id)
 
@@ -99,31 +104,35 @@ class Nodes:
             return [put_tombstone, Delete(record_key), self._lead_step(node_id, lease, lead=False)]
 
         has_withdrawn = withdrew_after(tombstone_key, seq)
-        lease, status = self._write("withdraw a node", node_id, seq, ttl, has_withdrawn, steps)
+        lease, status = self._write_unless_late("withdraw a node", node_id, seq, ttl, has_withdrawn, steps)
         if lease is None:
             return False, status
         self._record_leases[node_id] = _RecordLease(lease=lease, seq=_NO_RECORD)
         return True, status
 
-    def _write(
+    def _write_unless_late(
         self, what: str, node_id: str, seq: int, ttl: float, withdrawn: Compare, steps: Callable[[int], list[Op]]
     ) -> tuple[int | None, RangeReply]:
         """Run ``steps`` with the node's lease. Return that lease, and the status.
 
-        If the node is ``withdrawn`` or has a higher seq, this call is late. Then nothing runs, and the lease is None.
+        The write is late if the condition ``withdrawn`` holds, or if the stored record has a higher seq. Then the steps
+        do not run, and None is returned in place of the lease.
         """
         for tries_left in reversed(range(_TRIES)):
             lease = self._lease_for(what, node_id, seq, ttl)
+            # etcd has no "or", so the two checks are nested. The steps run only if both conditions are false.
             unless_overtaken = Txn([overtakes(self._keys.node(node_id), seq)], otherwise=steps(lease))
             unless_withdrawn = Txn([withdrawn], otherwise=[unless_overtaken])
             try:
                 reply = self._gateway.txn(what, Txn([], then=[unless_withdrawn, Range(*self._keys.status)]))
                 break
             except Refusal as refusal:
-                if not refusal.lease_not_found or not tries_left:
+                may_retry = refusal.lease_not_found and tries_left > 0
+                if not may_retry:
                     raise
-                self._record_leases.pop(node_id, None)  # the lease expired between the two requests
+                self._record_leases.pop(node_id, None)  # the lease has just expired, so the next turn gets a new one
 
+        # The replies are nested like the steps. "succeeded" means that a condition held: the write was late.
         status = reply.range(1)
         withdrawn_check = reply.txn(0)
         if withdrawn_check.succeeded:
@@ -145,42 +154,48 @@ class Nodes:
         return self._gateway.grant(what, whole_seconds(ttl))
 
     def _lead_step(self, node_id: str, lease: int, lead: bool) -> Txn:
-        """Return the step that takes the leader's key if it is vacant, and keeps it if it is ours; or gives it up."""
+        """Return the part of a transaction that updates the leader's key.
+
+        With ``lead``, it takes the key if that is vacant, and keeps it if this node has it. Without ``lead``, it
+        deletes the key if this node has it.
+        """
         leader = self._keys.leader
         beat = self._keys.beat
         is_ours = Compare(leader, "VALUE", "EQUAL", node_id.encode())
         if not lead:
             return Txn([is_ours], then=[Delete(leader), Delete(beat)])
 
-        is_vacant = Compare(leader, "CREATE", "EQUAL", 0)
+        is_vacant = Compare(leader, "CREATE", "EQUAL", 0)  # a missing key has 0 as the revision that created it
         has_this_lease = Compare(leader, "LEASE", "EQUAL", lease)
         write_beat = Put(beat, b"", lease)
         take: list[Op] = [Put(leader, node_id.encode(), lease), write_beat]
 
-        # All nodes watch the leader's key, so a leader writes it again only if its lease is a new one.
+        # Each write of the leader's key wakes all nodes. So a leader writes only the beat, unless its lease is new.
         move_to_lease = Txn([is_ours], then=take)
         keep = Txn([is_ours, has_this_lease], then=[write_beat], otherwise=[move_to_lease])
         return Txn([is_vacant], then=take, otherwise=[keep])
 
     def keep_alive(self, node_id: str, seq: int, ttl: float, lead: bool) -> tuple[bool, RangeReply]:
-        """Renew the node's record, and its lead."""
+        """Renew the node's record, and take, keep or give up the lead. It takes effect if the record has this seq."""
         own_name = node_id.encode()
         held, is_lease_new = self._renew_lease(node_id, seq, ttl)
 
-        # A step for the lead makes the request a write to etcd's log. So leave it out while another node leads.
-        may_lead = held is not None and self._leader_seen in (None, own_name)
-        known, status = self._check_record(node_id, seq, held, is_lease_new, lead=lead if may_lead else None)
-        if held is None or not known:
+        # Updating the lead would make the request a write to etcd's log. So skip that if another node led last time.
+        updates_lead = held is not None and self._leader_seen in (None, own_name)
+        known, status = self._confirm_record(node_id, seq, held, is_lease_new, lead=lead if updates_lead else None)
+        if held is None or not known:  # the record has gone, and the node must announce itself again
             return known, status
         self._record_leases[node_id] = held
+        if updates_lead:
+            return known, status
 
         leader = status.find(self._keys.leader)
         does_another_lead = leader is not None and leader.value != own_name
-        if may_lead or does_another_lead:
+        if does_another_lead:
             return known, status
 
-        # The leader that we saw last has gone, so the step is needed after all.
-        return self._check_record(node_id, seq, held, is_lease_new=False, lead=lead)
+        # We have skipped the update of the lead, but the other leader has gone meanwhile. So do it now.
+        return self._confirm_record(node_id, seq, held, is_lease_new=False, lead=lead)
 
     def _renew_lease(self, node_id: str, seq: int, ttl: float) -> tuple[_RecordLease | None, bool]:
         """Renew the lease of the record with this seq. Return it, or None if the record has gone.
@@ -188,18 +203,19 @@ class Nodes:
         Also return whether the lease is a new one, to which the record must still be bound.
         """
         held = self._record_leases.get(node_id)
-        if held is None or held.seq != seq:
+        if held is None or held.seq != seq:  # this client does not know the lease of that record
             held = self._read_lease(node_id, seq)
         if held is None:
             return None, False
 
-        if seconds_of(held.lease) != whole_seconds(ttl):  # the TTL has changed, and the length of a lease cannot
+        # The length of a lease is fixed, so a changed TTL needs a new lease.
+        if seconds_of(held.lease) != whole_seconds(ttl):
             new_lease = self._gateway.grant(_KEEP_ALIVE, whole_seconds(ttl))
             return replace(held, lease=new_lease), True
 
         if self._gateway.keep_alive(_KEEP_ALIVE, held.lease):
             return held, False
-        self._record_leases.pop(node_id, None)
+        self._record_leases.pop(node_id, None)  # the lease has expired, and the record with it
         return None, False
 
     def _read_lease(self, node_id: str, seq: int) -> _RecordLease | None:
@@ -210,17 +226,18 @@ class Nodes:
             return None
         return _RecordLease(lease=record.lease, seq=seq)
 
-    def _check_record(
+    def _confirm_record(
         self, node_id: str, seq: int, held: _RecordLease | None, is_lease_new: bool, *, lead: bool | None
     ) -> tuple[bool, RangeReply]:
         """Return whether the record exists with this seq, and the status.
 
-        If it does, bind it to a new lease, and take or give up the lead. With ``lead=None`` the lead stays as it is.
+        If the record exists and we hold a lease for it, the same transaction also writes. With ``is_lease_new``, it
+        binds the record to that lease. Unless ``lead`` is None, it takes, keeps or gives up the lead.
         """
         record_key = self._keys.node(node_id)
         writes: list[Op] = []
         if held is not None and is_lease_new:
-            writes.append(Put(record_key, None, held.lease))
+            writes.append(Put(record_key, value=None, lease=held.lease))  # keeps the value
         if held is not None and lead is not None:
             writes.append(self._lead_step(node_id, held.lease, lead))
 
@@ -229,7 +246,9 @@ class Nodes:
         try:
             reply = self._gateway.txn(_KEEP_ALIVE, txn, writes=bool(writes))
         except Refusal as refusal:
-            if not refusal.is_full or is_lease_new:
+            if not refusal.is_full:
+                raise
+            if is_lease_new:  # the record could not be bound to the new lease, so it was not renewed
                 raise
 
             # The job can go on in a full database: the record's lease is renewed, and plain reads still work.
@@ -237,7 +256,7 @@ class Nodes:
             known = self._read_lease(node_id, seq) is not None
             status, _ = self._gateway.range(_KEEP_ALIVE, read_status)
             return known, status
-        return reply.succeeded, reply.range(-1)
+        return reply.succeeded, reply.range(-1)  # reading the status is the last step in both cases
 
     def _warn_of_full_database(self, refusal: Refusal) -> None:
         if monotonic() >= self._warn_at:
@@ -247,18 +266,20 @@ class Nodes:
             )
 
     def answer(self, node_id: str, known: bool, status: RangeReply) -> KeepAliveAnswer:
-        """Build the answer to a keep-alive from the status."""
+        """Build the answer to a keep-alive, and remember who leads. ``known``: etcd has the node's current record."""
         found = {kv.key: kv for kv in status.kvs}
         leader = found.get(self._keys.leader)
         beat = found.get(self._keys.beat)
         fence = found.get(self._keys.fence)
 
         self._leader_seen = None if leader is None else leader.value
+        is_named_leader = leader is not None and leader.value == node_id.encode()
+        register_token = None if fence is None else f"{fence.mod_revision}.{fence.value.decode('ascii', 'replace')}"
         return KeepAliveAnswer(
             known=known,
-            leads=known and leader is not None and leader.value == node_id.encode(),
+            leads=known and is_named_leader,
             lease_remaining=0.0 if leader is None else self._lease_left(leader, beat),
-            token=None if fence is None else f"{fence.mod_revision}.{fence.value.decode('ascii', 'replace')}",
+            token=register_token,
         )
 
     def _lease_left(self, leader: KeyValue, beat: KeyValue | None) -> float:
@@ -269,6 +290,8 @@ class Nodes:
             self._beat = _Beat(mod_revision=revision, seen_at=now)
 
         left = seconds_of(leader.lease) - (now - self._beat.seen_at)
-        if left < -_OVERDUE:  # it was renewed without a beat: the database is full, or etcd has a new leader
+        # If the lease should have gone by now, it was renewed without a beat: the database is full, or etcd has
+        # elected a new leader of its own.
+        if left < -_OVERDUE:
             left = seconds_of(leader.lease)
         return max(0.01, left)  # 0 would mean that no node leads

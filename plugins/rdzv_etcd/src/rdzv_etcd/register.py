@@ -5,7 +5,10 @@ compare-and-set. In etcd it is two keys: its bytes, and the *fence*, a random wo
 *token* identifies one write, as ``<revision>.<word>``. A write compares both, because revisions repeat after a restore
 from a backup.
 
-The watch also covers the key that names the leader, so that waiting nodes learn at once when the leader has gone.
+The register is *lost* if a caller has a token, but the keys have gone: they have expired, or were deleted.
+
+The *watched* keys are the register, the fence, and the key that names the leader. So waiting nodes also learn at once
+when the leader has gone.
 """
 
 from __future__ import annotations
@@ -52,12 +55,12 @@ class Register:
     def __init__(self, gateway: Gateway, keys: RunKeys, watcher: Watcher) -> None:
         self._gateway = gateway
         self._keys = keys
-        self._lease = 0  # the register's, as last seen; 0 if it is unknown
+        self._lease = 0  # the id of the register's lease, as last seen; 0 if it is unknown
 
-        # The rest serves wait().
+        # Only wait() uses the attributes below.
         self._cache: dict[bytes, KeyValue] = {}  # the watched keys
-        self._cache_revision = 0
-        self._token_reported_lost: Any = _NOT_REPORTED
+        self._cache_revision = 0  # the store's revision when the cache was last read
+        self._token_reported_lost: Any = _NOT_REPORTED  # the caller's token when a wait reported the register as lost
         self._has_lost_leader = False  # a leader has gone, and no wait has reported that yet
         self._listener = PerProcess(lambda: Listener(gateway, "the register", keys.watched, self._refresh, watcher))
 
@@ -74,6 +77,8 @@ class Register:
     def write(self, state: bytes, token: Token | None, seconds: int) -> tuple[bytes, Token, bool] | None:
         """Write the register if its token is ``token``. A new register stays for ``seconds``.
 
+        Return the register's bytes and token after the call, and whether that is our write; None if it is empty.
+
         Raises:
             EtcdError: With ``maybe_applied`` if the answer was lost and the outcome is unknown.
         """
@@ -85,10 +90,10 @@ class Register:
 
         found = {kv.key: kv for kv in reply.range(0).kvs}
         current = self._register_in(found)
-        if not reply.unsure:
+        if not reply.unsure:  # no earlier try of this request can have been applied, so the token was simply wrong
             return None if current is None else (*current, False)
 
-        # An answer was lost, and the request was sent again. It may have failed only because the first one was applied.
+        # An answer was lost, and the request was sent again. If the fence holds our word, the first try was applied.
         fence = found.get(self._keys.fence)
         if fence is not None and fence.value.decode() == word:
             assert current is not None
@@ -101,13 +106,17 @@ class Register:
         )
 
     def _conditions_for(self, token: Token | None) -> list[Compare]:
-        """Return the comparisons that hold if the register has this token."""
+        """Return the comparisons that hold if the register has this token.
+
+        "CREATE" and "MOD" are the revisions that created a key and last wrote it. Both are 0 for a missing key.
+        """
         if token is None:
             return [Compare(self._keys.register, "CREATE", "EQUAL", 0)]  # the key does not exist
 
         parts = _match_token(token)
         if parts is None:
-            return [Compare(self._keys.register, "CREATE", "LESS", 0)]  # never true: an invalid token loses
+            # An invalid token must fail like an outdated one, so return a comparison that is never true.
+            return [Compare(self._keys.register, "CREATE", "LESS", 0)]
         return [
             Compare(self._keys.register, "MOD", "EQUAL", int(parts["revision"])),
             Compare(self._keys.fence, "VALUE", "EQUAL", parts["word"].encode()),
@@ -126,9 +135,10 @@ class Register:
             try:
                 reply = self._gateway.txn(what, Txn(conditions, then=puts, otherwise=[Range(*self._keys.watched)]))
             except Refusal as refusal:
-                if is_lease_new or not refusal.lease_not_found:
+                has_old_lease_expired = refusal.lease_not_found and not is_lease_new
+                if not has_old_lease_expired:
                     raise
-                self._lease = 0  # it has expired since we saw it: try again with a new one
+                self._lease = 0  # the next turn gets a new lease
                 continue
 
             if reply.succeeded:
@@ -142,7 +152,7 @@ class Register:
             return None
 
         fence = found.get(self._keys.fence)
-        if fence is None:  # each of our writes has one
+        if fence is None:  # we always write both keys, so another program has written this register
             raise UnreadableRegister
         word = fence.value.decode("ascii", "replace")
         token = f"{register.mod_revision}.{word}"
@@ -164,8 +174,9 @@ class Register:
         return None
 
     def _wait_until(self, token: Token | None, deadline: float) -> tuple[bytes, Token] | None:
+        """Do the work of :meth:`wait`: keep the cache up to date, until it shows something to report."""
         listener = self._listener.get()
-        has_just_read = listener.ensure_watch()
+        has_just_read = listener.ensure_watch()  # if this opens a new watch, it first reads the keys into the cache
         while True:
             if not has_just_read:
                 self._has_lost_leader |= self._apply_pending()
@@ -173,11 +184,13 @@ class Register:
             current = self._register_in(self._cache)
             current_token = None if current is None else current[1]
             if self._must_report(current_token, token):
-                if has_just_read or _revision_of(current_token) > _revision_of(token):
+                is_cache_newer = _revision_of(current_token) > _revision_of(token)
+                if has_just_read or is_cache_newer:
                     self._token_reported_lost = token if current is None else _NOT_REPORTED
                     return current
 
-                # The caller's token may be newer than the last event of the watch. Only a read can tell.
+                # The cache may differ only because the watch has not yet delivered the write that the caller knows.
+                # Only a read can tell.
                 self._refresh()
                 has_just_read = True
                 continue
@@ -187,12 +200,12 @@ class Register:
                 return None
 
             changes = listener.next(deadline - monotonic())
-            if changes is None:  # the watch has ended
+            if changes is None:  # the watch has ended; if there is time left, another is opened below
                 if monotonic() >= deadline:
                     return None
             elif changes:
                 self._has_lost_leader |= self._apply(changes)
-            else:  # the time is over
+            else:  # the watch has waited until the deadline, and nothing has changed
                 return None
 
             # If the leader has gone between two watches, no event says so. The read before the new watch shows it.
@@ -202,11 +215,16 @@ class Register:
                 self._has_lost_leader = True
 
     def _must_report(self, current_token: Token | None, callers_token: Token | None) -> bool:
-        """Whether the register is not what the caller knows. A loss counts once: the next call waits for a write."""
+        """Whether the register is not what the caller knows.
+
+        A lost register is reported only once. The next call with the same token waits until the register is written.
+        """
         if current_token == callers_token:
             return False
         is_lost = current_token is None
-        return not is_lost or self._token_reported_lost != callers_token
+        if is_lost:
+            return bool(self._token_reported_lost != callers_token)
+        return True
 
     def _refresh(self) -> int:
         """Read the watched keys into the cache. Return the store's revision."""
@@ -221,10 +239,10 @@ class Register:
         has_lost_leader = False
         for _ in range(_MOST_BATCHES):
             changes = listener.next(0)
-            if changes is None:  # the watch has ended
+            if changes is None:  # the watch has ended; opening another reads the keys into the cache
                 listener.ensure_watch()
                 break
-            if not changes:
+            if not changes:  # nothing more has arrived
                 break
             has_lost_leader |= self._apply(changes)
         return has_lost_leader
@@ -234,13 +252,13 @@ class Register:
         has_lost_leader = False
         for change in changes:
             if change.kv.mod_revision <= self._cache_revision:
-                continue  # older than the last read
+                continue  # the last read has already shown this change
             if change.deleted:
                 self._cache.pop(change.kv.key, None)
             else:
                 self._cache[change.kv.key] = change.kv
             if change.kv.key == self._keys.leader:
-                has_lost_leader = change.deleted
+                has_lost_leader = change.deleted  # the last change counts: a new leader may have followed already
         return has_lost_leader
 
 

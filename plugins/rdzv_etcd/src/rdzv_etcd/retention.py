@@ -45,7 +45,7 @@ class Retention:
         self.seconds = _KEEP_AT_FIRST
         """The length of a new lease."""
         self._renewed_at: dict[int, float] = {}  # by lease
-        self._group_leases: dict[str, int] = {}  # only for the latest group; saves reading its pages
+        self._group_leases: dict[str, int] = {}  # the lease of only the latest group; saves reading its pages
 
     def publish(self, group: str, pages: Sequence[bytes], keep: float) -> None:
         """Store the pages of ``group``."""
@@ -58,15 +58,20 @@ class Retention:
         self._group_leases = {group: lease}
 
     def _batches_of_pages(self, group: str, pages: Sequence[bytes], lease: int) -> Iterator[list[Op]]:
-        """Yield transactions that write the missing pages and renew the others, each within etcd's limits."""
+        """Yield the steps of one transaction after the other, each within etcd's limits.
+
+        They write the pages that are missing, and bind those that exist to ``lease``.
+        """
         batch: list[Op] = []
         size = 0
         for index, page in enumerate(pages):
             key = self._keys.page(group, index)
             is_missing = Compare(key, "CREATE", "EQUAL", 0)
-            has_no_longer_lease = Compare(key, "LEASE", "LESS", lowest_lease_id(seconds_of(lease) + 1))
-            renew = Txn([has_no_longer_lease], then=[Put(key, None, lease)])
-            step = Txn([is_missing], then=[Put(key, bytes(page), lease)], otherwise=[renew])
+            # A page whose lease is longer than ours keeps that lease. A longer lease always has a higher id.
+            first_longer_id = lowest_lease_id(seconds_of(lease) + 1)
+            is_lease_not_longer = Compare(key, "LEASE", "LESS", first_longer_id)
+            rebind = Txn([is_lease_not_longer], then=[Put(key, value=None, lease=lease)])
+            step = Txn([is_missing], then=[Put(key, bytes(page), lease)], otherwise=[rebind])
 
             is_full = len(batch) == _MOST_STEPS or size + len(page) > _MOST_BYTES
             if batch and is_full:
@@ -85,17 +90,19 @@ class Retention:
         try:
             if fence is not None:
                 self._keep_register(fence, keep)
-            if group:
+            if group:  # empty if the caller has no pages to keep
                 self._keep_pages(group, keep)
         except Refusal as refusal:
             if not refusal.is_full:
                 raise
-            self._renew_present_leases(fence, group)  # a full database grants no lease, but renews the short ones
+            # A full database grants no new lease. It still renews the present ones, even if those are too short.
+            self._renew_present_leases(fence, group)
 
     def _keep_register(self, fence: KeyValue, keep: float) -> None:
+        # If we do not know the register's lease, another client has set it, and may have changed that of the pages too.
         if fence.lease not in self._renewed_at:
-            self._group_leases = {}  # another client has changed the leases of the run, and of its pages
-        if self._make_last(fence.lease, keep):
+            self._group_leases = {}
+        if self._renew_if_due(fence.lease, keep):
             return
 
         lease = self._gateway.grant("keep the register", self.seconds)
@@ -103,19 +110,25 @@ class Retention:
         self._renewed_at[lease] = monotonic()
 
     def _keep_pages(self, group: str, keep: float) -> None:
+        """Make all pages of the group stay for ``keep`` more seconds."""
         known_lease = self._group_leases.get(group)
-        if known_lease and self._make_last(known_lease, keep):
+        if known_lease and self._renew_if_due(known_lease, keep):
             return
 
-        # Their lease is unknown or too short, or has expired.
+        # The pages' lease is unknown or too short, or has expired. Renew each page's lease where that is enough.
         found, _ = self._gateway.range("keep pages", Range.under(self._keys.group(group)))
-        short_lived = [kv.key for kv in found.kvs if not self._make_last(kv.lease, keep)]
+        short_lived = []
+        for page in found.kvs:
+            will_stay = self._renew_if_due(page.lease, keep)
+            if not will_stay:
+                short_lived.append(page.key)
+
         if short_lived:
             lease = self._gateway.grant("keep pages", self.seconds)
             self._rebind(short_lived, lease)
             self._renewed_at[lease] = monotonic()
             self._group_leases = {group: lease}
-        elif found.kvs:
+        elif found.kvs:  # all pages stay long enough; remember their lease for the next call
             self._group_leases = {group: found.kvs[0].lease}
 
     def _renew_present_leases(self, fence: KeyValue | None, group: str) -> None:
@@ -124,8 +137,12 @@ class Retention:
         for lease in leases:
             self._gateway.keep_alive("keep the register", lease)
 
-    def _make_last(self, lease: int, keep: float) -> bool:
-        """Renew the lease unless it lasts for ``keep`` more seconds anyway. False if it is too short, or expired."""
+    def _renew_if_due(self, lease: int, keep: float) -> bool:
+        """Renew the lease, unless it lasts for ``keep`` more seconds anyway. Return whether it now lasts that long.
+
+        It does not if it has expired, or if its whole length is less than ``keep``.
+        """
+        # For so long after a renewal, the lease still has ``keep`` seconds left.
         spare_seconds = seconds_of(lease) - min(keep, LONGEST_LEASE)
         if spare_seconds < 0:
             return False
@@ -135,12 +152,14 @@ class Retention:
         if renewed_at is not None and now - renewed_at < spare_seconds:
             return True
 
-        # Forget the leases that have expired.
-        self._renewed_at = {known: at for known, at in self._renewed_at.items() if now - at < seconds_of(known)}
+        self._forget_expired_leases(now)
         if not self._gateway.keep_alive("keep the register", lease):
             return False
         self._renewed_at[lease] = now
         return True
+
+    def _forget_expired_leases(self, now: float) -> None:
+        self._renewed_at = {lease: at for lease, at in self._renewed_at.items() if now - at < seconds_of(lease)}
 
     def _rebind(self, keys: Sequence[bytes], lease: int, guard: KeyValue | None = None) -> None:
         """Bind keys to another lease. With ``guard``, only if the lease of that key has not changed."""
@@ -153,8 +172,10 @@ class Retention:
             conditions = []  # the first transaction has changed the guard's lease itself
 
     def expire(self, seconds: int, status: RangeReply) -> None:
-        """Let register and pages expire in ``seconds``. The first node binds a new lease; the others renew it."""
+        """Let register and pages expire in ``seconds``, after a node has withdrawn."""
         what = "set how long a run is kept"
+
+        # If a node that withdrew earlier has already bound the keys to a lease of this length, a renewal is enough.
         fence = status.find(self._keys.fence)
         if fence is not None and seconds_of(fence.lease) == seconds:
             is_renewed = self._gateway.keep_alive(what, fence.lease)
@@ -164,13 +185,13 @@ class Retention:
         pages, _ = self._gateway.range(what, Range.under(self._keys.pages, keys_only=True))
         keys = [kv.key for kv in pages.kvs]
         if fence is not None:
-            keys = [self._keys.register, self._keys.fence, *keys]
+            keys = [self._keys.register, self._keys.fence, *keys]  # the register exists only together with its fence
         if keys:
             lease = self._gateway.grant(what, seconds)
-            self._rebind(keys, lease, guard=fence)
+            self._rebind(keys, lease, guard=fence)  # does nothing if another client has rebound the keys meanwhile
 
 
 def _rebind_if_present(key: bytes, lease: int) -> Txn:
-    """etcd refuses the whole transaction if it is to keep the value of a key that has expired."""
+    """Return a step that changes only a key's lease. etcd would refuse the whole transaction for a missing key."""
     exists = Compare(key, "CREATE", "GREATER", 0)
     return Txn([exists], then=[Put(key, None, lease)])

@@ -1,7 +1,8 @@
 """The ``EtcdStore`` of one round of the deprecated backend.
 
-Up to version 0.1.2, its handler returned rank 0's TCPStore. All members must use the same store, so they count
-themselves in etcd. If one is missing, all stay with the TCPStore.
+Up to version 0.1.2, that backend's handler returned rank 0's TCPStore, and a job may mix old and new versions. All
+members must use the same store, so the new ones count themselves in etcd. If a member is missing from the count, all
+stay with the TCPStore.
 """
 
 from __future__ import annotations
@@ -43,15 +44,16 @@ def agree_on_store(clients: Any, directory: str, info: RendezvousInfo) -> RoundS
     except RuntimeError:  # rank 0 has gone
         return None
 
-    # The first write of the key "store" decides for all. The last member to arrive writes "etcd"; a member whose wait
-    # is over writes "tcp".
+    # The first write of the key "store" decides for all: compare_set() with "" writes only a missing key, and returns
+    # the key's value. The last member to arrive writes "etcd"; a member whose wait is over writes "tcp".
     counter = EtcdStore(clients, f"{directory}/{name}-count", info.store.timeout)
     try:
         if counter.add("members", 1) == info.world_size:
             counter.compare_set("store", "", "etcd")
-        with suppress(dist.DistStoreError):
-            counter.wait(["store"], min(_LONGEST_COUNT, info.store.timeout / 2))
-        is_agreed = counter.compare_set("store", "", "tcp") == b"etcd"
+        with suppress(dist.DistStoreError):  # the wait has timed out
+            longest_wait = min(_LONGEST_COUNT, info.store.timeout / 2)
+            counter.wait(["store"], longest_wait)
+        decision = counter.compare_set("store", "", "tcp")
     except (dist.DistNetworkError, dist.DistStoreError) as error:
         raise RendezvousConnectionError(str(error), backend="etcd") from error
-    return RoundStore(clients, f"{directory}/{name}", info.store) if is_agreed else None
+    return RoundStore(clients, f"{directory}/{name}", info.store) if decision == b"etcd" else None

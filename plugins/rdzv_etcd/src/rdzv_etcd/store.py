@@ -2,6 +2,9 @@
 
 It uses only operations that the v3 and the v2 API share (:class:`rdzv_etcd.keyspace.Keyspace`). A *mark* is etcd's
 revision at a read; a wait from that mark misses no later change.
+
+Calls of etcd go through two methods of the base class. ``_asked`` makes a call once, and raises its errors as torch's.
+``_retry`` also repeats it while etcd is unreachable, for the given seconds or else for the store's timeout.
 """
 
 from __future__ import annotations
@@ -137,14 +140,19 @@ class EtcdStore(ServerStore):
                 )
             return str(int(number[1]) + increment).encode()
 
-        return int(self._change(key, sum_of) or 0)
+        total = self._change(key, sum_of)
+        assert total is not None  # sum_of() always returns a value
+        return int(total)
 
     def append(self, key: str, value: Value) -> None:
         """Append ``value`` to the value of the key."""
         self._change(key, lambda current: (current or b"") + value_bytes(value))
 
     def _change(self, key: str, change: Callable[[bytes | None], bytes | None]) -> bytes | None:
-        """Write what ``change`` makes of a key's value, unless that is None. Return the value after the call."""
+        """Replace a key's value by ``change(value)``, atomically. Return the value after the call.
+
+        ``change`` gets None for a missing key. If it returns None, nothing is written.
+        """
         end = monotonic() + self.timeout.total_seconds()
         while True:
             current, version, _ = self._retry(lambda: self._keys.read(key), end - monotonic())
@@ -154,7 +162,7 @@ class EtcdStore(ServerStore):
 
             try:
                 is_written = self._retry(partial(self._keys.swap, key, value, version), end - monotonic())
-            except Overtaken:  # another try might apply the change twice
+            except Overtaken:  # our write may have been applied, so another try might apply the change twice
                 raise dist.DistNetworkError(
                     f"etcd did not answer a write of key {key!r}, and another client has written it since ({self!r}). "
                     "Our write may have been applied."
@@ -162,6 +170,7 @@ class EtcdStore(ServerStore):
             if is_written:
                 return value
 
+            # Another client has written since our read, so start again if there is time.
             if monotonic() > end:
                 raise dist.DistStoreError(
                     f"Reached the timeout while changing key {key!r} ({self!r}): other clients wrote it before each "
@@ -229,7 +238,7 @@ class EtcdStore(ServerStore):
         self._wait(key_list(keys), self._seconds(timeout), or_queue=True)
 
     def _wait(self, keys: Sequence[str], seconds: float, *, or_queue: bool = False) -> dict[str, bytes]:
-        """Wait for one key after the other, and return their values."""
+        """Wait for one key after the other, and return their values. For ``or_queue``, see :meth:`_find`."""
         began = monotonic()
         end = began + seconds
         found: dict[str, bytes] = {}
@@ -239,7 +248,7 @@ class EtcdStore(ServerStore):
                 if value is not None:
                     found[key] = value
                 elif monotonic() >= end:
-                    # The error names all missing keys, so check those whose turn has not come.
+                    # The error names all missing keys. This one is missing; the later ones have not been read yet.
                     not_found = [name for name in keys if name not in found]
                     missing = [name for name in not_found if name == key or not self._check_once(name)]
                     raise self._timed_out(missing, len(keys), monotonic() - began)
@@ -273,16 +282,18 @@ class EtcdStore(ServerStore):
         end = began + self.timeout.total_seconds()
         while True:
             head = self._retry(partial(self._keys.head, key), end - monotonic())
-            if head.length:
+            is_empty = head.length == 0
+            if not is_empty:
                 is_ours = self._retry(partial(self._keys.take, head), end - monotonic())
-                if is_ours:  # otherwise another client was faster, and the next turn tries the next value
+                if is_ours:
                     return head.value
+                # Another client has taken this value first. The next turn tries the next value, without a wait.
             elif not block:
                 raise QueueEmptyError(f"The queue {key!r} is empty ({self!r}).")
 
             if monotonic() >= end:
                 raise self._timed_out([key], 1, monotonic() - began)
-            if not head.length:
+            if is_empty:
                 self._await_change(key, head.mark, end, queue=True)
 
     def queue_len(self, key: str) -> int:

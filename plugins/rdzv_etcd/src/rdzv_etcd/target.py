@@ -63,7 +63,7 @@ def target_with(values: OptionValues, endpoint: str | None) -> Target:
             f"The rendezvous endpoint {mask_endpoint(endpoint or '')!r} has a path, which etcd does not use. Set a "
             "prefix for keys with the option key_prefix. A password needs @HOST after it."
         )
-    values = values.with_query(parsed.query, parsed)
+    values = values.with_query(parsed.query, parsed)  # the URL may set options too, as in ?ca_cert=FILE
 
     cluster = _build_cluster(parsed, values)
     prefix = str(values["key_prefix"])
@@ -73,7 +73,7 @@ def target_with(values: OptionValues, endpoint: str | None) -> Target:
             "between them."
         )
 
-    # Read the files once, so that one that cannot be used is named now, and not at the first call.
+    # Read the password and certificate files now, so that a bad one is reported here, and not at the first call.
     try:
         cluster.read_password()
         cluster.ssl_context()
@@ -105,7 +105,7 @@ def _build_cluster(endpoint: Endpoint, values: OptionValues) -> Cluster:
     return Cluster(
         members=tuple((address.host, address.port) for address in endpoint.addresses),
         tls=tls,
-        timeout=min(values["read_timeout"], LONGEST_CALL),
+        timeout=min(values["read_timeout"], LONGEST_CALL),  # our calls must end before etcd itself gives up on them
         user=user,
         password=password,
         password_file=files.get("password_file"),
@@ -117,8 +117,9 @@ def _build_cluster(endpoint: Endpoint, values: OptionValues) -> Cluster:
 
 
 def _check_file(option: str, name: str) -> Path:
-    """Return the path of a file that can be read again later, so not of a pipe."""
-    if "-----BEGIN" in name:  # a certificate or a private key, which the errors below would show
+    """Return the path that an option names. It must be a regular file, since it is read again later."""
+    # If the user has pasted a certificate or a private key, stop here: the errors below would print it.
+    if "-----BEGIN" in name:
         raise ValueError(f"Option '{option}' takes the path of a file, not its content.")
 
     path = Path(os.path.expanduser(name))

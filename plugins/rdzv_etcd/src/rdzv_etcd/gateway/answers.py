@@ -55,7 +55,8 @@ def _error_in(reply: Json, status: int) -> Refusal | Broken:
     # Version 2 answers {code, message}.
     nested = reply.get("error")
     error: Json = nested if isinstance(nested, dict) else reply
-    message = str(error.get("message") or error.get("error") or f"HTTP status {status}")[:_LONGEST_TEXT]
+    said = error.get("message") or error.get("error") or f"HTTP status {status}"
+    message = str(said)[:_LONGEST_TEXT]
     code = error.get("code", error.get("grpc_code", _UNKNOWN))
 
     refusal = Refusal(int(code) if isinstance(code, int) else _UNKNOWN, message)
@@ -63,7 +64,7 @@ def _error_in(reply: Json, status: int) -> Refusal | Broken:
         return refusal
 
     advice = f" ({refusal.advice})" if refusal.advice else ""
-    may_be_applied = refusal.remedy is Remedy.NEXT_MEMBER_UNSURE
+    may_be_applied = refusal.remedy is Remedy.NEXT_MEMBER_UNSURE  # as after a timeout in etcd, or a change of leader
     return Broken(f"etcd says: {message}{advice}", sent=may_be_applied, is_from_etcd=True, is_busy=refusal.is_busy)
 
 

@@ -4,10 +4,14 @@ A call goes to the member that served the last one. If that member fails, the cl
 watches, until the call's time is up. So a call may reach etcd twice, and must do no harm then; :attr:`TxnReply.unsure`
 says whether it may have. A forked child opens its own connections.
 
-A *member* is one server of the cluster, here its index in the endpoint. Each try on it gets a *share* of the call's
-time. ``Broken`` ends one try, and a ``Refusal`` the whole call. A call is *unsure* once a try of a write may have been
-applied. A connection is *silent* while an answer is due and no byte arrives. The argument ``what`` says what a call
-does, for errors. Within ``waiting_until``, which a torch store sets, calls wait longer than usual.
+A *member* is one server of the cluster, here its index in the endpoint. Each try on a member gets a *share* of the
+call's time. ``Broken`` ends one try; its field ``sent`` says that the request may have reached etcd. A ``Refusal`` ends
+the whole call. A call is *unsure* once a try of a write may have been applied. A connection is *silent* while an answer
+is due and no byte arrives. The *token* is what a login returns, and goes with each request. The argument ``what`` says
+what a call does, for errors.
+
+A torch store makes its calls within ``waiting_until(end)``, which lets them wait until the store's own, longer timeout.
+``patience.end`` is that time; for all other callers it is in the past.
 """
 
 from __future__ import annotations
@@ -43,8 +47,9 @@ _FIRST_PAUSE = 0.03
 _LONGEST_PAUSE = 0.5
 _LOGIN_TIMEOUTS = 4  # a call that waits for a login may take so many times as long
 _SMALL_READ = b'{"key":"AA==","count_only":true,"serializable":true}'  # the member answers it alone
-_LOGIN_SPREAD = 8  # a login waits for up to so many times the delay of a busy member
-_TRIES = 5  # to find a free id for a lease
+_LOGIN_SPREAD = 8  # the pause before a login is at most so many times as long as a busy member needs for an answer
+_GRANT_TRIES = 5  # to find a free id for a lease
+_NO_EXTRA_TIME = -math.inf  # for waiting_until: the long timeout of a torch store does not apply
 _TOKEN = re.compile(r"[!-~]+")  # printable ASCII
 _PATHS = ("/v3", "/v3beta")  # etcd 3.3 has only the second
 _NEEDS_LEADER = {"Grpc-Metadata-Hasleader": "true"}  # a member that is cut off then refuses calls, and ends watches
@@ -108,7 +113,7 @@ class Gateway(Unpicklable):
             writes: Whether it may change anything.
             repeatable: Whether it does no harm if it arrives twice. If not, a lost answer is an error.
         """
-        reply, unsure = self._call_and_report(
+        reply, unsure = self._call_with_unsure(
             what, "kv/txn", txn.json(), partial(TxnReply.read, txn), writes=writes, repeatable=repeatable
         )
         return replace(reply, unsure=unsure)
@@ -120,19 +125,20 @@ class Gateway(Unpicklable):
         election timeout.
         """
         seconds = min(seconds, LONGEST_LEASE)
-        for tries_left in reversed(range(_TRIES)):
+        for tries_left in reversed(range(_GRANT_TRIES)):
             lease = new_lease_id(seconds)
+            request = {"TTL": str(seconds), "ID": str(lease)}
             try:
-                self._call(what, "lease/grant", {"TTL": str(seconds), "ID": str(lease)}, bool, writes=True)
-            except _RepeatedRefusal as refusal:
-                if refusal.refusal.lease_exists:
-                    return lease  # the answer to an earlier try was lost
-                raise refusal.refusal from None
-            except Refusal as refusal:  # if another client has chosen the same id, the next turn takes a new one
-                if not refusal.lease_exists or not tries_left:
-                    raise
-            else:
-                break
+                self._call(what, "lease/grant", request, read=lambda _: None, writes=True)
+            except _RepeatedRefusal as repeated:
+                if repeated.refusal.lease_exists:
+                    return lease  # an earlier try of this call has created the lease, and its answer was lost
+                raise repeated.refusal from None
+            except Refusal as refusal:
+                if refusal.lease_exists and tries_left:
+                    continue  # another client has chosen the same id
+                raise
+            break
         return lease
 
     def keep_alive(self, what: str, lease: int) -> bool:
@@ -147,7 +153,7 @@ class Gateway(Unpicklable):
         """Return the whole seconds until a lease expires; None if it has."""
         body = {"ID": str(lease)}
         left = self._call(what, "kv/lease/timetolive", body, lambda json: int(json.get("TTL", 0)), writes=False)
-        return None if left < 0 else left
+        return None if left < 0 else left  # etcd answers -1 for an expired lease
 
     def version(self, what: str) -> str:
         """Return the version of the member in use."""
@@ -174,7 +180,8 @@ class Gateway(Unpicklable):
     def watch(self, what: str, key: bytes, end: bytes, revision: int, *, within: float | None = None) -> Watch:
         """Watch the keys from ``key`` up to ``end``, starting at ``revision``.
 
-        With ``within``, try only once, for so many seconds. The member stays in use if that fails.
+        Without ``within``, try one member after the other. With it, try only the member in use, once, for so many
+        seconds; a failure then does not move the client to another member.
         """
         body = {"create_request": {"key": text(key), "range_end": text(end), "start_revision": str(revision)}}
         open_watch = partial(self._open_watch, _encode(body))
@@ -183,7 +190,7 @@ class Gateway(Unpicklable):
             return watch
 
         try:
-            with waiting_until(-math.inf):  # a store must find out soon that it has to poll
+            with waiting_until(_NO_EXTRA_TIME):  # a torch store must find out soon that it has to poll instead
                 return open_watch(self._pool.member, monotonic() + within)
         except Broken as broken:
             raise EtcdError(broken.reason) from broken
@@ -204,10 +211,10 @@ class Gateway(Unpicklable):
 
     def _call(self, what: str, method: str, body: Json, read: Callable[[Json], _T], *, writes: bool) -> _T:
         """Call a method of the API, and return what ``read`` makes of its answer."""
-        result, _ = self._call_and_report(what, method, body, read, writes=writes, repeatable=True)
+        result, _ = self._call_with_unsure(what, method, body, read, writes=writes, repeatable=True)
         return result
 
-    def _call_and_report(
+    def _call_with_unsure(
         self, what: str, method: str, body: Json, read: Callable[[Json], _T], *, writes: bool, repeatable: bool
     ) -> tuple[_T, bool]:
         """Like :meth:`_call`, but also return whether an earlier try may have been applied."""
@@ -240,17 +247,19 @@ class Gateway(Unpicklable):
                 return attempt(member, self._end_of_share(deadline)), unsure
             except Broken as broken:
                 failures[member] = broken
-                if isinstance(broken, LoginPending):
+                if isinstance(broken, LoginPending):  # the member has not answered the login yet
                     deadline = min(latest_deadline, monotonic() + self.cluster.timeout)
                 if writes and broken.sent:
                     unsure = True
-                if unsure:  # a store waits: only this call can find out whether its write was applied
+                if unsure:
+                    # Only this call can find out whether its write was applied. So if the caller is a torch store,
+                    # keep trying for all the time that the store has.
                     deadline = max(deadline, self.patience.end)
 
                 # A member that has not failed yet is tried at once.
                 have_all_failed = len(failures) == len(self.cluster.members)
                 pause = backoff.next() if have_all_failed else 0.0
-                self._pool.leave(member, broken)
+                self._pool.switch_away_from(member, broken)
 
                 hopeless = have_all_failed and all(failure.permanent for failure in failures.values())
                 might_apply_twice = unsure and not repeatable
@@ -303,53 +312,65 @@ class Gateway(Unpicklable):
     def _call_with_token(self, member: int, deadline: float, call: Callable[[str | None], _T]) -> _T:
         """Make a call with the token, and once more with a new one if etcd asks for that."""
         self._check_token(member, deadline)
-        for _ in range(2):
+        for _ in range(2):  # with the present token, and with a new one
             token = self._login.token(self.cluster, member, deadline)
             try:
                 return call(token)
             except Refusal as refusal:
-                if token is None or not refusal.wants_login:
+                if token is None:  # there is no user, so we cannot log in
+                    raise
+                if not refusal.wants_login:
                     raise
                 self._login.forget(token)
         raise Broken("etcd says that the token it has just issued is invalid", sent=False, is_from_etcd=True)
 
     def _wait_for_login(self, member: int, deadline: float) -> None:
         """Wait for the login that runs on this member, or start one."""
-        if self._login.is_running(member):  # perhaps it was lost
-            self._login.check_login(member, self.patience.reconnect, partial(self._time_read, member, None))
+        if self._login.is_running(member):
+            time_read = partial(self._time_read, member, token=None)
+            self._login.give_up_if_lost(member, self.patience.reconnect, time_read)
         else:
-            self._wait_for_connection(member, deadline)  # a member that cannot be reached gets no extra time
+            # Connect first, so that an unreachable member fails here, and does not get the extra time of a login.
+            self._wait_for_connection(member, deadline)
         self._login.token(self.cluster, member, deadline)
 
     def _check_token(self, member: int, deadline: float) -> None:
-        """If the member is silent, find out whether the token is the cause. A restored etcd ignores a newer token."""
+        """If the member is silent, check whether our token is the cause, and drop the token if so.
+
+        An etcd that was restored from a snapshot does not answer a request whose token is newer than the snapshot.
+        """
         token = self._login.token(self.cluster, member, deadline)
         if token is None:
             return
 
         self._wait_for_connection(member, deadline)
         if self._pool.is_silent(member):
-            self._login.check_token(token, self.patience.silence, partial(self._time_read, member))
+            self._login.drop_if_ignored(token, self.patience.silence, partial(self._time_read, member))
             if monotonic() >= deadline:  # the check has used up this try, and the call itself was not sent
                 raise Broken("no answer in time", sent=False, is_busy=True)
 
     def _wait_while_busy(self, member: int, deadline: float) -> None:
-        """Pause while the member answers slowly. A busy etcd would check our password, and then fail the login."""
-        delay = self._wait_for_connection(member, deadline)
-        while delay > self.cluster.timeout / 2:
+        """Delay a login while the member answers slowly. A busy etcd would check our password, and then fail the login.
+
+        Return at ``deadline`` even if the member is still busy.
+        """
+        delay = self._wait_for_connection(member, deadline)  # the seconds that the member has needed to answer
+        while delay > self.cluster.timeout / 2:  # a member counts as busy if it needs more than half of a call's time
             time_left = deadline - monotonic()
             if time_left <= 0:
                 return
 
-            # The pause is random, so that the nodes do not come back together. The delay may be infinite.
-            longest_pause = _LOGIN_SPREAD * min(delay, 2 * self.cluster.timeout)
+            # The pause is random, so that the nodes do not come back together.
+            capped_delay = min(delay, 2 * self.cluster.timeout)  # the delay is infinite after a read without an answer
+            longest_pause = _LOGIN_SPREAD * capped_delay
             self.pause(min(time_left, SystemRandom().uniform(0, longest_pause)))
             self._pool.check_open()
 
-            # Two equal delays show a distant server, and not a busy one.
+            # If two delays are nearly equal, the member is far away rather than busy, and waiting would not help.
             previous_delay = delay
-            delay = self._time_read(member, None)
-            if delay < math.inf and math.isclose(delay, previous_delay, rel_tol=0.05):
+            delay = self._time_read(member, token=None)
+            has_answered = delay < math.inf
+            if has_answered and math.isclose(delay, previous_delay, rel_tol=0.05):
                 return
 
     def _wait_for_connection(self, member: int, deadline: float) -> float:
@@ -361,16 +382,17 @@ class Gateway(Unpicklable):
         """Return the seconds until the member answers a small read, or refuses it; infinity if it does not in time.
 
         Raises:
-            Broken: It has failed in another way.
+            Broken: The member has failed in another way than by being slow.
         """
         began = monotonic()
         try:
-            with suppress(Refusal), waiting_until(-math.inf):  # the long timeout of a store does not apply here
+            with suppress(Refusal), waiting_until(_NO_EXTRA_TIME):
                 self._request(member, "kv/range", _SMALL_READ, token, began + self.cluster.timeout)
         except Broken as broken:
-            if not broken.is_busy:  # sent=False is about the caller's own request
-                raise Broken(broken.reason, sent=False, is_from_etcd=broken.is_from_etcd) from broken
-            return math.inf
+            if broken.is_busy:
+                return math.inf
+            # Only this read was sent. The call that waits for it was not, and must not become unsure.
+            raise Broken(broken.reason, sent=False, is_from_etcd=broken.is_from_etcd) from broken
         return monotonic() - began
 
     def _authenticate(self, member: int, password: str, deadline: float) -> str:
@@ -378,11 +400,12 @@ class Gateway(Unpicklable):
         return parse_reply(_token_in, self._request(member, "auth/authenticate", data, None, deadline))
 
     def _request(self, member: int, method: str, data: bytes, token: str | None, deadline: float) -> Any:
-        """Send a request to the API, and return its JSON. Until one has succeeded, try each path for the API."""
+        """Send a request to the API, and return its JSON. Until a request has succeeded, try each of ``_PATHS``."""
         paths = (self._path,) if self._path else _PATHS
         for path in paths:
             answer = self._exchange(member, f"{path}/{method}", data, token, deadline)
-            if not self._path and answer.is_path_unknown:  # once a path has worked, a 404 is a proxy's error page
+            # Once we know the path, a 404 is only the error page of a proxy, and json_or_raise() reports it.
+            if not self._path and answer.is_path_unknown:
                 continue
 
             reply = answer.json_or_raise()
@@ -403,6 +426,7 @@ class Gateway(Unpicklable):
             status = _send(connection, path, data, token, deadline)
             answer = Answer(status, connection.read_body(deadline))
 
+        # The login tracks whether etcd still answers requests that carry its token.
         if token is not None:
             self._login.note_answer(has_worked=answer.status == 200)
         self.usage.calls += 1
@@ -411,7 +435,9 @@ class Gateway(Unpicklable):
         return answer
 
     def _open_watch(self, data: bytes, member: int, deadline: float) -> Watch:
-        if not self._path:  # the answer to a watch does not show which path exists
+        """Send the request ``data`` for a watch to one member, and wait until etcd has created the watch."""
+        # The answer to a watch does not show which of _PATHS this etcd serves, so find that out with a read.
+        if not self._path:
             self._ask(member, "kv/range", _SMALL_READ, deadline)
 
         def open_with(token: str | None) -> Watch:
@@ -432,7 +458,7 @@ class Gateway(Unpicklable):
         return watch
 
     def _request_watch(self, connection: Connection, data: bytes, token: str | None, deadline: float) -> None:
-        """Send the request for a watch. Read the body only if it is an error: that of a watch never ends."""
+        """Send the request for a watch. Read the body only after an error: the body of a working watch never ends."""
         try:
             status = _send(connection, f"{self._path}/watch", data, token, deadline)
             if status != 200:

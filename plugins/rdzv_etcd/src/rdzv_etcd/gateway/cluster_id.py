@@ -1,6 +1,7 @@
 """Makes sure that the members of an endpoint are one cluster. In two clusters, a run would become two jobs.
 
 A cluster that was restored has a new id. So a new id is refused only if another member still has a different one.
+A *member* is one server of the cluster, here its index in the endpoint.
 """
 
 from __future__ import annotations
@@ -35,11 +36,11 @@ def cluster_id_in(reply: Any) -> int:
 
 
 def check_cluster_id(cluster: Cluster, member: int, found: int) -> None:
-    """Check the id that a member has sent. If it is new, ask the other members for theirs.
+    """Check the cluster id that a member has sent, 0 for none. If it is new, ask the other members for theirs.
 
     Raises:
-        Broken: This member has left the cluster that this process uses.
-        EtcdError: The members disagree, and none has a cluster that this process has used.
+        Broken: The members disagree, but some are still in the cluster that this process has used so far.
+        EtcdError: The members disagree, and none is in a cluster that this process has used.
     """
     if len(cluster.members) == 1 or not found:  # there is nothing to compare
         return

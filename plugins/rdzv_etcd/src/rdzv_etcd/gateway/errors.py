@@ -139,12 +139,17 @@ def broken_by_page(page: str, status: int | None = None) -> Broken:
     excerpt = first_sentence[:_LONGEST_QUOTE].rstrip(".")
     quote = f". It said: {excerpt}" if excerpt else ""
 
+    # etcd's own HTTP server refuses some requests in plain text. REPAIR means that a person must change a setting.
     known = look_up(words)
-    if known is not None and known.remedy is Remedy.REPAIR:  # etcd's HTTP server refuses in plain text
+    if known is not None and known.remedy is Remedy.REPAIR:
         return Broken(known.advice + quote, sent=False, permanent=True)
+
+    # A proxy reports trouble behind it. It may have passed the request on to etcd before that.
     if status == http.HTTPStatus.INTERNAL_SERVER_ERROR or status in TEMPORARY_STATUSES:
-        return Broken(f"HTTP status {status}{quote}", sent=True)  # a proxy may have passed the request on
-    if status in (http.HTTPStatus.OK, http.HTTPStatus.NOT_IMPLEMENTED):  # what a web server answers to a POST
+        return Broken(f"HTTP status {status}{quote}", sent=True)
+
+    # An ordinary web server answers our POST with one of these two.
+    if status in (http.HTTPStatus.OK, http.HTTPStatus.NOT_IMPLEMENTED):
         return Broken(f"this is not etcd (HTTP status {status}); check the endpoint{quote}", sent=False, permanent=True)
 
     shown = "" if status is None else f" (HTTP status {status})"
@@ -154,8 +159,9 @@ def broken_by_page(page: str, status: int | None = None) -> Broken:
 
 
 def broken_by(error: OSError, *, sent: bool, tls: bool) -> Broken:
-    """Describe the error of a connection."""
+    """Describe the error of a connection. ``sent``: the request may have gone out. ``tls``: this end uses TLS."""
     if isinstance(error, ssl.SSLError) and (failure := diagnose(error)):
+        # After a permanent failure of TLS, such as a refused certificate, etcd has not taken the request.
         return Broken(failure.reason, sent=sent and not failure.permanent, permanent=failure.permanent)
     if isinstance(error, NotHttpError) and _HTTP2_SETTINGS.match(error.piece):
         reason = "this port speaks gRPC only. Use the port of etcd's --listen-client-http-urls"
@@ -163,7 +169,7 @@ def broken_by(error: OSError, *, sent: bool, tls: bool) -> Broken:
     if isinstance(error, socket.gaierror):
         return Broken(f"the host name cannot be resolved ({error.strerror})", sent=False)
     if isinstance(error, TimeoutError):
-        reason = str(error) if isinstance(error, DnsTimeout) else "no answer in time"
+        reason = str(error) if isinstance(error, DnsTimeout) else "no answer in time"  # a DnsTimeout names its cause
         return Broken(reason, sent=sent, is_busy=True)
 
     reason = error.strerror or str(error) or type(error).__name__

@@ -24,7 +24,7 @@ from .cluster import Cluster
 from .errors import Broken, EtcdError
 
 _TIMEOUTS_PER_LOGIN = 100  # a login may take as long as so many calls: 5 minutes by default, enough for 3,000 nodes
-_CALM_SHARES = 0.35, 0.65  # of that time, a node waits for a calm member at most
+_CALM_SHARES = 0.35, 0.65  # the wait for a calm member ends after a random share of that time, between these two
 _FIRST_PAUSE = 0.1
 _LONGEST_PAUSE = 8.0
 _MOST_DELAY_RATIO = 50  # on a busy member, one request may take so many times as long as another
@@ -54,9 +54,9 @@ class _Attempt:
     """When the same password may be tried again after a failure."""
     began: float = 0.0
     checked_at: float = 0.0
-    """When it was sent, or a caller last checked whether it is lost."""
+    """When the login was sent, or a caller last checked whether it is lost."""
     repeats: int = 0
-    """How many were lost before it."""
+    """How many logins on this member were lost before this one."""
     backoff: Backoff = field(default_factory=lambda: Backoff(_FIRST_PAUSE, _LONGEST_PAUSE))
 
 
@@ -76,7 +76,7 @@ class Login:
         self._changed = threading.Condition()
         self._token: str | None = None
         self._worked_at = monotonic()
-        self._silent_since: float | None = None  # calls with the token have had no answer
+        self._silent_since: float | None = None  # since when calls with the token have had no answer
         self._attempts: defaultdict[int, _Attempt] = defaultdict(_Attempt)
 
     def is_needed(self, cluster: Cluster) -> bool:
@@ -84,7 +84,7 @@ class Login:
         return cluster.user is not None and self._token is None
 
     def token(self, cluster: Cluster, member: int, deadline: float) -> str | None:
-        """Return the token, None without a user. After a failed login, the same password waits for a growing pause.
+        """Return the token; None if there is no user. Start a login if necessary, and wait for it until ``deadline``.
 
         Raises:
             Broken: The member failed, or has not answered by ``deadline``.
@@ -96,13 +96,15 @@ class Login:
             attempt = self._attempts[member]
             if not attempt.is_running:
                 password = cluster.read_password()
+                # After a failed login, the same password is not tried again until a pause is over. During the pause,
+                # the error of that login is raised below.
                 if password != attempt.password or monotonic() >= attempt.retry_at:
                     self._start(attempt, member, password, _TIMEOUTS_PER_LOGIN * cluster.timeout)
 
             self._changed.wait_for(lambda: self._token or not attempt.is_running, deadline - monotonic())
             if self._token is not None:
                 return self._token
-            if attempt.error is None:
+            if attempt.error is None:  # the login is still running
                 raise LoginPending
             raise attempt.error.with_traceback(None)  # many calls raise this one error, and its traceback would grow
 
@@ -120,35 +122,40 @@ class Login:
         with self._changed:
             return self._attempts[member].is_running
 
-    def check_login(self, member: int, pause: float, time_read: Callable[[], float]) -> None:
-        """Give a lost login up, so that :meth:`token` starts another. Its token still counts if it comes.
+    def give_up_if_lost(self, member: int, pause: float, time_read: Callable[[], float]) -> None:
+        """Check whether the running login was lost. If so, give it up, so that :meth:`token` starts another.
+
+        If the member answers the old login after all, that token is still used.
 
         Args:
-            member: Where it runs.
+            member: Where the login runs.
             pause: Seconds between two checks. It doubles with each lost login.
             time_read: Asks the member something else, and returns the seconds that this has taken.
         """
         with self._changed:
             attempt = self._attempts[member]
             now = monotonic()
-            if not attempt.is_running or now < attempt.checked_at + pause * 2**attempt.repeats:
+            next_check_at = attempt.checked_at + pause * 2**attempt.repeats
+            if not attempt.is_running or now < next_check_at:
                 return
             attempt.checked_at = now
 
+        # If the member answers a read so much faster than the login, its load does not explain the wait.
         waited = now - attempt.began
         is_lost = waited > _MOST_DELAY_RATIO * time_read()
         if not is_lost:
             return
 
         with self._changed:
-            # During the read it may have ended, or another thread may have given it up.
+            # During the read, the login may have ended, or another thread may have given it up.
             if attempt.is_running and self._attempts[member] is attempt:
                 self._attempts[member] = _Attempt(repeats=attempt.repeats + 1)
 
-    def check_token(self, token: str, silence: float, time_read: Callable[[str | None], float]) -> None:
+    def drop_if_ignored(self, token: str, silence: float, time_read: Callable[[str | None], float]) -> None:
         """Drop the token if the member answers only without it.
 
-        After a restore from a snapshot, etcd does not refuse a newer token. It waits until its log is as long again.
+        After a restore from a snapshot, etcd does not refuse a token that is newer than the snapshot. It holds the
+        request back until its log has grown to the length that it had when it issued the token.
 
         Args:
             token: The token.
@@ -177,7 +184,7 @@ class Login:
                 self._silent_since = None
 
     def _run(self, attempt: _Attempt, member: int, password: str, seconds: float) -> None:
-        """Log in, and tell the waiting calls. This is the login's thread."""
+        """The login's thread: log in within ``seconds``, store the outcome, and wake the waiting calls."""
         token = None
         error: Broken | EtcdError | None = None
         has_reached_etcd = True
@@ -187,11 +194,11 @@ class Login:
                 attempt.began = monotonic()
                 attempt.checked_at = attempt.began
 
-            token = self._token  # another login may have succeeded meanwhile
+            token = self._token  # another login may have succeeded during the wait
             if token is None:
                 token = self._authenticate(member, password, monotonic() + seconds)
         except Broken as broken:
-            has_reached_etcd = broken.sent
+            has_reached_etcd = broken.sent  # whether the request had gone out before the member failed
             error = _as_unsent(broken)
         except EtcdError as refusal:
             error = refusal
@@ -204,7 +211,7 @@ class Login:
                     attempt.retry_at = 0.0
                     attempt.repeats = 0
                     attempt.backoff.reset()
-                elif has_reached_etcd:  # only a login that costs etcd a check of the password needs a pause
+                elif has_reached_etcd:  # each such failure costs etcd a check of the password, so pause before the next
                     attempt.retry_at = monotonic() + attempt.backoff.next()
                 self._changed.notify_all()
 
@@ -213,7 +220,8 @@ class Login:
         # The wait is random, so that not all nodes stop waiting at once.
         longest_wait = SystemRandom().uniform(*_CALM_SHARES) * seconds
 
-        # It counts from the last call that has worked, since a long outage ends the job. An eighth always remains.
+        # The wait counts from the last call that has worked, since a long outage ends the job. But even if that call
+        # was long ago, the node waits for an eighth of this time.
         return max(self._worked_at + longest_wait, monotonic() + longest_wait / 8)
 
 

@@ -1,8 +1,8 @@
 """The connections and watches of one client, and the member that it uses.
 
 A *member* is one server of the cluster, here its index in the endpoint. A watch is *suspect* after another connection
-to the only member has broken: a firewall may have cut that of the watch too, and a watch would never notice. It is
-replaced as soon as the member answers again.
+to the only member has broken: a firewall may have cut the watch's connection too, and a watch would never notice. A
+suspect watch is ended as soon as the member answers again, and its reader then opens a new one.
 """
 
 from __future__ import annotations
@@ -29,16 +29,16 @@ class Pool:
     def __init__(self, cluster: Cluster, patience: Patience) -> None:
         self._patience = patience
         self._cluster = cluster
-        self.member = SystemRandom().randrange(len(cluster.members))  # spreads nodes over members
+        self.member = SystemRandom().randrange(len(cluster.members))  # the one in use; random, to spread the nodes
         self.is_closed = False
         self._changed = threading.Condition()
         self._connections = [http.Pool(partial(self._dial, member), patience) for member in range(len(cluster.members))]
         self._watches: set[Watch] = set()
         self._suspect_watches: set[Watch] = set()
-        self._losses = 0  # dead connections, at the last answer
+        self._losses = 0  # how many connections had been found dead by the time of the last answer
         self._failed_members: set[int] = set()  # members that have failed since the last answer
         self._context: ssl.SSLContext | None = None
-        self._files_version: object = None
+        self._files_version: object = None  # of the certificate files from which that context was made
 
     def connect(self, member: int, deadline: float) -> http.Connection:
         """Take a spare connection, or open one. The caller owns it. Raise ``Broken`` if that fails."""
@@ -67,7 +67,7 @@ class Pool:
                 yield connection
         except OSError as error:
             raise broken_by(error, sent=connection is not None, tls=self._cluster.tls) from error
-        if member != self.member:  # the client has moved on meanwhile
+        if member != self.member:  # the client has switched to another member meanwhile
             self._connections[member].close_idle()
 
     def add_watch(self, watch: Watch) -> None:
@@ -87,11 +87,11 @@ class Pool:
         """Whether a request to this member has had no answer for too long, and no later one has had one."""
         return self._connections[member].is_silent
 
-    def leave(self, member: int, broken: Broken) -> None:
-        """After a failed call: use another member, and end the watches on this one.
+    def switch_away_from(self, member: int, broken: Broken) -> None:
+        """After a try on this member has failed: use the next member, and end the watches on this one.
 
-        The only member keeps its watches, since new ones would add to an overload. If it is busy, it keeps all its
-        connections.
+        If the endpoint has only one member, its watches stay, since opening new ones would add to an overload. If that
+        member is merely slow (``broken.is_busy``), its connections stay too.
         """
         is_only_member = len(self._cluster.members) == 1
         if is_only_member and broken.is_busy:
@@ -107,12 +107,13 @@ class Pool:
             if not is_only_member:
                 for watch in watches:
                     watch.end()
-            elif broken.sent:  # an open connection has broken
+            elif broken.sent:  # the request had gone out, so the connection was open before it broke
                 self._suspect_watches.update(watches)
 
     def note_answer(self, member: int) -> None:
-        """Cancel the late requests on other members, and end the suspect watches. Their readers open new ones."""
+        """Clean up after earlier failures, now that this member has answered a request."""
         with self._changed:
+            # Abandon the unanswered requests on the other members that have failed, so that those cancel the work.
             while self._failed_members:
                 failed = self._failed_members.pop()
                 if failed != member:
@@ -121,7 +122,7 @@ class Pool:
             losses = sum(connections.losses for connections in self._connections)
             if losses != self._losses:  # a connection was found dead since the last answer
                 self._losses = losses
-                if len(self._cluster.members) == 1:
+                if len(self._cluster.members) == 1:  # with several members, switch_away_from() ends the watches
                     self._suspect_watches |= self._watches
 
             while self._suspect_watches:

@@ -50,7 +50,7 @@ class Watch:
     def next(self, timeout: float) -> tuple[Change, ...]:
         """Return the next changes, in order and in complete revisions; empty after ``timeout`` seconds.
 
-        With 0 it returns what has arrived, and with less nothing.
+        With a timeout of 0, return the changes that have arrived already. With a negative one, return none.
 
         Raises:
             WatchEnded: The watch has ended.
@@ -107,7 +107,12 @@ def _is_whole(text: bytearray) -> bool:
 
 
 def _result_in(line: bytearray) -> dict[str, Any]:
-    """Parse one message. Raises ``WatchEnded`` or ``Refusal`` if it ends the watch."""
+    """Return the field ``result`` of one message of the stream; empty if it has none.
+
+    Raises:
+        WatchEnded: The message ends the watch, and a new watch may work.
+        Refusal: etcd has cancelled the watch, and would cancel a new one too.
+    """
     try:
         message = json.loads(line)
     except (ValueError, RecursionError):
@@ -125,9 +130,10 @@ def _result_in(line: bytearray) -> dict[str, Any]:
         return {}
 
     if result.get("canceled"):
-        # A new watch helps after a compaction, which comes without a reason. It does not if a right was revoked.
-        refusal = Refusal(_CANCELLED, str(result.get("cancel_reason", "")))
-        if not refusal.is_temporary:
+        reason = str(result.get("cancel_reason", ""))
+        refusal = Refusal(_CANCELLED, reason)
+        if not refusal.is_temporary:  # for example, the user has lost the right to read these keys
             raise refusal
-        raise WatchEnded(refusal.said or f"compacted up to revision {result.get('compact_revision', '?')}")
+        # etcd gives no reason if it has compacted the revisions that the watch needs. That counts as temporary.
+        raise WatchEnded(reason or f"compacted up to revision {result.get('compact_revision', '?')}")
     return result

@@ -7,7 +7,9 @@ python-etcd also closes a connection when its timeout is over. So our clients ha
 a thread. A caller whose time is over only stops waiting, and the call is *late* from then on.
 
 A *member* is one server of the cluster, here the index of its client. A call is *unsure* once a try of a write may have
-been applied. The argument ``what`` says what a call does, for errors.
+been applied. ``Broken`` is the failure of one member; its field ``sent`` says that the request may have reached etcd.
+Our *own clients* are those that this package has made from an endpoint. The argument ``what`` says what a call does,
+for errors.
 """
 
 from __future__ import annotations
@@ -52,15 +54,20 @@ class Access:
         self._own_clients = client if isinstance(client, ClusterClients) else None
 
         timeout = self._own_clients.cluster.timeout if self._own_clients else self._clients[0].read_timeout
-        self.timeout = min(timeout or LONGEST_CALL, LONGEST_CALL)
+        self.timeout = min(timeout or LONGEST_CALL, LONGEST_CALL)  # a caller's client may have no timeout
         """Seconds for one call, with its retries."""
         self.where = ",".join(each.base_uri for each in self._clients)
-        self.patience = Patience(self._own_clients.cluster.share if self._own_clients else self.timeout)
-        self._usable = PerProcess(self._drop_connections)
-        self._late: PerProcess[dict[int, Future[Any]]] = PerProcess(dict)  # by member
+        """The members' URLs, for errors."""
+        seconds_per_try = self._own_clients.cluster.share if self._own_clients else self.timeout
+        self.patience = Patience(seconds_per_try)
+        """The time limits of one try. They grow while etcd is slow."""
+
+        # The first use in each process drops the clients' idle connections.
+        self._clients_of_process = PerProcess(self._drop_connections)
+        self._late_calls: PerProcess[dict[int, Future[Any]]] = PerProcess(dict)  # the last one of each member
 
     def _drop_connections(self) -> list[Any]:
-        """Drop the idle connections of the clients: in a forked child they are the parent's."""
+        """Drop the idle connections, which in a forked child are the parent's. Return the clients."""
         for client in self._clients:
             drop_connections(client)
         return self._clients
@@ -79,9 +86,14 @@ class Access:
         repeatable: bool = True,
         blocks: bool = False,
     ) -> _T:
-        """Make a call, and return its result. If it is ``repeatable``, it must do no harm if it arrives twice.
+        """Make a call on one member after the other, until it succeeds or the time is over. Return its result.
 
-        A call that ``blocks`` until an event has a timeout of its own.
+        Args:
+            what: What the call does, for errors.
+            call: Takes a python-etcd client, and sends the request.
+            writes: Whether the call may change anything.
+            repeatable: Whether it does no harm if it arrives twice. If not, a lost answer is an error.
+            blocks: Whether it waits for an event. Such a call sets a timeout of its own.
 
         Raises:
             Refused: etcd refused the call.
@@ -93,23 +105,26 @@ class Access:
         failed: set[int] = set()
         while True:
             member = self._member
+            # Remember with which version of the password and certificate files this try is made.
             files_version = self._own_clients.files_version if self._own_clients else None
             try:
-                client = self._usable.get()[member]
-                if blocks or self._own_clients is None:  # the caller has set the timeout
+                client = self._clients_of_process.get()[member]
+                if blocks or self._own_clients is None:  # the call, or the caller's client, has a timeout of its own
                     return call(client)
                 return self._call_in_thread(call, client, member)
             except Exception as error:
                 broken = as_broken(error, tls=self._clients[member].protocol == "https")
-                if broken is None:
+                if broken is None:  # the member has not failed: this is etcd's answer about a key, or a bug
                     if is_refusal(error):
                         raise Refused(unsure=unsure) from error
                     raise
 
                 if writes and broken.sent:
                     unsure = True
-                if not unsure and self._reload_files(files_version) and monotonic() < deadline:
-                    continue  # the same member may accept the new password or certificate
+                # If the password or a certificate was renewed since this try began, the same member may accept it now.
+                has_new_credentials = not unsure and self._reload_files(files_version)
+                if has_new_credentials and monotonic() < deadline:
+                    continue
 
                 # A member that has not failed yet is tried at once.
                 failed.add(member)
@@ -131,20 +146,24 @@ class Access:
 
     def _call_in_thread(self, call: Callable[[Any], _T], client: Any, member: int) -> _T:
         """Make one try on a member, and wait for it until the timeout."""
-        late = self._late.get()
+        late = self._late_calls.get()
         deadline = monotonic() + self.patience.timeout
 
-        # Send nothing more while an answer is late: that would make an overloaded server worse.
-        if member in late and not wait([late[member]], self.patience.timeout).done:
-            raise Broken(_NO_ANSWER, sent=False)
+        # First wait for this member's late call. More requests would make an overloaded server worse.
+        if member in late:
+            has_ended = bool(wait([late[member]], self.patience.timeout).done)
+            if not has_ended:
+                raise Broken(_NO_ANSWER, sent=False)
 
+        # python-etcd gets the longer time after which a connection counts as dead, so it keeps waiting after we stop.
         set_timeout(client, self.patience.silence)
-        errors: list[Exception] = []
+        errors: list[Exception] = []  # _run_call() puts the call's error here
         answer: Future[_T] = in_thread(_run_call, call, client, errors)
         if not self.patience.wait_for(answer, deadline):
             late[member] = answer
             raise Broken(_NO_ANSWER, sent=True)
 
+        # Each answer of etcd, even a refusal, names its cluster. Make sure that all members are in the same one.
         has_etcd_answered = not errors or is_refusal(errors[0])
         if has_etcd_answered:
             self._check_cluster_id(member)
@@ -214,10 +233,10 @@ def index_in(error: Any, default: int = 0) -> int:
 
 
 def _run_call(call: Callable[[Any], object], client: Any, errors: list[Exception]) -> Any:
-    """Make the call. Raise only if etcd has not answered: ``Patience`` learns from a refusal's delay too.
+    """Make the call, and append its error to ``errors``. In the ``Future``, the error would form a reference cycle.
 
-    The caller takes the real error from ``errors``. Inside the ``Future`` it would form a reference cycle, and keep the
-    caller's objects alive.
+    Raise a bare ``ConnectionError`` if etcd has not answered. A refusal returns None instead, because ``Patience``
+    measures etcd's delay only on calls that return.
     """
     try:
         return call(client)

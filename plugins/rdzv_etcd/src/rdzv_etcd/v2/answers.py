@@ -33,16 +33,18 @@ class _LimitedReader(io.RawIOBase):
         return True
 
     def readinto(self, buffer: Any) -> int:
+        """Read the next piece of the answer. Raise ``OSError`` if the whole answer is too large or too slow."""
         if self._deadline is not None:
             self._connection.settimeout(time_left(self._deadline))
         count = self._connection.recv_into(buffer)
         is_first_piece = self._bytes_left == LARGEST_ANSWER
         if is_first_piece:
-            reject_grpc(bytes(buffer[:count]))
+            reject_grpc(bytes(buffer[:count]))  # raises a clear error if this port speaks only gRPC
 
         self._bytes_left -= count
         if self._bytes_left < 0:
             raise OSError(f"its answer is too large (more than {LARGEST_ANSWER} bytes)")
+        # The socket's timeout never ends an answer whose pieces keep arriving.
         if self._deadline is not None and monotonic() > self._deadline:
             raise TimeoutError
         return count

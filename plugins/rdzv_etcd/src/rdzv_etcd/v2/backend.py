@@ -11,7 +11,10 @@ The *register* is the one value of a run that all nodes share. It holds the lead
 compare-and-set; its *token* is that random word. *Pages* list the members of a round, and a *group* is the pages of one
 round. A *record* is the value that a node writes about itself. It expires unless the node sends keep-alives, and a node
 that withdraws leaves a *tombstone* instead. *seq* grows with each of these writes, so that a late one can be ignored.
-The *roster* is the live records.
+The *roster* is the live records. A node is *known* if etcd has its record with the seq that the node has given.
+
+etcd's *index* counts all its writes. ``prevExist``, ``prevIndex`` and ``prevValue`` are conditions on a key's present
+state; a write raises ``Refused`` if one does not hold. ``refresh=True`` renews only the TTL of a key.
 """
 
 from __future__ import annotations
@@ -69,6 +72,10 @@ class _Node:
     arrival: int
     """etcd's index of the write that created the key."""
 
+    @property
+    def is_tombstone(self) -> bool:
+        return self.record is None
+
 
 class EtcdRendezvousBackend(CoordinationBackend, Unpicklable):
     """One run on one cluster.
@@ -92,9 +99,9 @@ class EtcdRendezvousBackend(CoordinationBackend, Unpicklable):
         self._access = Access(client)
         self._run_ttl = ttl if ttl and ttl > 0 else DEFAULT_TTL
         self._last_written: dict[str, _Node] = {}  # by node id; saves a read in each keep-alive
-        self._kept_at = 0.0
-        self._kept_group = ""
-        self._token_reported_lost: Any = _NOT_REPORTED
+        self._kept_at = 0.0  # when this client last renewed the register and the pages
+        self._kept_group = ""  # the group of those pages
+        self._token_reported_lost: Any = _NOT_REPORTED  # the caller's token when a wait reported the register as gone
         self._run_watch = PerProcess(lambda: DirectoryWatch(self._access, self._names.run))
         self._roster_watch = PerProcess(lambda: DirectoryWatch(self._access, self._names.nodes))
 
@@ -116,12 +123,16 @@ class EtcdRendezvousBackend(CoordinationBackend, Unpicklable):
         return self._decode(found, state), word
 
     def set_state(self, state: bytes, token: Token | None = None) -> tuple[bytes, Token, bool] | None:
-        """Write the register if its token is ``token``. Two requests; one if it must be empty."""
+        """Write the register if its token is ``token``; with None, if it is empty. Two requests; with None, one.
+
+        Return the register's bytes and token after the call, and whether that is our write; None if it is empty.
+        """
         what = "write the register"
         word = secrets.token_urlsafe(9)
         value = f"{word} {b64encode(bytes(state)).decode()}"
 
-        # etcd cannot compare a part of a value. So compare the token here, and write only if the key stays as it is.
+        # The token is only a part of the value, which etcd cannot compare. So read the key, compare the token here, and
+        # write on the condition that the key has not changed since.
         condition: dict[str, Any] = {"prevExist": False}
         if token is not None:
             found = self._access.read(what, self._names.register)
@@ -141,9 +152,11 @@ class EtcdRendezvousBackend(CoordinationBackend, Unpicklable):
     def _outcome_of_refused_write(self, word: str, refused: Refused) -> tuple[bytes, Token, bool] | None:
         """Read the register to find out whose write has won. Return the result of :meth:`set_state`."""
         current = self.get_state()
-        if current is not None and current[1] == word:
-            return *current, True  # the answer to our first try was lost
-        if refused.unsure:
+        if current is not None:
+            current_state, current_token = current
+            if current_token == word:  # our first try was applied and its answer lost, so only the retry was refused
+                return current_state, current_token, True
+        if refused.unsure:  # the answer to an earlier try was lost
             raise RendezvousConnectionError(
                 f"etcd did not answer a write to the register of run {self._run_id!r}, and now the register holds "
                 "another write or none. Ours may have been applied before that: read again before you retry.",
@@ -158,19 +171,21 @@ class EtcdRendezvousBackend(CoordinationBackend, Unpicklable):
         deadline = monotonic() + timeout
         watch = self._run_watch.get()
         while not watch.is_closed:
-            mark = watch.mark()  # before the read, so that no change is missed
+            mark = watch.mark()  # the number of changes so far; taken before the read, so that the wait misses none
             current = self.get_state()
             current_token = None if current is None else current[1]
 
-            # Report a lost register once; the next call waits for the next write.
+            # If the register has gone, report that only once. The next call with this token waits for a write.
             is_reported_loss = current is None and self._token_reported_lost == token
             if current_token != token and not is_reported_loss:
                 self._token_reported_lost = token if current is None else _NOT_REPORTED
                 return current
 
-            if watch.take_lost_leader():  # the caller then sends a keep-alive, which may make it the leader
+            # If the leader has gone, return early: the caller then sends a keep-alive, which may make it the leader.
+            if watch.take_lost_leader():
                 return None
-            if not watch.wait(mark, deadline - monotonic()):
+            has_changed = watch.wait(mark, deadline - monotonic())
+            if not has_changed:
                 return None
         return None
 
@@ -186,22 +201,25 @@ class EtcdRendezvousBackend(CoordinationBackend, Unpicklable):
     def announce(self, node_id: str, seq: int, record: bytes, ttl: float, *, lead: bool = True) -> KeepAliveAnswer:
         """Store the node's record. Three requests; one more for a new node or a new leader."""
         what = "announce a node"
-        self._access.patience.ttl = ttl  # the client must leave a dead server before the record expires
+        # The client derives its timeouts from the TTL: it must give up a dead server before the record expires.
+        self._access.patience.ttl = ttl
         key = self._names.node(node_id)
         value = f"+ {seq} {b64encode(bytes(record)).decode()}"
 
         for _ in range(_TRIES):
             stored = self._read_node(what, key)
-            if stored is not None and _overtakes(stored, seq):
-                return self._update_lead(node_id, ttl, known=False, lead=False)
+            if stored is not None and _overtakes(stored, seq):  # this call is late, and must change nothing
+                return self._update_lead_and_answer(node_id, ttl, known=False, lead=False)
 
             with suppress(Refused):  # the key has changed since the read
-                if stored is not None and stored.record is None:  # a node that returns gets a new arrival number
+                # The roster is ordered by when the keys were created. So delete a tombstone rather than overwrite it:
+                # a node that returns counts as a new arrival.
+                if stored is not None and stored.is_tombstone:
                     self._access.delete(what, key, prevIndex=stored.index)
                     stored = None
                 written = self._access.write(what, key, value, _whole_seconds(ttl), **_if_unchanged(stored))
                 self._last_written[node_id] = self._parse_node(written)
-                return self._update_lead(node_id, ttl, known=True, lead=lead)
+                return self._update_lead_and_answer(node_id, ttl, known=True, lead=lead)
         raise self._contention_error(what, key)
 
     def _contention_error(self, what: str, key: str) -> RendezvousConnectionError:
@@ -217,7 +235,7 @@ class EtcdRendezvousBackend(CoordinationBackend, Unpicklable):
     ) -> KeepAliveAnswer:
         """Renew the node's record, and its lead. Two requests, three for the leader."""
         known = self._renew(node_id, seq, ttl)
-        answer = self._update_lead(node_id, ttl, known=known, lead=lead)
+        answer = self._update_lead_and_answer(node_id, ttl, known=known, lead=lead)
         if answer.leads and keep > 0:
             self._keep_run(keep, group)
         return answer
@@ -228,9 +246,9 @@ class EtcdRendezvousBackend(CoordinationBackend, Unpicklable):
         key = self._names.node(node_id)
         node = self._last_written.get(node_id)
         for _ in range(_RENEWAL_TRIES):
-            if node is None or node.seq != seq:
+            if node is None or node.seq != seq:  # we do not remember the state of this record's key
                 node = self._read_node(what, key)
-            if node is None or node.record is None or node.seq != seq:
+            if node is None or node.is_tombstone or node.seq != seq:  # expired, withdrawn, or replaced
                 self._last_written.pop(node_id, None)
                 return False
 
@@ -243,8 +261,11 @@ class EtcdRendezvousBackend(CoordinationBackend, Unpicklable):
             return True
         return False
 
-    def _update_lead(self, node_id: str, ttl: float, *, known: bool, lead: bool) -> KeepAliveAnswer:
-        """Read the leader and the register's token. Take, keep or give up the lead if the node is ``known``."""
+    def _update_lead_and_answer(self, node_id: str, ttl: float, *, known: bool, lead: bool) -> KeepAliveAnswer:
+        """Take, keep or give up the lead, and return the answer to a keep-alive.
+
+        ``lead`` says whether the node wants to lead. A node that is not ``known`` only reads who leads.
+        """
         what = "see who leads"
         leader, register = self._read_leader_and_register(what)
         if known and lead and leader is None:
@@ -255,15 +276,18 @@ class EtcdRendezvousBackend(CoordinationBackend, Unpicklable):
         elif known and _is_led_by(leader, node_id):
             leader = self._keep_or_resign(what, node_id, ttl, wanted=lead)
 
+        lease_remaining = 0.0  # this means that no node leads
+        if leader is not None:
+            lease_remaining = float(leader.ttl or 0.01)  # so it must not be 0 while the leader's key exists
         return KeepAliveAnswer(
             known=known,
             leads=known and _is_led_by(leader, node_id),
-            lease_remaining=0.0 if leader is None else float(leader.ttl or 0.01),  # 0 would mean that no node leads
+            lease_remaining=lease_remaining,
             token=None if register is None else self._register_in(register)[1],
         )
 
     def _keep_or_resign(self, what: str, node_id: str, ttl: float, *, wanted: bool) -> Any:
-        """Keep the lead, or give it up. Return the leader's key."""
+        """Keep the lead if it is ``wanted``, or give it up. Return the leader's key afterwards; None if it has gone."""
         try:
             if wanted:
                 return self._access.write(
@@ -279,10 +303,14 @@ class EtcdRendezvousBackend(CoordinationBackend, Unpicklable):
         return children.get(self._names.leader), children.get(self._names.register)
 
     def withdraw(self, node_id: str, seq: int, ttl: float, *, keep: float | None = None) -> None:
-        """Replace the node's record by a tombstone, and give up its lead. Three requests or four."""
+        """Replace the node's record by a tombstone, and give up its lead. Three requests or four.
+
+        With ``keep``, the register and all pages then expire after so many seconds.
+        """
         what = "withdraw a node"
         self._last_written.pop(node_id, None)
-        if not self._write_tombstone(what, node_id, seq, ttl):
+        is_written = self._write_tombstone(what, node_id, seq, ttl)
+        if not is_written:  # this call is late, and must change nothing
             return
 
         leader, _ = self._read_leader_and_register(what)
@@ -328,17 +356,24 @@ class EtcdRendezvousBackend(CoordinationBackend, Unpicklable):
     # -- level 2: the roster
 
     def roster(self, seen: Hashable | None = None, timeout: float = 0.0) -> Roster | None:
-        """Read the live records, all of them. While it blocks: one request per change, and one every 30 s."""
+        """Return all live records as soon as the roster's version is not ``seen``; None after ``timeout`` seconds.
+
+        While it blocks: one request per change, and one every 30 s.
+        """
         deadline = monotonic() + timeout
         may_wait = seen is not None and timeout > 0
         watch = self._roster_watch.get()
         while not watch.is_closed:
-            # Mark before the read, so that no change is missed. That starts a thread, which only a wait needs.
+            # Note the number of changes before the read, so that the wait misses none. mark() starts the watch's
+            # thread, so skip it if this call does not wait.
             mark = watch.mark() if may_wait else 0
             roster = self._read_roster()
             if roster.version != seen:
                 return roster
-            if not may_wait or not watch.wait(mark, deadline - monotonic()):
+            if not may_wait:
+                return None
+            has_changed = watch.wait(mark, deadline - monotonic())
+            if not has_changed:
                 return None
         return None
 
@@ -346,7 +381,8 @@ class EtcdRendezvousBackend(CoordinationBackend, Unpicklable):
         leaves = self._access.read_all("read the roster", self._names.nodes)
         nodes = {name_in(leaf.key): self._parse_node(leaf) for leaf in leaves}
 
-        # The version is a hash of the content: etcd's indexes change with each keep-alive.
+        # The version is a hash of the content, since etcd's indexes change with each keep-alive. Sorting only makes
+        # the hash independent of the order in which etcd lists the keys.
         content = sorted((node.arrival, node_id, node.seq, node.record) for node_id, node in nodes.items())
         entries = [
             RosterEntry(node_id=node_id, arrival=node.arrival, record=node.record)
@@ -356,7 +392,7 @@ class EtcdRendezvousBackend(CoordinationBackend, Unpicklable):
         return Roster(
             version=hashlib.blake2b(repr(content).encode(), digest_size=16).hexdigest(),
             records=tuple(sorted(entries, key=lambda entry: entry.arrival)),
-            withdrawn=frozenset(node_id for node_id, node in nodes.items() if node.record is None),
+            withdrawn=frozenset(node_id for node_id, node in nodes.items() if node.is_tombstone),
         )
 
     def _read_node(self, what: str, key: str) -> _Node | None:
@@ -417,7 +453,7 @@ class EtcdRendezvousBackend(CoordinationBackend, Unpicklable):
 
 def _overtakes(stored: _Node, seq: int) -> bool:
     """Whether the key was written after an announce with this seq. A tombstone with the same seq counts as later."""
-    if stored.record is None:
+    if stored.is_tombstone:
         return stored.seq >= seq
     return stored.seq > seq
 

@@ -34,11 +34,12 @@ class RunNames:
     def __init__(self, *, run_id: str, prefix: str) -> None:
         if not run_id:
             raise ValueError("The run id must not be empty.")
-        parent = f"/{prefix.strip('/')}".rstrip("/")
+        parent = f"/{prefix.strip('/')}".rstrip("/")  # "/a/b" however the prefix is written; empty for the root
         self.all = f"{parent}/run{encode(run_id)}"
         self.run = f"{self.all}/run"
+        """The directory of register and leader, so that one read or watch covers both."""
         self.register = f"{self.run}/register"
-        """``<write id> <state in base64>``."""
+        """``<random word of the last write> <state in base64>``."""
         self.leader = f"{self.run}/leader"
         """The leader's id."""
         self.nodes = f"{self.all}/nodes"

@@ -1,7 +1,8 @@
 """The keys of an ``EtcdStore``, with the v2 API.
 
 A random word precedes each stored value, so that a client whose answer was lost recognizes its own write. A key's
-*version* is etcd's index of its last write, and a *mark* is etcd's index at a read. A queue is a directory.
+*version* is etcd's index of its last write, and a *mark* is etcd's index at a read; the *index* counts all of etcd's
+writes. A queue is a directory.
 """
 
 from __future__ import annotations
@@ -19,7 +20,7 @@ from .access import Access, checked, index_in
 from .keys import encode, name_in
 from .refusals import Refused
 
-_LONGEST_WAIT = 3.0  # seconds; only a read shows that a member is cut off
+_LONGEST_WAIT = 3.0  # seconds; then the caller reads again, since a watch does not notice that its member is cut off
 _PAUSE = 0.05
 
 
@@ -49,7 +50,7 @@ class V2Keyspace:
         return f"{self._prefix}/_queues/{encode(queue)}"  # the underscore hides it from listings
 
     def read(self, key: str) -> tuple[bytes | None, int, int]:
-        """See :class:`rdzv_etcd.keyspace.Keyspace`."""
+        """Return a key's value, its version, and a mark for :meth:`wait`. A missing key has None and the version 0."""
         import etcd
 
         def read(client: Any) -> tuple[bytes | None, int, int]:
@@ -69,7 +70,11 @@ class V2Keyspace:
             self._access.write("set a key", self._key(key), text, self._seconds)
 
     def swap(self, key: str, value: bytes, version: int) -> bool:
-        """See :class:`rdzv_etcd.keyspace.Keyspace`."""
+        """Write if the key still has this version, or for version 0 if it is missing. Return whether it was written.
+
+        Raises:
+            Overtaken: The outcome is unknown.
+        """
         text = b64encode(secrets.token_bytes(WORD_BYTES) + value).decode()
         condition: dict[str, Any] = {"prevIndex": version} if version else {"prevExist": False}
         try:
@@ -77,9 +82,10 @@ class V2Keyspace:
         except Refused as refused:
             current = self._access.read("change a key", self._key(key))
             if current is not None and current.value == text:
-                return True  # the answer to our first try was lost
+                return True  # our first try was applied and its answer lost, so only the retry was refused
 
-            # If an answer was lost, our value may have been there before the present one.
+            # "Unsure" means that the answer to an earlier try was lost. If the key has changed too, that try may have
+            # been applied before another client's write.
             has_changed = current is None or current.modifiedIndex != version
             if refused.unsure and has_changed:
                 raise Overtaken from refused
@@ -107,20 +113,21 @@ class V2Keyspace:
         self._access.call("push to a queue", push, writes=True, repeatable=False)
 
     def head(self, queue: str) -> QueueHead:
-        """See :class:`rdzv_etcd.keyspace.Keyspace`. The v2 API returns all values of the queue."""
+        """Return a queue's length, a mark, and its oldest value. The v2 API can only read all values for that."""
         import etcd
 
         def read(client: Any) -> QueueHead:
             try:
                 found = checked(client.read(self._queue(queue), quorum=True))
             except etcd.EtcdKeyNotFound as absent:
-                return QueueHead(0, index_in(absent))
+                return QueueHead(length=0, mark=index_in(absent))
 
-            values = [leaf for leaf in found.leaves if not leaf.dir]
+            values = [leaf for leaf in found.leaves if not leaf.dir]  # an empty directory is listed as its own leaf
             if not values:
-                return QueueHead(0, found.etcd_index)
+                return QueueHead(length=0, mark=found.etcd_index)
             oldest = min(values, key=lambda leaf: leaf.createdIndex)
-            return QueueHead(len(values), found.etcd_index, oldest.key, b64decode(oldest.value or ""))
+            value = b64decode(oldest.value or "")
+            return QueueHead(length=len(values), mark=found.etcd_index, name=oldest.key, value=value)
 
         return self._access.call("read a queue", read)
 
@@ -135,7 +142,7 @@ class V2Keyspace:
         return True
 
     def wait(self, key: str, mark: int, timeout: float, *, queue: bool = False) -> None:
-        """See :class:`rdzv_etcd.keyspace.Keyspace`."""
+        """Wait until the key or queue changes after ``mark``. May return early: the caller reads again in any case."""
         import etcd
 
         name = self._queue(key) if queue else self._key(key)
@@ -144,12 +151,12 @@ class V2Keyspace:
             try:
                 client.read(name, recursive=queue, wait=True, waitIndex=mark + 1, timeout=min(timeout, _LONGEST_WAIT))
             except (etcd.EtcdWatchTimedOut, etcd.EtcdEventIndexCleared):
-                return  # the caller reads again
+                return  # nothing has changed in time, or etcd no longer has the events since the mark
 
         try:
             self._access.call("wait for a key", wait, blocks=True)
         except RendezvousConnectionError:
-            sleep(_PAUSE)  # the caller reads again, and gets the error
+            sleep(_PAUSE)  # avoids a busy loop; the caller's next read raises if etcd is still down
 
     def close(self) -> None:
         """Close the connections, unless the caller passed a client of its own."""

@@ -23,7 +23,8 @@ def python_etcd() -> Any:
     """
     try:
         library = import_module("etcd")
-        library.Client  # noqa: B018 - another distribution may own the name
+        # Another distribution may have installed a module named etcd. Then this line raises.
+        library.Client  # noqa: B018
     except Exception as error:  # a library of 2017 can fail in any way with newer ones
         raise RendezvousConnectionError(
             f"etcd's v2 API needs python-etcd, which cannot be imported here ({type(error).__name__}: {error}): "
@@ -42,7 +43,7 @@ class ClusterClients(list[Any]):
         self.files_version: object = None
 
     def load_files(self) -> object:
-        """Read the files if they have changed. Return their version."""
+        """If the password or certificate files have changed, pass them to all clients. Return the files' version."""
         version = self.cluster.files_version()
         if version == self.files_version:
             return version
@@ -55,10 +56,10 @@ class ClusterClients(list[Any]):
 
         for client in self:
             client.username = self.cluster.user
-            client.password = password or None
-            if context is not None:
+            client.password = password or None  # it is empty if there is no user
+            if context is not None:  # None without TLS
                 client.http.connection_pool_kw["ssl_context"] = context
-                drop_connections(client)  # they have the old certificates
+                drop_connections(client)  # the open connections still use the old certificates
         self.files_version = version
         return version
 
@@ -77,14 +78,15 @@ def clients_of(cluster: Cluster) -> list[Any]:
     clients = ClusterClients(cluster)
     for host, port in cluster.members:
         client = etcd.Client(
-            host=f"[{host}]" if ":" in host else host,
+            host=f"[{host}]" if ":" in host else host,  # in a URL, an IPv6 address needs brackets
             port=port,
-            read_timeout=cluster.share,
+            read_timeout=cluster.share,  # the part of a call's time that one member gets
             protocol="https" if cluster.tls else "http",
         )
-        client.http.pool_classes_by_scheme = POOLS
+        client.http.pool_classes_by_scheme = POOLS  # these limit the size and the duration of an answer
 
-        # The library must not repeat a write whose answer was lost: we could not tell that it may have been applied.
+        # Turn off all retries of urllib3, and only follow redirects. If it repeated a write whose answer was lost, we
+        # would not learn that the first try may have been applied.
         options = client.http.connection_pool_kw
         options["retries"] = Retry(total=None, connect=0, read=0, status=0, other=0, redirect=2)
         if cluster.tls:

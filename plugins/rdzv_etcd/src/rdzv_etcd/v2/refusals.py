@@ -1,7 +1,8 @@
 """What the errors of python-etcd, of urllib3 and of etcd's v2 API mean.
 
 An error is one of three things. ``Refused`` is an answer about a key. ``Broken`` is the failure of one member, after
-which a retry may help. Anything else passes unchanged. Both libraries are imported on first use.
+which a retry may help: ``sent`` says that etcd may have applied the request, and ``permanent`` that a retry on this
+member is useless. Anything else passes unchanged. Both libraries are imported on first use.
 """
 
 from __future__ import annotations
@@ -52,7 +53,7 @@ def as_broken(error: Exception, *, tls: bool) -> Broken | None:
             permanent=True,
         )
 
-    # python-etcd wraps only some errors of the connection.
+    # python-etcd wraps some errors of the connection in EtcdConnectionFailed, and lets the others pass.
     if isinstance(error, etcd.EtcdConnectionFailed):
         cause = getattr(error, "cause", None)
         return _broken_by_connection(cause if isinstance(cause, Exception) else error, tls=tls)
@@ -70,6 +71,7 @@ def _broken_by_answer(error: Exception) -> Broken | None:
     """Describe an error that python-etcd has made of the server's answer; None if the caller must handle it."""
     import etcd
 
+    # The cluster is changing, so a retry may work.
     if isinstance(error, (etcd.EtcdLeaderElectionInProgress, etcd.EtcdClusterIdChanged, etcd.EtcdWatcherCleared)):
         return Broken(str(error), sent=True)
     if isinstance(error, (etcd.EtcdKeyError, etcd.EtcdValueError)):  # about the request, and not about the member
@@ -78,17 +80,19 @@ def _broken_by_answer(error: Exception) -> Broken | None:
     message = str(error)
     if "404 page not found" in message:
         return Broken(_V2_IS_OFF, sent=False, permanent=True)
-    if message.startswith(_NOT_JSON):
+    if message.startswith(_NOT_JSON):  # for example, the error page of a proxy
         return broken_by_page(message.removeprefix(_NOT_JSON))
     if isinstance(error, etcd.EtcdEventIndexCleared):  # a watch is too far behind, and its caller reads again
         return None
 
+    # Unless the table of etcd's refusals says that nothing was written, assume that a write may have been applied.
     known = look_up(message)
     may_be_applied = known is None or known.remedy is Remedy.NEXT_MEMBER_UNSURE
     return Broken(f"etcd says: {message}", sent=may_be_applied)
 
 
 def _broken_by_connection(error: Exception, *, tls: bool) -> Broken:
+    """Describe an error of urllib3 or of a socket. A request counts as sent unless connecting has failed."""
     from urllib3.exceptions import ConnectTimeoutError, NameResolutionError, NewConnectionError, SSLError
 
     reason = getattr(error, "reason", None)  # urllib3's MaxRetryError has the real error there

@@ -75,16 +75,21 @@ class DirectoryWatch:
         return self._access.call("listen to the run", read)
 
     def _listen(self, index: int) -> None:
-        """Count the events after ``index``. If some may have been missed, count one, so that the calls read again."""
+        """The thread: count the events after ``index``, until the watch is closed.
+
+        Whenever events may have been missed, count one more. That wakes the waiting calls, which then read again.
+        """
         import etcd
 
         while not self.is_closed:
             try:
                 event = self._access.call("listen to the run", partial(self._request_event, index + 1), blocks=True)
-            except etcd.EtcdEventIndexCleared as cleared:  # etcd keeps only its latest events
+            except etcd.EtcdEventIndexCleared as cleared:
+                # etcd keeps only its latest events, and ours have gone. Go on from its present index.
                 index = index_in(cleared, default=index)
                 self._count_event()
             except RendezvousConnectionError:
+                # Pause, and go on from etcd's present index. If that cannot be read either, keep the old one.
                 with self._changed:
                     self._changed.wait_for(lambda: self.is_closed, _PAUSE)
                 with suppress(RendezvousConnectionError):
@@ -93,13 +98,14 @@ class DirectoryWatch:
             else:
                 if event is not None:
                     index = event.modifiedIndex
-                    self._count_event(leader_lost=event.action in _DELETIONS and event.key.endswith("/leader"))
+                    leader_lost = event.action in _DELETIONS and event.key.endswith("/leader")
+                    self._count_event(leader_lost=leader_lost)
 
     def _request_event(self, index: int, client: Any) -> Any:
         """Wait for the first event from ``index`` on; None if there is none in time."""
         import etcd
 
-        if self.is_closed:  # it may have closed since the last try
+        if self.is_closed:  # Access.call() repeats this request after a failure, and the watch may have closed since
             return None
         try:
             return checked(
