@@ -64,7 +64,7 @@ def if_the_port_is_taken(conf):
 def seconds_until_the_second_node_hosts(conf):
     node = source(conf, TWO_HOSTS)
     for address in node.target.addresses:
-        node._check(address)
+        node._check_may_host(address)
     return next(seconds for seconds in range(100) if node.target.addresses[1] in node._due_to_host(seconds))
 
 

@@ -70,13 +70,18 @@ class C10dRendezvousBackend(RendezvousBackend, Unpicklable):
         return self._decode(stored), stored
 
     def set_state(self, state: bytes, token: Token | None = None) -> tuple[bytes, Token, bool] | None:
-        """Write the register if it still carries ``token``. One round trip."""
-        is_own_token = isinstance(token, bytes) and token.startswith(_FORMAT_MARK)
-        if token is not None and not is_own_token:  # it cannot match, so this is a lost race
+        """Write the register if it still carries ``token``. One round trip.
+
+        Returns:
+            The state that is stored now, its token, and whether this call wrote it. None if the register is empty.
+        """
+        # A token of another format cannot match the stored one. Answer as if another node had written first.
+        has_our_format = isinstance(token, bytes) and token.startswith(_FORMAT_MARK)
+        if token is not None and not has_our_format:
             current = self.get_state()
             return None if current is None else (*current, False)
 
-        word = secrets.token_hex(_WORD_LENGTH // 2).encode()
+        word = secrets.token_hex(_WORD_LENGTH // 2).encode()  # each random byte gives two characters
         value = check_size(_FORMAT_MARK + word + b" " + bytes(state), f"The register of run {self._run_id!r}")
         try:
             stored, written = compare_and_set(self._store, self._key, cast("bytes | None", token), value)

@@ -1,8 +1,9 @@
 """The socket of a TCPStore client. Shutting it down is the only way to end a blocked torch call.
 
 A thread in a torch call cannot be interrupted, and if the interpreter exits meanwhile, the process aborts. But the call
-fails as soon as its connection is shut down. torch does not tell which socket a client has. So we take the one that
-appeared while the client was created and that is connected to the store's port. If there are several, we have none.
+fails as soon as its connection is shut down. torch does not tell which socket a client has. So we look for a socket
+that appeared while the client was created, and that is connected to the store's port. If several sockets fit, the
+client's socket stays unknown.
 """
 
 from __future__ import annotations
@@ -49,7 +50,8 @@ class ClientSocket:
 
 def create_with_socket(create: Callable[[], Any]) -> tuple[Any, ClientSocket | None]:
     """Create a client and find its socket; None if it cannot be identified."""
-    # Sockets that two threads create at once cannot be told apart. Without the lock, we do not look for one.
+    # Sockets that two threads create at once cannot be told apart. So if the lock stays busy, the client is still
+    # created, but its socket stays unknown.
     has_lock = _creating.acquire(timeout=LOCK_TIMEOUT)
     try:
         before = _open_sockets() if has_lock else {}
@@ -62,7 +64,7 @@ def create_with_socket(create: Callable[[], Any]) -> tuple[Any, ClientSocket | N
     port = innermost_store(client).port
     new_descriptors = [descriptor for descriptor, inode in after.items() if before.get(descriptor) != inode]
     candidates = [descriptor for descriptor in new_descriptors if _peer_port(descriptor) == port]
-    if len(candidates) != 1:  # a wrong guess would shut down a connection of somebody else
+    if len(candidates) != 1:  # do not guess: we might later shut down the connection of another client
         return client, None
 
     (descriptor,) = candidates

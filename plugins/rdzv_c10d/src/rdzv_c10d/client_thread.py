@@ -78,7 +78,9 @@ class ClientThread:
         """
         self.is_blocked = True
         try:
-            if not may_block():  # asked after is_blocked is set, so that close() cannot miss it
+            # A thread that closes the connection first makes may_block() false, and then wakes the threads that are
+            # blocked. With is_blocked set before this test, either that thread sees the flag or this one stays out.
+            if not may_block():
                 return False
             client.wait([key], timeout)
             return True
@@ -126,10 +128,11 @@ class ClientThread:
                     _fail(future, NotStarted())
 
     def _run_jobs(self) -> None:
+        """Connect, and run the queued jobs until :meth:`stop` is called."""
         try:
             client, self._socket = self._open_client()
         except Exception as error:
-            # Until the thread is stopped, each job learns why there is no client.
+            # There is no client. Until the thread is stopped, fail each job with the error of the connection attempt.
             self.connected.set_exception(error)
             while (item := self._jobs.get()) is not None:
                 future, _job = item
@@ -139,7 +142,7 @@ class ClientThread:
 
         while (item := self._jobs.get()) is not None:
             future, job = item
-            if self.is_stopping:
+            if self.is_stopping:  # _run() refuses the rest of the queue
                 _fail(future, NotStarted())
                 return
 

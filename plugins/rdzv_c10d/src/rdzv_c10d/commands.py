@@ -41,7 +41,8 @@ def compare_and_set(store: Any, key: str, expected: bytes | None, new: bytes) ->
     found = bytes(store.compare_set(key, expected or _MISSING, new))
     if found == new:
         return found, True
-    if found in (expected, _MISSING):  # a key that had held what was expected would have been written
+    # The key is missing. The store then echoes the expected value: had the key held that, it would now hold ``new``.
+    if found in (expected, _MISSING):
         return None, False
     return found, False
 

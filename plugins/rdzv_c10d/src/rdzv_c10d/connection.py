@@ -1,7 +1,8 @@
 """Calls to a store that always end in time.
 
 A *job* is a function that makes some calls of a torch client; it runs in that client's thread. A job is *late* if its
-caller has timed out while the job goes on. ``Patience`` gives the next jobs more time after a late one.
+caller has timed out while the job goes on. ``Patience`` holds the time limits, and makes them longer after a late job:
+its ``delay`` is the seconds that such a job took. A *waiter* blocks on a client of its own until a key appears.
 """
 
 from __future__ import annotations
@@ -50,10 +51,10 @@ class StoreConnection:
         self._lock = threading.Lock()
         self.is_closed = False
         self._thread: ClientThread | None = None
-        self._thread_since = 0.0
+        self._thread_started_at = 0.0
         self._connect_timeout = CONNECT_TIMEOUT
         self._waiters: list[KeyWaiter] = []
-        self._late: dict[futures.Future[Any], float] = {}  # the jobs of that thread without a caller, and their start
+        self._late: dict[futures.Future[Any], float] = {}  # the late jobs of _thread, and when each was submitted
 
     @property
     def call_timeout(self) -> float:
@@ -84,25 +85,28 @@ class StoreConnection:
         while True:
             thread = self._get_thread()
             self._await_connected(thread, what, deadline)
-            if not self._await_late(what, deadline):
+            is_usable = self._await_late_jobs(what, deadline)
+            if not is_usable:  # start again with a new connection
                 self._drop(thread)
                 continue
 
             asked_at = monotonic()
             future = thread.submit(job)
-            if not self.patience.wait_for(future, deadline):
+            has_ended = self.patience.wait_for(future, deadline)
+            if not has_ended:
                 self._note_late(thread, future, asked_at)
                 raise self._no_answer(what, maybe_applied=writes)
             try:
                 return future.result()
             except NotStarted:
                 continue  # another caller has dropped this connection
-            except RendezvousConnectionError as error:  # the job lost a race; an earlier call of it may have written
+            except RendezvousConnectionError as error:
+                # From attempts(): the job has lost every race for one key. It may have written another key before.
                 error.maybe_applied = error.maybe_applied or writes
                 raise
-            except RendezvousError:  # about what is stored: the connection is good
+            except RendezvousError:  # the job cannot use what is stored, but the connection is good
                 raise
-            except Exception as error:  # an answer that makes no sense can cause any error, also in torch
+            except Exception as error:  # the connection broke, or gave a garbled answer, which can cause any error
                 self._drop(thread)
                 if not may_retry:
                     raise self.broken(what, error, maybe_applied=writes) from error
@@ -111,20 +115,23 @@ class StoreConnection:
     def _note_late(self, thread: ClientThread, future: futures.Future[Any], asked_at: float) -> None:
         with self._lock:
             if self._thread is thread:  # a job of a dropped connection holds up nobody
-                self._late = {**self._late, future: asked_at}  # a copy: _await_late() iterates without the lock
+                # Replace the dict, since _await_late_jobs() iterates over it without the lock.
+                self._late = {**self._late, future: asked_at}
 
-    def _await_late(self, what: str, deadline: float) -> bool:
+    def _await_late_jobs(self, what: str, deadline: float) -> bool:
         """Wait for the late jobs. Return whether the connection can take the next one."""
         for future, asked_at in self._late.items():
-            give_up_at = asked_at + self.patience.silence
-            has_ended = bool(futures.wait([future], min(deadline, give_up_at) - monotonic()).done)
+            dead_at = asked_at + self.patience.silence  # after so long without an answer, a connection counts as dead
+            has_ended = bool(futures.wait([future], min(deadline, dead_at) - monotonic()).done)
             if not has_ended:
-                if give_up_at <= deadline:  # it has hung for so long that the connection counts as dead
+                if dead_at <= deadline:
                     return False
+                # Only this caller's time is over. The job may still end, so keep the connection for the next caller.
                 raise self._no_answer(what, maybe_applied=False)
 
             error = future.exception()
-            if error is not None and not isinstance(error, RendezvousError):  # from torch: the connection broke
+            connection_broke = error is not None and not isinstance(error, RendezvousError)  # so torch has raised it
+            if connection_broke:
                 return False
 
             with self._lock:
@@ -140,6 +147,7 @@ class StoreConnection:
         )
 
     def _await_connected(self, thread: ClientThread, what: str, deadline: float) -> None:
+        """Return when the thread has its client. Raise ``RendezvousConnectionError`` if that fails or is too slow."""
         try:
             thread.connected.result(deadline - monotonic())
             self._connect_timeout = CONNECT_TIMEOUT
@@ -147,6 +155,7 @@ class StoreConnection:
             self._raise_still_connecting(thread, what)
         except RendezvousError as error:  # it already says why the store cannot be reached
             self._drop(thread)
+            # The future gives the same error object to each caller, so its traceback would grow.
             raise error.with_traceback(None) from error.__cause__
         except Exception as error:
             self._drop(thread)
@@ -156,9 +165,9 @@ class StoreConnection:
         with self._lock:
             if self.is_closed:
                 raise RendezvousConnectionError(f"The connection to {self.source.where} was closed.", backend="c10d")
-            if self._thread is None or not self._thread.is_alive:
+            if self._thread is None or not self._thread.is_alive:  # a forked child has not inherited the thread
                 self._thread = ClientThread(self.source.open)
-                self._thread_since = monotonic()
+                self._thread_started_at = monotonic()
                 self._late = {}
             return self._thread
 
@@ -171,8 +180,8 @@ class StoreConnection:
         thread.disconnect()
 
     def _raise_still_connecting(self, thread: ClientThread, what: str) -> NoReturn:
-        # The attempt outlives this call, so that slow DNS can finish. It is dropped only after its own timeout.
-        elapsed = monotonic() - self._thread_since
+        # The attempt to connect goes on after this error, so that slow DNS can finish. It has a timeout of its own.
+        elapsed = monotonic() - self._thread_started_at
         if elapsed > self._connect_timeout:
             self._connect_timeout = min(2 * self._connect_timeout, LONGEST_CONNECT_TIMEOUT)
             self._drop(thread)
@@ -204,6 +213,7 @@ class StoreConnection:
 
     def attempts(self) -> Iterator[int]:
         """Count the attempts at a compare-and-set, from 0. Raises ``RendezvousConnectionError`` after the timeout."""
+        # A slow store gets as long as Patience gives to a job: twice what a recent late job took.
         deadline = monotonic() + max(self.call_timeout, 2 * self.patience.delay)
         for attempt in itertools.count():
             yield attempt

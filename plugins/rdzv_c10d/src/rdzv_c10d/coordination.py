@@ -7,9 +7,16 @@ more: the membership log, and the keep-alives of all nodes some times per TTL.
 The *register* is the one value of a run that all nodes share; :mod:`.register` stores it, with the leader's lease. Its
 *token* is new with each write. A *record* is the value that a node writes about itself, and ``seq`` numbers its
 versions. The *roster* lists the live records; it is built from a *log* of joins and departures (:mod:`.membership`).
-*Pages* hold the members of a round. ``keep`` is the lifetime of register and pages, in seconds.
+*Pages* hold the members of a round, and the pages of one round are a *group*. ``keep`` is the lifetime of register and
+pages, in seconds.
 
-Each method defines a function of a torch client, and the connection runs that in the client's thread.
+The run's *state* is one stored value with register, lease and the list of groups. Nothing expires in a TCPStore, so a
+reading of the state has two forms: ``full`` is what is stored, and ``valid`` lacks what has expired. A *waiter* blocks
+until a key appears: the key of the next change of the state, or that of the next entry of the log.
+
+Each method defines a function of a torch client, and the connection runs that in the client's thread. A value is
+changed by an ``edit`` function, which gets the present value, and returns the new one or None to write nothing. It is
+called again if another node has written first.
 """
 
 from __future__ import annotations
@@ -64,7 +71,7 @@ class C10dCoordinationBackend(CoordinationBackend, Unpicklable):
     options = C10D_OPTIONS
 
     def __init__(self, source: Source | Any, run_id: str, *, call_timeout: float = 2.0) -> None:
-        source = GivenStore(source) if is_cloneable(source) else source
+        source = GivenStore(source) if is_cloneable(source) else source  # a TCPStore becomes a Source
         self._keys = RunKeys(run_id)
         self._run_id = run_id
         self._source: Source = source
@@ -72,9 +79,10 @@ class C10dCoordinationBackend(CoordinationBackend, Unpicklable):
         self._state_waiter = self._connection.key_waiter()
         self._roster_waiter = self._connection.key_waiter()
         self._state = StateCache(run_id, self._connection)
-        self._nodes: dict[str, tuple[NodeState, bytes]] = {}  # the nodes that this process announced
+        # For each node that this process has announced: its last known state, decoded and as stored.
+        self._nodes: dict[str, tuple[NodeState, bytes]] = {}
         self._kept_alive_at: dict[str, float] = {}
-        self._leases_given_up: int | None = None  # as far as wait_state has reported
+        self._leases_given_up: int | None = None  # the run's counter of that name, when wait_state() last saw it
         self._reader_lock = threading.Lock()
         self._reader = MembershipReader(self._keys)
 
@@ -93,20 +101,21 @@ class C10dCoordinationBackend(CoordinationBackend, Unpicklable):
         new_token = random_word()
 
         def edit(run: RunState) -> RunState | None:
-            if run.token != token:
+            if run.token != token:  # another node has written first
                 return None
             return run.with_register(bytes(state), new_token)
 
         run = self._connection.call("write the register", lambda client: self._state.update(client, edit), writes=True)
-        if run.token is None:
+        if run.token is None:  # the register is empty
             return None
-        return run.register, run.token, run.token == new_token
+        written = run.token == new_token
+        return run.register, run.token, written
 
     def wait_state(self, token: Token | None, timeout: float) -> tuple[bytes, Token] | None:
-        """Block until the register's token differs. Two commands per wake-up."""
+        """Block until the register's token differs; None if the wait ends otherwise. Two commands per wake-up."""
         end = monotonic() + timeout
         run = self._connection.call("wait for the register", self._state.read).valid
-        if self._leases_given_up is None:  # the first wait: what happened before it is no news
+        if self._leases_given_up is None:  # the first wait does not return early for leases that were given up before
             self._leases_given_up = run.leases_given_up
 
         was_woken = False
@@ -116,13 +125,14 @@ class C10dCoordinationBackend(CoordinationBackend, Unpicklable):
                 self._leases_given_up = run.leases_given_up
                 return None
 
-            # A wake-up without a new token means that a node has left. More may follow, so poll for a while.
+            # If the last wake-up brought no new token, a node that left has woken all waiters to end its own wait.
+            # More nodes may leave now. Poll for a while, so that this node can leave without waking all others again.
             key = self._keys.change(run.changes + 1)
             try:
                 reading = self._state_waiter.wait(key, end - monotonic(), self._state.read, poll_first=was_woken)
             except Closed:
                 return None
-            if reading is None:
+            if reading is None:  # timeout
                 return None
             run = reading.valid
             was_woken = True
@@ -131,20 +141,22 @@ class C10dCoordinationBackend(CoordinationBackend, Unpicklable):
     # --- the nodes
 
     def announce(self, node_id: str, seq: int, record: bytes, ttl: float, *, lead: bool = True) -> KeepAliveAnswer:
-        """Store the node's record. Four commands."""
+        """Store the node's record, and with ``lead`` take the lease if it is free. Four commands."""
         record = check_size(bytes(record), "The record of a node")
-        self._connection.patience.ttl = ttl
+        self._connection.patience.ttl = ttl  # the connection's time limits must fit into the TTL
 
         def announce(client: Any) -> KeepAliveAnswer:
             entry_number = client.add(self._keys.log, 1)
 
             def edit(node: NodeState | None) -> NodeState | None:
-                if node is not None and node.refuses(seq, "live"):
+                if node is not None and node.refuses(seq, "live"):  # a later call of this node has overtaken this one
                     return None
-                # A node keeps its place in the order of arrival only as long as its record lives.
+                # A node whose record still lives keeps its place in the order of arrival. Any other goes to the end.
                 if node is not None and self._is_alive(node_id, node):
-                    return _new_node("live", seq, node.arrival, ttl, node)
-                return _new_node("live", seq, entry_number, ttl, node)
+                    arrival = node.arrival
+                else:
+                    arrival = entry_number
+                return _new_node("live", seq, arrival, ttl, previous=node)
 
             node = self._update_node(client, node_id, edit)
             self._write_entry(client, entry_number, node_id, node, record)
@@ -165,7 +177,7 @@ class C10dCoordinationBackend(CoordinationBackend, Unpicklable):
         """Renew the node's record, and its lease. Two commands."""
 
         def edit(node: NodeState | None) -> NodeState | None:
-            # Only this very record is renewed, and only while it lives. Otherwise the node must announce itself again.
+            # Refuse if the stored record is missing, has another seq, or has expired. The node must announce itself.
             if node is None or node.seq != seq or not self._is_alive(node_id, node):
                 return None
             return node.kept_alive(ttl)
@@ -177,27 +189,31 @@ class C10dCoordinationBackend(CoordinationBackend, Unpicklable):
         return self._connection.call("send a keep-alive", keep_alive, writes=True)
 
     def withdraw(self, node_id: str, seq: int, ttl: float, *, keep: float | None = None) -> None:
-        """Mark the node as having left, and give up its lease. Four commands."""
+        """Mark the node as having left, and give up its lease. Four commands.
+
+        ``keep`` is given if the run has ended: register and pages then expire after so many seconds.
+        """
 
         def withdraw(client: Any) -> None:
             entry_number = client.add(self._keys.log, 1)
 
             def edit_node(node: NodeState | None) -> NodeState | None:
-                if node is not None and node.refuses(seq, "left"):
+                if node is not None and node.refuses(seq, "left"):  # a later call of this node has overtaken this one
                     return None
                 arrival = entry_number if node is None else node.arrival
-                return _new_node("left", seq, arrival, ttl, node)
+                return _new_node("left", seq, arrival, ttl, previous=node)
 
             node = self._update_node(client, node_id, edit_node)
             self._write_entry(client, entry_number, node_id, node)
 
             def edit_run(run: RunState) -> RunState | None:
-                if node is None:  # the store has a higher seq, so this withdraw must do nothing
+                if node is None:  # edit_node() has refused, so the lease must stay too
                     return None
                 edited = run
                 if run.is_led_by(node_id):
                     edited = edited.without_lease()
-                if keep is not None and run.token is not None:
+                has_register = run.token is not None
+                if keep is not None and has_register:
                     edited = edited.with_keep(keep)
                 return None if edited is run else edited
 
@@ -208,14 +224,17 @@ class C10dCoordinationBackend(CoordinationBackend, Unpicklable):
             self._source.keep_hosting(keep)
 
     def _write_entry(self, client: Any, number: int, node_id: str, node: NodeState | None, record: bytes = b"") -> None:
-        """Fill a number of the log. Without a ``node``, the entry is empty: readers wait for each number."""
+        """Write an entry of the log. Without a ``node``, write an empty one, or readers would keep looking for it."""
         entry = LogEntry.empty() if node is None else LogEntry(node_id=node_id, node=node, record=record)
         client.set(self._keys.log_entry(number), entry.encode())
 
     def _update_lease(
         self, client: Any, node_id: str, node: NodeState | None, ttl: float, *, lead: bool, keep: float = 0.0
     ) -> KeepAliveAnswer:
-        """Take, renew or give up the lease. ``node`` is None if the store has refused the node's record."""
+        """Take or renew the lease if ``lead`` is set, and otherwise give it up.
+
+        ``node`` is None if the store has refused the node's record. The lease then stays as it is.
+        """
 
         def edit(run: RunState) -> RunState | None:
             if node is None:
@@ -223,12 +242,14 @@ class C10dCoordinationBackend(CoordinationBackend, Unpicklable):
             has_lease = run.is_led_by(node_id)
             if not lead:
                 return run.without_lease() if has_lease else None
-            if run.lease is not None and not has_lease:
+            if run.lease is not None and not has_lease:  # another node leads
                 return None
 
-            # The leader also keeps register and pages from expiring.
             edited = run.with_lease(node_id, ttl, node.stamp)
-            if run.token is not None and self._state.remaining_keep(run) < keep:
+
+            # The leader also extends the lifetime of register and pages, if less than ``keep`` is left of it.
+            has_register = run.token is not None
+            if has_register and self._state.remaining_keep(run) < keep:
                 return edited.with_keep(keep)
             return edited
 
@@ -244,7 +265,7 @@ class C10dCoordinationBackend(CoordinationBackend, Unpicklable):
         return node.status == "live" and not self._has_expired(node_id, node)
 
     def _has_expired(self, node_id: str, node: NodeState) -> bool:
-        """Whether this process sent the last keep-alive a TTL ago: the others take the node for dead, or soon will."""
+        """Whether a TTL has passed since the last keep-alive. The other nodes then take this one for dead."""
         kept_alive_at = self._kept_alive_at.get(node_id)
         return kept_alive_at is not None and monotonic() - kept_alive_at >= node.ttl
 
@@ -266,9 +287,9 @@ class C10dCoordinationBackend(CoordinationBackend, Unpicklable):
                     self._nodes[node_id] = edited, edited.encode()
                     self._kept_alive_at[node_id] = began
                     return edited
-            elif attempt == 0:  # edit() has only seen the cached state, which may be stale
+            elif attempt == 0:  # edit() has refused the cached state, which may be stale
                 stored = peek(client, key)
-            else:
+            else:  # edit() has refused a state that was just read
                 break
 
             # Try again with what the store really holds.
@@ -281,9 +302,13 @@ class C10dCoordinationBackend(CoordinationBackend, Unpicklable):
         return None
 
     def roster(self, seen: Hashable | None = None, timeout: float = 0.0) -> Roster | None:
-        """Read the live nodes: one command if nothing has changed, and at times the keep-alives of all nodes."""
+        """Read the live nodes. While the roster has the version ``seen``, wait; return None after ``timeout``.
+
+        This takes one command if nothing has changed. At times it also reads the keep-alives of all nodes.
+        """
         end = monotonic() + timeout
-        is_watching = timeout > 0  # as the leader does. A caller that only takes a look deletes no old keys
+        # The leader waits for changes, and deletes old keys meanwhile. A caller that only takes a look deletes none.
+        is_watching = timeout > 0
         try:
             while True:
                 roster, next_key, until_next_check = self._read_roster(sweep=is_watching)
@@ -295,12 +320,16 @@ class C10dCoordinationBackend(CoordinationBackend, Unpicklable):
 
                 # A node that dies writes no log entry. So wake up in time to read the keep-alives.
                 seconds = min(time_left, max(until_next_check, _SHORTEST_ROSTER_WAIT))
-                self._roster_waiter.wait(next_key, seconds, lambda _: None)
+                self._roster_waiter.wait(next_key, seconds, then=lambda _client: None)
         except Closed:
             return None
 
     def _read_roster(self, *, sweep: bool) -> tuple[Roster, str, float]:
-        """Return the roster, the key of the next log entry, and the seconds until the keep-alives must be read."""
+        """Return the roster, the key of the next log entry, and the seconds until the keep-alives must be read.
+
+        With ``sweep``, also delete some keys that the run no longer needs.
+        """
+        # If a lease has expired, its owner is probably dead. The reader then checks that node at once.
         leader = self._state.take_silent_leader()
         with self._reader_lock:
             reader = self._reader
@@ -314,7 +343,8 @@ class C10dCoordinationBackend(CoordinationBackend, Unpicklable):
             try:
                 roster = self._connection.call("read the roster", read)
             except RendezvousConnectionError:
-                self._reader = MembershipReader(self._keys)  # a call that timed out may still use the old one
+                # After a timeout, read() may still run in the client's thread, and a reader is not thread-safe.
+                self._reader = MembershipReader(self._keys)
                 raise
             return roster, reader.next_entry_key, reader.until_next_check
 
@@ -325,8 +355,10 @@ class C10dCoordinationBackend(CoordinationBackend, Unpicklable):
         stored = [check_size(_PAGE + bytes(page), "A page") for page in pages]
 
         def edit(run: RunState) -> RunState | None:
-            edited = run if (group, len(pages)) in run.groups else run.with_group(group, len(pages))
-            # Pages expire with the register. If that has no lifetime, they stay for ever anyway.
+            is_listed = (group, len(pages)) in run.groups
+            edited = run if is_listed else run.with_group(group, len(pages))
+
+            # Pages expire with the register. So if the register has a lifetime, at least ``keep`` must be left of it.
             if run.keep is not None and self._state.remaining_keep(run) < keep:
                 edited = edited.with_keep(keep)
             return None if edited is run else edited
@@ -342,7 +374,8 @@ class C10dCoordinationBackend(CoordinationBackend, Unpicklable):
         """Read one page, or None. One command."""
 
         def read(client: Any) -> bytes | None:
-            # An expired page is still in the store. The state is read only if the cached one leaves a doubt.
+            # Expired pages stay in the store, so only the run's state tells whether this one counts. To save a command,
+            # the state is read only if the cached state says that the lifetime is over.
             run = self._state.last_read.full
             may_be_expired = run.keep is not None and self._state.remaining_keep(run) <= 0
             if may_be_expired and not self._state.read(client).valid.has_group(group):
@@ -401,6 +434,7 @@ class C10dCoordinationBackend(CoordinationBackend, Unpicklable):
         self._kept_alive_at.clear()
 
     def _delete_keys(self, client: Any) -> None:
+        """Delete all keys of the run, or raise if it has live nodes."""
         reader = MembershipReader(self._keys)
         reader.read(client)
         if live := reader.membership.live:
@@ -418,16 +452,17 @@ class C10dCoordinationBackend(CoordinationBackend, Unpicklable):
         self._connection.close(self._wake_waiters)
 
     def _wake_waiters(self, client: Any) -> None:
-        """Write the keys that the own waiters block on. This wakes the other nodes too."""
+        """Write the keys that the waiters of this backend block on. This wakes the other nodes too."""
 
         def edit(run: RunState) -> RunState | None:
-            # A state without a write id is not in the store. Closing must not create one.
-            if self._state_waiter.is_blocked and run.write_id:
+            # Counting a change makes update() write the key of that change. But closing must not create a state.
+            is_stored = bool(run.write_id)
+            if self._state_waiter.is_blocked and is_stored:
                 return replace(run, changes=run.changes + 1)
             return None
 
         self._state.update(client, edit)
-        if self._roster_waiter.is_blocked:
+        if self._roster_waiter.is_blocked:  # it waits for the next entry of the log, so add an empty one
             entry_number = client.add(self._keys.log, 1)
             self._write_entry(client, entry_number, node_id="", node=None)
 
@@ -437,6 +472,7 @@ def _register_of(run: RunState) -> tuple[bytes, Token] | None:
 
 
 def _new_node(status: Any, seq: int, arrival: int, ttl: float, previous: NodeState | None) -> NodeState:
-    # The key of a node that was gone for long is deleted. Its new number in the log is above all its old versions.
+    # Readers keep the highest version of a node. If the node's key was deleted, its earlier versions are unknown. But
+    # ``arrival`` is then its new number in the log, which is higher than all of them.
     version = arrival if previous is None else previous.version + 1
     return NodeState(status=status, seq=seq, arrival=arrival, ttl=ttl, announce_id=random_word(), version=version)

@@ -67,29 +67,32 @@ def create_handler(params: RendezvousParameters) -> RendezvousHandler:
     """
     params = copy(params)
 
-    # A command for torch's static backend, sent here by RDZV_OVERRIDE, has a rank. There, rank 0 hosts the store even
-    # if its machine lacks the endpoint's address.
+    # RDZV_OVERRIDE can send a command line for torch's static backend here. It has the option "rank", which this
+    # backend does not take. But rank 0 still expects to host the store, even if the endpoint leads to it through a NAT.
     is_rank_0 = str(params.config.get("rank")) == "0"
     if is_rank_0:
         params.config = {name: value for name, value in params.config.items() if name != "rank"}
 
-    sinks: list[EventSink] = []  # they are added when the handler exists
+    sinks: list[EventSink] = []  # filled by open_backend(), which open_handler() calls before it returns
 
     def open_backend(_: OptionValues) -> tuple[RendezvousBackend, Endpoint | None]:
+        """Return the backend, and the network endpoint of its store. A file has none."""
         options = _read_options(params)
         if options["store_type"] == "file":
-            sinks.append(partial(_ask_whether_shared, params.endpoint))
+            sinks.append(partial(_warn_if_alone, params.endpoint))
             backend, _store = _create_file_backend(params, options)
             return backend, None
 
         source = _create_source(params, options, may_be_translated=is_rank_0)
-        sinks.append(source.stay.note)
+        sinks.append(source.stay.note)  # the events decide how long a host that exits waits for the other nodes
         if len(source.target.addresses) > 1:
-            sinks.append(partial(_warn_of_halves, params))
-        if source.target.opens_localhost:  # nodes on other machines cannot reach this one at a loopback address
+            sinks.append(partial(_warn_of_split_brain, params))
+        if source.target.opens_localhost:
+            # The endpoint is localhost, but nodes on other machines may join. They need a real address of this node.
             params.local_addr = params.local_addr or outer_address()
         return _create_tcp_backend(source, params, options), source.target.endpoint
 
+    # Messages name the store by its network endpoint. A file has none, so they need its path as the location.
     uses_file = _read_options(params)["store_type"] == "file"
     location = params.endpoint if uses_file else ""
     handler: DynamicRendezvousHandler = open_handler(params, open_backend, options=C10D_OPTIONS, location=location)
@@ -112,7 +115,8 @@ def _create_file_backend(params: RendezvousParameters, options: OptionValues) ->
     return C10dRendezvousBackend(guarded, params.run_id), guarded.store
 
 
-def _ask_whether_shared(path: str, event: Event) -> None:
+def _warn_if_alone(path: str, event: Event) -> None:
+    """Warn if this node waits and sees no other node, not even one that was started with another ``--nnodes``."""
     if isinstance(event, RoundAwaited) and event.here == 1 and not event.others:
         text = "run '%s': no other node uses the file %s. Is it on a file system that all nodes share?"
         logger.warning(text, event.run_id, show(path))
@@ -126,6 +130,7 @@ def _create_source(
     target = target_of(params.endpoint, params.max_nodes, options, params.local_addr)
     target = replace(target, may_be_translated=may_be_translated)
 
+    # If this node hosts the store and leaves early, its process waits for so long before it takes the store with it.
     expects_other_nodes = params.max_nodes > 1
     stay = Stay(
         for_first_node=options["last_call_timeout"] if expects_other_nodes else 0.0,
@@ -135,9 +140,10 @@ def _create_source(
     return EndpointSource(target, params.run_id, tls=tls, stay=stay)
 
 
-def _warn_of_halves(params: RendezvousParameters, event: Event) -> None:
+def _warn_of_split_brain(params: RendezvousParameters, event: Event) -> None:
     is_first_join = isinstance(event, NodeJoining) and not event.last_round
-    if is_first_join and 2 * params.min_nodes <= params.max_nodes:
+    half_is_enough = 2 * params.min_nodes <= params.max_nodes
+    if is_first_join and half_is_enough:
         logger.warning(
             "run '%s': the endpoint lists several hosts, and --nnodes=%d:%d allows two halves. If the network splits, "
             "each half trains as a separate job. Set the minimum to %d, or use --rdzv-backend=folder.",

@@ -39,7 +39,8 @@ class Machine:
             OSError: DNS does not know it, or does not answer.
         """
         found = socket.getaddrinfo(host, None, type=socket.SOCK_STREAM)
-        return tuple(dict.fromkeys(str(entry[4][0]) for entry in found))
+        addresses = [str(socket_address[0]) for *_, socket_address in found]
+        return tuple(dict.fromkeys(addresses))  # without duplicates, in the same order
 
     def owns(self, address: str) -> bool:
         """Whether an interface of this machine has the address."""
@@ -49,7 +50,8 @@ class Machine:
         if not can_bind_anything:
             return True
 
-        # net.ipv4.ip_nonlocal_bind is on, so binding proves nothing. The machine's own name decides.
+        # net.ipv4.ip_nonlocal_bind is on, so binding proves nothing. Accept only the addresses of this machine's name,
+        # and loopback addresses.
         try:
             return address in self.resolve(self.name()) or ipaddress.ip_address(address).is_loopback
         except (OSError, ValueError):
@@ -62,12 +64,13 @@ def check_host(host: str, machine: Machine) -> HostCheck:
     if name == "localhost":
         return HostCheck(may_host=True, reason=f"'{host}' is the loopback address")
 
-    with suppress(ValueError):  # it is a name
+    with suppress(ValueError):  # from ip_address(), if the host is a name and not an address
         address = str(ipaddress.ip_address(host))
         if machine.owns(address):
             return HostCheck(may_host=True, reason=f"'{host}' is an address of this machine")
         return HostCheck(may_host=False, reason=f"'{host}' is not an address of this machine")
 
+    # The machine's own name counts, whatever DNS says about it.
     if name == machine.name().lower().rstrip("."):
         return HostCheck(may_host=True, reason=f"'{host}' is the name of this machine")
     return _check_by_dns(host, machine)

@@ -33,7 +33,8 @@ def examine(endpoint: str, *, machine: object = None, patience: float = 0.0) -> 
     Raises:
         ValueError: The endpoint is malformed.
     """
-    run_id = f"doctor-{secrets.token_hex(8)}"
+    run_id = f"doctor-{secrets.token_hex(8)}"  # a run of its own disturbs no job
+    # Check for the smallest job that needs the network, and host the store if no other process does.
     with open_run(endpoint, run_id, "c10d", nodes=2, hosts=True) as handler:
         return tuple(
             Finding(what=found.check, well=found.level == "ok", seen=found.text, advice=found.advice)

@@ -35,8 +35,9 @@ _LENGTH_SIZE = 4
 """Bytes of the length before each key and each value in the file."""
 
 _LOCKS_BY_FILE: PerProcess[dict[str, threading.Lock]] = PerProcess(dict)
-"""By file: the threads of a process take turns. FileStore's constructor keeps the GIL while it waits for the file's
-lock, so a thread that has that lock for a check could never release it."""
+"""A lock for each path, so that the threads of a process take turns at the file. Otherwise they could deadlock:
+FileStore's constructor keeps the GIL while it waits for the file lock, and a thread that holds the file lock for a
+check needs the GIL to release it."""
 
 
 class GuardedStore:
@@ -60,19 +61,20 @@ class GuardedStore:
         self._timeout = call_timeout
         path = without_scheme(path) or _temporary_file()
         self._file = _File(path) if path else None
-        if self._file is None:  # no folder is writable, and nobody else would open the file
+        if self._file is None:
+            # No temporary file could be created. Without a path there is only one node, so a store in memory will do.
             self.store = HashStore()
             return
 
         def open_store() -> Any:
             store = FileStore(path)
-            never_destroy(store)  # it keeps no file open, and its destructor could hang the whole process
+            never_destroy(store)  # its destructor could wait for the lock for ever. No open file leaks: it keeps none
             return store
 
         try:
             self.store = self._file.call(open_store, open_timeout)
         except RendezvousConnectionError as error:
-            error.permanent = True
+            error.permanent = True  # tells the caller not to retry
             raise
 
     def compare_set(self, key: str, expected: bytes, new: bytes) -> Any:
@@ -84,7 +86,7 @@ class GuardedStore:
         call = partial(self.store.compare_set, key, expected, new)
         if self._file is None:
             return call()
-        is_read = expected == new  # see peek()
+        is_read = expected == new  # such a call cannot change the value; the backend reads in this way
         return self._file.call(call, self._timeout, writes=not is_read)
 
 
@@ -93,13 +95,13 @@ class _File:
 
     def __init__(self, path: str) -> None:
         self._path = path
-        self._checked = 0  # bytes
+        self._checked = 0  # so many bytes at the start of the file are known to be whole entries
         self._thread = PerProcess(_start_thread)
         finalizer = weakref.finalize(self, self._thread.get().stop)
         finalizer.atexit = False  # a shutdown at exit still needs the thread
 
     def call(self, function: Callable[[], T], timeout: float, *, writes: bool = False) -> T:
-        """Check the file, and then call torch."""
+        """Check the file, and then run ``function``, which calls torch. ``writes`` says that it changes the store."""
         deadline = monotonic() + timeout
 
         def job(_: None) -> T:
@@ -119,7 +121,7 @@ class _File:
                 maybe_applied=writes,
                 backend="c10d",
             ) from None
-        except EOFError:
+        except EOFError:  # from _check()
             raise RendezvousConnectionError(
                 f"The file {show(self._path)} holds something else, or a store that was cut short because a node was "
                 f"killed in a write. It was not changed. Start all nodes with a new file. {_USE_FOLDER}",
@@ -141,14 +143,14 @@ class _File:
         Raises:
             EOFError: An entry is not whole.
         """
-        with open(self._path, "a+b") as file:  # fails with the reason, which FileStore does not give
+        with open(self._path, "a+b") as file:  # if this fails, the error says why. FileStore's error would not
             if not stat.S_ISREG(os.fstat(file.fileno()).st_mode):
                 raise ValueError("it is not a regular file")
             fcntl.flock(file, fcntl.LOCK_EX)  # as torch does
             try:
                 self._checked = _skip_entries(file, self._checked)
             finally:
-                fcntl.flock(file, fcntl.LOCK_UN)  # a forked child may keep the file open
+                fcntl.flock(file, fcntl.LOCK_UN)  # closing would not unlock it while a forked child has it open
 
 
 def _start_thread() -> ClientThread:

@@ -50,13 +50,13 @@ class Stay:
     """What a process that exits owes the nodes that use its store. Times are seconds."""
 
     after_end: float = 0.0
-    """Above 0 if the run has ended."""
+    """How long to wait for the other nodes to leave, once the run has ended. 0 until then."""
     left_early: bool = False
-    """Its node has left a run that goes on, and no signal has told the process to end."""
+    """This process's node has left a run that goes on, and no signal has told the process to end."""
     for_first_node: float = 0.0
-    """How long it then waits for other nodes, if its own has never joined."""
+    """After ``left_early``: how long to wait for another node to appear. 0 once this process's node has joined."""
     for_silent_nodes: float = 0.0
-    """How long it then waits if the last nodes fall silent: the network may be down."""
+    """After ``left_early``: how long to wait if the last nodes fall silent, since the network may be down."""
 
     def note(self, event: Event) -> None:
         """Follow the events of the node."""
@@ -113,12 +113,13 @@ class HostedStore:
             self.stop()
 
     def _at_exit(self) -> None:
-        """Stay while the other nodes need the store, and end the thread."""
+        """Delay the exit while other nodes need the store. Then end the thread of :meth:`stop_when_unused`."""
         if os.getpid() != self._pid:
             return  # after fork(): the store belongs to the parent
 
-        with suppress(BaseException):  # a signal handler raises, and ends the wait
-            if self._stay.after_end > 0:
+        with suppress(BaseException):  # Ctrl-C or SIGTERM raises in here, and must only end the wait
+            run_has_ended = self._stay.after_end > 0
+            if run_has_ended:
                 self._await_departures(min(self._stay.after_end, LONGEST_EXIT_DELAY))
             elif self._stay.left_early:
                 self._await_others(explain=True)
@@ -135,7 +136,7 @@ class HostedStore:
                 return
 
     def _await_others(self, *, explain: bool = False) -> None:
-        """Wait until the nodes of other processes have left."""
+        """Wait until the nodes of other processes have left. With ``explain``, tell the user why this process stays."""
         deadline = monotonic() + self._stay.for_first_node
         last_others: set[str] = set()
         for roster in self._rosters():
@@ -143,8 +144,10 @@ class HostedStore:
             if others:
                 deadline = monotonic() + self._stay.for_silent_nodes
                 last_others = others
-            elif last_others & roster.withdrawn or monotonic() >= deadline:
-                return
+            elif last_others & roster.withdrawn:
+                return  # one of the nodes that were here last has withdrawn, so no outage has emptied the roster
+            elif monotonic() >= deadline:
+                return  # no node has come, or the last ones have stayed silent
 
             if explain:  # once, and only if the process really has to wait
                 explain = False
@@ -157,7 +160,7 @@ class HostedStore:
     def _rosters(self) -> Iterator[Roster]:
         """The roster, again and again, until the store stops."""
         reader = MembershipReader(RunKeys(self._run_id))
-        with suppress(RuntimeError, RendezvousError):
+        with suppress(RuntimeError, RendezvousError):  # if the roster cannot be read, the caller stops waiting
             while (server := self.server) is not None:  # another thread may drop it
                 yield reader.read(server)
                 if self._exiting.wait(DEPARTURE_INTERVAL):
@@ -174,6 +177,8 @@ def host_store(
 ) -> tuple[Any, Address, str]:
     """Host a store. Return it, its address with the port that it got, and the host where this process reaches it.
 
+    With ``everywhere``, the store listens on all interfaces, and not only at ``address``.
+
     Raises:
         OSError: This machine cannot listen there.
     """
@@ -189,9 +194,9 @@ def host_store(
 
 
 def _listen(address: Address) -> socket.socket:
-    """Listen at this address only, as :func:`listen` does; everywhere if it is translated to this machine's."""
-    if address.host == "::":
-        return listen_everywhere(address.port)  # with IPv4
+    """Listen at this address. If this machine does not have the address, listen on all interfaces."""
+    if address.host == "::":  # the user means all interfaces, so include those with IPv4
+        return listen_everywhere(address.port)
     host = "127.0.0.1" if is_localhost(address.host) else address.host
     try:
         return listen(host, address.port)
@@ -199,5 +204,6 @@ def _listen(address: Address) -> socket.socket:
         if error.errno in PORT_TAKEN:
             raise
 
-    # This machine lacks the address, so a NAT or a Service leads here. Any interface may be the right one.
+    # This node is to host at an address that its machine lacks. So a NAT or a Kubernetes Service must lead here, and we
+    # cannot know through which interface.
     return listen_everywhere(address.port)

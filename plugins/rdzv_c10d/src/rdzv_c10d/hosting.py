@@ -1,15 +1,20 @@
 """Connects to the store at an endpoint, and hosts it if no other process does.
 
 With one address, the process that can listen there hosts the store. If several can, the first one hosts, and the others
-connect to it. An address may also be translated. So a node of rank 0 opens a store *on trial*, and dials the endpoint
-as all others do. It hosts if it arrives at its own store, and otherwise closes that.
+connect to it. The address may also be *translated*: a NAT or a Kubernetes Service leads it to a machine that does not
+have it. So a node of rank 0 opens a store *on trial*, and connects to the endpoint as all others do. If it arrives at
+its own store, it is the host. Otherwise it closes the store on trial.
 
 With several addresses, a node connects to the first that answers. If none answers, the node of the first address hosts
 the store at once, that of the second after one ``failover_timeout``, and so on. Two nodes may do so at the same moment.
-Then each sees the other's store before it marks its own as *established*, and the earlier address wins. A store that is
-established always wins. If there are two of those, :mod:`.merging` makes one of them: a *lookout* thread
-compares the store in use with its *rivals* at the other addresses. A store is *fixed* if its host never gives way to a
-rival, as with ``rdzv serve``.
+So each looks for the other's store before it marks its own as *established*, and the earlier address wins. A store that
+is established wins against a new one. If two stores are established, :mod:`.merging` decides which one stays: a
+*lookout* thread compares the store in use with its *rivals* at the other addresses. A store is *fixed* if its host
+never gives way to a rival, as with ``rdzv serve``.
+
+A *probe* tests an address with a plain socket, and returns an error or None. It comes before torch's client, which may
+hang where no store is. The option ``is_host`` is True if this node must host, False if it must not, and None to decide
+by the address.
 """
 
 from __future__ import annotations
@@ -93,9 +98,9 @@ class EndpointSource(Source):
         # The store in use.
         self._address = target.addresses[0]
         self._had_store = False
-        self._lost_since: float | None = None  # since when no address of a list has answered
-        self._answered_at = -math.inf
-        self._had_failure = False
+        self._unreachable_since: float | None = None  # since when no address of a list has answered
+        self._answered_at = -math.inf  # when a probe last succeeded
+        self._had_failure = False  # a client has failed since then
         self._has_checked_tls = False
 
         # Hosting it.
@@ -129,14 +134,16 @@ class EndpointSource(Source):
     def open(self, *, keeps_localhost: bool = False) -> tuple[Any, ClientSocket | None]:
         """Connect a client; hosts the store first if this process should.
 
-        The host reaches its store by an IP address. With ``keeps_localhost`` it uses that name, if the endpoint does.
+        A host connects to its own store by the IP address at which that listens. With ``keeps_localhost``, an endpoint
+        ``localhost`` is used as it is: callers see it in the client's ``host``, and torch's backend keeps it too.
 
         Raises:
             RendezvousConnectionError: No store can be reached. ``permanent`` if this node must host it and cannot.
         """
         address, hosted = self._find_store()
         host = address.host
-        if hosted is not None and not (keeps_localhost and host == "localhost"):
+        uses_endpoint_name = keeps_localhost and host == "localhost"
+        if hosted is not None and not uses_endpoint_name:
             host = hosted.own_host
 
         try:
@@ -147,7 +154,7 @@ class EndpointSource(Source):
         except RuntimeError as error:
             self.report_failure()
             refusal = refusal_of_client(address, error)
-            if refusal is None:
+            if refusal is None:  # we know no better explanation than torch's
                 raise
             raise refusal from error
         return client, client_socket
@@ -174,14 +181,21 @@ class EndpointSource(Source):
     # --- one address
 
     def _find_single(self, address: Address) -> None:
-        check = self._check(address)
+        """Host the store at the only address, or make sure that something listens there. Raise if nothing does."""
+        check = self._check_may_host(address)
         self._address = address
-        if check.may_host and self._host(address):
+        if check.may_host and self._try_to_host(address):
             return
-        if check.may_host is False and self._may_begin_trial:  # with None, DNS may still name this machine
-            self._begin_trial(address)
-        self._is_port_taken = bool(check.may_host)  # only a taken port keeps such a node from hosting
 
+        # This machine lacks the address, but the address may be translated to it. No trial begins while DNS does not
+        # know the name (None): the name may yet turn out to be this machine's.
+        if check.may_host is False and self._may_begin_trial:
+            self._begin_trial(address)
+
+        # If this node may host and has come here, another process has the port.
+        self._is_port_taken = bool(check.may_host)
+
+        # Waiting for a reset takes time, so do that only after a client has failed.
         error = probe_port(address, detect_reset=self._had_failure)
         if error is not None:
             raise self._unreachable({address: error})
@@ -194,7 +208,7 @@ class EndpointSource(Source):
             self._may_begin_trial = False
 
     def _end_trial(self, client: Any) -> None:
-        """``client`` has come through the endpoint. Keep the store on trial if that is where it has arrived."""
+        """Decide a trial, if one is open: host that store if ``client``, which used the endpoint, has reached it."""
         with self._lock:
             if self._on_trial is None:
                 return
@@ -208,14 +222,14 @@ class EndpointSource(Source):
     # --- several addresses
 
     def _find_in_list(self) -> None:
-        """Take a store that answers, or host one if none has answered for long enough."""
+        """Use a store that answers, or host one if none has answered for long enough. Otherwise raise."""
         self._start_lookout()
         began = monotonic()
 
         answering = []
         errors: dict[Address, OSError] = {}
         for address in self.target.addresses:
-            self._check(address)
+            self._check_may_host(address)  # fills self._checks, for _due_to_host() and for error messages
             error = probe_store(address)
             if error is None:
                 answering.append(address)
@@ -225,10 +239,10 @@ class EndpointSource(Source):
             self._use_store(self._choose_store(answering))
             return
 
-        if self._lost_since is None:
-            self._lost_since = began
-        for address in self._due_to_host(monotonic() - self._lost_since):
-            if self._host(address):
+        if self._unreachable_since is None:
+            self._unreachable_since = began
+        for address in self._due_to_host(monotonic() - self._unreachable_since):
+            if self._try_to_host(address):
                 if self._establish(address):
                     return
                 break  # another store has won, and the next attempt finds it
@@ -244,12 +258,16 @@ class EndpointSource(Source):
         return established[0] if established else answering[0]
 
     def _due_to_host(self, lost_for: float) -> list[Address]:
-        """The addresses of this machine whose turn has come. That of a store that was lost comes last."""
+        """Return the addresses of this machine whose turn to host has come, after ``lost_for`` seconds without a store.
+
+        A turn lasts one ``failover_timeout``, and the turns follow the order of the list.
+        """
         in_turn = list(self.target.addresses)
         first_turn = 0
         if self._had_store:
+            # The store in use was lost. It gets turn 0 to answer again, and its address moves to the end of the list.
             in_turn.sort(key=lambda address: address == self._address)
-            first_turn = 1  # the lost store gets one failover_timeout to answer again
+            first_turn = 1
 
         return [
             address
@@ -264,14 +282,14 @@ class EndpointSource(Source):
             return False
 
     def _establish(self, own: Address) -> bool:
-        """Mark the new store as established, or close it if another one wins."""
+        """Mark the new store at ``own`` as established, or close it if another one wins. Return whether it stays."""
         assert self._hosted is not None
-        is_earlier = True
+        is_earlier = True  # whether ``address`` comes before ``own`` in the list
         for address in self.target.addresses:
             if address == own:
                 is_earlier = False
                 continue
-            if probe_store(address) is not None:
+            if probe_store(address) is not None:  # no store answers there
                 continue
             if is_earlier or self._is_established(address):
                 logger.info("run '%s': stops hosting, since there is a store at %s", self._run_id, address)
@@ -280,7 +298,7 @@ class EndpointSource(Source):
                 return False
 
         self._hosted.server.set(ESTABLISHED, b"yes")
-        self._hosted.server.set(self._keys.host, random_word())  # says that this store is not fixed
+        self._hosted.server.set(self._keys.host, random_word())  # a store without this key counts as fixed
         self._disconnect_clients()
         return True
 
@@ -288,14 +306,14 @@ class EndpointSource(Source):
         """Remember a new client's socket, so that it can be disconnected when this node moves to another store."""
         is_fixed = peek(client, self._keys.host) is None
         with self._lock:
-            if address != self._address:
+            if address != self._address:  # another thread has moved to another store while this client connected
                 raise RuntimeError("this node has moved to another store")
             self._store_is_fixed = is_fixed
             if client_socket is not None:
                 self._sockets.add(client_socket)
 
     def _disconnect_clients(self) -> None:
-        """A client of the last store could wait there for ever, or write there when its host goes on."""
+        """End the clients of the previous store. They could wait there for ever, or write there if it comes back."""
         for client_socket in self._sockets:
             client_socket.shut_down()
 
@@ -305,22 +323,27 @@ class EndpointSource(Source):
         if self._lookout is None:
             self._lookout = threading.Thread(target=self._look_for_rivals, name="rdzv-c10d-lookout", daemon=True)
             self._lookout.start()
-            atexit.register(self._stop_lookout)  # before that of a hosted store, so it runs after its stay
+            # Exit handlers run in reverse order, and a hosted store registers its own later. So the lookout goes on
+            # while an exiting host waits for the other nodes.
+            atexit.register(self._stop_lookout)
 
     def _stop_lookout(self) -> None:
-        """A thread in a torch call aborts the process when the interpreter exits."""
+        """End the lookout before the interpreter exits: a thread in a torch call would then abort the process."""
         if self._lookout is not None and self._lookout.is_alive():
             self._exiting.set()
             self._lookout.join()
 
     def _look_for_rivals(self) -> None:
+        """The lookout's loop: move to the store at another address whenever that wins against the one in use."""
         rivals = Rivals(self.target.addresses, self._keys, self._connect_client)
         while not self._exiting.wait(self.target.failover_timeout):
-            if not self.hosts and self._closed:  # a host goes on after close(), since other nodes still use its store
+            # After close(), only a host has a reason to go on: other nodes still use its store.
+            if self._closed and not self.hosts:
                 break
             for rival in self.target.addresses:
                 own = self._address
-                # A host decides for all nodes of its store. The nodes of a fixed store must look by themselves.
+                # If a host gives way, its store stops and all its nodes move, so they need not look themselves. The
+                # host of a fixed store never gives way, so each of its nodes must look.
                 must_look = self.hosts or self._store_is_fixed
                 if must_look and not self._exiting.is_set() and rivals.wins(rival, own):
                     self._move(own, rival)
@@ -340,19 +363,21 @@ class EndpointSource(Source):
     # --- connecting and hosting
 
     def _use_store(self, address: Address) -> None:
-        if not self._had_store or address != self._address:
+        is_new_store = not self._had_store or address != self._address
+        if is_new_store:
             logger.info("run '%s': uses the store at %s", self._run_id, address)
             self._disconnect_clients()
 
         self._address = address
         self._had_store = True
-        self._lost_since = None
+        self._unreachable_since = None
         self._answered_at = monotonic()
         self._had_failure = False
 
-    def _host(self, address: Address) -> bool:
+    def _try_to_host(self, address: Address) -> bool:
         """Host a store at ``address``; returns False if another process listens there and this one need not host."""
         try:
+            # An endpoint localhost that nodes on other machines may join needs a store on all interfaces.
             store, self._address = self._open_store(address, everywhere=self.target.opens_localhost)
         except OSError as error:
             if error.errno == errno.EADDRINUSE and not self.target.is_host:
@@ -363,8 +388,10 @@ class EndpointSource(Source):
 
     def _open_store(self, address: Address, *, everywhere: bool) -> tuple[HostedStore, Address]:
         """Return a new store, and its address with the port that it has got."""
-        if not self._tls.is_offered and self._tls.is_required:
-            self._tls.do_without(self.where)  # raises, unless the user has set torch's own TLS variables
+        # TLS is required, but this node cannot derive a key for it. That raises, unless the user has set torch's own
+        # TLS variables.
+        if self._tls.is_required and not self._tls.is_offered:
+            self._tls.do_without(self.where)
         tls = self._tls.secured(TLS_PURPOSE) if self._tls.is_offered else self._tls.unsecured()
         server, address, own_host = host_store(address, use_libuv=self.target.use_libuv, everywhere=everywhere, tls=tls)
         return HostedStore(server, own_host, self._run_id, self.stay), address
@@ -372,7 +399,7 @@ class EndpointSource(Source):
     def _begin_hosting(self, store: HostedStore, reason: str) -> None:
         self._hosted = store
         self._had_store = True
-        self._lost_since = None
+        self._unreachable_since = None
 
         level = logging.INFO if self.target.max_nodes > 1 else logging.DEBUG  # a single node always hosts
         logger.log(level, "run '%s': this process hosts the store at %s: %s", self._run_id, self._address, reason)
@@ -382,7 +409,7 @@ class EndpointSource(Source):
     def _advise_host(self) -> None:
         """Say what the other nodes must be given, and whether this process can serve them all."""
         endpoint = str(self.target.endpoint)
-        if self.target.opens_localhost:  # other machines need another address than localhost
+        if self.target.opens_localhost:  # the endpoint is localhost, but nodes on other machines may join
             endpoint = str(Address(host=outer_address() or self._machine.name(), port=self._address.port))
             logger.info("run '%s': the store listens on all interfaces; use 127.0.0.1 to prevent that", self._run_id)
 
@@ -405,20 +432,23 @@ class EndpointSource(Source):
     def _connect_client(self, host: str, port: int) -> Any:
         """Connect, with TLS if the store asks for it or the user requires it."""
         tls = self._tls
-        if not tls.is_offered:
-            if tls.is_required:  # else the handler warns of it
-                tls.do_without(self.where)
+        if not tls.is_offered:  # this node lacks a run key or a torch with TLS, or the user has set up torch's own TLS
+            # If TLS is optional, the handler warns that it is missing.
+            if tls.is_required:
+                tls.do_without(self.where)  # raises, unless the user has set up torch's own TLS
             return self._create_client(host, port, tls.unsecured())
         if tls.is_required:
             return self._create_client(host, port, tls.secured(TLS_PURPOSE))
 
-        # The host decides. A store with TLS refuses a plain client in a way that we recognize.
+        # TLS is optional, so the store's host decides. Try without TLS first: a store with TLS refuses such a client
+        # with an error that we recognize.
         try:
             client = self._create_client(host, port, tls.unsecured())
         except RuntimeError as error:
             if not wants_tls(error):
                 raise
         else:
+            # This only logs a warning, since TLS is not required.
             tls.do_without(self.where, "its host has no run key, store_tls=off, or an older torch or rdzv-c10d")
             return client
         return self._create_client(host, port, tls.secured(TLS_PURPOSE))
@@ -426,7 +456,8 @@ class EndpointSource(Source):
     def _create_client(self, host: str, port: int, tls: dict[str, str]) -> Any:
         from torch.distributed import TCPStore
 
-        # If only one side has TLS, torch's client may retry for its whole timeout, and not say why. So ask first.
+        # If only one side has TLS, torch's client may retry for its whole timeout, and not say why. check_store()
+        # raises at once in that case. It is not needed once a client has connected, or for this process's own store.
         if not self._has_checked_tls and not self.hosts:
             with suppress(OSError), socket.create_connection((host, port), PROBE_TIMEOUT) as connection:
                 check_store(connection, tls)
@@ -434,21 +465,25 @@ class EndpointSource(Source):
         self._has_checked_tls = True
         return client
 
-    def _check(self, address: Address) -> HostCheck:
-        """Whether this node may host the store at ``address``. Logged once if not, and again if the reason changes."""
+    def _check_may_host(self, address: Address) -> HostCheck:
+        """Decide whether this node may host the store at ``address``, and keep the answer in ``self._checks``.
+
+        ``may_host`` is None while DNS does not know the name. Only then does the next call decide anew.
+        """
         known = self._checks.get(address)
-        if known is not None and known.may_host is not None:  # with None, DNS did not know the name: ask again
+        if known is not None and known.may_host is not None:
             return known
 
         is_host = self.target.is_host
         if is_host is False:
             check = HostCheck(may_host=False, reason="is_host=false")
-        elif is_host and len(self.target.addresses) == 1:  # in a list, the option does not say which address is ours
+        elif is_host and len(self.target.addresses) == 1:  # with a list, is_host does not say which address is ours
             check = HostCheck(may_host=True, reason="is_host=true")
         else:
             check = check_host(address.host, self._machine)
         self._checks[address] = check
 
+        # Tell the user why this node does not host, but do not repeat the same reason at each attempt.
         if check != known and not check.may_host:
             yet = " yet" if check.may_host is None else ""
             logger.info(
@@ -483,11 +518,11 @@ def connect(source: EndpointSource, timeout: float) -> Any:
     backoff = Backoff(FIRST_PAUSE, LONGEST_PAUSE)
     while True:
         try:
-            store, _ = source.open(keeps_localhost=True)  # the caller sees it in ``store.host``
+            store, _socket = source.open(keeps_localhost=True)
             store.set_timeout(timedelta(seconds=timeout))
             return store
         except (RendezvousConnectionError, RuntimeError) as error:
-            if getattr(error, "permanent", False):
+            if getattr(error, "permanent", False):  # a retry cannot help. torch's errors lack this attribute
                 source.close()
                 raise
 

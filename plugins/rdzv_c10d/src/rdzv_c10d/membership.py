@@ -36,9 +36,11 @@ class Membership:
         self.position = 0
         self.missing: set[int] = set()
         self._missing_since: dict[int, float] = {}
-        self._latest: dict[str, LogEntry] = {}
-        self._seen: dict[str, tuple[str, float]] = {}
-        self._forgotten: set[str] = set()
+        self._latest: dict[str, LogEntry] = {}  # by node: its entry with the highest version
+        self._stamps: dict[str, tuple[str, float]] = {}  # by node: its stamp, and when that was first seen
+        self._forgotten: set[str] = set()  # nodes that were dropped from _latest, until take_forgotten() is called
+
+        # These two are the roster's version. With the id, the versions of two readers are never equal.
         self._reader_id = random_word()
         self._changes = 0
         self._roster: Roster | None = None
@@ -77,11 +79,11 @@ class Membership:
     # --- the log
 
     def apply(self, number: int, entry: LogEntry, now: float) -> None:
-        """Apply one entry. The order does not matter, since each node's highest version holds."""
+        """Apply one entry. Entries may come in any order, since only the highest version of each node counts."""
         self.position = max(self.position, number)
         self.missing.discard(number)
         self._missing_since.pop(number, None)
-        if not entry.node_id:  # it only fills its number
+        if not entry.node_id:  # an empty entry: its writer had taken the number, but had no change to report
             return
 
         known = self._latest.get(entry.node_id)
@@ -96,7 +98,7 @@ class Membership:
         missing_since = self._missing_since.setdefault(number, now)
         if now - missing_since < MISSING_ENTRY_TIMEOUT:
             self.missing.add(number)
-        else:
+        else:  # the writer has probably died, so stop looking for the entry
             self.missing.discard(number)
 
     def snapshot(self) -> LogSnapshot:
@@ -113,41 +115,42 @@ class Membership:
 
     def saw(self, node_id: str, stamp: str, now: float) -> None:
         """A live node has this stamp now."""
-        first_seen(self._seen, node_id, stamp, now)
+        first_seen(self._stamps, node_id, stamp, now)
 
     def saw_earlier(self, node_id: str, stamp: str, since: float) -> None:
-        """A node has had this stamp since ``since``, as its lease showed."""
-        if node_id not in self._seen:
+        """Backdate a node's last keep-alive: the lease shows that the node has had this stamp since ``since``."""
+        if node_id not in self._stamps:
             return
-        known_stamp, _ = self._seen[node_id]
-        if announce_id_of(known_stamp) == announce_id_of(stamp):  # after a new announce, the old lease says nothing
-            self._seen[node_id] = stamp, since
+        known_stamp, _ = self._stamps[node_id]
+        # If the node has announced itself again since it wrote the lease, the lease says nothing about its silence.
+        if announce_id_of(known_stamp) == announce_id_of(stamp):
+            self._stamps[node_id] = stamp, since
 
     def expired(self, nodes: Mapping[str, NodeState], now: float) -> list[str]:
         """Those of ``nodes`` that have sent no keep-alive for their TTL."""
         return [node_id for node_id, node in nodes.items() if self._silent_for(node_id, now) >= node.ttl]
 
     def _silent_for(self, node_id: str, now: float) -> float:
-        _stamp, since = self._seen[node_id]
+        _stamp, since = self._stamps[node_id]
         return now - since
 
     def remove(self, node_id: str, node: NodeState, now: float) -> None:
         """A live node has left, or is dead."""
         self._latest[node_id] = LogEntry(node_id=node_id, node=node)
-        self._seen[node_id] = node.stamp, now
+        self._stamps[node_id] = node.stamp, now
         self._changed()
 
     def take_forgotten(self) -> set[str]:
         """Return, once, the nodes that have been gone for their TTL."""
         forgotten, self._forgotten = self._forgotten, set()
-        return forgotten - self._latest.keys()
+        return forgotten - self._latest.keys()  # some may have joined again
 
     def _forget_gone(self, now: float) -> None:
         """Forget nodes that have been gone for their TTL."""
         for node_id, entry in tuple(self._latest.items()):
             if entry.node.status != "live" and self._silent_for(node_id, now) >= entry.node.ttl:
                 del self._latest[node_id]
-                del self._seen[node_id]
+                del self._stamps[node_id]
                 self._forgotten.add(node_id)
                 if entry.node.status == "left":  # the roster lists those that withdrew, but not the dead
                     self._changed()

@@ -1,10 +1,12 @@
 """Makes one store of two. A list of addresses can lead to two, after an outage or when a host that hung goes on.
 
-A host looks at the other addresses now and then. If another store has more nodes of the run, it stops its own, and its
-nodes find the other. This is no consensus: if both hosts give way, the next one in the list hosts a new store.
+A host looks at the other addresses now and then. If another store has more nodes of the run, the host *gives way*: it
+stops its own store, and its nodes find the other one. This is no consensus: if both hosts give way, the next node in
+the list hosts a new store.
 
-A store is *fixed* if its host never gives way: ``rdzv serve``, a node of another run, or rdzv-c10d before 0.1.4. It
-wins against any other. Its nodes look by themselves, since they may have to move to a second fixed store.
+A store is *fixed* if its host never gives way: ``rdzv serve``, a node of another run, or rdzv-c10d before 0.1.4. A
+fixed store wins against a store that is not fixed. Each of its nodes looks at the other addresses itself, since it may
+have to move to a second fixed store.
 """
 
 from __future__ import annotations
@@ -44,7 +46,7 @@ class Census:
     def beats(self, other: Census) -> bool:
         """Whether the nodes of the other store must move to this one."""
         own_nodes = self._count_own(other)
-        if not own_nodes:
+        if not own_nodes:  # nobody is here whom the other nodes could join
             return False
         if self.host and self.host == other.host:  # one store may have two addresses
             return False
@@ -56,7 +58,10 @@ class Census:
         return is_fixed, own_nodes, -self.place
 
     def _count_own(self, other: Census) -> int:
-        """A node that has moved is in both stores for a TTL. It belongs to the one that has its higher ``seq``."""
+        """Count the nodes that belong to this store and not to the other one.
+
+        A node that has moved is live in both stores for a TTL. It belongs to the store that has its higher ``seq``.
+        """
         return len([node_id for node_id, seq in self.seqs.items() if seq > other.seqs.get(node_id, -1)])
 
 
@@ -75,12 +80,15 @@ class Rivals:
         self._connect = connect
 
     def wins(self, rival: Address, own: Address) -> bool:
-        """Whether there is a store at ``rival`` that beats the one at ``own``. In doubt there is none."""
-        if rival == own or probe_store(rival) is not None:
+        """Whether there is a store at ``rival`` that beats the one at ``own``. False if either cannot be read."""
+        if rival == own:
             return False
+        if probe_store(rival) is not None:  # the probe returns an error, so no store answers there
+            return False
+
         try:
             theirs = self._take_census(rival)
-            if not theirs.seqs:  # it cannot win, so the own store need not be read
+            if not theirs.seqs:  # a store without live nodes cannot win, so the store at ``own`` need not be read
                 return False
             return theirs.beats(self._take_census(own))
         except (RendezvousError, RuntimeError, ValueError, futures.TimeoutError):
@@ -93,7 +101,7 @@ class Rivals:
             seqs = {node_id: node.seq for node_id, node in reader.membership.live.items()}
             return Census(place=self._addresses.index(address), host=peek(client, self._keys.host), seqs=seqs)
 
-        # In a thread, because a call of a store that hangs would never return.
+        # Read in a thread that can be disconnected: if the store hangs, a torch call never returns.
         connect = partial(self._connect, address.host, address.port)
         thread = ClientThread(lambda: create_with_socket(connect))
         try:

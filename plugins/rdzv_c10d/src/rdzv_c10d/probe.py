@@ -26,7 +26,7 @@ def probe_port(address: Address, *, detect_reset: bool) -> OSError | None:
     try:
         with socket.create_connection((address.host, address.port), timeout=PROBE_TIMEOUT) as connection:
             connection.settimeout(RESET_TIMEOUT)
-            with suppress(TimeoutError):
+            with suppress(TimeoutError):  # silence is good: a TCPStore sends nothing until it is asked
                 if detect_reset and not connection.recv(1):
                     return ConnectionResetError(errno.ECONNRESET, _CLOSES)
             return None
@@ -35,7 +35,7 @@ def probe_port(address: Address, *, detect_reset: bool) -> OSError | None:
 
 
 def probe_store(address: Address) -> OSError | None:
-    """Send a request to ``address``; returns the error if no answer comes."""
+    """Send a TCPStore request to ``address``. Return None if a TCPStore answers, and otherwise what is wrong."""
     try:
         with socket.create_connection((address.host, address.port), timeout=PROBE_TIMEOUT) as connection:
             try:

@@ -3,6 +3,10 @@
 The *log* has a numbered entry for each node that joins, leaves or dies. Its writer first takes the number from a
 counter, so an entry can be *missing* for a while. The leader replaces old entries by a *snapshot*. The *roster* lists
 the live nodes, and a node's *stamp* changes with each of its keep-alives. :mod:`.membership` has the rules.
+
+The *length* of the log is the value of its counter. The reader's *position* is the highest number that it has looked
+at. The log may be shortened or replaced between two reads. A reader notices that by reading its *last entry* again:
+the highest one that it has found so far.
 """
 
 from __future__ import annotations
@@ -52,7 +56,7 @@ class MembershipReader:
     def _start_over(self) -> None:
         self.membership = Membership()
         self.sweeper = Sweeper(self._keys, self.membership)
-        self._last_entry: tuple[int, bytes] | None = None  # by its number and bytes, we know that it is the same log
+        self._last_entry: tuple[int, bytes] | None = None  # its number, and its stored bytes
         self._checked_at = -math.inf
         self._check_took = 0.0
 
@@ -72,7 +76,8 @@ class MembershipReader:
 
         Args:
             client: A client of the store.
-            silent_leader: A node whose lease has expired. It is checked at once, to leave the roster with its lease.
+            silent_leader: A node whose lease has expired. Its silence counts from the last renewal of the lease, and
+                is checked at once. So a dead leader leaves the roster when its lease ends.
         """
         self._read_log(client)
         if silent_leader is not None:
@@ -86,9 +91,10 @@ class MembershipReader:
     def _read_log(self, client: Any) -> None:
         """Apply the entries that are new."""
         length = int(peek(client, self._keys.log) or 0)
-        if length == self.membership.position and not self.membership.missing:
+        if length == self.membership.position and not self.membership.missing:  # nothing is left to read
             return
 
+        # If the log does not continue from the position, start over. Repeat that if a new snapshot comes in between.
         found = self._read_new_entries(client, length)
         while found is None:
             found = self._read_from_snapshot(client, length)
@@ -102,29 +108,36 @@ class MembershipReader:
                 continue
 
             self.membership.apply(number, LogEntry.decode(stored, self._keys.log_entry(number)), now)
+            # Tuples compare by their numbers first: an entry that was missing must not replace a higher last entry.
             if self._last_entry is None or (number, stored) > self._last_entry:
                 self._last_entry = number, stored
 
     def _read_new_entries(self, client: Any, length: int) -> dict[int, bytes] | None:
-        """The new entries. None if the last one that was applied is gone: the log was shortened, or is a new one."""
-        if length < self.membership.position:
+        """Return the new entries by number, or None if the reader must start over from the snapshot."""
+        if length < self.membership.position:  # the counter has gone back, so this is a new log
             return None
 
-        # Nothing was read yet, or only numbers whose entries are missing. So nothing shows that this is the same log.
+        # Without a last entry, nothing can show that this is still the same log. So start over if there is any news.
         if self._last_entry is None:
             is_unchanged = length == self.membership.position and not self._read_entries(client, length)
             return {} if is_unchanged else None
 
-        # A reader that is far behind asks first. The entries may be deleted, and it is slow to look for those.
-        number, entry = self._last_entry
-        if length - number > FAR_BEHIND and peek(client, self._keys.log_entry(number)) != entry:
+        # If the reader is far behind, a snapshot may have replaced its new entries, and looking for deleted entries is
+        # slow. So it first checks that its last entry is still there.
+        last_number, last_stored = self._last_entry
+        is_far_behind = length - last_number > FAR_BEHIND
+        if is_far_behind and peek(client, self._keys.log_entry(last_number)) != last_stored:
             return None
 
-        found = self._read_entries(client, length, number)
-        return found if found.get(number) == entry else None
+        found = self._read_entries(client, length, last_number)  # reads the last entry again, with the new ones
+        is_same_log = found.get(last_number) == last_stored
+        return found if is_same_log else None
 
     def _read_from_snapshot(self, client: Any, length: int) -> dict[int, bytes] | None:
-        """Begin with the snapshot, and return the entries after it. None if a newer one has replaced some of them."""
+        """Start over from the snapshot, and return the entries after it.
+
+        Return None if a newer snapshot may have replaced some of these entries meanwhile.
+        """
         self._start_over()
         snapshot_key = self._keys.log_snapshot
         snapshot = peek(client, snapshot_key)
@@ -133,16 +146,17 @@ class MembershipReader:
 
         # The last entry of a snapshot stays in the store, so that readers can recognize the log.
         position = self.membership.position
-        if position:
+        if position != 0:  # there is a snapshot
             entry = peek(client, self._keys.log_entry(position))
             if entry is not None:
                 self._last_entry = position, entry
 
         found = self._read_entries(client, length)
-        if len(found) == length - position:
+        is_complete = len(found) == length - position
+        if is_complete:
             return found
 
-        # With the same snapshot, nobody has deleted the missing entries: they are not written yet.
+        # Some entries are missing. If the snapshot is still the same, nobody has deleted them: they are yet to come.
         return found if peek(client, snapshot_key) == snapshot else None
 
     def _read_entries(self, client: Any, length: int, *also: int) -> dict[int, bytes]:
@@ -171,7 +185,7 @@ class MembershipReader:
         for node_id, known in live.items():
             if node_id in stored:
                 node = NodeState.decode(stored[node_id], self._keys.node(node_id))
-            else:  # only the key of a node that is gone is deleted
+            else:  # the leader has deleted the key, which it does only after the node has left or died
                 node = replace(known, status="dead")
 
             if node.status == "live":
@@ -200,17 +214,20 @@ def read_many(client: Any, keys: Mapping[_Name, str]) -> dict[_Name, bytes]:
     found: dict[_Name, bytes] = {}
     for start in range(0, len(names), BATCH):
         batch = names[start : start + BATCH]
-        values = _fetch(client, [keys[name] for name in batch])
+        values = _read_batch(client, [keys[name] for name in batch])
         for name, value in zip(batch, values, strict=True):
             if value is not None:
                 found[name] = value
     return found
 
 
-def _fetch(client: Any, keys: list[str]) -> list[bytes | None]:
+def _read_batch(client: Any, keys: list[str]) -> list[bytes | None]:
+    """Return the values of the keys, with None for each missing one."""
     if len(keys) <= 1:
         return [peek(client, key) for key in keys]
-    if client.check(keys):
+    if client.check(keys):  # all of them exist
         return [bytes(value) for value in client.multi_get(keys)]
-    half = len(keys) // 2  # multi_get would wait for the missing keys
-    return _fetch(client, keys[:half]) + _fetch(client, keys[half:])
+
+    # multi_get() would block until the missing keys appear. So narrow them down by halves.
+    half = len(keys) // 2
+    return _read_batch(client, keys[:half]) + _read_batch(client, keys[half:])

@@ -15,14 +15,14 @@ from .detection import HostCheck
 
 def refusal_of_client(address: Address, error: RuntimeError) -> RendezvousConnectionError | None:
     """Return our error for torch's failure to create a client. None if there is nothing to add to torch's."""
-    if difference := describe_refusal(error):
+    if tls_mismatch := describe_refusal(error):
         return RendezvousConnectionError(
-            f"This node cannot use the store at {address}: {difference}. All nodes need the same run key, "
+            f"This node cannot use the store at {address}: {tls_mismatch}. All nodes need the same run key, "
             "store_tls and TORCH_TCPSTORE_TLS_*. If one has an older torch, set store_tls=off on all.",
             permanent=True,
             backend="c10d",
         )
-    if "ping failed" in str(error).lower():
+    if "ping failed" in str(error).lower():  # torch's client has connected, but got a wrong answer to its first request
         return RendezvousConnectionError(
             f"The program at {address} is not a TCPStore. Choose another port for this job.", backend="c10d"
         )
@@ -34,6 +34,8 @@ def unreachable(
 ) -> RendezvousConnectionError:
     """Return the error for addresses that do not answer. The ``checks`` say why this node does not host the store."""
     tried = "; ".join(f"{address}: {_explain_probe(address, error)}" for address, error in errors.items())
+
+    # ``may_host`` is None if DNS does not know the name. ``tried`` says that already.
     distinct_reasons = dict.fromkeys(check.reason for check in checks if check.may_host is False)
     why_not_here = f" This node does not host it: {'; '.join(distinct_reasons)}." if distinct_reasons else ""
     if had_store:
@@ -62,7 +64,7 @@ def _explain_probe(address: Address, error: OSError) -> str:
 
 
 def cannot_host(run_id: str, address: Address, error: OSError, *, must_host: bool) -> RendezvousConnectionError:
-    """Return the error for an address at which this node cannot listen."""
+    """Return the error for an address at which this node cannot listen. ``must_host`` means ``is_host=true``."""
     if error.errno == errno.EADDRINUSE:
         why = "another program uses the port"
         advice = "Find it with 'ss -ltnp', or choose another port. If it is another node of this run, remove is_host."

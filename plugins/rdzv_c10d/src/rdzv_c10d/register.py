@@ -2,7 +2,10 @@
 
 The *register* is the one value of a run that all nodes share. It is stored under one key with the leader's lease and
 the list of *pages*, which hold the members of the rounds. Nothing expires in a TCPStore. So each renewal writes a new
-*stamp*, and a value counts as expired when this process has seen the same stamp for its whole lifetime.
+*stamp*, and a value counts as expired when this process has seen the same stamp for its whole lifetime. ``keep`` is the
+lifetime of register and pages, in seconds. The pages of one round are a *group*.
+
+The state counts the *changes* that other nodes wait for. Each change creates a key with its number, which wakes them.
 """
 
 from __future__ import annotations
@@ -27,9 +30,9 @@ class _Reading:
 
     stored: bytes | None
     full: RunState
-    """With what has expired."""
+    """All that is stored, even if it has expired."""
     valid: RunState
-    """Without it."""
+    """The same without an expired lease, and without an expired register and its pages."""
 
 
 class StateCache:
@@ -58,12 +61,13 @@ class StateCache:
     def update(self, client: Any, edit: Callable[[RunState], RunState | None]) -> RunState:
         """Change the run's state by compare-and-set; returns the result. ``edit`` returns None to change nothing.
 
-        The first try assumes that the state is as last read, which saves a read. Only a fresh state is left unchanged.
+        The first try assumes that the state is as last read, which saves a read. If another node has written since,
+        ``edit`` is called again with the new state.
         """
         with self._lock:
             reading = self.last_read
             now = monotonic()
-            valid = self._without_expired(reading.full, now, now)
+            valid = self._without_expired(reading.full, began=now, ended=now)
 
         for attempt in self._connection.attempts():
             edited = edit(valid)
@@ -71,15 +75,16 @@ class StateCache:
                 reading, written = self._try_write(client, reading, edited)
                 if written:
                     return reading.valid
-            elif attempt == 0:  # edit() has only seen the cached state, which may be stale
+            elif attempt == 0:  # edit() would leave the cached state as it is, but that may be stale
                 reading = self.read(client)
-            else:
+            else:  # edit() leaves a state as it is that was just read
                 break
             valid = reading.valid
         return valid
 
     def _try_write(self, client: Any, before: _Reading, edited: RunState) -> tuple[_Reading, bool]:
         """Make one compare-and-set. Return what the store holds now, and whether this call wrote it."""
+        # With a new id, no other node writes the same bytes. So the stored bytes show who has won.
         value = replace(edited, write_id=random_word()).encode()
         began = monotonic()
         check_size(value, f"The state of run {self._run_id!r}")
@@ -87,8 +92,9 @@ class StateCache:
         if not written:
             return self._note_state(stored, began, monotonic()), False
 
-        # Own stamps count from before the write. So a lease ends for its owner no later than for the other nodes.
-        after = self._note_state(stored, began, began)
+        # Date the stamps of this write from before it was sent. The other nodes see them later, so a lease never ends
+        # for them while its owner still relies on it.
+        after = self._note_state(stored, began, ended=began)
         self._wake_waiters(client, before.full, after.full)
         self._delete_unlisted_pages(client, before.full, after.full)
         return after, True
@@ -106,7 +112,7 @@ class StateCache:
         """Remember what a command between ``began`` and ``ended`` showed."""
         with self._lock:
             if stored is None:
-                full = RunState(write_id="")
+                full = RunState(write_id="")  # the empty state of a run that nobody has written yet
             elif stored == self.last_read.stored:  # saves the decoding
                 full = self.last_read.full
             else:
@@ -116,11 +122,15 @@ class StateCache:
             return self.last_read
 
     def _without_expired(self, run: RunState, began: float, ended: float) -> RunState:
-        """Drop what had expired at ``began``. A stamp that is new was certainly seen at ``ended``."""
+        """Return ``run`` without what has expired. It was read at some moment between ``began`` and ``ended``.
+
+        Nothing may expire too early. So a new stamp counts from ``ended``, and its age is measured at ``began``.
+        An expired lease is also noted for :meth:`take_silent_leader`.
+        """
         if run.keep is not None:
             kept_since = first_seen(self._stamps, "keep", run.keep_stamp, ended)
             if began - kept_since >= run.keep:
-                run = run.without_content()
+                run = run.without_content()  # drops register and pages
 
         lease = run.lease
         if lease is not None:
@@ -133,9 +143,9 @@ class StateCache:
 
     def _wake_waiters(self, client: Any, before: RunState, after: RunState) -> None:
         if after.changes != before.changes:
-            # The key of the previous change too: its writer may have died before it wrote that.
+            # Also write the key of the previous change: its writer may have died between the change and the key.
             keys = [self._keys.change(before.changes), self._keys.change(after.changes)]
-            client.multi_set(keys, [b"!", b"!"])
+            client.multi_set(keys, [b"!", b"!"])  # any value will do, since waiters only need the key to exist
 
     def _delete_unlisted_pages(self, client: Any, before: RunState, after: RunState) -> None:
         for group, page_count in set(before.groups) - set(after.groups):

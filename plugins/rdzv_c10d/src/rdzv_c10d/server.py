@@ -77,9 +77,9 @@ def main(arguments: list[str] | None = None) -> int:
 
 def _serve(address: Address) -> NoReturn:
     try:
-        _store, address, _ = host_store(address)  # it serves as long as this name refers to it
+        _store, address, _ = host_store(address)  # the variable keeps the store alive
     except OSError as error:
-        # C10dServer looks for "in use".
+        # C10dServer recognizes a taken port by the words "in use" in this program's output.
         reason = "the port is in use" if error.errno == errno.EADDRINUSE else error.strerror
         raise ValueError(f"Cannot host a store at {address}: {reason}. Choose another port.") from error
 
@@ -105,7 +105,7 @@ def _parse_arguments(arguments: list[str] | None) -> str:
     parser.add_argument("--port", type=int, help="the port (default: a free one)")
     given = parser.parse_args(arguments)
 
-    if given.endpoint is None:
+    if given.endpoint is None:  # the other form: --host and --port, each with a default
         host = clean(given.host or "") or "127.0.0.1"
         return str(Address(host=host, port=given.port or 0))
     if given.host is not None or given.port is not None:

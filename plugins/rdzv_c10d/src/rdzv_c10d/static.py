@@ -71,8 +71,10 @@ class StaticTCPRendezvous(RendezvousHandler):
         if self._store is None:
             self._store = self._open()
 
-        # A forked child must not run the destructor of a store that this process hosts.
         bootstrap = RendezvousStoreInfo(self.master_addr, self.master_port)
+
+        # A forked child would crash or hang in the destructor of a store that this process hosts. keep_in_forks()
+        # prevents that. The PrefixStore needs it too, because it holds the TCPStore.
         store = keep_in_forks(PrefixStore(self.run_id, keep_in_forks(self._store)))
         return RendezvousInfo(store, self.rank, self.world_size, bootstrap)
 
@@ -88,7 +90,7 @@ class StaticTCPRendezvous(RendezvousHandler):
                 self.world_size,
                 is_host,
                 self.timeout,
-                multi_tenant=True,
+                multi_tenant=True,  # lets another TCPStore of this process share the server at this port
             )
         except (RuntimeError, ValueError) as error:
             raise self._explain_failure(error) from error

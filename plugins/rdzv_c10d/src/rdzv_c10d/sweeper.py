@@ -33,27 +33,30 @@ class Sweeper:
         self._membership = membership
         self._entries = _Series(keys.log_entry, keys.first_log_entry)
         self._changes = _Series(keys.change, keys.first_change)
-        self._snapshot_at = 0
-        self._gone: set[str] = set()  # nodes that the snapshot no longer has
+        self._snapshot_at = 0  # the number of the last log entry that a snapshot is known to cover
+        self._gone: set[str] = set()  # nodes that the snapshot no longer has, and whose keys are yet to be deleted
 
     def sweep(self, client: Any, changes: int) -> None:
-        """Delete for a moment, if there is something to delete. The register has had so many ``changes``."""
+        """Delete old keys for up to :data:`SWEEP_SECONDS`. ``changes`` is the number of the latest change."""
         self._take_snapshot(client)
         deadline = monotonic() + SWEEP_SECONDS
         self._delete_gone_nodes(client, deadline)
 
-        # In whole blocks, so that most sweeps send nothing.
-        first_change_kept = (changes // CHANGES_KEPT - 1) * CHANGES_KEPT
+        # Keys of changes are deleted in whole blocks, so that most sweeps send nothing. The block that is being filled
+        # stays, and so does the full block before it.
+        current_block = changes // CHANGES_KEPT
+        first_change_kept = (current_block - 1) * CHANGES_KEPT
         self._changes.delete_below(client, first_change_kept, deadline)
 
-        # The snapshot's last entry stays: readers know the log by it.
+        # The snapshot's last entry stays: readers read it again to check that the log is still the same one.
         self._entries.delete_below(client, self._snapshot_at, deadline)
 
     def _delete_gone_nodes(self, client: Any, deadline: float) -> None:
         while self._gone and monotonic() < deadline:
             key = self._keys.node(self._gone.pop())
             stored = peek(client, key)
-            if stored is not None and NodeState.decode(stored, key).status != "live":  # it may have come back
+            # The node may have joined again since the snapshot, and then its key must stay.
+            if stored is not None and NodeState.decode(stored, key).status != "live":
                 client.delete_key(key)
 
     def delete_all(self, client: Any, changes: int) -> None:
@@ -66,15 +69,17 @@ class Sweeper:
         client.delete_key(self._keys.log)
 
     def _take_snapshot(self, client: Any) -> None:
+        """Store a snapshot if the log has grown enough. ``position`` is the number of the last entry that it covers."""
         membership = self._membership
         enough_entries = max(FEWEST_ENTRIES, ENTRIES_PER_NODE * len(membership.live))
         if membership.position - self._snapshot_at < enough_entries:
             return
-        if membership.missing:  # these entries may still be written, and the snapshot would hide them
+        if membership.missing:  # some numbers have no entry yet. If it came later, the snapshot would hide it
             return
 
         key = self._keys.log_snapshot
         stored = peek(client, key)
+        # An earlier leader may have stored a snapshot that already covers as much.
         is_outdated = stored is None or LogSnapshot.decode(stored, key).position < membership.position
         if is_outdated:
             snapshot = check_size(membership.snapshot().encode(), "The membership log")
@@ -86,7 +91,10 @@ class Sweeper:
 
 
 class _Series:
-    """Numbered keys, which are deleted in order. The store has the first number, so the next leader goes on there."""
+    """Numbered keys, which are deleted in order.
+
+    The lowest number that is left is stored under ``key_of_first``, so that the next leader can go on from there.
+    """
 
     def __init__(self, key_of: Callable[[int], str], key_of_first: str) -> None:
         self._key_of = key_of
@@ -94,6 +102,7 @@ class _Series:
         self._first = 0
 
     def delete_below(self, client: Any, end: int, deadline: float) -> None:
+        """Delete the keys with numbers below ``end``, as many as is possible until ``deadline``."""
         if self._first >= end:
             return
         for number in range(self._read_first(client, end), end):
@@ -110,5 +119,5 @@ class _Series:
 
     def _read_first(self, client: Any, end: int) -> int:
         first = int(peek(client, self._key_of_first) or 0)
-        self._first = first if 0 <= first <= end else 0  # else it belongs to an earlier run with this id
+        self._first = first if 0 <= first <= end else 0  # a number out of range is from an earlier run with this id
         return self._first

@@ -64,7 +64,8 @@ def target_of(text: str, max_nodes: int, options: Mapping[str, Any], local_addr:
         )
 
     endpoint = parse_endpoint(text, default_port=DEFAULT_PORT, allow_list=True, allow_empty=True)
-    if max_nodes == 1 and endpoint.is_loopback:  # nobody else must know the port, so the default is a free one
+    if max_nodes == 1 and endpoint.is_loopback:
+        # No other node needs to know the port. So parse again, with port 0 (any free one) as the default.
         endpoint = parse_endpoint(text, default_port=0, allow_list=True, allow_empty=True)
     elif any(address.port == 0 for address in endpoint.addresses):
         raise ValueError(
@@ -74,8 +75,12 @@ def target_of(text: str, max_nodes: int, options: Mapping[str, Any], local_addr:
     if len(set(endpoint.addresses)) < len(endpoint.addresses):
         raise ValueError(f"The rendezvous endpoint '{endpoint}' lists an address twice.")
 
-    # 127.0.0.1, in the endpoint or as --local-addr, keeps a job on this machine. The name localhost does not.
-    allows_other_machines = not is_loopback(local_addr) if local_addr else is_localhost(endpoint.host)
+    # With a loopback endpoint, may nodes on other machines join? The user forbids that with an address such as
+    # 127.0.0.1. The name localhost allows it. If --local-addr is given, it decides in place of the endpoint.
+    if local_addr:
+        allows_other_machines = not is_loopback(local_addr)
+    else:
+        allows_other_machines = is_localhost(endpoint.host)
     return Target(
         endpoint=endpoint,
         is_host=options["is_host"],

@@ -128,14 +128,17 @@ class RunState(StoredValue, frozen=True):
 
     @property
     def kept_until(self) -> float | None:
-        """When the register expires, by its writer's clock. For people only: no node decides by it."""
+        """When the register expires, by its writer's clock; None if it is empty, or the time is unknown.
+
+        This is only shown to people. No node decides by it.
+        """
         if self.token is None:
             return None
         if self.keep is None:
             return math.inf
 
-        written_at = re.search(r"@([0-9]{1,12})$", self.keep_stamp)  # see with_keep()
-        if written_at is None:
+        written_at = re.search(r"@([0-9]{1,12})$", self.keep_stamp)  # with_keep() puts the Unix time at the end
+        if written_at is None:  # a stamp without a time
             return None
         return int(written_at[1]) + self.keep
 
@@ -183,7 +186,7 @@ class NodeState(StoredValue, frozen=True):
 
     def refuses(self, seq: int, status: str) -> bool:
         """Whether an announce (``live``) or a withdraw (``left``) with this ``seq`` comes too late."""
-        if self.status == "dead":
+        if self.status == "dead":  # the record has expired, so there is nothing newer to protect
             return False
         if seq == self.seq:  # an announce that was delayed must not undo the withdraw that followed it
             return self.status == "left" and status == "live"

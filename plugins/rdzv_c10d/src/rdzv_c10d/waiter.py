@@ -30,8 +30,11 @@ WAIT_TIMEOUT = timedelta(days=1)
 thirty when the connection is shut down."""
 
 POLL_BEFORE_BLOCKING = 5.0
-"""Seconds for which a waiter polls after it was woken for nothing: a node has left, and others may follow. They need
-not wake a waiter that polls."""
+"""Seconds for which a waiter polls before it blocks, if its caller asks for that.
+
+A node that leaves must end its own blocked wait. It writes the key, which wakes the waiters of all nodes. If they then
+poll, the next nodes can leave without waking everybody again.
+"""
 
 OLD_WAIT_TIMEOUT = 0.4
 """Seconds that a wait for an older key gets to end, before its client is replaced."""
@@ -52,7 +55,7 @@ class KeyWaiter:
         self._connection = connection
         self._lock = threading.Lock()
         self._thread: ClientThread | None = None
-        self._key = ""  # that is waited for; empty if none
+        self._key = ""  # the key of the wait that was begun last; empty once a caller has had its result
         self._result: futures.Future[Any] = futures.Future()
 
     @property
@@ -62,7 +65,9 @@ class KeyWaiter:
         return thread is not None and thread.is_alive and thread.is_blocked
 
     def wait(self, key: str, timeout: float, then: Callable[[Any], T], *, poll_first: bool = False) -> T | None:
-        """Block until the store has ``key``, then run ``then`` and return its result; None after a timeout, or earlier.
+        """Block until the store has ``key``, then run ``then`` and return its result.
+
+        Return None after the timeout. None may also come earlier, if connecting hangs or torch's own wait times out.
 
         Args:
             key: The key.
@@ -78,18 +83,20 @@ class KeyWaiter:
             return None
 
         future, thread = self._start(key, then, poll_first)
+        # While the client still connects, wait only for as long as an attempt to connect may take.
         seconds = timeout if thread.connected.done() else min(timeout, WAITER_CONNECT_TIMEOUT)
         try:
             result: T = future.result(seconds)
         except futures.TimeoutError:
-            hangs_in_connect = seconds == WAITER_CONNECT_TIMEOUT and not thread.connected.done()
-            if hangs_in_connect:
+            had_full_connect_timeout = seconds == WAITER_CONNECT_TIMEOUT
+            if had_full_connect_timeout and not thread.connected.done():
                 self._drop(thread)
             return None
         except futures.CancelledError:  # by stop()
             raise Closed from None
         except Exception as error:
-            if type(error).__name__ == "DistStoreError":  # WAIT_TIMEOUT is over, and the connection is still good
+            # torch's own wait has reached WAIT_TIMEOUT. The connection is still good.
+            if type(error).__name__ == "DistStoreError":
                 self._key = ""
                 return None
             self._drop(thread)
@@ -101,14 +108,15 @@ class KeyWaiter:
         return result
 
     def _start(self, key: str, then: Job, poll_first: bool) -> tuple[futures.Future[Any], ClientThread]:
-        """Begin to wait for ``key``, unless an earlier call has done so."""
+        """Begin to wait for ``key``, unless an earlier call has done so. Return the wait's future and its thread."""
         with self._lock:
             if self._connection.is_closed:
                 raise Closed
             if self._thread is not None and not self._thread.is_alive:  # as in a forked child
                 self._thread = None
 
-            # A wait for an older key should end, since that key is there by now. If not, it blocks the client.
+            # An earlier wait for another key may still run. That key should exist by now, so give the wait a moment to
+            # end. If it does not end, it blocks the client, and a new client is needed.
             waits_for_other_key = self._key not in ("", key) and not self._result.done()
             if self._thread is not None and waits_for_other_key:
                 futures.wait([self._result], OLD_WAIT_TIMEOUT)
@@ -117,7 +125,7 @@ class KeyWaiter:
                     self._thread.disconnect()
                     self._thread = None
 
-            if self._thread is None:
+            if self._thread is None:  # a new client, on which no wait runs yet
                 self._thread = ClientThread(self._connection.source.open)
                 self._key = ""
             if self._key != key:
@@ -141,19 +149,22 @@ class KeyWaiter:
             return thread
 
     def _wait_job(self, thread: ClientThread, key: str, then: Job, poll_first: bool) -> Job:
-        """Wait for ``key``: blocked in torch where that can be ended, else polling."""
+        """Return the job that waits for ``key``. It blocks in torch if that call can be ended, and polls otherwise."""
 
         def wait(client: Any) -> Any:
             poll_until = monotonic() + POLL_BEFORE_BLOCKING if poll_first else 0.0
 
             def may_block() -> bool:
-                return thread.can_disconnect and not self._connection.is_closed and monotonic() >= poll_until
+                """A blocked call needs somebody who can end it: the socket is known, and close() is yet to come."""
+                can_be_ended = thread.can_disconnect and not self._connection.is_closed
+                return can_be_ended and monotonic() >= poll_until
 
             def pause_polling(seconds: float) -> bool:
-                """Sleep between two polls. Return True to end the polling."""
+                """Sleep between two polls. Return True to end the polling: the thread stops, or may block now."""
                 is_stopping = thread.pause(seconds)
                 return is_stopping or may_block()
 
+            # Either way of waiting returns False when it is time to switch to the other one, or to stop.
             while not thread.is_stopping:
                 if may_block():
                     found = thread.wait_for_key(client, key, WAIT_TIMEOUT, may_block)

@@ -1,4 +1,8 @@
-"""Gives file operations a timeout, and turns their errors into ours."""
+"""Gives file operations a timeout, and turns their errors into ours.
+
+A file operation may block for ever, so each runs in a thread while its caller waits. ``Patience`` holds the timeout,
+and waits longer after a call has succeeded late. A *sweep* is the leader's periodic deletion of unused files.
+"""
 
 from __future__ import annotations
 
@@ -37,14 +41,15 @@ CAUSES = {
     errno.ENAMETOOLONG: "a name is too long for this file system. Choose another path",
     errno.ELOOP: "the path has a loop of symbolic links. Choose another path",
 }
-"""These end a join at once. A node that has written before retries, because its job may be running."""
+"""Errors that a retry does not cure, with their texts. They are reported as ``permanent``, which ends a join at once.
+A node that has written before still retries, because its job may be running."""
 
 A = TypeVar("A")
 T = TypeVar("T")
 
 
 class Access:
-    """The way of one process to the folder of a run."""
+    """Runs the file operations of one process in the folder of a run. A ``timeout`` of None means the default."""
 
     def __init__(self, root: str, run_id: str, timeout: float | None) -> None:
         self.cells = Cells(Files(root), run_name(run_id))
@@ -52,7 +57,7 @@ class Access:
         self._has_default_timeout = timeout is None
         self._run_id = run_id
         self._threads = Threads(THREADS)
-        self._cleaner = Threads(1)
+        self._cleaner = Threads(1)  # deletions can take minutes, and must not hold up the other calls
         self._last_cleaning: Future[None] | None = None
         self._is_checked = False
         self._has_written = False
@@ -63,14 +68,14 @@ class Access:
         return self.patience.timeout
 
     def call(self, call: Callable[[], T], *, writes: bool = False) -> T:
-        """Return the result of file operations.
+        """Run ``call`` in a thread, and return its result. ``writes`` says that it may change a key.
 
         Raises:
             RendezvousConnectionError: They failed, or did not end in time.
         """
         result = self._result(self._submit(call), writes=writes)
         if writes and not self._has_written:
-            # Once, and only after a write: a command that only looks needs no warning.
+            # Warn of an untested file system at the first write. A command that only reads needs no warning.
             self._has_written = True
             files = self.cells.files
             if not files.mount.is_tested:
@@ -101,10 +106,11 @@ class Access:
     def _submit(self, call: Callable[[], T]) -> Future[T]:
         def checked() -> T:
             try:
-                if not self._is_checked:  # here in the thread, since the check can block too
+                if not self._is_checked:  # the first call checks the folder. That can block too, so the thread does it
                     self._check()
                 return call()
             except PermissionError as error:
+                # If the folder of another user is the cause, say so. A retry does not help then.
                 if cause := self.cells.files.explain_denial(self.cells.path):
                     raise UnfitFolderError(cause) from error
                 raise
@@ -126,7 +132,7 @@ class Access:
                 raise TimeoutError(f"no answer within {self.timeout:g} s. Check the file server, or raise read_timeout")
             return future.result()
         except OSError as error:
-            cause = CAUSES.get(error.errno or 0)  # a retry does not help with these
+            cause = CAUSES.get(error.errno or 0)  # errors that we raise ourselves have no errno
             raise RendezvousConnectionError(
                 f"Cannot use the folder {self.cells.files.root}: {cause or error.strerror or error}.",
                 maybe_applied=writes,
@@ -140,6 +146,6 @@ class Access:
         if self.patience.wait_for(future, monotonic() + timeout_at_start):
             return True
 
-        # The first call finds the file system, which may have a longer default.
+        # The first call runs _check(), which may have increased the timeout meanwhile. Wait for the difference.
         extra_time = self.timeout - timeout_at_start
         return bool(wait([future], extra_time).done)

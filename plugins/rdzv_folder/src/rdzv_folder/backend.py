@@ -1,8 +1,11 @@
 """The backend: a ``KeyValueBackend`` on the keys of :mod:`.cells`.
 
 Each key has a *head*: an empty folder whose name has the key's version, and says which stored value is current. A write
-stores a value, and then renames the head. A *sighting* is what this client last saw of a key. A *sweep* deletes what
-has expired.
+stores a value, and then renames the head; that rename is the *swap*. A *sighting* is what this client last saw of a
+key: its head, its content, and whether it is *live*, which means not expired. A *sweep* deletes what has expired.
+
+Keys with the same first word are a *group*, and share a folder. A *mirror* caches the values of one group. The *pace*
+sets the pauses between two listings of a group: they are short after ``hurry()``, and then grow.
 
 The *register* is the one value of a run that all nodes share. A *record* is the value that a node writes about itself.
 *Pages* hold the members of a round.
@@ -35,7 +38,14 @@ SWEEP_INTERVAL = 300.0
 """Seconds between two sweeps of a leader."""
 
 COUNTED_EXACTLY = 16
-"""Of more nodes, ``count()`` reads no records, and includes those that left within a TTL."""
+"""Up to so many nodes, ``count()`` reads their records. Beyond, it only counts keys, also of nodes that just left."""
+
+KEYS_TRIED = 16
+"""How many keys of a group are read to find the id of a run. An ended run keeps its expired records for a day, and
+reading them all would be slow. A large run that is alive is found by its lease, before any record is read."""
+
+CLEANING_TIMEOUT = 1.0
+"""Seconds for which a node that leaves waits for its deletions."""
 
 
 class FolderBackend(Unpicklable, KeyValueBackend):
@@ -74,11 +84,15 @@ class FolderBackend(Unpicklable, KeyValueBackend):
         return seen.content, seen.head.version
 
     def write_value(self, key: str, value: bytes, ttl: float, version: int) -> int | None:
-        """Write a key. If the bytes are the same, as in a keep-alive, this is one rename."""
+        """Write a key if it still has ``version``; 0 means that it must be missing or expired.
+
+        Return the new version, or None if another client has written first.
+        """
         access = self._access.get()
         self._begin_writing()
 
-        # If the last sighting has the expected version, that saves a read: the rename fails if it is stale.
+        # Read the head only if the last sighting has another version than the caller expects. Trusting a sighting that
+        # is out of date does no harm: the swap then fails.
         seen = access.cells.seen.get(key)
         cached_version = seen.head.version if seen else 0
         if version != cached_version:
@@ -87,14 +101,15 @@ class FolderBackend(Unpicklable, KeyValueBackend):
             if version != current_version:
                 return None
 
-        if version and seen and self._is_stored(key, seen, value):
+        # A keep-alive writes the same bytes again. The stored value can then stay, and one rename is enough.
+        if version != 0 and seen and self._is_stored(key, seen, value):
             new = access.call(partial(access.cells.swap, key, seen.head, seen.head.value, value, ttl), writes=True)
         else:
             new = self._store_and_swap(key, seen.head if seen else None, value, ttl)
         if new is None:
             return None
 
-        if key == LEASE:  # so this node is the leader
+        if key == LEASE:  # only the leader writes the lease, and the leader is the node that sweeps
             self._sweep_if_due()
         return new.version
 
@@ -109,13 +124,13 @@ class FolderBackend(Unpicklable, KeyValueBackend):
         cells = access.cells
         base_version = old.version if old else 0
         value_name = access.call(partial(cells.store, key, base_version, self.run_id, content))
-        if value_name is None:  # a sweep has deleted it, which counts as a lost race
+        if value_name is None:  # a sweep has deleted the value while it was being stored: count that as a lost race
             return None
 
         new = access.call(partial(cells.swap, key, old, value_name, content, ttl), writes=True)
-        if new is None:
+        if new is None:  # another client has won, so the new value will never be used
             access.clean(partial(cells.discard, key, value_name))
-        elif old is not None:
+        elif old is not None:  # the new value has replaced the old one
             access.clean(partial(cells.discard, key, old.value))
 
         self._pace.get().hurry()  # the key has changed, and the next step of a round follows soon
@@ -132,12 +147,13 @@ class FolderBackend(Unpicklable, KeyValueBackend):
         files = self._access.get().cells.files
         if not files.is_writer:
             files.is_writer = True
-            self._mirrors.clear()  # they rely on this host's clock
+            # So far, expiry was judged by this host's clock. A writer can read the file server's, so read all anew.
+            self._mirrors.clear()
 
     def watch_values(
         self, prefix: str, is_news: Callable[[Mapping[str, Stored]], bool], timeout: float
     ) -> Mapping[str, Stored]:
-        """List the group of ``prefix`` until there is news."""
+        """Poll the keys that begin with ``prefix``. Return their values when ``is_news`` accepts them or time is up."""
         access = self._access.get()
         pace = self._pace.get()
         group = group_of(prefix)
@@ -145,18 +161,19 @@ class FolderBackend(Unpicklable, KeyValueBackend):
 
         rejected = None  # is_news() is not asked twice about the same values
         while True:
-            mirror = self._mirrors.setdefault(group, Mirror())  # a first write may have dropped it meanwhile
+            # Look the mirror up in each pass: _begin_writing() in another thread may have dropped it.
+            mirror = self._mirrors.setdefault(group, Mirror())
             names = access.call(partial(access.cells.names, group))
             values = mirror.refresh(names, prefix, partial(access.map, access.cells.read))
             if values != rejected and is_news(values):
-                if timeout:  # the caller has waited for this change, and more may follow
+                if timeout:  # the caller follows changes, and one change is often followed by more
                     pace.hurry()
                 return values
             if time.monotonic() >= deadline:
                 return values
 
             rejected = values
-            pace.pause(min(deadline, mirror.expires_at))
+            pace.pause(until=min(deadline, mirror.expires_at))  # the expiry of a value may be news too
 
     def forget(self) -> None:
         """Delete the run, unless nodes are alive."""
@@ -169,9 +186,9 @@ class FolderBackend(Unpicklable, KeyValueBackend):
         self._begin_writing()
         access.await_cleaning(access.timeout)
 
-        # Each key is a call with its own timeout, so that a large run can be deleted.
+        # Each step deletes one key, and is a call with its own timeout. One timeout would not do for a large run.
         steps = sweep_in_steps(access.cells, everything=True)
-        while access.call(lambda: next(steps, False), writes=True):
+        while access.call(lambda: next(steps, False), writes=True):  # each step yields True
             pass
 
     def count(self) -> int:
@@ -200,11 +217,11 @@ class FolderBackend(Unpicklable, KeyValueBackend):
         return access.call(lambda: list(examine(access.cells.files, nodes)))
 
     def after_leaving(self) -> None:
-        """Of an ended run, leave only register and history. The deletions of this node get a second."""
+        """If the run has ended, delete all but its register and history. Wait briefly for this node's deletions."""
         access = self._access.get()
         if self.has_ended:
             access.clean(partial(sweep_after_end, access.cells, self.count))
-        access.await_cleaning(1.0)
+        access.await_cleaning(CLEANING_TIMEOUT)
 
     def close(self) -> None:
         """End the threads, and wake blocked calls."""
@@ -213,18 +230,18 @@ class FolderBackend(Unpicklable, KeyValueBackend):
 
 
 def _read_run_id(groups: Sequence[str], cells: Cells) -> str | None:
-    """Return the id of a run that has a live key in one of the groups. Its folder has only a hash of the id.
+    """Return the id of the run in ``cells``, if it has a live key in one of the groups.
 
-    A run or key that cannot be read is left out: it must not hide the others.
+    The name of the run's folder has only a hash of the id, but each stored value has the id itself. Errors are
+    ignored: one run or key that cannot be read must not hide the others.
     """
     with suppress(OSError):
         cells.files.check_owner(cells.path)
         for group in groups:
-            # An ended run keeps its expired records for a day. In a large run that lives, the lease is found first.
-            for key in cells.keys(group)[:COUNTED_EXACTLY]:
+            for key in cells.keys(group)[:KEYS_TRIED]:
                 with suppress(OSError):
                     run_id = cells.read_run_id(key)
-                    # In a folder that was renamed, no client would find the run by this id.
+                    # The id must lead to this folder. If somebody has renamed the folder, no client would find the run.
                     if run_id is not None and run_name(run_id) == os.path.basename(cells.path):
                         return run_id
     return None

@@ -1,19 +1,24 @@
 """Keys with compare-and-set and a TTL, made of folders. There is no lock.
 
-Each key has a folder, its *cell*. That holds one empty folder, the *head*, whose name says which value is current
-(:mod:`.names`). The name also has a *trail*: the random stamps of the last writes. In this module, ``value`` is the
-name of a stored value, and ``content`` is its bytes. A *sweep* deletes values that no head names.
+Each key has a folder, its *cell*. The cell holds one empty folder, the *head*, whose name says which value is current
+(:mod:`.names`). The name also has the key's TTL, the id of the client that wrote it, a *version*, which is about the
+time of the write in nanoseconds, and a *trail*: a random stamp for each of the last writes, newest first. In this
+module, ``value`` is the name of a stored value, and ``content`` is its bytes. Keys with the same first word are a
+*group*, and share a folder. A *sweep* deletes values that no head names.
 
-A writer stores its value, and renames the head. Only one rename finds the old name, and no name returns. The first
-writer prepares a whole cell beside its value, the *draft*, and renames that into place. This works only if there is no
-cell, or an empty one.
+A writer stores its value, and renames the head. Of several writers, only one finds the old name, and a name is never
+used again. A key that does not exist has no head to rename. So a *first value* comes with a whole cell, the *draft*,
+which its writer renames into place. That rename works only if there is no cell, or an empty one.
 
 A key expires when a reader has seen the same head for its TTL. The reader deletes that head, so all nodes agree.
 
-A new reader has watched nothing. It takes a key for expired if the time in the head's name says so, and the time stamp
-of the cell agrees. Clocks and stamps may be wrong, so it leaves that head in place, unless it is ``VERY_OLD``.
+A new reader has not watched the head. It takes a key for expired if the version says so, and the time stamp of the cell
+agrees. Clocks and time stamps may be wrong, so it leaves that head in place, unless it is ``VERY_OLD``.
 
-A client that has not begun to write deletes nothing.
+A client *is a writer* from its first write on. Before that it deletes nothing, and cannot read the file server's clock,
+since that takes touching a folder.
+
+``GONE``, ``NOT_EMPTY`` and ``READ_ONLY`` are sets of error numbers, and ``ignoring`` suppresses such errors.
 """
 
 from __future__ import annotations
@@ -49,11 +54,11 @@ class Sighting:
 
     head: Head
     since: float
-    """The head was written at this time or earlier. This client has watched that."""
-    dated: float
-    """When it was written, according to clocks and time stamps. Never after ``since``."""
-    by_writer: bool
-    """This client was a writer when it dated the head, so it could read the clock of the file server."""
+    """The head was written at this time or earlier. This is certain: it rests on what this client saw itself."""
+    written_at: float
+    """An estimate of when the head was written, from clocks and time stamps. Never after ``since``."""
+    dated_as_writer: bool
+    """This client was a writer when it made that estimate, so it could read the clock of the file server."""
     at: float
     """The head was current at this time or later."""
     content: bytes | None = None
@@ -61,17 +66,17 @@ class Sighting:
 
     @property
     def expires_at(self) -> float:
-        """Unless the key is written again."""
-        return self.dated + self.head.ttl
+        """When the key expires, unless it is written again."""
+        return self.written_at + self.head.ttl
 
     @property
     def is_live(self) -> bool:
-        """If not, readers find no value, and a first write replaces the head."""
+        """Whether the key had not expired when it was seen. An expired key counts as missing."""
         return self.at < self.expires_at
 
     @property
     def may_be_deleted(self) -> bool:
-        """It was watched for its TTL, or is very old."""
+        """Whether the expiry is certain: this client has watched the head for its TTL, or the head is very old."""
         return self.at >= min(self.since + self.head.ttl, self.expires_at + VERY_OLD)
 
 
@@ -85,9 +90,9 @@ class Cells:
         """The last look at each key."""
         self.writer = secrets.token_hex(4)
         self._version = 0
-        self._may_write = False
+        self._has_checked_user = False
         self._writers: dict[str, tuple[int, float]] = {}
-        """The highest version that was seen of each writer, and its ``since``."""
+        """By the id of a writer: the highest version that was seen of it, on any key, and when that was first seen."""
 
     def path_of(self, key: str, value: str = "") -> str:
         """Return the folder of a cell, or of one of its values."""
@@ -96,7 +101,8 @@ class Cells:
 
     def names(self, group: str) -> list[str]:
         """List the cells and values of a group, and forget the keys that are gone."""
-        # Before the listing, and of a copy: other threads add keys meanwhile.
+        # Other threads add keys meanwhile. So iterate over a copy, and do so before the listing: a key that is added
+        # after the listing must not be taken for gone.
         before = {key for key in self.seen.copy() if group_of(key) == group}
         names = [name for name in self.files.names(f"{self.path}/{group}") if group_of(name) == group]
         for key in before.difference(names):
@@ -116,7 +122,7 @@ class Cells:
             value = seen.head.value
             stored = self.files.read(f"{self.path_of(key, value)}/value")
             if stored is not None:
-                _run_id, _, content = stored.partition(b"\n")
+                _run_id, _, content = stored.partition(b"\n")  # store() puts the run id in the first line
                 seen = replace(seen, content=content)
                 self.seen[key] = seen
                 break
@@ -124,7 +130,7 @@ class Cells:
             # The value is gone. Usually a writer has replaced it, and the new head names another one.
             seen = self.look(key)
             if seen and seen.head.value == value:
-                break  # not replaced, but deleted by hand: the next write repairs it
+                break  # the head still names it, so somebody has deleted the file. The next write repairs that
         return seen
 
     def has_value(self, key: str, value: str) -> bool:
@@ -132,12 +138,14 @@ class Cells:
         return os.path.exists(f"{self.path_of(key, value)}/value")
 
     def read_run_id(self, key: str) -> str | None:
-        """Return the id of the run, if it has this key."""
+        """Return the run id that is stored with the value of a key. None if the key is not live, or is damaged."""
         for _ in range(ATTEMPTS):
             seen = self.look(key)
             if seen is None or not seen.is_live:
                 break
-            with suppress(ValueError, RecursionError):  # the value was replaced meanwhile, or is damaged
+            # If a writer has replaced the value meanwhile, the file is gone, and parsing b"" fails: try again.
+            # A damaged file can raise either error.
+            with suppress(ValueError, RecursionError):
                 stored = self.files.read(f"{self.path_of(key, seen.head.value)}/value") or b""
                 first_line = stored.partition(b"\n")[0]
                 return str(json.loads(first_line))
@@ -152,9 +160,10 @@ class Cells:
                 self.seen.pop(key, None)
                 return None
 
-            seen = self._sight(key, head, began)
+            seen = self._make_sighting(key, head, began)
             self.seen[key] = seen
-            if not (self.files.is_writer and seen.may_be_deleted):
+            must_delete = self.files.is_writer and seen.may_be_deleted
+            if not must_delete:
                 return seen
 
             # Delete the expired head, and look again: its writer may have renewed it first.
@@ -175,12 +184,13 @@ class Cells:
             if len(heads) == 1:
                 return heads[0]
 
+            # ANY_HEAD also matches the head of a later format, which Head.parse() does not.
             has_any_head = any(ANY_HEAD.match(name) for name in names)
             if not has_any_head and self._confirm_absence(cell, names, is_last_attempt=attempt == ATTEMPTS - 1):
                 return None
-            time.sleep(0.001 * attempt)
+            time.sleep(0.001 * attempt)  # give the rename a little more time at each attempt
 
-        # It stays so, which no rename explains.
+        # No listing had exactly one head. A rename does not take so long, so something else is wrong with the cell.
         if heads:
             return self._keep_newest(cell, heads)
         if names:
@@ -192,76 +202,97 @@ class Cells:
 
     def _confirm_absence(self, cell: str, names: list[str], *, is_last_attempt: bool) -> bool:
         """Return whether a cell has really no head. Its listing had none, but may have missed one in a rename."""
-        if not self.files.is_writer:  # it deletes nothing, so it can only list again
+        if not self.files.is_writer:
+            # This client may delete nothing. It believes the listing if the cell is gone, or no attempt is left.
             return is_last_attempt or not os.path.isdir(cell)
 
-        # Only an empty folder can be deleted, so that is the proof. A file manager may have left files there.
+        # Try to delete the cell: that succeeds only if it has no head. First delete stray files, such as those of a
+        # file manager, which would make it fail too.
         if names:
             with ignoring(*GONE, *READ_ONLY):
                 self.files.delete_files(cell)
         return remove_if_empty(cell)
 
     def _keep_newest(self, cell: str, heads: list[Head]) -> Head:
-        """A folder that was copied twice to one place has the heads of both times."""
+        """Return the newest of several heads. A cell has several if a run's folder was copied twice to one place."""
+        # The name breaks a tie, so that all nodes choose the same head.
         *older, newest = sorted(heads, key=lambda head: (head.version, str(head)))
-        if self.files.is_writer:  # or an older one would be current again when the newest expires
+
+        # Delete the older heads, or one of them would become current when the newest expires.
+        if self.files.is_writer:
             for head in older:
                 self._remove_head(f"{cell}/{head}")
         return newest
 
-    def _sight(self, key: str, head: Head, began: float) -> Sighting:
-        """Return what is known of a key, after a read that ``began`` then has found this head."""
+    def _make_sighting(self, key: str, head: Head, began: float) -> Sighting:
+        """Return what is known of a key, now that a read has found this head. The read started at ``began``."""
         last = self.seen.get(key)
         is_writer = self.files.is_writer
         if last is not None and last.head.version == head.version:
-            # A date from this host's clock is checked again, once this client can read the clock of the file server.
-            has_date_of_own_clock = not last.by_writer and last.dated < last.since
-            if is_writer and has_date_of_own_clock:
-                last = replace(last, dated=min(last.since, self._date(key, head)), by_writer=True)
+            # The head is the same. If its age was estimated by this host's clock, which may be wrong, estimate it again
+            # as soon as this client can read the clock of the file server.
+            relies_on_own_clock = not last.dated_as_writer and last.written_at < last.since
+            if is_writer and relies_on_own_clock:
+                written_at = min(last.since, self._estimate_write_time(key, head))
+                last = replace(last, written_at=written_at, dated_as_writer=True)
             return replace(last, at=began)
 
-        # If another head was there a moment ago, this one is new. No clock or time stamp is needed to date it.
+        # If this client saw another head less than half a TTL ago, this head cannot be near its expiry. It then counts
+        # as just written, and no clock or time stamp is needed.
         is_watched = last is not None and began - last.at < head.ttl / 2
         since = self._written_no_later_than(head, is_watched=is_watched)
-        dated = since if is_watched else min(since, self._date(key, head))
+        written_at = since if is_watched else min(since, self._estimate_write_time(key, head))
 
         # A keep-alive renames the head, but keeps the value.
         content = last.content if last is not None and last.head.value == head.value else None
-        return Sighting(head=head, since=since, dated=dated, by_writer=is_writer, at=began, content=content)
+        return Sighting(
+            head=head, since=since, written_at=written_at, dated_as_writer=is_writer, at=began, content=content
+        )
 
     def _written_no_later_than(self, head: Head, *, is_watched: bool) -> float:
-        """Return the ``since`` of a head that is seen for the first time."""
+        """Return the ``since`` of a head that is seen for the first time, and note the latest write of its writer.
+
+        ``is_watched`` says that this client saw the key's previous head a short time ago.
+        """
         now = time.monotonic()
         latest_version, latest_since = self._writers.get(head.writer, (0, now))
-        if head.version > latest_version:
+        if head.version > latest_version:  # this is the latest write that is known of this writer
             if len(self._writers) > MOST_REMEMBERED:
                 self._writers.clear()
             self._writers[head.writer] = head.version, now
             return now
 
-        # A write is at least as old as a later one of its writer. So a leader's node key ends with its lease.
-        return now if is_watched else min(now, latest_since)
+        if is_watched:  # the head counts as just written
+            return now
 
-    def _date(self, key: str, head: Head) -> float:
+        # A later write of the same writer was seen at ``latest_since``, so this head existed by then. In this way, the
+        # key of a dead leader expires together with its lease, even for a client that has only watched the lease.
+        return min(now, latest_since)
+
+    def _estimate_write_time(self, key: str, head: Head) -> float:
         """Return when a head was written, by the time in its name and the time stamp of its cell.
 
-        The later one counts: a clock may be wrong, and some file systems never stamp a folder again.
+        The later time counts: the writer's clock may be wrong, and some file systems never update a folder's stamp.
         """
         age_by_name = (time.time_ns() - head.version) / 1e9 - self.files.clock_margin
-        if age_by_name <= 0:  # no time stamp could make it older
+        if age_by_name <= 0:  # the lower age counts, so the time stamp need not be read
             return time.monotonic()
-        age_by_stamp = self.files.age(self.path_of(key), self.path)
+        age_by_stamp = self.files.age(self.path_of(key), probe=self.path)
         return time.monotonic() - min(age_by_name, age_by_stamp)
 
     # --- writing
 
     def store(self, key: str, base: int, run_id: str, content: bytes) -> str | None:
-        """Store a value that is to replace the version ``base``. Return its name; None if a sweep deleted it."""
+        """Store a value that is to replace the version ``base``, which is 0 for a first value.
+
+        Return its name, or None if a sweep has deleted its folder meanwhile.
+        """
         value = f"{base}-{secrets.token_hex(4)}"
         folder = self.path_of(key, value)
         self._make_with_parents(folder)
         try:
-            if not base:  # a first write needs a draft. It comes before the value: see revoke()
+            # A first value needs a draft. Make that first: revoke() takes the file as proof that the draft was made.
+            if base == 0:
                 self.files.make_folder(f"{folder}/cell")
             self.files.write(f"{folder}/value", json.dumps(run_id).encode() + b"\n" + content)
         except OSError as error:
@@ -273,22 +304,23 @@ class Cells:
         return value
 
     def _make_with_parents(self, folder: str) -> None:
+        """Create the folder of a value, and the folders above it if they are missing."""
         self.files.make_root()
-        if not self._may_write:
-            self.files.check_root_user(self.path)
-            self._may_write = True
+        if not self._has_checked_user:
+            self.files.check_root_user(self.path)  # raises if the superuser is about to write into a user's run
+            self._has_checked_user = True
 
-        for _ in range(ATTEMPTS):  # any node may delete an empty folder
+        for _ in range(ATTEMPTS):  # any node may delete a new parent again, as long as that is empty
             with ignoring(*GONE):
                 return self.files.make_folder(folder)
 
-            # A parent is missing: the user's folder, that of the run, or that of the group.
+            # A parent is missing. Create all three: the endpoint's folder, the run's, and the group's.
             self.files.make_root(again=True)
             with ignoring(*GONE):
                 self.files.make_folder(self.path)
                 self.files.check_owner(self.path)
                 self.files.make_folder(os.path.dirname(folder))
-            self.files.names(os.path.dirname(folder))  # NFS may still remember that it is missing
+            self.files.names(os.path.dirname(folder))  # names() makes NFS forget that the folder was missing
         return self.files.make_folder(folder)
 
     def swap(self, key: str, old: Head | None, value: str, content: bytes, ttl: float) -> Head | None:
@@ -296,24 +328,29 @@ class Cells:
         new = self._next_head(old, value, ttl)
         began = time.monotonic()
         if not self._rename(key, old, new):
-            return new if self._has_worked(key, old, new) else None
+            return new if self._was_renamed_anyway(key, old, new) else None
 
         now = time.monotonic()
-        self.seen[key] = Sighting(head=new, since=now, dated=now, by_writer=True, at=began, content=content)
+        self.seen[key] = Sighting(head=new, since=now, written_at=now, dated_as_writer=True, at=began, content=content)
         return new
 
     def _next_head(self, old: Head | None, value: str, ttl: float) -> Head:
         old_version = old.version if old else 0
         old_trail = old.trail if old else ()
 
-        # The time of day puts nodes in their order of arrival, and dates the head for new readers.
+        # The version must exceed this client's last one and the key's. It follows the time of day, which puts nodes in
+        # their order of arrival, and tells new readers the age of the head. The random part, below a microsecond, makes
+        # it unlikely that two writers choose the same version.
         version = max(self._version, old_version, time.time_ns()) + 1 + secrets.randbelow(1000)
         self._version = version
         trail = (secrets.token_hex(4), *old_trail)[:TRAIL]
         return Head(version=version, ttl=ttl, writer=self.writer, value=value, trail=trail)
 
     def _rename(self, key: str, old: Head | None, new: Head) -> bool:
-        """Return False if the old head is gone, or if a first write finds a cell: another write has come first."""
+        """Put the new head in place. Return False if another write seems to have come first.
+
+        The rename then fails because the old head is gone, or because a first write finds a cell with a head.
+        """
         cell = self.path_of(key)
         with ignoring(*GONE, *NOT_EMPTY):
             if old:
@@ -325,17 +362,21 @@ class Cells:
             return True
         return False
 
-    def _has_worked(self, key: str, old: Head | None, new: Head) -> bool:
-        """NFS repeats a request whose answer was lost, and may report that the second rename has failed."""
+    def _was_renamed_anyway(self, key: str, old: Head | None, new: Head) -> bool:
+        """Return whether a rename that reported a failure has taken effect. Raise if that cannot be known.
+
+        NFS repeats a request whose answer was lost. If the first rename worked, the second one reports a failure.
+        """
         head = self._read_head(key)
         trail = head.trail if head else ()
-        if new.trail[0] in trail:
+        own_stamp = new.trail[0]
+        if own_stamp in trail:
             return True
-        if head == old:
+        if head == old:  # no race was lost, so the file system is at fault
             raise OSError(f"it has refused to rename {self.path_of(key)}, although no other node wrote there")
 
         # Our stamp is missing. That proves a lost race only if the trail reaches back to the time of our write.
-        has_all_writes = len(trail) < TRAIL
+        has_all_writes = len(trail) < TRAIL  # a trail drops old stamps only when it is full
         has_previous_write = old is not None and old.trail[0] in trail
         if has_all_writes or has_previous_write:
             return False
@@ -362,23 +403,25 @@ class Cells:
         return "cell" in names or "value" not in names
 
     def revoke(self, key: str, value: str) -> bool:
-        """Take the cell from a first value, so that its writer can no longer win. Return whether the value may go.
+        """Delete the draft of a first value, so that its writer cannot win. Return whether the value may be deleted.
 
         The writer may only have paused, and may go on at any moment.
         """
         folder = self.path_of(key, value)
-        is_stored = "value" in self.files.names(folder)  # then it has had its cell, and gets no second one
+        # store() makes the draft before the file "value". So if that file exists, no new draft will follow.
+        is_stored = "value" in self.files.names(folder)
         self._delete_draft(folder)
         if not is_stored:  # the writer may still make a draft, and win with it
             remove_if_empty(folder)
             return False
 
-        # The writer may have put its draft in place just before we took it.
+        # The writer may have put its draft in place just before _delete_draft(). Then the value is current.
         head = self._read_head(key)
         return not head or head.value != value
 
     def _delete_draft(self, folder: str) -> None:
-        with ignoring(*GONE):  # first: the writer must not put an emptied cell in place
+        # Move the draft away before emptying it. Otherwise its writer could rename a cell without a head into place.
+        with ignoring(*GONE):
             os.rename(f"{folder}/cell", f"{folder}/unused")
         with ignoring(*GONE):
             for name in os.listdir(f"{folder}/unused"):
@@ -388,12 +431,13 @@ class Cells:
     def discard(self, key: str, value: str) -> None:
         """Delete a value that is not current, and cannot become so.
 
-        On NFS 4 this takes minutes if a host that has read it is gone, and locks the file's folder meanwhile. That is
-        why each value has a folder of its own.
+        On NFS 4, deleting a file takes minutes if a host that has read it is gone. The file's folder is locked
+        meanwhile. That is why each value has a folder of its own.
         """
         folder = self.path_of(key, value)
         with ignoring(*GONE):
             os.unlink(f"{folder}/value")
         if is_first_value(value):
             self._delete_draft(folder)
-        remove_if_empty(folder)  # NFS keeps a file that another thread has open; a sweep comes later
+        # If another thread has the file open, NFS keeps it, and the folder is not empty. A later sweep deletes it then.
+        remove_if_empty(folder)

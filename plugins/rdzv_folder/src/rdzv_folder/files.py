@@ -1,7 +1,8 @@
 """File operations that the caches of NFS do not mislead. Each may block for ever.
 
-The *user's folder* is the endpoint, and has one folder for each run. A client is a *writer* from its first write on.
-Until then it only looks, as ``rdzv show`` does.
+The *user's folder*, or ``root``, is the endpoint, and has one folder for each run. A client is a *writer* from its
+first write on. Until then it only looks, as ``rdzv show`` does. A *team's folder* has the setgid bit and is writable
+for its group, whose members may then change each other's runs.
 """
 
 from __future__ import annotations
@@ -91,7 +92,8 @@ class Files:
         """Until this is set, reads change nothing in the folder."""
         self._device: int | None = None
         """The device of the user's folder, once that was seen."""
-        self._mode = stat.S_IRWXU
+        self._folder_mode = stat.S_IRWXU
+        """The permissions of new folders: for this user, and for the group as far as the user's folder grants them."""
         self._listed: dict[str, _Listing] = {}
         self._watched: dict[str, float] = {}
         """By path: when :meth:`watch` was first called."""
@@ -112,15 +114,18 @@ class Files:
         """Note the device of the user's folder, and the permissions that new folders take from it."""
         found = os.stat(self.root)
         mode = stat.S_IRWXU
-        if found.st_mode & stat.S_ISGID:  # without it, files would belong to whichever group the user has
+        # Pass on the group's permissions only with the setgid bit. Without that bit, new files would belong to the
+        # primary group of whoever writes them, and not to the folder's group.
+        if found.st_mode & stat.S_ISGID:
             mode |= found.st_mode & (stat.S_ISGID | stat.S_IRWXG)
-        self._mode = mode
+        self._folder_mode = mode
         self._device = found.st_dev
 
-    def _check_mounted(self) -> None:
-        """The user's folder is gone. After an unmount, a new one would be on this node's own disk."""
+    def _refuse_if_unmounted(self) -> None:
+        """Raise if the user's folder is missing because of an unmount. A new one would be on this node's own disk."""
         parent = os.path.dirname(self.root)
         with ignoring(*GONE):
+            # All is well if the folder was never seen, or if its parent is still on the device that the folder was on.
             if self._device is None or self._device == os.stat(parent).st_dev:
                 return
         advice = f"Mount it again; if it was deleted, run `mkdir -p {quote(self.root)}`"
@@ -135,17 +140,19 @@ class Files:
             if found.st_uid == os.geteuid():
                 return
 
-            # In a public folder such as /tmp, which is sticky, a stranger can prepare a run that we may write to.
-            extra_write_permissions = found.st_mode & ~self._mode & (stat.S_IWGRP | stat.S_IWOTH)
-            if extra_write_permissions and os.stat(self.root).st_mode & stat.S_ISVTX:
+            # The folder belongs to another user, as is normal in a team. But in a public folder such as /tmp, which is
+            # sticky, a stranger can prepare a run for us. Such a run lets more people write than our own folders do.
+            write_bits = found.st_mode & (stat.S_IWGRP | stat.S_IWOTH)
+            extra_write_bits = write_bits & ~self._folder_mode
+            if extra_write_bits and os.stat(self.root).st_mode & stat.S_ISVTX:
                 raise UnfitFolderError(f"{path} belongs to another user. Use another run id")
 
     def is_ours(self, path: str, own: str) -> bool:
         """Return whether a folder belongs to the owner of ``own``, or to a group that may change all runs."""
-        return bool(self._mode & stat.S_IWGRP) or os.lstat(path).st_uid == os.stat(own).st_uid
+        return bool(self._folder_mode & stat.S_IWGRP) or os.lstat(path).st_uid == os.stat(own).st_uid
 
     def check_root_user(self, path: str) -> None:
-        """Keep root from writing into the run of a user, whose nodes could not read what it writes."""
+        """Keep the superuser from writing into the run of another user, whose nodes could not read the new files."""
         if os.geteuid() != 0:
             return
 
@@ -153,19 +160,20 @@ class Files:
             owner = os.stat(path).st_uid
             if owner == 0:
                 return
-            with tempfile.TemporaryDirectory(prefix=".", dir=path) as own:  # a file server may give root another id
+            # A file server may map the superuser to another id. So create a folder, and see whom that belongs to.
+            with tempfile.TemporaryDirectory(prefix=".", dir=path) as own:
                 if not self.is_ours(path, own):
                     raise UnfitFolderError(
                         f"{path} belongs to the user {owner}, who cannot read what root writes. Run this as that user"
                     )
 
     def explain_denial(self, run: str) -> str | None:
-        """Say whose folder keeps this user out, if that is ``root`` or the folder of the run."""
+        """Explain a PermissionError, if another user's folder is its cause: ``self.root``, or the folder ``run``."""
         for path in (self.root, run):
             with suppress(OSError):
                 owner = os.stat(path).st_uid
                 if owner == os.geteuid() or os.access(path, os.R_OK | os.W_OK | os.X_OK, effective_ids=True):
-                    continue
+                    continue  # no other user keeps us out of this folder
 
                 if path == run:
                     advice = "Use another run id"
@@ -182,26 +190,30 @@ class Files:
                 with ignoring(*GONE):
                     return self._list(path)
             except NotADirectoryError:
+                # The path, or a part of it, is a file. A stray file below the user's folder counts as an empty folder.
+                # But if the user's folder itself is a file, the endpoint is wrong.
                 is_below_root = len(path) > len(self.root)
                 if not is_below_root:
                     raise
-                self.names(parent)  # raises if the user's folder is the file
+                self.names(parent)  # goes up the path, and raises if the file is the user's folder
                 return []
 
             # The folder seems to be missing. That may be a cached answer, so only its parent's listing counts.
             if name not in self.names(parent):
                 if path == self.root:
-                    self._check_mounted()
+                    self._refuse_if_unmounted()
                 return []
 
-            # NFS remembers that a name is missing, until the folder above has a new stamp. A client that only looks
-            # changes that stamp only if a second attempt has failed too.
+            # The parent lists the folder, so "missing" was a cached answer. NFS keeps that answer until the parent has
+            # a new time stamp, so touch the parent. A client that is no writer avoids changes: it touches the parent
+            # only on NFS, and only after its second attempt has failed too.
             if self.is_writer or (self.mount.is_nfs and attempt > 0):
                 with suppress(OSError):
                     os.utime(parent)
         return self._list(path)
 
     def _list(self, path: str) -> list[str]:
+        """List a folder. On NFS, bypass the cached listing if that may be out of date."""
         if not self.mount.is_nfs:
             return os.listdir(path)
 
@@ -213,9 +225,10 @@ class Files:
             if last is None or last.stamp != stamp:
                 last = _Listing(stamp, since=now, is_final=False)
 
-            # NFS keeps a listing while the time stamp is the same. It can miss a second change within one tick.
+            # NFS reuses its cached listing while the folder's time stamp is the same. But a second change within one
+            # TICK may leave the stamp as it is. So drop the cache until a listing was made after that tick.
             if not last.is_final:
-                os.posix_fadvise(folder, 0, 0, os.POSIX_FADV_DONTNEED)  # drops that listing
+                os.posix_fadvise(folder, 0, 0, os.POSIX_FADV_DONTNEED)  # offset 0 and length 0 mean all of it
             names = os.listdir(folder)
 
         if len(self._listed) > MOST_REMEMBERED:
@@ -231,13 +244,14 @@ class Files:
         return now - self._watched.setdefault(path, now)
 
     @property
-    def _has_one_clock(self) -> bool:
+    def _stamps_by_one_clock(self) -> bool:
+        """Whether one machine sets all time stamps. On other file systems, each node may use its own clock."""
         return self.mount.is_local or self.mount.is_nfs
 
     @property
     def clock_margin(self) -> float:
         """Seconds by which a time in the folder must be in the past to count."""
-        return TICK if self._has_one_clock else CLOCK_SKEW
+        return TICK if self._stamps_by_one_clock else CLOCK_SKEW
 
     def age(self, path: str, probe: str) -> float:
         """Return the seconds since a folder changed, by its time stamp. A writer may touch the folder ``probe``."""
@@ -247,64 +261,77 @@ class Files:
         return 0.0
 
     def _read_clock(self, probe: str) -> float:
-        """Return the file system's time, if this client can read it; otherwise its own."""
-        if not (self.is_writer and self._has_one_clock):
+        """Return the file system's time, or this host's time if the file system's cannot be read.
+
+        Reading it means touching the folder ``probe``, which only a writer may do.
+        """
+        if not (self.is_writer and self._stamps_by_one_clock):
             return time.time()
 
         try:
             read_at, _ = self._clock
-            if time.monotonic() - read_at > TICK:
+            if time.monotonic() - read_at > TICK:  # a reading is reused for one tick
                 os.utime(probe)  # the file server stamps it with its own time
                 self._clock = time.monotonic(), os.stat(probe).st_mtime
         except OSError:
-            return time.time() - CLOCK_SKEW  # it may not touch the folder, and its own clock may be wrong
+            # The folder cannot be touched. This host's clock may be ahead, so go back: nothing must look too old.
+            return time.time() - CLOCK_SKEW
 
         _, server_time = self._clock
         return server_time
 
     def make_root(self, *, again: bool = False) -> None:
-        """Create the user's folder; if it was seen, only with ``again``. Its parent must exist: it may be a mount."""
+        """Create the user's folder. Its parent is not created: a missing parent may be a missing mount.
+
+        Once the folder was seen, it is taken to exist. With ``again``, it is checked, and created anew if it is gone.
+        """
         was_seen = self._device is not None
-        if was_seen and (not again or os.path.isdir(self.root)):
+        if was_seen and not again:
             return
-        self._check_mounted()
+        if was_seen and os.path.isdir(self.root):
+            return
+
+        self._refuse_if_unmounted()
         parent = os.path.dirname(self.root)
         try:
-            # A group that may replace this folder gains little if it may also write there. The umask decides.
-            is_for_team = os.stat(parent).st_mode & (TEAM | stat.S_ISVTX) == TEAM
+            # In a team's folder that is not sticky, the group could replace the new folder anyway. So the group gets
+            # access to it too, as far as the umask allows.
+            parent_mode = os.stat(parent).st_mode
+            is_sticky = bool(parent_mode & stat.S_ISVTX)
+            is_for_team = (parent_mode & TEAM) == TEAM and not is_sticky
             with suppress(FileExistsError):
                 os.mkdir(self.root, stat.S_IRWXU | (stat.S_IRWXG if is_for_team else 0))
         except FileNotFoundError:
             raise UnfitFolderError(f"{parent} does not exist. Create it, or mount it on this node") from None
 
-        self.names(self.root)  # NFS may still remember that it is missing
+        self.names(self.root)  # names() makes NFS forget that the folder was missing
         self._note_root()
 
     def make_folder(self, path: str) -> None:
         """Create a folder, unless it exists."""
         with suppress(FileExistsError):
-            os.mkdir(path, self._mode)
-            if self._mode & stat.S_IRWXG:
-                os.chmod(path, self._mode)  # against the umask
+            os.mkdir(path, self._folder_mode)
+            if self._folder_mode & stat.S_IRWXG:
+                os.chmod(path, self._folder_mode)  # the umask may have removed the group's permissions
 
     def write(self, path: str, content: bytes) -> None:
-        """Write a file that outlives this host."""
+        """Write a file, and flush it to the server, so that it survives a crash of this host."""
         if len(content) > LARGEST:
             raise OSError(errno.EFBIG, f"a value of {len(content)} bytes is larger than {LARGEST}")
 
-        mode = self._mode & 0o660  # as for a folder, but only to read and write
+        mode = self._folder_mode & 0o660  # the permissions of a folder, without the execute and setgid bits
         descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_NOFOLLOW, mode)
         with open(descriptor, "wb") as file:
             if mode & stat.S_IRWXG:
-                os.fchmod(file.fileno(), mode)  # against the umask
+                os.fchmod(file.fileno(), mode)  # the umask may have removed the group's permissions
             file.write(content)
             file.flush()
             os.fsync(file.fileno())
 
     def delete_files(self, path: str) -> None:
-        """Delete the files in a folder that only has folders of ours. A file manager may have left some."""
+        """Delete the files in a folder, but not its subfolders. We put no files there, but a file manager may."""
         with _opened(path) as folder:
-            # A symbolic link may have led to a folder with other files. Those must stay.
+            # If a symbolic link below the user's folder has led elsewhere, the files are somebody else's and must stay.
             opened_path = os.readlink(f"/proc/self/fd/{folder}")
             expected_path = os.path.realpath(self.root) + path.removeprefix(self.root)
             if opened_path != expected_path:

@@ -22,15 +22,16 @@ def open_folder_handler(params: RendezvousParameters) -> DynamicRendezvousHandle
     backend: FolderBackend
 
     def connect(values: OptionValues) -> tuple[FolderBackend, None]:
+        """Create the backend; it has no network endpoint. ``open_handler`` calls this before it returns."""
         nonlocal backend
-        is_default = values.sources["read_timeout"] == "default"  # then it depends on the file system
+        is_default = values.sources["read_timeout"] == "default"  # the backend then chooses it by the file system
         timeout = None if is_default else values["read_timeout"]
         backend = FolderBackend(folder, params.run_id, timeout)
         return backend, None
 
     def note_end(event: Event) -> None:
         if isinstance(event, RunClosed):
-            backend.has_ended = True
+            backend.has_ended = True  # the backend then deletes the run's keys when this node leaves
 
     handler: DynamicRendezvousHandler = open_handler(params, connect, options=FOLDER_OPTIONS, location=str(folder))
     handler.observe(Observers(events=note_end))
@@ -40,7 +41,10 @@ def open_folder_handler(params: RendezvousParameters) -> DynamicRendezvousHandle
 
 
 class _AloneWarning:
-    """Warns once. On a network file system it waits for a minute, because some node is always the first."""
+    """Warns once if this node sees no other node, since its folder may not be shared.
+
+    Some node is always the first to arrive. So on a network file system, the warning comes only after a minute alone.
+    """
 
     def __init__(self, backend: FolderBackend) -> None:
         self._backend = backend
@@ -48,9 +52,11 @@ class _AloneWarning:
         self._is_settled = False  # it has warned, or need not
 
     def __call__(self, event: Event) -> None:
+        # RoundAwaited comes after a second of waiting, and then each minute. Its ``here`` counts the waiting nodes, and
+        # ``others`` lists nodes that were started with another --nnodes. ``world`` counts the nodes of a round.
         match event:
             case RoundAwaited(here=1, others=()):
-                # The event is repeated while the node waits. A local folder is suspect at once.
+                # Warn at the second such event. A local file system is rarely shared, so there, warn at the first.
                 if self._was_alone or self._backend.mount.is_local:
                     self._warn()
                 self._was_alone = True

@@ -72,14 +72,17 @@ class _MountLine(NamedTuple):
 def find_mount(folder: str) -> Mount:
     """Return the file system of a folder, which need not exist."""
     path = Path(os.path.realpath(folder))
-    above = [line for line in _read_mounts() if path.is_relative_to(line.point)]
-    if not above:
+    enclosing = [line for line in _read_mounts() if path.is_relative_to(line.point)]
+    if not enclosing:  # as when the table of mounts cannot be read
         return Mount()
 
-    # The deepest mount holds the folder. At one point, a later mount covers an earlier one.
-    mount = max(reversed(above), key=lambda line: len(line.point))
+    # The mount with the longest path holds the folder. Of two with the same path, the later one hides the earlier one.
+    # max() returns the first of equals, hence reversed().
+    mount = max(reversed(enclosing), key=lambda line: len(line.point))
     kind = mount.kind
-    if kind == "fuse":  # the source is PROGRAM, PROGRAM#SERVER, or any other text
+    if kind == "fuse":
+        # The type does not name the FUSE program. The source mostly does, as PROGRAM or PROGRAM#SERVER. But for gcsfuse
+        # the source may be the name of the bucket.
         kind = "gcsfuse" if _has_size_of_gcsfuse(mount.point) else mount.source.partition("#")[0]
     return Mount(kind=kind.removeprefix("fuse."), options=frozenset(mount.options.split(",")))
 
@@ -92,7 +95,7 @@ def _read_mounts() -> list[_MountLine]:
 
     mounts = []
     for line in lines:
-        fields = [_unescape(field) for field in line.split(b" ")[:4]]
+        fields = [_unescape(field) for field in line.split(b" ")[: len(_MountLine._fields)]]
         mounts.append(_MountLine(*fields))
     return mounts
 

@@ -40,7 +40,7 @@ def group_of(key: str) -> str:
 
 
 def values_by_key(names: Iterable[str]) -> dict[str, set[str]]:
-    """Sort the listing of a group. Names of other programs are left out."""
+    """Return the names of the values of each key, from the listing of a group. Foreign names are left out."""
     found: dict[str, set[str]] = {}
     for name in names:
         entry = _ENTRY.fullmatch(name)
@@ -48,7 +48,7 @@ def values_by_key(names: Iterable[str]) -> dict[str, set[str]]:
             continue
         key, value = entry.groups()
         values = found.setdefault(key, set())
-        if value:  # without one, the name is that of the cell
+        if value:  # a name without "@" is the key's cell, and not a value
             values.add(value)
     return found
 
@@ -77,7 +77,7 @@ class Head:
     """The random stamps of this write and of those before it."""
 
     def __str__(self) -> str:
-        milliseconds = round(min(self.ttl, 1e12) * 1000)
+        milliseconds = round(min(self.ttl, 1e12) * 1000)  # the limit gives even an infinite TTL a short name
         return f"v1.{self.version}.{milliseconds}.{self.writer}.{self.value}.{'-'.join(self.trail)}"
 
     @classmethod
@@ -91,5 +91,6 @@ class Head:
         ttl = int(milliseconds) / 1000
         head = cls(version=int(version), ttl=ttl, writer=writer, value=value, trail=tuple(trail.split("-")))
 
-        # A write renames str(head). It would never find another spelling, such as one with a leading zero.
+        # A write renames the folder that is called str(head). So refuse a name that is spelled in any other way, as
+        # with a leading zero: no write could find it.
         return head if str(head) == name else None

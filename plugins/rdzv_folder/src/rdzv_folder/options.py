@@ -36,6 +36,7 @@ def read_endpoint(endpoint: str) -> str:
     if variable := unexpanded(path):
         raise ValueError(f"The endpoint {show(endpoint)} contains {variable}, which was not expanded.")
 
+    # In folder://shared/rdzv, the word "shared" stands where a URL has its host.
     lacks_third_slash = re.match(r"(?i)(folder|file)://\w", clean(endpoint))
     if lacks_third_slash:
         raise ValueError(f"The endpoint {show(endpoint)} needs a third slash, as in folder:///shared/rdzv.")
@@ -45,7 +46,7 @@ def read_endpoint(endpoint: str) -> str:
             "--rdzv-endpoint to torchrun, or --endpoint to rdzv."
         )
 
-    # A bare word is not taken for a relative path: it looks like a host, as other backends expect one.
+    # A relative path must begin with a dot. A bare word is more likely a host name that was meant for another backend.
     looks_like_path = path.startswith(("/", "./", "../")) or path in (".", "..")
     if not looks_like_path or not path.isprintable():
         raise ValueError(

@@ -2,7 +2,10 @@
 
 Each key has a *head*, whose name says which stored value is current (:mod:`.cells`). A writer stores its value first,
 and then renames the head. A *first value* is one for a key that did not exist. A *tombstone* is what a node writes when
-it leaves, and *pages* hold the members of a round.
+it leaves, and *pages* hold the members of a round. Keys with the same first word are a *group*, and share a folder.
+
+``cells.look(key)`` returns a *sighting* with the key's head, or None if there is none. It also deletes a key that has
+certainly expired. ``cells.seen`` has the last sighting of each key.
 """
 
 from __future__ import annotations
@@ -38,7 +41,7 @@ def sweep_neighbours(own: Cells) -> None:
     others = [cells for cells in find_runs(own.files) if cells.path != own.path]
     for cells in SystemRandom().sample(others, min(NEIGHBOURS, len(others))):
         with suppress(OSError):  # one run that cannot be read must not keep the others from being swept
-            cells.files.check_owner(cells.path)
+            cells.files.check_owner(cells.path)  # raises for a symbolic link, or a folder that a stranger has prepared
             if cells.files.is_ours(cells.path, own.path) and _has_ended(cells):
                 sweep(cells)
 
@@ -51,13 +54,16 @@ def _has_ended(cells: Cells) -> bool:
 def sweep_after_end(cells: Cells, count_nodes: Callable[[], int]) -> None:
     """Delete the tombstones that this node has written. The last node also deletes the lease and the pages."""
     for key, seen in cells.seen.copy().items():
-        if key.startswith(NODES) and seen.head.writer == cells.writer:
+        is_own_tombstone = key.startswith(NODES) and seen.head.writer == cells.writer
+        if is_own_tombstone:
             cells.delete(key, seen.head)
-    if count_nodes():
+    if count_nodes():  # this node is not the last
         return
 
+    # The next job with this run id may begin at any moment. So read the heads first, and then count again. If there is
+    # still no node, these heads are the old job's. A key that is written later gets a new head, and delete() spares it.
     sightings = {key: cells.look(key) for key in (LEASE, *cells.keys("page"))}
-    if count_nodes():  # the next job has begun, and these may be its keys. What it writes later has other heads
+    if count_nodes():
         return
 
     for key, sighting in sightings.items():
@@ -73,11 +79,11 @@ def sweep(cells: Cells) -> None:
 
 
 def sweep_in_steps(cells: Cells, *, everything: bool) -> Iterator[bool]:
-    """Like :func:`sweep`, but yield after each key. With ``everything``, also delete keys that have not expired."""
+    """Like :func:`sweep`, but yield True after each key. With ``everything``, also delete keys that are live."""
     grace_period = 0.0 if everything else ABANDONED
     groups = [name for name in cells.files.names(cells.path) if GROUP.fullmatch(name)]
     for group in groups:
-        cells.files.check_owner(f"{cells.path}/{group}")
+        cells.files.check_owner(f"{cells.path}/{group}")  # raises rather than delete behind a symbolic link
         for key, values in values_by_key(cells.names(group)).items():
             if everything:
                 seen = cells.look(key)
@@ -86,7 +92,8 @@ def sweep_in_steps(cells: Cells, *, everything: bool) -> Iterator[bool]:
 
             try:
                 _sweep_key(cells, key, values, grace_period)
-            except OSError:  # one damaged key must not let the others pile up
+            except OSError:
+                # A caller that deletes the whole run must learn of a failure. A routine sweep takes the next key.
                 if everything:
                     raise
             yield True
@@ -95,11 +102,14 @@ def sweep_in_steps(cells: Cells, *, everything: bool) -> Iterator[bool]:
 
 
 def _sweep_key(cells: Cells, key: str, values: set[str], grace_period: float) -> None:
-    seen = cells.look(key)  # after the listing: a value that is unused now stays so
+    """Delete those ``values`` of a key that are not current, and cannot become so."""
+    # The head is read after the values were listed. So no listed value can have been made for a later head.
+    seen = cells.look(key)
     for value in values:
         if _is_needed(cells, key, value, seen, grace_period):
             continue
-        # A first value can win whenever the key is missing. So its writer must be stopped before the value goes.
+        # A first value can still become current whenever the key is missing. revoke() takes that chance from its
+        # writer. If revoke() returns False, the writer may win or has won, and the value must stay.
         if is_first_value(value) and not cells.revoke(key, value):
             continue
         cells.discard(key, value)
@@ -110,7 +120,10 @@ def _is_needed(cells: Cells, key: str, value: str, seen: Sighting | None, grace_
     if seen is not None:
         return value == seen.head.value or replaces(value, seen.head.version)
 
-    # The key does not exist, so only a first write can succeed. If that takes too long, its writer may be dead.
+    # The key does not exist, so only an unfinished first write can still make its value current.
     if not is_first_value(value) or not cells.is_being_written(key, value):
         return False
-    return cells.files.watch(cells.path_of(key, value)) < grace_period
+
+    # The writer of that value may be dead, so wait for it only for a limited time.
+    seconds_unfinished = cells.files.watch(cells.path_of(key, value))  # since a sweep first came here
+    return seconds_unfinished < grace_period

@@ -35,13 +35,13 @@ class Threads:
             self._calls.put((call, future))
             threads_needed = min(self._unfinished, self._most)
             if self._started < threads_needed:
-                with suppress(RuntimeError):  # no more threads are allowed: the call waits for an earlier one
+                with suppress(RuntimeError):  # if no thread can be started, the call waits for one that exists
                     threading.Thread(target=self._work, name="rdzv-folder", daemon=True).start()
                     self._started += 1
         return future
 
     def _work(self) -> None:
-        while task := self._calls.get():
+        while task := self._calls.get():  # close() puts None
             call, future = task
             if future.set_running_or_notify_cancel():  # False if the caller has timed out
                 try:
@@ -51,7 +51,7 @@ class Threads:
             with self._lock:
                 self._unfinished -= 1
 
-        self._calls.put(None)  # close() has put only one, so pass it on to the next thread
+        self._calls.put(None)  # close() has put only one None, so pass it on to the next thread
 
     def close(self) -> None:
         """Let the threads end after the calls that were submitted."""

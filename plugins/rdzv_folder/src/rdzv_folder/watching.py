@@ -1,7 +1,8 @@
 """Sees changes with few file operations: a shared folder wakes nobody.
 
 Keys with the same first word are a *group*, and share a folder. Each key has a *cell* there: a folder with one *head*,
-whose name says which stored value is current. A *sighting* is what this client last saw of a key (:mod:`.cells`).
+whose name says which stored value is current. A *sighting* is what this client last saw of a key (:mod:`.cells`): its
+head, its content, the time ``at`` which it looked, and whether the key was *live* then, which means not expired.
 """
 
 from __future__ import annotations
@@ -52,23 +53,29 @@ class Pace:
 
 @dataclass(frozen=True, slots=True)
 class _Known:
+    """What a mirror remembers of one key."""
+
     seen: Sighting
-    decided: frozenset[str]
-    """The values that were listed before the head was read, and can no longer replace it."""
+    settled_values: frozenset[str]
+    """The listed values whose fate was known when the head was read: each is current, or can never become so."""
 
     def is_up_to_date(self, listed_values: set[str], now: float, shortest_interval: float) -> bool:
-        """Return whether the key need not be read again, if a listing has these values of it."""
+        """Return whether the sighting still holds, so that the key need not be read again.
+
+        ``listed_values`` are the key's values in a new listing. ``shortest_interval`` limits how often it is read.
+        """
         seen = self.seen
         if seen.head.value not in listed_values:  # a writer has replaced it
             return False
-        if not listed_values <= self.decided:  # a new value may have become current
+        if not listed_values.issubset(self.settled_values):  # there is a value that may have become current since
             return False
 
         # A listing does not show keep-alives. So read the head now and then, and before the key counts as expired.
         interval = max(shortest_interval, seen.head.ttl / LOOKS_PER_TTL)
         if now >= seen.at + interval:
             return False
-        return now < seen.expires_at or not seen.is_live
+        would_expire_now = seen.is_live and now >= seen.expires_at
+        return not would_expire_now
 
 
 class Mirror:
@@ -86,9 +93,12 @@ class Mirror:
     def refresh(
         self, names: Iterable[str], prefix: str, read: Callable[[Sequence[str]], Iterable[Sighting | None]]
     ) -> dict[str, Stored]:
-        """Take a listing of the group, read the keys that need it, and return those that begin with ``prefix``."""
+        """Return the content and version of each live key that begins with ``prefix``.
+
+        ``names`` is a new listing of the group. ``read`` gets the keys that may have changed, and reads them.
+        """
         listed = {name for name in names if name.startswith(prefix)}
-        # A key whose cell is not listed does not exist, even if values of it are left.
+        # A cell has the name of its key. A key whose cell is not listed does not exist, even if values of it are left.
         values = {key: found for key, found in values_by_key(listed).items() if key in listed}
 
         now = time.monotonic()
@@ -102,8 +112,9 @@ class Mirror:
         due = [key for key in values if key not in known]
         for key, seen in zip(due, read(due), strict=True):
             if seen is not None:
-                decided = frozenset(value for value in values[key] if not replaces(value, seen.head.version))
-                known[key] = _Known(seen, decided)
+                # A value that was stored to replace the present head may still become current. All others are settled.
+                settled_values = frozenset(value for value in values[key] if not replaces(value, seen.head.version))
+                known[key] = _Known(seen, settled_values)
         self._known = known  # replaced as a whole, so threads need no lock
 
         live = {key: entry.seen for key, entry in known.items() if entry.seen.is_live}
