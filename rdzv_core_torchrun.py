@@ -1,7 +1,10 @@
 """The entry point that puts rdzv-core in front of torch's registry.
 
-torch loads it in every launcher, during its own import. So it stands outside the package. A job on torch's own backend
-that uses nothing of ours imports nothing more, and no fault of ours may end it.
+torch loads this module in every launcher, while torch itself is being imported. It stands outside the package so that
+a job on one of torch's own backends imports nothing else of rdzv-core. No fault of ours may end such a job, so errors
+in our warnings and advice are suppressed.
+
+``RDZV_OVERRIDE`` is a variable with which a user puts rdzv-core in the place of the backend that a launch tool chooses.
 """
 
 import os
@@ -29,11 +32,12 @@ def get_handler() -> Any:
 
 def _wrap_torch_once() -> None:
     registry = sys.modules[f"{_RENDEZVOUS}.api"].rendezvous_handler_registry
-    is_wrapped = getattr(registry.create_handler, "func", None) is _create_handler
+    is_wrapped = getattr(registry.create_handler, "func", None) is _create_handler  # it is the partial from below
     if is_wrapped:
         return
 
-    # Another package may have wrapped the method on the object, or may later replace it in the class.
+    # Other packages patch this method too. If one has set it on the registry object, call that wrapper. Else look the
+    # method up in the class at each call, because a package may replace it there later.
     create_theirs = vars(registry).get("create_handler", partial(_call_method_of_class, registry))
     registry.create_handler = partial(_create_handler, registry, create_theirs)
 
@@ -42,19 +46,27 @@ def _wrap_torch_once() -> None:
 
 
 def _call_method_of_class(registry: Any, params: Any) -> Any:
-    """No lambda, so that the registry can be pickled."""
+    """Call ``create_handler`` of the registry's class. A lambda would keep the registry from being pickled."""
     return type(registry).create_handler(registry, params)
 
 
 def _create_handler(registry: Any, create_theirs: Any, params: Any) -> Any:
-    """Ask ``RDZV_OVERRIDE`` first, then torch's registry, and ours for a name that torch lacks."""
-    creators = getattr(registry, "_registry", None)  # private, so another version of torch may lack it
+    """Create the handler that ``RDZV_OVERRIDE`` asks for; else that of torch; else ours, for a name that torch lacks.
+
+    Args:
+        registry: torch's registry.
+        create_theirs: Its method ``create_handler``, as it was before we wrapped it.
+        params: torch's ``RendezvousParameters``.
+    """
+    # torch's creators by the name of their backend. The attribute is private, so another version of torch may lack it.
+    creators = getattr(registry, "_registry", None)
     is_torchs = _is_torchs(creators, params.backend)
 
     if os.environ.get("RDZV_OVERRIDE"):
+        # A launch tool may have registered a backend of its own under one of these names of torch's.
         is_replaced_by_launcher = params.backend in ("c10d", "static") and not is_torchs
         handler = _entry().create_handler_with_override(params, is_torchs=not is_replaced_by_launcher)
-        if handler:
+        if handler:  # None if the override does not apply to this launcher
             return handler
 
     if is_torchs:
@@ -64,11 +76,12 @@ def _create_handler(registry: Any, create_theirs: Any, params: Any) -> Any:
     try:
         return create_theirs(params)
     except Exception as error:
-        # torch's etcd backends need the v2 API, which a server may lack.
+        # torch's etcd backends fail on a server without the v2 API. Add our remedy to that error.
         if is_torchs and params.backend.startswith("etcd"):
             with suppress(Exception):
                 _entry().advise_on_failure(error, params.backend)
 
+        # torch raises a ValueError for a name that it does not know. Only then do our own backends get their turn.
         is_unknown_name = creators is not None and params.backend not in creators and isinstance(error, ValueError)
         if not is_unknown_name:
             raise
@@ -93,7 +106,10 @@ def _warn_of_ignored_settings(params: Any) -> None:
 
 
 def _with_advice(parse: Any) -> Any:
-    """Without ``--rdzv-backend``, torchrun refuses a URL before it asks any registry."""
+    """Wrap torch's parser of endpoints, so that its error for a URL names the backend that takes the URL.
+
+    Without ``--rdzv-backend``, torchrun refuses a URL in that parser, before it asks any registry.
+    """
 
     @wraps(parse)
     def parse_rendezvous_endpoint(endpoint: Any, *args: Any, **kwargs: Any) -> Any:

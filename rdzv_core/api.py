@@ -127,7 +127,7 @@ class RendezvousParameters:
         if value is None:
             return None
 
-        word = str(value).lower() if isinstance(value, (str, int)) else ""
+        word = str(value).lower() if isinstance(value, (str, int)) else None  # a bool is an int too
         if word in ("1", "true", "t", "yes", "y"):
             return True
         if word in ("0", "false", "f", "no", "n"):
@@ -428,14 +428,14 @@ def read_run_id(given: object) -> str:
     Raises:
         ValueError: It has another type, or is too long.
     """
-    is_uuid = type(given).__name__ == "UUID"  # importing uuid is slow
+    is_uuid = type(given).__name__ == "UUID"  # by the name of the class, because importing uuid is slow
     if not isinstance(given, str | int) and not is_uuid:
         raise ValueError(f"The run id is {given!r}; expected a string that is the same on all nodes.")
 
     text = given if isinstance(given, str) else str(given)
     if len(text) > _LONGEST_RUN_ID:
         raise ValueError(f"The run id has {len(text)} characters; at most {_LONGEST_RUN_ID} are allowed.")
-    if re.search("[\ud800-\udfff]", text):  # how Python shows bytes of the command line that are not UTF-8
+    if re.search("[\ud800-\udfff]", text):  # Python turns bytes of a command line that are not UTF-8 into surrogates
         raise ValueError(f"The run id {text!r} contains bytes that are not text. Write it in UTF-8.")
     return clean(text)
 
@@ -464,7 +464,10 @@ def _warn_of_suspicious_run_id(run_id: str) -> None:
 
 
 def _wait_for_key(store: Store, key: str, rank: int, timeout: timedelta, deadline: float) -> bytes:
-    """Poll for a key that rank 0 writes: the store's own ``get`` may not wait, or not long enough."""
+    """Poll until ``deadline`` for a key that rank 0 writes. ``rank`` and ``timeout`` are only for the error.
+
+    The store's own ``get`` may not wait at all, or not long enough.
+    """
     pause = _FIRST_PAUSE
     while True:
         try:

@@ -120,7 +120,7 @@ class Endpoint:
         if not self.scheme:
             return hosts
 
-        # An empty user or password is not a missing one: the text must parse to the same endpoint.
+        # Test for None: an empty user or password must be written too, so that the text parses to the same endpoint.
         userinfo = "" if self.user is None else quote(self.user, safe="")
         if password is not None:
             userinfo += f":{password}"
@@ -179,7 +179,8 @@ def read_local_addr(text: str | None) -> str | None:
     host = clean(text)
     if host.startswith("[") and host.endswith("]"):
         host = host[1:-1]
-    if re.fullmatch(r"[\w.-]*", host) or _is_ipv6(host):
+    is_name_or_ipv4 = re.fullmatch(r"[\w.-]*", host)
+    if is_name_or_ipv4 or _is_ipv6(host):
         return host
 
     why = "write one host name or IP address, without port or scheme"
@@ -208,19 +209,23 @@ def _is_ipv6(host: str) -> bool:
 
 
 def mask_endpoint(text: str) -> str:
-    """Return a malformed endpoint for an error, without the parts that may be a secret."""
+    """Return an endpoint for an error, without the parts that may be a secret. The endpoint may be malformed."""
     found = _SCHEME.match(text) or _SCHEME.match(text, 1)  # a stray character, such as a quote, may come first
     scheme = text[: found.end()] if found else ""
     userinfo, at, location = text.removeprefix(scheme).rpartition("@")
-    if "=" in userinfo.partition("?")[2]:  # the '@' is in the query, or the '?' in the password
+
+    # In `a?b=c@d`, the '@' may be part of a query, or the '?' part of a password. So either side may be a secret.
+    _, _, possible_query = userinfo.partition("?")
+    if "=" in possible_query:
         return scheme + _MASK
 
-    # Of a query or a fragment, only the first key is shown.
+    # A query or a fragment may have secrets, so show only its first key: `?a=1&b=2` becomes `?a=***`.
     location = re.sub(r"([?#](?:\w*=)?).+", rf"\1{_MASK}", location, flags=re.DOTALL)
-    if at:
+    if at:  # any part of the text before the '@' may be the password
         return mask_secrets(f"{scheme}{_MASK}@{location}")
 
-    if scheme and not _PLAIN_LOCATION.match(location):  # it may be USER:PASSWORD without a host
+    if scheme and not _PLAIN_LOCATION.match(location):
+        # The URL may be SCHEME://USER:PASSWORD without a host, so hide all that follows the first colon.
         location = re.sub(r"^([^:/\[]*:).+", rf"\1{_MASK}", location, flags=re.DOTALL)
     return mask_secrets(scheme + location)
 
@@ -242,7 +247,9 @@ class _Parser:
         return repr(text if text in mask_endpoint(self._text) else _MASK)
 
     def parse(self) -> Endpoint:
-        if self._allow_list:  # spaces may surround the commas of a list, but a password stays as it is
+        """Return the endpoint. Here and below, ``_refuse`` raises the ``ValueError`` for a text that is wrong."""
+        if self._allow_list:
+            # Remove spaces around the commas of a list of hosts. A password comes before the '@', and stays as it is.
             userinfo, at, hosts = self._text.rpartition("@")
             self._text = userinfo + at + ",".join(host.strip() for host in hosts.split(","))
         if re.search(r"\s", self._text):
@@ -252,7 +259,7 @@ class _Parser:
 
         scheme = _SCHEME.match(self._text)
         if scheme:
-            return self._url(scheme[1].lower(), self._text[scheme.end() :])
+            return self._parse_url(scheme[1].lower(), self._text[scheme.end() :])
 
         # It is no URL, so it may have only hosts and ports.
         if "://" in self._text:
@@ -261,14 +268,14 @@ class _Parser:
             self._refuse(f"a user or password needs the URL form{self._example('USER:PASSWORD@HOST')}.")
         if re.search(r"[/?#]", self._text):
             self._refuse(f"a path or query needs the URL form{self._example('HOST/PATH')}.")
-        return Endpoint(addresses=self._addresses(self._text))
+        return Endpoint(addresses=self._parse_addresses(self._text))
 
     def _example(self, rest: str) -> str:
         if not self._schemes:
             return ", which this backend does not support"
         return f", such as {self._schemes[0]}://{rest}"
 
-    def _url(self, scheme: str, rest: str) -> Endpoint:
+    def _parse_url(self, scheme: str, rest: str) -> Endpoint:
         if not self._schemes:
             self._refuse("this backend does not take a URL; write HOST or HOST:PORT.")
         if scheme not in self._schemes:
@@ -278,24 +285,25 @@ class _Parser:
             self._refuse("it contains a '#'; in a name or a password write %23.")
 
         location, _, query = rest.partition("?")
-        location = self._one_location(scheme, location)
+        location = self._drop_repeated_schemes(scheme, location)
         authority, slash, path = location.partition("/")
         path = slash + path
         if "@" in path or "@" in query:
             self._refuse("an '@' comes after a '/' or '?'; in a password write %40, %2F and %3F for them.")
-        if mask_passwords(path) != path:  # such as /0&password=...
+        has_password_in_path = mask_passwords(path) != path  # such as /0&password=...
+        if has_password_in_path:
             self._refuse("its path contains an option; options follow a '?'.")
 
         user = password = None
         userinfo, at, hosts = authority.rpartition("@")
         if at:
-            user, password = self._userinfo(userinfo)
+            user, password = self._parse_userinfo(userinfo)
 
         if scheme == "unix" or scheme.endswith("+unix"):
             self._check_socket(scheme, hosts, path)
             addresses: tuple[Address, ...] = ()
         else:
-            addresses = self._addresses(hosts)
+            addresses = self._parse_addresses(hosts)
 
         return Endpoint(
             addresses=addresses,
@@ -303,7 +311,7 @@ class _Parser:
             user=user,
             password=password,
             path=self._decoded(path, "path"),
-            parameters=self._parameters(query),
+            parameters=self._parse_query(query),
         )
 
     def _check_socket(self, scheme: str, hosts: str, path: str) -> None:
@@ -312,16 +320,17 @@ class _Parser:
         if path in ("", "/"):
             self._refuse("the path of the socket is empty; is a variable unset?")
 
-    def _one_location(self, scheme: str, location: str) -> str:
-        """Turn ``A,SCHEME://B`` into ``A,B``."""
-        # The pattern captures the scheme, so schemes and addresses alternate after the first address.
+    def _drop_repeated_schemes(self, scheme: str, location: str) -> str:
+        """Turn ``A,SCHEME://B`` into ``A,B``. ``location`` is the part of a URL between ``://`` and the query."""
+        # re.split() also returns the schemes that the pattern captures: [address, scheme, address, scheme, address].
         first, *others = re.split(rf"/?,{_SCHEME.pattern}", location)
         later_schemes = others[::2]
         later_addresses = others[1::2]
         if any(later.lower() != scheme for later in later_schemes):
             self._refuse(f"its addresses have different schemes; write {scheme}:// before each, or the first only.")
 
-        # Each address may repeat the user and the password of the first.
+        # A later address may repeat the user and the password of the first. Remove that copy; an '@' that is left
+        # then belongs to a different user or password.
         userinfo, at, _ = first.rpartition("@")
         later_addresses = [address.removeprefix(userinfo + at) for address in later_addresses]
         if any("@" in address for address in later_addresses):
@@ -332,7 +341,7 @@ class _Parser:
             self._refuse("a path may only follow the last address.")
         return ",".join(addresses)
 
-    def _userinfo(self, text: str) -> tuple[str | None, str | None]:
+    def _parse_userinfo(self, text: str) -> tuple[str | None, str | None]:
         """Return the user and the password; None for one that is not given."""
         if "@" in text:
             self._refuse("there are several '@'; in a password write %40.")
@@ -344,9 +353,10 @@ class _Parser:
         decoded_user = self._decoded(user, "user") if user else None
         return decoded_user, self._decoded(password, "password")
 
-    def _parameters(self, query: str) -> tuple[tuple[str, str], ...]:
+    def _parse_query(self, query: str) -> tuple[tuple[str, str], ...]:
         found: dict[str, str] = {}
-        for part in filter(None, query.split("&")):
+        parts = [part for part in query.split("&") if part]
+        for part in parts:
             key, _, value = part.partition("=")
             key = self._decoded(key, "query")
             if not key:
@@ -354,7 +364,8 @@ class _Parser:
             if key in found:
                 self._refuse(f"its query names {self._show_part(key)} twice.")
 
-            has_secret = mask_passwords(f"?{part}") != f"?{part}"
+            # Quotes around a secret may belong to it, or may have been meant for a shell. Do not guess.
+            has_secret = mask_passwords(f"?{part}") != f"?{part}"  # the '?' makes it read the part as a query
             if has_secret:
                 self._refuse_quotes(value)
             found[key] = self._decoded(value, "query")
@@ -370,23 +381,24 @@ class _Parser:
         except ValueError as error:
             self._refuse(f"the {what} {error}")
 
-    def _addresses(self, text: str) -> tuple[Address, ...]:
+    def _parse_addresses(self, text: str) -> tuple[Address, ...]:
         if variable := unexpanded(text):
             self._refuse(f"the variable {self._show_part(variable)} was not expanded.")
         parts = text.split(",")
         if len(parts) > 1 and not self._allow_list:
             self._refuse("it lists several addresses, and this backend takes one.")
-        return tuple(self._address(part, one_of_many=len(parts) > 1) for part in parts)
+        return tuple(self._parse_address(part, one_of_many=len(parts) > 1) for part in parts)
 
-    def _address(self, text: str, *, one_of_many: bool) -> Address:
+    def _parse_address(self, text: str, *, one_of_many: bool) -> Address:
         if not text and one_of_many:
             self._refuse("an address in the list is empty; is there an extra comma?")
         host, port = self._split_port(text)
         if not host:
             self._refuse("the host part is empty; is a variable unset?")
-        number = self._default_port if port is None else self._port(port)
+        number = self._default_port if port is None else self._parse_port(port)
 
-        if text.startswith("[") or ":" in host:
+        is_meant_as_ipv6 = text.startswith("[") or ":" in host
+        if is_meant_as_ipv6:
             self._check_ipv6(host)
         else:
             self._check_name_or_ipv4(host)
@@ -419,7 +431,7 @@ class _Parser:
             alternative = f", or [{text}] if all of it is the address" if _is_ipv6(text) else ""
             self._refuse(f"an IPv6 address needs brackets. Write [{host}]:{port}{alternative}.")
 
-    def _port(self, text: str) -> int:
+    def _parse_port(self, text: str) -> int:
         if not text:
             self._refuse("the port is empty; is a variable unset?")
         if not _PORT.fullmatch(text) or int(text) > _LARGEST_PORT:
@@ -440,13 +452,13 @@ class _Parser:
         if host.isdecimal():
             self._refuse(f"{self._show_part(host)} looks like a port; the host is missing.")
 
-        labels = host.removesuffix(".").split(".")
+        labels = host.removesuffix(".").split(".")  # a fully qualified name may end in a dot
         if len(host) > _LONGEST_NAME or any(len(label) > _LONGEST_LABEL for label in labels):
             self._refuse(f"a host name has at most {_LONGEST_NAME} characters, {_LONGEST_LABEL} between dots.")
         if not all(_LABEL.fullmatch(label) for label in labels):
             self._refuse(f"{self._show_part(host)} is neither a host name nor an IP address.")
 
-        if labels[-1].isdecimal():  # no host name ends in a number
+        if labels[-1].isdecimal():  # the last label of a host name is never a number, so this must be an address
             try:
                 ipaddress.IPv4Address(host)
             except ValueError:

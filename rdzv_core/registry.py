@@ -1,6 +1,8 @@
 """Creates handlers by the name of their backend, registered or installed.
 
-A registered backend replaces an installed one of the same name, so that a test or a launcher can use its own.
+A backend is *installed* if a distribution has an entry point for it, in our group ``BACKENDS`` or in torch's group
+``TORCHRUN``. An *offer* is an entry point that is not imported yet. A registered backend replaces an installed one of
+the same name, so that a test or a launcher can use its own.
 """
 
 from __future__ import annotations
@@ -88,9 +90,10 @@ class RendezvousHandlerRegistry:
         creator = self._creator(params.backend)
         plugin_options = declared_options(self._hooks)
 
-        # A wrong value for a hook plugin stops a node, but not a command that only looks at the run.
-        joins = getattr(params, "joins", True)  # torch's parameters lack it
-        with declare(plugin_options, unneeded=() if joins else plugin_options) as taken_by_backend:
+        # The creator refuses options that it does not know, so declare those of the hook plugins for the call. A wrong
+        # value of an `unneeded` option is only a warning. A command that only looks at the run needs none of them.
+        joins = getattr(params, "joins", True)  # false for such a command; torch's parameters lack the attribute
+        with declare(plugin_options, unneeded=() if joins else plugin_options) as shared_with_backend:
             handler = creator(params)
 
         name = handler.get_backend()
@@ -101,20 +104,20 @@ class RendezvousHandlerRegistry:
             )
 
         if self._hooks is not None and isinstance(handler, RendezvousHandler):  # torch's own handlers have no observe()
-            # If the backend has an option of the same name, the value is meant for it, and need not suit the plugin.
-            with declare(plugin_options, unneeded=taken_by_backend if joins else plugin_options):
+            # If the backend and a plugin share the name of an option, the user's value need only suit the backend.
+            with declare(plugin_options, unneeded=shared_with_backend if joins else plugin_options):
                 handler.observe(self._hooks.observers(params.run_id, params.config))
         return handler
 
     def _installed(self) -> set[str]:
-        """Return the names of the installed backends, also of distributions that know torchrun alone."""
+        """Return the names of the installed backends, also of those that only have an entry point for torch."""
         ours = self._discovery.offers(BACKENDS)
         known = {offer.distribution for offer in ours}
         others = (offer for offer in self._discovery.offers(TORCHRUN) if offer.distribution not in known)
         return {offer.name for offer in (*ours, *others)} - {CORE_ENTRY}
 
     def _creator(self, backend: str, others: Collection[str] = ()) -> RendezvousHandlerCreator:
-        """Return the creator of a backend. If there is none, the error also offers the names in ``others``."""
+        """Return the creator of a backend. If there is none, the error also lists ``others``, the caller's backends."""
         registered = self._creators.get(backend)
         if registered is not None:
             return registered
@@ -141,17 +144,19 @@ class RendezvousHandlerRegistry:
         return tuple(str(error) for group in (BACKENDS, TORCHRUN) for error in self._discovery.failures(group))
 
     def _describe_unknown(self, backend: str, others: Collection[str]) -> str:
-        names = sorted({*self.names(), *others} - {CORE_ENTRY})
+        """Return the error for an unknown name. ``others`` are backends that the caller has without any plugin."""
+        names = sorted({*self.names(), *others} - {CORE_ENTRY})  # the core's own entry point is not a backend
         installation = Installation.read()
         sentences = [f"There is no backend named {show(backend)}. Installed: {', '.join(names) or 'none'}."]
 
         how_to_install = installation.hint(backend)
-        if not how_to_install:  # no missing plugin has this name, so it may be misspelled
+        if not how_to_install:  # no plugin that could be installed has this name, so the name may be misspelled
             candidates = {*names, *installation.plugins} - {backend}
             similar = difflib.get_close_matches(backend.lower(), candidates, n=1)
             if similar:
                 sentences.append(f"Did you mean '{similar[0]}'?")
-                if similar[0] not in others:  # those work without a plugin
+                needs_plugin = similar[0] not in others
+                if needs_plugin:
                     how_to_install = installation.hint(similar[0])
 
         sentences += [f"Broken plugin: {problem}" for problem in self._describe_broken()]

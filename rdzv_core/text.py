@@ -127,7 +127,7 @@ def read_secret_file(option: str, path: str | Path) -> str:
     """
     shown_path = show(str(path))
     refused = f"Option '{option}': cannot read {shown_path}"
-    data = read_file(option, path, _LONGEST_FILE + 1)
+    data = read_file(option, path, _LONGEST_FILE + 1)  # one more byte shows whether the file is larger
     if len(data) > _LONGEST_FILE:
         raise ValueError(f"{refused}: it is too large for a file with a secret.")
 
@@ -172,10 +172,10 @@ def read_duration(text: str) -> float:
     sign = -1 if words.startswith("-") else 1
     if words.startswith(("-", "+")):
         words = words[1:]
-    if re.fullmatch(_NUMBER, words):  # seconds
+    if re.fullmatch(_NUMBER, words):  # a number without a unit means seconds
         return sign * float(words)
 
-    amounts = _AMOUNT.findall(words)
+    amounts = _AMOUNT.findall(words)  # pairs of a number and a unit
     leftover = _AMOUNT.sub("", words)
     has_unknown_unit = any(unit not in _UNITS for _, unit in amounts)
     if not amounts or leftover or has_unknown_unit:
@@ -234,7 +234,7 @@ def counted(number: int, singular: str, plural: str = "") -> str:
 
 def show_duration(seconds: float) -> str:
     """Return ``2.5 s``, ``95 s``, ``12 min``, ``2 h 10 min`` or ``3 d 4 h``."""
-    if seconds < 9.95:  # from there on, it would be rounded to 10.0
+    if seconds < 9.95:  # below 10 s, show one decimal; 9.95 would already be rounded to 10.0
         return f"{seconds:.1f} s"
     if seconds < 120:
         return f"{seconds:.0f} s"

@@ -1,7 +1,8 @@
 """Masks tokens and keys in free text, such as the exception of a worker.
 
-A name says that its value is a secret. Programs that train models also have tokens and keys that are none, so the
-value counts too. Each pattern reads the text once: an error may have megabytes.
+A *label* is a name with the separator after it, such as ``api_key=``. Its name suggests whether a secret follows. But
+training programs also have tokens and keys that are not secret, such as ``pad_token``, so the value is checked too.
+Each pattern reads the text only once, because an error may have megabytes.
 """
 
 from __future__ import annotations
@@ -10,8 +11,8 @@ import re
 
 MASK = "***"
 
-# A name, and what separates it from its value: `name=`, `"name": `, `name: ` or `--name `.
-_NAME = re.compile(
+# The group that matches tells the separator: equals (`name=`), field (`"name": `), colon (`name: `), blank (`--name `).
+_LABEL = re.compile(
     r"""(?<![\w.-])(?P<name>[\w.-]+)
     (?: (?P<equals>(?:\\?["']\]?)?[ ]{0,3}(?:=>|=(?!=)|%3D)[ ]{0,3})
       | (?P<field>\\?["'][ ]{0,3}:\s{0,3})
@@ -63,8 +64,8 @@ _LONGEST_WORD = 20
 def mask_tokens(text: str) -> str:
     """Replace the values of names such as ``HF_TOKEN``, ``api_key``, ``--token`` and ``Bearer``."""
     parts = []
-    copied_until = 0
-    for label in _NAME.finditer(text):
+    copied_until = 0  # `parts` has the text up to this position, with its secrets masked
+    for label in _LABEL.finditer(text):
         is_in_masked_value = label.end() <= copied_until
         if is_in_masked_value or not _may_name_a_secret(label):
             continue
@@ -95,16 +96,17 @@ def _may_name_a_secret(label: re.Match[str]) -> bool:
 
 
 def _is_secret(label: re.Match[str], found: re.Match[str]) -> bool:
+    """Return whether the value that was ``found`` after a label is a secret, given that the label suggests one."""
     value = found["value"]
     if _NO_SECRET.fullmatch(value):
         return False
 
-    # After `--token` or `Bearer` comes the secret, unless the text is a sentence about them.
+    # The word after `--token` or `Bearer` is the secret, except in a sentence such as `--token is required`.
     if label["blank"] or found["scheme"]:
         is_prose = len(value) < _LONGEST_WORD and _PROSE.fullmatch(value)
         return not is_prose
 
-    if _is_doubtful(label):
+    if _is_used_by_ordinary_errors(label):
         return _looks_random(value)
 
     # A plain word after a colon continues a sentence, as in `HF_TOKEN: not set`.
@@ -112,7 +114,7 @@ def _is_secret(label: re.Match[str], found: re.Match[str]) -> bool:
     return not is_sentence
 
 
-def _is_doubtful(label: re.Match[str]) -> bool:
+def _is_used_by_ordinary_errors(label: re.Match[str]) -> bool:
     """Whether ordinary errors use this name too, as in ``Unexpected token: foo`` or ``wrong signature: f(x)``."""
     is_in_url_query = label.string.endswith(("?", "&"), 0, label.start())
     if is_in_url_query:

@@ -82,13 +82,13 @@ def _present_name(name: str) -> str | None:
     top, _, old = name.partition(".")
     if top != "rdzv_core":
         return None
-    if old in FORWARDS or old.startswith("testing."):  # `python -m` must find the files of these
+    if old in FORWARDS or old.startswith("testing."):  # Python must load their own files, or `python -m` would fail
         return None
 
-    prefixes = [moved for moved in MOVED if f"{old}.".startswith(f"{moved}.")]
+    prefixes = [moved for moved in MOVED if old == moved or old.startswith(f"{moved}.")]
     if not prefixes:
         return None
-    prefix = max(prefixes, key=len)  # a module may have moved to another place than its package
+    prefix = max(prefixes, key=len)  # the longest wins: a module may have moved to another place than its package
     present = MOVED[prefix] + old.removeprefix(prefix)
     return RENAMED.get(present, present)
 
@@ -97,20 +97,20 @@ class MovedModules:
     """For ``sys.meta_path``: importing an earlier name gives the present module itself."""
 
     def find_spec(self, name: str, *_: object, **__: object) -> ModuleSpec | None:
-        """Take the earlier names, and leave all others to Python."""
-        if name in BUILT_IN:  # an editable install of an earlier release knows only rdzv_core
+        """Return the spec for an earlier name. Return None for other names, which leaves them to Python."""
+        if name in BUILT_IN:  # an editable install of an earlier release lacks these, so look in the checkout
             return PathFinder.find_spec(name, [_IN_A_CHECKOUT])
 
         present = _present_name(name)
         if present is None:
             return None
 
-        # Any name below a moved package has a present name, even if no such module exists.
+        # _present_name() translates any name below a moved package. Leave it to Python if no such module exists.
         package = sys.modules.get(present.rpartition(".")[0])
         if package is not None and PathFinder.find_spec(present, package.__path__) is None:
             return None
 
-        # importlib.abc.Loader would take longer to import than this package.
+        # This object is the loader too. It does not derive from importlib.abc.Loader, which is slow to import.
         return ModuleSpec(name, self)  # type: ignore[arg-type]
 
     def create_module(self, _: ModuleSpec) -> None:

@@ -13,7 +13,10 @@ Action = Callable[[Namespace], None]
 
 
 def earlier_commands(add_store_arguments: Callable[..., None]) -> dict[str, Callable[[ArgumentParser], Action]]:
-    """Return the commands, if that release of the plugin is installed."""
+    """Return the commands by name, if rdzv-dashboard 0.1.1 is installed.
+
+    Each command adds its arguments to a parser, and returns the function that runs it with the parsed arguments.
+    """
     from importlib_metadata import distributions
 
     def dashboard(parser: ArgumentParser) -> Action:
@@ -30,5 +33,6 @@ def earlier_commands(add_store_arguments: Callable[..., None]) -> dict[str, Call
         draw = import_module("rdzv_dashboard").timeline
         return lambda given: draw(given.endpoint, given.backend, given.run, given.output)
 
+    # Only that release has no entry points.
     is_installed = any(not found.entry_points for found in distributions(name="rdzv-dashboard"))
     return {"dashboard": dashboard, "timeline": timeline} if is_installed else {}

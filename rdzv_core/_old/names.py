@@ -40,10 +40,10 @@ class PulseAlias:
 
         # The nearest class that defines either name wins, so an override under one name is called under both.
         names = {"keep_alive", "pulse"}
-        nearest = next(vars(base) for base in cls.__mro__ if names & vars(base).keys())
+        nearest = next(vars(base) for base in cls.__mro__ if any(name in vars(base) for name in names))
         method = nearest.get("keep_alive") or nearest["pulse"]
 
-        # An abstract method gets no alias: a backend that lacks both is asked for the new name only.
+        # An abstract method gets no alias, so that a backend without either method is asked only for `keep_alive`.
         if callable(method) and not getattr(method, "__isabstractmethod__", False):
             for missing_name in names - nearest.keys():
                 setattr(cls, missing_name, method)

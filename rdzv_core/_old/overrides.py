@@ -30,14 +30,15 @@ def gained(*names: str) -> Callable[[Method], Method]:
 
         @functools.wraps(method)
         def with_withheld(*args: Any, **kwargs: Any) -> Any:
-            withheld = _withheld.get().get((id(args[0]), method.__name__), {})
+            key = (id(args[0]), method.__name__)  # args[0] is self or cls
+            withheld = _withheld.get().get(key, {})
 
-            # What the override passes itself wins, by position or by name.
+            # Add the withheld arguments, except those that the override has passed itself, by position or by name.
             given_by_position = positions[: len(args)]
             missing = {name: value for name, value in withheld.items() if name not in given_by_position}
             return method(*args, **{**missing, **kwargs})
 
-        vars(with_withheld)["gained"] = names
+        vars(with_withheld)["gained"] = names  # Extensible finds the method by this attribute
         return cast("Method", with_withheld)
 
     return decorate
@@ -68,9 +69,9 @@ def _adapt(kind: type, name: str, original: Any) -> None:
     """Wrap the method ``name`` of ``kind``, if it lacks a parameter that ``original`` has gained."""
     member = inspect.getattr_static(kind, name)
     override = _function(member)
-    if not inspect.isfunction(override):
+    if not inspect.isfunction(override):  # the subclass uses the name for something other than a method
         return
-    if hasattr(override, "withholds"):  # wrapped already
+    if hasattr(override, "withholds"):  # this function has wrapped it already
         return
 
     parameters = inspect.signature(override).parameters
@@ -84,7 +85,7 @@ def _adapt(kind: type, name: str, original: Any) -> None:
 
 
 def _wrap_override(name: str, override: Any, lacking: list[str], positions: list[str]) -> Callable[..., Any]:
-    """Withhold the arguments in ``lacking``. ``positions`` names the positional parameters of the base method."""
+    """Wrap an override, to withhold ``lacking``. ``positions`` names the positional parameters of the base method."""
     kinds = {parameter.kind for parameter in inspect.signature(override).parameters.values()}
     takes_any_keyword = Parameter.VAR_KEYWORD in kinds
     most_positional = len(positions) if Parameter.VAR_POSITIONAL in kinds else len(_positions(override))
@@ -92,10 +93,11 @@ def _wrap_override(name: str, override: Any, lacking: list[str], positions: list
     @functools.wraps(override)
     def with_known(*args: Any, **kwargs: Any) -> Any:
         withheld = {}
-        if not takes_any_keyword:
+        if not takes_any_keyword:  # an override with **kwargs takes new keywords, and passes them on itself
             withheld = {new: kwargs.pop(new) for new in lacking if new in kwargs}
 
-        # A new argument may also come by position. Any other surplus stays, so that Python raises its TypeError.
+        # A gained argument may also come by position. While there are too many for the override, but not for the base
+        # method, withhold the last one. Keep an argument that was not gained, so that Python raises its TypeError.
         while most_positional < len(args) <= len(positions):
             last = positions[len(args) - 1]
             if last not in lacking:
@@ -103,7 +105,7 @@ def _wrap_override(name: str, override: Any, lacking: list[str], positions: list
             withheld[last] = args[-1]
             args = args[:-1]
 
-        # The override of a further subclass may have called this one, and withheld arguments too.
+        # An override in a subclass may have called this one through super(). Keep what was withheld from it too.
         key = (id(args[0]), name)
         outer = _withheld.get()
         for_this_method = {**outer.get(key, {}), **withheld}

@@ -26,9 +26,9 @@ class Installation:
     plugins: dict[str, str] = field(default_factory=dict)
     """The extras that install one plugin, each with its distribution."""
     present: frozenset[str] = frozenset()
-    """Those of these distributions that are installed."""
+    """The distributions in ``plugins`` that are installed."""
     origin: dict[str, Any] = field(default_factory=dict)
-    """Its ``direct_url.json``; empty if it was installed by its name."""
+    """The core's ``direct_url.json`` (PEP 610); empty if it was installed by its name."""
     installer: str = "pip"
 
     @classmethod
@@ -37,7 +37,7 @@ class Installation:
         import importlib_metadata
 
         core = _find_core()
-        if core is None:
+        if core is None:  # it runs from a folder, without being installed
             return cls()
 
         plugins = _find_plugins(core.requires or [])
@@ -58,8 +58,8 @@ class Installation:
     def command(self, extra: str) -> str:
         """Return the command that installs the plugin of ``extra`` from where the core came.
 
-        It names a source for the core too. Otherwise the installer could look on a package index, where our names
-        are not ours.
+        It names a source for the core too. Otherwise the installer could look on a package index, where this
+        project does not own these names.
         """
         install = "uv pip install" if self.installer == "uv" else "pip install"
         plugin = self.plugins.get(extra, f"rdzv-{extra}")
@@ -85,22 +85,23 @@ class Installation:
         return None if is_unpacked_sdist else path
 
     def _arguments_for(self, plugin: str) -> str:
+        """Return the installer's arguments for the core and this plugin, both from where the core came."""
         extra = plugin.removeprefix("rdzv-")
         package = plugin.replace("-", "_")
         source = self._find_source()
-        if source is None:
+        if source is None:  # the user has to put in a folder with the wheels
             return f'--no-index --find-links FOLDER "{CORE}[{extra}]"'
 
-        if "dir_info" in self.origin:  # a clone
+        if "dir_info" in self.origin:  # the core came from a local clone, which has the plugins too
             if self.origin["dir_info"].get("editable"):
                 return shlex.join(["--editable", source, "--editable", f"{source}/plugins/{package}"])
             return shlex.quote(f"{source}[{extra}]")
 
         folder, _, file = source.rpartition("/")
-        if re.match(r"rdzv_core-[0-9]", file):  # a wheel or an sdist
+        if re.match(r"rdzv_core-[0-9]", file):  # a wheel or an sdist; expect the plugin's file in the same folder
             return shlex.join(["--find-links", folder, source, f"{folder}/{file.replace('rdzv_core', package)}"])
 
-        repository = self.origin["url"]  # or an archive of it
+        repository = self.origin["url"]  # it came from the URL of the repository, or of an archive of the repository
         if vcs := self.origin.get("vcs_info"):
             repository = f"{vcs['vcs']}+{repository}@{vcs['commit_id']}"
         return shlex.join([repository, f"{repository}#subdirectory=plugins/{package}"])

@@ -92,7 +92,7 @@ class Discovery:
         if key in self._loaded:
             return self._loaded[key]
 
-        if key not in self._failures:
+        if key not in self._failures:  # the first try: it returns the plugin, or _fail() records why it is broken
             offers = self.offers(group, name)
             if not offers:  # not remembered as a failure: it may be installed later
                 raise PluginError(self._describe_unknown(group, name))
@@ -100,11 +100,11 @@ class Discovery:
                 self._fail(group, name, _describe_clash(offers))
             else:
                 try:
-                    return self._loaded.setdefault(key, offers[0].load())
-                except (Exception, SystemExit) as error:
+                    return self._loaded.setdefault(key, offers[0].load())  # another thread may have been faster
+                except (Exception, SystemExit) as error:  # a module may call sys.exit() when it is imported
                     self._fail(group, name, f"{offers[0]} cannot be imported: {type(error).__name__}: {error}", error)
 
-        # Each call raises the same object, whose traceback would otherwise grow.
+        # Each call raises the same error object. Clear its traceback, which would otherwise grow with each call.
         raise self._failures[key].with_traceback(None)
 
     def reject(self, group: str, name: str, why: str, error: BaseException | None = None) -> PluginError:

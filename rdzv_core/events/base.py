@@ -71,7 +71,7 @@ def named_nodes(number: int, names: tuple[str, ...]) -> str:
 
 def fan_out(*sinks: EventSink) -> EventSink:
     """Make one sink that passes events to all ``sinks``. The first error of each sink is logged."""
-    failed: set[int] = set()
+    failed: set[int] = set()  # the positions of the sinks whose first error was logged
 
     def feed(event: Event) -> None:
         for number, sink in enumerate(sinks):

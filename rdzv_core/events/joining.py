@@ -1,6 +1,7 @@
 """The events of a node on its way into a round.
 
-The *last call* is the wait for more nodes once the minimum has joined.
+A *round* lasts from one start of the workers to the next. The *leader* is the node that decides who is in a round. The
+*last call* is the wait for more nodes once the minimum has joined.
 """
 
 from __future__ import annotations
@@ -71,7 +72,7 @@ class RoundAwaited(Event):
         elif self.here < self.min_nodes:
             text = self._describe_too_few()
         else:
-            return self._describe_enough()
+            return self._describe_enough()  # no node is missing, so the advice below does not apply
 
         if self.others:
             text += f". Started with a different --nnodes, and not counted: {some(self.others, MANY_NODES)}"
@@ -96,11 +97,14 @@ class RoundAwaited(Event):
     def _describe_enough(self) -> str:
         nodes = named_nodes(self.here, self.present)
         if self.last_call is not None:
+            seconds = max(self.last_call, 1)  # never "up to 0 s"
             return (
                 f"Run '{self.run_id}' has {nodes}, enough to start. "
-                f"Last call: it waits up to {_duration(max(self.last_call, 1))} for more nodes"
+                f"Last call: it waits up to {_duration(seconds)} for more nodes"
             )
-        if self.present:  # only the leader knows them, and it cannot refer to the leader's log
+
+        is_leader = bool(self.present)  # only the leader knows the addresses
+        if is_leader:  # the other nodes refer to the leader's log, so this line must say where the reason is
             return (
                 f"Run '{self.run_id}' has {nodes}, but its next round cannot start yet. "
                 f"For the reason, run `rdzv show {shlex.quote(self.run_id)}`"

@@ -41,9 +41,10 @@ class RoundDisturbed(Event):
         if self.outlook == "short":
             return f"Round {self.round} cannot continue until enough nodes are here ({self.reason})"
         if self.cause == "stall":
-            # The stored reason of a stall begins with these words, by which older nodes recognize it.
+            # The reason of a stall begins with these words, by which nodes of older releases recognize a stall. The
+            # rest says where the workers are stuck.
             places = self.reason.removeprefix("no worker progresses: ")
-            # It promises no restart: the job may end.
+            # Say "Stopping" and not "Restarting", because the job may end after a stall.
             return f"Round {self.round} has stalled (a hang): {places}. Stopping the workers"
         return f"Restarting the workers of round {self.round} ({self.reason})"
 

@@ -27,15 +27,15 @@ class Background:
         self._sink = sink
         self._queue: queue.Queue[Event] = queue.Queue(LIMIT)
         self._lock = threading.Lock()
-        self._changed = threading.Condition()  # gevent's Queue does not show its unfinished tasks
-        self._unfinished = 0
+        self._changed = threading.Condition()  # guards _unfinished
+        self._unfinished = 0  # events that drain() waits for; gevent's Queue does not show this count
         self._thread: threading.Thread | None = None
         self._has_dropped = False
 
     def __call__(self, event: Event) -> None:
         """Queue ``event``, or drop it if the queue is full."""
         with self._lock:
-            if self._thread is None or not self._thread.is_alive():
+            if self._thread is None or not self._thread.is_alive():  # it is not alive in a forked child
                 self._start_thread()
 
         try:
@@ -53,7 +53,7 @@ class Background:
             return self._changed.wait_for(lambda: not self._unfinished, timeout)
 
     def _start_thread(self) -> None:
-        # A forked child has neither the thread nor the events of its parent.
+        # Begin with a new queue, so that a forked child does not pass on the events of its parent.
         self._queue = queue.Queue(LIMIT)
         self._changed = threading.Condition()
         self._unfinished = 0

@@ -1,6 +1,8 @@
 """Loads hook plugins and calls them, so that an error in one cannot disturb the rendezvous.
 
 ``RDZV_HOOKS`` lists the plugins to load, separated by commas; empty means none. ``RDZV_TRACE_HOOKS=1`` logs every call.
+
+``@gained`` names a parameter that a method got in a later release, so that an override without it keeps working.
 """
 
 from __future__ import annotations
@@ -116,7 +118,7 @@ class Hooks(Extensible):
             if isinstance(answer, Mapping):
                 for key, value in answer.items():
                     _add_attribute(merged, key, value, plugin)
-            elif answer is not None:
+            elif answer is not None:  # None: the plugin has no attributes, or its error was logged already
                 log.warning("Hook plugin '%s' returned %r from rdzv_node_attributes; expected a dict.", plugin, answer)
         return merged
 
@@ -154,24 +156,24 @@ class Hooks(Extensible):
             options: The values of the plugins' options; None to read them from the environment.
         """
         hook = self.manager.hook.rdzv_place
-        if not hook.get_hookimpls():
+        if not hook.get_hookimpls():  # no plugin has this hook, so keep the default order
             return Placed()
         if not self._placing.acquire(blocking=False):
             return Placed(failure="Its call for an earlier round still runs.")
 
-        shown = tuple(_member(candidate, previous) for candidate in members)
+        for_hook = tuple(_member(candidate, previous) for candidate in members)
         answers: queue.Queue[Placed] = queue.Queue()
 
         def ask() -> None:
             try:
-                order = hook(run_id=run_id, members=shown, options=self._options_or_environment(options))
-                placed = _check_order(order, [member.node_id for member in shown])
-            except BaseException as error:  # a SystemExit too needs an answer
+                order = hook(run_id=run_id, members=for_hook, options=self._options_or_environment(options))
+                placed = _check_order(order, [member.node_id for member in for_hook])
+            except BaseException as error:  # even after a SystemExit, the lock must be released and the caller answered
                 placed = Placed(failure=mask_secrets(f"It raised {type(error).__name__}: {error}"))
-            self._placing.release()  # first: the next round may follow the answer at once
+            self._placing.release()  # before the answer, after which the next round may need the lock at once
             answers.put(placed)
 
-        # All nodes wait for the answer, so a hook that hangs is left behind in its thread.
+        # All nodes wait for the answer. The hook runs in a thread, so that this call can give up if the hook hangs.
         threading.Thread(target=ask, name="rdzv-placement-hook", daemon=True).start()
         try:
             return answers.get(timeout=deadline)
@@ -208,14 +210,15 @@ class Hooks(Extensible):
     def _register_plugin(self, manager: pluggy.PluginManager, name: str, plugin: Any) -> None:
         try:
             instance = plugin() if inspect.isclass(plugin) else plugin
-            hash(instance)  # pluggy needs that to call one plugin alone
+            hash(instance)  # raises if it is unhashable: pluggy could then not call one plugin alone
             manager.register(instance, name=name)
             manager.check_pending()  # raises if it implements a hook that does not exist
         except Exception as error:
             if manager.has_plugin(name):  # pluggy may have registered it before the error
                 manager.unregister(name=name)
             why = f"cannot be used as a hook plugin: {error}"
-            self._discovery.report(self._discovery.reject(HOOKS, name, why, error))
+            failure = self._discovery.reject(HOOKS, name, why, error)
+            self._discovery.report(failure)  # logs it, or raises it with RDZV_STRICT_PLUGINS=1
 
     def _wanted_plugins(self) -> list[str] | None:
         """Return the names of the plugins to load; None for all."""
@@ -273,15 +276,16 @@ def _add_attribute(merged: dict[str, str], key: Any, value: Any, plugin: str) ->
 
 
 def _objection(plugin: str, check: Callable[..., list[Any]], arguments: Mapping[str, object]) -> str | None:
-    """Return why one plugin keeps this node out, or None. A check that fails keeps it out too."""
+    """Return why one plugin does not let this node join, or None. A check that raises counts as a refusal."""
     try:
         answers = check(**arguments)
     except Exception as error:
-        if type(error).__name__ == "SignalException":  # torch's signal handler raises it in any line
+        # torch's signal handler raises this wherever the thread is, so it is no fault of the plugin.
+        if type(error).__name__ == "SignalException":
             raise
         return f"The check of hook plugin '{plugin}' failed: {type(error).__name__}: {error}"
 
-    if not answers:
+    if not answers:  # pluggy leaves out an answer of None, which means that the node may join
         return None
     return str(answers[0]) or f"Hook plugin '{plugin}' gives no reason."
 
@@ -298,13 +302,14 @@ def _member(candidate: Candidate, previous: Mapping[str, int]) -> specs.Member:
 
 
 def _check_order(answer: Any, node_ids: list[str]) -> Placed:
-    """Accept the answer of the placement hook if it names each member once. None means no opinion."""
+    """Accept the answer of the placement hook if it names each member once. None keeps the default order."""
     if answer is None:
         return Placed()
     order = [str(node_id) for node_id in answer]
     if sorted(order) == sorted(node_ids):
         return Placed(order=tuple(order))
 
+    # The message shows only three ids of each kind, since a round may have thousands.
     unknown = [node_id for node_id in order if node_id not in node_ids]
     missing = [node_id for node_id in node_ids if node_id not in order]
     return Placed(

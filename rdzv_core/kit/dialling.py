@@ -39,14 +39,17 @@ _KEEP_ALIVE = {
 
 
 class ConnectProgress:
-    """What some attempts to connect wait for, and their sockets. Another thread reads it."""
+    """The progress of attempts to connect that run in the background. The thread that waits for them reads it."""
 
     def __init__(self) -> None:
-        self.awaited: list[str] = []
+        self.awaited: list[str] = []  # what they wait for now, as texts for an error
         self.sockets: WeakSet[socket.socket] = WeakSet()
 
     def heard_at(self) -> float:
-        """Return when a server last sent something, by the monotonic clock. The kernel also sees a handshake."""
+        """Return when a server last sent something on one of the sockets, by the monotonic clock.
+
+        It asks the kernel, which also sees the bytes of a TLS handshake.
+        """
         ages = []
         with suppress(RuntimeError):  # an attempt has added a socket meanwhile
             for connection in list(self.sockets):
@@ -58,7 +61,12 @@ class ConnectProgress:
 
 
 _PROGRESS: ContextVar[ConnectProgress] = ContextVar("progress")
-"""Set in the thread of an attempt to connect. Elsewhere, progress goes to an object that nobody reads."""
+"""Set in the thread of an attempt to connect that runs in the background."""
+
+
+def _current_progress() -> ConnectProgress:
+    """Return where this thread reports its progress. Outside a background attempt, nobody reads that object."""
+    return _PROGRESS.get(ConnectProgress())
 
 
 def time_left(deadline: float) -> float:
@@ -81,9 +89,9 @@ def dial(host: str, port: int, seconds: float, *, connect_timeout: float = math.
     Raises:
         OSError: The name was not resolved in time, or no address answered.
     """
-    deadline = monotonic() + seconds
+    overall_deadline = monotonic() + seconds
     candidates = _addresses(host, port, seconds)
-    deadline = min(deadline, monotonic() + connect_timeout)
+    deadline = min(overall_deadline, monotonic() + connect_timeout)
 
     failure = OSError(f"The name '{host}' has no address.")
     for index, (family, kind, protocol, _, address) in enumerate(candidates):
@@ -98,8 +106,8 @@ def dial(host: str, port: int, seconds: float, *, connect_timeout: float = math.
             except OSError as error:
                 failure = error
             else:
-                close_on_failure.pop_all()
-                _PROGRESS.get(ConnectProgress()).sockets.add(connection)
+                close_on_failure.pop_all()  # the caller owns the socket now
+                _current_progress().sockets.add(connection)
                 return connection
     raise failure
 
@@ -112,7 +120,7 @@ def keep_alive(connection: socket.socket) -> None:
 
 
 def send(connection: socket.socket, data: bytes, deadline: float) -> None:
-    """Send all data. With TLS, ``sendall`` would give its timeout to each piece.
+    """Send all data within one deadline. With TLS, ``sendall`` would start its timeout anew for each piece.
 
     Args:
         connection: The connection; its timeout changes.
@@ -176,8 +184,8 @@ def _ip_with_zone(address: tuple[Any, ...]) -> str:
 
 @contextmanager
 def awaiting(cause: str) -> Iterator[None]:
-    """In an attempt of a ``Connector``: if a caller stops waiting during this block, its error has this text."""
-    causes = _PROGRESS.get(ConnectProgress()).awaited
+    """Say what a ``Connector``'s attempt waits for in this block. A caller that times out gets ``cause`` as error."""
+    causes = _current_progress().awaited
     causes.append(cause)
     try:
         yield

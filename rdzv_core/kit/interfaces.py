@@ -17,6 +17,8 @@ __all__ = ["address_of_other_version", "outer_address", "source_address"]
 _SIOCGIFADDR = 0x8915
 """Linux's ioctl that returns the IPv4 address of an interface, in a ``struct ifreq``."""
 _ADDRESS_IN_IFREQ = slice(20, 24)
+_IFREQ_WITH_ADDRESS = struct.Struct("16sH2x4s232x")
+"""A ``struct ifreq`` with the name of an interface, an address family, and an IPv4 address."""
 
 _GLOBAL_SCOPE = "00"
 """In ``/proc/net/if_inet6``: the address is neither loopback nor link-local."""
@@ -50,13 +52,14 @@ def is_service_address(address: str) -> bool:
     if _is_ipv6(address):
         return _ipv6_interfaces().get(address) == _SERVICE_INTERFACE
 
-    # That interface has many addresses, and the ioctl returns only one. So the request names the one to look for.
+    # The interface of the Services has many IPv4 addresses, and the ioctl returns only one of them. If the request
+    # contains an address that the interface has, Linux returns that address.
     packed = socket.inet_aton(address)
-    request = struct.pack("16sH2x4s232x", _SERVICE_INTERFACE.encode(), socket.AF_INET, packed)
+    request = _IFREQ_WITH_ADDRESS.pack(_SERVICE_INTERFACE.encode(), socket.AF_INET, packed)
     with suppress(OSError), socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as probe:
         answer = fcntl.ioctl(probe, _SIOCGIFADDR, request)
         return answer[_ADDRESS_IN_IFREQ] == packed
-    return False
+    return False  # this machine has no such interface
 
 
 def address_of_other_version(address: str) -> str | None:
@@ -131,14 +134,14 @@ def _ipv4_interfaces() -> dict[str, str]:
 
 
 def _ipv6_interfaces() -> dict[str, str]:
-    """The same for IPv6, and without link-local addresses."""
+    """The names of the interfaces by IPv6 address, without loopback and link-local addresses."""
     try:
         rows = [line.split() for line in Path("/proc/net/if_inet6").read_text().splitlines()]
-    except OSError:
+    except OSError:  # this is not Linux, or it has no IPv6
         return {}
 
     found = {}
-    for hex_digits, _, _, scope, _, name in rows:
+    for hex_digits, _index, _prefix_length, scope, _flags, name in rows:
         if scope == _GLOBAL_SCOPE:
             found[str(IPv6Address(int(hex_digits, 16)))] = name
     return found
@@ -150,7 +153,7 @@ def source_address(address: Address) -> str:
     Raises:
         OSError: Its name is not known, or there is no route.
     """
-    port = address.port or 1  # any port has the same route
+    port = address.port or 1  # port 0 is no destination, and the route is the same for all ports
     candidates = socket.getaddrinfo(address.host, port, type=socket.SOCK_DGRAM)
 
     failure = OSError(f"'{address.host}' has no address")

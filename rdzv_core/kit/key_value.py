@@ -64,10 +64,12 @@ class _Value(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     ttl: float
     """Seconds that the value lives after this write."""
     first: int = 0
-    """The version of a node's first write, which gives the order of arrival.
+    """For a node: the store's version of the node's first write. It gives the order in which the nodes have arrived.
 
-    It is stored as 0 in that write itself, and in all other values. A reader replaces 0 by the value's own version. So
-    two reads of the lease differ if it was renewed between them.
+    A write cannot know its own version, so the first write stores 0, and a reader replaces 0 by the value's version.
+
+    Values other than nodes always store 0, so a reader gets the version of their latest write. That is why two reads
+    of the lease compare unequal if the lease was renewed between them.
     """
 
 
@@ -100,14 +102,14 @@ class _LeaseSeen(NamedTuple):
     lease: _Lease | None
     """The lease as last read."""
     changed_at: float
-    """When this client first read that write of it, by its own clock."""
+    """When this client first saw that write of the lease, by its own clock."""
 
 
 class _Renewal(NamedTuple):
     pages_prefix: str
     """The pages that this leader has last renewed, together with the register."""
     next_at: float
-    """When it has to do so again."""
+    """When the leader has to renew them again."""
 
 
 _AnyValue = TypeVar("_AnyValue", bound=_Value)
@@ -134,7 +136,7 @@ class KeyValueBackend(CoordinationBackend):
         self._lease_seen = _LeaseSeen(lease=None, changed_at=0.0)
         self._has_waited = False
         self._lease_reported: _Lease | None = None
-        """The lease before the first wait, or when a wait last ended because it was given up."""
+        """The lease that the caller of ``wait_state`` knows of already, so that it must not end a wait."""
         self._last_renewal = _Renewal(pages_prefix="", next_at=0.0)
 
     # --- what an author writes
@@ -184,7 +186,11 @@ class KeyValueBackend(CoordinationBackend):
         return None if register is None else (register.state, register.token, was_written)
 
     def wait_state(self, token: Token | None, timeout: float) -> tuple[bytes, Token] | None:
-        """Block until the register's token differs, the register is lost, or a lease is given up or expires."""
+        """Block until the register's token differs from ``token``, and return the register.
+
+        Return None after the timeout, if the register is lost, or as soon as the lease is given up or expires. The
+        caller can then take the free lease with a keep-alive.
+        """
         if not self._has_waited:  # a lease that was given up before the first wait is no news
             self._lease_reported = self._read(LEASE, _Lease)
             self._has_waited = True
@@ -199,13 +205,15 @@ class KeyValueBackend(CoordinationBackend):
         def is_news(stored: Mapping[str, Stored]) -> bool:
             nonlocal had_leader
 
-            # A lease that has become free ends the wait, so that the caller can take it with a keep-alive at once.
             lease = lease_in(stored)
-            if lease is None:
-                has_become_free = had_leader  # it has expired during this wait
+            if lease is None:  # it has expired, which is news only if this wait has seen a leader hold it
+                has_become_free = had_leader
+            elif lease.leader is None:  # its leader has given it up, which is news only once
+                had_leader = False
+                has_become_free = lease != self._lease_reported
             else:
-                had_leader = lease.leader is not None
-                has_become_free = lease.leader is None and lease != self._lease_reported  # it was given up
+                had_leader = True
+                has_become_free = False
             return has_become_free or token != _token(register_in(stored))
 
         stored = self.watch_values(_REGISTER_AND_LEASE, is_news, timeout)
@@ -222,17 +230,18 @@ class KeyValueBackend(CoordinationBackend):
         """Store the node's record, and take the lease if it is free."""
 
         def write(current: _Node | None) -> _Node | None:
+            newcomer = _Node(id=node_id, seq=seq, record=bytes(record), ttl=ttl)
             if current is None:
-                first = 0
-            elif current.record is None:
+                return newcomer
+
+            if current.record is None:  # a tombstone
                 if current.seq >= seq:
                     return None  # the node has withdrawn since it sent this call
-                first = 0  # a node that comes back arrives anew
-            else:
-                if current.seq > seq:
-                    return None  # the node has sent a newer record
-                first = current.first  # a live node keeps its place in the order of arrival
-            return _Node(id=node_id, seq=seq, record=bytes(record), ttl=ttl, first=first)
+                return newcomer  # a node that comes back is the last in the order of arrival
+
+            if current.seq > seq:
+                return None  # the node has sent a newer record
+            return replace(newcomer, first=current.first)  # a live node keeps its place in the order of arrival
 
         _, known = self._change(_node_key(node_id), _Node, write)
         return self._answer_keep_alive(node_id, ttl, known=known, lead=lead)
@@ -240,7 +249,7 @@ class KeyValueBackend(CoordinationBackend):
     def keep_alive(
         self, node_id: str, seq: int, ttl: float, *, lead: bool = True, keep: float = 0.0, group: str = ""
     ) -> KeepAliveAnswer:
-        """Renew the record; for a leader also its lease, the register and the pages."""
+        """Renew the record. A leader also renews its lease, and keeps register and pages for ``keep`` seconds."""
 
         def renew(current: _Node | None) -> _Node | None:
             if current is None or current.record is None:
@@ -251,7 +260,7 @@ class KeyValueBackend(CoordinationBackend):
 
         _, known = self._change(_node_key(node_id), _Node, renew)
         answer = self._answer_keep_alive(node_id, ttl, known=known, lead=lead)
-        if answer.leads and keep > 0:
+        if answer.leads and keep > 0:  # 0 leaves the lifetime of register and pages as it is
             self._keep_if_due(keep, _pages_prefix(group))
         return answer
 
@@ -265,21 +274,21 @@ class KeyValueBackend(CoordinationBackend):
 
         _, has_withdrawn = self._change(_node_key(node_id), _Node, write_tombstone)
         if not has_withdrawn:
-            return
+            return  # the node may have come back since, and must keep its lease
 
-        self._answer_keep_alive(node_id, ttl, known=True, lead=False)  # gives up the lease
-        if keep is not None:  # the job has ended
+        self._give_up_lease(node_id, ttl)
+        if keep is not None:  # the job has ended, and `keep` is how long its register and pages stay
             self._keep_after_end(keep)
 
     def roster(self, seen: Hashable | None = None, timeout: float = 0.0) -> Roster | None:
-        """Read the nodes. Block while their version is ``seen``."""
+        """Read the live records. Block while the roster's version is ``seen``, and return None after the timeout."""
         roster = self._decode_roster({})
         decoded_contents: Mapping[str, bytes | None] = {}
 
         def is_news(stored: Mapping[str, Stored]) -> bool:
             nonlocal roster, decoded_contents
 
-            # Most changes are keep-alives, which change only a version. They need no new decoding of all records.
+            # Most writes are keep-alives, which store the same bytes again. Decode all records only if bytes differ.
             contents = {key: content for key, (content, _) in stored.items()}
             if contents != decoded_contents:
                 roster = self._decode_roster(stored)
@@ -292,7 +301,7 @@ class KeyValueBackend(CoordinationBackend):
     def _decode_roster(self, stored: Mapping[str, Stored]) -> Roster:
         decoded = (self._decode(key, _Node, value) for key, value in stored.items())
         nodes = [node for node in decoded if node is not None]
-        nodes.sort(key=lambda node: node.first)
+        nodes.sort(key=lambda node: node.first)  # in the order of arrival
 
         records = tuple(
             RosterEntry(node_id=node.id, arrival=node.first, record=node.record)
@@ -300,10 +309,15 @@ class KeyValueBackend(CoordinationBackend):
             if node.record is not None
         )
         withdrawn = frozenset(node.id for node in nodes if node.record is None)
+        # Callers only compare versions, so the content can be its own version.
         return Roster(version=(records, withdrawn), records=records, withdrawn=withdrawn)
 
+    def _give_up_lease(self, node_id: str, ttl: float) -> KeepAliveAnswer:
+        """Free the lease if this node has it."""
+        return self._answer_keep_alive(node_id, ttl, known=True, lead=False)
+
     def _answer_keep_alive(self, node_id: str, ttl: float, *, known: bool, lead: bool) -> KeepAliveAnswer:
-        """Take, renew or give up the lease; then answer the node's keep-alive.
+        """Take, renew or give up the lease, and return the answer to the node's keep-alive.
 
         Args:
             node_id: The node.
@@ -316,18 +330,19 @@ class KeyValueBackend(CoordinationBackend):
             if not known:
                 return None
             leader = _leader(current)
-            if leader == node_id:
-                return _Lease(leader=node_id if lead else None, ttl=ttl)
-            if leader is None and lead:
+            if lead and leader in (None, node_id):  # take a free lease, or renew our own
                 return _Lease(leader=node_id, ttl=ttl)
+            if leader == node_id:  # give it up
+                return _Lease(leader=None, ttl=ttl)
             return None
 
         lease, was_written = self._change(LEASE, _Lease, update)
 
-        # Record and lease are two writes. A node that was withdrawn between them must not lead: give the lease back.
+        # Record and lease are written one after the other, and the node may have been withdrawn in between. Such a
+        # node must not lead. It gives the lease back, and learns that the store no longer knows it.
         has_lease = was_written and lead
         if has_lease and not self._is_alive(node_id):
-            answer = self._answer_keep_alive(node_id, ttl, known=True, lead=False)
+            answer = self._give_up_lease(node_id, ttl)
             return dataclasses.replace(answer, known=False)
 
         lease_remaining = self._measure_lease(lease)
@@ -369,10 +384,10 @@ class KeyValueBackend(CoordinationBackend):
 
     def remember(self, entry: bytes, keep: float) -> None:
         """Add an entry to the run's history."""
-        self.replace_entry(b"", entry, keep)  # no entry is empty, so none is deleted
+        self.replace_entry(b"", entry, keep)  # the history has no empty entry, so this deletes nothing
 
     def replace_entry(self, old: bytes, new: bytes, keep: float) -> None:
-        """Add an entry to the history, and delete another."""
+        """Add ``new`` to the history, and delete ``old``. Keep the history for at least ``keep`` seconds."""
 
         def update(current: _History | None) -> _History:
             if current is None:
@@ -385,7 +400,7 @@ class KeyValueBackend(CoordinationBackend):
             if new:  # an empty entry only keeps the history for longer
                 entries.append(bytes(new))
             while len(entries) > HISTORY_LENGTH or sum(map(len, entries)) > HISTORY_BYTES:
-                del entries[0]
+                del entries[0]  # the oldest
             return _History(entries=tuple(entries), ttl=ttl)
 
         self._change(HISTORY, _History, update)
@@ -416,9 +431,10 @@ class KeyValueBackend(CoordinationBackend):
     def _change(
         self, key: str, kind: type[_AnyValue], edit: Callable[[_AnyValue | None], _AnyValue | None]
     ) -> tuple[_AnyValue | None, bool]:
-        """Replace a value by what ``edit`` makes of it, unless that is None. Return the value, and whether it is new.
+        """Change one value by compare-and-set. Return the value afterwards, and whether this call has written it.
 
-        If another client writes first, ``edit`` gets the value of that client.
+        ``edit`` gets the stored value, and returns the new one, or None to write nothing. If another client writes
+        first, ``edit`` is called again with the value of that client.
         """
         while True:
             content, version = self.read_value(key)
@@ -437,8 +453,8 @@ class KeyValueBackend(CoordinationBackend):
         last = self._last_renewal
         is_due = (
             register is None
-            or register.ttl != seconds  # such as after a node that left has shortened it
-            or pages_prefix != last.pages_prefix  # a new round
+            or register.ttl != seconds  # the register is new, or a node has shortened its lifetime when it left
+            or pages_prefix != last.pages_prefix  # a new round has other pages
             or time.monotonic() >= last.next_at
         )
         if not is_due:
@@ -447,27 +463,29 @@ class KeyValueBackend(CoordinationBackend):
         def renew(current: _Register | None) -> _Register | None:
             return None if current is None else replace(current, ttl=seconds)
 
-        next_at = time.monotonic() + seconds / 2
+        next_at = time.monotonic() + seconds / 2  # well before they expire
         self._change(REGISTER, _Register, renew)
         self._keep_pages(seconds, pages_prefix)
-        # Set last: after an error, the next keep-alive tries again.
+        # Record the renewal only now, so that the next keep-alive repeats it if a write above has raised.
         self._last_renewal = _Renewal(pages_prefix=pages_prefix, next_at=next_at)
 
     def _keep_after_end(self, seconds: float) -> None:
         """Let the register and all pages expire after ``seconds``.
 
-        All nodes of a job do this at once. One of them is enough to write the pages, and to renew the register.
+        All nodes call this at once when their job ends. Only the node that changes the register's lifetime goes on to
+        write the pages, of which a large run has hundreds.
         """
         while True:
             content, version = self.read_value(REGISTER)
             register = self._decode(REGISTER, _Register, (content, version))
             if register is None:
-                break
+                break  # nothing shows whether another node writes the pages, so this one does
 
-            new_version = self._write(REGISTER, replace(register, ttl=seconds), version)
+            # Write even if the lifetime is the same, so that it counts from now.
+            was_written = self._write(REGISTER, replace(register, ttl=seconds), version) is not None
             if register.ttl == seconds:
-                return  # another node has set this time first, and that node writes the pages
-            if new_version is not None:
+                return  # another node has changed the lifetime first, and that node writes the pages
+            if was_written:
                 break
         self._keep_pages(seconds, _ALL_PAGES)
 
@@ -475,10 +493,12 @@ class KeyValueBackend(CoordinationBackend):
         for key, (content, version) in self._read_by_prefix(prefix).items():
             page = self._decode(key, _Page, (content, version))
             if page is not None:
-                self._write(key, replace(page, ttl=seconds), version)  # it never changes, so a lost race is harmless
+                # The content of a page never changes, so it does no harm if another client writes first.
+                self._write(key, replace(page, ttl=seconds), version)
 
     def _write(self, key: str, value: _Value, version: int) -> int | None:
-        # Only nodes store ``first``. Without it, a renewal has the same bytes, which a store need not write again.
+        # Only nodes need `first`. Other values store 0, so that a renewal has the same bytes as the write before it.
+        # A store then need not write those bytes again.
         if not isinstance(value, _Node):
             value = replace(value, first=0)
         return self.write_value(key, msgspec.msgpack.encode(value), value.ttl, version)

@@ -112,7 +112,9 @@ def _available_under_limit(folder: Path, names: _CgroupNames) -> int | None:
         if limit >= _NO_LIMIT:
             return None
         counters = _read_counters(folder / "memory.stat")
-    except (OSError, ValueError):  # the files are those of the other version, or v2 says "max" for no limit
+    except OSError:  # the folder lacks these files, as in the other version of cgroups
+        return None
+    except ValueError:  # cgroup v2 writes "max" for no limit
         return None
 
     caches = sum(counters.get(names.counter_prefix + name, 0) for name in _CACHE_COUNTERS)

@@ -32,15 +32,15 @@ _USUAL_TTL = 15.0
 """The default TTL, in seconds. The limits shrink with a shorter TTL, and do not grow with a longer one."""
 
 _SLOWEST_UPLOAD = 100_000
-"""Bytes a second. A server is silent until it has the whole request."""
+"""Bytes a second. A server sends nothing until it has the whole request, so a large request gets more time."""
 
-_MOST_ATTEMPTS = 6
+_PAUSES_PER_ATTEMPT = 6
 """An attempt to connect is given up after this many pauses. A pause is the least time between two attempts."""
 
-_MOST_PAUSES = 3
-"""Answers of the server delay the next attempt by at most this many pauses: they may only trickle in."""
+_MOST_EXTRA_PAUSES = 3
+"""While the server sends data to an attempt, the next attempt is put off, but by at most this many pauses."""
 
-_MEMORY = 60.0
+_LATE_CALL_MEMORY = 60.0
 """Seconds for which a late call makes the next ones wait longer."""
 
 _END: ContextVar[float] = ContextVar("end", default=-math.inf)
@@ -97,18 +97,20 @@ class Patience:
     def wait_for(self, call: Future[Any], deadline: float) -> bool:
         """Wait for a call that another thread has just begun. Return whether it has ended.
 
-        For clients that do not show single answers; use it in place of ``note_answer``. After a call has succeeded
-        late, all calls get twice as long as it took. Quick ones do not end that: they may be of another kind.
+        Use it in place of ``note_answer`` if a client library hides the single answers within a call. After a call
+        has succeeded late, the calls of the next minute wait twice as long as it took, even beyond their ``deadline``.
+        A quick call does not shorten that wait, because it may be a cheaper kind of call.
         """
         asked_at = monotonic()
-        if asked_at > self._late_at + _MEMORY:
-            self.delay = 0.0
+        if asked_at > self._late_at + _LATE_CALL_MEMORY:
+            self.delay = 0.0  # no call has been late recently
 
         with suppress(futures.TimeoutError, futures.CancelledError):
             # Unlike result(), this waits without raising the call's own error.
             call.exception(timeout=max(deadline - asked_at, 2 * self.delay))
         has_ended = call.done()
 
+        # The call may end long after this wait, and its duration still counts for the next calls.
         call.add_done_callback(partial(self._note_if_late, asked_at, self.timeout))
         return has_ended
 
@@ -126,19 +128,19 @@ class Patience:
 
     @property
     def silence(self) -> float:
-        """Seconds without an answer after which a connection is dead. A node then has a third of its TTL left."""
+        """Seconds without an answer after which a connection counts as dead."""
         return max(self.shortest_silence, 2 * self.delay)
 
     @property
     def shortest_silence(self) -> float:
-        """The same for a server that has been fast."""
+        """The ``silence`` of a server that has been fast. It leaves a node a third of its TTL to connect again."""
         return max(self.timeout, self._capped_ttl / 3)
 
     @property
     def reconnect(self) -> float:
         """Seconds after which a second attempt to connect starts beside the first.
 
-        After an outage, a leader waits for one TTL before it counts silent nodes as dead. This time is shorter.
+        It is below the TTL: after an outage, a leader waits for only one TTL before it counts silent nodes as dead.
         """
         if self.is_balanced:
             return self.timeout  # the next attempt may reach another server
@@ -150,7 +152,10 @@ class Patience:
         return _END.get()
 
     def silent_at(self, heard_at: float, size: int) -> float:
-        """Return when a connection is dead that was last heard at this time, after requests of ``size`` bytes."""
+        """Return when a connection counts as dead, if its last byte came at ``heard_at``.
+
+        ``size`` is the number of bytes in the requests that still wait for an answer.
+        """
         return heard_at + self.silence + size / _SLOWEST_UPLOAD
 
     def answer_due(self, deadline: float, asked_at: float, silent_at: float) -> float:
@@ -160,7 +165,10 @@ class Patience:
         return max(deadline, due_if_slow, end)
 
     def late_answer_due(self, asked_at: float, silent_at: float) -> float:
-        """Return until when a connection is kept for an answer whose caller has gone. It may come byte by byte."""
+        """Return until when a connection is kept for an answer whose caller has timed out.
+
+        An answer that comes byte by byte never makes its connection silent, so the TTL limits this time too.
+        """
         return min(silent_at, asked_at + max(self.timeout, self._capped_ttl))
 
     @property
@@ -205,7 +213,8 @@ class Connector(Generic[T]):
             attempts = self._unclaimed
             self._unclaimed = {}
 
-        # What went wrong while nobody waited must not fail this caller: the server may be back.
+        # These attempts were left by earlier callers. Drop those that have failed since: the server may be back by
+        # now, so their errors must not reach this caller.
         useless = {attempt: began for attempt, began in attempts.items() if _is_useless(attempt, is_open)}
         attempts = {attempt: began for attempt, began in attempts.items() if attempt not in useless}
         self._discard(useless)
@@ -214,8 +223,8 @@ class Connector(Generic[T]):
             return self._await_first(attempts, connect, deadline)
         finally:
             with self._lock:
-                self._unclaimed |= attempts
-            if self._is_closed:  # close() did not see the attempts while this caller had them
+                self._unclaimed |= attempts  # by now, only those that the next caller can use
+            if self._is_closed:  # a close() during the wait has missed these attempts, so repeat it
                 self.close()
 
     def timeout_error(self) -> TimeoutError:
@@ -233,41 +242,50 @@ class Connector(Generic[T]):
         self._discard(attempts)
 
     def _await_first(self, attempts: dict[Future[T], float], connect: Callable[[float], T], deadline: float) -> T:
-        """Return the result of the first attempt that ends. Leave in ``attempts`` those for the next caller."""
+        """Start attempts as needed, and return the connection of the first one that ends, or raise its error.
+
+        ``attempts`` maps each attempt to the time when it began. This method changes it in place, and leaves in it the
+        attempts that the next caller can use.
+        """
         while not (ended := [attempt for attempt in attempts if attempt.done()]):
             now = monotonic()
             pause = self._patience.reconnect
-            if attempts and now >= deadline:  # even a caller without time starts an attempt, for the next caller
+            if not attempts:
+                # Start one even if the deadline has passed: the next caller can use its connection.
+                attempts[self._start_attempt(connect, now, pause)] = now
+            elif now >= deadline:
                 raise self.timeout_error()
-
-            # The running attempts may lead to a frozen server, so another one starts beside them.
-            if not attempts or now >= self._next_attempt_at(attempts, pause):
-                self._progress.sockets = WeakSet()
-                attempt = in_thread(self._run_attempt, connect, now + self._attempt_timeout(pause))
-                attempts[attempt] = now
+            elif now >= self._next_attempt_at(attempts, pause):
+                # The running attempts may have reached a frozen server, so start another one beside them.
+                attempts[self._start_attempt(connect, now, pause)] = now
 
             wake_at = min(deadline, self._next_attempt_at(attempts, pause))
             wait(attempts, wake_at - now, FIRST_COMPLETED)
 
-        # Prefer a success to a failure, and then the attempt that began last.
-        best = max(ended, key=lambda attempt: (not attempt.exception(), attempts[attempt]))
+        # Take the newest success. If all have failed, take the newest failure.
+        succeeded = [attempt for attempt in ended if not attempt.exception()]
+        best = max(succeeded or ended, key=lambda attempt: attempts[attempt])
         del attempts[best]
         connection = best.result()  # if this raises, the other attempts go on for the next caller
         self._discard(attempts)
         return connection
 
+    def _start_attempt(self, connect: Callable[[float], T], now: float, pause: float) -> Future[T]:
+        self._progress.sockets = WeakSet()  # data that the server sent to older attempts no longer counts
+        return in_thread(self._run_attempt, connect, now + self._attempt_timeout(pause))
+
     def _attempt_timeout(self, pause: float) -> float:
         """Return the seconds after which an attempt is given up."""
-        return _MOST_ATTEMPTS * pause
+        return _PAUSES_PER_ATTEMPT * pause
 
     def _next_attempt_at(self, attempts: dict[Future[T], float], pause: float) -> float:
-        """Return when to start another attempt: one pause after the newest has begun, or has heard the server.
+        """Return when to start another attempt: one pause after the newest began, or last got data from the server.
 
-        A login that the server answers, however slowly, needs no second one. That would add to its load.
+        A server that answers a login slowly is alive, and a second login would only add to its load.
         """
         began = max(attempts.values())
         active_at = max(began, self._progress.heard_at())
-        return min(active_at, began + _MOST_PAUSES * pause) + pause
+        return min(active_at, began + _MOST_EXTRA_PAUSES * pause) + pause
 
     def _run_attempt(self, connect: Callable[[float], T], deadline: float) -> T:
         with recording_progress(self._progress):

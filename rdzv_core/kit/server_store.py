@@ -74,6 +74,7 @@ class ServerStore(dist.Store):  # type: ignore[misc] # torch has no types here
         if not 0 <= rank < world_size:
             raise ValueError(f"Rank {rank} is not in a world of size {world_size}.")
 
+        # Each rank draws a random key. That of rank 0 becomes the prefix, and the other ranks get it under their own.
         own_key = f"fresh/{secrets.token_hex(8)}"
         if rank == 0:
             self._hand_out_prefix(own_key, other_ranks=world_size - 1)
@@ -170,20 +171,24 @@ class ServerStore(dist.Store):  # type: ignore[misc] # torch has no types here
         return answer
 
     def _retry(self, call: Callable[[], _T], seconds: float | None = None, *, is_repeatable: bool = False) -> _T:
-        """Wait for a call, and repeat it, until the timeout. Stop if it cannot succeed, or might take effect twice."""
+        """Make a call, and repeat it after network errors for up to ``seconds``; by default the store's timeout.
+
+        It is not repeated if it cannot succeed, or if it might take effect twice and ``is_repeatable`` is false.
+        """
         end = time.monotonic() + self._seconds(seconds)
         pauses = Backoff(0.02, 1.0)
         level = logging.WARNING
         while True:
             try:
-                with waiting_until(end):
+                with waiting_until(end):  # a slow answer may take all the time that is left
                     return self._asked(call)
             except dist.DistNetworkError as raised:
-                error = raised.__cause__
+                error = raised.__cause__  # the client's own error, which _asked() has wrapped
                 left = end - time.monotonic()
                 if not self._may_retry_after(error, is_repeatable=is_repeatable) or left <= 0:
                     raise
-                if not self._pause(0):  # the store is closed
+                is_open = self._pause(0)  # does not sleep, and only asks
+                if not is_open:
                     raise
                 self._logger.log(level, "%s. The store retries for up to %.0f s.", str(error).rstrip("."), left)
 
@@ -195,11 +200,12 @@ class ServerStore(dist.Store):  # type: ignore[misc] # torch has no types here
         if getattr(error, "maybe_applied", False) and not is_repeatable:
             return False  # the call might take effect twice
         if not getattr(error, "permanent", True):
-            return True
+            return True  # an ordinary outage
         if getattr(error, "is_final", False):
             return False  # the server refuses this very request, such as a value that is too large
 
-        # A refusal, such as of the password, is final only at the start. Later it is an outage, which may pass.
+        # The server refuses this client, such as for its password. If it has accepted the client before, the settings
+        # are right, and the refusal may pass like an outage.
         return self._has_worked
 
     def _pause(self, seconds: float) -> bool:

@@ -30,8 +30,8 @@ from rdzv_core.errors import RendezvousConnectionError
 
 __all__ = ["DevServer", "ProgramServer", "free_port", "serve", "spawn"]
 
-# Below the ports that Linux uses for outgoing connections, and below 55536: some cluster servers also listen on
-# its port + 10000.
+# Below the ports that Linux uses for outgoing connections. Also below 55536, because some servers in a cluster listen
+# on a second port, 10000 above the first.
 _PORTS = range(12000, 32000)
 _TRIES = 200
 _STOP_SECONDS = 5.0  # for a process to stop after SIGSTOP
@@ -183,20 +183,22 @@ class ProgramServer(DevServer):
                 return
             except _PortTakenError:
                 if tries_left and is_restart:
-                    # Keep the port, which its clients know. What is taken may be another port of the program.
+                    # Clients know the port, so try the same one again. The port that is in use may also be a second
+                    # one that the program opens.
                     time.sleep(self._PORT_PAUSE)
                     continue
                 if tries_left and not self._asked_port:
                     self.port = 0  # another program took the free port first, so choose a new one
                     continue
 
-                if not is_restart:  # else its data stay for the next start
+                # Give up. After a first start, delete the new folder; a restart keeps the data for the next try.
+                if not is_restart:
                     self.stop()
                 raise ValueError(
                     f"Port {self.port} of {self.host} is taken. Stop the program that uses it, or choose a "
                     "free port with port=0."
                 ) from None
-            except BaseException:
+            except BaseException:  # also Ctrl-C: leave no process and no folder behind
                 self.stop()
                 raise
 
@@ -218,13 +220,14 @@ class ProgramServer(DevServer):
         Raises:
             RendezvousConnectionError: It ended, or did not answer in time. The text has its last output.
         """
-        assert self._process is not None
+        assert self._process is not None  # launch() comes first
         deadline = time.monotonic() + self.start_timeout
         while not self._is_ready(self.log):
-            if self._process.poll() is not None:
+            has_exited = self._process.poll() is not None
+            if has_exited:
                 self._process = None
                 if "in use" in self.log:  # the system's text: "Address already in use"
-                    raise _PortTakenError
+                    raise _PortTakenError  # start() catches it, and may try again
                 raise self._failed("ended at once")
             if time.monotonic() > deadline:
                 raise self._failed(f"did not answer within {self.start_timeout:g} s")
@@ -318,7 +321,7 @@ def serve(
     try:
         server = make(host=given.host, port=given.port)
         with server:
-            has_password = "@" in server.endpoint
+            has_password = "@" in server.endpoint  # as in SCHEME://USER:PASSWORD@HOST
             if not has_password and not is_loopback(given.host):
                 sys.stderr.write(
                     "There is no password: anyone who can reach this address can read and change everything.\n"
@@ -326,7 +329,7 @@ def serve(
             sys.stdout.write(f"ready at {server.endpoint}\n")
             sys.stdout.flush()
 
-            while server.pid is not None:
+            while server.pid is not None:  # the usual way out is the KeyboardInterrupt of a signal
                 time.sleep(0.2)
             raise server._failed("has ended")
     except KeyboardInterrupt:
@@ -369,7 +372,8 @@ def free_port(host: str = "127.0.0.1") -> int:
 
     for _ in range(_TRIES):
         port = SystemRandom().choice(_PORTS)
-        with _socket_for(host) as probe:  # with SO_REUSEADDR, it could bind a reserved port
+        # The probe must not set SO_REUSEADDR, or it could bind a port that is reserved for a killed server.
+        with _socket_for(host) as probe:
             try:
                 probe.bind((host, port))
             except OSError as error:
@@ -402,6 +406,8 @@ def spawn(
     """
     argv = [str(part) for part in command]
     if sys.platform == "linux":
+        # A small Python program asks the kernel to kill it with its parent, and then becomes the command.
+        # -I and -S keep the environment and the installed packages out of that Python.
         argv = [sys.executable, "-I", "-S", "-c", _DIE_WITH_PARENT, str(getpid()), *argv]
     return subprocess.Popen(
         argv,

@@ -1,7 +1,7 @@
 """Calls rank 0's store in a separate thread.
 
-If the host of the store hangs or is unreachable, a call never returns, whatever its timeout. In the main thread it
-would also block signal handlers.
+If the host of that ``TCPStore`` hangs or is unreachable, a call never returns, whatever its timeout. In the main thread
+it would also block signal handlers.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ def call_store(
     """Make a call in a thread, until it returns or ``go_on`` returns False.
 
     Args:
-        call: The call. It should end soon after the event is set.
+        call: The call. It gets an event, and should end soon after that event is set.
         go_on: Returns whether to keep waiting.
         grace: Seconds to wait for the result after the event is set.
 
@@ -60,7 +60,8 @@ def call_store(
                 stop.set()
                 wait([answer], grace)
                 break
-    except BaseException:  # such as from a signal handler: the process may end next, so let the thread end first
+    except BaseException:
+        # A signal handler or go_on() has raised, so the process may end next. Give the thread time to end first.
         stop.set()
         wait([answer], END_SECONDS)
         raise

@@ -74,7 +74,11 @@ class StoreTLS:
         return {}
 
     def do_without(self, store: str, cause: str = "") -> None:
-        """Warn once that ``store`` has no TLS in spite of a run key. ``cause`` says why, if it is not this node.
+        """Accept that a store has no TLS with a derived key. If the user has given a run key, warn once.
+
+        Args:
+            store: What the message calls the store.
+            cause: Why it has no TLS. If this node itself cannot use TLS, the message says that instead.
 
         Raises:
             RendezvousConnectionError: TLS is required.
@@ -135,25 +139,30 @@ def greet_store(connection: socket.socket) -> bytes:
 
 
 def check_store(connection: socket.socket, arguments: Mapping[str, str]) -> None:
-    """Ask the store at a new connection whether it uses TLS. Without an answer, leave it to torch's client.
+    """Check that the store at a new connection and a client with these ``TCPStore`` arguments agree about TLS.
 
-    If one side has a torch before 2.16, that client would retry for its whole timeout, and not say why.
+    If they disagree and one side has a torch before 2.16, torch's client retries for its whole timeout, and does not
+    say why.
 
     Raises:
         RuntimeError: A client with these arguments would be refused; see :func:`describe_refusal`. Or the answer is
             that of another program.
     """
-    uses_tls = torch_has_tls() and bool(arguments.get("tls_psk") or _variables_set_by_user())
+    client_uses_tls = torch_has_tls() and bool(arguments.get("tls_psk") or _variables_set_by_user())
     try:
         answer = greet_store(connection)
     except OSError:
-        return
+        return  # without an answer nothing is known, so let torch's client try
 
-    if answer == _REFUSAL and not uses_tls:
-        raise RuntimeError(_REQUIRES_TLS)
-    if len(answer) > _COUNT_SIZE:
+    if len(answer) > _COUNT_SIZE:  # no TCPStore has so long an answer
         raise RuntimeError("ping failed: the program there is not a TCPStore")
-    if len(answer) == _COUNT_SIZE and uses_tls:  # only a store without TLS answers the request
+
+    store_uses_tls = answer == _REFUSAL
+    if store_uses_tls and not client_uses_tls:
+        raise RuntimeError(_REQUIRES_TLS)
+
+    store_is_plain = len(answer) == _COUNT_SIZE
+    if store_is_plain and client_uses_tls:
         raise RuntimeError(_HAS_NO_TLS)
 
 
@@ -163,17 +172,18 @@ def wants_tls(error: Exception) -> bool:
 
 
 def describe_refusal(error: Exception) -> str | None:
-    """How the TLS of a store differs from that of a client that failed with ``error``; None for other errors."""
+    """Explain the error of a client whose TLS settings do not match those of the store; None for other errors."""
     if wants_tls(error):
         lack = "no key for it" if torch_has_tls() else f"torch {_torch_version()}; TLS needs 2.16"
         return f"the store uses TLS, but the node has {lack}"
     if "TLS" not in str(error):
         return None
 
+    # torch's errors quote OpenSSL, and have no type or code that tells these cases apart.
     source = ", ".join(_variables_set_by_user()) or "its run key"
-    if "protocol version" in str(error):
+    if "protocol version" in str(error):  # the store's answer was not TLS
         return f"the node uses TLS ({source}), but the store does not"
-    if re.search("alert|certificate verify", str(error)):
+    if re.search("alert|certificate verify", str(error)):  # both sides speak TLS, but the handshake has failed
         return f"the store does not accept the node's key for TLS ({source})"
     return None
 

@@ -18,7 +18,8 @@ from rdzv_core.kit.dialling import dial, time_left
 
 __all__ = ["Stream"]
 
-_PIECE = 65536  # more than a record of TLS, so none stays half read where poll() does not see it
+# Bytes for one read. It is more than a TLS record: poll() would not see the rest of a record that is half read.
+_PIECE = 65536
 _LONGEST_POLL = 3600.0  # seconds; a deadline may be further away than poll() can wait
 _NOT_READY = (BlockingIOError, ssl.SSLWantReadError, ssl.SSLWantWriteError)
 
@@ -45,7 +46,8 @@ class Stream:
     ) -> None:
         self._socket = dial(address.host, address.port, time_left(deadline), connect_timeout=connect_timeout)
         if tls is not None:
-            with self._socket as plain:  # closes it if wrap_socket() fails before it has taken it over
+            # wrap_socket() takes the descriptor away from the plain socket. If it fails before that, `with` closes it.
+            with self._socket as plain:
                 plain.settimeout(time_left(deadline))
                 self._socket = tls.wrap_socket(plain, server_hostname=server_name or address.host)
 
@@ -55,7 +57,7 @@ class Stream:
         self._writable = select.poll()
         self._readable.register(self._socket, select.POLLIN)
         self._writable.register(self._socket, select.POLLOUT)
-        self._spent_deadline = -math.inf  # the latest deadline that has had its last read
+        self._spent_deadline = -math.inf  # the latest deadline after which read() has made its one extra read
 
     def write(self, data: bytes, deadline: float) -> None:
         """Send all data, or raise ``TimeoutError``."""
@@ -81,7 +83,8 @@ class Stream:
             if monotonic() >= deadline:
                 self._spent_deadline = deadline  # so this pass is the last one
 
-            is_closed = self._socket.fileno() < 0  # then recv() raises; the old descriptor must not be polled
+            # Do not poll a closed socket, whose descriptor may be in use again. Its recv() raises the error.
+            is_closed = self._socket.fileno() < 0
             if is_closed or self._readable.poll(_milliseconds_until(deadline)):
                 with suppress(*_NOT_READY):  # TLS may have received bytes, but no data yet
                     return self._socket.recv(_PIECE)
@@ -90,19 +93,22 @@ class Stream:
     def is_quiet(self) -> bool:
         """Return whether it is open, and the server has neither closed it nor sent anything that is still unread.
 
-        If not, close it: this call may have taken a byte.
+        After False, the caller must close the stream, because this check may have consumed a byte of data.
         """
-        if self._socket.fileno() < 0:
+        is_closed = self._socket.fileno() < 0
+        if is_closed:
             return False
         if not self._readable.poll(0):
             return True
 
-        # Something has arrived. That is harmless only if it is neither data nor the end, such as a TLS session ticket.
+        # Something has arrived, and only a read shows what it is.
         try:
             self._socket.recv(1)
-        except OSError as error:
-            return isinstance(error, _NOT_READY)
-        return False
+        except _NOT_READY:
+            return True  # it was only a message of TLS itself, such as a session ticket
+        except OSError:
+            return False  # the connection is broken
+        return False  # the server has sent data, or has closed the connection
 
     def interrupt(self) -> None:
         """End the connection, from any thread. The thread that reads wakes up, and must still close it."""

@@ -85,19 +85,21 @@ def poll(condition: Callable[[], bool], stopped: Callable[[float], bool]) -> boo
 def borrow_socket(descriptor: int) -> Iterator[Any]:
     """Wrap a socket that other code owns, to read its addresses, set its options or shut it down.
 
-    ``socket.fromfd()`` would make it non-blocking for its owner too, after ``setdefaulttimeout()`` or with gevent.
+    ``socket.fromfd()`` is not safe for this. After ``setdefaulttimeout()``, or with gevent, it makes the socket
+    non-blocking, and the socket's owner is affected too.
 
     Raises:
         OSError: The descriptor is not an open socket.
     """
     copy = os.dup(descriptor)
     try:
-        # With this flag, Python believes that the mode is already set, and leaves it alone.
+        # gevent replaces socket.socket, so use the class in _socket. SOCK_NONBLOCK makes Python believe that the
+        # socket is non-blocking already, so that it does not change the mode.
         borrowed = _socket.socket(type=socket.SOCK_STREAM | getattr(socket, "SOCK_NONBLOCK", 0), fileno=copy)
         try:
             yield borrowed
         finally:
-            borrowed.detach()
+            borrowed.detach()  # the copy is closed below, and the wrapper must not close it again
     finally:
         os.close(copy)
 
@@ -141,20 +143,21 @@ def listen_at(address: str, ports: Sequence[int] | None) -> socket.socket:
 def listen(address: str, port: int) -> socket.socket:
     """Listen on a port of one address of this machine. Port 0 means any free port.
 
-    A name with a single address means that address. If there are several, or if it is loopback, as in Debian's
-    ``/etc/hosts``, other machines may know another one: listen on all interfaces.
+    ``address`` may be a name. If it is not clear which address other machines use for that name, it listens on all
+    interfaces.
 
     Raises:
         OSError: The port is in use, or needs more privileges; or this machine does not have the address.
     """
-    if "%" in address:  # create_server() drops the scope
+    if "%" in address:  # an IPv6 address with a zone, as in fe80::1%eth0; create_server() would drop the zone
         return listen_everywhere(port)
 
     targets = socket.getaddrinfo(address, None, type=socket.SOCK_STREAM)
     own, *others = {ip_address(target[0]) for *_, target in targets}
-    if others:
+    if others:  # the name has several addresses, and other machines may use any of them
         return listen_everywhere(port)
     if own.is_loopback and not _is_ip_address(address):
+        # Debian's /etc/hosts gives the host's own name a loopback address. Other machines get the real one from DNS.
         return listen_everywhere(port)
 
     family = socket.AF_INET6 if own.version == 6 else socket.AF_INET
@@ -177,7 +180,9 @@ def serve_tcp_store(
     use_libuv: bool | None = None,
     tls: Mapping[str, str] | None = None,
 ) -> Any:
-    """Start a TCPStore on a socket that already listens. The store then owns the socket. No forked child stops it.
+    """Start a TCPStore on a socket that already listens. The store then owns the socket.
+
+    A child of ``fork()`` does not destroy the store; see :func:`keep_in_forks`.
 
     Args:
         host: The address for the store's own client.
@@ -198,7 +203,8 @@ def serve_tcp_store(
     # A store that fails may close its socket. The duplicate keeps the port for a second try.
     with listener.dup() as duplicate:
         descriptor = listener.detach()
-        os.set_blocking(descriptor, True)  # as torch's own sockets are, whatever the default timeout
+        # torch's own sockets are blocking. Ours is not if the program has called setdefaulttimeout().
+        os.set_blocking(descriptor, True)
         try:
             store = make_store(host, port, master_listen_fd=descriptor, **options)
         except RuntimeError as error:
@@ -208,7 +214,8 @@ def serve_tcp_store(
                 raise
 
             _libuv_refused.set()
-            # As text: a log record that holds the error would hold this frame, and so the store and its port.
+            # Log the text, not the error. A log record would keep the error's traceback alive, and through this
+            # frame the store and its port.
             logger.warning("torch cannot use libuv for the store, so it runs without: %s", str(error))
             options["use_libuv"] = False
             store = make_store(host, port, master_listen_fd=duplicate.detach(), **options)

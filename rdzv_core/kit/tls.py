@@ -100,7 +100,8 @@ def _read(option: str, source: str | Path | bytes) -> _File:
         name = "its value"
         data = source
     else:
-        if "-----BEGIN" in str(source):  # an error about a missing file would print it, and it may be a private key
+        # Refuse PEM text that is given as a path. The error about a missing file would print it, even a private key.
+        if "-----BEGIN" in str(source):
             raise ValueError(f"Option '{option}' takes the path of a file, not its content.")
         name = show(str(source))
         data = read_file(option, source, _LONGEST_FILE)
@@ -115,7 +116,7 @@ def _read(option: str, source: str | Path | bytes) -> _File:
             certificates += _format_pem("CERTIFICATE", body)
         elif label.endswith("PRIVATE KEY") and not key:  # only the first key counts
             key = _format_pem(label, body)
-            # PKCS #8 says so in the label, and the older format in a header of the body.
+            # PKCS #8 marks an encrypted key in the label. The older format has a header in the body for that.
             is_encrypted = "ENCRYPTED" in label or ",ENCRYPTED" in body
     return _File(option=option, name=name, certificates=certificates, key=key, is_encrypted=is_encrypted)
 
@@ -145,31 +146,36 @@ def _load_authorities(context: ssl.SSLContext, file: _File) -> None:
         raise ValueError(f"{file} has a damaged certificate. Copy the file again.") from error
 
 
-def _load_client_certificate(context: ssl.SSLContext, cert: _File, key: _File) -> None:
+def _load_client_certificate(context: ssl.SSLContext, cert_file: _File, key_file: _File) -> None:
     """Give the context the client's certificate and key. Check them first: OpenSSL does not say which file is wrong."""
-    if cert.key and key.certificates and not cert.certificates:
-        raise ValueError(f"{cert} is a private key, and '{key.option}' ({key.name}) a certificate. Exchange them.")
+    are_swapped = cert_file.key and key_file.certificates and not cert_file.certificates
+    if are_swapped:
+        raise ValueError(
+            f"{cert_file} is a private key, and '{key_file.option}' ({key_file.name}) a certificate. Exchange them."
+        )
 
     # Load the certificate into a context that nobody uses, only to find out whether it is damaged.
-    _load_authorities(ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT), cert)
+    _load_authorities(ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT), cert_file)
 
-    if not key.key:
-        raise ValueError(f"{key} has no private key. Expected a PEM file with BEGIN PRIVATE KEY and END PRIVATE KEY.")
-    if key.is_encrypted:
+    if not key_file.key:
         raise ValueError(
-            f"{key} is encrypted, and a node cannot ask for a pass phrase. "
+            f"{key_file} has no private key. Expected a PEM file with BEGIN PRIVATE KEY and END PRIVATE KEY."
+        )
+    if key_file.is_encrypted:
+        raise ValueError(
+            f"{key_file} is encrypted, and a node cannot ask for a pass phrase. "
             "Decrypt it: openssl pkey -in FILE -out NEW_FILE."
         )
 
     try:
-        with _as_file(cert.certificates + key.key) as path:
+        with _as_file(cert_file.certificates + key_file.key) as path:
             context.load_cert_chain(path, password="")  # without a password, OpenSSL may ask on the terminal
     except ssl.SSLError as error:
-        certificate = f"the certificate of '{cert.option}' ({cert.name})"
+        certificate = f"the certificate of '{cert_file.option}' ({cert_file.name})"
         if error.reason in _KEY_MISMATCHES:
-            raise ValueError(f"{key} has a key that does not match {certificate}.") from error
+            raise ValueError(f"{key_file} has a key that does not match {certificate}.") from error
         reason = (error.reason or "the key is damaged").replace("_", " ").lower()
-        raise ValueError(f"{key} cannot be used with {certificate}: {reason}.") from error
+        raise ValueError(f"{key_file} cannot be used with {certificate}: {reason}.") from error
 
 
 @contextmanager

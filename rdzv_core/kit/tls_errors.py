@@ -33,7 +33,9 @@ class TlsFailure:
 def diagnose(
     error: BaseException, *, ca: str = "the option ca_cert", cert: str = "the option ssl_cert", plain: str = "http://"
 ) -> TlsFailure | None:
-    """Explain an error of a handshake, or of the first read: in TLS 1.3 a server refuses a client only then.
+    """Explain an error of a handshake, or of the first read after it.
+
+    With TLS 1.3, a client learns only at its first read that the server has refused its certificate.
 
     Args:
         error: An ``ssl.SSLError``, or an error that a library raised because of one.
@@ -76,11 +78,14 @@ def _plain_reason(error: ssl.SSLError) -> str:
 
 
 def speaks_tls(host: str, port: int, seconds: float) -> bool:
-    """Return whether a server answers a TLS handshake within ``seconds``. Ask when it drops plain connections."""
+    """Return whether a server answers a TLS handshake within ``seconds``.
+
+    Use it to find out why a server closes connections without TLS.
+    """
     # Begin a handshake in memory, only to get its first message.
     client_hello = ssl.MemoryBIO()
     session = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT).wrap_bio(ssl.MemoryBIO(), client_hello, server_hostname=host)
-    with suppress(ssl.SSLWantReadError):
+    with suppress(ssl.SSLWantReadError):  # it has written that message, and waits for the answer
         session.do_handshake()
 
     # Half of the time is for connecting, and half for the answer.

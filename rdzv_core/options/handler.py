@@ -331,11 +331,11 @@ mark_as_core(HANDLER_OPTIONS)
 
 
 def join_timeout_of(values: OptionValues) -> float:
-    """Return the seconds that a node waits for a round. If torch's ``timeout`` is shorter, the last call is added."""
+    """Return the seconds that a node waits for a round. ``timeout`` is torch's alias of ``join_timeout``."""
     join = values["join_timeout"]
     last_call = values["last_call_timeout"]
 
-    # The last call is the wait for more nodes once the minimum is there. torch's option must not cut it short.
+    # The last call is the wait for more nodes once the minimum is there. A value from `timeout` must not cut it short.
     if join <= last_call and values.sources["join_timeout"] == "config timeout":
         return float(join + last_call)
     return float(join)

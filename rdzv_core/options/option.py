@@ -83,8 +83,9 @@ class Option:
             if name in RESERVED:
                 raise ValueError(f"An option cannot be named '{name}': torch reserves that name.")
 
-        is_choice = self.kind == "choice"
-        if self.kind != "duration" and bool(self.choices) != is_choice:  # a duration may also take words
+        lacks_choices = self.kind == "choice" and not self.choices
+        has_needless_choices = self.choices and self.kind not in ("choice", "duration")  # a duration may take `auto`
+        if lacks_choices or has_needless_choices:
             raise ValueError(f"Option '{self.name}': choices and kind 'choice' come together.")
 
         has_bounds = any(bound is not None for bound in (self.minimum, self.above, self.maximum))
@@ -120,7 +121,7 @@ class Option:
             if cleaned.lower() in self.choices:
                 return cleaned.lower()
 
-        # None stands for a value that is not of this kind. A valid choice has returned above.
+        # The result is None if the value cannot be converted. A choice that gets here is none of the allowed words.
         try:
             result = None if self.kind == "choice" else _READERS[self.kind](cleaned)
         except (ValueError, TypeError, OverflowError):
@@ -135,18 +136,19 @@ class Option:
         return f"Option '{self.name}': {shown} is not {self.expected}{advice}."
 
     def _advice(self, value: Any, result: Any) -> str:
-        """Return the end of the error for ``value``. ``result`` is the converted value; None if there is none."""
-        if not self.secret and unexpanded(str(value)):
+        """Return advice to append to the error for ``value``. ``result`` is its conversion; None if that failed."""
+        if not self.secret and unexpanded(str(value)):  # such as $TIMEOUT; a secret may contain a '$' of its own
             return ": a variable was not expanded"
 
-        is_off_by_default = self.default is None
-        if is_off_by_default and (result == 0 or clean(str(value)).lower() in _OFF):
-            return "; to switch it off, do not set it"
+        if self.default is None:  # the option is off unless it is set
+            is_meant_as_off = result == 0 or clean(str(value)).lower() in _OFF
+            if is_meant_as_off:
+                return "; to switch it off, do not set it"
 
         if self.kind == "duration":
             if result is None:
                 return "; write it as 90, 90s, 5m or 1h30m"
-            if result > LONGEST and self.maximum is None:  # `expected` does not name this limit
+            if result > LONGEST and self.maximum is None:  # the error names `maximum`, but not this general limit
                 return f" and at most {LONGEST:g}"
         return ""
 
@@ -169,6 +171,7 @@ class Option:
         if self.kind == "ports":
             return f"{value[0]}-{value[-1]}"
 
+        # 15 digits show a float without rounding noise, and a whole number without ".0".
         text = f"{value:.15g}" if isinstance(value, float) else mask_secrets(str(value))
         if self.unit and value not in self.choices:  # a word such as `auto` has no unit
             return f"{text} {self.unit}"
@@ -206,6 +209,7 @@ def _read_text(value: Any) -> str:
 
 
 def _read_ports(value: Any) -> range:
+    """Take a ``range`` without gaps, one port, or ``FIRST-LAST``. :meth:`Option.read` words the error."""
     if isinstance(value, range):
         if value.step != 1 or not value:
             raise ValueError

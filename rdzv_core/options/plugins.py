@@ -77,16 +77,16 @@ def is_needed(option: Option) -> bool:
 
 
 def add_options_of_plugins(options: Sequence[Option]) -> list[Option]:
-    """Return ``options``; if the handler's are among them, also those of plugins whose names no backend has."""
+    """Return ``options`` together with those that :func:`declare` has set for the hook plugins."""
     combined = list(options)
-    has_handler_options = any(option.name == "join_timeout" for option in options)
-    if not has_handler_options:
+    has_handler_options = any(option.name == "join_timeout" for option in options)  # the handler's come as one group
+    if not has_handler_options:  # the plugins' options are only read together with the handler's
         return combined
 
     declared = _declared.get()
     of_backend = [option for option in options if not is_of_core(option)]
     for option in declared.options:
-        if shares_name(option, of_backend):
+        if shares_name(option, of_backend):  # the backend keeps the name, and the caller of declare() learns of it
             declared.left_out.append(option)
             continue
         if option.name == WARM_WORKERS.name:  # the plugin's own declaration replaces the core's stand-in
@@ -96,13 +96,14 @@ def add_options_of_plugins(options: Sequence[Option]) -> list[Option]:
 
 
 def hide(options: Sequence[Option]) -> tuple[list[Option], list[Option]]:
-    """Give each name that an extension declares to the extension, unless the core has always had it.
+    """Give each name that an extension declares to the extension, unless the core has had it since its first release.
 
     Returns:
-        All options, those of the core without the aliases that are taken; and the hidden ones among them.
+        All options, and those among them that are hidden.
     """
     of_extensions = (option for option in options if not is_of_core(option))
-    taken = {name for option in of_extensions for name in (option.name, *option.aliases)} - BEFORE_BACKENDS
+    taken = {name for option in of_extensions for name in (option.name, *option.aliases)}
+    taken -= BEFORE_BACKENDS  # the names of the first release
 
     declared = []
     hidden = []
@@ -110,7 +111,7 @@ def hide(options: Sequence[Option]) -> tuple[list[Option], list[Option]]:
         if is_of_core(option):
             if option.name in taken:
                 hidden.append(option)
-            elif taken.intersection(option.aliases):
+            elif taken.intersection(option.aliases):  # the option stays visible, and only loses these aliases
                 option = replace(option, aliases=tuple(alias for alias in option.aliases if alias not in taken))
         declared.append(option)
     return declared, hidden

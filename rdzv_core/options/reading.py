@@ -1,7 +1,8 @@
 """Reads the values of options from a configuration and the environment.
 
 An option of an extension (a backend or a hook plugin) *hides* a newer option of the core with the same name. The
-extension then gets the user's value, and the core uses its default.
+extension then gets the user's value, and the core uses its default. The *source* of a value says where it came from;
+:class:`OptionValues` lists the sources.
 """
 
 from __future__ import annotations
@@ -59,8 +60,8 @@ class OptionValues(Mapping[str, Any]):
 
     Attributes:
         options: The declarations, in order.
-        sources: Where each value came from: ``config``, ``config`` with an alias, ``endpoint``, the name of a variable,
-            or ``default``.
+        sources: Where each value came from: ``config``, ``config ALIAS``, ``endpoint``, the name of a variable, or
+            ``default``.
         warnings: Likely mistakes that are not errors; one sentence each.
     """
 
@@ -78,7 +79,7 @@ class OptionValues(Mapping[str, Any]):
         self._hidden: OptionValues | None = None
         """The core's options whose names an extension has; see :func:`for_handler`."""
         self._hiding: OptionValues | None = None
-        """The reverse, in the values of a handler; see :func:`for_plugins`."""
+        """In the result of :func:`for_handler`: the extensions' options with those names; see :func:`for_plugins`."""
 
     def __getitem__(self, name: str) -> Any:
         return self._values[name]
@@ -96,9 +97,10 @@ class OptionValues(Mapping[str, Any]):
         """Return the values of these options alone."""
         names = {option.name for option in options}
 
-        # Two options may have one name. A caller that asks for the core's must not get the value of the extension's.
-        hidden = self._hidden or ()
-        asks_for_hidden = any(option.name in hidden and is_of_core(option) for option in options)
+        # If an extension hides an option of the core, `self` has the extension's value under that name. A caller that
+        # asks for the core's option must get the core's value instead.
+        hidden_names = self._hidden or ()
+        asks_for_hidden = any(option.name in hidden_names and is_of_core(option) for option in options)
         whole = for_handler(self) if asks_for_hidden else self
 
         values = {name: value for name, value in whole.items() if name in names}
@@ -112,7 +114,7 @@ class OptionValues(Mapping[str, Any]):
         return other
 
     def with_query(self, query: Mapping[str, str], where: object) -> OptionValues:
-        """Add the options in the query of the endpoint ``where``; they win over the environment alone.
+        """Add the options in the query of the endpoint ``where``. They override the environment, but not the config.
 
         Raises:
             OptionError: The query has unknown options or wrong values; lists all faults.
@@ -124,7 +126,8 @@ class OptionValues(Mapping[str, Any]):
         for key, text in query.items():
             option = names.get(key)
             if option is None:
-                problems.append(_describe_unknown(key if text else "***", names))  # a word alone may be a password
+                shown_key = key if text else "***"  # a key without a value may be a misplaced password
+                problems.append(_describe_unknown(shown_key, names))
                 continue
             try:
                 value = _read_decoded(option, text)
@@ -138,7 +141,7 @@ class OptionValues(Mapping[str, Any]):
                 sources[option.name] = "endpoint"
 
         if problems:
-            server = str(where).partition("?")[0]  # a misspelt option may have a secret
+            server = str(where).partition("?")[0]  # without the query: the value of a misspelt option may be a secret
             raise OptionError([f"{problem} It is in the query of the endpoint '{server}'." for problem in problems])
         return self._with(self.options, values, sources)
 
@@ -150,8 +153,8 @@ def read_options(
 ) -> OptionValues:
     """Read the options of all ``groups`` from one configuration and the environment.
 
-    An option of a backend or plugin hides a newer one of the handler that has its name. It gets the key in ``config``
-    and the ``RDZV_`` variable, and the handler uses its default.
+    An option of a backend or plugin hides a newer option of the handler with the same name. The backend or plugin then
+    gets the key in ``config`` and the ``RDZV_`` variable, and the handler uses its default.
 
     Args:
         groups: The declared options: the handler's, the backend's. Those of hook plugins come with the handler's.
@@ -195,29 +198,33 @@ class _Reader:
         self.warnings: list[str] = []
 
     def check_names(self, options: Sequence[Option]) -> None:
-        """Note each key and each variable that the user has set in vain."""
+        """Add a problem or a warning for each key and each variable that belongs to none of these options."""
         names = _by_name(options)
         unknown = [key for key in self._config if key not in names]
         self.problems += [_describe_unknown(key, names) for key in unknown if key not in OF_TORCHS_BACKENDS]
 
         self.warnings += _describe_misspelt(self._environ, names)
-        if "join_timeout" in names:  # the options of hook plugins come with the handler's
+
+        # Warn of a variable for one of this project's hook plugins, if no installed plugin has declared its option.
+        has_handler_options = "join_timeout" in names  # only then have the plugins declared theirs
+        if has_handler_options:
             undeclared = (environment_name(name) for name in PLUGIN_OF if name not in names)
             self.warnings += describe_missing_plugins(name for name in undeclared if name in self._environ)
 
         for key in unknown:
-            # Our own commands give is_host=False to every backend. What a user types is a str.
+            # False is not from a user, whose values are text: our own commands give is_host=False to every backend.
             if key in OF_TORCHS_BACKENDS and self._config[key] is not False:
                 self.warnings.append(f"This backend ignores the option '{key}'.")
 
     def read(self, option: Option) -> None:
+        """Add the value of one option, and its source. A wrong value is recorded, and replaced by the default."""
         earlier = self._earlier_values(option)
         try:
             value, source = _find(option, self._config, self._environ, earlier, self.warnings)
         except ValueError as error:
             if is_needed(option):
                 self.problems.append(str(error))
-            else:
+            else:  # it is a hook plugin's option that this process does not use, as in the command `rdzv`
                 self.warnings.append(f"{error} A node would fail; this process uses the default.")
             value = _default(option, earlier)  # the defaults of later options may depend on it
             source = "default"
@@ -270,18 +277,22 @@ def read_declared(options: Sequence[Option], config: Mapping[str, Any], environ:
 
 
 def _unquoted(config: Mapping[str, Any]) -> dict[str, Any]:
-    """Take off quotes that were meant for a shell: YAML hands ``'a=1,b=2'`` on with them, and torch splits that."""
+    """Remove the quotes around a whole ``--rdzv-conf``, which are still there if no shell has read the command.
+
+    torch splits ``'a=1,b=2'`` at the comma. So the key ``'a`` opens the quotes, and the value ``2'`` closes them.
+    """
     given: dict[str, Any] = {}
     open_quotes = ""
     for key, value in config.items():
         cleaned_key = clean(key)
         name = cleaned_key.lstrip(_OPENING_QUOTES)
-        open_quotes += cleaned_key.removesuffix(name)
+        leading_quotes = cleaned_key.removesuffix(name)
+        open_quotes += leading_quotes
 
         if open_quotes and isinstance(value, str):
             text = value.rstrip()
             ending = text[-len(open_quotes) :]
-            closes_quotes = clean(open_quotes + ending) == ""  # clean() removes the pairs that match
+            closes_quotes = clean(open_quotes + ending) == ""  # clean() leaves nothing of matching pairs of quotes
             if closes_quotes:
                 value = text.removesuffix(ending)
                 open_quotes = ""
@@ -289,7 +300,7 @@ def _unquoted(config: Mapping[str, Any]) -> dict[str, Any]:
         if value is not None:  # None counts as not set
             given[name.strip()] = value
 
-    if open_quotes:  # never closed, so they do not enclose the configuration
+    if open_quotes:  # they were never closed, so they do not enclose the configuration: change nothing
         return dict(config)
     return given
 
@@ -332,8 +343,12 @@ def _find(
     earlier: Mapping[str, Any],
     warnings: list[str],
 ) -> tuple[Any, str]:
-    """Return the value of an option, and its source. Raise ``ValueError`` if the user has given a wrong one."""
-    # Its own name wins in both places: torchrun always passes the alias `timeout`, which must not override others.
+    """Return the value of an option, and its source. Raise ``ValueError`` if the user has given a wrong one.
+
+    ``earlier`` has the values on which a default may depend. It appends to ``warnings``.
+    """
+    # Try the option's own name in both the config and the environment before any alias. torchrun always passes the
+    # alias `timeout`, which must not override RDZV_JOIN_TIMEOUT.
     for name in (option.name, *option.aliases):
         variable = environment_name(name)
         if name in config:
@@ -407,7 +422,7 @@ def describe(values: OptionValues) -> str:
         if source == "default":
             continue
         value = values[option.name]
-        if source == "config timeout" and value == 900:  # torchrun always passes it
+        if source == "config timeout" and value == 900:  # torchrun itself adds timeout=900, so no user has given it
             continue
         given.append(f"{option.name}={option.show(value)} ({source})")
     return ", ".join(given) or "default options"

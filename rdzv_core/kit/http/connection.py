@@ -21,7 +21,7 @@ from rdzv_core.kit.patience import Patience
 from rdzv_core.kit.stream import Stream
 
 _PATH = re.compile(r"[!-~]+")  # printable ASCII, without spaces
-_BURST = 256  # pieces that one read of a watch takes at most
+_BURST = 256  # the most pieces that one read of a watch takes, so that it returns even if the data never stops
 
 
 class Head(NamedTuple):
@@ -34,14 +34,14 @@ class Head(NamedTuple):
 class Connection:
     """Connects when it is made, as a ``Stream`` does. For one thread at a time, except ``interrupt()``.
 
-    With ``patience``, a request may last beyond its deadline, as long as that allows.
+    With ``patience``, a request to a slow server may last beyond its deadline.
 
     Attributes:
         is_late: A request timed out before its answer was complete. See ``drop_late_answer()``.
         has_tls: Making it has cost the server a handshake.
         asked_at: When its last request was sent.
         heard_at: When the server last sent something, or ``asked_at`` if that is later.
-        took: Seconds that the last answer has taken at least. Before the first, those that connecting has.
+        took: Seconds that the last answer took, or has taken so far. Before the first request, the time to connect.
     """
 
     def __init__(
@@ -69,7 +69,8 @@ class Connection:
 
     def request(self, method: str, path: str, headers: Mapping[str, str], body: bytes, deadline: float) -> Head:
         """Send a request, and return when the head of its answer has arrived. Read the body next."""
-        if not _PATH.fullmatch(path) or not all(map(str.isprintable, headers.values())):
+        is_well_formed = _PATH.fullmatch(path) and all(map(str.isprintable, headers.values()))
+        if not is_well_formed:  # a line end, for example, would begin another header
             raise ConnectionError("the path or a header of the request has characters that HTTP does not allow")
         fields = "".join([f"{name}: {value}\r\n" for name, value in headers.items()])
         head = f"{method} {path} HTTP/1.1\r\nHost: {self._host}\r\nContent-Length: {len(body)}\r\n{fields}\r\n"
@@ -79,7 +80,7 @@ class Connection:
         self._request_size = len(body)
         self._stream.write(head.encode() + body, self._extend(deadline))
 
-        while not self._response.status:
+        while not self._response.status:  # it is 0 until the head is complete
             self._read(self._extend(deadline))
         return Head(self._response.status, self._response.headers)
 
@@ -89,37 +90,41 @@ class Connection:
             self._read(self._extend(deadline))
         self.took = monotonic() - self.asked_at
 
-        # An answer in time can only lower the delay. Only a late one raises it: another server may be faster.
+        # An answer that came in time may lower the expected delay, but must not raise it. With a longer delay the
+        # client would wait longer for this server, although another server may be faster.
         patience = self._patience
         if patience is not None:
             patience.note_answer(min(self.took, patience.delay))
         return self._response.take_body()
 
     def drop_late_answer(self, deadline: float) -> bool:
-        """Read the rest of a late answer. Return whether the connection can take a request.
+        """Read and discard the rest of a late answer. Return whether the connection can take a request again.
 
-        If it cannot and is still ``is_late``, it has been silent for too long.
+        After False, ``is_late`` says why. If it is set, the connection has been silent for too long. If it is not, the
+        connection is broken or closed.
 
         Raises:
             TimeoutError: The answer may still come after the deadline.
         """
         patience = self._patience
-        if patience is None:
+        if patience is None:  # without patience, nobody waits for late answers
             return False
 
-        def give_up_at() -> float:  # moves with each piece that arrives
+        def give_up_at() -> float:  # a function, because each piece that arrives puts this time off
             return patience.late_answer_due(self.asked_at, self._silent_at(patience))
 
-        # After that time, the answer may have lain unread for long. The time until now is then not the server's delay.
+        # If this call comes only after the time to give up, the answer may have waited in the socket for long. The
+        # time since the request then says nothing about the server's delay.
         can_measure_delay = monotonic() < give_up_at()
         try:
             while not self._response.is_complete:
                 now = monotonic()
-                wait_until = min(give_up_at(), max(deadline, patience.end))
+                callers_deadline = max(deadline, patience.end)  # the caller may have extended it with waiting_until()
+                wait_until = min(give_up_at(), callers_deadline)
                 self._read(max(now, wait_until))  # even without time left, take what has arrived
         except OSError:
             if self.is_late and monotonic() < give_up_at():
-                raise  # only this caller is out of time
+                raise  # this caller is out of time, but the next one may still get the answer
             return False
 
         if can_measure_delay:
@@ -143,7 +148,7 @@ class Connection:
 
         Args:
             deadline: Until when to wait for a line.
-            is_whole: For servers that end a line with its chunk: says whether a text without a line end is complete.
+            is_whole: Says whether a text without a line end is a complete line. Some servers send no line ends.
 
         Raises:
             ConnectionError: The body has ended.
@@ -157,7 +162,7 @@ class Connection:
             except TimeoutError as error:
                 if _has_tcp_given_up(error):
                     raise
-                break
+                return []  # only the deadline has passed, and the watch stays open
             self._read_what_has_arrived()
         return lines
 

@@ -1,8 +1,9 @@
 """Keeps connections for later requests.
 
-A silent connection is dead, or its server is busy. Only an answer tells which. So the pool keeps it, and tries one new
-connection beside it. If the old one answers, both serve on. If the new one answers first, the old ones were dead.
-A TLS handshake adds to the server's load, so these tries become rarer while nothing answers.
+If a request gets no answer, either its connection is dead or the server is busy. To find out which, the pool keeps the
+connection, and tries a new one beside it. If the old connection gets its answer, both stay in use. If the new one gets
+an answer first, the old one was dead. Each TLS handshake adds to the server's load, so these tries become rarer while
+nothing answers.
 
 A connection of the pool is in one of four states:
 
@@ -12,6 +13,9 @@ A connection of the pool is in one of four states:
 * *silent*: late for longer than ``Patience`` allows. It is kept in case the answer still comes.
 
 A *watch* is a request whose answer stays open. Its connection leaves the pool.
+
+``Patience`` has the time limits. A pool without one closes a connection whose request times out. A pool with one has a
+``Connector``, which makes connections in the background.
 """
 
 from __future__ import annotations
@@ -36,7 +40,7 @@ _LONGEST_PAUSE = 12
 It is twice that if the server has been slow.
 """
 
-_MEMORY = 60.0
+_SLOW_ANSWER_MEMORY = 60.0
 """Seconds for which a slow answer counts."""
 
 _MOST_SILENT = 4
@@ -59,24 +63,33 @@ class _State:
         self.late: list[Connection] = []
         self.silent: list[Connection] = []  # oldest first
         self.lent: set[Connection] = set()
-        self.answered_up_to = -math.inf  # when the latest request was sent that has its answer
+        self.answered_up_to = -math.inf  # when the newest of all answered requests was sent
         self.slow_seconds = 0.0  # what a recent slow answer or handshake took; 0 if the server is fast
         self.slow_at = -math.inf  # when that was measured
 
     def next_handshake_at(self, patience: Patience, first_pause: float, *tried_at: float) -> float:
-        """Return when to make another handshake, after tries at these times. The longer it waits, the rarer."""
+        """Return when to make the next handshake. The longer the server has not answered, the longer the pause.
+
+        Args:
+            patience: The time limits.
+            first_pause: The shortest pause, in seconds.
+            tried_at: When the earlier tries began that have had no answer.
+        """
         with self.lock:
             sent_at = [connection.asked_at for connection in (*self.silent, *self.lent)]
             unanswered = [at for at in sent_at if at > self.answered_up_to]
+        waiting_since = min([*tried_at, *unanswered])
         last_try = max(tried_at)
-        waited = last_try - min([*tried_at, *unanswered])
+        waited = last_try - waiting_since
 
-        # With each try, the whole wait grows fourfold. Behind a load balancer it only doubles, because the next try
-        # may find a better server.
-        growing_pause = waited if patience.is_balanced else (_SLOWER - 1) * waited
+        # Each pause multiplies the whole wait by `growth`, so the tries come after 5 s, 20 s, 80 s, for example.
+        # Behind a load balancer they come more often, because the next try may reach a better server.
+        growth = 2 if patience.is_balanced else _SLOWER
+        growing_pause = (growth - 1) * waited
         longest = _LONGEST_PAUSE * patience.shortest_silence
         growing_pause = min(growing_pause, longest)
 
+        # A server that has been slow recently may only be busy, and gets the time that its next answer may need.
         pause_for_slow_server = min(_SLOWER * self.slow_seconds, 2 * longest)
         return last_try + max(first_pause, growing_pause, pause_for_slow_server)
 
@@ -84,7 +97,7 @@ class _State:
 class _HandshakeConnector(Connector[Connection]):
     """Makes fewer and longer attempts than its base class, to spare a busy server.
 
-    An attempt stays open if the host has accepted it, and TLS has not answered yet.
+    An attempt keeps waiting if the host has accepted the TCP connection, but has not answered the TLS handshake yet.
     """
 
     def __init__(self, patience: Patience, keep: Callable[[Connection], None], state: _State) -> None:
@@ -134,7 +147,10 @@ class Pool:
         return connection
 
     def take_spare(self, deadline: float) -> Connection:
-        """Like ``take``, but leave a connection for requests. If a firewall forgets both, a request shows that."""
+        """Like ``take``, but leave one connection in the pool for requests.
+
+        If a firewall then drops both connections, the next request fails, and so reveals that the watch is dead too.
+        """
         state = self._state.get()
         return self._take_spare(state) or self._open(state, deadline, self._take_spare)
 
@@ -147,23 +163,27 @@ class Pool:
         """Lend a connection for a ``with`` block. An error in the block closes it, unless the answer is only late."""
         state = self._state.get()
         connection = self._lend(state, deadline)
-        asked_before = connection.asked_at
+        previous_request_at = connection.asked_at
 
         has_worked = False
         try:
-            self._check_open()  # close() could not interrupt a connection that was not lent yet
+            self._check_open()  # a close() during _lend() has not interrupted this connection, which was not lent yet
             yield connection
             has_worked = True
-            if connection.asked_at > asked_before:  # else the block has sent no request
+            has_sent_request = connection.asked_at > previous_request_at
+            if has_sent_request:
                 self._note_answer(state, connection)
         finally:
             self._take_back(state, connection, has_worked=has_worked, if_late=state.late)
 
-        if state.silent:  # this answer may show that they are dead
+        if state.silent:  # the server has answered here, which may show that the silent connections are dead
             self._check_silent(state)
 
     def close_idle(self) -> None:
-        """Close the idle connections. Call it when one has failed, not if it is late: the others may be dead too."""
+        """Close the idle connections. Call it when a connection has broken, because the others may be dead too.
+
+        Do not call it for an answer that is only late.
+        """
         state = self._state.get()
         with state.lock:
             _close_all(state.idle)
@@ -177,7 +197,7 @@ class Pool:
             state.lock.notify_all()
 
     def close(self) -> None:
-        """Close the idle connections, interrupt the lent ones, and lend no more."""
+        """Close all connections, and lend no more. A lent one is only interrupted: its thread closes it."""
         state = self._state.get()
         with state.lock:
             self._is_closed = True
@@ -195,8 +215,11 @@ class Pool:
         """Return an idle or a new connection, and count it as lent."""
         self._check_open()
         with ExitStack() as locks:
-            # Send nothing while an answer is late: more requests would make an overloaded server worse.
-            if state.late or state.silent or state.reading.locked():
+            # Send nothing while an answer is late: more requests would make an overloaded server worse. A connection
+            # whose late answer another thread reads now is in neither list, but that thread holds `reading`.
+            is_answer_overdue = state.late or state.silent or state.reading.locked()
+            if is_answer_overdue:
+                # Keep the lock until this thread has its connection. Other threads wait behind it.
                 locks.enter_context(_holding(state.reading, self._extend(deadline), lambda: TimeoutError("timed out")))
                 self._await_late(state, deadline)
                 self._await_silent(state, deadline)
@@ -228,7 +251,10 @@ class Pool:
                 state.idle.append(connection)
 
     def _trusted_idle(self, state: _State) -> list[Connection]:
-        """Return the idle connections that have been heard since the others fell silent. Older ones may be dead too."""
+        """Return the idle connections that have received data since the requests on all silent ones were sent.
+
+        The other idle connections may have died together with the silent ones.
+        """
         return [idle for idle in state.idle if all(idle.heard_at > silent.asked_at for silent in state.silent)]
 
     def _take_idle(self, state: _State) -> Connection | None:
@@ -248,7 +274,7 @@ class Pool:
             return self._take_idle(state) if connections > 1 else None
 
     def _take_back(self, state: _State, connection: Connection, *, has_worked: bool, if_late: list[Connection]) -> None:
-        """End a loan. If the connection's answer is late, it goes to the list ``if_late``."""
+        """Take back a lent connection: keep it as idle, append it to ``if_late`` if its answer is late, or close it."""
         with state.lock:
             state.lent.discard(connection)
             if self._is_closed:
@@ -272,16 +298,17 @@ class Pool:
         is_slow = connection.took > self._patience.timeout / 2
         seconds = connection.took if is_slow else 0.0
 
-        # A busy server answers some requests fast. So a much faster answer counts only when the slow one is old.
+        # Even a busy server answers some requests fast. So a much faster answer replaces the recorded slow one only
+        # when that record is old.
         is_about_as_slow = seconds >= state.slow_seconds / 2
-        if is_about_as_slow or now > state.slow_at + _MEMORY:
+        if is_about_as_slow or now > state.slow_at + _SLOW_ANSWER_MEMORY:
             state.slow_seconds = seconds
             state.slow_at = now
 
     # --- late answers
 
     def _await_late(self, state: _State, deadline: float) -> None:
-        """Wait for one late answer, or until all their connections count as silent."""
+        """Wait until one late answer has come, or until each late connection has turned out silent or broken."""
         while True:
             with state.lock:
                 if not state.late:
@@ -290,18 +317,23 @@ class Pool:
                 connection = state.late.pop(0)
                 state.lent.add(connection)  # so that close() interrupts the wait
 
-            if self._read_late_answer(state, connection, deadline):
+            is_idle = self._read_late_answer(state, connection, deadline)
+            if is_idle:
                 return
-            if not connection.is_late:  # it is not silent, but broken
+
+            is_broken = not connection.is_late  # a connection that is only silent stays late
+            if is_broken:
                 self._drop_dead(state, connection)
 
     def _read_late_answer(self, state: _State, connection: Connection, deadline: float) -> bool:
         """Wait for the late answer of a lent connection, and take it back. Return whether it is idle now."""
         has_worked = False
-        if_late = state.late  # if only this caller times out, the next one waits again
+        # drop_late_answer() raises if this caller runs out of time first. The connection then stays late, and the next
+        # caller waits for it. If it returns without the answer, Patience has given up, and the connection is silent.
+        if_late = state.late
         try:
             has_worked = connection.drop_late_answer(deadline)
-            if_late = state.silent  # the answer has had all its time
+            if_late = state.silent
             if has_worked:
                 self._note_answer(state, connection)
         finally:
@@ -309,13 +341,13 @@ class Pool:
         return has_worked
 
     def _await_silent(self, state: _State, deadline: float) -> None:
-        """Wait until the server has answered, or it is time to try another connection."""
+        """While connections are silent, wait until one is usable, or until it is time to try a new connection."""
         with state.lock:
             self._check_silent(state)
             while state.silent and not self._trusted_idle(state):
                 until_next_try = self._next_try_at(state) - monotonic()
                 if until_next_try <= 0:
-                    break
+                    break  # the caller opens the new connection
                 until_deadline = self._extend(deadline) - monotonic()
                 if until_deadline <= 0:
                     raise TimeoutError("timed out")
@@ -335,10 +367,11 @@ class Pool:
         return state.next_handshake_at(self._patience, self._patience.silence, tried_at)
 
     def _check_silent(self, state: _State) -> None:
-        """Take the answers that have come, and close the connections that later requests have overtaken."""
+        """Look at the silent connections without waiting. Make those idle whose answer has come, and close the dead."""
         with state.lock:
             while len(state.silent) > _MOST_SILENT:
-                state.silent.pop(0).close()
+                oldest = state.silent.pop(0)
+                oldest.close()
                 self.losses += 1
 
             for connection in state.silent.copy():
@@ -347,12 +380,14 @@ class Pool:
                     self._note_answer(state, connection)
                     state.idle.append(connection)
 
-            # A busy server may answer out of order. So only the answer to a much later request shows a dead connection.
+            # A silent connection is dead if the server has answered a later request on another one. But a busy server
+            # may answer out of order, so that request must be later by a margin that is well above the server's delay.
             margin = max(self._patience.timeout, 2 * _SLOWER * state.slow_seconds)
             overtaken_up_to = state.answered_up_to - margin
             for connection in state.silent.copy():
-                is_broken = not connection.is_late
-                if is_broken or connection.asked_at <= overtaken_up_to:
+                is_broken = not connection.is_late  # the read above has failed, and not with a timeout
+                is_overtaken = connection.asked_at <= overtaken_up_to
+                if is_broken or is_overtaken:
                     state.silent.remove(connection)
                     self._drop_dead(state, connection)
 

@@ -52,10 +52,15 @@ class Response:
         self._size = 0  # of what has arrived since the last complete line was taken
 
     def feed(self, piece: bytes) -> None:
-        """Take the next piece; an empty one is the end of the connection. Raise ``ConnectionError`` if it is wrong."""
+        """Parse the next piece. An empty piece means that the server has closed the connection.
+
+        Raises:
+            ConnectionError: The response is cut off, is too large, or is not HTTP.
+        """
         if not piece:
-            # The end of the connection ends a body only if no header says how long that is.
-            if not self.status or self.headers.keys() & _LENGTH_HEADERS:
+            # If no header gives the length of a body, the server marks its end by closing. Else closing cuts it off.
+            has_length = any(name in self.headers for name in _LENGTH_HEADERS)
+            if not self.status or has_length:
                 raise ConnectionResetError("it closed the connection")
             self.is_complete = True
 
@@ -65,7 +70,8 @@ class Response:
             raise NotHttpError(piece) from error
 
         self._size += len(piece)
-        limit = LARGEST_ANSWER if self.status else _LARGEST_HEAD
+        is_head_complete = bool(self.status)
+        limit = LARGEST_ANSWER if is_head_complete else _LARGEST_HEAD
         if self._size > limit:
             raise ConnectionError(f"its answer is too large (more than {limit} bytes)")
 
@@ -79,7 +85,7 @@ class Response:
         """Remove the complete lines from the body, and return them.
 
         Args:
-            is_whole: For servers that end a line with its chunk: says whether a text without a line end is complete.
+            is_whole: Says whether a text without a line end is a complete line. Some servers send no line ends.
         """
         lines: list[bytearray] = []
         for piece in self._pieces:
@@ -92,7 +98,7 @@ class Response:
                 self._line = bytearray()
         self._pieces.clear()
 
-        if lines:  # a watch may be endless, so the size limit counts for each line
+        if lines:  # a body that is read by lines may never end, so the size limit starts anew after each line
             self._size = len(self._line)
         return lines
 

@@ -9,6 +9,8 @@
 * A *page* is a part of the list of a round's members. The pages of one round are a *group*.
 * The *roster* is the list of the live records.
 * A *stamp* is the nonce that an operation leaves in the value, to recognise its own write.
+
+Nothing expires in a level-1 backend. Each reader drops the parts whose lifetime is over by its own clock.
 """
 
 from __future__ import annotations
@@ -34,7 +36,7 @@ from rdzv_core.backend import (
 from rdzv_core.errors import RendezvousConnectionError, RendezvousStateError
 from rdzv_core.kit.register_coordination.backoff import POLL_INTERVAL, Backoff, Pace
 from rdzv_core.kit.register_coordination.value import EMPTY, LARGEST, Value, decode, encode
-from rdzv_core.kit.register_coordination.watch import ExpiryTracker
+from rdzv_core.kit.register_coordination.watch import LEASE_KEY, REGISTER_KEY, ExpiryTracker
 
 Edit = Callable[[Value, str], Value | None]
 """Takes the current value and the stamp of the operation. Returns the next value, or None to write nothing."""
@@ -74,9 +76,11 @@ class RegisterCoordination(Unpicklable, CoordinationBackend):
         largest: int = LARGEST,
         poll_interval: float = POLL_INTERVAL,
     ) -> None:
-        self._register = register
-        self._about = f"backend {register.name}" if run_id is None else f"run {run_id!r}, backend {register.name}"
-        self._where: dict[str, Any] = {"run_id": run_id, "backend": register.name}
+        self._level_1 = register
+        self._run_and_backend = (
+            f"backend {register.name}" if run_id is None else f"run {run_id!r}, backend {register.name}"
+        )
+        self._error_fields: dict[str, Any] = {"run_id": run_id, "backend": register.name}
         self._monotonic = monotonic
         self._closed = threading.Event()
         self._wait = wait or self._closed.wait
@@ -84,7 +88,7 @@ class RegisterCoordination(Unpicklable, CoordinationBackend):
         self._deadline = deadline
         self._largest = largest
         self._poll_interval = poll_interval
-        self._leases_given_up: int | None = None  # as far as wait_state has reported
+        self._leases_given_up: int | None = None  # the count in the value, as wait_state() last reported it
         self._lock = threading.Lock()  # guards _expiry
         self._expiry = ExpiryTracker()
         self._backoff = Backoff(self._chance)
@@ -92,7 +96,7 @@ class RegisterCoordination(Unpicklable, CoordinationBackend):
     @property
     def name(self) -> str:
         """The name of the level-1 backend."""
-        return str(self._register.name)
+        return str(self._level_1.name)
 
     def get_state(self) -> tuple[bytes, Token] | None:
         """Read the register."""
@@ -112,7 +116,11 @@ class RegisterCoordination(Unpicklable, CoordinationBackend):
         return register.state, register.token, was_written
 
     def wait_state(self, token: Token | None, timeout: float) -> tuple[bytes, Token] | None:
-        """Poll until the token changes, the register is lost, or a leader gives up its lease."""
+        """Poll until the register's token differs from ``token``, and return the register.
+
+        Return None after the timeout, if the register is lost, or as soon as a leader gives up its lease. The caller
+        can then take the free lease with a keep-alive.
+        """
         pace = Pace(self._chance, self._poll_interval)
         end = self._monotonic() + timeout
         value = self._read().value
@@ -120,10 +128,12 @@ class RegisterCoordination(Unpicklable, CoordinationBackend):
             self._leases_given_up = value.leases_given_up
 
         while _token(value) == token:
-            # A lease that was given up ends the wait, so that the caller can take it with a keep-alive at once.
-            was_lease_given_up = value.leases_given_up != self._leases_given_up
-            if was_lease_given_up or not self._pause(pace, end):
-                self._leases_given_up = value.leases_given_up
+            if value.leases_given_up != self._leases_given_up:
+                self._leases_given_up = value.leases_given_up  # the same lease must not end the next wait too
+                return None
+
+            has_time_left = self._pause(pace, end)
+            if not has_time_left:
                 return None
             value = self._read().value
         return _content(value)
@@ -133,7 +143,7 @@ class RegisterCoordination(Unpicklable, CoordinationBackend):
 
         def edit(value: Value, stamp: str) -> Value | None:
             edited = value.with_record(node_id, seq, bytes(record), ttl, stamp)
-            if edited is None:
+            if edited is None:  # this call has arrived late
                 return None
             return edited.with_lease(node_id, ttl, stamp) if lead else edited.without_lease(node_id)
 
@@ -142,15 +152,15 @@ class RegisterCoordination(Unpicklable, CoordinationBackend):
     def keep_alive(
         self, node_id: str, seq: int, ttl: float, *, lead: bool = True, keep: float = 0.0, group: str = ""
     ) -> KeepAliveAnswer:
-        """Renew the record; for a leader also its lease, the register and the pages."""
+        """Renew the record. A leader also renews its lease, and keeps register and pages for ``keep`` seconds."""
 
         def edit(value: Value, stamp: str) -> Value | None:
             edited = value.with_keep_alive(node_id, seq, ttl, stamp)
-            if edited is None:
+            if edited is None:  # there is no live record with this seq, so the node must announce itself again
                 return None
 
             edited = edited.with_lease(node_id, ttl, stamp) if lead else edited.without_lease(node_id)
-            if edited.is_leader(node_id) and keep > 0:
+            if edited.is_leader(node_id) and keep > 0:  # 0 leaves the lifetime of register and pages as it is
                 return self._prolong(edited, keep, stamp, group=group, with_register=True)
             return edited
 
@@ -161,11 +171,11 @@ class RegisterCoordination(Unpicklable, CoordinationBackend):
 
         def edit(value: Value, stamp: str) -> Value | None:
             edited = value.with_tombstone(node_id, seq, ttl, stamp)
-            if edited is None:
+            if edited is None:  # this call has arrived late
                 return None
 
             edited = edited.without_lease(node_id)
-            if keep is None:
+            if keep is None:  # the job goes on without this node
                 return edited
 
             # The job has ended. The register and all pages expire after ``keep``, even if that is sooner than before.
@@ -210,7 +220,7 @@ class RegisterCoordination(Unpicklable, CoordinationBackend):
 
         def edit(value: Value, _: str) -> Value | None:
             if value.nodes:
-                raise live_run_error([node.id for node in value.nodes], **self._where)
+                raise live_run_error([node.id for node in value.nodes], **self._error_fields)
             return value.emptied()
 
         self._change(edit)
@@ -218,7 +228,7 @@ class RegisterCoordination(Unpicklable, CoordinationBackend):
     def close(self) -> None:
         """Wake blocked calls, refuse new ones, and close the level-1 backend."""
         self._closed.set()
-        close_backend = getattr(self._register, "close", None)
+        close_backend = getattr(self._level_1, "close", None)
         if close_backend is not None:
             close_backend()
 
@@ -226,9 +236,9 @@ class RegisterCoordination(Unpicklable, CoordinationBackend):
 
     def _read(self) -> _Snapshot:
         if self._closed.is_set():
-            raise RendezvousConnectionError(f"This client was closed ({self._about}).", **self._where)
+            raise RendezvousConnectionError(f"This client was closed ({self._run_and_backend}).", **self._error_fields)
         began = self._monotonic()
-        answer = self._register.get_state()
+        answer = self._level_1.get_state()
         return self._make_snapshot(answer, began)
 
     def _make_snapshot(self, answer: tuple[bytes, Token] | None, began: float) -> _Snapshot:
@@ -240,7 +250,11 @@ class RegisterCoordination(Unpicklable, CoordinationBackend):
         return _Snapshot(value=value, token=token)
 
     def _change(self, edit: Edit, stamp: str | None = None) -> Value:
-        """Read, edit and write the value, until the write succeeds or there is nothing to change. Return the value."""
+        """Read, edit and write the value, until the write succeeds or there is nothing to change. Return the value.
+
+        If another node writes first, it tries again after a pause. If a write gets no answer, it may have been applied
+        or not. The next read shows which, because an applied write has left its stamp in the value.
+        """
         stamp = stamp or self._new_stamp()
         began = self._monotonic()
         earliest_write_at = began
@@ -251,12 +265,14 @@ class RegisterCoordination(Unpicklable, CoordinationBackend):
             snapshot = self._read_before_write(unanswered_write)
             if stamp in snapshot.value.writes:  # an earlier try was applied, although its answer was lost
                 return snapshot.value
+
             edited = edit(snapshot.value, stamp)
             if edited is None or edited == snapshot.value:
                 return snapshot.value
             stored = self._encode(edited.with_stamp(stamp))
 
-            # What this node writes expires by its own clock, counted from the first try that may have been applied.
+            # A node must see its own record and lease expire before other nodes do. So it counts their lifetime from
+            # the earliest try that may have been applied. After an unanswered write, that time must not move on.
             if unanswered_write is None:
                 earliest_write_at = self._monotonic()
             with self._lock:
@@ -264,22 +280,24 @@ class RegisterCoordination(Unpicklable, CoordinationBackend):
 
             sent_at = self._monotonic()
             try:
-                answer = self._register.set_state(stored, snapshot.token)
+                answer = self._level_1.set_state(stored, snapshot.token)
             except RendezvousConnectionError as error:
-                if unanswered_write is not None:  # the second failure: give up, but the first write may still arrive
-                    error.maybe_applied = True
+                if unanswered_write is not None:  # give up at the second failure
+                    error.maybe_applied = True  # the first write may still arrive
                     raise
-                if not error.maybe_applied:
+                if not error.maybe_applied:  # nothing was written, so the caller can safely repeat its call
                     raise
                 unanswered_write = error
                 continue  # the next read looks for the stamp
             self._backoff.note_round_trip(self._monotonic() - sent_at)
 
-            if answer is not None and answer[2]:  # the answer is (bytes, token, whether this call wrote them)
-                self._backoff.note_success()
-                return self._make_snapshot(answer[:2], sent_at).value
+            if answer is not None:  # None: the backend has lost its value since the read
+                new_bytes, new_token, was_written = answer
+                if was_written:
+                    self._backoff.note_success()
+                    return self._make_snapshot((new_bytes, new_token), sent_at).value
 
-            lost_races += 1
+            lost_races += 1  # the value has changed since the read
             if self._monotonic() - began > self._deadline:
                 raise self._too_many_writers_error(lost_races, maybe_applied=unanswered_write is not None)
             self._wait(self._backoff.next_pause())
@@ -288,7 +306,7 @@ class RegisterCoordination(Unpicklable, CoordinationBackend):
         try:
             return self._read()
         except RendezvousConnectionError as error:
-            if unanswered_write is not None:  # its error tells the caller that the write may have been applied
+            if unanswered_write is not None:  # only the write's error tells the caller that it may have been applied
                 raise unanswered_write from error
             raise
 
@@ -303,13 +321,14 @@ class RegisterCoordination(Unpicklable, CoordinationBackend):
     # --- helpers
 
     def _answer_keep_alive(self, node_id: str, seq: int, value: Value) -> KeepAliveAnswer:
+        """Return what ``value`` means for a node that has just announced or renewed its record with ``seq``."""
         node = value.node(node_id)
         known = node is not None and node.seq == seq
 
         lease_remaining = 0.0
         with self._lock:
             if value.lease is not None:
-                lease_remaining = self._expiry.time_left("lease", "", value.lease.ttl, self._monotonic())
+                lease_remaining = self._expiry.time_left(LEASE_KEY, value.lease.ttl, self._monotonic())
 
         leads = known and value.is_leader(node_id)
         return KeepAliveAnswer(known=known, leads=leads, lease_remaining=lease_remaining, token=_token(value))
@@ -329,8 +348,9 @@ class RegisterCoordination(Unpicklable, CoordinationBackend):
             elif register.keep is None:  # a new register gets its first lifetime
                 renews_register = True
             else:
-                renews_register = self._expiry.time_left("register", "", register.keep, now) < keep
-            renews_group = pages is not None and self._expiry.time_left("group", group, pages.keep, now) < keep
+                renews_register = self._expiry.time_left(REGISTER_KEY, register.keep, now) < keep
+
+            renews_group = pages is not None and self._expiry.time_left(("group", group), pages.keep, now) < keep
 
         groups = [group] if renews_group else []
         return value.with_lifetime(keep, stamp, of_register=renews_register, of_groups=groups)
@@ -342,10 +362,10 @@ class RegisterCoordination(Unpicklable, CoordinationBackend):
         stored = encode(value)
         if len(stored) > self._largest:
             raise RendezvousStateError(
-                f"The run is too large for this backend ({self._about}): {len(value.nodes)} nodes and "
+                f"The run is too large for this backend ({self._run_and_backend}): {len(value.nodes)} nodes and "
                 f"{len(value.groups)} groups of pages need {len(stored)} bytes; the limit is {self._largest}. Use a "
                 "level-2 backend: those serve thousands of nodes.",
-                **self._where,
+                **self._error_fields,
             )
         return stored
 
@@ -354,19 +374,19 @@ class RegisterCoordination(Unpicklable, CoordinationBackend):
             return decode(stored, self._largest)
         except ValueError as error:
             raise RendezvousStateError(
-                f"The register cannot be read ({self._about}): {error}; it begins with {bytes(stored[:24])!r}. Another "
-                "program wrote it, or another version of rdzv-core. Use the same version on all nodes, or a new run "
-                "id.",
-                **self._where,
+                f"The register cannot be read ({self._run_and_backend}): {error}; it begins with "
+                f"{bytes(stored[:24])!r}. Another program wrote it, or another version of rdzv-core. Use the same "
+                "version on all nodes, or a new run id.",
+                **self._error_fields,
             ) from error
 
     def _too_many_writers_error(self, lost_races: int, *, maybe_applied: bool) -> RendezvousConnectionError:
         return RendezvousConnectionError(
             f"Too many nodes write at once: other nodes changed the register first, {lost_races} times in "
-            f"{self._deadline:g} s ({self._about}). This backend serves a few hundred nodes. Raise "
+            f"{self._deadline:g} s ({self._run_and_backend}). This backend serves a few hundred nodes. Raise "
             "keep_alive_interval, or use a level-2 backend: those serve thousands.",
             maybe_applied=maybe_applied,
-            **self._where,
+            **self._error_fields,
         )
 
 

@@ -1,8 +1,8 @@
 """The value that a level-1 backend stores, and the edits that level-2 calls make.
 
-An edit takes a value without expired parts, and returns the next value; None, or the same, is not written. It marks
-what it changes with the *stamp* of its operation, a nonce: other nodes see that a part is renewed, and an operation
-finds its write.
+An edit takes a value without expired parts, and returns the next value. If it returns None or an equal value, nothing
+is written. Each operation has a nonce, its *stamp*, and marks with it the parts that it changes. A new stamp shows
+other nodes that a part was renewed, and shows the operation that its write was applied.
 
 * *Level 1* is a backend that stores one value by compare-and-set. *Level 2* adds the parts below, all in that value.
 * The *register* of level 2 holds the leader's latest decision. Its *token* identifies one write of it.
@@ -139,14 +139,14 @@ class Value(_Part, frozen=True):
         return replace(EMPTY, writes=self.writes, leases_given_up=self.leases_given_up)
 
     def with_record(self, node_id: str, seq: int, record: bytes, ttl: float, stamp: str) -> Value | None:
-        """Store a record; None if it is outdated."""
+        """Store a record. Return None if the call has arrived late."""
         if self.has_higher_seq(node_id, seq):
             return None
         if any(tombstone.id == node_id and tombstone.seq == seq for tombstone in self.tombstones):
             return None  # a tombstone wins against a record with the same seq
 
         previous = self.node(node_id)
-        if previous is None:
+        if previous is None:  # a new node is the last in the order of arrival
             arrival = self.arrivals + 1
             born = stamp
         else:  # a live node keeps its place in the order of arrival
@@ -253,7 +253,7 @@ def decode(stored: bytes, largest: int = LARGEST) -> Value:
             value = _decoder.decode(stored)
         except msgspec.ValidationError:  # the first release had other names for some fields
             value = _decoder.decode(upgrade_register(bytes(stored)))
-    except msgspec.DecodeError as error:  # no ValueError before msgspec 0.21
+    except msgspec.DecodeError as error:  # before msgspec 0.21, this class is not a ValueError
         raise ValueError(str(error)) from error
 
     _check_unique("node", [node.id for node in value.nodes])

@@ -22,7 +22,11 @@ _OWN_STAMPS = 64
 """How many of its own stamps a reader keeps until it reads them back."""
 
 _PartKey = tuple[str, str]
-"""The kind of a part, and its name. The lease and the register have an empty name."""
+"""The kind of a part, and its name."""
+
+# A run has only one lease and one register, so they need no name.
+LEASE_KEY: _PartKey = ("lease", "")
+REGISTER_KEY: _PartKey = ("register", "")
 
 
 class _Seen(NamedTuple):
@@ -38,7 +42,7 @@ class ExpiryTracker:
     def __init__(self) -> None:
         self._seen: dict[_PartKey, _Seen] = {}
         self._own_writes: dict[str, float] = {}  # when each began, by its stamp; oldest first
-        self._expired_nodes: frozenset[str] = frozenset()  # their ``born`` stamps
+        self._expired_nodes: frozenset[str] = frozenset()  # each by ``born``, the stamp of its first announce
 
     def note_own_write(self, stamp: str, at: float) -> None:
         """Note the time before a write with this stamp."""
@@ -49,32 +53,38 @@ class ExpiryTracker:
 
     def drop_expired(self, value: Value, began: float, ended: float) -> Value:
         """Record a read that lasted from ``began`` to ``ended``. Return the value without its expired parts."""
+        # The backend may have answered at any time during the read. So that nothing expires too early, a new stamp
+        # counts from the end of the read, and its age is measured at the beginning of a later read.
         self._seen = {key: self._first_seen(key, stamp, ended) for key, stamp in _stamps(value)}
 
         nodes = self._live_nodes(value.nodes, began)
         lease = self._live_lease(value.lease, nodes, began)
+
         register = value.register
-        if register is not None and self._has_expired("register", "", register.keep, began):
+        if register is not None and self._has_expired(REGISTER_KEY, register.keep, began):
             register = None
+
         tombstones = tuple(
             tombstone
             for tombstone in value.tombstones
-            if not self._has_expired("tombstone", tombstone.id, tombstone.ttl, began)
+            if not self._has_expired(("tombstone", tombstone.id), tombstone.ttl, began)
         )
-        groups = tuple(group for group in value.groups if not self._has_expired("group", group.name, group.keep, began))
+        groups = tuple(
+            group for group in value.groups if not self._has_expired(("group", group.name), group.keep, began)
+        )
 
         return msgspec.structs.replace(
             value, register=register, nodes=nodes, tombstones=tombstones, lease=lease, groups=groups
         )
 
-    def time_left(self, kind: str, name: str, lifetime: float, now: float) -> float:
+    def time_left(self, key: _PartKey, lifetime: float, now: float) -> float:
         """Return the seconds until a part expires; its whole lifetime if it was not seen yet."""
-        seen = self._seen.get((kind, name))
+        seen = self._seen.get(key)
         since = now if seen is None else seen.since
         return max(0.0, lifetime - (now - since))
 
     def _live_nodes(self, nodes: tuple[Node, ...], now: float) -> tuple[Node, ...]:
-        in_time = {node.born for node in nodes if not self._has_expired("node", node.id, node.ttl, now)}
+        in_time = {node.born for node in nodes if not self._has_expired(("node", node.id), node.ttl, now)}
 
         # A late keep-alive does not bring back a record that this reader has seen expire (rule 2).
         alive = in_time - self._expired_nodes
@@ -87,7 +97,7 @@ class ExpiryTracker:
             return None
         if not any(node.id == lease.owner for node in live_nodes):
             return None
-        if self._has_expired("lease", "", lease.ttl, now):
+        if self._has_expired(LEASE_KEY, lease.ttl, now):
             return None
         return lease
 
@@ -97,8 +107,8 @@ class ExpiryTracker:
             return seen
         return _Seen(stamp, self._own_writes.get(stamp, read_ended_at))
 
-    def _has_expired(self, kind: str, name: str, lifetime: float | None, now: float) -> bool:
-        return lifetime is not None and now - self._seen[kind, name].since >= lifetime
+    def _has_expired(self, key: _PartKey, lifetime: float | None, now: float) -> bool:
+        return lifetime is not None and now - self._seen[key].since >= lifetime
 
 
 def _stamps(value: Value) -> Iterator[tuple[_PartKey, str]]:
@@ -110,6 +120,6 @@ def _stamps(value: Value) -> Iterator[tuple[_PartKey, str]]:
     for group in value.groups:
         yield ("group", group.name), group.renewed
     if value.lease is not None:
-        yield ("lease", ""), value.lease.renewed
+        yield LEASE_KEY, value.lease.renewed
     if value.register is not None:
-        yield ("register", ""), value.register.renewed
+        yield REGISTER_KEY, value.register.renewed
