@@ -49,12 +49,14 @@ def drill_command(parser: ArgumentParser) -> Action:
     parser.add_argument("command", nargs=REMAINDER, metavar="COMMAND", help="what runs the whole job on this host")
 
     def run(given: Namespace) -> int:
-        if not os.path.exists("/proc/self/stat"):
+        if not os.path.exists("/proc/self/stat"):  # the drill finds the job's processes there
             parser.exit(2, "The drill needs Linux: this system has no /proc.\n")
         from rdzv_drill.drill import drill
         from rdzv_drill.judging.trials import Options
 
-        command = given.command[1:] if given.command[:1] == ["--"] else given.command
+        command = given.command
+        if command[:1] == ["--"]:  # argparse may leave the separator in a REMAINDER
+            command = command[1:]
         if not command:
             parser.error("name the command of the job, as in: rdzv drill -- python train.py")
         if given.kill_at is not None and given.kill_at < 2:

@@ -29,16 +29,16 @@ def drill(command: Sequence[str], options: Options, *, as_json: bool) -> int:
         folder = Path(tempfile.mkdtemp(prefix="rdzv-drill-"))
         _say(f"The output of the job goes to {folder}.")
         verdict = drill_in(folder, command, options)
-    except OSError as error:  # the status 1 of other commands would blame the script
+    except OSError as error:  # uncaught, it would end with status 1, which says that the script resumes wrongly
         verdict = Verdict(outcome=Outcome.UNKNOWN, reason=f"The drill itself has failed: {error}")
 
-    # The logs stay if the user may need them.
+    # After a pass, nobody needs the logs.
     if folder and verdict.outcome is Outcome.RIGHT:
         shutil.rmtree(folder, ignore_errors=True)
         folder = None
 
     render = report.as_json if as_json else report.as_text
-    with suppress(BrokenPipeError):  # the status must still tell the verdict
+    with suppress(BrokenPipeError):  # even if nobody reads the output, the exit status must tell the verdict
         print(render(verdict, folder), flush=True)  # noqa: T201
     return verdict.outcome.status
 

@@ -40,9 +40,11 @@ def warm_workers(spec: Any, options: Mapping[str, Any]) -> Iterator[None]:
     start_cold: Callable[..., Popen[bytes]] = handler._popen
 
     def start(self: Any, args: Sequence[str], env: dict[str, str]) -> Popen[bytes]:
-        if threading.get_ident() != agent_thread:  # all agents of this process share the class
+        # The patch below reaches each agent in this process. Our standbys are only for the agent of this thread.
+        if threading.get_ident() != agent_thread:
             return start_cold(self, args, env)
 
+        # A worker whose output torch does not redirect inherits our descriptors 1 and 2.
         stdout = self._stdout.fileno() if self._stdout else 1
         stderr = self._stderr.fileno() if self._stderr else 2
         command = Command(tuple(args), env, terminals=(os.isatty(stdout), os.isatty(stderr)))
@@ -56,7 +58,8 @@ def warm_workers(spec: Any, options: Mapping[str, Any]) -> Iterator[None]:
         try:
             yield
         finally:
-            if handler._popen is start:  # otherwise other code has wrapped it since, and still needs its wrapper
+            # Restore torch's method, unless other code has patched it since: that patch would be lost.
+            if handler._popen is start:
                 handler._popen = start_cold
 
 
@@ -85,11 +88,14 @@ def predict_round(options: Mapping[str, Any]) -> set[str]:
     return names
 
 
-def _predict_command(spec: Any, local_rank: int, of_the_round: set[str]) -> Command:
-    """Return how torch will start a worker. If this is wrong, the first worker starts cold, and shows what is right."""
+def _predict_command(spec: Any, local_rank: int, round_variables: set[str]) -> Command:
+    """Predict how torch will start a worker. The values of ``round_variables`` are not known yet, and stay empty.
+
+    If the prediction is wrong, the first worker starts cold. The next standby then gets that worker's real command.
+    """
     environment = {
-        "TORCH_NCCL_ASYNC_ERROR_HANDLING": "1",
-        **dict.fromkeys(of_the_round, ""),
+        "TORCH_NCCL_ASYNC_ERROR_HANDLING": "1",  # torch's default, which the user's environment overrides
+        **dict.fromkeys(round_variables, ""),
         **os.environ,
         "LOCAL_RANK": str(local_rank),
         "LOCAL_WORLD_SIZE": str(spec.local_world_size),
@@ -102,7 +108,7 @@ def _predict_command(spec: Any, local_rank: int, of_the_round: set[str]) -> Comm
         environment |= {"LOCAL_RANK": "0", "CUDA_VISIBLE_DEVICES": _device_of(local_rank)}
 
     macros = import_module("torch.distributed.elastic.utils").macros
-    arguments = macros.substitute(list(spec.args), str(local_rank))
+    arguments = macros.substitute(list(spec.args), str(local_rank))  # fills in ${local_rank}
     return Command((spec.entrypoint, *map(str, arguments)), environment, (os.isatty(1), os.isatty(2)))
 
 

@@ -59,6 +59,7 @@ def receive(channel: socket.socket) -> tuple[Any, list[int]]:
     """Return the next message and its files. The message is None if the other process has ended."""
     try:
         data, files, *_ = socket.recv_fds(channel, _LARGEST_MESSAGE, _MOST_FILES)
-    except ConnectionResetError:  # it has not read all; what it has said comes after this error
+    except ConnectionResetError:
+        # The other process has ended without reading all our messages. Its own last messages can still be read.
         return receive(channel)
     return json.loads(data or "null"), files

@@ -1,6 +1,7 @@
 """Suggests warm workers once, after a restart whose imports took long.
 
-A cold worker is not instrumented. So the launcher measures the CPU time that it uses before it opens a connection.
+A *warm* worker has run its imports in advance. Nothing in an ordinary worker reports how long they take. So the
+launcher measures the CPU time that a worker uses before it opens its first connection.
 """
 
 from __future__ import annotations
@@ -65,13 +66,14 @@ class _Hint:
         """Wait for the first connection of a new worker, and give the hint if that took much CPU time."""
         began = monotonic()
         while not self.is_over.wait(INTERVAL):
-            if round_number != self._rounds or monotonic() >= began + PATIENCE:
+            has_next_round_begun = round_number != self._rounds
+            if has_next_round_begun or monotonic() >= began + PATIENCE:
                 return
             with suppress(OSError):  # the worker has just ended, or closed a file
                 workers = [pid for pid in self._read_children() if pid not in old_children]
-                if not workers:
+                if not workers:  # the agent has not started them yet
                     continue
-                worker = Path("/proc", workers[0])
+                worker = Path("/proc", workers[0])  # all run the same program, so one is enough
                 if _has_socket(worker):
                     if _cpu_seconds(worker) >= guesses.SLOW_START:
                         self._say(monotonic() - began)

@@ -2,6 +2,8 @@
 
 A *standby* is a process that runs the program's imports in advance, and then becomes the worker.
 A worker that starts without one starts *cold*. A *replacement* is a new standby for one that has ended in this round.
+A standby that cannot become the worker raises ``Unusable``. That error *is permanent* if no later standby could either,
+and *is transient* if a new one probably could. ``rank`` is always the local rank.
 """
 
 from __future__ import annotations
@@ -31,7 +33,7 @@ CGROUP_INTERVAL = 0.1
 CGROUP_RESERVE = 2 << 30
 """Under a cgroup's limit: seconds between two checks, and more bytes than a worker can fill in that time.
 
-At that limit, Kubernetes, systemd and Slurm may end all processes, and not only a standby. So it must go in time.
+At that limit, Kubernetes, systemd and Slurm may end all processes of the job. So the standbys must end before that.
 """
 
 STEADY = 60.0
@@ -48,8 +50,8 @@ class Pool:
         self._size = SMALLEST_SIZE
         """The bytes of the largest standby so far."""
         self._interval = CHECK_INTERVAL
-        self._pauses: dict[int, float] = {}
-        """Seconds before the latest replacement in this round, by rank."""
+        self._replacement_pauses: dict[int, float] = {}
+        """For each rank whose standby was replaced in this round, the seconds of the pause before the latest one."""
         self._planned = {rank: (monotonic(), command) for rank, command in enumerate(commands)}
         """When to start a standby, and for which command, by rank."""
         self._standbys: dict[int, StandbyProcess] = {}
@@ -60,21 +62,27 @@ class Pool:
         threading.Thread(target=self._keep_checking, name="rdzv-warm", daemon=True).start()
 
     def take(self, rank: int, command: Command, outputs: Sequence[int]) -> Popen[bytes] | None:
-        """Turn a standby into the worker of ``command``, with these stdout and stderr. None: start it cold."""
+        """Turn a standby into the worker of ``command``, with ``outputs`` as its stdout and stderr.
+
+        Return None if the caller must start the worker cold.
+        """
         with self._lock:
             if self._is_closed.is_set():
                 return None
-            if rank == 0:  # torch starts the workers one by one, but their checks may be slow, or hang
+
+            # torch starts the workers one by one, from rank 0. Each standby must first check that its files are
+            # unchanged, which may be slow or hang. So let all of them begin that check now, side by side.
+            if rank == 0:
                 for standby in self._standbys.values():
                     standby.begin_check()
 
-            # Plan the standby for the next round, whatever becomes of this one.
+            # Plan the standby for the next round, whether or not this worker starts warm.
             was_planned = rank in self._planned
-            was_replaced = self._pauses.pop(rank, None) is not None
+            was_replaced = self._replacement_pauses.pop(rank, None) is not None
             self._planned[rank] = monotonic() + DELAY, command
 
             if rank not in self._standbys:
-                if was_planned:  # otherwise the log has the reason already
+                if was_planned:  # if none was planned, _drop() has logged the reason already
                     why = "its standby has ended" if was_replaced else "the last round was too short for a standby"
                     logger.info("Local rank %d starts cold: %s.", rank, why)
                 return None
@@ -104,6 +112,7 @@ class Pool:
                 self._check()
 
     def _check(self) -> None:
+        """Give up if memory is short, start the standbys that are due, and read the messages of the others."""
         try:
             if shortage := self._find_shortage():
                 self._give_up(shortage)
@@ -112,7 +121,7 @@ class Pool:
             self._give_up(f"a standby cannot be started ({error})")
 
         for rank in list(self._standbys):
-            if rank in self._standbys:  # the news of an earlier one may have closed the pool
+            if rank in self._standbys:  # an earlier pass of this loop may have closed the pool
                 self._read_news(rank)
 
     def _start_planned(self) -> None:
@@ -122,45 +131,49 @@ class Pool:
             self._standbys[rank] = StandbyProcess(command)
 
     def _read_news(self, rank: int) -> None:
+        """Log it if a standby has become ready. If it has ended, replace or drop it."""
         standby = self._standbys[rank]
         try:
             if where := standby.news():
                 _log_ready(rank, where, standby.missing)
         except Unusable as error:
-            # A replacement gets another try in any case: it may have met an edit or an install that was half done.
-            is_worth_a_retry = error.is_transient or rank in self._pauses
+            # Also retry if the standby was itself a replacement: it may have started while an edit or an install was
+            # half done.
+            is_worth_a_retry = error.is_transient or rank in self._replacement_pauses
             if is_worth_a_retry and not error.is_permanent:
                 self._replace(rank, error)
             else:
                 self._drop(rank, error)
 
     def _find_shortage(self) -> str:
-        """Say where memory is short; empty if there is enough."""
+        """Say where memory is short; empty if there is enough. Under a cgroup's limit, also make the checks faster."""
         sizes = [standby.measure_size() for standby in self._standbys.values()]
         self._size = max([self._size, *sizes])
+        wanted_per_worker = 2 * self._size  # see SMALLEST_SIZE
         on_host = available_memory()
         in_cgroup = available_in_cgroup()
 
-        if in_cgroup is not None:
+        if in_cgroup is not None:  # the cgroup has a limit
             self._interval = CGROUP_INTERVAL
-            wanted = (2 * self._size + CGROUP_RESERVE) * self._workers
+            wanted = (wanted_per_worker + CGROUP_RESERVE) * self._workers
             if in_cgroup < wanted:
                 return f"memory is short under the limit of the cgroup {_describe_memory(in_cgroup, wanted)}"
 
-        wanted = 2 * self._size * self._workers
+        wanted = wanted_per_worker * self._workers
         return f"memory is short {_describe_memory(on_host, wanted)}" if on_host < wanted else ""
 
     def _replace(self, rank: int, error: Unusable) -> None:
         standby = self._standbys.pop(rank)
         standby.kill()
 
-        # Replacements that keep ending come ever later, so that their imports do not slow the workers down.
+        # The first replacement starts at once. If replacements keep ending early, double the pause each time, so that
+        # their imports do not slow the workers down.
         was_steady = standby.ready_at is not None and monotonic() >= standby.ready_at + STEADY
-        if rank in self._pauses and not was_steady:
-            pause = min(max(FIRST_PAUSE, 2 * self._pauses[rank]), LONGEST_PAUSE)
+        if rank in self._replacement_pauses and not was_steady:
+            pause = min(max(FIRST_PAUSE, 2 * self._replacement_pauses[rank]), LONGEST_PAUSE)
         else:
             pause = 0
-        self._pauses[rank] = pause
+        self._replacement_pauses[rank] = pause
         self._planned[rank] = monotonic() + pause, standby.command
 
         when = f" in {pause:g} s" if pause else ""

@@ -2,6 +2,7 @@
 
 A *standby* is a process that runs the program's imports in advance, and then becomes the worker.
 Its *lifeline* is a pipe that kills it when the launcher ends. ``channel`` describes the messages between the two.
+The *round's variables*, such as ``RANK``, are those of the environment that are unknown until the round has formed.
 """
 
 from __future__ import annotations
@@ -83,16 +84,19 @@ class StandbyProcess:
         self.missing: list[str] = []
         """Once it is ready: the packages that it has not imported."""
         self.command = command
-        self._checked_by: float | None = None
+        self._check_deadline: float | None = None
         """The deadline for its answer, once it was asked to check its files."""
         self._inherited = _inherited()
+        """The launcher's settings at this start, such as its working folder."""
 
-        # The standby's ends are closed here in any case, and ours only if it cannot be started.
+        # ``theirs`` closes our copies of the standby's ends after this block. ``ours`` closes our own ends only if the
+        # start fails; otherwise ``_files`` takes them over.
         with ExitStack() as ours, ExitStack() as theirs:
             self._channel, other_end = socket.socketpair(type=socket.SOCK_SEQPACKET)
             ours.enter_context(self._channel)
             theirs.enter_context(other_end)
-            os.set_blocking(other_end.fileno(), True)  # the standby does not know of our default timeout
+            # After socket.setdefaulttimeout(), a new socket is non-blocking. The standby expects a blocking one.
+            os.set_blocking(other_end.fileno(), True)
             lifeline, _ = _pipe(reader=theirs, writer=ours)
 
             # What the imports print stays in these pipes, until the worker's real outputs are known.
@@ -101,7 +105,7 @@ class StandbyProcess:
             self._printed = printed_out, printed_err
             for pipe in self._printed:
                 os.set_blocking(pipe, False)
-                with suppress(OSError):  # then it keeps the default size
+                with suppress(OSError):  # if the kernel refuses, the pipe keeps its default size
                     fcntl.fcntl(pipe, fcntl.F_SETPIPE_SZ, channel.MOST_PRINTED)
 
             self._process = subprocess.Popen(
@@ -134,7 +138,7 @@ class StandbyProcess:
         Raises:
             Unusable: It has ended.
         """
-        if self._checked_by is not None:  # the next messages are for become()
+        if self._check_deadline is not None:  # the next messages are for become()
             return ""
         if not channel.has_message(self._channel, 0):
             return ""
@@ -143,8 +147,8 @@ class StandbyProcess:
 
     def begin_check(self) -> None:
         """Let the standby check its files. Call :meth:`become` next."""
-        if self._checked_by is None:
-            self._checked_by = monotonic() + ANSWER_SECONDS
+        if self._check_deadline is None:
+            self._check_deadline = monotonic() + ANSWER_SECONDS
             self._send(channel.CHECK)
 
     def become(
@@ -159,10 +163,12 @@ class StandbyProcess:
         """
         self._require_same_start(command)
 
+        # The standby checks that none of the files that it has imported has changed.
         self.begin_check()
-        assert self._checked_by is not None
-        self._await(channel.CHECKED, self._checked_by)
+        assert self._check_deadline is not None
+        self._await(channel.CHECKED, self._check_deadline)
 
+        # It then takes over the round's variables, and copies what its imports have printed to the real outputs.
         variables = {name: value for name, value in command.environment.items() if channel.is_of_the_round(name)}
         self._send(variables, [*self._printed, *outputs])
         self._await(channel.STARTS, monotonic() + ANSWER_SECONDS)
@@ -180,7 +186,7 @@ class StandbyProcess:
 
     def _require_same_start(self, command: Command) -> None:
         """Raise :class:`Unusable` if a new process for ``command`` would start differently than the standby did."""
-        if command.arguments != self.command.arguments:
+        if command.arguments != self.command.arguments:  # torch would change them again in each later round
             raise Unusable("torch changes their command, as with --numa-binding", is_permanent=True)
 
         variable = _first_difference(_lasting(command.environment), _lasting(self.command.environment))
@@ -203,20 +209,25 @@ class StandbyProcess:
         raise Unusable(f"its standby has not answered for {ANSWER_SECONDS:g} s")
 
     def _receive(self) -> tuple[str, str]:
-        """Return the kind and the text of the next message. Raise :class:`Unusable` if the standby gives up."""
+        """Return the kind and the text of the next message, and note it if the standby has become ready.
+
+        Raises:
+            Unusable: The standby has ended or gives up. A new one is worth a try if this one was ready, because the
+                imports then work, or if it was killed from outside, or if a file has changed.
+        """
         message, _ = channel.receive(self._channel)
 
-        # If it was ready, its imports work. So a new standby would probably do better, as also after a kill.
-        if message is None:
+        if message is None:  # it has ended without a message
             text = self._describe_exit()
             was_killed = (self._process.returncode or 0) < 0
             raise Unusable(mask_secrets(text), is_transient=self.is_ready or was_killed)
 
         kind, text, missing = message
+        # The standby exits after each of these. IS_OUTDATED: a file has changed. NEVER: no later standby can work.
         if kind in (channel.DECLINES, channel.IS_OUTDATED, channel.NEVER):
             is_transient = kind == channel.IS_OUTDATED or self.is_ready
             raise Unusable(mask_secrets(text), is_permanent=kind == channel.NEVER, is_transient=is_transient)
-        if kind == channel.WAITS:
+        if kind == channel.WAITS:  # it has imported what it can
             self.ready_at = monotonic()
             self.missing = missing
         return kind, text
@@ -226,6 +237,7 @@ class StandbyProcess:
             self._process.wait(EXIT_SECONDS)
 
     def _describe_exit(self) -> str:
+        """Say that the standby has ended, with its status and the beginning of its last line on stderr."""
         self._await_exit()
         text = "its standby has ended"
         if status := self._process.returncode:

@@ -2,7 +2,8 @@
 
 *Inputs* are the tensors that enter the model. A *delivery* is the last batch that a ``DataLoader`` has delivered, and
 its *parts* are its tensors. *Noise* is any random change to the samples, such as augmentation. ``was`` is the first run
-of a step, and ``now`` is its repetition.
+of a step, and ``now`` is its repetition. An input *is computed* if a module has made it. A *fingerprint* is a short
+text that is equal for equal tensors.
 """
 
 from __future__ import annotations
@@ -25,9 +26,13 @@ class Match(Enum):
     """How a repeated batch relates to its first run, from the worst to the best."""
 
     OTHER = auto()
+    """Other samples."""
     UNCLEAR = auto()
+    """Other samples, or only other noise: the drill cannot tell."""
     RESHUFFLED = auto()
+    """A whole epoch has the same samples in another order."""
     NOISY = auto()
+    """The same samples with other noise."""
     SAME = auto()
 
 
@@ -72,15 +77,17 @@ def compare_data(replay: Replay) -> Iterator[Finding]:
         return
 
     first_runs = _FirstRuns(replay.history)
-    new_epochs = {update.step: loader for loader, update in epoch_starts(replay.history)}
+    loader_by_epoch_start = {update.step: loader for loader, update in epoch_starts(replay.history)}
     reshuffled_loader = None
     for pairs in steps_with_data:
-        number = pairs[0][0].step
+        first_update, _ = pairs[0]
+        number = first_update.step
         step = _describe_step(pairs, first_runs.of_neighbours(number), is_first=pairs is steps[0])
 
-        # A new order is harmless only if it begins with the epoch: each sample then still comes once.
-        if number in new_epochs:
-            loader = new_epochs[number]
+        # A new order of the samples is harmless if it begins with an epoch, because each sample then still comes once.
+        # Remember such a loader for the further steps of that epoch.
+        if number in loader_by_epoch_start:
+            loader = loader_by_epoch_start[number]
             reshuffled_loader = loader if _has_new_order(step, loader) else None
 
         if reshuffled_loader and _is_at_same_position(step, reshuffled_loader):
@@ -113,7 +120,7 @@ def _is_at_same_position(step: _Step, loader: str) -> bool:
 
 
 def _finding(match: Match, step: int, source: int | None) -> Finding:
-    """``source`` is the other step whose batch this one has got."""
+    """Put a match into words. ``source`` is set if the repetition has got the batch that another step had before."""
     if match is Match.SAME:
         return Finding(part=PART, result=Result.RESTORED)
 
@@ -126,7 +133,8 @@ def _finding(match: Match, step: int, source: int | None) -> Finding:
         detail = f"the epoch that begins at step {step} has the same samples in {order}"
         return Finding(part=PART, result=Result.REMARK, detail=detail, remedy=findings.SHUFFLE)
 
-    if match is Match.UNCLEAR and source is None:  # noise cannot explain the batch of another step
+    # An unclear match stays unknown, unless the batch is that of another step: noise cannot cause that.
+    if match is Match.UNCLEAR and source is None:
         detail = f"step {step} gets other inputs, which may be other samples or only other random changes to them"
         return Finding(part=PART, result=Result.UNKNOWN, detail=detail, remedy=findings.RANDOM)
 
@@ -149,9 +157,9 @@ def _describe_step(pairs: Sequence[Pair], common: set[str], *, is_first: bool) -
 
 
 def _match(step: _Step) -> Match:
-    """The inputs of the model are the main evidence. Where they prove nothing, the loaders decide."""
+    """Judge a repeated step by the inputs of the model. Where they prove nothing, the loaders' deliveries decide."""
     was, now = step.was, step.now
-    by_loaders = _match_loaders(step)
+    by_loaders = _match_loaders(step)  # None if no loader has delivered in both runs
     if not was.inputs or not now.inputs:
         return by_loaders or Match.UNCLEAR
 
@@ -164,7 +172,7 @@ def _match(step: _Step) -> Match:
     unchanged = [old for old, new in inputs if old == new]
     has_proof = any(not old.is_computed and old.fingerprint not in step.common for old in unchanged)
 
-    # What a module has computed may differ by rounding or by dropout, so that is no sign of other samples.
+    # If only computed inputs have changed, that is no sign of other samples: rounding or dropout may be the cause.
     changed = [old for old, new in inputs if old.fingerprint != new.fingerprint]
     if all(old.is_computed for old in changed):
         if has_proof:
@@ -173,7 +181,7 @@ def _match(step: _Step) -> Match:
             return by_loaders
         return Match.UNCLEAR if changed else Match.SAME
 
-    # The data differs. If the loaders delivered the same, the script has changed it afterwards.
+    # From here on, the data itself differs. If the loaders have delivered the same, the script has changed it since.
     if by_loaders is Match.SAME:
         return Match.NOISY if step.has_other_noise else Match.UNCLEAR
     if by_loaders:
@@ -196,17 +204,21 @@ def _match_loaders(step: _Step) -> Match | None:
 
 
 def _match_delivery(was: Delivery, now: Delivery, step: _Step) -> Match:
+    """Judge what one loader has delivered. ``indices`` stands for the positions of the samples in the dataset."""
     if was.parts and was.parts == now.parts:
         return Match.SAME
 
     has_same_indices = was.indices == now.indices
     same_parts = set(was.parts) & set(now.parts)
-    if same_parts - step.common:  # such as the labels
+    telling_parts = same_parts - step.common  # such as the labels, but not a mask that is the same in each step
+    if telling_parts:
         return Match.NOISY if has_same_indices else Match.UNCLEAR
 
-    # Equal indices alone prove nothing: the dataset may be split anew. A loader's workers have their own generators.
-    may_be_noise = was.has_workers or step.has_other_noise or not was.parts
-    return Match.UNCLEAR if may_be_noise and has_same_indices else Match.OTHER
+    # No tensor proves that the samples are the same. Nor do equal indices, because the dataset may be split anew. So
+    # the match is at best unclear: if noise can explain the difference, or there are no tensors to compare.
+    is_noise_possible = was.has_workers or step.has_other_noise  # a loader's workers have their own generators
+    may_be_same_samples = has_same_indices and (is_noise_possible or not was.parts)
+    return Match.UNCLEAR if may_be_same_samples else Match.OTHER
 
 
 def _join(updates: Sequence[Update]) -> Batch:

@@ -1,6 +1,7 @@
 """Finds the epochs of a job, and checks those that a resumed job begins by itself.
 
-A *delivery* describes the last batch that a ``DataLoader`` has delivered before an update.
+A *delivery* describes the last batch that a ``DataLoader`` has delivered before an update. Its field ``left`` counts
+the batches that remain in the epoch, and ``is_new_epoch`` says that the loader has begun a pass since the last update.
 """
 
 from __future__ import annotations
@@ -20,14 +21,15 @@ def epoch_starts(updates: Sequence[Update]) -> Iterator[tuple[str, Update]]:
     for previous, update in pairwise(_with_deliveries(updates)):
         before, now = previous.batch.deliveries, update.batch.deliveries
 
-        # A training loader has also served the previous update. Or it has ended just before that: a loader that reads
-        # ahead delivers nothing for the last step of an epoch, but that of an evaluation may.
+        # A new pass is a new epoch only for a training loader, which has also served the previous update. But a script
+        # that reads ahead takes no batch in the last step of an epoch, when an evaluation's loader may deliver some.
+        # So a loader also counts if it has ended one update earlier.
         for loader in (*before, *just_ended):
             if loader in now and now[loader].is_new_epoch:
                 yield loader, update
                 break
 
-        # A whole pass between two updates is an evaluation.
+        # A loader that has begun and ended its pass between two updates serves an evaluation, so it is left out.
         just_ended = [loader for loader, batch in before.items() if batch.left == 0 and not batch.is_new_epoch]
 
 
@@ -45,20 +47,25 @@ def epoch_length(updates: Sequence[Update]) -> int | None:
 
 
 def compare_epochs(replay: Replay) -> Iterator[Finding]:
-    """No earlier start has made these steps. So compare how an epoch begins with how the first one began."""
+    """Check each epoch that begins after the resume.
+
+    The earlier starts have not come that far. So such an epoch is compared with the first epoch of the training.
+    """
     if not replay.pairs:
         return
-    was, now = replay.pairs[0]
+    was, now = replay.pairs[0]  # the first step after the checkpoint: its first run, and its repetition
 
     for loader, update in epoch_starts(replay.resumed):
         first = replay.history[0].batch.deliveries.get(loader)
         interrupted = was.batch.deliveries.get(loader)
         resumed = now.batch.deliveries.get(loader)
         new = update.batch.deliveries.get(loader)
-        if not (first and interrupted and resumed and new):
+        if not (first and interrupted and resumed and new):  # this loader has not served all four updates
             continue
 
         epoch = f"the epoch that begins at step {was.step + update.step - 1}"
+
+        # A script that resumes within an epoch skips the batches that it has had. It must not do so in later epochs.
         skipped = (first.left or 0) - (new.left or 0)
         begins_at_resumed_position = new.left == resumed.left and not interrupted.is_new_epoch
         if skipped > 0 and begins_at_resumed_position:

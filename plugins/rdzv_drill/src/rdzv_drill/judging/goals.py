@@ -28,7 +28,7 @@ class Goal:
     steps: int = 0
     """It makes at least this many steps after its load."""
     saved_weights: Mapping[str, int] = field(default_factory=dict)
-    """The weights in earlier checkpoints, and the step that had them. In any other step, they show the load."""
+    """For the weights of each earlier checkpoint, the step that began with them. Empty for the first start."""
     without_load: Goal | None = None
     """What to do instead if the job starts over."""
     optimizers: int = 0
@@ -41,7 +41,7 @@ class Goal:
     interrupts_save: bool = False
     most_steps: float = math.inf
     most_seconds: float = math.inf
-    """Bounds of the wait for a save."""
+    """After so many steps or seconds, the job is killed even if it has not saved."""
 
     @property
     def to_interrupt(self) -> Save | None:
@@ -70,7 +70,9 @@ class Progress:
         """Return the progress with the next update."""
         step = update.step
         began = self.began or update.at
-        served = (*self.served[-2:], update) if update.batch.deliveries else self.served  # epoch_starts() needs three
+        served = self.served
+        if update.batch.deliveries:  # it has got a batch from a data loader
+            served = (*served[-2:], update)  # epoch_starts() needs the last three
         new = replace(
             self,
             step=step,
@@ -81,15 +83,21 @@ class Progress:
             last_steps={**self.last_steps, update.optimizer: step},
         )
 
-        # A job that starts over may reach saved weights too, but in the same step as before.
+        # Saved weights show a load if they appear in another step than before. A job that starts over may reach the
+        # same weights by training, but then in the same step.
         step_with_these_weights = goal.saved_weights.get(update.state.weights)
         shows_load = step_with_these_weights is not None and step_with_these_weights != step
         if self.loaded_after is None and shows_load:
-            return replace(new, loaded_after=step - 1, epoch_ended_after=None)  # an epoch of the warm-up does not count
+            # Forget an epoch that has ended before the load, while the script was warming up.
+            return replace(new, loaded_after=step - 1, epoch_ended_after=None)
 
-        if self.epoch_ended_after is None and any(first is update for _, first in epoch_starts(served)):
+        if self.epoch_ended_after is None and _begins_epoch(update, served):
             return replace(new, epoch_ended_after=step - 1)
         return new
+
+
+def _begins_epoch(update: Update, recent: Sequence[Update]) -> bool:
+    return any(first is update for _, first in epoch_starts(recent))
 
 
 def repeating(history: Start) -> Goal:
@@ -109,7 +117,8 @@ def is_reached(goal: Goal, progress: Progress, saves: Sequence[int], *, is_in_ba
     if step < (progress.loaded_after or 0) + goal.steps:
         return False
 
-    # No load so far. The job may still be warming up, but not if it saves.
+    # A restarted job that has loaded no checkpoint may still be warming up, so give it some time. If it saves, it is
+    # training, and has started over.
     if goal.saved_weights and progress.loaded_after is None:
         return bool(saves) or step > LONGEST_DELAY
 
@@ -119,14 +128,18 @@ def is_reached(goal: Goal, progress: Progress, saves: Sequence[int], *, is_in_ba
         return True
 
     wanted = _wanted_saves(goal, progress, saves)
-    # The training loop may complete a background save as late as at the next one. An interruption gets a second chance.
+    # Wait for a second save in two cases. A background save may be marked as complete only when the next one begins.
+    # And if the drill has failed to interrupt the first save, it tries again at the second.
     if is_in_background or goal.interrupts_save:
         wanted = wanted[1:]
     if not wanted:
         return False
 
-    # A job may save after each step, and then never gets a few steps past its last save.
-    return step >= wanted[-1] + FEW_STEPS or step > wanted[0] + FEW_STEPS
+    # Kill the job a few steps after its latest save. A job that saves after each step never gets that far, so also
+    # count from its earliest save.
+    is_past_latest = step >= wanted[-1] + FEW_STEPS
+    is_past_earliest = step > wanted[0] + FEW_STEPS
+    return is_past_latest or is_past_earliest
 
 
 def _wanted_saves(goal: Goal, progress: Progress, saves: Sequence[int]) -> list[int]:

@@ -23,26 +23,33 @@ def without_warm_up(history: Start, start: Start) -> Start:
 
 
 def _steps_before_load(old: Sequence[Update], saves: set[int], new: Sequence[Update]) -> int:
-    saved: dict[str, State] = {}  # both by the weights in a checkpoint
+    """Return how many steps one rank has made before it loaded a checkpoint; 0 if no load is seen.
+
+    ``old`` has the rank's updates in the history, and ``saves`` the steps after which the history has saved.
+    """
+    # The state in each checkpoint, and the state one step earlier. The key of both is the checkpoint's weights.
+    saved: dict[str, State] = {}
     before_saved: dict[str, State] = {}
     for previous, update in pairwise(_of_first_optimizer(old)):
         if update.step - 1 in saves:
             saved[update.state.weights] = update.state
             before_saved[update.state.weights] = previous.state
 
-    # A load is a jump to a saved state. A job that starts over may reach that state too, but from the one before.
+    # A load shows as a jump to saved weights. A job that starts over may reach the same weights by training, but it
+    # then comes from the same state as the history did.
     jumps = []
     new = _of_first_optimizer(new)
     for index, update in enumerate(new):
         weights = update.state.weights
         if weights not in saved:
             continue
-        if index == 0 or not _has_same_values(new[index - 1].state, before_saved[weights]):
+        is_reached_by_training = index > 0 and _has_same_values(new[index - 1].state, before_saved[weights])
+        if not is_reached_by_training:
             jumps.append(update)
     if not jumps:
         return 0
 
-    # The first jump that also has the saved moments is the load. If the moments are lost, it is the first of all.
+    # Prefer a jump that also brings the saved moments. There is none if the script does not restore its optimizer.
     complete_jumps = [jump for jump in jumps if jump.state.moments == saved[jump.state.weights].moments]
     load = complete_jumps[0] if complete_jumps else jumps[0]
     return load.step - 1
@@ -54,7 +61,7 @@ def is_beyond(history: Start, start: Start) -> bool:
     Its weights and its optimizer's state are then new, and its first batch does not follow the last known checkpoint.
     """
     updates = start.of_one_rank()
-    if not updates:
+    if not updates:  # a job that has loaded a save of its last step has nothing left to do
         return True
     first = updates[0]
     old = _of_first_optimizer(history.of_one_rank())
@@ -62,20 +69,24 @@ def is_beyond(history: Start, start: Start) -> bool:
     if any(update.state.weights == first.state.weights for update in old):
         return False
 
-    # Moments that never change, as those of plain SGD, prove nothing.
+    # Moments from the history show that the start has loaded an older save. That holds only if they change during the
+    # training, which those of plain SGD do not.
     old_moments = {update.state.moments for update in old}
     if len(old_moments) > 1 and first.state.moments in old_moments:
         return False
 
     steps_with_same_batch = [update.step for update in old if update.batch.inputs == first.batch.inputs]
-    return steps_with_same_batch != [history.checkpoints[-1] + 1]
+    step_after_checkpoint = history.checkpoints[-1] + 1
+    continues_at_checkpoint = steps_with_same_batch == [step_after_checkpoint]
+    return not continues_at_checkpoint
 
 
 def joined(history: Start, start: Start, resumed_after: int) -> Start:
     """Return the history up to the checkpoint, continued by the start that has loaded it."""
     start = _shifted(start, resumed_after)
 
-    # The first step keeps its first run: its repetition also shows the set-up of the process, such as a new loader.
+    # For the first step after the checkpoint, keep the history's update. The new start's update for that step also
+    # shows the set-up of a new process, such as a new data loader.
     old_updates = [update for update in history.updates if update.step <= resumed_after + 1]
     new_updates = [update for update in start.updates if update.step > resumed_after + 1]
 

@@ -36,7 +36,7 @@ class Replay:
 
     @property
     def loaded(self) -> list[Pair]:
-        """The first pair of each optimizer. No arithmetic has touched what the second start has loaded for it."""
+        """The first pair of each optimizer. Its repetition shows the state just as the second start has loaded it."""
         first_pairs: dict[int, Pair] = {}
         for was, now in self.pairs:
             first_pairs.setdefault(was.optimizer, (was, now))
@@ -57,7 +57,8 @@ class Replay:
 class _Score(NamedTuple):
     """How well the second start fits a place in the history. An earlier field outweighs all later ones.
 
-    Trained values weigh most. Steps that have changed no weight are told apart by their batch and their rate.
+    Trained weights and optimizer state count most. Steps that have changed no weight are told apart by the inputs of
+    the model, by the learning rates, and by the batches that the data loaders have delivered.
     """
 
     trained_values: int = 0
@@ -74,7 +75,11 @@ class _Candidate(NamedTuple):
 
 
 def find_replays(old: Mapping[int, Sequence[Update]], new: Mapping[int, Sequence[Update]]) -> dict[int, Replay] | None:
-    """Choose the one step that fits all ranks best. Return None if the second start has nothing that was trained."""
+    """Find the step of the first start that fits the second start best on all ranks, and pair the updates from there.
+
+    ``old`` and ``new`` are the updates of the two starts, by rank. Return None if the second start has loaded no
+    weights and no optimizer state that the first one has trained.
+    """
     candidates: dict[int, dict[int, _Candidate]] = {}  # by step and rank
     for rank, history in old.items():
         for step, candidate in _best_of_each_step(history, new[rank][:HEAD]).items():
@@ -114,10 +119,12 @@ def _replay(history: Sequence[Update], index: int, new: Sequence[Update]) -> Rep
 
 
 def _score(replay: Replay, first_updates: Mapping[int, Update]) -> _Score:
+    """Rate how well the pairs agree. ``first_updates`` has each optimizer's first update in the first start."""
     if not replay.pairs:
         return _Score()
 
-    # Initial values do not count: a job that starts over has them too.
+    # Equal weights count twice as much as an equal optimizer state ("moments"). Values that the first start had before
+    # any training do not count: a job that starts over has them too.
     trained_values = 0
     for was, now in replay.loaded:
         initial = first_updates[was.optimizer].state

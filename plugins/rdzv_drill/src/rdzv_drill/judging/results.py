@@ -2,6 +2,8 @@
 
 A *survey* lists all tensors of the process before a step, with a few numbers of each. A *copy* is a weight that no
 optimizer trains, such as a moving average. In a pair of updates, ``was`` is the first run, and ``now`` the repetition.
+A *replay* has one rank's updates in the earlier starts (``history``) and in the new start (``resumed``), and their
+``pairs``. Its ``surveys`` are a pair from before the first repeated step and a pair from after it, if both were made.
 """
 
 from __future__ import annotations
@@ -32,10 +34,10 @@ _FULL_PRECISION = 1e-6
 
 def compare_movement(replay: Replay) -> Iterator[Finding]:
     """A weight that has moved in each of the last steps must move again, whatever the inputs are."""
-    for was, now in replay.loaded:
+    for was, now in replay.loaded:  # the first pair of each optimizer
         old_masks = _masks_of_moved_weights(replay.history, was.optimizer)[-guesses.STEADY_STEPS :]
         new_masks = _masks_of_moved_weights(replay.resumed, now.optimizer)
-        if not old_masks or not new_masks:
+        if not old_masks or not new_masks:  # too few updates to see any weight move
             continue
 
         always_moved = reduce(and_, old_masks)
@@ -69,13 +71,15 @@ def compare_decay(replay: Replay) -> Iterator[Finding]:
 
 def _share_moved(before: Survey, after: Survey) -> float | None:
     """Return the share of the way to their weights that the copies have moved in a step, if they are an average."""
-    old_tensors = _only_in(before, after)
-    new_tensors = _only_in(after, before)
-    weights = [tensor for tensor in new_tensors if tensor.role is Role.TRAINED]
+    changed_before = _only_in(before, after)
+    changed_after = _only_in(after, before)
+    weights = [tensor for tensor in changed_after if tensor.role is Role.TRAINED]
 
+    # Each number of an average moves from its old value towards the same number of a trained weight. Nothing links an
+    # average to its weight, so take the weight with the nearest numbers.
     shares = []
-    for average in _sample(Role.COPY, new_tensors):
-        old_numbers = _numbers_in(old_tensors, average)
+    for average in _sample(Role.COPY, changed_after):
+        old_numbers = _numbers_in(changed_before, average)
         targets = _nearest_numbers(average, weights)
         for old, new, target in zip(old_numbers, average.numbers, targets, strict=False):
             if target != old:
@@ -83,7 +87,7 @@ def _share_moved(before: Survey, after: Survey) -> float | None:
     if len(shares) < guesses.FEWEST_NUMBERS_OF_AVERAGE:
         return None
 
-    # In an average, most numbers move by the same share.
+    # The copies are an average only if more than half of their numbers have moved by the same share.
     usual = median(shares)
     agreeing = [share for share in shares if math.isclose(share, usual, rel_tol=guesses.EXACT_TOLERANCE)]
     return usual if 2 * len(agreeing) > len(shares) else None
@@ -99,13 +103,17 @@ def is_repeatable(replay: Replay) -> bool:
 
 
 def _drawn_in_each_step_after(first_step: int, replay: Replay) -> set[str]:
-    """Return the generators that the training draws from outside the model.
+    """Return the random generators that each later step uses outside the model, as for augmentation.
 
-    What only some steps draw belongs to an evaluation, or to the start of a loader.
+    A generator that only some steps use serves an evaluation, or the start of a data loader.
     """
     first_runs = [was for was, _ in replay.pairs]
     steps = {update.step for update in first_runs if update.step > first_step}
-    is_last_step_incomplete = first_runs[-1].optimizer < len(replay.loaded)  # the kill came before other optimizers
+
+    # If the kill came before the last optimizer's update, the last step shows only some of its generators. Leave that
+    # step out, unless it is the only one. Optimizers are numbered from 1.
+    optimizer_count = len(replay.loaded)
+    is_last_step_incomplete = first_runs[-1].optimizer < optimizer_count
     if is_last_step_incomplete and len(steps) > 1:
         steps.remove(max(steps))
 
@@ -118,19 +126,23 @@ def _drawn_in_each_step_after(first_step: int, replay: Replay) -> set[str]:
 
 
 def _has_same_conditions(was: Update, now: Update, generators: set[str]) -> bool:
-    if was.is_skipped != now.is_skipped:
+    """Whether two updates have the same data and random numbers. ``generators`` are those used outside the model."""
+    if was.is_skipped != now.is_skipped:  # the gradient scaler has skipped only one of them
         return False
     old, new = was.batch, now.batch
 
-    # From the end, because a script may warm up with a batch of its own. What a module computes may differ by rounding.
+    # Compare the inputs from the end, because a script may first warm up with a batch of its own. Ignore an input that
+    # another module has computed: it may differ by rounding.
     for old_input, new_input in zip(reversed(old.inputs), reversed(new.inputs), strict=False):
         if old_input != new_input and not old_input.is_computed:
             return False
 
+    # Each data loader that has served both updates must have delivered the same tensors.
     for loader, delivery in old.deliveries.items():
         if loader in new.deliveries and new.deliveries[loader].parts != delivery.parts:
             return False
 
+    # Only generators that the step uses must agree. ``spent`` names those that the model itself has used.
     return all(old.random.get(name) == new.random.get(name) for name in (*old.spent, *generators))
 
 
@@ -139,27 +151,33 @@ def compare_result(replay: Replay, tolerance: float = guesses.EXACT_TOLERANCE) -
     if len(replay.surveys) < 2:
         return
     (before, _), (after, after_repetition) = replay.surveys
-    old_tensors = _only_in(before, after)
-    new_tensors = _only_in(after, before)
+    changed_before = _only_in(before, after)
+    changed_after = _only_in(after, before)
 
     for role, what in ((Role.TRAINED, "the weights"), (Role.COPY, "an average of the weights")):
         votes: list[bool] = []
-        for tensor in _sample(role, new_tensors):
-            votes += _votes(tensor, old_tensors, after_repetition, tolerance)
+        for tensor in _sample(role, changed_after):
+            votes += _votes(tensor, changed_before, after_repetition, tolerance)
         if votes:
-            # Most numbers must agree, not all: Adam turns the rounding error of a zero gradient into a full step.
+            # Half of the numbers are enough. Some differ even after a correct resume, because Adam turns the rounding
+            # error of a zero gradient into a full step.
             is_same = votes.count(True) >= votes.count(False)
             detail = f"step {replay.pairs[0][0].step} changes {what} differently, although its inputs are the same"
             yield check(PART, is_same, detail, findings.RESULT)
 
 
 def _votes(result: TensorInfo, before: Survey, after_repetition: Survey, tolerance: float) -> Iterator[bool]:
-    """Yield for each number that the step has changed whether the repeated step agrees."""
-    if result.is_used and is_rounded(result, before):  # a frozen weight, after an adapter was merged and taken out
+    """Yield for each number that the step has changed whether the repeated step agrees.
+
+    ``result`` is a tensor after the first run of the step.
+    """
+    # Ignore a weight of a called module that has changed only by rounding. It is a frozen weight into which an adapter
+    # was merged and taken out again.
+    if result.is_used and is_rounded(result, before):
         return
 
     is_exact = result.is_on_cpu and result.epsilon < _FULL_PRECISION
-    if not is_exact:
+    if not is_exact:  # rounding has a larger effect on a GPU and in half precision
         tolerance = guesses.ROUGH_TOLERANCE
 
     old_numbers = _numbers_in(before, result)
@@ -171,7 +189,10 @@ def _votes(result: TensorInfo, before: Survey, after_repetition: Survey, toleran
 
 
 def _only_in(survey: Survey, other: Survey) -> list[TensorInfo]:
-    """Return the tensors whose values the other survey lacks. A copy that lies in both hides none."""
+    """Return the tensors whose values are more frequent in ``survey`` than in ``other``.
+
+    Values are counted, so that a tensor is found even if an unchanged clone of it lies in both surveys.
+    """
     surplus = _count_values(survey) - _count_values(other)
     return [tensor for tensor in survey if (tensor.role, tensor.value) in surplus]
 

@@ -75,7 +75,7 @@ class Start:
 
     @property
     def checkpoints(self) -> tuple[int, ...]:
-        """The saves to resume from. Beside full ones, the weights alone are an export."""
+        """The saves to resume from. If some saves have an optimizer's state, the others are only exports."""
         return self.full_saves or self.saves
 
     @property
@@ -83,7 +83,8 @@ class Start:
         """The checkpoints whose end the drill has seen."""
         if self.is_saving:
             return ()
-        if self.saves_in_background:  # the training loop may complete a save as late as at the next one
+        if self.saves_in_background:
+            # The training loop may mark a background save as complete only when it begins the next save.
             return self.checkpoints[:-1]
         return self.checkpoints
 
@@ -99,12 +100,16 @@ class Watch:
 
     world: int = 1
     ranks_at_end: int = 0
+    """How many ranks have made their last update, and wait for the kill."""
     end: int | str | None = None
     """The command's exit status, or why it did not start."""
     has_processes: bool = True
     has_trouble: bool = False
+    """The probe has failed."""
     is_guarded: bool = False
+    """The probe has stopped the job, which was about to destroy a checkpoint that is older than the drill."""
     is_interrupted: bool = False
+    """The probe has stopped the job in the middle of a save, as the drill had asked."""
     seconds_without_step: float = 0.0
     seconds_unseen: float = 0.0
     """For so long, a process has used torch without the probe."""
@@ -112,7 +117,7 @@ class Watch:
 
 def ending_of(watch: Watch, timeout: float) -> Ending | None:
     """Say why a start is over; None if it goes on."""
-    if isinstance(watch.end, str):
+    if isinstance(watch.end, str):  # an error message in place of an exit status
         return Ending.NOT_STARTED
     if watch.is_guarded:
         return Ending.GUARDED

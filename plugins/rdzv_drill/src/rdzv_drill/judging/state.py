@@ -1,6 +1,8 @@
 """Compares what one rank has loaded with what it had: weights, optimizers, rates, the scaler and random state.
 
 In a pair of updates, ``was`` is the first run, and ``now`` is the repetition. Each shows the state before its step.
+A *replay* has these ``pairs`` for one rank, and in ``loaded`` the first pair of each optimizer, which shows what the
+script has loaded. *Moments* are the state of an optimizer.
 """
 
 from __future__ import annotations
@@ -17,7 +19,7 @@ from rdzv_drill.probe.records import Update
 
 
 def compare_state(replay: Replay) -> Iterator[Finding]:
-    """Yield findings. A part may get several, and the worst counts."""
+    """Yield findings. A part, such as "weights", may get several, of which the report shows the worst."""
     kinds = {update.optimizer: update.kind for update in replay.history}
 
     # The texts say which optimizer they mean only if there are several.
@@ -36,7 +38,7 @@ def compare_state(replay: Replay) -> Iterator[Finding]:
 
 
 def compare_random(replay: Replay) -> Iterator[Finding]:
-    """Compare the generators that the steps use. Other numbers are only a remark."""
+    """Compare the random generators that the training uses. A difference is only a remark, and no fault."""
     if not replay.pairs:
         return
     was, now = replay.pairs[0]
@@ -53,6 +55,7 @@ def compare_random(replay: Replay) -> Iterator[Finding]:
 
 
 def _compare_optimizers(replay: Replay, names: Mapping[int, str]) -> Iterator[Finding]:
+    """Compare the weights and the state of each optimizer. ``names`` has their names for the report, by number."""
     for was, now in replay.loaded:
         name = names[was.optimizer]
         weights = f"the weights of {name}" if len(names) > 1 else "they"
@@ -61,12 +64,13 @@ def _compare_optimizers(replay: Replay, names: Mapping[int, str]) -> Iterator[Fi
         detail = f"the state of {name} is not that after step {was.step - 1}"
         yield check("optimizer", was.state.moments == now.state.moments, detail, findings.OPTIMIZER)
 
-    # Optimizers that take turns by the number of the step get out of order if that number is lost.
+    # ``stray`` is an update of the first run in whose place another optimizer has stepped. That happens if optimizers
+    # take turns by the number of the step, and the script has not restored that number.
     if stray := replay.stray:
         detail = f"step {stray.step} does not update the parameters of {names[stray.optimizer]} in its turn"
         yield check("optimizer", False, detail, findings.COUNTER)
 
-    # Only an update shows the state of an optimizer.
+    # The drill reads an optimizer only during an update. So it knows nothing of one that has made no update again.
     repeated = {was.optimizer for was, _ in replay.pairs}
     for number in sorted(names.keys() - repeated):
         detail = f"{names[number]} makes no update in the repeated steps, so kill the job later"

@@ -21,10 +21,10 @@ from rdzv_drill.probe.records import Role, TensorInfo
 def compare_tensors(replay: Replay, has_effect: bool | None) -> Iterator[Finding]:
     """``has_effect`` says whether the repeated step has a different result. It is None if that is not known."""
     surveys = replay.surveys
-    if not surveys:
+    if not surveys:  # only rank 0 makes surveys
         return
     was, now = surveys[0]
-    was_next, now_next = surveys[-1]
+    was_next, now_next = surveys[-1]  # before the next step; the same surveys again if that step has none
     yield from _compare_buffers(was, now, has_effect)
     yield from _compare_frozen_weights(was, was_next, now, has_effect)
     yield from _compare_averages(was, was_next, now, now_next)
@@ -37,7 +37,7 @@ def is_rounded(tensor: TensorInfo, survey: Survey) -> bool:
     return any(math.dist(other.numbers, tensor.numbers) < limit for other in namesakes)
 
 
-def _difference(part: str, tensor: TensorInfo, has_effect: bool | None, remedy: Remedy) -> Finding:
+def _judge_difference(part: str, tensor: TensorInfo, has_effect: bool | None, remedy: Remedy) -> Finding:
     """A tensor that differs is a fault only if that has an effect."""
     if has_effect:
         return check(part, False, f"{tensor.full_name} differs", remedy)
@@ -48,6 +48,7 @@ def _difference(part: str, tensor: TensorInfo, has_effect: bool | None, remedy: 
 
 
 def _compare_buffers(was: Survey, now: Survey, has_effect: bool | None) -> Iterator[Finding]:
+    """Yield a finding for each buffer that matters to the training."""
     values_now = {(tensor.name, value) for tensor in now for value in _values_of(tensor)}
     names_now = {tensor.name for tensor in now}
     used_now = {tensor.name for tensor in now if tensor.is_used}
@@ -56,7 +57,8 @@ def _compare_buffers(was: Survey, now: Survey, has_effect: bool | None) -> Itera
         if buffer.role not in (Role.STATISTICS, Role.BUFFER, Role.CACHE):
             continue
 
-        # A buffer counts if it changes in training or enters a step. A checkpoint that stays in memory does neither.
+        # Skip a buffer that neither changes in training nor enters a step, such as one of a checkpoint that the script
+        # has kept in memory.
         changes_in_training = buffer.has_changed and buffer.name in names_now
         enters_step = buffer.is_used and buffer.name in used_now
         if not changes_in_training and not enters_step:
@@ -64,8 +66,8 @@ def _compare_buffers(was: Survey, now: Survey, has_effect: bool | None) -> Itera
 
         is_same = any((buffer.name, value) in values_now for value in _values_of(buffer))
         if not is_same:
-            yield _difference("buffers", buffer, _effect_of_buffer(buffer, now, has_effect), findings.BUFFERS)
-        elif buffer.role is not Role.CACHE:  # no checkpoint has a cache, so it was not "restored"
+            yield _judge_difference("buffers", buffer, _effect_of_buffer(buffer, now, has_effect), findings.BUFFERS)
+        elif buffer.role is not Role.CACHE:  # a cache is not in state_dict(), so the report must not call it restored
             yield Finding(part="buffers", result=Result.RESTORED)
 
 
@@ -78,7 +80,7 @@ def _effect_of_buffer(buffer: TensorInfo, now: Survey, has_effect: bool | None) 
     """Whether it matters that this buffer differs. None if that is not known."""
     if is_rounded(buffer, now):
         return False
-    if buffer.role is Role.STATISTICS:  # no step reads them, but the trained model does
+    if buffer.role is Role.STATISTICS:  # such as BatchNorm's: no training step reads them, but the final model does
         return True
     if buffer.role is Role.CACHE:  # its module keeps it out of state_dict()
         return False
@@ -86,32 +88,38 @@ def _effect_of_buffer(buffer: TensorInfo, now: Survey, has_effect: bool | None) 
 
 
 def _compare_frozen_weights(was: Survey, was_next: Survey, now: Survey, has_effect: bool | None) -> Iterator[Finding]:
-    # A frozen weight is the same in the next step. A module that only one of the steps calls belongs to an evaluation.
+    """Yield a finding for each copy that the training does not change, such as a weight of a reference model."""
+    # A copy is frozen if the next step has the same value. Both steps must also agree on whether it is used: a module
+    # that only one of them calls belongs to an evaluation.
     in_next_step = {(tensor.name, tensor.value, tensor.is_used) for tensor in was_next}
     frozen = [copy for copy in _copies(was) if (copy.name, copy.value, copy.is_used) in in_next_step]
 
-    loaded = defaultdict(list)
+    used_now: dict[str, list[TensorInfo]] = defaultdict(list)
+    unused_now: dict[str, list[TensorInfo]] = defaultdict(list)
     for copy in _copies(now):
-        loaded[copy.name, copy.is_used].append(copy)
+        by_name = used_now if copy.is_used else unused_now
+        by_name[copy.name].append(copy)
 
     for weight in frozen:
-        # A weight that was used must be used again. It is not enough that its value lies in memory.
-        counterparts = loaded[weight.name, True]
+        # If the first run has used the weight, only weights that the repetition uses can stand for it. It is not enough
+        # that the right value lies somewhere in memory.
+        counterparts = used_now[weight.name]
         if not weight.is_used:
-            counterparts = counterparts + loaded[weight.name, False]
-        if not counterparts:
+            counterparts = counterparts + unused_now[weight.name]
+        if not counterparts:  # the repetition has no such weight, so there is nothing to compare
             continue
 
         if any(other.value == weight.value for other in counterparts):
-            if weight.is_used:
+            if weight.is_used:  # an unused weight may belong to a checkpoint in memory, and then proves nothing
                 yield Finding(part="frozen weights", result=Result.RESTORED)
             continue
 
-        # An unused copy that changes may be an average, which has its own comparison.
-        is_in_module = "." in weight.name
+        # The weight differs. If it is unused, report it only if it belongs to a module and has never changed.
+        # Otherwise it may be a moving average, which _compare_averages() judges.
+        is_in_module = "." in weight.name  # such names have the form "Linear.weight"
         if weight.is_used or (is_in_module and not weight.has_changed):
             effect = _effect_of_frozen_weight(weight, counterparts, has_effect)
-            yield _difference("frozen weights", weight, effect, findings.FROZEN)
+            yield _judge_difference("frozen weights", weight, effect, findings.FROZEN)
 
 
 def _effect_of_frozen_weight(weight: TensorInfo, counterparts: Survey, has_effect: bool | None) -> bool | None:
@@ -119,7 +127,8 @@ def _effect_of_frozen_weight(weight: TensorInfo, counterparts: Survey, has_effec
     if not weight.is_used:
         return False
 
-    # A reference model that was copied after the load needs no further evidence.
+    # If the weight now has a value of the trained model, the script has copied its reference model after the load.
+    # That is a fault, unless the result of the step is known to be the same.
     has_trained_value_now = any(other.is_snapshot and other.full_name == weight.full_name for other in counterparts)
     if has_trained_value_now:
         return True if has_effect is None else has_effect
@@ -128,6 +137,7 @@ def _effect_of_frozen_weight(weight: TensorInfo, counterparts: Survey, has_effec
 
 
 def _compare_averages(was: Survey, was_next: Survey, now: Survey, now_next: Survey) -> Iterator[Finding]:
+    """Yield a finding for each copy that changes during the training, such as a moving average."""
     replaced = _replaced_values(was, was_next)
     replaced_again = _replaced_values(now, now_next)
     values_now = _count_values(now)
@@ -137,21 +147,26 @@ def _compare_averages(was: Survey, was_next: Survey, now: Survey, now_next: Surv
         if copy.is_snapshot:  # a plain copy of the trained weights needs no checkpoint
             continue
         detail = f"weights that change without an optimizer, such as a moving average, differ: {copy.full_name}"
-        is_present = copy.value in values_now
+        has_same_value_now = copy.value in values_now
         is_replaced_by_step = copy.value in replaced
 
-        # A frozen weight also changes, by rounding, if an adapter is merged into it and taken out again.
-        may_be_merged = copy.is_used if is_replaced_by_step else copy.has_changed
-        if may_be_merged and not is_present and is_rounded(copy, now):
-            yield _difference("model copies", copy, False, findings.COPIES)
+        # A frozen weight also changes a little if an adapter is merged into it and taken out again. It then differs in
+        # the repetition only by rounding, which is no fault.
+        if is_replaced_by_step:
+            may_be_merged = copy.is_used
+        else:
+            may_be_merged = copy.has_changed  # in an earlier step
+        if may_be_merged and not has_same_value_now and is_rounded(copy, now):
+            yield _judge_difference("model copies", copy, has_effect=False, remedy=findings.COPIES)
         elif is_replaced_by_step:
-            # The repeated step must replace such values again. If they only lie in memory, they were not loaded.
-            # One is enough, because rounding may keep some tensors from moving.
+            # The step has updated this average, so the repetition must update the same values. Otherwise they only lie
+            # in memory, and were not loaded. One updated tensor is enough: rounding may keep others from moving.
             is_updated_again = not replaced.isdisjoint(replaced_again)
-            yield check("model copies", is_present and is_updated_again, detail, findings.COPIES)
+            yield check("model copies", has_same_value_now and is_updated_again, detail, findings.COPIES)
         elif copy.has_changed and copy.epsilon <= trained_epsilon:
-            # An average that rarely changes. With less precision than the weights, it is a cast for an evaluation.
-            yield check("model copies", is_present, detail, findings.COPIES)
+            # This average has changed in an earlier step, but not in this one. A copy with less precision than the
+            # trained weights does not get here: it is a cast for an evaluation.
+            yield check("model copies", has_same_value_now, detail, findings.COPIES)
 
 
 def _copies(survey: Survey) -> list[TensorInfo]:

@@ -2,6 +2,8 @@
 
 A *start* is one run of the job's command, and its *goal* says when it is killed. The *history* joins the steps of all
 starts so far. A *trial* is a harder case that follows the first resume. A *row* is a finding in the report.
+A start has an ``interruption`` if the drill has killed it in the middle of a save. An *export* is a save that the
+script never loads, such as the weights alone.
 """
 
 from __future__ import annotations
@@ -25,8 +27,8 @@ KILL_IN_SAVE = "kill during a save"
 NEW_EPOCH = "epoch change"
 TRIALS = (SECOND_RESUME, KILL_IN_SAVE, NEW_EPOCH)
 
-NEAR = 200
-"""A later start makes at most twice the steps of the first, and this many more. It waits so long for an epoch."""
+EXTRA_STEPS = 200
+"""A later start makes at most twice the steps of the first, plus these. They may serve to reach an epoch's end."""
 
 Run = Callable[[Goal], Start]
 """Starts the job, and kills it at its goal."""
@@ -59,7 +61,7 @@ def run_trials(run: Run, options: Options) -> Verdict:
 
 
 class _Trials:
-    """Each start is the test of the kill before it, and runs on to prepare the next kill."""
+    """Makes the restarts. Each one tests the resume from the previous kill, and then trains on until its own kill."""
 
     def __init__(self, run: Run, options: Options, first: Start) -> None:
         self._run = run
@@ -67,7 +69,7 @@ class _Trials:
         self._first = first
         self._last = first
         self._history = first
-        self._most_steps = 2 * first.last_step + NEAR
+        self._most_steps = 2 * first.last_step + EXTRA_STEPS
         self._epoch_length = epoch_length(first.of_one_rank())
         self._verdicts: list[Verdict] = []
         self._resumed_after: list[int] = []
@@ -75,13 +77,15 @@ class _Trials:
         self._rows: list[Finding] = []
 
     def carry_out(self) -> Verdict:
-        trial = None
+        """Restart the job until a resume does not pass, or all trials are done."""
+        trial = None  # the first resume is no trial
         for goal, next_trial in self._plan_restarts():
             if not self._restart(trial, goal):
                 break
             trial = next_trial
 
-        # The first save may have been only an export. If the job has a real checkpoint now, begin again from that.
+        # A job may start over because its first save was only an export. If the last start has written a real
+        # checkpoint, begin the drill again with that start as the first.
         if self._has_started_over() and _is_resumable(self._last) and not _is_resumable(self._first):
             return _Trials(self._run, self._options, self._last).carry_out()
         return self._sum_up()
@@ -104,10 +108,14 @@ class _Trials:
         return replace(verdict, findings=tuple(rows), cost=self._verdicts[0].cost)
 
     def _plan_restarts(self) -> Iterator[tuple[Goal, str | None]]:
-        """Yield the goal of each restart, and the trial that its kill prepares. Each depends on the starts before."""
+        """Yield the goal of each restart, and the trial that the restart after it will be.
+
+        The caller makes each restart before it asks for the next, so ``_history`` and ``_last`` change at each yield.
+        """
         goal = repeating(self._history) if self._options.is_quick else self._until_save()
         if self._first.saves and not _is_resumable(self._first):
-            # The job may start over with good reason. It then gets the time to write a real checkpoint.
+            # The saves so far may be exports, so the job may rightly start over. If it loads nothing, let it train
+            # until it has written a checkpoint with the optimizer.
             until_full_save = Goal(awaits_save=True, needs_optimizer=True, most_seconds=self._options.timeout)
             goal = replace(goal, without_load=until_full_save)
         yield goal, SECOND_RESUME
@@ -115,11 +123,13 @@ class _Trials:
             return
 
         yield replace(self._until_save(), interrupts_save=True), KILL_IN_SAVE
-        if not self._last.interruption:
+        if not self._last.interruption:  # the drill has found no save to interrupt
             return
 
         # This trial comes last, because the job may end with the epoch.
         yield replace(self._until_save(), awaits_epoch=self._needs_epoch()), NEW_EPOCH
+
+        # Restart once more only if the newest checkpoint tests an epoch change better than the earlier resumes did.
         best_tried = max(map(self._epoch_of, self._resumed_after))
         if self._epoch_of(self._history.checkpoints[-1]) > best_tried:
             yield repeating(self._history), None
@@ -129,12 +139,18 @@ class _Trials:
         return replace(goal, awaits_save=True, most_steps=self._most_steps, most_seconds=self._options.timeout)
 
     def _restart(self, trial: str | None, goal: Goal) -> bool:
-        """Make a start and judge it. Return whether it has passed, and has left something new to resume from."""
+        """Make a start and judge it. Return whether it has passed, and has left something new to resume from.
+
+        ``trial`` names what the resume of this start tests.
+        """
         before = self._last
         start = without_warm_up(self._history, self._run(goal))
-        verdict = judge(self._history, start, proven_steps=before.steps if before.interruption else 0)
+        # The history may lack the steps of a start that was killed during a save, but they are known to work.
+        proven_steps = before.steps if before.interruption else 0
+        verdict = judge(self._history, start, proven_steps=proven_steps)
 
-        # The interrupted save may have been usable. A job that has loaded it repeats no step, and that is no fault.
+        # The interrupted save may have been usable. A job that has loaded it is beyond the history and repeats no step.
+        # That looks like a fault but is none, so end the trials without this verdict.
         is_wrong_without_crash = verdict.outcome is Outcome.WRONG and not start.status
         if before.interruption and is_wrong_without_crash and is_beyond(self._history, start):
             return False
@@ -144,7 +160,7 @@ class _Trials:
         self._last = start
         self._verdicts.append(verdict)
         self._rows += verdict.findings
-        if verdict.outcome is not Outcome.RIGHT or not verdict.cost:
+        if verdict.outcome is not Outcome.RIGHT or not verdict.cost:  # each pass has a cost, which names its checkpoint
             return False
 
         self._note_pass(trial, verdict.cost.resumed_after)
@@ -176,26 +192,30 @@ class _Trials:
             return False
         checkpoint = self._history.checkpoints[-1]
         steps_to_end = -checkpoint % self._epoch_length
-        return steps_to_end <= NEAR and self._epoch_of(checkpoint) is _Epoch.SAME
+        return steps_to_end <= EXTRA_STEPS and self._epoch_of(checkpoint) is _Epoch.SAME
 
     def _untried(self) -> tuple[Untried, ...]:
+        """Return what the passed resumes say nothing about, each with advice on how to try it."""
         parts = [row.part for row in self._rows]
         untried = [Untried(what=trial, how=self._how_to_try(trial)) for trial in TRIALS if trial not in parts]
-        if parts.count(results.PART) < len(self._resumed_after):  # not each resume could compare it
+        # Each resume that could compare the result of a step has left one row for that.
+        if parts.count(results.PART) < len(self._resumed_after):
             untried.append(Untried(what=results.PART, how=findings.HOW_TO_REPEAT))
 
-        # The probe lists the tensors of rank 0 in the step after a save, if it has seen that save.
+        # Buffers and averages are compared by a survey: the list of all tensors that rank 0 makes in the step after a
+        # save. It makes none if the drill has not seen that save on rank 0.
         first_repeated = [update for update in self._first.updates if update.step == self._resumed_after[0] + 1]
         survey = [tensor for update in first_repeated for tensor in update.survey]
         if not survey:
             untried.append(findings.OTHER_TENSORS)
         if names := [tensor.full_name for tensor in survey if tensor.role is Role.UNREADABLE]:
             untried.append(Untried(what="unreadable tensors", how=f"Compare them by hand. One is {min(names)}."))
-        if self._first.has_graph:
+        if self._first.has_graph:  # it has captured a CUDA graph
             untried.append(findings.GRAPHS)
         return (*untried, *findings.NEVER_TRIED)
 
     def _how_to_try(self, trial: str) -> str:
+        """Say why the drill has not reached a trial, and what the user can change."""
         if self._options.is_quick:
             return "Run the drill without --quick."
         if trial == KILL_IN_SAVE and self._last.interruption:
@@ -207,6 +227,7 @@ class _Trials:
         if self._last.ending is Ending.EXITED and not self._last.status:
             return "The job finished too soon. Let it train for longer."
         if trial == NEW_EPOCH and self._epoch_length:
+            # The end of the epoch was too far away. A kill two steps after it leaves room for a save in the new epoch.
             return f"Use a smaller dataset, or --kill-at={self._epoch_length + 2}."
         if trial == KILL_IN_SAVE and self._last.saves:
             return "The drill saw no file that it could interrupt. Save with torch.save() to a local path."
@@ -219,16 +240,16 @@ def _is_resumable(start: Start) -> bool:
 
 
 def _name_trial(trial: str, verdict: Verdict, before: Start) -> Verdict:
-    """Say which trial a start has not passed."""
+    """Add to a verdict which trial the start has not passed. ``before`` is the start whose kill prepared the trial."""
     verdict = replace(verdict, reason=f"{verdict.reason} That was after the {trial}.")
-    if verdict.outcome is Outcome.UNKNOWN:
+    if verdict.outcome is Outcome.UNKNOWN:  # no fault was found, so the trial gets no row
         return verdict
     fault = next(row for row in verdict.findings if row.result is Result.NOT_RESTORED)
     if not before.interruption:
         row = replace(fault, part=trial, detail="only the earlier resumes were correct", remedy=None)
         return replace(verdict, findings=(*verdict.findings, row))
 
-    # The earlier resumes were correct. So all that differs now comes from the interrupted save, and one row says so.
+    # The earlier resumes were correct, so the interrupted save has caused all differences. One row replaces them all.
     name = basename(before.interruption.path)
     when = f"with {name} incomplete" if before.interruption.is_damaged else f"just before the new {name}"
     row = replace(fault, part=trial, detail=f"{when}: {fault.detail}", remedy=findings.ATOMIC)

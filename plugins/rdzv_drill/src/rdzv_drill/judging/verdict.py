@@ -2,6 +2,10 @@
 
 A *start* is one run of the job's command. The *first* start stands for the whole history, and the *second* one resumes
 from it. A *replay* pairs the steps that one rank has repeated with their first run. A *row* is a finding in the report.
+
+The *probe* is the drill's code inside the job. A save is known by the step after which it was made. Of a start's
+``saves``, the ``full_saves`` have an optimizer's state, and the ``completed`` ones are known to be written to the end.
+``Ending.KILLED`` is the regular end of a start: the drill has killed it as planned.
 """
 
 from __future__ import annotations
@@ -43,12 +47,12 @@ def judge(first: Start, second: Start, proven_steps: int = 0) -> Verdict:
         proven_steps: An earlier start has made this many steps from the same checkpoint, beyond the history.
     """
     old, new = first.by_rank(), second.by_rank()
-    is_whole = second.ending in (Ending.KILLED, Ending.EXITED) and not _has_restarted(second)
-    if not is_whole or old.keys() != new.keys():
-        return _judge_end(first, second, ())
+    is_comparable = second.ending in (Ending.KILLED, Ending.EXITED) and not _has_restarted(second)
+    if not is_comparable or old.keys() != new.keys():
+        return _judge_end(first, second, rows=())
 
     replays = find_replays(old, new)
-    if replays is None:
+    if replays is None:  # the second start has loaded nothing that the first one has trained
         return _judge_fresh_start(first, second)
 
     rows = _compare(replays)
@@ -62,7 +66,7 @@ def judge(first: Start, second: Start, proven_steps: int = 0) -> Verdict:
         reason = f"Not restored: {', '.join(wrong)}."
         return Verdict(outcome=Outcome.WRONG, reason=reason, findings=tuple(rows), cost=cost)
 
-    # A job may finish by itself, but only with success, and after all the steps that it has made before.
+    # A job that exits by itself must do so with status 0, and only after it has repeated all ``cost.steps``.
     if second.ending is Ending.EXITED:
         has_come_further = second.steps > max(cost.steps, proven_steps)
         if second.status and has_come_further:
@@ -78,16 +82,19 @@ def judge(first: Start, second: Start, proven_steps: int = 0) -> Verdict:
 
 def _compare(replays: Mapping[int, Replay]) -> list[Finding]:
     """Compare the state, and then the result of a step. That result shows whether a tensor that differs matters."""
-    # Results are compared only if nothing else is lost, because each such loss changes them too.
+    # First look for faults that are certain: with has_effect=False, a tensor that differs is only a remark. Such a
+    # fault changes the result of the step too, so that result could then say nothing about the other tensors.
     if _has_fault(_compare_all_state(replays, has_effect=False)):
         return _compare_all_state(replays, has_effect=None)
 
-    # These two comparisons need no equal inputs and random numbers. That of the results does.
+    # Whether weights still move, and how fast averages follow them, can be compared with any data. The result of a step
+    # can be compared only if those two are right, and the step has the same inputs and random numbers.
     movements = _compare_each_rank(replays, compare_movement, compare_decay)
     if _has_fault(movements) or not all(map(is_repeatable, replays.values())):
         return _compare_all_state(replays, has_effect=None) + movements
 
-    # A tensor that differs may have only a small effect, as a reference model has.
+    # Decide with a strict tolerance whether a tensor that differs has an effect: that of a reference model is small.
+    # The row for the result itself uses the usual tolerance.
     strict_results = _compare_each_rank(replays, partial(compare_result, tolerance=guesses.EFFECT_TOLERANCE))
     has_effect = _has_fault(strict_results) if strict_results else None
     return _compare_all_state(replays, has_effect=has_effect) + _compare_each_rank(replays, compare_result)
@@ -125,7 +132,8 @@ def _judge_fresh_start(first: Start, second: Start) -> Verdict:
             "So a resume looks like a new start. Check that the model learns, or choose a later step."
         )
 
-    # The drill has timed its kill by a save that may be only an export.
+    # Without --kill-at, the drill has killed the job after its first save. If that has no optimizer state, it may be an
+    # export that the script never meant to load.
     if not first.is_step_chosen and not first.full_saves:
         return _unknown(
             f"The job did not resume from its save after step {first.saves[-1]}, which has no optimizer state. "
@@ -137,7 +145,7 @@ def _judge_fresh_start(first: Start, second: Start) -> Verdict:
     else:
         detail = "the first start never had these: it begins at step 0 with new ones, or loads them with a loss"
     row = Finding(part="weights", result=Result.NOT_RESTORED, detail=detail, remedy=findings.LOAD, ranks=tuple(old))
-    cost = _cost(first, second, 1) if is_initial else None
+    cost = _cost(first, second, first_repeated=1) if is_initial else None
     return Verdict(outcome=Outcome.WRONG, reason="Not restored: weights.", findings=(row,), cost=cost)
 
 
@@ -157,12 +165,13 @@ def _judge_end(first: Start, second: Start, rows: Sequence[Finding]) -> Verdict:
     reason = _why_over(second)
     if not _has_ended_by_itself(second):
         return _unknown(reason, second)
-    if not first.completed and not rows:  # it may have had no whole checkpoint to load
+    if not first.completed and not rows:  # no step was compared, and the job may have had no whole checkpoint to load
         return _unknown(f"{reason} {_no_checkpoint(first)}", second)
 
     how = f"fails with status {second.status}" if second.status else "ends"
     when = f"after {second.steps} of the repeated steps" if second.steps else "before its first step"
     detail = f"the {second.name} start {how} {when}"
+    # A crash suggests that the load fails. An early exit with success suggests a wrong step counter.
     remedy = findings.LOAD if second.status else findings.COUNTER
     row = Finding(part="restart", result=Result.NOT_RESTORED, detail=detail, remedy=remedy)
     reason = f"{detail.capitalize()}."
@@ -190,6 +199,7 @@ def _no_checkpoint(first: Start) -> str:
 
 
 def _has_restarted(start: Start) -> bool:
+    """Whether several processes have trained as the same rank within one start, as after the crash of a worker."""
     return any(len({update.pid for update in updates}) > 1 for updates in start.by_rank().values())
 
 
@@ -208,7 +218,7 @@ def _why_over(start: Start) -> str:
         return f"Several processes of the {start.name} start have trained as the same rank. A worker may have crashed."
     if start.ending is Ending.UNSEEN:
         return f"A process of the job uses torch, but the drill cannot see into it. {_UNSEEN}"
-    if start.ending is Ending.KILLED:  # it has made its steps, so only its ranks can be the trouble
+    if start.ending is Ending.KILLED:  # such a start gets here only if its ranks differ from those of the first
         return f"The {start.name} start has other ranks than the first."
     if start.ending is Ending.RANKS_MISSING:
         done = len({update.rank for update in start.updates if update.step >= start.last_step})
@@ -227,7 +237,7 @@ def _why_steps_ended(start: Start) -> str:
     if start.status:
         how = f"was killed by signal {-start.status}" if start.status < 0 else f"failed with status {start.status}"
         return f"{subject} {how} {when}."
-    if start.has_graph:
+    if start.has_graph:  # the drill does not see the steps that a CUDA graph replays
         return f"{subject} captured a CUDA graph, and showed no further step {when}. {findings.GRAPHS.how}"
     if start.ending is Ending.TIMED_OUT:
         reason = f"{subject} stood still {when}, for longer than --timeout."
@@ -236,12 +246,12 @@ def _why_steps_ended(start: Start) -> str:
         return f"{reason} {no_optimizer if start.is_probed else _UNSEEN}"
 
     # It has exited with success, but too early.
-    if start.steps and not start.is_step_chosen:
+    if start.steps and not start.is_step_chosen:  # the kill was to follow a save, and not to come at a fixed step
         why = "too soon after its first checkpoint" if start.saves else "and the drill saw no checkpoint"
         return f"{subject} ended {when}, {why}. Let the script save sooner, or train for longer."
     if start.steps:
         return f"{subject} ended {when}, before the kill at step {start.last_step}. Choose an earlier step."
-    if not start.is_probed:
+    if not start.is_probed:  # no process of the job has loaded the probe
         return f"{subject} ended, and the drill saw no Python in it. {_UNSEEN}"
     return f"{subject} ended. {no_optimizer} If it found the checkpoint of a finished job, use a new folder. {_UNSEEN}"
 
@@ -250,23 +260,24 @@ def _first_repeated(replays: Mapping[int, Replay]) -> int:
     return min(replay.pairs[0][0].step for replay in replays.values() if replay.pairs)
 
 
-def _cost(first: Start, second: Start, step: int) -> Cost:
-    """The steps after the first repeated one are timed in the first start, which has made all of them."""
+def _cost(first: Start, second: Start, first_repeated: int) -> Cost:
+    """Return the steps and the time that the job needs to get back to the step of the kill."""
 
     def end_of(start: Start, step: int) -> float:
         return max(update.at for update in start.updates if update.step == step)
 
+    # The second start counts its steps from 1. The later steps are timed in the first start, which has made them all.
     waited = end_of(second, 1) - second.began
     return Cost(
-        resumed_after=step - 1,
-        steps=first.last_step - step + 1,
-        seconds=round(waited + end_of(first, first.last_step) - end_of(first, step), 3),
+        resumed_after=first_repeated - 1,
+        steps=first.last_step - first_repeated + 1,
+        seconds=round(waited + end_of(first, first.last_step) - end_of(first, first_repeated), 3),
         seconds_to_first_step=round(waited, 3),
     )
 
 
 def _merge(by_rank: Mapping[int, Sequence[Finding]]) -> list[Finding]:
-    """Keep the first of the worst findings of each part, and name its ranks unless all have it."""
+    """Return one row for each part, with its worst finding. If only some ranks have that result, the row names them."""
     rows = []
     for worst in worst_of_each_part(finding for found in by_rank.values() for finding in found):
         results = {rank: [row.result for row in found if row.part == worst.part] for rank, found in by_rank.items()}

@@ -29,7 +29,7 @@ def install() -> None:
     journal = Journal(os.environ[JOURNAL])
     guard = Guard(journal, int(os.environ[GUARD_BEFORE]))
     sys.addaudithook(guard.audit)
-    if os.environ.get(IS_RESTART):
+    if os.environ.get(IS_RESTART):  # the drill has killed this job before
         _pose_as_a_restart()
 
     def watch_torch() -> None:
@@ -39,7 +39,7 @@ def install() -> None:
             hook_into_torch(journal, guard)
 
     journal.greet()
-    os.register_at_fork(after_in_child=journal.greet)
+    os.register_at_fork(after_in_child=journal.greet)  # the drill must know each process that has the probe
     after_import("torch", watch_torch)
 
 

@@ -1,6 +1,7 @@
 """Collects the data of the next update: what enters the model, and what the loaders deliver.
 
-An *update* is one call of an optimizer's ``step()``. A *generator* is a global source of random numbers.
+An *update* is one call of an optimizer's ``step()``. A *generator* is a global source of random numbers. A *delivery*
+describes a batch of a ``DataLoader``. An input *is computed* if a module has made it.
 """
 
 from __future__ import annotations
@@ -47,14 +48,16 @@ class Batches:
         self._drawn: set[str] = set()
         """The generators that were used outside the model."""
         self._computed: weakref.WeakValueDictionary[int, Any] = weakref.WeakValueDictionary()
-        """The memory of outputs. It is known again after ``detach()``."""
+        """The storages of the modules' outputs, by id. They identify an output even after ``detach()``."""
 
     def enter(self, arguments: object) -> Call | None:
-        """Note the arguments of a call, if it may be one that trains."""
+        """Note the arguments of a call of the model. Return None for a call without gradients, which trains nothing."""
         if not torch.is_grad_enabled():
             return None
         random = random_states()
+        # A generator whose state has changed since the last call or update was used outside the model.
         self._drawn |= {name for name, state in self._random.items() if random.get(name) != state}
+
         inputs = tuple(
             Input(fingerprint=of_value(leaf, DATA_RUNS), is_computed=self._is_computed(leaf))
             for leaf in data_in(arguments)
@@ -79,25 +82,26 @@ class Batches:
         self._deliveries[epoch.name] = epoch.deliver(batch, self._taken)
 
     def take(self) -> Batch:
-        """Return the data since the last update."""
-        # A call without a backward pass was an evaluation, unless no call has one.
+        """Return the data since the last update, and begin to collect for the next one."""
+        # Keep the calls that had a backward pass: the others were evaluations. If no call had one, keep them all.
         calls = [call for call in self._calls if call.has_backward] or list(self._calls)
-        distinct = dict.fromkeys(call.inputs for call in calls)  # a line search repeats a batch, any number of times
+        # A line search calls the model with the same batch any number of times. Count that batch once.
+        distinct_inputs = dict.fromkeys(call.inputs for call in calls)
 
         self._random = random_states()
         if calls:
             before = calls[0].random
-            spent = [name for name, state in self._random.items() if before.get(name) != state]
+            used_by_step = [name for name, state in self._random.items() if before.get(name) != state]
         else:  # the forward pass was not seen, so it may have used any generator
             before = self._random
-            spent = list(self._random)
+            used_by_step = list(self._random)
 
         batch = Batch(
-            inputs=tuple(tensor for inputs in distinct for tensor in inputs),
+            inputs=tuple(tensor for inputs in distinct_inputs for tensor in inputs),
             deliveries=self._deliveries,
             random=before,
             drawn=tuple(sorted(self._drawn)),
-            spent=tuple(spent),
+            spent=tuple(used_by_step),
         )
         self._taken += 1
         self._calls.clear()

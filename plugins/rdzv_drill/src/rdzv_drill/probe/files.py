@@ -25,9 +25,11 @@ def is_named_as_export(path: str) -> bool:
 
 
 def is_checkpoint(path: str, before: float, project: str = "") -> bool:
-    """Whether a file or a link is part of a checkpoint from before this time, or points to one.
+    """Whether a file or a link is part of a checkpoint, or points to one.
 
-    The folder ``project`` is no checkpoint, even if it holds weights.
+    Args:
+        before: Only weights that were written before this time count, in nanoseconds.
+        project: The job's working folder. Even if it holds weights, its other files are no part of a checkpoint.
     """
     if os.path.isdir(path) and not os.path.islink(path):  # the files in it are checked one by one
         return False
@@ -35,6 +37,7 @@ def is_checkpoint(path: str, before: float, project: str = "") -> bool:
         return True
 
     folder, name = os.path.split(path)
+    # Logs, locks and caches belong to no checkpoint, even if they lie in its folder.
     if not os.path.isfile(path) or re.search(guesses.NO_PART_OF_CHECKPOINT, name):
         return False
 
@@ -45,6 +48,7 @@ def is_checkpoint(path: str, before: float, project: str = "") -> bool:
         if target and _has_weights(os.path.join(folder, target), before):
             return True
         if re.search(guesses.POINTER_FILE, name):
+            # In the working folder, such a name is not enough: there must also be weights.
             return folder != project or _has_weights(folder, before)
 
     # Any other file belongs to the weights beside it, as their configuration does.
@@ -65,14 +69,17 @@ def _is_state(path: str) -> bool:
     with open(path, "rb") as file:
         head = file.read(guesses.HEAD_BYTES)
 
-    is_torch_archive = head.startswith(b"PK") and b"data.pkl" in head
+    is_torch_archive = head.startswith(b"PK") and b"data.pkl" in head  # torch.save() writes a zip file with this member
     if not is_named_for_tensors(path) and not is_torch_archive:
         return False
-    if re.search(guesses.STATE_KEY, head):
+    if re.search(guesses.STATE_KEY, head):  # such as "state_dict" or "param_groups"
         return True
 
-    # The content does not tell, so the names decide. An empty file holds nothing to protect.
-    if not head or guesses.CACHE_WORD in folder + name:
+    if not head:  # an empty file holds nothing to protect
+        return False
+
+    # The content does not tell, so the names decide. A cache, such as cache/model_inputs.pkl, is no checkpoint.
+    if guesses.CACHE_WORD in folder + name:
         return False
     return bool(re.search(guesses.CHECKPOINT_FILE, name) or re.search(guesses.CHECKPOINT_FOLDER, folder))
 

@@ -36,20 +36,20 @@ def of_text(value: object) -> str:
 
 
 def of_value(value: Any, runs: int = WEIGHT_RUNS) -> str:
-    """Return the fingerprint of one of the :func:`leaves`. A single number has the same one in any type."""
+    """Return the fingerprint of one of the :func:`leaves`. Of a large tensor, only ``runs`` runs are read."""
     if isinstance(value, torch.Tensor):
         is_scalar = type(value) is torch.Tensor and not value.ndim
         sample = value if is_scalar else sample_of(value, runs)
         if sample.numel() != 1:
             return _digest(ctypes.string_at(sample.data_ptr(), sample.numel() * sample.element_size()))
-        value = sample.item()
+        value = sample.item()  # a single number is treated like a Python number, below
 
     if _is_array(value):
         if value.dtype.hasobject:  # its bytes are addresses, which differ in each process
             return of_text(value.tolist())
         return _digest(value.tobytes())
 
-    # A counter may be an int before a save, and a float or a tensor after the load.
+    # Turn each number into a float: a counter may be an int before a save, and a float or a tensor after the load.
     return of_text(float(value) if hasattr(value, "__float__") else value)
 
 
@@ -58,7 +58,8 @@ def sample_of(tensor: Any, runs: int = WEIGHT_RUNS) -> Any:
     tensor = tensor.detach()
     if type(tensor) is not torch.Tensor or tensor.is_nested or tensor.layout != torch.strided:
         tensor = _values_of(tensor)
-    if tensor.is_meta or not tensor.untyped_storage().nbytes():  # FSDP frees the memory of tensors that live on
+    # A meta tensor has no values. Nor has one whose memory FSDP has freed.
+    if tensor.is_meta or not tensor.untyped_storage().nbytes():
         return torch.empty(0, device="cpu")
 
     tensor = tensor.contiguous()
@@ -105,7 +106,7 @@ def leaves(value: Any, depth: int = 0) -> Iterator[Any]:
         members = list(value)
     elif dataclasses.is_dataclass(value):
         members = [getattr(value, field.name, None) for field in dataclasses.fields(value)]
-    elif isinstance(value, SimpleNamespace) or hasattr(type(value), "to"):  # a class for batches
+    elif isinstance(value, SimpleNamespace) or hasattr(type(value), "to"):  # classes for batches have .to(device)
         members = [getattr(value, "__dict__", None)]
     else:
         return

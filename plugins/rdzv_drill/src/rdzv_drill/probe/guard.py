@@ -30,14 +30,14 @@ class Guard:
                 self._journal.await_kill()
 
     def audit(self, event: str, arguments: tuple[Any, ...]) -> None:
-        """The hook for Python's audit events, which come before the action."""
+        """Check each file that an audit event is about to destroy. The job stops here if that is an old checkpoint."""
         if event == "open":
             self._check_open(arguments[0], flags=arguments[2])
         elif event == "os.truncate":
             self.check(path_of(arguments[0]))
         elif event == "os.remove":
             self.check(path_of(*arguments))
-        elif event == "os.rename":
+        elif event == "os.rename":  # it destroys the file that has the new name
             _, target, _, target_folder = arguments
             self.check(path_of(target, target_folder))
         elif event == "shutil.rmtree":

@@ -1,4 +1,9 @@
-"""Connects the probe to torch. Optimizers have public hooks; the other functions are wrapped."""
+"""Connects the probe to torch. Optimizers have public hooks; the other functions are wrapped.
+
+The *probe* is the drill's code inside the job, and the *journal* is the file in which it reports. ``batches`` collects
+the data of each step, ``updates`` records each ``step()`` of an optimizer, ``surveys`` lists the tensors of the
+process, and ``saves`` notices checkpoints. The *guard* protects checkpoints that are older than the drill.
+"""
 
 from __future__ import annotations
 
@@ -32,6 +37,9 @@ def hook_into_torch(journal: Journal, guard: Guard) -> None:
     """Watch this process from now on."""
     batches = Batches()
     updates = Updates(journal, batches)
+
+    # The drill says from which save on to interrupt, if at all, and from when to when the job trained before its last
+    # kill. The files of that time are the checkpoint that this process resumes from.
     earliest_save, previous_training = json.loads(os.environ[INTERRUPT])
     to_interrupt = Save(**earliest_save) if earliest_save else None
     saves = Saves(journal, guard, updates, to_interrupt, Targets(*previous_training))
@@ -48,7 +56,7 @@ def hook_into_torch(journal: Journal, guard: Guard) -> None:
 
 
 def _wrap(owner: Any, name: str) -> Callable[[Function], None]:
-    """Replace a function by the decorated one, which gets the old one as its first argument."""
+    """Return a decorator that puts a function in the place of ``owner.name``. It gets the old one as first argument."""
 
     def replace(new: Function) -> None:
         old = getattr(owner, name)
@@ -73,18 +81,22 @@ def _precede(owner: Any, name: str, act: Callable[[], None]) -> None:
 
 
 def _make_observer(batches: Batches, surveys: Surveys) -> Function:
-    """Return a function that makes a call of a model, and notes its inputs and outputs."""
+    """Return ``observe()``, which calls a module or a compiled function, and notes its inputs and outputs."""
     thread = threading.local()
 
     @torch._disable_dynamo  # type: ignore[untyped-decorator]
     def enter(module: Any, arguments: object) -> tuple[bool, Any]:
-        """Return whether the call gets a batch, and what ``leave()`` needs. A compiled function has no ``module``."""
+        """Return whether this is an outermost call of a model, and the record of the call for ``leave()``.
+
+        ``module`` is None for a compiled function.
+        """
         with suppress(Exception):  # such as the tensors of vmap, which have no values
             surveys.note_use(module)
-            if getattr(thread, "is_inside", False) or not _is_plain_call():  # only the outermost call gets the batch
+            # Only the outermost call gets the batch as its arguments. Inner modules get activations.
+            if getattr(thread, "is_inside", False) or not _is_plain_call():
                 return False, None
             surveys.note_call()
-            # A module without parameters, such as a loss or a transform, is no model.
+            # A compiled function or a module with parameters is a model. A loss or a transform has no parameters.
             if module is None or next(module.parameters(), None) is not None:
                 return True, batches.enter(arguments)
         return False, None
@@ -95,8 +107,8 @@ def _make_observer(batches: Batches, surveys: Surveys) -> Function:
             batches.leave(call, output)
 
     def observe(function: Function, module: Any, arguments: tuple[Any, ...], keywords: dict[str, Any]) -> Any:
-        gets_batch, call = enter(module, (*arguments, keywords))
-        if not gets_batch:
+        is_call_of_model, call = enter(module, (*arguments, keywords))
+        if not is_call_of_model:
             return function(*arguments, **keywords)
 
         thread.is_inside = True
@@ -111,7 +123,7 @@ def _make_observer(batches: Batches, surveys: Surveys) -> Function:
 
 
 def _watch_modules(observe: Function) -> None:
-    """The global hooks of modules get no keywords before the call, and ``torch.compile`` would trace them."""
+    """Wrap ``Module.__call__``. The global hooks get no keywords before a call, and ``torch.compile`` traces them."""
     call_module = torch.nn.Module.__call__
 
     @functools.wraps(call_module)
@@ -124,7 +136,7 @@ def _watch_modules(observe: Function) -> None:
 
 
 def _watch_compiled_functions(observe: Function) -> None:
-    """A compiled function hides the modules that it calls, so its own arguments are the batch."""
+    """Observe the calls of compiled functions. The probe cannot see the modules that such a function calls."""
 
     @_wrap(torch, "compile")
     def _compile(old: Function, /, *arguments: Any, **keywords: Any) -> Any:
@@ -144,12 +156,13 @@ def _watch_compiled_functions(observe: Function) -> None:
 
 
 def _is_plain_call() -> bool:
-    """Not so in a backward pass that computes activations anew, or while torch records the call for later."""
+    """False for a call that recomputes activations in a backward pass, or that is traced or captured for later."""
     is_in_backward = torch._C._current_graph_task_id() != -1
     return not is_in_backward and not torch.jit.is_tracing() and not is_capturing()
 
 
 def _watch_loaders(batches: Batches) -> None:
+    """Note each batch that a ``DataLoader`` delivers, and the indices that its sampler has chosen for it."""
     iterator = torch.utils.data.dataloader._BaseDataLoaderIter
     key = "_rdzv_drill_epoch"  # our attribute of each iterator
 
@@ -172,26 +185,29 @@ def _watch_loaders(batches: Batches) -> None:
     @_wrap(iterator, "__next__")
     def _next(old: Function, loader: Any) -> Any:
         batch = old(loader)
-        if threading.current_thread() is threading.main_thread():  # another thread runs ahead by any number of steps
-            with suppress(Exception):  # the inputs of the model are the main evidence
+        # Only the main thread counts. Another thread prefetches, so the step that gets its batch is unknown.
+        if threading.current_thread() is threading.main_thread():
+            with suppress(Exception):  # without this batch, the drill can still compare the inputs of the model
                 batches.deliver(epoch_of(loader), batch)
         return batch
 
 
 def _watch_optimizers(updates: Updates) -> None:
+    """Record each ``step()`` of an optimizer, and each one that a gradient scaler skips."""
     register_optimizer_step_pre_hook(torch._disable_dynamo(lambda *arguments: updates.begin(*arguments)))
     register_optimizer_step_post_hook(torch._disable_dynamo(lambda *arguments: updates.end(*arguments)))
 
     @_wrap(torch.amp.GradScaler, "step")
     def _step(old: Function, scaler: Any, /, optimizer: Any, *arguments: Any, **keywords: Any) -> Any:
+        # A disabled scaler skips no step. And to read a tensor would break the capture of a CUDA graph.
         if not scaler.is_enabled() or is_capturing():
             return old(scaler, optimizer, *arguments, **keywords)
 
-        updates.scaler = scaler
-        count = updates.count
+        updates.scaler = scaler  # so that the record of the update gets its scale
+        count_before = updates.count
         try:
             result = old(scaler, optimizer, *arguments, **keywords)
-            if updates.count == count:  # after an overflow, the scaler does not call the optimizer
+            if updates.count == count_before:  # after an overflow, the scaler does not call the optimizer
                 updates.skip(optimizer)
             return result
         finally:
@@ -199,6 +215,7 @@ def _watch_optimizers(updates: Updates) -> None:
 
 
 def _watch_saves(saves: Saves) -> None:
+    """Tell ``saves`` when the script asks for a state, loads one, writes tensors, or starts a thread that may do so."""
     _precede(torch.nn.Module, "state_dict", saves.note_state)
     _precede(torch.optim.Optimizer, "state_dict", lambda: saves.note_state(of_optimizer=True))
     _precede(torch.nn.Module, "load_state_dict", saves.note_load)
@@ -215,7 +232,7 @@ def _watch_saves(saves: Saves) -> None:
 
 
 def _watch_safetensors(saves: Saves) -> None:
-    """It opens its files in native code, which raises no audit event."""
+    """Wrap safetensors' functions, if it gets imported. It opens its files in native code, without an audit event."""
 
     def save_file(old: Function, /, tensors: Any, filename: Any, *arguments: Any, **keywords: Any) -> Any:
         saves.safetensors_save(filename)

@@ -28,7 +28,8 @@ class _Finder:
     def find_spec(self, name: str, path: Any = None, target: ModuleType | None = None) -> ModuleSpec | None:
         if name != self._name or self._is_off:
             return None
-        self._is_off = True  # another finder may ask all finders in turn
+        # The search below asks all finders, and so this one too, directly or through another. It must not answer then.
+        self._is_off = True
         try:
             finders = (finder for finder in sys.meta_path if hasattr(finder, "find_spec"))
             specs = (finder.find_spec(name, path, target) for finder in finders)

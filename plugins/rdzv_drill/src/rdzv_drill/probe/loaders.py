@@ -17,19 +17,24 @@ _HEAD = 64
 
 
 class Epoch:
-    """A loader asks for indices ahead of time, and delivers their batches in the same order."""
+    """One pass of a loader's iterator.
+
+    The iterator asks its sampler for indices ahead of time, and later delivers their batches in the same order.
+    """
 
     def __init__(self, iterator: Any) -> None:
         self.asked: deque[Any] = deque(maxlen=10_000)
-        """The indices of the batches that are still to come."""
+        """The indices of the batches that are still to come. The limit bounds the memory if nothing takes them out."""
         self._dataset = iterator._dataset
         self._sampler = iterator._index_sampler
         self._has_workers = iterator._num_workers > 0
         self._delivered = 0
         self._first_update: int | None = None
+        """How many optimizer updates there had been when the first batch was delivered."""
 
+        # Unwrap each Subset. After a new random split, the loader's indices are the same but mean other samples.
         self._subsets = []
-        while isinstance(self._dataset, torch.utils.data.Subset):  # a random split hides behind equal indices
+        while isinstance(self._dataset, torch.utils.data.Subset):
             self._subsets.append(self._dataset.indices)
             self._dataset = self._dataset.dataset
         self._is_stream = isinstance(self._dataset, torch.utils.data.IterableDataset)
@@ -41,7 +46,7 @@ class Epoch:
         return f"{type(self._dataset).__name__} {size}"
 
     def deliver(self, batch: object, update: int) -> Delivery:
-        """Describe the next batch, which comes before this update."""
+        """Describe the batch that the loader delivers now. ``update`` is the number of optimizer updates so far."""
         self._delivered += 1
         if self._first_update is None:
             self._first_update = update
@@ -52,7 +57,7 @@ class Epoch:
         indices = self._resolve(asked) if are_numbers else asked
         return Delivery(
             indices=None if asked is None else of_text([of_value(leaf) for leaf in leaves(indices)]),
-            parts=tuple(of_value(leaf, DATA_RUNS) for leaf in data_in(batch)),
+            parts=tuple(of_value(leaf, DATA_RUNS) for leaf in data_in(batch)),  # a fingerprint of each tensor
             has_workers=self._has_workers,
             samples=self._samples,
             left=None if self._batches is None else self._batches - self._delivered,
@@ -72,7 +77,10 @@ class Epoch:
 
     @cached_property
     def _samples(self) -> str | None:
-        """A split is made by a sampler's indices, by a subset, or by the columns of the dataset itself."""
+        """A fingerprint of the samples that this pass draws from; None if they are unknown.
+
+        A script may choose them by a sampler's indices, by a subset, or by what it puts into the dataset.
+        """
         with suppress(Exception):  # datasets and samplers are the script's own classes
             sampler = getattr(self._sampler, "sampler", self._sampler)  # the one inside a BatchSampler
             whole_subset = range(len(self._subsets[0])) if self._subsets else ()

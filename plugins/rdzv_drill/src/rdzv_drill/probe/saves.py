@@ -1,7 +1,8 @@
 """Notices that a checkpoint is saved, and interrupts a save if the drill asks for that.
 
 The *targets* are the files that this process has read to resume. An *export* is a save that no resume reads, such as
-``best.pt``. The *guard* stops the job before it destroys a checkpoint that is older than the drill.
+``best.pt``. The *guard* stops the job before it destroys a checkpoint that is older than the drill. The *journal* is
+the file in which this process reports to the drill. A *survey* lists all tensors of the process, and follows each save.
 """
 
 from __future__ import annotations
@@ -36,10 +37,10 @@ class Saves:
         self._updates = updates
         self._to_interrupt = to_interrupt
         self._targets = targets
-        self._due_steps: set[int] = set()
+        self._interruptible_steps: set[int] = set()
         """The steps of the saves that could have been interrupted."""
-        self._asked: Save | None = None
-        """The state that was asked for, until it is written. A thread may do so some steps later."""
+        self._unwritten: Save | None = None
+        """The save whose ``state_dict()`` was called, until it is written. A thread may write it some steps later."""
         self._written: Save | None = None
         """The last save. More files of it may follow in the same step."""
         self._last_file = ""
@@ -53,7 +54,7 @@ class Saves:
 
         # A save stays a full one if the script asks for the model after the optimizer.
         has_optimizer = of_optimizer or self._current == Save(step=step, has_optimizer=True)
-        self._asked = Save(step=step, has_optimizer=has_optimizer)
+        self._unwritten = Save(step=step, has_optimizer=has_optimizer)
         if of_optimizer:
             self._updates.surveys.note_save(step)
 
@@ -62,28 +63,29 @@ class Saves:
         self._updates.surveys.note_load(self._updates.step)
 
     def torch_save(self, write: Callable[[], None], value: object, file: Any) -> None:
-        """Run ``torch.save()``. An interruption leaves half of the file."""
-        with suppress(Exception):  # it may be any object
+        """Run ``torch.save(value, file)`` by calling ``write``. An interruption cuts the file to half its size."""
+        with suppress(Exception):  # the value may be any object, and to look into it may fail
             # A script may save a whole model, without a call of state_dict().
             if any(isinstance(leaf, (torch.nn.Module, torch.nn.Parameter)) for leaf in leaves(value)):
                 self.note_state()
 
         path = path_of(file)
         if path:
-            self._guard.check(path, is_save=bool(self._asked))
+            self._guard.check(path, is_save=bool(self._unwritten))
         write()
 
+        # ``file`` may also be an open file, or a buffer whose bytes are about to go into a file.
         path = path or _path_behind(file) or self._file_awaiting_data()
-        if os.path.isfile(path) and self._is_due(path):
-            self._interrupt(path, keep=0.5)
+        if os.path.isfile(path) and self._should_interrupt(path):
+            self._interrupt_and_await_kill(path, keep=0.5)
         self._note_write(path)
 
     def safetensors_save(self, file: object) -> None:
         """Call this before safetensors writes. It may do so atomically, so an interruption leaves the file alone."""
         path = path_of(file)
         self._guard.check(path, is_save=bool(self._current))
-        if self._is_due(path, is_atomic=True):
-            self._interrupt(path)
+        if self._should_interrupt(path, is_atomic=True):
+            self._interrupt_and_await_kill(path)
         self._note_write(path)
 
     def note_thread(self, thread: threading.Thread) -> None:
@@ -102,9 +104,9 @@ class Saves:
     def audit(self, event: str, arguments: tuple[Any, ...]) -> None:
         """The hook for Python's audit events."""
         if event in ("os.remove", "os.mkdir", "os.link", "os.symlink"):
-            self._last_file = ""
+            self._last_file = ""  # another file changes, so the last write is no longer the latest change
         elif event == "os.rename":
-            with suppress(OSError, ValueError):  # the script's own call will raise it
+            with suppress(OSError, ValueError):  # for a bad path, the script's own call will raise the error
                 old, new, old_folder, new_folder = arguments
                 self._before_rename(path_of(old, old_folder), path_of(new, new_folder))
         elif event == "open":
@@ -126,32 +128,32 @@ class Saves:
         if self._may_interrupt and self._targets.is_hit_by_rename(old, new):
             # If the script has only just written what it renames, the kill may as well come during that write.
             if is_within(self._last_file, old):
-                self._interrupt(self._last_file, keep=0.5)
-            self._interrupt(new)
+                self._interrupt_and_await_kill(self._last_file, keep=0.5)
+            self._interrupt_and_await_kill(new)
         self._last_file = ""
         self._journal.write("rename", (old, new))
 
     def _before_write(self, path: str, *, truncates: bool) -> None:
-        """The script opens a file to write it. An interruption leaves the file as ``open()`` does: empty."""
+        """The script is about to open a file for writing. An interruption empties the file, as ``open()`` would."""
         if not path or (os.path.exists(path) and not os.path.isfile(path)):  # a descriptor, a device or a pipe
             return
-        if not truncates:  # a save writes its files anew
+        if not truncates:  # this is no part of a save, which would write the file from its beginning
             self._last_file = ""
             return
         self._last_file = path
 
-        # If the state was saved into a buffer in this step, a file of any name may get it.
-        is_serialized = self._current is not None and self._asked is None
+        # If this step has already serialized its state, perhaps into a buffer, any file but a log may get those bytes.
+        is_serialized = self._current is not None and self._unwritten is None
         has_tensors = (is_serialized and not is_log(path)) or is_named_for_tensors(path)
-        if self._is_due(path, has_tensors=has_tensors):
-            self._interrupt(path, keep=0)
+        if self._should_interrupt(path, has_tensors=has_tensors):
+            self._interrupt_and_await_kill(path, keep=0)
         if has_tensors:
             self._note_write(path)
 
     @property
     def _current(self) -> Save | None:
         """The save that is under way."""
-        if asked := self._asked:
+        if asked := self._unwritten:
             return asked
         if self._written and self._written.step == self._updates.step:
             return self._written
@@ -159,18 +161,20 @@ class Saves:
 
     def _note_write(self, path: str) -> None:
         """The script writes tensors. The path is empty for a buffer."""
-        # Outside a save, neither a buffer nor a log can be part of a checkpoint.
-        if self._asked or (path and (self._current or not is_log(path))):
+        # Report the write if it may be part of a checkpoint. After state_dict(), any write may be. Otherwise it must go
+        # to a file, and a file with the name of a log counts only during a save.
+        if self._unwritten or (path and (self._current or not is_log(path))):
             self._last_file = path or self._last_file
             self._journal.write("write", (path, threading.get_native_id()))
 
-        save = self._asked
-        if not save:  # tensors alone are no save
+        save = self._unwritten
+        if not save:  # without a call of state_dict(), these tensors are no checkpoint
             return
-        if save.has_optimizer and is_named_as_export(path):  # the checkpoint may follow, so the state stays asked for
+        if save.has_optimizer and is_named_as_export(path):
+            # Report an export as a save without the optimizer, and keep waiting: the real checkpoint may follow.
             save = Save(step=save.step)
         else:
-            self._asked = None
+            self._unwritten = None
             self._written = save
         self._journal.write("save", save)
         self._updates.surveys.note_save(save.step)
@@ -179,20 +183,22 @@ class Saves:
     def _may_interrupt(self) -> bool:
         return bool(self._to_interrupt and self._updates.step >= self._to_interrupt.step)
 
-    def _is_due(self, path: str, *, has_tensors: bool = True, is_atomic: bool = False) -> bool:
-        """Whether to kill the job while it writes this file."""
+    def _should_interrupt(self, path: str, *, has_tensors: bool = True, is_atomic: bool = False) -> bool:
+        """Note that the script writes this file, and return whether to kill the job during that write."""
         if not self._may_interrupt:
             return False
 
-        # Without targets, or after a save that has missed them, the kill hits the first tensors of a checkpoint.
+        # Usually the targets choose the file, below. But there may be none, or an earlier save may have passed without
+        # touching them. Then kill the job at the first tensors of a checkpoint.
         save = self._current
         if has_tensors and save and self._is_wanted(save, path):
-            self._due_steps.add(save.step)
-            has_missed_a_save = len(self._due_steps) > 1
+            self._interruptible_steps.add(save.step)
+            has_missed_a_save = len(self._interruptible_steps) > 1
             if has_missed_a_save or not self._targets.pending:
                 return True
 
-        return self._targets.is_hit(path, tears_tensors=has_tensors and not is_atomic)
+        overwrites_tensors_in_place = has_tensors and not is_atomic
+        return self._targets.is_hit(path, tears_tensors=overwrites_tensors_in_place)
 
     def _is_wanted(self, save: Save, path: str) -> bool:
         """If the job's checkpoints have the optimizer's state, any other save is only an export."""
@@ -200,8 +206,8 @@ class Saves:
             return save.has_optimizer and not is_named_as_export(path)
         return True
 
-    def _interrupt(self, path: str, *, keep: float | None = None) -> None:
-        """Cut the file to this share of its size, and hold the writer."""
+    def _interrupt_and_await_kill(self, path: str, *, keep: float | None = None) -> None:
+        """Cut the file to the share ``keep`` of its size, if that is given, and tell the drill. This never returns."""
         if keep is not None:
             with open(path, "ab") as file:
                 file.truncate(int(keep * file.tell()))

@@ -10,7 +10,7 @@ import torch
 from . import guesses
 
 _AHEAD = (1, 10, 100, 1_000, 10_000, 100_000)
-"""The function of a ``LambdaLR`` is asked for its factor so many steps from now."""
+"""The function of a ``LambdaLR`` is asked for its factor so many steps ahead."""
 
 
 def is_scheduler(kind: type) -> bool:
@@ -26,38 +26,44 @@ def drives(scheduler: Any, optimizer: Any) -> bool:
 
 
 def counters(scheduler: Any) -> dict[str, str]:
-    """Return the numbers in a scheduler that has no :func:`outlook`, apart from those that decide nothing."""
+    """Return the numeric attributes of a scheduler whose future :func:`outlook` does not know.
+
+    Attributes that have no effect on later rates are left out.
+    """
     if outlook(scheduler) is not None:
         return {}
-    idle = set(guesses.IDLE_SCHEDULER_ATTRIBUTES)
+    without_effect = set(guesses.IDLE_SCHEDULER_ATTRIBUTES)
     if isinstance(scheduler, torch.optim.lr_scheduler.ReduceLROnPlateau):
-        idle.add("last_epoch")  # its rate follows the loss, and not the step
+        without_effect.add("last_epoch")  # its rate follows the loss, and not the step
     return {
         f"{type(scheduler).__name__}.{name}": f"{value:.7g}"
         for name, value in vars(scheduler).items()
-        if isinstance(value, (int, float)) and name not in idle
+        if isinstance(value, (int, float)) and name not in without_effect
     }
 
 
 def outlook(scheduler: Any) -> str | None:
-    """Return a text that is equal for two schedulers with the same future: empty if it is over, None if not known."""
+    """Return a text that is equal for two schedulers that will change the rate in the same way.
+
+    It is empty if the scheduler's position has no effect any more, and None for a class that is not known here.
+    """
     known = torch.optim.lr_scheduler
     kind = type(scheduler)  # a subclass may compute its rates in another way
-    now = getattr(scheduler, "last_epoch", 0)
+    position = getattr(scheduler, "last_epoch", 0)
 
     if kind is known.StepLR:  # only the place within a period matters
-        return str(now % scheduler.step_size) if scheduler.gamma != 1 else ""
+        return str(position % scheduler.step_size) if scheduler.gamma != 1 else ""
     if kind is known.MultiStepLR:
-        return " ".join(str(milestone - now) for milestone in sorted(scheduler.milestones) if milestone > now)
+        return " ".join(str(milestone - position) for milestone in sorted(scheduler.milestones) if milestone > position)
     if kind in (known.ConstantLR, known.LinearLR, known.PolynomialLR):
-        return str(scheduler.total_iters - now) if now < scheduler.total_iters else ""
+        return str(scheduler.total_iters - position) if position < scheduler.total_iters else ""
     if kind is known.CosineAnnealingLR:
-        return str(scheduler.T_max - now)
+        return str(scheduler.T_max - position)
     if kind is known.LambdaLR:
-        factors = [_factor(scheduler.lr_lambdas[0], now + ahead) for ahead in _AHEAD]
+        factors = [_factor(scheduler.lr_lambdas[0], position + ahead) for ahead in _AHEAD]
         is_constant = len(set(factors)) == 1
         return "" if is_constant else " ".join(factors)
-    if kind is known.ExponentialLR:  # each step does the same, wherever it stands
+    if kind is known.ExponentialLR:  # each step multiplies the rate by the same factor, at any position
         return ""
     return None
 

@@ -50,7 +50,8 @@ class States:
     def find_schedulers(self) -> None:
         """Search the heap. A scheduler that the script has replaced must not be found."""
         found = [weakref.ref(scheduler) for scheduler in instances(_is_scheduler_with_weak_references)]
-        if len(found) > max(1, len(self._schedulers)):  # some may be garbage, and their references then die
+        # Among several new schedulers, some may be garbage. Collect those, so that their weak references die.
+        if len(found) > max(1, len(self._schedulers)):
             gc.collect()
         self._schedulers = found
 
@@ -67,14 +68,16 @@ class States:
 
         weights = []
         for parameter in parameters:
-            # If two optimizers share a parameter, the second one sees the arithmetic of the first.
+            # A shared parameter counts only for its first optimizer. The second one sees it after the first has updated
+            # it, and so not as it was loaded.
             owner = self._owners.setdefault(id(parameter), number)
             if owner == number:
                 weights.append(of_value(parameter))
         self._trained.update(weights)
 
         moments = _read_moments(optimizer, parameters)
-        moved = _mask_of_changes(self._weights.get(number, weights), weights)
+        previous_weights = self._weights.get(number, weights)  # before the first update, nothing has moved
+        moved = _mask_of_changes(previous_weights, weights)
         self._weights[number] = weights
         self._moments = set(moments)
 
@@ -84,6 +87,7 @@ class States:
             weights=of_text(weights),
             moments=of_text(moments),
             rates=tuple(float(group["lr"]) for group in optimizer.param_groups if group.get("lr") is not None),
+            # Describe each scheduler by its future rates if those are known, and otherwise by its counters.
             schedules=tuple(sorted((type(scheduler).__name__, outlook(scheduler) or "") for scheduler in schedulers)),
             scale=None if scaler is None else float(scaler.get_scale()),
             counters=dict(sorted(item for scheduler in schedulers for item in counters(scheduler).items())),

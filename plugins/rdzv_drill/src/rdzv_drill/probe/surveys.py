@@ -1,6 +1,8 @@
 """Lists the tensors of the whole process. That is slow, so it happens only after a start, a load and a save.
 
-Such a list is a *survey*. It shows what no optimizer holds: buffers, frozen weights and moving averages.
+Such a list is a *survey*. It shows what no optimizer holds: buffers, frozen weights and moving averages. The last two
+have the role ``COPY``. An *update* is one call of an optimizer's ``step()``, and a *fingerprint* is a short text that
+is equal for equal values.
 """
 
 from __future__ import annotations
@@ -34,13 +36,15 @@ class Surveys:
         self._states = states
         self._steps_left = STEPS
         self._saved_at = 0
-        """The step of the last save."""
+        """The step of the last save; 0 before the first."""
         self._found: dict[Slot, TensorInfo] = {}
+        """The survey of the update that runs now."""
         self._buffers: dict[Slot, set[str]] = defaultdict(set)
         """The values that each buffer has had since the previous update."""
         self._called: set[int] = set()
         """The ids of the modules that were called since then."""
         self._grad_modes: set[bool] = set()
+        """The values of ``is_grad_enabled()`` with which the buffers were read since the previous update."""
         self._first_values: Any = WeakIdKeyDictionary()
         """By owner and name, the value that a tensor had in its first survey."""
 
@@ -75,7 +79,7 @@ class Surveys:
             self._read_buffers()
 
     def read(self, optimizer: Any) -> None:
-        """Take the fingerprints before an update."""
+        """Make a survey before an update, if one is due. :meth:`take` returns it after the update."""
         if not self._steps_left:
             return
         objects = instances(_is_module_or_tensor)
@@ -86,24 +90,27 @@ class Surveys:
         for owner, key, tensor, role in self._tensors(optimizer, modules, objects):
             name = f"{type(owner).__name__}.{key}" if key else f"a tensor of shape {list(tensor.shape)}"
             full_name = f"{paths[id(owner)]}.{key}" if id(owner) in paths else name
+
+            # A tensor without values, such as a lazy or a fake one, keeps the role UNREADABLE.
             info = TensorInfo(name=name, full_name=full_name, role=Role.UNREADABLE)
-            with suppress(Exception):  # such as lazy and fake tensors, which have no values
+            with suppress(Exception):
                 if _has_memory(tensor):
                     info = self._describe(info, owner, key, tensor, role)
             self._found[id(owner), key] = info
 
     def take(self) -> tuple[TensorInfo, ...]:
-        """Return the survey of the step that ends; empty if it has none."""
-        survey = tuple(
-            replace(info, is_used=slot[0] in self._called, earlier=tuple(self._buffers[slot]))
-            for slot, info in self._found.items()
-        )
+        """Return the survey of the step that ends, or nothing if it has none. Then begin anew for the next step."""
+        survey = []
+        for (owner_id, name), info in self._found.items():
+            earlier_values = tuple(self._buffers[owner_id, name])
+            survey.append(replace(info, is_used=owner_id in self._called, earlier=earlier_values))
+
         self._steps_left = max(0, self._steps_left - 1)
         self._found = {}
         self._buffers = defaultdict(set)
         self._called = set()
         self._grad_modes = set()
-        return survey
+        return tuple(survey)
 
     def _read_buffers(self) -> None:
         for module in instances(_is_module):
@@ -112,20 +119,24 @@ class Surveys:
                     self._buffers[id(module), name].add(of_value(buffer))
 
     def _tensors(self, optimizer: Any, modules: list[Any], objects: list[Any]) -> Iterator[tuple[Any, str, Any, Role]]:
-        """Yield the owner, the name, the tensor and its role. A tensor outside modules is its own owner."""
+        """Yield the owner, the name, the tensor and its role.
+
+        The owner is the tensor's module. A trained weight or a tensor outside modules is its own owner, without a name.
+        """
         weights = parameters_of(optimizer)
         for weight in weights:
             yield weight, "", weight, Role.TRAINED
 
-        # Any other tensor may be a moving average, unless it turns out to be something else.
+        # Any other tensor may be a moving average. The loops below rule out those that are something else: by their id,
+        # or by their memory, because state_dict() returns new objects for the same memory.
         tensors = (found for found in objects if isinstance(found, torch.Tensor))
         unexplained = {id(tensor): tensor for tensor in tensors if not self._states.is_trained(tensor)}
-        explained_memory = set(map(_address, weights))  # state_dict() returns other objects for the same memory
+        explained_memory = set(map(_address, weights))
 
         for module in modules:
             for name, buffer in _members(module, "_buffers"):
                 role = _role_of_buffer(module, name)
-                if role is not Role.BUFFER:  # an ordinary buffer may hold an average
+                if role is not Role.BUFFER:  # unlike statistics and caches, an ordinary buffer may be an average
                     explained_memory.add(_address(buffer))
                 yield module, name, buffer, role
             for name, parameter in _members(module, "_parameters"):
@@ -133,7 +144,7 @@ class Surveys:
                 if not self._states.is_trained(parameter):
                     yield module, name, parameter, Role.COPY
 
-        # Gradients and the optimizer's state have the shapes of the weights too.
+        # Rule out gradients and the optimizer's state, which have the shapes of the weights as an average does.
         for leaf in leaves([[weight.grad, optimizer.state.get(weight)] for weight in weights]):
             unexplained.pop(id(leaf), None)
 
@@ -142,6 +153,7 @@ class Surveys:
             yield average, "", average, Role.COPY
 
     def _describe(self, info: TensorInfo, owner: Any, name: str, tensor: Any, role: Role) -> TensorInfo:
+        """Return ``info`` with the tensor's role, its fingerprint and a few of its numbers."""
         value = of_value(tensor)
         is_float = tensor.is_floating_point()
         first_value = self._first_values.setdefault(owner, {}).setdefault(name, value)
@@ -150,7 +162,7 @@ class Surveys:
             role=role,
             value=value,
             has_changed=value != first_value,
-            is_snapshot=role is Role.COPY and self._states.has_seen(value),
+            is_snapshot=role is Role.COPY and self._states.has_seen(value),  # a plain clone of a trained value
             numbers=tuple(numbers_of(tensor).nan_to_num().tolist()) if is_float else (),
             epsilon=torch.finfo(tensor.dtype).eps if is_float else 0.0,
             is_on_cpu=tensor.is_cpu,
@@ -204,7 +216,7 @@ def _members(module: Any, table: str) -> list[tuple[str, Any]]:
 
 
 def _averages_among(tensors: list[Any], weights: list[Any]) -> list[Any]:
-    """An average has the shape of a weight, and points in a similar direction."""
+    """Return the tensors that may be moving averages: each has the shape of a weight, and a similar direction."""
     weights_by_shape = defaultdict(list)
     for weight in weights:
         if weight.numel() > 1:  # a single number has only a sign, and no direction
@@ -223,6 +235,6 @@ def _averages_among(tensors: list[Any], weights: list[Any]) -> list[Any]:
             if similarities.max() > guesses.AVERAGE_SIMILARITY:
                 similar.append(tensor)
 
-    # A batch or a gradient may be similar by chance, but not for most of the model's shapes.
+    # A batch or a gradient may be similar by chance. So accept the tensors only if they cover most of the shapes.
     similar_shapes = {tensor.shape for tensor in similar}
     return similar if 2 * len(similar_shapes) > len(weights_by_shape) else []

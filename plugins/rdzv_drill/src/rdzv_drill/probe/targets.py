@@ -13,7 +13,10 @@ from . import guesses
 
 
 class Targets:
-    """Only files count that the previous start has written while it trained: between these two times."""
+    """Collects the targets. A file counts only if it was written from ``since`` to ``until``, while the job trained.
+
+    That is the training before the last kill. Older files, such as the dataset, are no part of a checkpoint.
+    """
 
     def __init__(self, since: float, until: float) -> None:
         self._since = since
@@ -21,6 +24,7 @@ class Targets:
         self.pending: dict[str, float] = {}
         """The files that the save has still to replace, with their times."""
         self._has_replaced = False
+        """Whether the save has overwritten a target."""
 
     def note_read(self, path: str) -> None:
         """The script opens this file."""
@@ -35,7 +39,11 @@ class Targets:
     def is_hit(self, path: str, *, tears_tensors: bool = False) -> bool:
         """Note that the script writes a file, or renames something to this path. Return whether to kill it there.
 
-        The kill hits tensors that are overwritten in place, the file after a replaced one, or else the last file.
+        The kill comes at a target where a save that is not atomic would leave a broken checkpoint:
+
+        - The write overwrites tensors in place, which the caller says with ``tears_tensors``.
+        - An earlier target was overwritten, so that old and new files are mixed.
+        - No other target is left, so this is the last chance.
         """
         path = os.path.realpath(path)
         pending = self.pending
@@ -45,6 +53,7 @@ class Targets:
         if reached:
             self._has_replaced = True
         else:
+            # The path may be a target's name with a new number, as step-20.pt after step-10.pt.
             reached = _succeeded_by(path, pending)
             tears_tensors = False  # the old file stays whole
 
@@ -71,7 +80,8 @@ def _succeeded_by(path: str, pending: dict[str, float]) -> list[str]:
     namesakes = [target for target in pending if is_within(_without_counters(target), pattern)]
     if not namesakes:
         return []
-    # The last save wrote these before. This one may have done so too, unseen, in native code.
+    # The previous save wrote these targets before the namesakes. So this save has probably passed them too, perhaps in
+    # native code, which the probe does not see.
     earlier = [target for target in pending if pending[target] < pending[namesakes[0]]]
     return namesakes + earlier
 

@@ -1,7 +1,7 @@
 """Writes a record for each update of an optimizer, and holds the process until the drill has read it.
 
 An *update* is one call of an optimizer's ``step()``. With several optimizers, a *step* has several updates, and their
-*turn* tells them apart. A *survey* lists all tensors of the process.
+*turn* tells them apart. A *survey* lists all tensors of the process. The *journal* is the file that the drill reads.
 """
 
 from __future__ import annotations
@@ -87,9 +87,11 @@ class Updates:
         return state
 
     def _write(self, optimizer: Any, state: State, *, is_skipped: bool) -> None:
+        """Record an update with the state before it. Then wait until the drill lets the job go on, or kills it."""
         with self._journal.catching():
             number = self._states.number_of(optimizer)
             self._counts[number] += 1
+            # The first update of a step jumps to that step's first turn. Further updates count on from there.
             self._turn = max(self._turn + 1, self.step * TURNS_PER_STEP)
             rank, world = _rank_and_world_size()
             update = Update(
@@ -106,7 +108,7 @@ class Updates:
                 turn=self._turn,
                 thread=threading.get_native_id(),
                 is_skipped=is_skipped,
-                survey=self.surveys.take() if number == 1 else (),
+                survey=self.surveys.take() if number == 1 else (),  # only the first optimizer makes surveys
             )
             self._journal.write("update", update)
             self._journal.await_gate(self._turn)
@@ -123,7 +125,7 @@ def _is_wrapper(optimizer: Any) -> bool:
 
 
 def _is_empty(optimizer: Any) -> bool:
-    """``get_state_dict()`` makes a step without a rate and without gradients, only to create the state."""
+    """Whether this step has no rate and no gradients. ``get_state_dict()`` makes one, only to create the state."""
     if any(group.get("lr") != 0 for group in optimizer.param_groups):
         return False
     gradients = (parameter.grad for parameter in parameters_of(optimizer) if parameter.grad is not None)

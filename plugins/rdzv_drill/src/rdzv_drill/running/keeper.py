@@ -19,6 +19,8 @@ from contextlib import suppress
 from rdzv_drill.running.processes import descendants
 
 _SET_CHILD_SUBREAPER = 36
+"""The option of ``prctl()`` that makes this process the parent of all orphans below it."""
+
 PATIENCE = 60.0
 """Seconds for killed processes to end. One that waits in a driver may never do so."""
 
@@ -26,8 +28,8 @@ PATIENCE = 60.0
 def keep(command: list[str], variables: dict[str, str]) -> None:
     """Run the command with these further variables. Its output goes to our standard error."""
     ctypes.CDLL(None).prctl(_SET_CHILD_SUBREAPER, 1, 0, 0, 0)
-    signal.signal(signal.SIGCHLD, signal.SIG_DFL)  # if it is ignored, exit statuses are lost
-    signal.signal(signal.SIGTERM, lambda *_: sys.exit(1))
+    signal.signal(signal.SIGCHLD, signal.SIG_DFL)  # if we have inherited SIG_IGN, the kernel discards exit statuses
+    signal.signal(signal.SIGTERM, lambda *_: sys.exit(1))  # an exception, so that the job is killed below
 
     try:
         job = subprocess.Popen(
@@ -38,6 +40,7 @@ def keep(command: list[str], variables: dict[str, str]) -> None:
         return
 
     try:
+        # Go on after the command has exited: it may have left the job running in the background.
         while not _is_input_closed(timeout=0.05):
             statuses = _reap()
             if job.pid in statuses:
@@ -54,7 +57,10 @@ def _is_input_closed(timeout: float) -> bool:
 
 
 def _kill_all() -> None:
-    """Stop all first. Otherwise a launcher could restart a worker, or a worker could save when its peer dies."""
+    """Stop all processes, and only then kill them.
+
+    Otherwise a launcher could restart a worker, or a worker could save when its peer dies.
+    """
     deadline = time.monotonic() + PATIENCE
     while (pids := descendants(os.getpid())) and time.monotonic() < deadline:
         for number in (signal.SIGSTOP, signal.SIGKILL):

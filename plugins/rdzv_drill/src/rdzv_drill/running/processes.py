@@ -12,16 +12,17 @@ from rdzv_drill.probe import guesses
 
 
 def descendants(ancestor: int) -> list[int]:
-    """Return the living processes below one, parents first."""
+    """Return the living children of a process, their children and so on, parents first."""
     children = defaultdict(list)
     zombies = set()
     for pid in map(int, filter(str.isdigit, os.listdir("/proc"))):
         fields = _read(pid, "stat").rpartition(b")")[2].split()  # after the name, which may hold any character
-        if not fields:
+        if not fields:  # the process has ended since the listing
             continue
-        state, parent, threads = fields[0], int(fields[1]), fields[17]
+        state, parent, threads = fields[0], int(fields[1]), fields[17]  # see proc_pid_stat(5)
         children[parent].append(pid)
-        if state == b"Z" and threads in (b"0", b"1"):  # with more threads, only the first has ended
+        # A process also shows as a zombie if only its main thread has ended. It is dead only if it has no other thread.
+        if state == b"Z" and threads in (b"0", b"1"):
             zombies.add(pid)
 
     found = children.pop(ancestor, [])

@@ -1,7 +1,7 @@
 """Reads a journal while it grows, and the end of a log.
 
-The *journal* is the file into which the probe writes its records from inside the job. After each update, the job waits
-at the *gate*, until the drill lets that update's *turn* pass.
+The *probe* is the drill's code inside the job, and writes its records into the *journal*. After each update, the job
+waits at the *gate* until the drill lets it go on. An update's *turn* is a number that grows with each update.
 """
 
 from __future__ import annotations
@@ -43,7 +43,9 @@ class JournalReader:
         self.writers: set[int] = set()
         """The threads that have written tensors during the training."""
         self.interruption: Interruption | None = None
+        """The save in the middle of which the probe has stopped the job."""
         self.has_graph = False
+        """Whether the job has captured a CUDA graph."""
         self.guarded: list[str] = []
         """The old checkpoints that the job was about to destroy."""
         self.troubles: list[str] = []
@@ -78,6 +80,7 @@ class JournalReader:
                 self.troubles.append(f"its journal is damaged ({error})")
 
     def _take(self, kind: str, value: object) -> None:
+        """Store one record of the journal. The attributes in ``__init__`` say what each kind means."""
         match kind:
             case "hello":
                 self.probed.add(msgspec.convert(value, int))

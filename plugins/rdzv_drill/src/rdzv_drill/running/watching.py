@@ -1,7 +1,10 @@
 """Follows each start until it has reached its goal, or cannot reach it.
 
 A *start* is one run of the job's command, and its *goal* says when it is killed. The *probe* inside the job writes each
-update of an optimizer into the *journal*, and then waits at the *gate* until the drill lets that update's *turn* pass.
+update of an optimizer into the *journal*, and then waits at the *gate* until the drill lets it go on. An update's
+*turn* is a number that grows with each update. The probe also holds the job for good in two cases: in a save that the
+drill wants to interrupt (``interruption``), and before it destroys a checkpoint that is older than the drill
+(``guarded``). ``troubles`` are errors of the probe itself.
 """
 
 from __future__ import annotations
@@ -49,9 +52,11 @@ class Runner:
         self._timeout = options.timeout
         self._say = say
         self._names = iter(NAMES)
-        folder.touch()  # the times of files come from a coarser clock than time.time()
+        # The probe protects checkpoints that are older than this time. It is read from a file, because the times of
+        # files come from a coarser clock than time.time().
+        folder.touch()
         self._guard_before = 0 if options.may_overwrite else folder.stat().st_mtime_ns
-        self._previous: tuple[float, float] | None = None
+        self._last_training: tuple[float, float] | None = None
         """From when to when the last start has trained."""
         self.leftovers = Leftovers()
 
@@ -65,23 +70,26 @@ class Runner:
 
         began = time.monotonic()
         variables = variables_for(
-            path, guard_before=self._guard_before, to_interrupt=goal.to_interrupt, previous=self._previous
+            path, guard_before=self._guard_before, to_interrupt=goal.to_interrupt, previous=self._last_training
         )
         with Job(self._command, variables, log) as job:
             ending, last_step = self._follow(job, journal, goal)
-            is_saving = ending is Ending.KILLED and not self._await_saves(job, journal)
+            is_saving = False
+            if ending is Ending.KILLED:  # the goal is reached, and the kill comes when this block is left
+                is_saving = not self._await_end_of_saves(job, journal)
             end = job.end()
         journal.read_on()
 
+        # The next start recognizes this start's checkpoints by their times. Updates have monotonic times, so convert.
         trained_for = time.monotonic() - min((update.at for update in journal.updates), default=began)
-        self._previous = time.time() - trained_for - _FILE_CLOCK_LAG, time.time()
+        self._last_training = time.time() - trained_for - _FILE_CLOCK_LAG, time.time()
 
         problems = journal.guarded + journal.troubles
         first_problem = problems[0] if problems else ""
         return Start(
             name=name,
             ending=Ending.GUARDED if journal.guarded else ending,
-            last_step=max(last_step, goal.steps),
+            last_step=max(last_step, goal.steps),  # if it has ended early, the step that it should have reached
             is_step_chosen=bool(goal.steps),
             began=began,
             updates=tuple(journal.updates),
@@ -93,6 +101,7 @@ class Runner:
             interruption=journal.interruption,
             has_graph=journal.has_graph,
             is_probed=bool(journal.probed),
+            # ``end`` is the exit status, or why the command did not start, or None if it ran until the kill.
             status=end if isinstance(end, int) else None,
             error=end if isinstance(end, str) else first_problem,
             output=last_output(log),
@@ -110,13 +119,14 @@ class Runner:
             now = time.monotonic()
             has_processes = end is None or bool(job.processes())
 
-            journal.read_on()  # after those looks, so that no step of an ended job is missed
+            # Read the journal only now. Otherwise the job could make a step and end unnoticed between the two.
+            journal.read_on()
             for update in journal.updates[updates_taken:]:
                 pacer.take(update)
                 updates_taken += 1
                 stepped_at = now
 
-            # A process without the probe matters only as long as no step has come.
+            # Until the first step, look for a process that uses torch without the probe: its steps would never show.
             if updates_taken:
                 has_unseen_process = False
             elif now - looked_at > LOOK_EVERY:
@@ -139,18 +149,20 @@ class Runner:
             )
             if ending := ending_of(watch, self._timeout):
                 return ending, pacer.progress.step
-            pause(now - stepped_at)
+            pause(waited=now - stepped_at)
 
-    def _await_saves(self, job: Job, journal: JournalReader) -> bool:
-        """Return whether the job has stopped writing. Only an interruption is meant to damage a checkpoint."""
+    def _await_end_of_saves(self, job: Job, journal: JournalReader) -> bool:
+        """Wait until the job has stopped writing, so that the kill damages no checkpoint. Return False on timeout."""
         deadline = time.monotonic() + LONGEST_SAVE
         if journal.background_writers and not journal.interruption:
             self._say(f"  waiting up to {LONGEST_SAVE:.0f} s for a save in the background")
 
-        written_before = None  # at the last look, if all writers were idle then
+        # The saves are over when two looks in a row find all writing threads idle, and at most some log lines were
+        # written between the two.
+        written_before = None  # the job's bytes at the last look; None if a writer was busy then
         while time.monotonic() < deadline:
             journal.read_on()
-            if journal.interruption or journal.guarded:  # the probe holds the writer, so its save never ends
+            if journal.interruption or journal.guarded:  # the probe holds the writing thread, so do not wait for it
                 return True
 
             written = sum(map(bytes_written, job.processes()))
@@ -180,12 +192,13 @@ class _Pacer:
 
     def take(self, update: Update) -> None:
         """Let the job go on after this update, unless it is the last."""
-        if update.turn <= self.progress.turn or update.turn > self.last_turn:  # the fastest rank has decided already
+        # The first rank to report a turn decides for all ranks, and nothing is left to decide after the last turn.
+        if update.turn <= self.progress.turn or update.turn > self.last_turn:
             return
         self.progress = self.progress.after(update, self._goal)
 
         goal = self._goal
-        if self.progress.loaded_after is None and goal.without_load:
+        if self.progress.loaded_after is None and goal.without_load:  # another goal holds until a checkpoint is loaded
             goal = goal.without_load
         saves = self._journal.saves(needs_optimizer=goal.needs_optimizer)
 

@@ -1,5 +1,6 @@
 """Which calls the user's own modules may make before the round.
 
+The program's imports run in advance, while *guards* watch for anything that must wait until the round has formed.
 Native code raises no audit event, so any function of a library might read a checkpoint unseen. Such a module may call
 only its own code, which is watched in the same way, and the parts of Python that :mod:`effects` can watch.
 """
@@ -23,7 +24,7 @@ class Calls:
 
     def __init__(self, tree: ast.AST) -> None:
         self._callees: dict[tuple[int, bool], list[ast.expr]] = defaultdict(list)
-        """By line, and by whether they are in a lambda."""
+        """The expressions that are called, by line and by whether they are in a lambda, which has its own frame."""
         self._collect(tree, is_lambda=False)
 
         self._in_functions: set[ast.AST] = set()
@@ -40,9 +41,10 @@ class Calls:
                 self._top_classes.add(min([node.lineno, *(decorator.lineno for decorator in node.decorator_list)]))
 
     def find_unsafe_call(self, frame: FrameType) -> str | None:
-        """Return what the line that ``frame`` is about to run calls, if it must wait."""
+        """If the line that ``frame`` is about to run has a call that must wait, return the callee's text."""
         code = frame.f_code
-        callees = self._callees.get((frame.f_lineno, code.co_name == "<lambda>"), ())
+        is_lambda = code.co_name == "<lambda>"
+        callees = self._callees.get((frame.f_lineno, is_lambda), ())
 
         # A module or a class that runs the line "def f(): g()" does not call g.
         if code.co_name == "<module>" or code.co_firstlineno in self._top_classes:
@@ -50,7 +52,7 @@ class Calls:
 
         for callee in callees:
             if not _may_call(callee, frame):
-                return ast.unparse(callee)[-80:]
+                return ast.unparse(callee)[-80:]  # short enough for the log; the end has the function's name
         return None
 
     def _collect(self, node: ast.AST, *, is_lambda: bool) -> None:
@@ -71,6 +73,7 @@ class Calls:
 
 
 def _may_call(callee: ast.expr, frame: FrameType) -> bool:
+    """Whether the expression ``callee`` is harmless to call, with the values that its names have in ``frame``."""
     # Split "root.a.b" into its root and its attributes.
     root = callee
     attributes: list[str] = []
@@ -90,10 +93,13 @@ def _may_call(callee: ast.expr, frame: FrameType) -> bool:
 
 
 def _is_harmless(callee: object) -> bool:
-    """Runs no code of the program, as ``isinstance()`` and ``==`` might."""
-    if any(callee is function for function in guesses.HARMLESS_FUNCTIONS):
+    """Whether a call of this object does nothing that the guards could miss.
+
+    It compares with ``is`` and ``type()``, because ``==`` and ``isinstance()`` could run code of the program.
+    """
+    if any(callee is function for function in guesses.HARMLESS_FUNCTIONS):  # such as os.getcwd
         return True
-    if any(callee is function for function in guesses.CALL_OTHER_CODE):
+    if any(callee is function for function in guesses.CALL_OTHER_CODE):  # such as map, which may call any function
         return False
 
     # A method is as harmless as its function, or as its native class.
@@ -109,7 +115,7 @@ def _is_harmless(callee: object) -> bool:
         owner = callee.__self__  # its module, or the object whose method it is
         return _is_listed(owner.__name__) if type(owner) is ModuleType else _is_harmless(type(owner))
 
-    # The call of a class may run code of any of its bases. Other callable objects are not known.
+    # A class is harmless if all its bases are, because its call may run their code. Other callable objects must wait.
     return issubclass(kind, type) and all(map(_is_harmless_class, getattr(callee, "__mro__", ())))
 
 

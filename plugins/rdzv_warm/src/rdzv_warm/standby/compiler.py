@@ -40,17 +40,18 @@ def preload() -> None:
 
 
 def warn_of_changes(variables: Collection[str]) -> None:
-    """From now on, warn if the program sets one of the compiler's ``variables``, which it has read already."""
+    """From now on, warn if the program changes one of ``variables``, which the compiler has read at its import."""
+    # A few variables, such as TMPDIR, are read again later. A change of those still has its effect.
     watched = {os.fsencode(name) for name in variables if name not in guesses.COMPILER_READS_AGAIN}
     put = os.putenv
 
     def put_and_warn(name: bytes, value: bytes) -> None:
         if name in watched and os.environb.get(name) != value:
-            watched.remove(name)
+            watched.remove(name)  # warn only once
             sys.stderr.write(
                 f"[rdzv] {name.decode()} may have no effect: this warm worker has imported torch._dynamo already. "
                 "Set it before torchrun starts.\n"
             )
         put(name, value)
 
-    os.putenv = put_and_warn  # type: ignore[assignment]
+    os.putenv = put_and_warn  # type: ignore[assignment]  # each assignment to os.environ calls it

@@ -1,5 +1,8 @@
 """Which calls of an import may happen before the round.
 
+A *standby* is a process that runs the program's imports in advance, and then becomes the worker. Its ``sources``
+remember the files that it has used, so that it notices if one changes before the round.
+
 Installed libraries may read files, and run commands that only report. They may change only their own temporary files: a
 standby can wait or be killed at any later line, and would never release a lock. The user's own modules may not even
 read: they could read a checkpoint. The names are those of Python's audit events, or of :data:`FUNCTIONS`.
@@ -86,26 +89,29 @@ def may_run_ahead(
 
     ``actor`` is the frame of the module that is being imported. ``caller`` is the frame that makes the call.
     """
-    is_users = is_own(module_of(actor), actor.f_code.co_filename)
+    is_users_module = is_own(module_of(actor), actor.f_code.co_filename)
     path = _path(arguments[0] if arguments else None)
 
-    # Anybody may resolve links and read source code. Only libraries may read other files.
-    is_read = event in ("os.stat", "os.access") or (event == "open" and not arguments[2] & _WRITES)
-    may_read = path.endswith(guesses.SOURCE_SUFFIX) or not is_users
+    # Any module may resolve links and read source code. Only libraries may read other files.
+    opens_for_reading = event == "open" and not arguments[2] & _WRITES  # the arguments are file, mode and flags
+    is_read = opens_for_reading or event in ("os.stat", "os.access")
+    may_read = path.endswith(guesses.SOURCE_SUFFIX) or not is_users_module
     if event in _FOLLOWS_LINKS or (is_read and may_read):
         if path:
             sources.note_file(path)
         return True
 
-    if is_users or event in _NEVER:
+    if is_users_module or event in _NEVER:
         return False
 
     # The rest is for libraries.
     if is_change(event, arguments):
         return _may_change(event, arguments, sources, actor=actor, caller=caller)
     if event in _COMMANDS:
-        return _only_reports(arguments[1], caller)
-    if event == "socket.bind":  # the running worker may need a fixed port, but not one that the kernel picks
+        command = arguments[1]
+        return _only_reports(command, caller)
+    if event == "socket.bind":
+        # Allow only port 0, for which the kernel picks a free port. The running worker may need any fixed port.
         address = arguments[1]
         return isinstance(address, tuple) and address[1] == 0
     if event in _LISTS and path:
@@ -124,22 +130,27 @@ def _only_reports(command: Sequence[Any], caller: FrameType) -> bool:
 def _may_change(
     event: str, arguments: tuple[Any, ...], sources: Sources, *, actor: FrameType, caller: FrameType
 ) -> bool:
-    """A library may change only what this standby has created with ``tempfile``."""
+    """Whether a library may make this change to files before the round.
+
+    It may change only what this standby has created with ``tempfile``. There are two exceptions for folders.
+    """
     paths = []
     for file_index, folder_index in _CHANGES[event].items():
         folder = None if folder_index is None else arguments[folder_index]
         paths.append(_resolve(arguments[file_index], folder))
 
-    if package_of(caller) == "tempfile" and event in ("open", "os.mkdir"):
+    if package_of(caller) == "tempfile" and event in ("open", "os.mkdir"):  # it creates a temporary file or folder
         sources.note_temporary(_path(arguments[0]))
         return True
 
-    # With exist_ok, the library does not learn who has created the folder.
+    # With exist_ok=True, the library does not learn whether the folder was there. So it does no harm to ask early.
     if event == "os.mkdir" and package_of(caller) in ("os", "pathlib") and caller.f_locals.get("exist_ok"):
-        if os.path.isdir(paths[0]):
+        if os.path.isdir(paths[0]):  # nothing changes
             return True
-        if package_of(actor) == guesses.CREATES_CACHE_FOLDER:  # to others, a folder may mean "is built"
-            sources.forget_file(_path(arguments[0]))
+        # Only torch may really create a folder: its compiler's empty cache. Another library may take the existence of
+        # a folder as a sign that something is built.
+        if package_of(actor) == guesses.CREATES_CACHE_FOLDER:
+            sources.forget_file(_path(arguments[0]))  # or the new folder would count as a change by somebody else
             return True
 
     return all(map(sources.is_temporary, paths))

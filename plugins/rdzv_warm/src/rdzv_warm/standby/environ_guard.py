@@ -2,6 +2,8 @@
 
 A *standby* runs the program's imports before its round. It knows the names of the round's variables, but not their
 values. Each ``_judge`` method returns where the program is if it must wait for the round, and otherwise None.
+Code that lists the environment gets the expected names. ``note_listing()`` remembers that, so that the standby is not
+used if the real round has other names.
 """
 
 from __future__ import annotations
@@ -42,6 +44,7 @@ class EnvironGuard:
     def install(self) -> None:
         """Change the class of both objects, so that code which already holds them is watched too."""
         methods = {name: self._watched_method(name) for name in _USE_VALUES}
+        # The lambdas get the environment as their ``self``. A bound method of this class would not get it.
         methods["__iter__"] = lambda environ: iter(self._list_names(environ))
         methods["__len__"] = lambda environ: len(self._list_names(environ))
         methods["keys"] = lambda environ: self._keys(environ)
@@ -62,6 +65,7 @@ class EnvironGuard:
         return call
 
     def _judge_variable(self, name: object = None) -> str | None:
+        """Judge the use of one variable. Without a name, all variables are used."""
         if not isinstance(name, str | bytes):
             return f"{place_of(find_caller())}, which reads the whole environment"
 
@@ -69,12 +73,13 @@ class EnvironGuard:
         self.variables_read.add(variable)
         if not is_of_the_round(variable):
             return None
-        if module_of(find_actor()) == WORKER_API:  # the worker loads that module again
+        # rdzv_core.worker may read them early: it is imported again when this process becomes the worker.
+        if module_of(find_actor()) == WORKER_API:
             return None
         return _place_of_use(find_caller(), variable)
 
     def _list_names(self, environ: Any) -> list[Any]:
-        """Those of the round come first: a loop that reads or deletes each variable waits before it has begun."""
+        """Return all names, first those of the round. A loop that uses each variable then waits before it uses any."""
 
         def list_with_round() -> list[Any]:
             self._round.note_listing(place_of(find_caller()))
@@ -84,17 +89,21 @@ class EnvironGuard:
         return self._unwatched(list_with_round) or list(self._plain.__iter__(environ))
 
     def _keys(self, environ: Any) -> Any:
-        """``dict()`` and ``update()`` also call ``keys()``, and then read each value."""
+        """Stand in for ``keys()``. ``dict()`` and ``update()`` call it too, and then read each value."""
         frame = find_caller()
-        if module_of(frame) in (*guesses.COPY_ENVIRONMENT_FOR_A_COMMAND, guesses.DOTENV):
-            return list(self._plain.__iter__(environ))  # their copy needs no variable of the round
 
+        # These few modules are known to need no variable of the round in their copy of the environment.
+        if module_of(frame) in (*guesses.COPY_ENVIRONMENT_FOR_A_COMMAND, guesses.DOTENV):
+            return list(self._plain.__iter__(environ))
+
+        # A function that only looks up names in its copy need not wait until it looks up one of the round.
         if environ is os.environ:
             names = self._unwatched(self._list_for_private_copy, frame)
             if names:
                 return names
 
-        # Any other copy would wait at the first value, but rely on the names by then. So it waits now.
+        # Any other copy must wait now: by its first value, it would already hold a predicted list of names. Code that
+        # does not spell out "keys" has come here through dict(), update() or the like, and so makes a copy.
         is_copying = "keys" not in frame.f_code.co_names
         if is_copying:
             self._guard(self._judge_variable)

@@ -1,5 +1,6 @@
 """The environment of a standby: it lists the names of the round's variables, and waits before it gives their values.
 
+A *standby* runs the program's imports before the round has formed, when variables such as ``RANK`` have no values yet.
 The launcher says which names it expects. The standby tells :class:`RoundVariables` who has relied on them, and does
 not become the worker if the round has other names.
 """
@@ -38,8 +39,8 @@ class RoundVariables:
 class PrivateCopy:
     """A copy of the environment in a local variable of ``frame``, whose function only looks up names in it.
 
-    Its values of the round are empty at first. No lookup gets one: the dictionary must hash or compare a
-    :class:`WatchedName` before, which calls ``wait`` with that name and then puts in the real values.
+    The round's variables have empty values in it at first, and their keys are :class:`WatchedName` objects. Each lookup
+    must hash or compare such a key. The key then calls :meth:`fill`, so the program never sees an empty value.
     """
 
     def __init__(self, frame: FrameType, variable: str, round_: RoundVariables, wait: Callable[[str], object]) -> None:
@@ -52,14 +53,15 @@ class PrivateCopy:
             name.copy = self
 
     def fill(self, used: WatchedName) -> None:
-        """Wait for the values, unless the dictionary is still being built or is gone."""
+        """The key ``used`` is being looked up. Wait for the round, and put the real values into the dictionary."""
         if self._frame is None:  # it is filled already
             return
         copy = self._frame.f_locals.get(self._variable)
+        # If the variable does not hold a dictionary with this key, the copy is still being built, or is gone.
         if type(copy) is not dict or not any(key is used for key in copy):
             return
 
-        self._frame = None  # first, because the assignments below hash the names again
+        self._frame = None  # mark it as filled now: the assignments below hash the names, and so call this method again
         self._wait(str(used))
         for name in self.names:
             copy[name] = self._round.values[name]

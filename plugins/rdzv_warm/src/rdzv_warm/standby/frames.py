@@ -1,4 +1,4 @@
-"""Finds on the stack who is doing what the guards have caught.
+"""Finds on the stack who is doing what the guards have caught. The *guards* watch the imports of the program.
 
 The *caller* is the code that makes the call. The *actor* is the module whose import has led to it.
 """
@@ -38,7 +38,7 @@ def find_caller() -> FrameType:
 def find_actor() -> FrameType | None:
     """Return the frame of the innermost module that is being imported, or else of the function that a thread runs.
 
-    None while Python looks for a module.
+    Return None while Python's import system looks for a module, and if the main thread is outside any module's code.
     """
     outermost = None
     for frame in stack():
@@ -47,7 +47,7 @@ def find_actor() -> FrameType | None:
             return None
         if code.co_name == "<module>" and not code.co_filename.startswith("<"):  # not the text of an exec()
             return frame
-        if module_of(frame) != "threading":
+        if module_of(frame) != "threading":  # in a thread, the last such frame is the function that the thread runs
             outermost = frame
     return None if threading.current_thread() is threading.main_thread() else outermost
 

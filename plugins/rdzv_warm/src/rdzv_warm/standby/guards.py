@@ -5,7 +5,9 @@ or ``calls`` does not allow.
 
 A *standby* is a process that runs the program's imports in advance, and then becomes the worker. A *judge* is a
 function that returns where the program is if it must wait for the round, and otherwise None. The user's *own* modules
-are those that no installed library holds.
+are those that no installed library holds. The *round's variables*, such as ``RANK``, are unknown until the round has
+formed. To *decline* is to exit, so that the launcher starts an ordinary, *cold* worker; that call never returns.
+``sources`` remembers the files that the imports have used, so that a later change of one is noticed.
 """
 
 from __future__ import annotations
@@ -57,13 +59,15 @@ class Guards:
         self._environ = EnvironGuard(standby, self._guard, self._unwatched)
         self._lock = threading.RLock()
         self._is_judging = False
-        """What the guards do themselves is not watched."""
+        """True while the guards' own code runs. Its calls are not watched."""
         self._lines_that_wait: set[int] | None = None
-        """Of the script; None until it begins."""
+        """The lines of the script that must not run before the round; None until the script begins."""
         self._own_calls: dict[str, Calls] = {}
-        """By file."""
+        """For each of the user's own files, what its lines call."""
         self._not_traced: set[str] = set()
+        """The files that are known not to be the user's own."""
         self._last_error = ""
+        """The latest exception in the script."""
 
     def install(self) -> None:
         """Begin to watch."""
@@ -72,7 +76,7 @@ class Guards:
 
         self._environ.install()
         self._watch_searches()
-        for module, name in effects.FUNCTIONS:
+        for module, name in effects.FUNCTIONS:  # such as os.stat(), which raises no audit event
             self._watch_function(module, name)
         self._watch_lines()
         self._watch_audit_events()
@@ -84,13 +88,14 @@ class Guards:
         self._standby.undo.callback(sys.settrace, None)
 
     def _watch_audit_events(self) -> None:
-        # An audit hook cannot be removed. This one turns into a built-in function that does nothing.
+        # An audit hook cannot be removed. So we install a partial, and later use __setstate__() to make it call the
+        # get() of an empty dictionary. That takes the same two arguments, and does nothing.
         hook: Any = partial(self._audit)
         self._standby.undo.callback(hook.__setstate__, ({}.get, (), None, None))
         sys.addaudithook(hook)
 
     def _guard(self, judge: Callable[..., str | None], *arguments: Any) -> None:
-        """Wait for the round if ``judge`` returns where the program is."""
+        """Call ``judge(*arguments)``. If it returns a place in the program, wait there until the round begins."""
         where = self._unwatched(judge, *arguments)
         if where is None:
             return
@@ -98,6 +103,7 @@ class Guards:
         # Use the wait to import torch's compiler. That needs a torch whose own import is complete.
         is_main_thread = threading.current_thread() is threading.main_thread()
         if compiler.is_wanted() and is_main_thread and not is_importing_torch():
+            # The compiler reads its variables when it is imported. So leave it out if the program may set one later.
             if setting := self._unwatched(compiler.find_setting, own_files()):
                 where += f", without torch._dynamo, since the program may set {setting}"
             else:
@@ -105,14 +111,18 @@ class Guards:
         self._unwatched(self._standby.wait, where)
 
     def _unwatched(self, work: Callable[..., Result], *arguments: Any) -> Result | None:
-        """Call ``work`` with the guards off. If they are off already, do nothing: the call is our own, or too late."""
-        with self._lock:  # other threads stop here while one waits
+        """Call ``work`` with the guards off.
+
+        Return None without calling it if the guards' own code has led here, or if this process is the worker by now.
+        """
+        with self._lock:  # while one thread waits for the round, all others stop here
             if self._is_judging or self._standby.is_worker:
                 return None
             self._is_judging = True
             try:
                 return work(*arguments)
-            except BaseException as error:  # the program must not get it, even after SIGINT: it might go on
+            except BaseException as error:
+                # Exit, even for a KeyboardInterrupt. The program might catch the error, and run on before its round.
                 self._standby.decline(f"its standby has failed ({error!r})")
             finally:
                 self._is_judging = False
@@ -144,7 +154,7 @@ class Guards:
         return self._trace_module if file in self._own_calls else None
 
     def _read_module(self, frame: FrameType) -> str | None:
-        """Prepare to trace a file, if it is one of the user's own modules."""
+        """A judge: prepare to trace the file of a frame, if it is one of the user's own modules."""
         file = frame.f_code.co_filename
         origin = frame.f_globals.get("__file__")
         is_generated = file.startswith("<")  # frozen into Python, or the text of an exec()
@@ -153,10 +163,10 @@ class Guards:
             return None
 
         try:
-            self._sources.note_own(file)  # before the read, so that no edit is missed
+            self._sources.note_own(file)  # note its version before the read, so that an edit in between is noticed
             tree = ast.parse(Path(file).read_bytes())
         except (OSError, SyntaxError, ValueError):
-            return f"{origin}, whose source cannot be read"
+            return f"{origin}, whose source cannot be read"  # so its lines cannot be judged, and it must wait
         self._sources.note_own(file, imported_packages(tree, in_functions=False))
         self._own_calls[file] = Calls(tree)
         return None
@@ -205,10 +215,11 @@ class Guards:
                 self._audit(event, (*arguments, *options.values()))
             return plain(*arguments, **options)
 
-        setattr(module, name, staticmethod(watched))  # a class may keep it, as it may a built-in function
+        # A class may store the function as an attribute. Like a built-in function, it must not become a method then.
+        setattr(module, name, staticmethod(watched))
         self._standby.undo.callback(setattr, module, name, plain)
 
-        # shutil and others look a function up in these sets, to learn what it can do.
+        # shutil and others look a function up in these sets, to learn what it can do. The wrapper must be found too.
         for functions in (os.supports_dir_fd, os.supports_fd, os.supports_follow_symlinks, os.supports_effective_ids):
             if plain in functions:
                 functions.add(getattr(module, name))
@@ -247,10 +258,13 @@ class Guards:
         return None
 
     def _judge_event(self, frame: FrameType, event: str, arguments: tuple[Any, ...]) -> str | None:
+        """Judge an audit event. ``frame`` belongs to the module whose import has led to it."""
         caller = find_direct_caller()
+        # If that module reads through importlib.metadata or dotenv, apply the milder rules for libraries.
         actor = _reader_for_the_user(frame) or frame
 
-        # A .env file is edited like the user's code. dotenv gets no variables of the round, so it must not need any.
+        # Watch a .env file for edits, like the user's code. And dotenv expands it without the round's variables, so
+        # wait if the file names one of them.
         if event == "open" and module_of(caller) == guesses.DOTENV:
             dotenv = arguments[0]
             self._sources.note_own(dotenv)

@@ -20,7 +20,10 @@ def lines_that_wait(source: bytes) -> set[int]:
 
 
 def imported_packages(node: ast.AST, *, in_functions: bool) -> Iterator[str]:
-    """Yield the packages that a file imports, without those of Python, and those only for type checkers."""
+    """Yield the packages that a file imports, without those of Python, and without those only for type checkers.
+
+    Imports inside functions count only with ``in_functions``.
+    """
     for module in _modules_imported_by(node):
         package = module.partition(".")[0]
         if package not in sys.stdlib_module_names:

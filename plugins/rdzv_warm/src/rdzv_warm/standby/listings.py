@@ -1,7 +1,8 @@
-"""What code does with the environment that it goes through, as far as its source proves it.
+"""Reads the source of code that goes through ``os.environ``, to prove that it need not wait for the round.
 
-Two forms get values and still cannot use one of the round unseen: a loop over ``items()`` that first tests the name,
-and a copy in which one function only looks up names. Whatever these functions do not recognise has to wait.
+The program's imports run in advance, when the *round's variables*, such as ``RANK``, have no values yet. Two forms of
+code may still go on: a loop over ``items()`` that first tests each name, and a function that copies the environment and
+only looks up names in the copy. Code that these functions do not recognise has to wait.
 """
 
 from __future__ import annotations
@@ -40,7 +41,8 @@ class NameTest(NamedTuple):
     def bind(self, frame: FrameType) -> Callable[[Any], bool]:
         """Return a function that says whether the loop in ``frame`` may use the item with a given name.
 
-        The test gets only plain data, so it runs no code of the program. If it needs more, the answer is yes.
+        The function evaluates the loop's test with only plain data and a few known functions, so that no code of the
+        program runs. If the test needs anything else, the evaluation fails, and the answer is yes.
         """
         code = compile(ast.fix_missing_locations(ast.Expression(self.test)), "<test of a name>", "eval")
 
@@ -50,6 +52,7 @@ class NameTest(NamedTuple):
             for node in ast.walk(self.test)
             if isinstance(node, ast.Name) and node.id != self.value
         }
+        # Copy the data, because the test may run again when the program has changed it.
         known = {name: copy(value) for name, value in found.items() if _is_plain(value)}
         known |= {
             name: value for name, value in found.items() if any(value is function for function in _TEST_FUNCTIONS)
@@ -74,8 +77,10 @@ def find_name_test(frame: FrameType, environ: object) -> NameTest | None:
     if _resolve(items.value, frame) is not environ:
         return None
 
+    # Find the loop that iterates over exactly this call.
     for node in nodes:
-        for loop in getattr(node, "generators", [node]):  # the loops of a comprehension have no lines of their own
+        # The loops of a comprehension are not among the nodes, because they have no line numbers.
+        for loop in getattr(node, "generators", [node]):
             match loop:
                 case ast.For(iter=ast.Call(func=method)) | ast.comprehension(iter=ast.Call(func=method)):
                     if method is items:
@@ -88,24 +93,27 @@ def find_private_copy(frame: FrameType, environ: object) -> str | None:
     code = frame.f_code
     nodes = _nodes_at(code.co_filename, frame.f_lineno)
     functions = [node for node in nodes if isinstance(node, ast.FunctionDef) and node.name == code.co_name]
-    if not functions or not code.co_flags & CO_OPTIMIZED:  # other code can see the variables of a module or a class
+    is_function = bool(code.co_flags & CO_OPTIMIZED)
+    if not functions or not is_function:  # other code can see the variables of a module or a class
         return None
 
     statements = [node for node in nodes if isinstance(node, ast.stmt) and node.lineno == frame.f_lineno]
     match statements:
-        case [ast.Assign(targets=[ast.Name(id=variable)], value=value)]:
+        case [ast.Assign(targets=[ast.Name(id=variable)], value=value)]:  # the line is only "variable = value"
             is_private = variable in code.co_varnames and variable not in code.co_cellvars  # no closure has it
-            if is_private and _is_copy(value, frame, environ) and _only_looks_up(functions[-1], variable, value):
+            function = functions[-1]  # the innermost one with this name
+            if is_private and _is_copy(value, frame, environ) and _only_looks_up(function, variable, value):
                 return variable
     return None
 
 
 def _read_test(loop: ast.For | ast.comprehension) -> NameTest | None:
+    """Return the test that a loop over ``items()`` begins with; None if it has none that is safe to evaluate."""
     conditions = _conditions_of(loop)
     if not conditions:
         return None
     test = ast.BoolOp(ast.And(), [ast.Constant(value=True), *conditions])  # "and" needs at least two operands
-    if not all(map(_changes_nothing, ast.walk(test))):  # the standby will run the test itself
+    if not all(map(_changes_nothing, ast.walk(test))):  # NameTest.bind() evaluates it, which must have no side effect
         return None
 
     match loop.target:

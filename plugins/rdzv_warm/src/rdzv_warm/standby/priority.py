@@ -30,13 +30,14 @@ class LowPriority:
         self._is_batch = _change_policy(0, os.SCHED_OTHER, os.SCHED_BATCH)
 
     def next_pause(self) -> float:
-        """Return the seconds to pause for the time since the last call; 0 if the core was free."""
+        """Return how many seconds to pause, because this process has kept others from a core since the last call."""
         try:
             ran, waited, _ = map(int, (_PROCESS / "schedstat").read_bytes().split())
         except OSError:
             return 0.0
 
-        # It has shared the core for as long as it has both run and waited.
+        # Time in the queue shows that another process wanted the core. This process cannot have delayed that one for
+        # longer than it has run itself, so the smaller of the two times counts.
         shared = min(ran - self._ran, waited - self._waited)
         self._ran = ran
         self._waited = waited

@@ -24,18 +24,23 @@ class Sources:
 
     def __init__(self) -> None:
         self._versions: dict[str, _Version | None] = {}
+        """Each file as it was at its first use; None if it did not exist."""
         self._listings: dict[str, set[str]] = {}
+        """The names in each folder that an import has listed."""
         self._distributions: dict[str, set[str]] = {}
         """What is installed, by folder of ``sys.path``."""
         self._searches: dict[str, _Search] = {}
-        """By folder."""
+        """The modules that Python has looked for, by folder."""
         self._temporary: set[str] = set()
+        """The paths that this process has created with ``tempfile``."""
         self._own: set[str] = set()
+        """The files of the user's program."""
         self._libraries_changed_at: list[int | None] = []
-        """For each folder of libraries. An install changes it."""
+        """The ctime of each folder of libraries at the last look. An install changes it."""
         self._wanted: dict[str, None] = {}
         """The packages that the user's files import, in order."""
         self._tried: set[str] = set()
+        """The modules whose import has begun, whether or not it has succeeded."""
 
     def note_own(self, path: str, packages: Iterable[str] = ()) -> None:
         """Remember a file of the user's program that is about to be used, and the packages that it imports."""
@@ -102,7 +107,7 @@ class Sources:
         return next((path for path in self._own & self._versions.keys() if self._has_changed(path)), None)
 
     def find_change(self) -> str | None:
-        """Return a file that a new process would see differently."""
+        """Return a file or a folder that a new process would see differently; None if all are unchanged."""
         for path in self._versions:
             if self._has_changed(path):
                 return path
@@ -112,33 +117,37 @@ class Sources:
                 return folder
 
         for folder, names in self._distributions.items():
-            if different := _distributions(folder) ^ names:
-                return os.path.join(folder, next(iter(different)))
+            if added_or_removed := _distributions(folder) ^ names:
+                return os.path.join(folder, next(iter(added_or_removed)))
 
         for folder, search in list(self._searches.items()):
             if module := _find_changed_module(folder, search):
                 return module
 
-        # Python remembers the entries of sys.path that did not exist, and does not look at them again.
+        # Python remembers which entries of sys.path did not exist, and never looks at them again. If one exists now,
+        # only a new process would search it.
         missing = (folder for folder, finder in list(sys.path_importer_cache.items()) if finder is None)
         return next(filter(os.path.isdir, missing), None)
 
     def _has_changed(self, path: str) -> bool:
         old = self._versions[path]
         new = _version(path)
-        if old is None or new is None:
+        if old is None or new is None:  # the file was missing, or is missing now
             return old != new
         if old.identity != new.identity:
             return True
 
-        # A hard link changes the ctime of a file, and uv makes one for each install into another environment.
+        # A new ctime alone counts as a change, unless the file has hard links. Each new link changes the ctime too, and
+        # uv makes one whenever it installs the same package into another environment.
         has_hard_links = old.links != 1 or new.links != 1
         return old.changed_at != new.changed_at and not has_hard_links
 
 
 class _Version(NamedTuple):
     identity: tuple[int, ...]
+    """The inode, and for a file also its mode, size and mtime."""
     changed_at: int = 0
+    """The ctime."""
     links: int = 1
 
 
@@ -190,12 +199,13 @@ def is_own(module: str, file: str) -> bool:
     # What "python -u -m MODULE" runs is the program, even if it is installed.
     if sys.orig_argv[2] == "-m" and package == sys.orig_argv[3].partition(".")[0]:
         return True
-    if package in sys.stdlib_module_names or package in guesses.OUR_PACKAGES:
+    if package in sys.stdlib_module_names or package in guesses.OUR_PACKAGES:  # rdzv's own, even if editable
         return False
 
-    # The innermost folder decides: a virtual environment may lie inside the user's project.
+    # The innermost entry of sys.path decides, because a virtual environment may lie inside the user's project.
     folders = [folder for folder in map(str, sys.path) if file.startswith(folder + os.sep)]
-    return not _has_libraries(max(folders, key=len, default=""))
+    innermost = max(folders, key=len, default="")
+    return not _has_libraries(innermost)
 
 
 @cache

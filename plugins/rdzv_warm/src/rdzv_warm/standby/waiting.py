@@ -25,7 +25,7 @@ from rdzv_warm.standby.priority import LowPriority
 from rdzv_warm.standby.sources import Sources
 
 WORKER_API = "rdzv_core.worker"
-"""Looks for its launcher when it is imported. A standby does not wait for that, but loads the module again."""
+"""This module reads the round's variables when it is imported. So it is reloaded once they are set."""
 
 MOST_NAMED = 8
 """How many of the packages that are not imported the log names."""
@@ -56,10 +56,10 @@ class Standby:
         self.sources = Sources()
         self.round = RoundVariables(names)
         self.undo = ExitStack()
-        """Closed when this process becomes the worker."""
+        """Callbacks that take back the standby's patches. They run when this process becomes the worker."""
         self._launcher = socket.socket(fileno=launcher)
         self._lifeline = lifeline
-        for descriptor in (launcher, lifeline):
+        for descriptor in (launcher, lifeline):  # the processes that imports start must not get them
             os.set_inheritable(descriptor, False)
         self._priority = LowPriority()
         self._paused_at = monotonic()
@@ -110,13 +110,17 @@ class Standby:
             took = [took[1], monotonic() - began]
 
     def _become_worker(self) -> None:
-        self._receive()  # CHECK
+        """Answer the launcher's two messages, and return as the worker. Decline if a new process would differ."""
+        # The first message is CHECK: is each file that the imports have used still the same?
+        self._receive()
         self.undo.close()
         self._priority.restore()
         if changed := self.sources.find_change():
             self.decline(f"{changed} has changed")
         self._say(channel.CHECKED)
 
+        # The second one has the round's variables and four descriptors: the two pipes that have been our stdout and
+        # stderr so far, and the worker's real stdout and stderr.
         variables, files = self._receive()
         printed, outputs = files[:2], files[2:]
         self._decline_if_round_differs(variables, outputs)
@@ -126,12 +130,13 @@ class Standby:
         for pipe, output in zip(printed, outputs, strict=True):
             _redirect(pipe, output)
         api = sys.modules.get(WORKER_API)
-        if api and hasattr(api, "progress"):  # else its import has not ended
+        if api and hasattr(api, "progress"):  # without this name, its import is still running, and needs no reload
             importlib.reload(api)
 
-        fcntl.fcntl(self._lifeline, fcntl.F_SETFL, 0)  # the launcher closes it next, and that must not kill the worker
+        # Disarm the lifeline by clearing O_ASYNC. The launcher closes its end next, which must not kill the worker.
+        fcntl.fcntl(self._lifeline, fcntl.F_SETFL, 0)
         self._say(channel.STARTS)
-        channel.has_message(self._launcher, LOG_SECONDS)  # until the launcher closes its end
+        channel.has_message(self._launcher, LOG_SECONDS)  # the launcher closes its end when it has logged our start
         self._launcher.close()
         for descriptor in (*files, self._lifeline):
             os.close(descriptor)

@@ -6,7 +6,16 @@ import sys
 
 
 def _become_standby(python_path: str | None, channel: int, lifeline: int, terminals: list[bool], *names: str) -> None:
-    # The program and its children must see the path that a cold worker has.
+    """Install the guards, which let the program's imports run and then wait until the launcher needs a worker.
+
+    Args:
+        python_path: The worker's own ``PYTHONPATH``, without this folder.
+        channel: The socket to the launcher.
+        lifeline: The pipe that kills this process when the launcher ends.
+        terminals: Whether the worker's stdout and stderr will probably be terminals.
+        names: The environment variables whose values come only with the round, such as ``RANK``.
+    """
+    # Take this folder off the path: the program and its children must see the same path as in an ordinary worker.
     sys.path.remove(os.path.dirname(__file__))
     if python_path is None:
         del os.environ["PYTHONPATH"]
