@@ -2,6 +2,10 @@
 
 An *override* is what ``RDZV_OVERRIDE`` puts in the place of torch's own backend. A *default id* is a run id that the
 user has not chosen for this job, so another job may have the same.
+
+The *master* is the endpoint in the command. The nodes of one job may *spell* it as a name or as an address, and each
+spelling gives a different run id. *Our protocol* is that of ``DynamicRendezvousHandler``; a plugin may bring a handler
+with a protocol of its own.
 """
 
 from __future__ import annotations
@@ -31,7 +35,7 @@ logger = logging.getLogger("rdzv_core.torchrun")
 
 
 def build_handler(params: Any, name: str, backend: str) -> Any:
-    """See :func:`rdzv_core.torchrun.entry.create_handler_for_torchrun`."""
+    """Return the handler for torch's ``params``. The user has typed ``name``, and our registry calls it ``backend``."""
     from rdzv_launcher.private_torch.torch_errors import print_errors_without_trace
 
     _make_log_visible()
@@ -48,43 +52,51 @@ def build_handler(params: Any, name: str, backend: str) -> Any:
         local_addr=params.local_addr,
         **params.config,
     )
-    is_id_from_slurm = run_id != params.run_id
+    is_id_from_slurm = run_id != params.run_id  # choose_run_id() replaces a missing id only with that of the Slurm job
     has_default_id = is_id_from_slurm or run_id == arguments.DEFAULT_RUN_ID
     handler = _build(parameters, name, has_default_id=has_default_id)
 
     if is_id_from_slurm:
         logger.debug("No --rdzv-id was given: using '%s', from the Slurm job.", run_id)
-    if endpoint and not clean(params.endpoint or ""):
+    is_endpoint_from_variable = bool(endpoint) and not clean(params.endpoint or "")
+    if is_endpoint_from_variable:
         logger.debug("No --rdzv-endpoint was given: using RDZV_ENDPOINT.")
     warn_of_unused_variables(os.environ)
     return handler
 
 
 def build_by_name(params: Any, known: Collection[str]) -> Any:
-    """See :func:`rdzv_launcher.entry.create_handler_by_name`."""
+    """Return the handler for a backend whose name is not among those ``known`` to torch's registry."""
     from rdzv_launcher.custom_handler import CustomHandler
     from rdzv_launcher.private_torch.torch_errors import print_errors_without_trace
 
     _make_log_visible()
     print_errors_without_trace()
 
-    require_backend(params.backend, known)  # before the other arguments are checked: rdzv doctor relies on that
-    handler = build_handler(params, params.backend, params.backend)
+    # An unknown name must be the first error, before any about the other arguments: `rdzv doctor` relies on that.
+    require_backend(params.backend, known)
+    handler = build_handler(params, name=params.backend, backend=params.backend)
 
-    # A handler with our protocol is already wrapped, and has torch's class in place of ours.
+    # build_handler() wraps a handler with our protocol in a class of torch. So a handler that is still an instance of
+    # our RendezvousHandler has a protocol of its own, and needs another wrapper.
     has_own_protocol = isinstance(handler, RendezvousHandler)
     return CustomHandler(handler) if has_own_protocol else handler
 
 
 def build_replacement(params: Any, *, is_torchs: bool) -> Any:
-    """See :func:`rdzv_launcher.entry.create_handler_with_override`."""
+    """Return the handler that ``RDZV_OVERRIDE`` puts in the place of torch's; None if the launcher keeps its own.
+
+    ``is_torchs`` is False if the launcher has registered a backend of its own under the name that it asks for.
+    """
     from rdzv_launcher.private_torch.torch_errors import print_errors_without_trace
 
     _make_log_visible()
-    if not logging.getLogger("rdzv_core").level:  # torchtune has configured logging, and would show only warnings
+    # A launcher such as torchtune configures logging itself. Our logger then has no level, and shows only warnings.
+    if not logging.getLogger("rdzv_core").level:
         _set_log_level()
 
-    # A launcher that keeps torch's backend also keeps its tracebacks.
+    # Tracebacks are turned off only if the override applies, or is itself wrong. A launcher that keeps torch's backend
+    # must behave as without us.
     try:
         override = read_override(params, os.environ, is_torchs=is_torchs)
     except OptionError:
@@ -94,7 +106,8 @@ def build_replacement(params: Any, *, is_torchs: bool) -> Any:
         return None
     print_errors_without_trace()
 
-    # Log this first, because the search for a run may wait for the backend. One node does not search.
+    # With several nodes, log the summary now, because the search for the job's run may wait for the backend.
+    # A job of one node does not search, and logs its summary later.
     if not override.is_single_node:
         logger.info("%s: %s", name_release(), override.summary)
     try:
@@ -104,6 +117,7 @@ def build_replacement(params: Any, *, is_torchs: bool) -> Any:
 
 
 def _build_for_override(override: Override, name: str) -> Any:
+    # run_ids has the ids that the job may take, best first. same_runs has its id for each spelling of the master.
     has_one_possible_run = len(override.run_ids) == 1 and not override.same_runs
     if has_one_possible_run:
         return _build_for_run(override, name, override.run_ids[0])
@@ -119,6 +133,7 @@ def _build_for_run(override: Override, name: str, run_id: str) -> Any:
     parameters = copy(override.parameters)
     parameters.run_id = run_id
 
+    # run_ids has the ids that follow from this node's own command, best first.
     if run_id not in override.run_ids:
         logger.info("Other nodes have spelt this master differently, so this node joins their run '%s'.", run_id)
     elif run_id != override.run_ids[0]:
@@ -138,7 +153,8 @@ def _build(
     arguments.refuse_own_job(parameters.run_id, parameters.endpoint)
     handler = _create_handler(parameters)
 
-    # The launcher can supervise workers only with our protocol, and RDZV_OVERRIDE is set to get that.
+    # A handler with a protocol of its own is returned as it is: the launcher can supervise workers only with ours.
+    # RDZV_OVERRIDE is set to get that supervision, so it refuses such a handler.
     if not isinstance(handler, DynamicRendezvousHandler):
         if override is not None:
             raise OptionError([f"The backend '{parameters.backend}' does not use the protocol of rdzv-core."])
@@ -159,6 +175,7 @@ def _build(
 
 
 def _create_handler(parameters: RendezvousParameters) -> RendezvousHandler:
+    """Create the backend's handler. A wrong setting becomes an ``OptionError``, which is printed without a trace."""
     from rdzv_launcher.private_torch.torch_errors import torch_errors
 
     try:
@@ -167,8 +184,7 @@ def _create_handler(parameters: RendezvousParameters) -> RendezvousHandler:
     except ValueError as error:
         if type(error) is not ValueError:  # a subclass, such as OptionError, keeps its class
             raise
-        # Such as a certificate file that is missing. An OptionError is printed without its trace.
-        raise OptionError([str(error)]) from error
+        raise OptionError([str(error)]) from error  # such as for a certificate file that is missing
 
 
 def _warn_of_few_restarts(handler: DynamicRendezvousHandler, override: Override | None) -> None:
@@ -204,12 +220,15 @@ def _keep_run_findable(handler: DynamicRendezvousHandler, parameters: Rendezvous
 
 
 def _log_override(override: Override, handler: DynamicRendezvousHandler) -> None:
-    """Say that the workers may now restart. A job of one node gets a single line, in place of that on joining."""
+    """Warn that the override may restart the workers, and say how to end the job instead.
+
+    For a job of one node, this line also has the override's summary, and replaces the usual line on joining.
+    """
     sentences = []
     if override.is_single_node:
         sentences.append(override.summary)
 
-    # This is empty if the job is already set to end in place of a restart.
+    # This says how to end the job in place of a restart. It is empty if the job is already set to end.
     alternative = override.describe_alternative(handler.options, agent.max_restarts())
     if alternative:
         sentences.append("A restart runs the script from its first line, so it must load its last checkpoint.")

@@ -25,7 +25,7 @@ WORKERS = "workers"
 WORLD = "world"
 TORCH = "torch"
 SCRIPT = "script "
-"""The name of the file follows: nodes may run different programs on purpose."""
+"""The name of the file follows. So only scripts of one name are compared: nodes may run different ones on purpose."""
 
 LAST = "last "
 """Before a topic: what its values were in the last round."""
@@ -60,21 +60,23 @@ class Comparison:
         self._samples = read_samples(store)
 
     def compare(self, node_rank: int, nodes: int, world: int) -> None:
-        """The workers have started, ``world`` of them in all. Warn once of each difference."""
+        """The workers have started, ``world`` of them on all ``nodes`` together. Warn once of each difference."""
         # The only member of a round exchanges no samples.
         samples = self._samples if nodes > 1 else self._own_samples()
         current = {topic: values for topic, values in samples.items() if not topic.startswith(LAST)}
 
-        # With a range of nodes, the script expects the world size to change.
+        # The world size is compared with the last round only if the number of nodes is fixed. With a range of nodes,
+        # the script expects it to change.
         settings = self._handler.settings
         if settings.min_nodes == settings.max_nodes:
-            current[WORLD] = {str(world): ""}
+            current[WORLD] = {str(world): ""}  # this value belongs to the whole job, so it has no host
 
         for difference, reason in _find_differences(current, samples, self._handler.round):
             if difference not in self._reported:
                 self._reported.add(difference)
                 self._handler.report_event(JobDiffers, rank=node_rank, reason=visible(reason))
 
+        # Keep the values for the comparison in the next round. Addresses are never compared.
         self._last_samples = {LAST + topic: values for topic, values in current.items() if topic != ADDRESS}
 
     def _own_samples(self) -> Samples:
@@ -89,7 +91,7 @@ class Comparison:
 
 
 def reread_script(script: Script, event: Event) -> None:
-    """Take an event of the node. A spare may have waited for hours since it joined."""
+    """Read the script when the node joins, and again when it gets a rank: it may have waited for hours in between."""
     if isinstance(event, NodeJoining | RankAssigned):
         script.read_again()
 
@@ -100,33 +102,50 @@ def _find_differences(current: Samples, samples: Samples, round_number: int) -> 
     ``current`` has the topics of this round, and ``samples`` also has those of the last one.
     """
     for topic, values in current.items():
-        # Addresses always differ, and unequal nodes can be healthy. These topics are sampled for other uses.
+        # Neither is worth a warning: addresses always differ, and nodes may have different numbers of workers.
+        # The addresses are sampled for gloo, and the numbers of workers to explain a change of the world size.
         if topic in (ADDRESS, WORKERS):
             continue
 
-        # A value that disappears is no change: somebody has repaired a stale copy.
+        # Only a new value is a change. If a value has merely disappeared, somebody has repaired a stale copy.
         last_values = samples.get(LAST + topic, {})
         has_new_value = bool(last_values) and any(value not in last_values for value in values)
         differs_between_nodes = len(values) > 1
         if not (has_new_value or differs_between_nodes):
             continue
 
-        subject = "the version of torch" if topic == TORCH else f"the {topic}"
-        if topic == WORLD:
-            reason = (
-                f"The world size of round {round_number} is {min(values)}, but was {min(last_values)}, although the "
-                "number of nodes is fixed. That may change the global batch. Nodes have "
-                f"{_describe_workers(current, WORKERS)}, and had {_describe_workers(samples, LAST + WORKERS)}"
-            )
-        elif differs_between_nodes:
-            reason = f"In round {round_number}, {subject} differs between the nodes: {_describe_values(values)}"
-        else:
-            reason = f"In round {round_number}, {subject} has changed: it is {min(values)}, and was {min(last_values)}"
-        if topic.startswith(SCRIPT):
-            reason += ". These are checksums of the file"
-
         key = (topic, *sorted(values))
-        yield key, reason
+        if topic == WORLD:
+            yield key, _describe_new_world_size(current, samples, round_number)
+        else:
+            yield key, _describe_difference(topic, values, last_values, round_number)
+
+
+def _describe_new_world_size(current: Samples, samples: Samples, round_number: int) -> str:
+    # A round has only one world size, so min() just takes that value.
+    world = min(current[WORLD])
+    last_world = min(samples.get(LAST + WORLD, {}))
+    return (
+        f"The world size of round {round_number} is {world}, but was {last_world}, although the "
+        "number of nodes is fixed. That may change the global batch. Nodes have "
+        f"{_describe_workers(current, WORKERS)}, and had {_describe_workers(samples, LAST + WORKERS)}"
+    )
+
+
+def _describe_difference(
+    topic: str, values: Mapping[str, str], last_values: Mapping[str, str], round_number: int
+) -> str:
+    """Say that the nodes have several ``values``, or that their one value is new."""
+    subject = "the version of torch" if topic == TORCH else f"the {topic}"
+    if len(values) > 1:
+        text = f"In round {round_number}, {subject} differs between the nodes: {_describe_values(values)}"
+    else:
+        # The last round may have had several values. min() makes all members name the same one.
+        text = f"In round {round_number}, {subject} has changed: it is {min(values)}, and was {min(last_values)}"
+
+    if topic.startswith(SCRIPT):
+        text += ". These are checksums of the file"
+    return text
 
 
 def _describe_values(values: Mapping[str, str]) -> str:

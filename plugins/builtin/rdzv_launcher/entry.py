@@ -71,17 +71,19 @@ def advise_on_endpoint(error: ValueError, endpoint: str) -> None:
 
 @contextmanager
 def _without_garbage_collection() -> Iterator[None]:
-    """Pause the garbage collector.
+    """Pause the garbage collector. Under torchrun, also keep later collections from scanning what exists by then.
 
     Our imports and the backend's would start a full collection. With torch's objects, that takes 0.1 s.
     """
     was_enabled = gc.isenabled()
     gc.disable()
     try:
-        from rdzv_launcher.private_torch.agent import under_the_launcher
+        from rdzv_launcher.private_torch.agent import (
+            under_the_launcher,
+        )  # here, so that it too is imported in the pause
 
         yield
-        # Later collections skip frozen objects, and never free them. So a user's own program is left alone.
+        # Frozen objects are never freed. That is harmless in torchrun, but not in a user's own program.
         if under_the_launcher():
             gc.freeze()
     finally:

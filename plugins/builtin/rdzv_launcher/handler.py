@@ -3,6 +3,10 @@
 A *notice* is the warning that workers get before a planned restart or a preemption, so that they can save. A *watcher*
 looks at the workers for one thing, such as a hang. The *relay* holds the ``--master-port`` of a job with one node, and
 forwards it to the TCPStore of each round.
+
+An *override* is what ``RDZV_OVERRIDE`` puts in the place of torch's own backend. The *supervisor* decides when a
+launcher stops its workers, joins again or exits; a *supervision* is its work in one round. The *outcome* says how the
+job has ended, such as ``success``. The *last line* is the log line that says why a job has failed.
 """
 
 from __future__ import annotations
@@ -69,12 +73,13 @@ class TorchrunHandler(torch_api.RendezvousHandler):  # type: ignore[misc] # torc
         """Undoes the preparation of the launch."""
         self._relay: Relay | None = None
         self._comparison: Comparison | None = None
-        """None unless an agent calls this handler."""
+        """Warns if the members of a round differ, as in their script. None unless an agent calls this handler."""
         self._gloo = GlooInterface()
 
         self._watchers = create_watchers(handler)
         if override:
-            # The command was written for torch, so its script may be unable to resume after a restart.
+            # The command was written for torch's backend, so its script may be unable to resume after a restart.
+            # The warning says how to end the job instead. That text is empty if the job is already set to end.
             alternative = override.describe_alternative(handler.options, agent.max_restarts())
             if alternative:
                 self._watchers.append(RestartWarning(handler.options, alternative))
@@ -85,9 +90,12 @@ class TorchrunHandler(torch_api.RendezvousHandler):  # type: ignore[misc] # torc
         self._leaving = Leaving(handler, self._clean_up)
         self._wraps_start = False
         """Whether the agent starts its workers through :meth:`_start_workers`."""
-        self._rounds = self._create_rounds(None)
+        self._rounds = self._create_rounds(caller=None)  # an agent makes itself known only when it asks for a round
         self._callers_error = sys.exc_info()[1]
-        """A program may start a job in an ``except`` block. That exception says nothing about the job."""
+        """The exception that the program was already handling when it called us, if it did so in an ``except`` block.
+
+        :meth:`shutdown` must not take that exception for the reason why the job ends.
+        """
 
     def get_backend(self) -> str:
         """Return the name given as ``--rdzv-backend``."""
@@ -104,7 +112,7 @@ class TorchrunHandler(torch_api.RendezvousHandler):  # type: ignore[misc] # torc
 
     def next_rendezvous(self) -> Any:
         """Wait for a round with this node; see :meth:`DynamicRendezvousHandler.next_rendezvous`."""
-        self._signals.wrap()
+        self._signals.wrap()  # torch may have installed its signal handlers since the last call
         self._callers_error = sys.exc_info()[1]
         self._rounds.end()
         self._attach_to(agent.calling_agent())
@@ -121,7 +129,7 @@ class TorchrunHandler(torch_api.RendezvousHandler):  # type: ignore[misc] # torc
 
         # The agent starts its workers next, and they inherit this environment.
         os.environ["RDZV_ROUND"] = str(self._handler.round)
-        if info.world_size > 1:
+        if info.world_size > 1:  # on one node, gloo works with any interface
             self._choose_gloo_interface(bootstrap.master_addr)
         if self._relay is not None:
             self._relay.target = bootstrap.master_addr, bootstrap.master_port
@@ -135,7 +143,8 @@ class TorchrunHandler(torch_api.RendezvousHandler):  # type: ignore[misc] # torc
 
     def num_nodes_waiting(self) -> int:
         """Return the number of waiting and lost nodes. If there are any, torch's agent stops its workers."""
-        # torch installs its signal handlers at each start of workers. If we do not see that, this is our next chance.
+        # torch installs its signal handlers anew at each start of workers. If the start does not go through
+        # _start_workers(), this call is our first chance to wrap them again.
         if not self._wraps_start:
             self._signals.wrap()
         return self._rounds.count_waiting()
@@ -156,7 +165,8 @@ class TorchrunHandler(torch_api.RendezvousHandler):  # type: ignore[misc] # torc
         Raises:
             SystemExit: torchrun would exit with 0, but the job has not succeeded. A library gets an error of torch's.
         """
-        # torch does not say why the job ends. The exception in flight and the state of the workers do.
+        # torch does not say why it calls us. We infer that from the exception that is being raised, and from the state
+        # of the workers. The outcome is None if only this node leaves, and the job goes on.
         error = sys.exc_info()[1]
         if error is self._callers_error:
             error = None
@@ -164,12 +174,12 @@ class TorchrunHandler(torch_api.RendezvousHandler):  # type: ignore[misc] # torc
 
         if outcome == "failed":
             return self._leave_after_failure(error, reason)
-        if outcome == "success":
+        if outcome == "success":  # so far only of this node's workers
             self._await_success_of_job()
 
-        was_heard = self._leaving.leave(outcome, reason)
+        is_confirmed = self._leaving.leave(outcome, reason)
         log_last_line(error)
-        return was_heard
+        return is_confirmed
 
     def observe(self, events: EventSink) -> None:
         """Pass the events of this node to one more sink."""
@@ -206,8 +216,9 @@ class TorchrunHandler(torch_api.RendezvousHandler):  # type: ignore[misc] # torc
         if supervision is None:  # no round runs, so there is nobody to wait for
             return
 
-        self._rounds.await_outcome()  # an agent without an exit barrier has not waited yet
-        assert isinstance(supervision.end, Exit)
+        # Most agents have waited for the job in their exit barrier, and this returns at once. The others wait here.
+        self._rounds.await_outcome()
+        assert isinstance(supervision.end, Exit)  # the wait ends with the supervisor's order to exit with some status
         if supervision.end.status == 0:
             return
 
@@ -217,37 +228,42 @@ class TorchrunHandler(torch_api.RendezvousHandler):  # type: ignore[misc] # torc
             raise error
 
     def _leave_after_failure(self, error: BaseException | None, reason: str) -> bool:
-        """The workers of this node have failed. Return whether the store knows that the node has left."""
+        """Leave after the workers of this node have failed. Return whether the backend has confirmed that."""
         supervision = self._rounds.current
 
-        # A scheduler may have sent SIGTERM to the workers too. That is a preemption, and must not fail the job.
+        # If the launcher has got SIGTERM, the workers may have died of the same signal from the scheduler.
+        # The node is then preempted, and must not end the job as failed.
         if self._preemption.sigterm_at is not None:
             raise self._leaving.after_sigterm()
 
         failure = supervision.failure if supervision is not None else None
-        if failure is None:  # the agent has found it without our supervisor
+        if failure is None:  # our supervisor has not seen the failure, so take it from the agent's own result
             failure = agents_failure()
         return self._leaving.after_failure(error, failure, reason)
 
     def _attach_to(self, caller: Any) -> None:
-        """Prepare the launch of the agent that calls, once for each agent. None is a program without one."""
+        """Prepare the launch of ``caller``, the agent that asks for a round. It is None in a program without one."""
+        # Our handler would warn of each option that needs a launcher. This class provides or checks these options.
         self._handler.note_launcher()
-        if caller is None and not self._handler.round:  # only before the first round, so that warnings come once
+        is_before_first_round = not self._handler.round
+        if caller is None and is_before_first_round:  # each warning on an option should come only once
             check_without_agent(self._handler.options)
-        if caller is self._rounds.agent:
+
+        if caller is self._rounds.agent:  # the same caller as in the last round, so all is prepared
             return
 
         self._rounds.close()
         self._rounds = self._create_rounds(caller)
         self._comparison = None
-        if caller is None:
+        if caller is None:  # without an agent, there are no workers to prepare
             return
 
         self._comparison = self._create_comparison(caller.get_worker_group().spec)
         self._relay = prepare_launch(
             self._handler, caller, self._undo, self._override, has_default_id=self._has_default_id
         )
-        # Some tools run torchrun as their child, and do not pass SIGTERM on.
+        # An override is used with tools that run torchrun as their child. Some of them end at SIGTERM, and do not pass
+        # the signal on. So the end of the parent must count as SIGTERM.
         if self._override is not None:
             self._preemption.watch_parent()
 
@@ -257,15 +273,17 @@ class TorchrunHandler(torch_api.RendezvousHandler):  # type: ignore[misc] # torc
         return Comparison(self._handler, script, spec.local_world_size)
 
     def _create_rounds(self, caller: Any) -> Rounds:
-        """Return what follows the rounds of this agent, and put it in the place of the agent's private methods.
+        """Return the object that follows the rounds of the agent ``caller``, and wrap that agent's private methods.
 
-        Only torch's own agents have these methods, and another version of torch may have changed them.
+        Only torch's own agents have these methods, and another version of torch may have changed them. So each method
+        is wrapped only if our assumption about it holds. To *steer* an agent is to let our supervisor answer its
+        regular check of the workers.
         """
         is_torchs_agent = isinstance(caller, SimpleElasticAgent)
         can_steer = is_torchs_agent and assumptions.MONITOR.holds
         rounds_class = SteeredRounds if can_steer else Rounds
 
-        preemption = self._preemption
+        preemption = self._preemption  # so that the lambda does not refer to self
         rounds = rounds_class(self._handler, caller, self._watchers, lambda: preemption.sigterm_at)
         if isinstance(rounds, SteeredRounds):
             agent.wrap_method(caller, "_monitor_workers", partial(rounds.check_workers, self._leaving.as_ordered))
@@ -280,7 +298,7 @@ class TorchrunHandler(torch_api.RendezvousHandler):  # type: ignore[misc] # torc
         with self._signals.held_back():
             ids = self._rounds.start_workers(start, group)
 
-        # If a member was lost in the exchange of roles, the world size is only assumed.
+        # If a member was lost while the agents computed the ranks, the world size is only a guess. So compare nothing.
         if self._comparison is not None and self._rounds.has_ranks:
             self._comparison.compare(group.group_rank, group.group_world_size, group.workers[0].world_size)
         return ids

@@ -1,4 +1,9 @@
-"""The log of a launcher: one line for each thing that has happened, and a last one that sums up."""
+"""The log of a launcher: one line for each thing that has happened, and a last one that sums up.
+
+Three events mark the life of a round on a node. At ``NodeJoining`` the node begins to wait for a round. At
+``RoundCompleted`` the rendezvous is complete, so the round *begins*. At ``RoundDisturbed`` the round must restart.
+The *outcome* says how the whole job has ended, such as ``success``; it is None while the job goes on.
+"""
 
 from __future__ import annotations
 
@@ -59,31 +64,35 @@ class JobSummary:
         self._repeated_seconds = 0.0
 
     def observe(self, event: Event) -> None:
-        """Take an event of this node."""
+        """Update the counts and times for an event of this node."""
         now = self._clock()
-        self._job_rounds = max(self._job_rounds, getattr(event, "round", 0))
+        self._job_rounds = max(self._job_rounds, getattr(event, "round", 0))  # not every event names a round
 
-        # Of the two events that show the end of a round, the first one counts.
+        # Both RoundDisturbed and NodeJoining show that the workers have stopped. The earlier event gives the time.
+        is_stop_known = self._stopped_at is not None
+        has_had_round = bool(self._first_round)
         match event:
-            case RunBeginsAnew():  # the rounds so far were those of another job
+            case RunBeginsAnew():  # the rounds so far were those of an earlier job with the same run id
                 self._job_rounds = 0
-            case RoundDisturbed() if self._stopped_at is None:
-                self._stopped_at = now - event.standstill  # a hang began before it was found
-            case NodeJoining() if self._stopped_at is None and self._first_round:  # the first join is no restart
+            case RoundDisturbed() if not is_stop_known:
+                # After a hang, "standstill" is the number of seconds for which the workers had made no progress.
+                self._stopped_at = now - event.standstill
+            case NodeJoining() if has_had_round and not is_stop_known:  # the first join is no restart
                 self._stopped_at = now
             case RoundCompleted():
                 self._begin_round(event.round, now)
-            case ProgressResumed():
+            case ProgressResumed():  # a worker has made its first step after a restart
                 self._add_measured_loss(event)
 
     def _begin_round(self, number: int, now: float) -> None:
-        # If this node has missed a round, others may have worked in it. That time was not lost.
+        # The time since the stop counts as lost only if this round directly follows this node's last one.
+        # In a round that this node has missed, the other nodes may have worked.
         follows_own_round = number == self._last_round + 1
 
         if not self._first_round:
             self._first_round = number
             self._first_round_at = now
-            self._job_rounds = number  # a higher number was that of a killed job in the same run
+            self._job_rounds = number  # any higher number seen so far came from a killed job with the same run id
         elif self._stopped_at is not None and follows_own_round:
             self._estimated_seconds += now - self._stopped_at
 
@@ -91,22 +100,25 @@ class JobSummary:
         self._stopped_at = None
 
     def _add_measured_loss(self, event: ProgressResumed) -> None:
+        """Add the cost of a restart: the outage from the last step before it, and the steps that must be repeated."""
         self._measured_seconds += event.outage
-        self._estimated_seconds = 0.0  # the outage includes it
-        self._repeated_steps += event.repeated or 0
-        self._repeated_seconds += event.repeated_seconds
+        self._estimated_seconds = 0.0  # the measured outage includes the time that was estimated so far
+        self._repeated_steps += event.repeated or 0  # None if the number is not known
+        self._repeated_seconds += event.repeated_seconds  # 0 if the time is not known
 
-        is_cost_of_repeated_steps_known = event.repeated == 0 or bool(event.repeated_seconds)
-        if is_cost_of_repeated_steps_known:
-            # One outage covers several restarts if the workers made no step between them.
-            round_of_last_step = event.last_round or event.round - 1
+        has_repeated_nothing = event.repeated == 0
+        is_whole_cost_known = has_repeated_nothing or bool(event.repeated_seconds)
+        if is_whole_cost_known:
+            # One outage covers several restarts if the workers made no step between them. If the round of their last
+            # step is not known, the outage counts for one restart.
+            round_of_last_step = event.last_round or (event.round - 1)
             self._measured_restarts += event.round - round_of_last_step
 
     def describe(self, verb: str) -> str:
-        """Return a sentence that begins with ``verb``, such as ``Succeeded after``; nothing if it has seen no round."""
+        """Sum the job up, beginning with ``verb``, such as ``Succeeded after``. Empty if no round is known."""
         if not self._job_rounds:
             return ""
-        if not self._first_round:
+        if not self._first_round:  # this node was a spare, or has only waited
             return f"{verb} {counted(self._job_rounds, 'round')}, none of them with this node."
 
         seconds = self._clock() - self._first_round_at
@@ -116,7 +128,7 @@ class JobSummary:
             restarts,
             self._repeated_steps,
             self._repeated_seconds,
-            is_complete=self._measured_restarts >= restarts,
+            is_complete=self._measured_restarts >= restarts,  # otherwise the text says "at least"
         )
         if self._first_round == 1:
             return describe_job(verb, self._job_rounds, seconds, loss)
@@ -140,7 +152,7 @@ class NodeLog:
         self._outcome = outcome
         self.summary = JobSummary(clock)
         self.shows_joining = True
-        """False if another line takes the place of that on the first join."""
+        """Whether to log the first join. It is turned off if the launcher has logged a line of its own for that."""
         self.is_interrupted = False
         """Ctrl-C has come before the end of the job. If the run is closed now, that is no failure."""
         self._logged_cause = ""
@@ -167,10 +179,11 @@ class NodeLog:
         match event:
             case RoundDisturbed() if event.cause in _FAULTS:
                 return logging.WARNING, event.log_line
-            case RoundDecided() if event.round > 1 and event.changes:  # in round 1, all members are new
+            case RoundDecided() if event.round > 1 and event.changes:
+                # The leader has formed a round with other members than before. In round 1, all members are new.
                 return event.level, f"Round {event.round} has different members ({event.changes})."
             case RoundStalled() if self._logged_cause and not self._has_logged(event.reason):
-                # The hang has had its warning, and the stacks have shown more since.
+                # The log has already warned of the hang. This event only adds what the workers' stacks have shown since.
                 return logging.INFO, event.log_line
             case NodeLeft():
                 return self._choose_last_line(event.log_line)
@@ -181,12 +194,18 @@ class NodeLog:
     def _is_news(self, event: Event) -> bool:
         """Whether the event says something that no other line says."""
         match event:
-            case RoundDecided() | MembersLost() | NodeDrained():
-                return False  # the line on the new round, on the restart or on leaving says the same
+            case RoundDecided():
+                return False  # the line on the start of the round says the same
+            case MembersLost():
+                return False  # the line on the restart says the same
+            case NodeDrained():
+                return False  # the line on leaving says the same
             case NodeJoining():
-                return self.shows_joining and not event.last_round  # a later join follows a line on the restart
+                is_first_join = not event.last_round  # a later join follows a line on the restart
+                return self.shows_joining and is_first_join
             case NodeFailed() | RoundStalled():
-                return not self._has_logged(event.reason)  # the leader may know more when all members have reported
+                # These come when all members have reported, and may know more than the line on the restart did.
+                return not self._has_logged(event.reason)
             case RunClosed() if self.is_interrupted:
                 return False  # the job ends because of Ctrl-C, and has not failed
             case RunClosed() if event.outcome == "success":
@@ -205,36 +224,39 @@ class NodeLog:
         match event:
             case RoundDisturbed() | NodeFailed() | RoundStalled():
                 self._logged_cause = event.reason
-            case RoundCompleted():
+            case RoundCompleted():  # a new round begins, so what was said of the last one no longer counts
                 self._logged_cause = ""
                 self._is_leaving_explained = False
                 self._has_left = False
-            case JoinGivenUp() if event.error == RendezvousError.__name__:
-                pass  # a signal has interrupted the wait, and no error of the join will say so
-            case JoinGivenUp() | JoinVetoed():
+            case JoinVetoed():  # a health check or a drain keeps this node out, and its error says so
+                self._is_leaving_explained = True
+            case JoinGivenUp() if not _was_interrupted(event):  # the error of the join says why the node leaves
                 self._is_leaving_explained = True
 
     def _choose_last_line(self, leaving_line: str) -> tuple[int, str]:
         """Return the level and the text that sum the job up. ``leaving_line`` says why this node leaves."""
         outcome = self._outcome()
         if self.is_interrupted and outcome == "failed":
-            outcome = None  # Ctrl-C has ended the workers
+            outcome = None  # the workers have died of Ctrl-C, which the log must not call a failure
 
+        # A node that cannot reach the store logs its last line without an event, and NodeLeft may still follow.
+        # The last line must appear only once.
         had_left = self._has_left
         self._has_left = True
-        if had_left:  # a node without its store logs this line itself, and the event may still follow
+        if had_left:
             return logging.DEBUG, leaving_line
 
-        # The last line of a failure follows torch's own report, and has the cause.
+        # A failed job gets its last line elsewhere: that line names the cause, and follows torch's own report.
         if outcome in ("failed", "no progress"):
             return logging.DEBUG, leaving_line
 
-        if outcome in VERBS:
+        if outcome in VERBS:  # the job has ended in a known way, and VERBS has words such as "Succeeded after"
             summary = self.summary.describe(VERBS[outcome])
-            if summary:
+            if summary:  # it is empty if this node knows of no round
                 return logging.INFO, summary
 
-        # The job may go on without this node, so the line must not say that it is over.
+        # From here on, the job may go on without this node, so the line must not say that the job is over.
+        # It says why the node leaves, unless another line or an error does.
         if not self._is_leaving_explained:
             summary = self.summary.describe("The job has had")
             return logging.INFO, f"{leaving_line} {summary}".rstrip()
@@ -243,6 +265,11 @@ class NodeLog:
         if summary:
             return logging.INFO, summary
         return logging.DEBUG, leaving_line
+
+
+def _was_interrupted(event: JoinGivenUp) -> bool:
+    """Whether a signal has ended the wait for a round. Only then is the error's class the plain base class."""
+    return event.error == RendezvousError.__name__
 
 
 _logs: weakref.WeakKeyDictionary[DynamicRendezvousHandler, NodeLog] = weakref.WeakKeyDictionary()

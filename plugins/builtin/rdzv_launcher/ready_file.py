@@ -13,7 +13,7 @@ from rdzv_core.text import show
 
 
 def keep_ready_file(name: str) -> EventSink:
-    """Return an observer that creates and deletes the file.
+    """Delete a stale ready file, and return an observer that creates and deletes the file from now on.
 
     Raises:
         OptionError: The file cannot be created, or holds data.
@@ -23,7 +23,7 @@ def keep_ready_file(name: str) -> EventSink:
     if not is_folder_writable:
         raise OptionError([f"Option 'ready_file': the folder of {show(name)} is missing or not writable."])
 
-    # A launcher that was killed leaves an empty file. Anything else belongs to the user.
+    # An empty file is the leftover of a launcher that was killed. Anything else is the user's, and must not be deleted.
     with suppress(FileNotFoundError):
         status = path.lstat()
         is_empty_file = S_ISREG(status.st_mode) and status.st_size == 0
@@ -32,9 +32,9 @@ def keep_ready_file(name: str) -> EventSink:
         path.unlink()
 
     def observe(event: Event) -> None:
-        if isinstance(event, RoundCompleted):
+        if isinstance(event, RoundCompleted):  # a round begins with this node
             path.touch()
-        elif isinstance(event, NodeJoining | NodeLeft):
+        elif isinstance(event, NodeJoining | NodeLeft):  # the node waits for the next round, or has gone
             path.unlink(missing_ok=True)
 
     return observe

@@ -22,10 +22,10 @@ class TorchRecorder:
 
     def __call__(self, event: Event) -> None:
         """Record the event."""
-        # torch wants the host and the rank in each of its events, and only these two of ours have them.
+        # torch wants the host and the rank in each event. Only these two events of ours have them, so we keep them.
         if isinstance(event, NodeJoining):
             self._addr = event.addr
-            self._rank = None
+            self._rank = None  # the node has no rank until its next round begins
         elif isinstance(event, RoundCompleted):
             self._rank = event.rank
 
@@ -37,7 +37,7 @@ class TorchRecorder:
                 name=f"rdzv_core:{event.name}",
                 run_id=event.run_id,
                 message=event.log_line,
-                hostname=self._addr,  # torch would ask DNS for a name
+                hostname=self._addr,  # an address, because the look-up of a name could wait for DNS
                 pid=os.getpid(),
                 node_state=_state_after(event),
                 rank=self._rank,

@@ -1,7 +1,8 @@
 """Lets a launcher under ``RDZV_OVERRIDE`` go to another run, if its id is another job's, or its job is elsewhere.
 
 The *master* is the endpoint in the command. A *spelling* of it is its name or its address, and each gives a different
-run id. The *last call* is the time for which a run that has its minimum of nodes waits for more.
+run id. A *spare* is a node that waits while a round runs without it. The *last call* is the time for which a run that
+has its minimum of nodes waits for more.
 """
 
 from __future__ import annotations
@@ -33,7 +34,7 @@ from rdzv_launcher.private_torch.torch_errors import torch_errors
 
 FIRST_PAUSE = 0.1
 LONGEST_PAUSE = 5.0
-"""Seconds between two searches for nodes that spell the master differently. They must meet within the last call."""
+"""Seconds between two searches for nodes that spell the master differently. All must meet within the last call."""
 
 
 class RunSwitchingHandler(torch_api.RendezvousHandler):  # type: ignore[misc] # torch has no types here
@@ -57,7 +58,7 @@ class RunSwitchingHandler(torch_api.RendezvousHandler):  # type: ignore[misc] # 
         """Wait for a round. If the run refuses this node, or the job's other nodes are in another one, go there."""
         caller = agent.calling_agent()
         while not self._has_had_round:
-            # Each handler wraps methods of the agent. Those of a handler that we drop must not stay.
+            # The handler wraps methods of the agent when it joins. If we go to another run, we must undo that.
             restore_agent = agent.keep_methods(caller)
             try:
                 info = self._handler.next_rendezvous()
@@ -69,6 +70,7 @@ class RunSwitchingHandler(torch_api.RendezvousHandler):  # type: ignore[misc] # 
                 self._has_had_round = True
                 return info
 
+            # The join has failed, and there is another run to try.
             self._handler.leave_for(run_id)
             restore_agent()
             self._enter_run(run_id)
@@ -84,24 +86,28 @@ class RunSwitchingHandler(torch_api.RendezvousHandler):  # type: ignore[misc] # 
         if better_run is not None:  # the watcher has interrupted the join for that run
             return better_run
 
+        # This is the error of a run that belongs to another job. No other run would help against any other error.
         was_refused = isinstance(error, torch_api.RendezvousStateError)
         if not was_refused:
             return None
 
-        # Another job may have taken the run just after the last search. A run that was tried would refuse again.
+        # Another job may have taken the run just after our search, so search again. If that finds only a run that
+        # this node has tried before, give up: that run would refuse the node again.
         run_id = self._find_run()
         return None if run_id in self._tried_runs else run_id
 
     def _enter_run(self, run_id: str) -> None:
+        """Build the handler for this run, and a watcher that looks for a better run while the node waits."""
         self._tried_runs.append(run_id)
         self._handler = self._build(run_id)
 
-        # A node may go back to another spelling, because an older node has come there. It returns to no other run.
+        # The node does not return to a run that it has left, unless that run is only another spelling of its master.
+        # It may have to return to such a run, because a node of an older release, which never moves, has come there.
         abandoned_runs = {tried for tried in self._tried_runs if tried not in self._same_runs}
         self._watcher = _RunWatcher(
             partial(self._search.find, run_id),
             ignored_runs={run_id, *abandoned_runs},
-            polls=run_id in self._same_runs,
+            has_other_spellings=run_id in self._same_runs,
             handler=self._handler,
         )
         self._handler.observe(self._watcher.observe)
@@ -142,34 +148,43 @@ class _RunWatcher:
     Args:
         find: Returns the best run now.
         ignored_runs: The node does not move to one of these.
-        polls: Search all the time, because no event shows that nodes wait under another spelling of the master.
+        has_other_spellings: Nodes of this job may wait in the run of another spelling. No event shows that, so the
+            watcher then polls.
         handler: That of the run in which the node waits.
     """
 
     def __init__(
-        self, find: Callable[[], str], *, ignored_runs: Collection[str], polls: bool, handler: TorchrunHandler
+        self,
+        find: Callable[[], str],
+        *,
+        ignored_runs: Collection[str],
+        has_other_spellings: bool,
+        handler: TorchrunHandler,
     ) -> None:
         self._find = find
         self._ignored_runs = ignored_runs
-        self._polls = polls
-        self._interrupt = weakref.WeakMethod(handler.interrupt)  # a handler that is dropped must leave its run
+        self._has_other_spellings = has_other_spellings
+        # The reference is weak, because a handler leaves its run when the program drops it.
+        self._interrupt = weakref.WeakMethod(handler.interrupt)
         self._stopped = threading.Event()
         self._is_polling = False
         self.better_run: str | None = None
         """Set before the wait is ended."""
 
     def observe(self, event: Event) -> None:
-        """Take an event of the node. A search waits for the store, so it gets a thread of its own."""
+        """Start or stop searching at an event of the node. A search waits for the store, so it runs in a thread."""
         match event:
-            case RoundCompleted() | NodeLeft():  # the first wait is over
+            case RoundCompleted() | NodeLeft():  # the node has got its first round, or has left
                 self._stopped.set()
-            case NodeSpare() if self._polls:  # the job has begun under this spelling
+            case NodeSpare() if self._has_other_spellings:
+                # A round runs here, so the job has begun under this spelling, and polling would find no better one.
                 self._stopped.set()
-            case NodeJoining() if self._polls and not self._is_polling:
+            case NodeJoining() if self._has_other_spellings and not self._is_polling:  # the wait begins
                 self._is_polling = True
                 threading.Thread(target=self._poll, name="rdzv-moving", daemon=True).start()
             case OtherJobFound() | RoundAwaited() | StoreBack() if not self._stopped.is_set():
-                # Another job may have begun or ended just after the first search.
+                # Each of these events suggests that the last search is out of date: the run has another job, the node
+                # has waited for a while, or the store answers again after an outage.
                 threading.Thread(target=self._search_once, name="rdzv-moving", daemon=True).start()
 
     def _poll(self) -> None:
@@ -179,12 +194,13 @@ class _RunWatcher:
             pause = min(2 * pause, LONGEST_PAUSE)
 
     def _search_once(self) -> None:
-        with suppress(RendezvousError):  # the join itself reports a store that is away
+        """Search, and if there is a better run, interrupt the node's join so that it goes there."""
+        with suppress(RendezvousError):  # if the store is away, the join itself reports that
             run_id = self._find()
-            interrupt = self._interrupt()
-            if run_id in self._ignored_runs:
+            interrupt = self._interrupt()  # None if the handler has been dropped
+            if run_id in self._ignored_runs:  # the node is in that run already, or has left it for good
                 return
-            # During the search, the handler may have been dropped, or its round may have formed.
+            # During the search, the handler may have been dropped, or the wait for its first round may have ended.
             if interrupt is None or self._stopped.is_set():
                 return
 

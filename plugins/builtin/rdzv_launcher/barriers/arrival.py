@@ -48,9 +48,9 @@ def all_arrive(
     """Wait until all members have reached the store.
 
     Args:
-        store: The store of the round.
+        store: The store of the round, which rank 0 hosts.
         world: The number of members.
-        is_current: Returns whether the round still exists.
+        is_current: Returns whether the round is still valid. It is not after the loss of a member, for example.
         timeout: In seconds.
         shared: What the members tell each other meanwhile.
 
@@ -63,6 +63,7 @@ def all_arrive(
         return is_current() and monotonic() < deadline
 
     # A call to a frozen host never returns. So it runs in a thread, and the main thread stays free for signals.
+    # When should_wait() says no, the thread gives the round up, and gets VERDICT_SECONDS to learn the verdict.
     try:
         have_all_arrived = call_store(
             partial(_share_and_arrive, store, world, shared), should_wait, grace=VERDICT_SECONDS
@@ -100,5 +101,6 @@ def _arrive(store: Any, world: int, stop: threading.Event) -> bool:
 def _propose_verdict(store: Any, proposal: bytes) -> bool:
     """Write the verdict unless there is one. Return whether it is that all have arrived."""
     verdict = bytes(store.compare_set(VERDICT, "", proposal.decode()))
-    store.set(VERDICT, verdict.decode())  # a TCPStore without libuv wakes nobody for compare_set
+    # Write the verdict again, because a TCPStore without libuv does not wake the waiting members for a compare_set.
+    store.set(VERDICT, verdict.decode())
     return verdict == ALL_CAME

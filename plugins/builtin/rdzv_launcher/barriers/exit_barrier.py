@@ -58,5 +58,6 @@ class ExitBarrier:
 
         # If the thread is still in its call, the store does not answer, and another call would hang too.
         if has_succeeded and not self._thread.is_alive():
+            # Each member counts itself as passed, but only rank 0 waits for the count to be complete.
             members_to_await = self._world if self._rank == 0 else 0
             await_count(self._store, PASSED, members_to_await, lambda: True, PASS_SECONDS)

@@ -78,14 +78,21 @@ class AgentStore(dist.Store):  # type: ignore[misc] # torch has no types here
         return ranks_among_equals(self._role, self.rank, self.world)
 
     def _read_in_exchange(self, keys: list[str]) -> list[bytes] | None:
-        """Read what others write in the exchange of roles. Return None if the round is over before they have."""
+        """Wait for keys that other agents write in the exchange of roles, and return their values.
+
+        If the round ends first, as at the loss of a member, return None and clear :attr:`has_ranks`.
+
+        Raises:
+            DistStoreError: The store's timeout has passed, and the round has not ended.
+        """
 
         def read(stop: threading.Event) -> list[bytes] | None:
             try:
                 if await_keys(self._store, keys, stop.wait):
                     return self._store.multi_get(keys)  # type: ignore[no-any-return]
             except dist.DistError:
-                stop.wait()  # rank 0 has died, and the rendezvous will soon know
+                # Rank 0 has died. Wait until the rendezvous notices that and ends the round.
+                stop.wait()
             return None
 
         timeout = self.timeout.total_seconds()
@@ -94,13 +101,16 @@ class AgentStore(dist.Store):  # type: ignore[misc] # torch has no types here
 
         def should_wait() -> bool:
             nonlocal is_round_over
-            is_round_over = not self._handler.round_is_current  # asked only once: the answer may change back
+            # The answer is kept for the test below. To ask again there could give another answer, because a member
+            # that seemed lost may come back.
+            is_round_over = not self._handler.round_is_current
             return not is_round_over and time.monotonic() < deadline
 
+        # A call to a frozen host never returns, so read() runs in a thread for as long as should_wait() says.
         with torch_errors(self._handler):
             values = call_store(read, should_wait)
 
-        # No member is lost, but one is silent. That ends as it does with torch's own store.
+        # The time is over although no member is lost. Raise the error that torch's own store would raise.
         if not values and not is_round_over:
             raise dist.DistStoreError(
                 f"Store timeout: other nodes did not answer within {timeout:g} s; missing keys: {', '.join(keys)}"
@@ -145,9 +155,9 @@ def _forward_other_members() -> None:
         if callable(member):
             setattr(AgentStore, name, _forwarding_method(name))
         else:
-            setattr(AgentStore, name, property(attrgetter(f"_store.{name}")))
+            setattr(AgentStore, name, property(attrgetter(f"_store.{name}")))  # an attribute, such as timeout
 
-    # C++ uses these names.
+    # torch's C++ looks these two methods up under their C++ names.
     AgentStore.deleteKey = AgentStore.delete_key
     AgentStore.getNumKeys = AgentStore.num_keys
 

@@ -34,16 +34,19 @@ def on_endpoint(error: ValueError, endpoint: str) -> None:
 
 
 def _backend_of(endpoint: str) -> str | None:
-    """Return the backend for a URL or a path, even if its plugin is missing."""
+    """Return the backend for a URL or a path, even if its plugin is missing; None if the endpoint does not tell."""
     try:
         backend = find_backend(endpoint)
-    except PluginError:  # several backends take the scheme of this URL, or the plugin for paths is missing
+    except PluginError:
+        # For a URL, this means that several backends take its scheme, so we cannot name one. For a path, it means that
+        # the plugin "folder" is missing. A file:// URL counts as a path.
         is_url = "://" in endpoint.removeprefix("file://")
         return None if is_url else "folder"
     if backend in registry.names():
         return backend
 
-    # No installed backend has this scheme. It may add "+VARIANT", or the "s" of TLS, to the name of a missing one.
+    # No installed backend has this scheme, so look for a plugin that could be installed: its "extra" of pip has the
+    # backend's name. The scheme may be that name followed by "+VARIANT", or by the "s" of TLS.
     installation = Installation.read()
     plain_name = backend.partition("+")[0].removesuffix("s")
     return installation.extra_for(backend) or installation.extra_for(plain_name)

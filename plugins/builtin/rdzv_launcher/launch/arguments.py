@@ -44,6 +44,7 @@ def choose_run_id(params: Any) -> str:
     allow_default = params.config.get("allow_default_run_id", _read_variable("RDZV_ALLOW_DEFAULT_RUN_ID"))
     wants_default = is_on(str(allow_default))
 
+    # The id "none" is what torchrun passes without --rdzv-id. It counts as missing, unless the user has allowed it.
     is_missing = was_empty or (run_id == DEFAULT_RUN_ID and not wants_default)
     if not is_missing:
         return run_id
@@ -63,7 +64,8 @@ def choose_run_id(params: Any) -> str:
 
 
 def warn_of_idle_spare(event: Event) -> None:
-    """For a run with a default id: jobs that differ only in their environment look like one job with spares."""
+    """Observe a run with a default id. Jobs that differ only in their environment look like one job with spares."""
+    # A spare waits while a round runs without it. admitted_in is None if no restart is planned to admit it.
     is_spare_of_full_job = isinstance(event, NodeSpare) and event.admitted_in is None
     if is_spare_of_full_job:
         logger.warning(
@@ -79,6 +81,8 @@ def choose_endpoint(given: str | None, backend: str) -> str:
         return endpoint
 
     endpoint = _read_variable("RDZV_ENDPOINT")
+
+    # The variable may have been set for another job, with another backend. Only the scheme of a URL can show that.
     meant_backend = _find_backend_of_url(endpoint, default=backend)
     is_for_other_backend = meant_backend in registry.names() and not _use_same_server(meant_backend, backend)
     if is_for_other_backend:
@@ -105,22 +109,25 @@ def _use_same_server(meant_backend: str, chosen_backend: str) -> bool:
 
 
 def refuse_own_job(run_id: str, endpoint: str) -> None:
-    """Refuse a launcher that a worker of the same run has started, and let this launcher's workers do the same."""
-    checksum = zlib.crc32(endpoint.encode(errors="replace")) & 0xFFFF
+    """Refuse to start if a worker of the same run has started this launcher: it would join the job that waits for it.
+
+    Also set the variable ``STORE``, so that a launcher that one of our own workers starts can make the same check.
+    """
+    checksum = zlib.crc32(endpoint.encode(errors="replace")) & 0xFFFF  # the endpoint itself may hold a password
     store = f"{checksum:x}"
 
     is_private = endpoint.endswith(":0")  # a new store on a free port, where the outer job cannot be
     has_id_of_outer_job = os.environ.get("TORCHELASTIC_RUN_ID") == clean(run_id)
-    # Only a worker of one of our launchers has a board: the memory that it shares with that launcher.
+    # find_board() finds the memory that a worker shares with its launcher. So it shows that the outer launcher is ours.
     if has_id_of_outer_job and not is_private and find_board() is not None:
         text = (
             f"A worker of run '{clean(run_id)}' has started this torchrun with the same run id. On the same backend, "
             "it would join the job that waits for it. Workers inherit variables such as PET_RDZV_ID and PET_NNODES. "
             "Start it with --standalone --nnodes=1, or with another --rdzv-id."
         )
-        if os.environ.get(STORE) == store:
+        if os.environ.get(STORE) == store:  # the outer launcher has the same endpoint
             raise OptionError([text])
-        logger.warning(text)  # another endpoint may still lead to the same store
+        logger.warning(text)  # the endpoints differ, but both may still lead to the same store
 
     os.environ[STORE] = store
 
@@ -139,13 +146,15 @@ def refuse_default_run_id(handler: DynamicRendezvousHandler) -> None:
 
 
 def check_without_agent(options: OptionValues) -> None:
-    """Refuse the options that need torch's agent. A program without a launcher gets a warning: it has no workers."""
+    """The handler is called without torch's agent. Refuse the options that need the agent, or warn of them."""
     unusable = [name for name in changed_launcher_options(options) if name not in _WORK_WITHOUT_AGENT]
     problems = [f"Option '{name}' cannot work: the handler is not used by torch's ElasticAgent." for name in unusable]
 
+    # It is an error only if a launcher runs workers that would lack a protection which the user has asked for.
+    # A program that calls the handler itself has no workers, so a warning is enough.
     loses_protection = any(name not in _ONLY_LIMIT_A_WAIT for name in unusable)
     if loses_protection:
-        has_launcher = agent.max_restarts() is not None
+        has_launcher = agent.max_restarts() is not None  # only torch's launcher has this setting
         if has_launcher:
             raise OptionError(problems)
     for problem in problems:
@@ -153,7 +162,10 @@ def check_without_agent(options: OptionValues) -> None:
 
 
 def warn_of_few_restarts(handler: DynamicRendezvousHandler, restarts: int | None, setting: str) -> None:
-    """Warn if torchrun would end the job before the rendezvous can save it. ``setting`` changes the ``restarts``."""
+    """Warn if ``--max-restarts`` is so low that torchrun would end the job before the rendezvous can save it.
+
+    ``restarts`` is its value, and None without a launcher. ``setting`` names the option or variable that changes it.
+    """
     settings = handler.settings
     is_elastic = settings.min_nodes < settings.max_nodes
     if is_elastic and restarts == 0:
@@ -166,10 +178,10 @@ def warn_of_few_restarts(handler: DynamicRendezvousHandler, restarts: int | None
             setting,
         )
 
-    # These options act only after so many restarts. One warning, for the larger, is enough.
+    # Each of these options acts only after as many restarts as its value. One warning, for the larger value, is enough.
     limits = [(handler.options[name], name) for name in ("max_node_failures", "max_rounds_without_progress")]
     needed, option = max(limits)
-    if restarts is not None and restarts < needed:  # None: there is no launcher
+    if restarts is not None and restarts < needed:
         logger.warning(
             "--max-restarts=%d ends the job before %s=%d is reached. Use a large number, such as %s=100.",
             restarts,

@@ -41,25 +41,32 @@ class _WithVariables:
 
 
 def pass_variables(spec: Any, *, is_watched: bool = False) -> None:
-    """Let the next workers of torch's ``WorkerSpec`` see the variables of this round, and count if ``is_watched``."""
+    """If the workers of torch's ``WorkerSpec`` run a function, wrap it so that it gets the variables of this round.
+
+    With ``is_watched``, the wrapper also loads our module into the worker.
+    """
     function = spec.entrypoint
     if not callable(function):  # a program inherits the variables as they are now
         return
 
+    # Only a fork server keeps the variables of an earlier round. Without one, the wrapper is needed only to watch.
     may_use_fork_server = "multiprocessing.forkserver" in sys.modules
     if not (is_watched or may_use_fork_server):
         return
 
-    if isinstance(function, _WithVariables):  # that of the last round
+    if isinstance(function, _WithVariables):  # replace the wrapper of the last round, so that wrappers do not pile up
         function = function.function
     spec.entrypoint = _WithVariables(function, is_watched=is_watched)
 
 
 @contextmanager
 def entering_workers(spec: Any) -> Iterator[None]:
-    """Let the workers of torch's ``WorkerSpec`` import ``rdzv_core.worker``, and let their torch count collectives."""
+    """Within the block, set the variables that make the workers of torch's ``WorkerSpec`` watched.
+
+    They make each worker import our module, and turn on torch's flight recorder, which counts the collectives.
+    """
     variables = assumptions.recorder_variables()
-    if not callable(spec.entrypoint):  # a function is wrapped instead
+    if not callable(spec.entrypoint):  # a function gets our module from pass_variables() instead
         variables["PYTHONPATH"] = _python_path_with_our_site()
 
     old_values = {name: os.environ.get(name) for name in variables}

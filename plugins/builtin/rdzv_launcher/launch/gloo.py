@@ -20,24 +20,36 @@ class GlooInterface:
         self._has_set = False
 
     def choose(self, own: str, members: Iterable[str], *, is_typed: bool) -> None:
-        """Take the addresses of this node and of some members. ``is_typed`` means that the user has given ours."""
+        """Set gloo's variable for the workers, or advise the user to, if gloo would fail between machines.
+
+        Args:
+            own: The address of this node.
+            members: The addresses of some members of the round.
+            is_typed: The user has given ``own`` with ``--local-addr``.
+        """
         if self._has_decided:
             return
 
-        # On one machine, gloo works with any address. A later round may have a second machine.
+        # While the job is on one machine, gloo works with any address. Decide nothing yet, because a later round may
+        # have a second machine.
         has_other_machine = any(address != own and not is_loopback(address) for address in members)
-        if not has_other_machine or is_loopback(own):
+        if not has_other_machine:
+            return
+        if is_loopback(own):  # this address names no interface that other machines could reach
             return
         self._has_decided = True
 
-        if os.environ.get(GLOO_VARIABLE):  # the user has chosen
-            return
-        cause = describe_useless_host_name()
-        if not cause:  # the address that gloo takes from the host name may work
+        if os.environ.get(GLOO_VARIABLE):  # the user has chosen an interface
             return
 
+        # By default, gloo listens at the address of the host name. The cause is empty if that address may work.
+        cause = describe_useless_host_name()
+        if not cause:
+            return
+
+        # Only give advice if the interface is unknown, or if the user manages the network, as --local-addr shows.
         interface = interface_of(own)
-        if interface is None or is_typed:  # with --local-addr, the user manages the network
+        if interface is None or is_typed:
             text = "%s, so gloo cannot connect the machines. If the script uses gloo, set %s=%s."
             logger.info(text, cause, GLOO_VARIABLE, interface or "INTERFACE")
             return

@@ -45,17 +45,21 @@ def typed_job(master: Master, scheduler: str, *, is_named: bool) -> Job:
 
 
 def complete_job(typed: Job, spec: Any, handler: DynamicRendezvousHandler, master: str, *, has_default_id: bool) -> Job:
-    """Add the command of torch's ``WorkerSpec``. ``master`` is the typed one, if the run id may be shared.
+    """Return the evidence of a job: what is in ``typed``, and the command of torch's ``WorkerSpec``.
 
-    Older releases compare ``command`` and ``tag``, so these two must stay as they compute them.
+    ``typed`` comes from :func:`typed_job`, and is empty without ``RDZV_OVERRIDE``. ``master`` is the typed endpoint if
+    another job may have the same run id, and otherwise empty.
+
+    Nodes of older releases compare ``command`` and ``tag``, so the way in which these two are computed must not change.
     """
     command = _checksum_of_command(spec, handler, master)
     tag = f"{command}/{_name_launch(handler, master)}" if has_default_id else ""
 
-    has_override = bool(typed.port)
+    has_override = bool(typed.port)  # typed_job() always sets the port
     if not has_override:
         return Job(command=command, tag=tag)
 
+    # With RDZV_OVERRIDE, the program and its arguments are also compared one by one.
     arguments = [word for word in spec.args if isinstance(word, str)]
     program = _name_program(spec.get_entrypoint_name(), arguments)
     job = with_arguments(typed, arguments, time.time())
@@ -63,15 +67,17 @@ def complete_job(typed: Job, spec: Any, handler: DynamicRendezvousHandler, maste
 
 
 def _checksum_of_command(spec: Any, handler: DynamicRendezvousHandler, master: str) -> str:
-    # A program counts with its whole path, because two programs may have one base name.
+    # A program counts with its whole path, because two programs may have one base name. A function has only a name.
     program = spec.entrypoint if isinstance(spec.entrypoint, str) else spec.get_entrypoint_name()
-    # A function may get any object, whose text can differ between nodes.
+    # Other arguments are left out: a function may get any object, and its text can differ between the nodes of a job.
     plain_arguments = [argument for argument in spec.args if isinstance(argument, str | int | float)]
     words = [os.getcwd(), program, *plain_arguments]
 
-    if handler.settings.max_nodes == 1:  # the nodes of a larger job may differ in this
+    # The number of workers tells jobs of one node apart. In a larger job, it may differ between the nodes.
+    if handler.settings.max_nodes == 1:
         words.append(spec.local_world_size)
-    if master:  # only its port, because the nodes may have typed its name or its address
+    # Only the master's port counts, because some nodes may have typed its name, and others its address.
+    if master:
         words.append(master.rpartition(":")[2])
     return _checksum(words)
 
@@ -86,7 +92,8 @@ def _name_launch(handler: DynamicRendezvousHandler, master: str) -> str:
         return ""
     if tasks > 1:
         return slurm_step
-    return handler.node_id[-12:]  # a node that was started alone is a launch of its own
+    # A node that was started alone is a launch of its own. A random node id has 12 characters, and a longer one is cut.
+    return handler.node_id[-12:]
 
 
 def _name_program(entrypoint_name: str, arguments: Sequence[str]) -> str:

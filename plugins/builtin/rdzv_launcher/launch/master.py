@@ -32,6 +32,12 @@ logger = logging.getLogger("rdzv_core.torchrun")
 DEFAULT_PORT = 29400
 """That of torch's ``c10d``. Its ``static`` always has one."""
 
+_FIRST_BYTE_SECONDS = 0.5
+"""How long a program that has connected to the master's port may take to send something."""
+
+_THREAD_END_SECONDS = 2.0
+"""How long to wait for the thread that listens there. It may be waiting for such a first byte."""
+
 _ALIKE_IN_ALL_JOBS = re.compile(r"algo-[0-9]+")
 """SageMaker's names for the hosts of a job."""
 
@@ -50,13 +56,13 @@ class Master:
     addresses: tuple[str, ...] = ()
     """Those by which other machines reach it; none if the name is not known yet."""
     is_local: bool = False
-    """The name tells no job from another, as ``localhost`` does."""
+    """The same text means another machine in each job, as ``localhost`` does. So it does not identify a job."""
 
     @classmethod
     def read(cls, endpoint: str) -> Master:
-        """Take ``HOST:PORT`` as torch does."""
+        """Parse ``HOST:PORT`` as torch does, and find the host's addresses."""
         host, port = _split_endpoint(clean(endpoint))
-        if _ALIKE_IN_ALL_JOBS.fullmatch(host):
+        if _ALIKE_IN_ALL_JOBS.fullmatch(host):  # each SageMaker job has a host of this name
             return cls(typed=host, port=port, is_local=True)
         if means_this_machine(host):
             return cls(typed=host, port=port, addresses=_own_addresses(), is_local=True)
@@ -65,7 +71,7 @@ class Master:
             return cls(typed=host, port=port, addresses=(normalized,))
 
         addresses = _resolve(host)
-        if _is_debians_own_name(addresses):
+        if _is_debians_own_name(addresses):  # other machines cannot use the loopback address that the name has here
             addresses = _own_addresses()
         return cls(typed=host, port=port, name=host, addresses=addresses)
 
@@ -81,21 +87,21 @@ class Master:
 
     def find_spellings(self) -> list[str]:
         """Return each :attr:`short_name` that nodes of one job may have for this master. Addresses come first."""
-        if self.is_local:
+        if self.is_local:  # such a master is no part of a run id
             return []
 
-        if self.name:
-            # If DNS gives only loopback, other nodes may have typed the address of any interface of this machine.
+        if self.name:  # a name was typed, and other nodes may have typed one of its addresses
+            # If the name resolves to loopback, the master is this machine, and any of its interfaces may be meant.
             if _is_debians_own_name(_resolve(self.typed)):
                 return [*_addresses_without_bridges(), self.short_name]
             return [*self.addresses, self.short_name]
 
         # An address was typed, and other nodes may have typed its name.
         name = self.typed
-        with suppress(OSError):  # it has none
+        with suppress(OSError):  # DNS has no name for the address
             full_name = socket.gethostbyaddr(self.typed)[0]
             name = full_name.lower().partition(".")[0]
-        if name == self.short_name:
+        if name == self.short_name:  # no name was found, so the address is the only spelling
             return [name]
         return [self.short_name, name]
 
@@ -126,7 +132,7 @@ def means_this_machine(host: str) -> bool:
 
 
 def _split_endpoint(endpoint: str) -> tuple[str, int]:
-    """Return the host in a normal form, and the port."""
+    """Return the host in lower case, without the brackets of IPv6 or a final dot; and the port, or else the default."""
     host = endpoint
     port = 0
     if not _is_address(endpoint):  # the end of a bare IPv6 address would look like a port
@@ -146,7 +152,7 @@ def _can_others_use(own_address: str, master_address: str) -> bool:
     # If only the default gateway leads to the master, a NAT may be between them, as with a public address.
     may_be_translated = own_address == outer_address() and not is_on_link(master_address)
 
-    # These two lead each machine to itself: all nodes of Kubernetes may have the address of a Service.
+    # Loopback leads each machine to itself. So may the address of a Kubernetes Service, which all nodes may have.
     if is_loopback(own_address) or is_service_address(own_address):
         return False
     return not (needs_zone or may_be_translated)
@@ -204,11 +210,15 @@ def _addresses_without_bridges() -> list[str]:
 
 @contextmanager
 def watching_for_callers(master: Master) -> Iterator[None]:
-    """If the master is this machine, listen at its port as torch would, and warn of a program that connects to it."""
+    """If the master is this machine, listen at its port, and warn of a program that connects to it.
+
+    Such a *caller* expects torch's TCPStore there, which ``RDZV_OVERRIDE`` has replaced.
+    """
     with ExitStack() as stack:
         selector = stack.enter_context(selectors.DefaultSelector())
-        for address in {*master.addresses, *_resolve(master.typed or "localhost")}:
-            with suppress(OSError):  # it is another machine's, or the port is in use
+        addresses = {*master.addresses, *_resolve(master.typed or "localhost")}  # an empty host means localhost
+        for address in addresses:
+            with suppress(OSError):  # the address is another machine's, or the port is in use
                 listener = stack.enter_context(socket.create_server((address, master.port), family=_family_of(address)))
                 listener.setblocking(False)
                 selector.register(listener, selectors.EVENT_READ, data=listener)
@@ -220,8 +230,8 @@ def watching_for_callers(master: Master) -> Iterator[None]:
 
 
 def _start_turning_away(selector: selectors.BaseSelector, master: Master, stack: ExitStack) -> None:
-    """Serve the selector's listeners in a thread, until ``stack`` closes."""
-    # A byte on this pair wakes the thread, and ends it.
+    """Run :func:`_turn_away` in a thread, until ``stack`` closes."""
+    # A byte on this socket pair wakes the thread and ends it. The thread knows the pair by its data, which is None.
     stop_reader, stop_writer = socket.socketpair()
     stack.enter_context(stop_reader)
     stack.enter_context(stop_writer)
@@ -230,8 +240,8 @@ def _start_turning_away(selector: selectors.BaseSelector, master: Master, stack:
     thread = threading.Thread(target=_turn_away, args=(selector, master), name="rdzv-master", daemon=True)
     thread.start()
 
-    # The stack calls these in reverse order.
-    stack.callback(thread.join, 2.0)
+    # The stack calls these in reverse order: it first sends the byte, and then waits for the thread.
+    stack.callback(thread.join, _THREAD_END_SECONDS)
     stack.callback(stop_writer.send, b"x")
 
 
@@ -240,7 +250,7 @@ def _turn_away(selector: selectors.BaseSelector, master: Master) -> None:
     has_warned = False
     while True:
         listeners = [key.data for key, _ in selector.select()]
-        if None in listeners:  # the socket that ends this thread
+        if None in listeners:  # None is the data of the socket that tells this thread to end
             return
 
         for listener in listeners:
@@ -248,7 +258,7 @@ def _turn_away(selector: selectors.BaseSelector, master: Master) -> None:
                 connection, peer = listener.accept()
                 with connection:
                     # A script that only waits for the port to open sends nothing, and gets no warning.
-                    connection.settimeout(0.5)
+                    connection.settimeout(_FIRST_BYTE_SECONDS)
                     if not has_warned and connection.recv(1):
                         has_warned = True
                         _warn_of_caller(peer[0], master)

@@ -24,18 +24,23 @@ Samples: TypeAlias = dict[str, dict[str, str]]
 
 
 def offer_samples(store: Any, own: Samples) -> None:
-    """Add those of these samples that are new, as far as there is room."""
-    # The first try assumes an empty key. If that is wrong, compare_set returns what the key holds.
+    """Add the ``own`` samples to those in the store, as far as they are new and there is room."""
+    # compare_set returns what the key holds afterwards: our value if it was written, or else the value of another
+    # member. The next pass checks that value in either case. The first pass assumes that the key is empty.
     stored = ""
     while True:
-        wanted = _merge(_decode(stored), own)
-        if wanted == _decode(stored):
+        known = _decode(stored)
+        wanted = _merged(known, own)
+        if wanted == known:  # the store has all of our samples that fit
             return
 
         expected = stored
         answer = store.compare_set(KEY, expected, msgspec.json.encode(wanted).decode())
         stored = bytes(answer).decode(errors="replace")
-        if stored == expected:  # the store refuses it, so another try would not help
+
+        # If the key still has the value that we expected, the store has refused the write. Another try would not help.
+        was_refused = stored == expected
+        if was_refused:
             return
 
 
@@ -44,8 +49,9 @@ def read_samples(store: Any) -> Samples:
     return _decode(bytes(store.get(KEY)).decode(errors="replace"))
 
 
-def _merge(samples: Samples, own: Samples) -> Samples:
-    """Add ``own`` to ``samples`` as far as there is room, and return these. A value keeps its first host."""
+def _merged(known: Samples, own: Samples) -> Samples:
+    """Return a copy of ``known`` with ``own`` added, as far as there is room. A value keeps its first host."""
+    samples = {topic: dict(values) for topic, values in known.items()}
     for topic, own_values in own.items():
         if topic not in samples and len(samples) >= MOST_TOPICS:
             continue

@@ -5,6 +5,10 @@
 *Typed* means as the command gives it. The *master* is the typed endpoint, and a *spelling* of it is its name or its
 address. A job has its *own store* if it hosts the rendezvous at the master, as it would with torch. Other jobs share a
 store, and only their run ids keep them apart.
+
+A *companion* is a variable that replaces an argument of torchrun, such as ``RDZV_NNODES``. A *protection* is an option
+that asks for something that torch does not do for a job of one node, such as a timeout for hangs. ``DYNAMIC`` and
+``STATIC`` are the names of torch's two built-in backends; ``DYNAMIC`` also names our backend that needs no server.
 """
 
 from __future__ import annotations
@@ -45,7 +49,11 @@ from rdzv_launcher.private_torch import agent, assumptions
 logger = logging.getLogger("rdzv_core.torchrun")
 
 _ON_OWN_STORE = Job(port=1, local=True)
-"""The nodes on a store at the typed master have all reached the same one, whatever they call it."""
+"""How a job with its own store describes its master.
+
+All nodes on that store have reached the same master, however they spell it, so all give this one description. The port
+is a placeholder: 0 would mean that the job has no override.
+"""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -56,7 +64,7 @@ class Override:
     run_id: str
     """The id that workers get, whichever run the job has on the store."""
     run_ids: tuple[str, ...]
-    """Those that it may have there, best first. There are several if another job may have the first."""
+    """The ids that the job may have on the store, best first. There are several if another job may have the first."""
     same_runs: tuple[str, ...] = ()
     """The ids that the job has with each spelling of its master. Nodes that wait in several go to the first."""
     wanted_id: str
@@ -65,8 +73,8 @@ class Override:
     """None keeps the launcher's number."""
     typed_endpoint: str
     master: Master
-    watches_master: bool
-    """No store listens at the typed master, and with torch this launcher might have."""
+    may_take_master_port: bool
+    """With torch, this launcher might have listened at the typed master. Now no store does, so the port is free."""
     job: Job
     may_share_id: bool
     """Another job on the store may have the same run id."""
@@ -85,7 +93,10 @@ class Override:
         return self
 
     def describe_alternative(self, options: Mapping[str, Any], restarts: int | None) -> str:
-        """Say how to end the job in place of a restart; nothing if it is set to. ``restarts`` is the typed number."""
+        """Tell the user how to make the job end instead of restarting; empty if the job is already set to end.
+
+        ``restarts`` is the typed ``--max-restarts``.
+        """
         if self.is_single_node:
             return self._describe_alternative_for_one_node(options, restarts)
 
@@ -94,20 +105,21 @@ class Override:
         if not has_fixed_size:
             return f"To end the job instead, set {MAX_RESTARTS}=0, and {NNODES} to one number."
 
-        # Only the variable counts here. A typed 0 is the default of launchers that offer no choice.
+        # Only RDZV_MAX_RESTARTS=0 makes the job end at the loss of a node. A typed 0 does not: it is the default of
+        # launchers that offer no choice.
         if self.max_restarts == 0:
             return ""
         return f"To end the job instead, set {MAX_RESTARTS}=0."
 
     def _describe_alternative_for_one_node(self, options: Mapping[str, Any], typed_restarts: int | None) -> str:
-        """Such a job loses no node, so only a crash or a hang restarts it."""
+        """A job of one node loses no node, so only a crash or a hang restarts it."""
         restarts = typed_restarts if self.max_restarts is None else self.max_restarts
         restarts_at_hang = options["hang_timeout"] or options["stall_timeout"]
 
         sentences = []
         if restarts:
             sentences.append(f"To end the job at a crash instead, set {MAX_RESTARTS}=0.")
-        elif restarts_at_hang:
+        elif restarts_at_hang:  # the user might otherwise expect a crash to restart the workers, as a hang does
             sentences.append(f"A crash ends the job, unless you set {MAX_RESTARTS}.")
         if restarts_at_hang:
             sentences.append(
@@ -116,9 +128,9 @@ class Override:
         return " ".join(sentences)
 
     def apply_to(self, torchs_agent: Any, *, keeps_port: bool = False) -> None:
-        """Change what the agent has taken from the typed command.
+        """Give the agent the restarts of ``RDZV_MAX_RESTARTS``, and keep it from sending workers to the typed master.
 
-        With ``keeps_port``, the typed port of this machine leads to the store of each round.
+        ``keeps_port`` means that this launcher forwards the typed port, on this machine, to the TCPStore of each round.
 
         Raises:
             OptionError: The workers would still look for the typed master.
@@ -128,7 +140,7 @@ class Override:
             spec.max_restarts = self.max_restarts
             torchs_agent._remaining_restarts = self.max_restarts
 
-        if keeps_port and self.master.is_this_machine:  # the typed master still leads to the store
+        if keeps_port and self.master.is_this_machine:  # workers that connect to the typed master do reach the store
             return
 
         address = f"tcp://{self.typed_endpoint}"
@@ -139,7 +151,7 @@ class Override:
             )
             raise OptionError([text])
 
-        # The typed values would win over the master of each round.
+        # If these are set, torch gives them to the workers instead of the address and port of each round's store.
         spec.master_addr = None
         if not keeps_port:
             spec.master_port = None
@@ -148,7 +160,7 @@ class Override:
 def read_override(params: Any, environ: Mapping[str, str], *, is_torchs: bool = True) -> Override | None:
     """Return what replaces torch's ``params``; None if this launcher is left alone.
 
-    Without ``is_torchs``, the launcher has registered a backend of its own under that name.
+    ``is_torchs`` is False if the launcher has registered a backend of its own under the name that it asks for.
 
     Raises:
         OptionError: A variable cannot work.
@@ -168,7 +180,8 @@ def read_override(params: Any, environ: Mapping[str, str], *, is_torchs: bool = 
     if _may_have_several_nodes(params):
         return _for_several_nodes(params, variables)
 
-    # A batch script often has small commands before and after its training, and they all see the variable.
+    # A job of one node is changed only if it asks for a protection. A batch script often runs small torchrun commands
+    # before and after its training. These see RDZV_OVERRIDE too, and should be left alone.
     if protections(variables, params.config):
         return _for_one_node(params, variables)
     logger.info("%s is not used: this job has one node, and no option such as RDZV_HANG_TIMEOUT.", OVERRIDE)
@@ -184,9 +197,10 @@ def _may_have_several_nodes(params: Any) -> bool:
 
 
 def _for_several_nodes(params: Any, variables: Mapping[str, str]) -> Override:
+    """Put the job on the store that ``RDZV_OVERRIDE`` names, under a run id that all its nodes choose alike."""
     master = Master.read(params.endpoint)
     scheduler_job = read_job_id(variables)
-    if master.name:
+    if master.name:  # in Kubernetes, the name is unique only together with the pod's namespace
         master = replace(master, name=qualified(master.name, variables))
 
     has_own_store = _asks_for_own_store(variables)
@@ -200,17 +214,22 @@ def _for_several_nodes(params: Any, variables: Mapping[str, str]) -> Override:
     min_nodes, max_nodes = _read_nnodes(variables) or (params.min_nodes, params.max_nodes)
     config = choose_config(params, variables, has_own_store=has_own_store)
 
-    # The command has said which network the nodes share, and the store may be on another one. An own store is on that
-    # network already, and a store on loopback keeps the job on loopback.
+    # By default, a node announces the address from which it reaches the store. But a shared store may be on another
+    # network than the one between the nodes, so we take the address that leads to the typed master. That is needless
+    # for an own store, which is at the master, and for a store on this machine, whose job stays on loopback.
     local_addr = params.local_addr
     if not local_addr and not has_own_store and not _is_on_this_machine(endpoint):
         local_addr = master.find_own_address()
     parameters = RendezvousParameters(backend, endpoint, run_id, min_nodes, max_nodes, local_addr, **config)
 
-    # The user gives RDZV_RUN_ID to one job. Any other id may be another job's too.
+    # On a shared store, another job may have the same id, unless the user has chosen it with RDZV_RUN_ID. The job then
+    # needs further ids to fall back on, and must find those of its nodes that spell the master differently.
     may_share_id = not has_own_store and RUN_ID not in variables
     run_ids = list_possible_ids(run_id, master, scheduler_job) if may_share_id else (run_id,)
     same_runs = list_ids_by_spelling(run_id, master) if may_share_id else ()
+
+    # The job's description lets the leader tell its nodes from those of another job with the same id.
+    job = _ON_OWN_STORE if has_own_store else typed_job(master, scheduler_job, is_named=not may_share_id)
 
     changes = [f"run id '{run_id}' ({origin_of_id})"]
     changes += [f"{name}={variables[name]}" for name in (NNODES, MAX_RESTARTS) if name in variables]
@@ -223,18 +242,20 @@ def _for_several_nodes(params: Any, variables: Mapping[str, str]) -> Override:
         max_restarts=_read_max_restarts(variables),
         typed_endpoint=clean(params.endpoint),
         master=master,
-        watches_master=not has_own_store and _may_be_master(params, master),
-        job=_ON_OWN_STORE if has_own_store else typed_job(master, scheduler_job, is_named=not may_share_id),
+        may_take_master_port=not has_own_store and _may_be_master(params, master),
+        job=job,
         may_share_id=may_share_id,
         summary=f"{_begin_summary(params)} {backend} at {mask_endpoint(endpoint)}: {', '.join(changes)}.",
     )
 
 
 def _for_one_node(params: Any, variables: Mapping[str, str]) -> Override:
-    """Give the job a private store on a free port, where nothing can mix.
+    """Give a job of one node a private store on a free port, where it cannot mix with another job.
 
-    Without the plugin for that, it gets the variable's store, and a random suffix keeps it apart from other jobs.
+    That needs our backend ``DYNAMIC``. If its plugin is not installed, the job uses the store that ``RDZV_OVERRIDE``
+    names, and a random suffix of its run id keeps it apart from other jobs.
     """
+    # If the variable itself asks for DYNAMIC, there is no other store to fall back on.
     is_private = DYNAMIC in registry.names() or _asks_for_own_store(variables)
     if is_private:
         backend = DYNAMIC
@@ -253,14 +274,14 @@ def _for_one_node(params: Any, variables: Mapping[str, str]) -> Override:
     where = "on a free port" if is_private else f"at {mask_endpoint(endpoint)}, run id '{run_id}'"
     return Override(
         parameters=RendezvousParameters(backend, endpoint, run_id, 1, 1, params.local_addr, **config),
-        run_id=params.run_id,
+        run_id=params.run_id,  # the workers keep the id that they would get from torch
         run_ids=(run_id,),
-        wanted_id="" if is_private else plain_id,
+        wanted_id="" if is_private else plain_id,  # nobody can look for a job in a private store
         max_restarts=_read_max_restarts(variables),
         typed_endpoint=typed_endpoint,
         master=master,
-        watches_master=not takes_any_port and _may_be_master(params, master),
-        job=Job(),
+        may_take_master_port=not takes_any_port and _may_be_master(params, master),
+        job=Job(),  # no other node comes to this run, so the job needs no description
         may_share_id=False,
         summary=f"{_begin_summary(params)} {backend} {where}, for {', '.join(protections(variables, params.config))}.",
     )
@@ -304,7 +325,7 @@ def _read_store(endpoint: str) -> tuple[str, str]:
     """Return the backend and the endpoint that the value of ``RDZV_OVERRIDE`` names."""
     try:
         backend = find_backend(endpoint)
-    except ValueError as error:
+    except ValueError as error:  # several backends take the scheme of this URL, or the plugin for paths is missing
         raise OptionError([f"{OVERRIDE} cannot work. {error}"]) from None
 
     if not backend:

@@ -19,7 +19,7 @@ from rdzv_launcher.private_torch import agent
 
 
 def choose_run_id(params: Any, variables: Mapping[str, str], master: Master, *, has_own_store: bool) -> tuple[str, str]:
-    """Return the id, and its origin for the log. The first source that all nodes of the job have alike gives it.
+    """Return the run id, and its origin for the log. It comes from the first source that is the same on all nodes.
 
     Raises:
         OptionError: Nothing tells this job from others.
@@ -27,18 +27,20 @@ def choose_run_id(params: Any, variables: Mapping[str, str], master: Master, *, 
     if run_id := read_run_id(variables):
         return run_id, f"from {RUN_ID}"
 
-    # An id that torch has made up is different on each node.
+    # The launcher's id is used if somebody has chosen it. An id that torch has made up is different on each node.
     is_made_up = agent.is_made_up(params.run_id) or agent.is_standalone()
     if params.run_id != DEFAULT_RUN_ID and not is_made_up:
         return params.run_id, "from the launcher"
 
+    # torch's default id is good enough if no other job comes to the store, or if the user has allowed it.
     if has_own_store or is_on(variables.get("RDZV_ALLOW_DEFAULT_RUN_ID")):
         return DEFAULT_RUN_ID, "torch's default"
 
     if run_id := read_job_id(variables):
         return run_id, "from the scheduler"
 
-    # As with torch, nodes belong together if they name the same master. But any job may name localhost.
+    # As with torch, nodes belong together if they name the same master. That does not hold for a "local" master such as
+    # localhost, which any job may name.
     if not master.is_local:
         return f"{master.short_name}:{master.port}", "from the master address"
 
@@ -65,18 +67,19 @@ def read_run_id(variables: Mapping[str, str]) -> str:
 
 
 def list_possible_ids(run_id: str, master: Master, scheduler_job: str) -> tuple[str, ...]:
-    """Return ``run_id``, and then the ids with a suffix that the job takes if another job has that one.
+    """Return the ids that the job tries in turn, if other jobs have the earlier ones: ``run_id``, then with suffixes.
 
-    The suffixes go from what all nodes of a job have alike for certain, to what tells most jobs apart. None repeats
-    what the run id already says.
+    The first suffixes are the same on all nodes of a job for certain. The later ones tell more jobs apart, but depend
+    on how a node has spelt the master. No suffix repeats what the run id already says.
     """
     port = str(master.port)
+    # The master's address or the first part of its name, and then its full name. Either may be empty.
     endpoints = [f"{host}:{port}" for host in (master.short_name, master.name) if host]
 
     suffixes = []
-    if scheduler_job:
+    if scheduler_job:  # if the run id is the scheduler's job, only the port remains of this suffix
         suffixes.append(f"{scheduler_job}:{port}".removeprefix(f"{run_id}:"))
-    if run_id not in endpoints:
+    if run_id not in endpoints:  # a run id that is the master's endpoint has the port already
         suffixes.append(port)
     suffixes += endpoints
 

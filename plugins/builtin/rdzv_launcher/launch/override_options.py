@@ -29,7 +29,8 @@ def choose_config(params: Any, variables: Mapping[str, str], *, has_own_store: b
     """Keep the typed options that still mean something, and add those that make the job behave as with torch."""
     config = _keep_known_options(params.config, has_own_store=has_own_store)
 
-    # With torch's static backend, each node has the rank that it has typed. It keeps that unless the user says no.
+    # With torch's static backend, each node gets the rank that it has typed, which torch passes as the option "rank".
+    # Our placement "hint" does the same with rank_hint. So use that, unless the user has chosen another placement.
     is_static = params.backend == STATIC
     placement = variables.get("RDZV_PLACEMENT") or config.get("placement") or "hint"
     if is_static and "rank" in params.config and placement == "hint":
@@ -37,26 +38,27 @@ def choose_config(params: Any, variables: Mapping[str, str], *, has_own_store: b
 
     config |= _extend_timeouts(params.config, has_own_store=has_own_store)
 
-    # The user cannot edit the command, so a variable wins over each option.
+    # The user may be unable to edit the command. So drop each option that is also set by a variable, which then wins.
     config = {name: value for name, value in config.items() if environment_name(name) not in variables}
 
     if has_own_store:
         config["allow_default_run_id"] = True  # no other job comes to this store
         if is_static and str(params.config.get("rank")) == "0":
-            config["rank"] = 0  # with torch, this node would listen
+            config["rank"] = 0  # this makes the node host the store, as node 0 does with torch's static backend
     return config
 
 
 def _keep_known_options(typed: Mapping[str, Any], *, has_own_store: bool) -> dict[str, Any]:
-    """An unknown option gets only a warning, because the command works with torch."""
+    """Return the typed options that we know. An unknown one is no error, because the command works with torch."""
     known = names_of(all_options())
-    if has_own_store:
+    if has_own_store:  # the store stays at the typed endpoint, so its options still apply
         known |= _OF_TORCHS_STORE
 
+    # Options of torch's own backends are dropped without a warning: the command was right to have them.
     unknown = sorted(typed.keys() - known - _OF_TORCHS_STORE - OF_TORCHS_BACKENDS)
     if unknown:
         logger.warning("These options of --rdzv-conf are ignored, as they are by torch: %s.", ", ".join(unknown))
-    for warning in describe_missing_plugins(unknown):
+    for warning in describe_missing_plugins(unknown):  # an option may belong to a plugin that is not installed
         logger.warning("%s", warning)
 
     return {name: value for name, value in typed.items() if name in known}
@@ -72,12 +74,13 @@ def _extend_timeouts(typed: Mapping[str, Any], *, has_own_store: bool) -> dict[s
     join_timeout = _read_seconds(typed, "join_timeout")
     extended = {}
 
-    # For us, timeout is an alias of join_timeout, which wins.
+    # Our nodes wait for each other for join_timeout. We accept timeout as its alias, if join_timeout is not given.
     effective_join_timeout = join_timeout or timeout or _DEFAULTS["join_timeout"]
     if read_timeout > effective_join_timeout:
         extended["join_timeout"] = read_timeout
 
-    # If node 0 hosts the store, the others wait for it while they connect.
+    # With an own store, node 0 hosts it. The other nodes then wait for a late node 0 while they try to connect, so
+    # connect_timeout must be long enough too, unless the user has set it.
     longest = max(timeout, read_timeout, join_timeout)
     if has_own_store and "connect_timeout" not in typed and longest > _DEFAULTS["connect_timeout"]:
         extended["connect_timeout"] = longest

@@ -33,11 +33,11 @@ def _ask_earlier_plugin(spec: Any) -> AbstractContextManager[object]:
     """Return the context for ``warm_workers`` from a plugin that has only the hook ``rdzv_warm_workers``."""
     hooks = rendezvous_handler_registry.hooks
     context: AbstractContextManager[object] | None = None
-    if hooks:
+    if hooks:  # None if no hook plugin is loaded
         context = hooks.manager.hook.rdzv_warm_workers(spec=spec)
 
     if context is None:
-        # There is no hint if the plugin is installed. It is then turned off.
+        # hint() says how to install the plugin. It is empty if the plugin is installed, so RDZV_HOOKS must exclude it.
         advice = Installation.read().hint("warm") or "Check that RDZV_HOOKS lists 'warm', or is not set."
         raise OptionError([f"Option 'warm_workers' needs a plugin, and none is loaded. {advice}"])
     return context

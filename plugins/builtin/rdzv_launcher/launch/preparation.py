@@ -2,6 +2,8 @@
 
 An *override* is what ``RDZV_OVERRIDE`` puts in the place of torch's own backend. The *master* is the endpoint in the
 command, and *typed* means as the command gives it. A *standby* is a process that ``warm_workers`` starts early.
+The *relay* forwards the master's port to the TCPStore of each round, in a job of one node. A *spare* is a node that
+waits while a round runs without it.
 """
 
 from __future__ import annotations
@@ -30,7 +32,11 @@ logger = logging.getLogger("rdzv_core.torchrun")
 def prepare_launch(
     handler: DynamicRendezvousHandler, agent: Any, stack: ExitStack, override: Override | None, *, has_default_id: bool
 ) -> Relay | None:
-    """``stack`` gets what must be undone at the end. Return the relay at the typed port, if the job keeps that."""
+    """Prepare the launch of this ``agent``, and return the relay if the job has one.
+
+    ``stack`` gets what must be undone at the end. ``has_default_id`` means that the user has not chosen the run id, so
+    another job may have the same.
+    """
     spec = agent.get_worker_group().spec
 
     relay = None
@@ -39,9 +45,11 @@ def prepare_launch(
         relay = _listen_at_master(handler, override, stack)
         override.apply_to(agent, keeps_port=relay is not None)
 
-    # This comes before the plugins, so that standbys get the same variables.
+    # hang_timeout needs our module in each worker, which environment variables bring about. They are set before the
+    # plugins start, so that standbys inherit them too.
     if handler.options["hang_timeout"]:
         stack.enter_context(entering_workers(spec))
+
     if has_set_exit_barrier_timeout(agent):
         logger.warning(
             "torch's exit barrier timeout has no effect. A node whose workers have finished waits until the job ends, "
@@ -51,7 +59,8 @@ def prepare_launch(
 
     _publish_job(handler, spec, override, has_default_id=has_default_id)
 
-    # A master tells two jobs with one id apart, unless it is a name such as localhost.
+    # Two jobs with one default id may look like one job, and the nodes of the second would wait as spares for ever.
+    # So a spare gets a warning, unless its master tells the jobs apart. A name such as localhost does not.
     has_unique_master = override is not None and not override.master.is_local
     if has_default_id and not has_unique_master:
         handler.observe(Observers(events=warn_of_idle_spare))
@@ -59,20 +68,23 @@ def prepare_launch(
 
 
 def _listen_at_master(handler: DynamicRendezvousHandler, override: Override, stack: ExitStack) -> Relay | None:
-    """Take the typed port, where torch would have listened. Return a relay if that port leads to the rounds' stores."""
-    if not override.watches_master:
+    """Listen at the typed port for programs that still expect torch's TCPStore there. Return the relay, if any."""
+    # The job's own store may be at that port, or torch would not have listened there on this node either.
+    if not override.may_take_master_port:
         return None
 
     ports_for_rounds = handler.options["bootstrap_ports"] or ()
-    if override.master.port in ports_for_rounds:  # the store of a round may need it
+    if override.master.port in ports_for_rounds:  # the user has set this port aside for the TCPStores of the rounds
         return None
 
-    # With several nodes, the store of a round may be on any of them. A program that comes here can only be warned of.
+    # With several nodes, the TCPStore of a round may be on any of them, so there is no relay. We only log a warning
+    # if a program connects to the typed port.
     if handler.settings.max_nodes > 1:
         stack.enter_context(watching_for_callers(override.master))
         return None
 
-    if not handler.use_agent_store:  # a worker opens the store, and may want that port
+    # If the workers do not use the agent's TCPStore, one of them opens its own, and may want the typed port for it.
+    if not handler.use_agent_store:
         return None
     return _keep_port(override.master.port, stack)
 
@@ -82,14 +94,17 @@ def _publish_job(
 ) -> None:
     """Tell the other nodes which job this one belongs to, and whether that job ends at the loss of a node."""
     if override is None:
-        job = complete_job(Job(), spec, handler, "", has_default_id=has_default_id)
+        job = complete_job(Job(), spec, handler, master="", has_default_id=has_default_id)
         restarts = spec.max_restarts
     else:
+        # The master is needed only to tell this job from another one with the same run id.
         master = override.typed_endpoint if override.may_share_id else ""
         job = complete_job(override.job, spec, handler, master, has_default_id=has_default_id)
-        # A launcher that cannot be edited allows no restart by default. That is no wish to fail at a loss.
+        # Only RDZV_MAX_RESTARTS counts here. The typed number is often 0 because the tool that runs torchrun offers no
+        # choice, and not because the user wants the job to fail at a loss.
         restarts = override.max_restarts
 
+    # A job with a range of nodes restarts after a loss, whatever its number of restarts.
     has_fixed_size = handler.settings.min_nodes == handler.settings.max_nodes
     fails_at_loss = has_fixed_size and restarts == 0
     attributes = job.attributes(fails_at_loss=fails_at_loss, node_rank=typed_node_rank())
@@ -99,7 +114,7 @@ def _publish_job(
 def _keep_port(port: int, stack: ExitStack) -> Relay | None:
     """Return a relay that forwards the port to the store of each round; None if the port cannot be had.
 
-    Each round needs an empty store. The relay holds the port between them, so that no other job takes it.
+    Each round has a new store on a new port. The relay holds the typed port throughout, so no other job takes it.
     """
     try:
         relay = Relay(listen_everywhere(port))
@@ -116,19 +131,20 @@ def _keep_port(port: int, stack: ExitStack) -> Relay | None:
 
 
 def _hint_when_alone() -> EventSink:
-    """Return an observer that hints once at a missing variable.
+    """Return an observer that says once, if this node waits alone, that the others may lack ``RDZV_OVERRIDE``.
 
-    A launcher without ``RDZV_OVERRIDE`` waits at the typed master, and says nothing.
+    A launcher without the variable waits at the typed master, and logs nothing that would show the mistake.
     """
     has_hinted = False
 
     def hint(event: Event) -> None:
         nonlocal has_hinted
-        if has_hinted or not isinstance(event, RoundAwaited):
+        if has_hinted or not isinstance(event, RoundAwaited):  # this event comes now and then while the node waits
             return
 
-        waits_alone = event.here == 1 and event.min_nodes > 1
-        if waits_alone and not event.after_loss:  # nodes that were lost did have the variable
+        nodes_present = event.here
+        waits_alone = nodes_present == 1 and event.min_nodes > 1
+        if waits_alone and not event.after_loss:  # after a loss, the missing nodes are known to have had the variable
             has_hinted = True
             logger.info("If other nodes have started, they may lack %s: ssh does not pass variables on.", OVERRIDE)
 

@@ -91,7 +91,7 @@ class RunSearch:
             raise
 
     def _find_when_the_store_answers(self) -> str:
-        """Retry :meth:`find` for ``connect_timeout``."""
+        """Return the result of :meth:`find`. While the store is away, try again for up to ``connect_timeout``."""
         backend = self._parameters.backend
 
         # This handler is opened only to read the option.
@@ -106,7 +106,7 @@ class RunSearch:
                 return self.find()
             except RendezvousConnectionError as error:
                 waited = time.monotonic() - began
-                if error.permanent:
+                if error.permanent:  # such as a wrong password, which no retry would cure
                     raise
                 if waited > timeout:
                     text = f"The {backend} backend has not answered within connect_timeout ({timeout:g} s)"
@@ -123,28 +123,34 @@ def choose_run(
 ) -> str:
     """Return the run that the job has, or else the first of ``run_ids`` that no other job has.
 
-    ``jobs`` has the answer of ``read_jobs()`` for each run. Two jobs that begin together may both find one run free.
-    The leader then gives it to one of them.
+    Two jobs that begin together may both find one run free. The leader then gives that run to one of them.
+
+    Args:
+        jobs: By run id: the jobs in that run, each with its state.
+        own: This node's job.
+        run_ids: The ids that the job may take, best first.
+        same_runs: The job's id with each spelling of its master, addresses first.
     """
     runs_with_own_job = [run_id for run_id in jobs if _includes_own_job(jobs[run_id], own)]
 
-    # The later ids tell more jobs apart, so the last one that has this job counts.
+    # If several of its ids seem to have this job, the last one counts, because the later ids tell more jobs apart.
     own_run = next((run_id for run_id in reversed(run_ids) if run_id in runs_with_own_job), None)
-    if own_run is not None and own_run not in same_runs:  # no other spelling of the master can have a better run
+    # If the id of that run does not depend on the spelling of the master, all nodes of the job come to this run.
+    if own_run is not None and own_run not in same_runs:
         return own_run
 
-    # Under another spelling, any live job counts. If it is a stranger, this node is refused, and does not train twice.
+    # Look for live nodes under each spelling. Under this node's own spelling, which is among run_ids, they must be of
+    # this job. Under another spelling, any job counts: a different job refuses this node, whereas a run of its own
+    # might train the same job twice.
     spellings = [run_id for run_id in same_runs if run_id in runs_with_own_job or run_id not in run_ids]
-    # Settled nodes do not move, so the others go to them. Waiting nodes all go to the first spelling that has any.
-    for state in ("settled", "waiting"):
-        for run_id in spellings:
-            if state in jobs[run_id].values():
-                return run_id
+    live_run = _find_run_with_live_nodes(jobs, spellings)
+    if live_run is not None:
+        return live_run
 
-    # The job is silent, and may be suspended.
+    # The job has no live nodes. It keeps the run that it had, because it may only be suspended.
     if own_run is not None:
         return own_run
-    # A job of a release before 0.1.16 has the master's name in its id, which is the last spelling.
+    # Releases before 0.1.16 always put the master's name into the id. The name is the last of the spellings.
     if same_runs and same_runs[-1] in runs_with_own_job:
         return same_runs[-1]
 
@@ -153,12 +159,21 @@ def choose_run(
     return next(free_runs, run_ids[-1])
 
 
+def _find_run_with_live_nodes(jobs: Mapping[str, Mapping[Job, str]], run_ids: Sequence[str]) -> str | None:
+    """Return the first of these runs with settled nodes, which do not move; or else the first with waiting nodes."""
+    for state in ("settled", "waiting"):
+        for run_id in run_ids:
+            if state in jobs[run_id].values():
+                return run_id
+    return None
+
+
 def _includes_own_job(jobs: Iterable[Job], own: Job) -> bool:
     return any(not own.needs_other_run_than(job) for job in jobs)
 
 
 def note_actual_run(wanted_id: str, own: RendezvousParameters, ttl: float, event: Event) -> None:
-    """Take the events of a job that has not got the id that it wanted. Rank 0 notes there which run it has instead."""
+    """Observe a job that has not got its ``wanted_id``. When a round begins, rank 0 notes the actual id in that run."""
 
     def note() -> None:
         # The note only helps the owner to find the job, so its failure must not disturb the job.
@@ -170,7 +185,7 @@ def note_actual_run(wanted_id: str, own: RendezvousParameters, ttl: float, event
 
 
 def _open_run(own: RendezvousParameters, run_id: str) -> DynamicRendezvousHandler:
-    """Open a run with the job's own options, and take no part in it."""
+    """Return a handler with which to look at a run without joining it. The caller must close its backend."""
     parameters = copy(own)
     parameters.run_id = run_id
     parameters.joins = False
@@ -178,19 +193,20 @@ def _open_run(own: RendezvousParameters, run_id: str) -> DynamicRendezvousHandle
 
     with _without_warnings_on_options():
         handler = rendezvous_handler_registry.create_handler(parameters)
-    if not isinstance(handler, DynamicRendezvousHandler):
+    if not isinstance(handler, DynamicRendezvousHandler):  # a plugin with a protocol of its own, which we cannot read
         raise OptionError([f"The backend '{own.backend}' does not use the protocol of rdzv-core."])
     return handler
 
 
 @contextmanager
 def _without_warnings_on_options() -> Iterator[None]:
-    """Drop this thread's warnings on options. The handler that joins has the same options, and warns of them once."""
+    """Drop the warnings on options that this thread logs. The handler that joins logs the same ones, once."""
     thread = threading.get_ident()
 
     def is_of_other_thread(record: logging.LogRecord) -> bool:
         return record.thread != thread
 
+    # These two loggers warn of options and of endpoints while a handler is created.
     loggers = [logging.getLogger("rdzv_core.dynamic"), logging.getLogger("rdzv_core.endpoint")]
     for source in loggers:
         source.addFilter(is_of_other_thread)

@@ -42,10 +42,10 @@ def _is_in_pod(variables: Mapping[str, str]) -> bool:
 
 
 def _read_kubernetes_job(variables: Mapping[str, str]) -> str:
-    """Return the id of the pod's Job; empty if it is not known."""
+    """Return the id of the pod's Job; empty if it is not known. The pod's manifest may set JOB_NAME and JOB_UID."""
     name = variables.get("JOB_NAME", "")
     uid = variables.get("JOB_UID", "")
-    if uid:
+    if uid:  # it is unique by itself, so the id needs no namespace
         return _join_parts("kubernetes", name, uid)
 
     # Other programs set JOB_NAME too, so it counts only in a pod.

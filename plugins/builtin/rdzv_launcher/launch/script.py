@@ -53,15 +53,15 @@ def is_interpreter(entrypoint_name: str) -> bool:
 
 def find_script(spec: Any) -> str:
     """Return the path of what torch's ``WorkerSpec`` runs; empty for a function. It touches no file."""
-    if not is_interpreter(spec.get_entrypoint_name()):
+    if not is_interpreter(spec.get_entrypoint_name()):  # the entry point itself is the program, or a function
         return spec.entrypoint if isinstance(spec.entrypoint, str) else ""
 
-    # Read Python's command line, up to the first word that is no option.
+    # Read Python's command line, up to the first word that is no option. The "" stands before the first word.
     for previous, word in pairwise(["", *map(str, spec.args)]):
         if previous == "-c":  # the code is in the command, and in no file
             return ""
         if previous == "-m":
-            return f"{word.replace('.', '/')}.py"  # only found below the working directory
+            return f"{word.replace('.', '/')}.py"  # a guess, which is right if the module is in the working directory
         if not word.startswith("-") and previous not in _OPTIONS_WITH_VALUE:
             return word
     return ""

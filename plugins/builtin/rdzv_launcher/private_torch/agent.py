@@ -1,4 +1,7 @@
-"""What torch knows and does not tell a rendezvous handler. It is found on the stack, by its public class."""
+"""Finds what torch knows and does not tell a rendezvous handler, such as its agent and torchrun's arguments.
+
+These objects are found among the local variables of our callers, by their public classes.
+"""
 
 from __future__ import annotations
 
@@ -48,16 +51,17 @@ def is_standalone() -> bool:
 
 
 def typed_node_rank() -> int | None:
-    """Return the launcher's ``--node-rank``; None if it has none, and its backend needs none."""
+    """Return torchrun's ``--node-rank``; None if the user has given none, and the backend does not use the default."""
     arguments = _find(Namespace)
     rank: int | None = getattr(arguments, "node_rank", None)
 
-    # The script may have a --node-rank of its own.
+    # The script may have a --node-rank of its own, so search only the words before the script's arguments.
     script_arguments = getattr(arguments, "training_script_args", ())
     torchrun_words = sys.argv[: len(sys.argv) - len(script_arguments)]
     is_typed = "PET_NODE_RANK" in os.environ or any(re.match("--node[-_]rank", word) for word in torchrun_words)
 
-    # 0 is also the default. It counts only if the user has given it, or if the backend uses it.
+    # Any rank but 0 was given by the user. 0 is also the default, so it counts only if the user has typed it, or with
+    # torch's static backend, which uses the default too.
     if rank or is_typed:
         return rank
     if getattr(arguments, "rdzv_backend", "") == "static":
@@ -87,8 +91,8 @@ def wrap_method(agent: Any, name: str, around: Callable[..., Any]) -> None:
 
 
 def keep_methods(agent: Any) -> Callable[[], None]:
-    """Return a function that undoes each :func:`wrap_method` from now on. ``agent`` may be None."""
-    attributes = vars(agent) if agent is not None else {}
+    """Return a function that undoes each later :func:`wrap_method`. It does nothing if ``agent`` is None."""
+    attributes = vars(agent) if agent is not None else {}  # not a copy: a change here changes the agent
 
     def find_wrappers() -> dict[str, Any]:
         """A wrapper is an attribute of the agent that hides a method of its class."""
@@ -107,11 +111,11 @@ def keep_methods(agent: Any) -> Callable[[], None]:
 @contextmanager
 def with_restart_count(agent: Any, count: int) -> Iterator[None]:
     """Let the workers that start meanwhile get this ``TORCHELASTIC_RESTART_COUNT``. torch names their logs by it."""
-    if not RESTART_COUNT.holds:  # this torch gets the count in another way
+    if not RESTART_COUNT.holds:  # this version of torch does not compute the count as we assume below
         yield
         return
 
-    # torch computes the count as max_restarts minus the remaining restarts.
+    # torch computes the count as max_restarts minus _remaining_restarts. So set the latter, for this block only.
     remaining_restarts = agent._remaining_restarts
     agent._remaining_restarts = agent.get_worker_group().spec.max_restarts - count
     try:

@@ -133,7 +133,7 @@ def check_at_start(options: Mapping[str, Any]) -> None:
         if not assumption.holds:
             logger.warning("%s %s", assumption.complaint, ADVICE)
 
-    # Without some facts about the workers, these timeouts judge a hang less well.
+    # These timeouts watch the workers through sources such as /proc. If the system lacks one, they judge less well.
     if options["hang_timeout"] or options["stall_timeout"]:
         for text in describe_missing_sources():
             logger.warning("%s", text)
@@ -142,10 +142,11 @@ def check_at_start(options: Mapping[str, Any]) -> None:
 def _find_refusals(options: Mapping[str, Any]) -> list[str]:
     """Return a sentence for each option that is set and cannot work."""
     refusals = []
-    for assumption in (*AT_START, COUNTERS):
+    for assumption in (*AT_START, COUNTERS):  # COUNTERS is checked at the start only if hang_timeout needs it
         refusals += [f"{text} {ADVICE}" for text in assumption.refusals(options)]
 
-    # Each of these variables gives the size of torch's flight recorder. The first that is set counts.
+    # hang_timeout reads the counts of collectives from torch's flight recorder, which a size of 0 turns off.
+    # torch takes the size from the first of these variables that is set.
     variable = next((name for name in collectives.RECORDER_VARIABLES if name in os.environ), None)
     is_recorder_off = variable is not None and os.environ[variable].strip() == "0"
     if options["hang_timeout"] and is_recorder_off:
@@ -279,7 +280,10 @@ def _check_signals() -> bool:
 
 
 def _check_roles() -> bool:
-    """Let torch rank the second of three nodes by an answer of ours."""
+    """torch's agent computes the right ranks from the answer that :func:`ranks_among_equals` makes up.
+
+    The check runs torch's exchange of roles for the second of three nodes, with a fake store that gives this answer.
+    """
     node_rank = 1
     nodes = 3
     written: dict[str, bytes] = {}
@@ -292,9 +296,9 @@ def _check_roles() -> bool:
     store = SimpleNamespace(set=written.__setitem__, get=get)
     spec = SimpleNamespace(role="any", local_world_size=2)
     assign_ranks = inspect.unwrap(_agent_class()._assign_worker_ranks)
-    workers = assign_ranks(None, store, node_rank, nodes, spec)  # it does not use its self
+    workers = assign_ranks(None, store, node_rank, nodes, spec)  # the method does not use self, so None will do
 
-    # With two workers on each node, this one is rank 2 of 6, in the job and in its role.
+    # With two workers on each node, this node's first worker is rank 2 of 6, both in the job and in its role.
     first = workers[0]
     return [first.global_rank, first.world_size, first.role_rank, first.role_world_size] == [2, 6, 2, 6]
 
@@ -325,7 +329,7 @@ def _check_loader_classes() -> bool:
 
 
 def _check_counters() -> bool:
-    """Groups count the collectives that have begun, and a flight recorder those that are complete."""
+    """Process groups count the collectives that have begun, and a flight recorder counts those that are complete."""
     native = import_module(collectives.NATIVE_MODULE)
     world = import_module(collectives.PYTHON_MODULE)._world
 
@@ -333,7 +337,7 @@ def _check_counters() -> bool:
     has_backends = hasattr(native.ProcessGroup, "_get_backend")
     counts_begun = has_backends and hasattr(native.Backend, "_get_sequence_number_for_group")
 
-    # torch 2.6 has a recorder only for NCCL, which needs a GPU.
+    # DUMP and DUMP_NCCL name the functions that read a recorder. torch 2.6 has only that for NCCL, which needs a GPU.
     has_nccl_recorder = hasattr(native, collectives.DUMP_NCCL) and os.path.exists("/dev/nvidiactl")
     has_recorder = hasattr(native, collectives.DUMP) or has_nccl_recorder
     return has_groups and counts_begun and has_recorder
@@ -346,19 +350,24 @@ def _check_tls() -> bool:
 
 
 def _check_tcp_store() -> bool:
-    """The socket of a client is listed in /dev/fd, and a store answers the question whether it uses TLS."""
+    """Check two things with a TCPStore on loopback.
+
+    We can find a client's socket in /dev/fd, which we need to end a call that blocks. And the store's answer to a plain
+    request shows whether it uses TLS.
+    """
     listener = socket.create_server(("127.0.0.1", 0))
     store = serve_tcp_store("127.0.0.1", listener, timeout=timedelta(seconds=30))
 
     # The store is also its own client, so one socket of this process is connected to its port.
     peer_ports = []
     for descriptor in map(int, os.listdir("/dev/fd")):
-        with suppress(OSError), borrow_socket(descriptor) as borrowed:  # most are no connected sockets
-            peer_ports.append(borrowed.getpeername()[1:2])  # a slice, because a Unix socket has no port
+        with suppress(OSError), borrow_socket(descriptor) as borrowed:  # most descriptors are not connected sockets
+            # The peer is (host, port, ...), but a path for a Unix socket. A slice does not fail on an empty path.
+            peer_ports.append(borrowed.getpeername()[1:2])
     is_client_listed = (store.port,) in peer_ports
 
     with socket.create_connection(("127.0.0.1", store.port), timeout=30) as connection:
-        connection.sendall(store_tls._COUNT_KEYS)
+        connection.sendall(store_tls._COUNT_KEYS)  # a request for the number of keys, without TLS
         answer = connection.recv(64)
     # A store without TLS answers with a count of eight bytes, and one with TLS refuses.
     is_answer_known = len(answer) == 8 or answer == store_tls._REFUSAL

@@ -1,6 +1,8 @@
 """Gives our errors torch's classes too, which the agent catches, and decides how an error ends torchrun.
 
 The *last line* says why a job has failed. It travels with the exception, so that it is logged after torch's own report.
+The *outcome* says how the whole job has ended, such as ``failed``. A *veto* is the refusal of a node by a health check
+or a drain. ``under_the_launcher()`` is true in torchrun, and false in a program that uses torch's agent as a library.
 """
 
 from __future__ import annotations
@@ -45,11 +47,13 @@ It is text, because a pickle can name only functions that the loading process ha
 def as_torch_error(error: RendezvousError, *, is_failure: bool = False) -> Exception:
     """Return a copy of the error that also has torch's class of the same name, or that of its nearest base.
 
-    With ``is_failure``, it is never a graceful exit for torch, whose agent would swallow that.
+    torch's agent swallows a ``RendezvousGracefulExitError``. So with ``is_failure``, such an error gets torch's
+    ``RendezvousClosedError`` instead.
     """
     kinds: tuple[type[RendezvousError], ...] = (type(error),)
     if is_failure and isinstance(error, RendezvousGracefulExitError):
-        # The first class decides which of torch's the copy gets. A caller can still catch a veto as such.
+        # The first of these classes decides which class of torch the copy gets. A veto also keeps its own class, so
+        # that a caller can still catch it as a veto.
         if isinstance(error, RendezvousVetoError):
             kinds = (RendezvousClosedError, type(error))
         else:
@@ -67,12 +71,13 @@ def _create(kinds: tuple[type[RendezvousError], ...], args: tuple[object, ...]) 
 @cache
 def _with_torchs(kinds: tuple[type[RendezvousError], ...]) -> type[Exception]:
     """Return a subclass of these classes and of torch's. Python prints it as torch's."""
-    # torch lacks some of our classes. The nearest base that it has takes their place.
+    # Find torch's class with the name of the first kind. torch lacks some of our classes, so try its bases in turn.
     name = next(kind.__name__ for kind in kinds[0].__mro__ if hasattr(torch_api, kind.__name__))
     torchs_class = getattr(torch_api, name)
 
     def reduce(error: Exception) -> tuple[Any, ...]:
-        # The values are for _UNPICKLE. create_both is a pickle of its own, which only a process with rdzv-core opens.
+        # Unpickling evaluates the text _UNPICKLE with these names. The function that creates the error with both
+        # classes is pickled separately, as bytes: a process without rdzv-core could not load it, and never tries.
         names = {
             "loads": pickle.loads,
             "create_both": pickle.dumps(partial(_create, kinds)),
@@ -86,23 +91,28 @@ def _with_torchs(kinds: tuple[type[RendezvousError], ...]) -> type[Exception]:
 
 @contextmanager
 def torch_errors(handler: DynamicRendezvousHandler | None = None) -> Iterator[None]:
-    """Raise our errors as torch's, or end torchrun with the status that fits what ``handler`` knows."""
+    """Raise each error of ours with torch's class too. Under torchrun, raise ``SystemExit`` for a status other than 1.
+
+    The status depends on the error, and on what ``handler`` knows about the end of the job.
+    """
     try:
         yield
     except RendezvousError as error:
         if isinstance(error, torch_api.RendezvousError):
             raise  # already converted
-        if error.story:
+        if error.story:  # what the node did last, for debugging
             logger.debug("The last decisions before an error were:\n%s", "\n".join(error.story))
 
         outcome = None
         is_replaced = False
         if handler is not None:
             outcome = handler.outcome
-            is_replaced = handler.options["fail_when_drained"]  # the user has a scheduler that replaces this node
+            # With this option, the user says that a scheduler replaces a node that exits with an error status.
+            is_replaced = handler.options["fail_when_drained"]
         result = result_after(error, outcome, is_replaced=is_replaced)
 
-        # Only a launcher that has stayed until the end of its job reports the job's failure.
+        # STAYED means that the error comes from the end of the whole job. Only then may the last line say that the job
+        # has failed. After any other error, just this node leaves.
         line = ""
         if handler is not None and result is LauncherResult.STAYED:
             line = last_line(handler)
@@ -114,25 +124,27 @@ def last_line(handler: DynamicRendezvousHandler, own_reason: str = "") -> str:
 
     ``own_reason`` is for a node that has failed, and could not learn why the run was closed.
     """
-    closed = handler.news.closed
+    closed = handler.news.closed  # why the run was closed, if this node has learnt that
     reason = own_reason
     if closed and handler.outcome in ("failed", "no progress"):
         reason = closed.reason
     if not reason:
         return ""
 
+    # "no progress" means that the job has restarted too often without progress. The manual has a section on that.
     link = f" {see('It restarts again and again')}" if handler.outcome == "no progress" else ""
+    # The summary is empty if this node knows of no round.
     summary = log_of(handler).summary.describe("The job has had") or "The job has ended."
     return f"Failed: {reason.rstrip('.')}. {summary}{link}"
 
 
 def ending_with(status: int, error: RendezvousError, line: str = "") -> BaseException:
-    """Return what to raise so that torchrun exits with this status, and prints ``line`` last. Any error makes it 1.
+    """Return the exception that makes torchrun exit with ``status``, and print ``line`` last.
 
     A library that runs torch's agent always gets torch's error, so that its own process goes on.
     """
     ending: BaseException = as_torch_error(error, is_failure=status != 0)
-    if status != 1 and under_the_launcher():
+    if status != 1 and under_the_launcher():  # Python exits with 1 for any exception but SystemExit
         ending = SystemExit(status)
         if not line:  # Python prints nothing for SystemExit, so the user would not learn the cause
             _log_exit(status, error)
@@ -177,13 +189,14 @@ def _print_error(kind: type[BaseException], error: BaseException, trace: Traceba
     """Take the place of ``sys.excepthook``: print the error, and then log its last line."""
     line = getattr(error, _LAST_LINE, "")
     needs_trace = _needs_trace(error)
-    if not needs_trace:
+    if not needs_trace:  # Python would also print the traces of the exceptions that have led to this one
         trace = None
         error = error.with_traceback(None)
         error.__cause__ = None
         error.__context__ = None
 
-    # Without its trace, the error says no more than the last line does.
+    # An error without its trace says no more than the last line, so only that line is shown. But if the log level hides
+    # the line, the error must be printed.
     is_replaced_by_line = bool(line) and not needs_trace and logger.isEnabledFor(logging.ERROR)
     if not is_replaced_by_line:
         sys.__excepthook__(kind, error, trace)

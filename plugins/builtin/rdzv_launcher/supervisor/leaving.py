@@ -38,9 +38,10 @@ def ending(error: BaseException | None, workers: str | None = None) -> tuple[str
         workers: The state of the agent's workers, such as ``FAILED``; None without an agent.
 
     Returns:
-        What this node reports of its work, None if it only leaves; and the reason.
+        The outcome with which this node ends the job, or None if it only leaves; and the reason, for the log.
     """
-    # torch returns a failure of the workers in their state, or raises it.
+    # A failure of the workers shows either in their state, or as a ChildFailedError.
+    # UNHEALTHY means that the agent has given up a worker that is stuck in the kernel.
     has_returned_failure = error is None and workers in ("FAILED", "UNHEALTHY")
     if has_returned_failure or isinstance(error, ChildFailedError):
         return "failed", "its workers have failed, and no restart was left"
@@ -50,7 +51,7 @@ def ending(error: BaseException | None, workers: str | None = None) -> tuple[str
             return "success", "the workers have finished"
         if workers is None:  # a program calls the handler itself, and does not say how its job went
             return "ended", "shutdown() was called"
-        return None, "its launcher has ended"
+        return None, "its launcher has ended"  # the workers have neither failed nor finished, so the job goes on
 
     # After any other error only this node leaves: one machine must not end the job of all others (rule 9).
     if isinstance(error, KeyboardInterrupt | SignalException):
@@ -62,7 +63,8 @@ def ending(error: BaseException | None, workers: str | None = None) -> tuple[str
 
 def leave_at_signal(handler: DynamicRendezvousHandler, reason: str, kind: LeaveKind) -> None:
     """Ask the node to leave. Safe in a signal handler."""
-    # If the run is closed after Ctrl-C, the log does not call that a failure, unless the job was failing before.
+    # Ctrl-C also kills the workers, and the run may then be closed as failed. The log must not call that a failure,
+    # unless the job had ended before, or a member had already failed with no restart left.
     log = log_of(handler)
     if kind == "interrupted" and handler.outcome is None and not handler.news.is_failing:
         log.is_interrupted = True
@@ -102,12 +104,25 @@ class Leaving:
         return terminated()
 
     def after_failure(self, error: BaseException | None, failure: WorkerFailure | None, reason: str) -> bool:
-        """The agent has returned the failure of its workers. Close the run, if the leader has not."""
+        """The workers have failed with no restart left. End the job as failed, and log the last line.
+
+        Args:
+            error: What torch is raising for the failure; None if it only returns the failure.
+            failure: How the workers have failed, if that is known.
+            reason: What to tell the other nodes if ``failure`` is None.
+
+        Returns:
+            Whether the backend has confirmed the end.
+
+        Raises:
+            SystemExit: A worker is stuck, and torchrun would exit with 0.
+        """
         if failure is not None:
             reason = f"the workers on {self._handler.local_addr} failed: {failure.text}; no restart was left"
         is_confirmed = self.leave("failed", reason)
 
-        if self._has_logged_failure:  # before torch 2.8, the agent calls shutdown() too
+        # Before torch 2.8, both the agent and the launcher call shutdown(). The last line must appear only once.
+        if self._has_logged_failure:
             return is_confirmed
         self._has_logged_failure = True
 
@@ -118,27 +133,34 @@ class Leaving:
             return is_confirmed
         logger.error("%s", line)
 
-        # torch would return 0 for a worker that is stuck.
+        # UNHEALTHY means that the agent has given up a worker that is stuck. torchrun would then exit with 0.
+        # A program that uses the agent as a library sees that state itself, and must not be ended.
         if agent.final_state() == "UNHEALTHY" and agent.under_the_launcher():
             raise SystemExit(exit_status("failed", LauncherResult.FAILED))
         return is_confirmed
 
     def as_ordered(self, supervision: Supervision, order: Exit) -> BaseException | None:
-        """Leave, and return what ends the launcher; None if the job has succeeded meanwhile."""
+        """Leave as the supervisor has ordered, and return the exception that ends the launcher.
+
+        The result is None if the job has succeeded meanwhile.
+        """
         match order.ending:
             case Ending.SIGTERM:
                 return self.after_sigterm()
-            case Ending.OUTCOME:
+            case Ending.OUTCOME:  # the whole job has ended
                 return self._after_outcome(order, has_finished=supervision.state.work is Work.FINISHED)
-            case Ending.FINISH_TIMEOUT:
+            case Ending.FINISH_TIMEOUT:  # the workers have finished, and the node waits no longer for the others
                 return self._after_finish_timeout(order)
-            case Ending.UNKILLABLE if supervision.workers is not None:
+            case Ending.UNKILLABLE if supervision.workers is not None:  # a process has outlived SIGKILL
                 return self._after_unkillable(order, supervision.workers.abandon())
-            case _:
+            case _:  # the backend has been away for too long, or this node cannot restart its workers
                 return self._after_other_ending(order, supervision)
 
     def _after_outcome(self, order: Exit, *, has_finished: bool) -> BaseException:
-        """Say why the launcher exits, and then leave: the line that sums up is the last."""
+        """The job has ended. Leave, and return the exception that ends the launcher.
+
+        ``has_finished`` means that this node's workers have finished, although the job has not succeeded.
+        """
         run_id = self._handler.get_run_id()
         news = self._handler.news
         if has_finished:
@@ -146,6 +168,7 @@ class Leaving:
         else:
             error = news.closed_error(run_id, self._handler.options["closed_ttl"])
 
+        # ending_with() may log why the launcher exits. It comes first, because leaving logs the last line.
         final_error = ending_with(order.status, error, last_line(self._handler))
         self.leave(None, order.ending.value)
         return final_error
@@ -153,7 +176,7 @@ class Leaving:
     def _after_finish_timeout(self, order: Exit) -> BaseException | None:
         run_id = self._handler.get_run_id()
 
-        # This only reports that the own workers have finished. It ends the job if all others have finished too.
+        # Here "success" only reports that this node's workers have finished. The job ends if all others have too.
         self.leave("success", order.ending.value, kind="finish_timeout", timeout=None)
         if self._handler.outcome == "success":
             return None

@@ -19,16 +19,19 @@ FULL_BYTES = 64 * 1024
 """A folder with less room than this is full."""
 
 _TEMPORARY = re.compile(r"torchelastic_\w{8}/[^/]+/attempt_\d+/\d+/[^/]+")
-"""A file of a worker, if torch has chosen the folder. The second part is this launcher's own."""
+"""The path of a worker's file below the temporary folder, if torch has chosen it. Its second part is one launcher's."""
 
 
 def prune_temporary_logs(error_file: str) -> None:
-    """Delete the folders of old rounds beside that of a worker's ``error_file``, unless the user has chosen them."""
+    """Delete this launcher's log folders of all but the last rounds, unless the user has chosen their place.
+
+    ``error_file`` is the error file of any worker. It only serves to find the folders.
+    """
     path = Path(error_file)
     if not _is_temporary(path):
         return
 
-    # The path ends with attempt_N/LOCAL_RANK/FILE, and N counts the rounds.
+    # The path ends with LAUNCHER_FOLDER/attempt_N/LOCAL_RANK/FILE, and N counts the rounds.
     launcher_folder = path.parents[2]
     folders = [folder for folder in launcher_folder.glob("attempt_*") if re.fullmatch(r"attempt_\d+", folder.name)]
     folders.sort(key=lambda folder: int(folder.name.removeprefix("attempt_")))
@@ -52,20 +55,21 @@ def _cut_to_end(path: Path) -> None:
         file.seek(size - KEPT_BYTES)
         end = file.read(KEPT_BYTES)
 
-        # In place, because a full folder has no room for a copy.
+        # The end is moved to the start of the same file, because a full folder has no room for a copy.
         file.seek(0)
         file.write(end)
         file.truncate()
 
 
 def describe_full_folder(error_file: str) -> str:
-    """Say that the folder for a worker's logs and its ``error_file`` is full; nothing if it has room."""
+    """Return a warning if the folder of a worker's ``error_file`` and logs is full; otherwise an empty text."""
     path = Path(error_file)
     with suppress(OSError):
         usage = shutil.disk_usage(path.parent)
-        has_log_folder = path.suffix == ".json"  # not so with --log-dir=/dev/null
+        has_log_folder = path.suffix == ".json"  # with --log-dir=/dev/null, the error file is that device
         is_full = usage.total > 0 and usage.free < FULL_BYTES  # some file systems report no size
         if has_log_folder and is_full:
+            # The user does not know the subfolder that torch has chosen, so the warning names the temporary folder.
             folder = tempfile.gettempdir() if _is_temporary(path) else path.parent
             return (
                 f"The folder {folder} is full, so workers can neither write their logs nor record their errors there. "

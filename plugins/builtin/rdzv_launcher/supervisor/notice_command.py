@@ -26,7 +26,7 @@ _SHELL_ERRORS = {126: "the shell cannot execute it", 127: "the shell does not fi
 
 
 def watch_command(command: str, give_notice: Callable[[], None], stop: threading.Event) -> None:
-    """Call ``give_notice`` when the shell command exits with 0. Returns then, or when ``stop`` is set."""
+    """Repeat the shell command until it exits with 0, and then call ``give_notice``. Return early at ``stop``."""
     last_problem = ""
     while not stop.is_set():
         try:
@@ -57,8 +57,10 @@ def _run(command: str) -> int:
         try:
             return shell.wait(TIMEOUT)
         except subprocess.TimeoutExpired:
+            # Kill the shell's descendants, and then its process group. The group also has the processes whose parent
+            # has ended, which the search for descendants may miss.
             family = Family(shell.pid)
             family.look()
             family.kill()
-            os.killpg(shell.pid, signal.SIGKILL)  # the launcher may not have adopted its orphans
+            os.killpg(shell.pid, signal.SIGKILL)
             raise

@@ -30,9 +30,9 @@ def find_python_parent() -> int | None:
 
 
 def watch_parent(parent: int, on_end: Callable[[], None], stop: threading.Event) -> None:
-    """Call ``on_end`` if ``parent`` ends while it waits for its child. Returns at its end, or when ``stop`` is set.
+    """Call ``on_end`` if ``parent`` ends while it waits for its child. Return at its end, or when ``stop`` is set.
 
-    A program that only submits the job does not wait. One look would not do: a process takes a while to end.
+    A parent that only submits the job does not wait for its child, and its end means nothing.
     """
     has_waited: deque[bool] = deque(maxlen=LOOKS)
     while os.getppid() == parent:
@@ -40,7 +40,8 @@ def watch_parent(parent: int, on_end: Callable[[], None], stop: threading.Event)
         if stop.wait(PAUSE):
             return
 
-    # This process has got another parent, so the old one has ended.
+    # This process has got another parent, so the old one has ended. A process takes a while to end, and does not wait
+    # in that time. So the last look alone would mislead, and the majority of the recent looks decides.
     has_mostly_waited = has_waited.count(True) >= has_waited.count(False)
     if has_waited and has_mostly_waited:
         on_end()

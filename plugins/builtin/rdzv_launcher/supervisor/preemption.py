@@ -43,33 +43,41 @@ class Preemption:
         self._is_closed = threading.Event()
 
     def outlives_sigterm(self, work: Work | None) -> bool:
-        """Return whether the node stays until the workers have saved, or the job ends. A second SIGTERM ends it.
+        """Handle a SIGTERM, and return whether the launcher survives it. The first one gives the workers notice.
 
-        ``work`` is None unless the workers run or have finished. Safe in a signal handler.
+        The node then stays until the workers have saved, or the job ends. A second SIGTERM ends the launcher.
+        ``work`` is None between two rounds. This method is safe in a signal handler.
         """
         seconds = self._handler.options["leave_notice"]
 
-        # Slurm and timeout send one signal more than once. That is no second SIGTERM.
+        # The launcher has got SIGTERM before. Slurm and timeout(1) send one signal several times, so a repetition
+        # that comes at once does not count as a second SIGTERM.
         if self.sigterm_at is not None:
             return self._clock() - self.sigterm_at < ECHO_SECONDS
 
-        # Between two rounds, no worker has anything to save.
-        if not seconds or work is None:
+        if not seconds:  # the user has not asked for a notice
+            return False
+        if work is None:  # between two rounds, no worker has anything to save
             return False
 
         self.sigterm_at = self._clock()
-        if work is not Work.FINISHED:  # otherwise the node only waits for the end of the job, and needs no restart
+
+        # Workers that have finished have nothing to save. Their node only waits for the end of the job.
+        if work is not Work.FINISHED:
             self._handler.give_notice(seconds, TERMINATED)
         return True
 
     def end_at_sigterm(self) -> None:
-        """Leave, and raise; unless the options leave it to torch, whose status 1 a scheduler takes for a failed job."""
+        """With ``fail_when_drained`` or ``leave_notice``: leave the run, and raise what ends the launcher.
+
+        Without these options, return. torch then exits with status 1, which a scheduler takes for a failed job.
+        """
         if self._handler.options["fail_when_drained"] or self._handler.options["leave_notice"]:
             self._handler.post_leave(TERMINATED, kind="preempted")
             raise terminated()
 
     def watch_command(self) -> None:
-        """Begin to run ``notice_command``, unless that has happened."""
+        """Start the thread that runs ``notice_command``, if the option is set and the thread has not been started."""
         options = self._handler.options
         if not options["notice_command"] or self._watches_command:
             return
@@ -81,7 +89,7 @@ class Preemption:
         threading.Thread(target=watch, name="rdzv-notice-command", daemon=True).start()
 
     def watch_parent(self) -> None:
-        """From now on, take the end of a launcher that waits for this torchrun for SIGTERM."""
+        """If a Python program waits for this torchrun, treat the end of that program as SIGTERM from now on."""
         if not self._handler.options["leave_notice"]:
             return
         if parent := find_python_parent():

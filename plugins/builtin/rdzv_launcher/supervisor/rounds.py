@@ -1,9 +1,15 @@
-"""The rounds of one agent. If we know torch's agent, the supervisor steers it. Any other one decides for itself.
+"""Follows the rounds of one of torch's agents, and connects each round with our supervisor.
 
 The *supervisor* decides whether a launcher lets its workers run, stops them, joins again or exits. A
 :class:`Supervision` runs it for one round. The :class:`Monitor` of a round shows what the workers do to the *watchers*,
 each of which answers one question, such as whether they hang. A *notice* is the warning that workers get before a
 planned restart or a preemption, so that they can save.
+
+An agent is *steered* if it is torch's own, in a version that we know: our supervisor then decides when its workers
+stop. Any other agent decides that itself.
+
+Before they start workers, the agents tell each other how many they have, to compute the workers' ranks. If a member is
+lost in that exchange, the ranks are only *assumed*, and the round must restart.
 """
 
 from __future__ import annotations
@@ -40,7 +46,7 @@ class Rounds:
     Args:
         handler: Our handler.
         agent: torch's ``ElasticAgent``; None if a program calls the handler itself.
-        watchers: Those of the launcher.
+        watchers: The launcher's watchers, which are kept from round to round.
         sigterm_at: Returns when the launcher got the SIGTERM that it outlives; None if it got none.
     """
 
@@ -75,7 +81,7 @@ class Rounds:
         if self.current is not None and self.current.state.work is Work.FINISHED:
             return Work.FINISHED
 
-        # The monitor knows of the start a little earlier than the agent.
+        # The monitor gets a sampler for each worker at its start, a little before the agent says HEALTHY.
         has_started = self._monitor is not None and bool(self._monitor.samplers)
         if has_started or self.state_of_workers == "HEALTHY":
             return Work.RUNNING
@@ -90,7 +96,8 @@ class Rounds:
         """A round has formed, and the agent starts its workers next. Return the store for it."""
         self._store = AgentStore(info.store, self._handler, info.rank, info.world_size, self.await_outcome)
 
-        if self.agent is not None:  # without one, the launcher knows no workers
+        # A program that calls the handler without an agent has no workers that we could watch.
+        if self.agent is not None:
             spec = self.agent.get_worker_group().spec
             run_id = spec.rdzv_handler.get_run_id()
             self._monitor = Monitor(self._handler, self._watchers, run_id, spec.local_world_size)
@@ -102,10 +109,12 @@ class Rounds:
         return self._store
 
     def start_workers(self, start: Callable[[Any], Any], group: Any) -> Any:
-        """Let the agent start its workers, and watch them from then on."""
+        """Call ``start``, the agent's own method that starts the workers of ``group``, and watch them from then on."""
+        # The logs of the last round must not fill the temporary folder.
         cut_temporary_logs(torch_agent.printed_logs(self.agent))
 
-        # torch would tell the workers only the restarts of their own node. Those of the job are the same everywhere.
+        # torch's TORCHELASTIC_RESTART_COUNT counts only the restarts of this node, and so differs between nodes.
+        # The workers get the restarts of the whole job instead: each round after the first is one.
         restarts = self._handler.round - 1
         with torch_agent.with_restart_count(self.agent, restarts):
             ids = start(group)
@@ -115,7 +124,7 @@ class Rounds:
         return ids
 
     def count_waiting(self) -> int:
-        """Answer ``num_nodes_waiting()``. If there are any, torch's agent stops its workers."""
+        """Return the answer to ``num_nodes_waiting()``. If it is above 0, torch's agent stops its workers."""
         with torch_errors(self._handler):
             waiting = self._handler.num_nodes_waiting()
 
@@ -129,10 +138,11 @@ class Rounds:
             now = time.monotonic()
             self._monitor.find_exits(now)
             self._monitor.check(now)
-            if waiting:  # the last chance to get their stacks
+            if waiting:  # the agent stops the workers next, so this is the last chance to report their stacks
                 self._monitor.explain(now)
 
-        # All members stop their workers together. A worker whose peer is stopped first would fail, and cost a restart.
+        # In a planned restart, all members are healthy. They wait for each other, and then stop their workers together:
+        # a worker whose peer is stopped first would fail, and that would cost one of --max-restarts.
         if waiting and self._store is not None and self._handler.restart_is_planned:
             await_all_notified(self._store, self._store.world, lambda: self._handler.restart_is_planned)
         return waiting
@@ -143,7 +153,7 @@ class Rounds:
             self._monitor.memory.explain_sigterm(is_notice=is_notice)
 
     def await_outcome(self) -> None:
-        """The agent is in its exit barrier."""
+        """The workers have succeeded, and the agent is in its exit barrier. Wait until the job has ended."""
         if self.current is not None:
             self.current.await_outcome()
             self.current.close()
@@ -163,15 +173,23 @@ class Rounds:
         self._store = self.agent = None
 
     def _watch_workers(self, ids: Mapping[int, Any] | None = None) -> None:
-        """The workers have started, with these ids by local rank. Without ``ids``, the agent has noted them."""
-        if self._monitor is None or self._monitor.samplers:  # there is nothing to watch, or the watch has begun
+        """Let the monitor begin to watch the workers. Later calls in the same round do nothing.
+
+        ``ids`` has the workers' ids by local rank. It is needed right after the start, when the agent has not yet
+        written them into its worker group.
+        """
+        if self._monitor is None:  # there is no agent, or no round
+            return
+        is_watching = bool(self._monitor.samplers)
+        if is_watching:
             return
 
         group = self.agent.get_worker_group()
         pids: dict[int, int] = {}
         for worker in group.workers:
             worker_id = ids.get(worker.local_rank, worker.id) if ids else worker.id
-            pids[worker.global_rank] = worker_id if isinstance(worker_id, int) else 0  # other agents have other ids
+            # torch's own agent uses process ids. Another agent may use any object, and 0 then stands for "unknown".
+            pids[worker.global_rank] = worker_id if isinstance(worker_id, int) else 0
 
         current = Round(
             run_id=self._handler.get_run_id(),
@@ -210,7 +228,7 @@ class SteeredRounds(Rounds):
     _last: Supervision | None = None
     """The round that has ended, until the next one has formed."""
     _was_requested = False
-    """It has ended for a drain or a notice, so a member that is gone was not lost."""
+    """Whether that round ended on request, as for a drain or a notice. A member that has gone was then not lost."""
 
     def begin(self, info: RendezvousInfo) -> AgentStore:
         """Also count the restart that has led here."""
@@ -227,9 +245,12 @@ class SteeredRounds(Rounds):
     def check_workers(
         self, leave: Callable[[Supervision, Exit], BaseException | None], check: Callable[[Any], Any], group: Any
     ) -> Any:
-        """Answer the agent's ``check`` of its workers. ``leave`` returns what ends the launcher.
+        """Take the place of the agent's regular check of its workers, and return a ``RunResult`` as that does.
 
-        The agent goes on after ``HEALTHY``, and joins again if :meth:`count_waiting` is then above 0.
+        Args:
+            leave: Leaves the run, and returns the error that ends the launcher; None if the job has succeeded.
+            check: The agent's own check.
+            group: The agent's worker group.
         """
         supervision = self.current
         if supervision is None:  # between two rounds, the supervisor has nothing to decide
@@ -239,19 +260,24 @@ class SteeredRounds(Rounds):
         supervision.steer(self.agent, partial(check, group))
         end = supervision.end
         workers = supervision.workers
+
+        # Unless the supervisor has ordered an exit, the agent must stay in its loop. If the order is to join again,
+        # the agent learns that from its next call, which count_waiting() answers.
         if not isinstance(end, Exit) or workers is None:
             return RunResult(state=WorkerState.HEALTHY)
 
-        # If the own workers have failed, and so has the job, let torch end with its own report of the failures.
-        has_job_failed = end.ending is Ending.OUTCOME and self._handler.outcome in ("failed", "ended")
-        ends_as_failure = has_job_failed or end.ending is Ending.NO_RESTART
-        if supervision.state.work is Work.FAILED and ends_as_failure:
-            self.agent._remaining_restarts = 0
+        # If this node's workers have failed and the job ends with that, let torch print its own report of the failures.
+        if supervision.state.work is Work.FAILED and self._ends_job_as_failed(end):
+            self.agent._remaining_restarts = 0  # or the agent would restart the workers
             return workers.result()
 
-        # torch ends well only after workers that have finished. Any other end needs an error with our exit status.
         has_succeeded = end.status == 0 and workers.work is Work.FINISHED
-        if not has_succeeded and (error := leave(supervision, end)):
+        if has_succeeded:
+            return workers.result()
+
+        # No RunResult makes torch exit with the status that the supervisor has chosen, so an exception must do that.
+        error = leave(supervision, end)
+        if error is not None:
             raise error
         return workers.result()
 
@@ -270,7 +296,7 @@ class SteeredRounds(Rounds):
         super().end()
 
     def close(self) -> None:
-        """Also adopt no more orphans."""
+        """Also stop adopting the processes that workers leave behind."""
         super().close()
         orphans, self._orphans = self._orphans, None
         self._last = None
@@ -284,8 +310,18 @@ class SteeredRounds(Rounds):
         if self._monitor and self._orphans:
             self.current.workers = WorkerProcesses(self.agent, self._monitor.samplers, self._orphans)
 
+    def _ends_job_as_failed(self, end: Exit) -> bool:
+        """Whether the launcher exits because the job has failed, or because this node has no restart left."""
+        if end.ending is Ending.OUTCOME:
+            # "ended" means that another node has closed the run without saying how the job went.
+            return self._handler.outcome in ("failed", "ended")
+        return end.ending is Ending.NO_RESTART
+
     def _count_restart(self, last: Supervision) -> None:
-        """The next round has formed, so it is known what the end of the last one costs."""
+        """Use up one of ``--max-restarts`` if the ``last`` round costs one.
+
+        Only when the next round has formed is it known whether a member was lost, which makes the restart free.
+        """
         if costs_restart(last.state, follows_loss=self._handler.follows_loss):
             self.agent._remaining_restarts -= 1
             allowed = self.agent.get_worker_group().spec.max_restarts
@@ -296,7 +332,7 @@ class SteeredRounds(Rounds):
 
 
 def agents_failure() -> WorkerFailure | None:
-    """Return why the workers have failed, if the agent's last check found that they have."""
+    """Return the failure that says most about the cause, if the agent's last check found failed workers."""
     result = torch_agent.last_result()
     if not result:
         return None

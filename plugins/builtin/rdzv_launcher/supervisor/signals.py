@@ -2,7 +2,7 @@
 
 The other nodes then know at once that this one is gone, and why, although its workers may need 30 s to end. So we
 install signal handlers until torch has its own, and then wrap torch's. torch replaces them whenever it starts workers,
-so the handler wraps them again on each call from the main thread.
+so our rendezvous handler wraps them again on each call that it gets from the main thread.
 """
 
 from __future__ import annotations
@@ -24,14 +24,14 @@ _DEFAULT_SIGNALS = "SIGTERM,SIGINT,SIGHUP,SIGQUIT"
 """torch's own default for ``TORCHELASTIC_SIGNALS_TO_HANDLE``."""
 
 _FROM_A_TERMINAL: dict[str, LeaveKind] = {"SIGINT": "interrupted", "SIGQUIT": "interrupted", "SIGHUP": "other"}
-"""Any other signal is a scheduler's, which will replace the node."""
+"""The kind of leaving for each of these signals. Any other signal is a scheduler's, and counts as a preemption."""
 
 ECHO_SECONDS = 1.0
 """A second signal within this time is the same one: Slurm and ``timeout`` send it more than once."""
 
 SPREAD_SECONDS = 2.0
 """A signal that the user has added, such as SIGUSR1, asks the workers to save, and reaches other nodes a little later.
-This node stays so long: when it leaves, the others stop their workers."""
+This node waits for so many seconds before it leaves, because the other nodes then stop their workers."""
 
 
 class _HeldSignal(NamedTuple):
@@ -66,12 +66,14 @@ class LeaveSignals:
 
     @contextmanager
     def held_back(self) -> Iterator[None]:
-        """While torch installs its handlers and starts the workers, let a signal take effect only after that.
+        """Delay each signal until the end of the block, in which torch installs its handlers and starts the workers.
 
         torch's handler would raise at once, and torch would not know the workers that it has started so far.
         """
         place = find_signal_handler() if self._may_install() else None
-        if place is None:  # with an unknown torch, its handlers can only be wrapped afterwards
+        if place is None:
+            # We cannot replace torch's handler: this version of torch is unknown, or this is not the main thread.
+            # So signals are not delayed, and the handlers are only wrapped afterwards.
             yield
             self.wrap()
             return
@@ -82,33 +84,36 @@ class LeaveSignals:
 
         @wraps(torch_handler)
         def hold(number: int, frame: FrameType | None) -> None:
-            if self._is_fork():  # a worker that was forked meanwhile holds nothing back
-                torch_handler(number, frame)
+            if self._is_fork():  # a forked worker has inherited this handler, and must get its signal at once
+                torch_handler(number, frame)  # this raises
             held.append(_HeldSignal(number, came_at=monotonic()))
 
-            # The start may hang. So a second signal takes effect at once, unless it only repeats the first.
-            if held[-1].came_at - held[0].came_at >= ECHO_SECONDS:
+            # The start may hang, so a second signal takes effect at once. A quick repetition of the first does not.
+            seconds_since_first = held[-1].came_at - held[0].came_at
+            if seconds_since_first >= ECHO_SECONDS:
                 self._leave_before(torch_handler)(number, frame)
 
-        # torch looks its handler up under this name, so it installs ours.
+        # torch looks its handler up under this name in its module, so it now installs hold() for each signal.
         setattr(module, name, hold)
         try:
             with _keeping_nohup(module):
                 yield
         finally:
             setattr(module, name, torch_handler)
+            # From now on, each signal makes the node leave, and then reaches torch's handler.
             for number in _handled_signals():
                 if signal.getsignal(number) is hold:
                     signal.signal(number, self._leave_before(torch_handler))
 
-        if held:
-            self._leave_before(torch_handler)(held[0].number, None)
+        if held:  # deliver the first of the delayed signals
+            handle = self._leave_before(torch_handler)
+            handle(held[0].number, None)
 
     @contextmanager
     def handle_unhandled(self) -> Iterator[None]:
-        """Install handlers that leave and exit, for signals without one.
+        """For each signal that has no handler yet, install one that leaves the run and exits.
 
-        They stay after the block, until torch installs its own or :meth:`restore` is called.
+        The handlers stay after the block, until torch installs its own or :meth:`restore` is called.
         """
         if self._may_install():
             for number in _handled_signals():
@@ -117,7 +122,7 @@ class LeaveSignals:
 
         try:
             yield
-        except BaseException:  # no workers follow, so torch will not replace them
+        except BaseException:  # the join has failed, so torch starts no workers, and never replaces our handlers
             self.restore()
             raise
 
@@ -140,18 +145,20 @@ class LeaveSignals:
         """Return a signal handler that makes the node leave, and then calls ``handler``."""
 
         def leave_first(number: int, frame: FrameType | None) -> Any:
-            if self._is_fork():
+            if self._is_fork():  # a signal to a forked worker must not make the node leave
                 return handler(number, frame)
 
             # With leave_notice, the launcher outlives SIGTERM so that its workers can save.
             if number == signal.SIGTERM and self._postpone():
                 return None
 
-            if signal.Signals(number).name in _DEFAULT_SIGNALS.split(","):
+            is_default_signal = signal.Signals(number).name in _DEFAULT_SIGNALS.split(",")
+            if is_default_signal:
                 self._leave_for(number)
             else:
-                # The user has added this signal, and it must first reach the workers of the other nodes.
-                # The timer is no daemon, so the process ends after it.
+                # The user has added this signal, such as SIGUSR1, to make the workers save. It must reach the workers
+                # of the other nodes before these nodes stop them, so this node leaves a little later.
+                # The timer's thread is no daemon, so the process does not end before the node has left.
                 threading.Timer(SPREAD_SECONDS, self._leave_for, [number]).start()
             return handler(number, frame)
 
@@ -171,9 +178,10 @@ class LeaveSignals:
 
 @contextmanager
 def _keeping_nohup(module: Any) -> Iterator[None]:
-    """Keep this module of torch from handling an ignored SIGHUP. Workers inherit only what is ignored at their start.
+    """Under ``nohup``, keep SIGHUP ignored while this ``module`` of torch installs its signal handlers.
 
-    That does not apply to SIGINT and SIGQUIT: a shell ignores those for each job in the background, unasked.
+    Otherwise the workers would die of SIGHUP: they inherit only the signals that are ignored at their start.
+    An ignored SIGINT or SIGQUIT is not kept, because a shell ignores these for each background job, unasked.
     """
     is_nohup = signal.getsignal(signal.SIGHUP) is signal.SIG_IGN
     can_intercept = getattr(module, "signal", None) is signal  # another version of torch may import it differently
@@ -184,7 +192,8 @@ def _keeping_nohup(module: Any) -> Iterator[None]:
     def install(number: int, handler: Any) -> Any:
         return signal.signal(number, signal.SIG_IGN if number == signal.SIGHUP else handler)
 
-    # Only this module of torch gets a copy of the module signal, in which signal() is ours.
+    # Give torch's module a copy of the module `signal`, with install() in the place of signal.signal().
+    # All other code keeps the real module.
     module.signal = SimpleNamespace(**{**vars(signal), "signal": install})
     try:
         yield

@@ -22,7 +22,7 @@ _FATAL = re.compile(r"what\(\): +|terminated with exception: |(?=Aborting proces
 """What comes before the error in a line of C++, of NCCL's watchdog, or of a fatal check in torch."""
 
 _OF_NCCL = re.compile(r"\[E\d{3,4} [\d:.]+ \w*NCCL\w*\.[ch]pp:\d+\] (?:\[[^\]]*\] ?)*")
-"""The same in a line that one of torch's NCCL backends logs before it gives up."""
+"""What comes before the error in a line that one of torch's NCCL backends logs before it gives up."""
 
 _RANK = re.compile(r"\[rank(\d+)\]:|^\s*what\(\): +\[(?:PG [^\]]*\(default_pg\) )?Rank (\d+)\]")
 """The rank in the job. In other places, "Rank" counts within a process group."""

@@ -5,6 +5,7 @@
 The supervisor *steers* torch's own agent. Any other agent stops its workers itself. The *monitor* watches what the
 workers do. A *notice* is the warning that workers get before a planned restart or a preemption, so that they can save.
 The *evidence* of a failure is its kind, ordered by how much it says about the cause.
+The handler's *news* are what the leader has decided about the round: whether it must restart, and why.
 """
 
 from __future__ import annotations
@@ -50,7 +51,7 @@ PAUSE = 0.02
 """Seconds between two looks while no worker runs."""
 
 STOP_PAUSE = 0.005
-"""The same while the workers are being stopped: the next round waits for their end."""
+"""Seconds between two looks while the workers are being stopped. It is short, because the next round waits for them."""
 
 FAILURE_PATIENCE = 3.0
 """With ``max_node_failures``: seconds after another node's failure in which these workers may still fail too."""
@@ -64,7 +65,9 @@ def limits_of(handler: DynamicRendezvousHandler, agent: Any) -> Limits:
     has_default_kill_timeout = options.sources["kill_timeout"] == "default"
     follows_torch = agent is not None and has_default_kill_timeout and has_set_shutdown_timeout(agent)
 
-    # Before the leader lets a job fail, a dead member must have time to count as lost. A single node has no others.
+    # A launcher with no restart left waits so long for the leader to decide whether the job fails. A dead member may
+    # explain the failure, and counts as lost only after its keep-alive TTL, so the wait must be longer than that.
+    # A job of one node has no other member to wait for.
     verdict_timeout = 2 * ttl_of(options) if handler.settings.max_nodes > 1 else 1.0
 
     return Limits(
@@ -110,17 +113,21 @@ class Supervision:
         self.workers: WorkerProcesses | None = None
         """None until the workers have started, and for an agent that stops its workers itself."""
         self.end: Rejoin | Exit | None = None
-        """The supervisor's last order, once it has given it."""
+        """The order that ends the round for this node; None until the supervisor has given it."""
         self.store_error: RendezvousError | None = None
+        """Set while the backend has been away for too long, or the handler has failed."""
         self.failure: WorkerFailure | None = None
-        """The one that was reported last."""
+        """The failure that this node has last reported to the leader."""
         self._exit_barrier: ExitBarrier | None = None
         """Counts the members that have finished; None until this one has."""
         self._last_logged = ""
         """The reason for a wait, so that it is not repeated at each look."""
 
     def steer(self, agent: Any, ask_agent: Callable[[], Any]) -> None:
-        """Follow the supervisor until the workers may run on, or the round has an :attr:`end` for this node."""
+        """Carry out the supervisor's orders until the workers may run on, or the round has an :attr:`end`.
+
+        ``ask_agent`` runs the agent's own check of its workers.
+        """
         workers = self.workers
         monitor = self._monitor
         assert workers is not None
@@ -129,20 +136,25 @@ class Supervision:
         while self.end is None:
             now = time.monotonic()
             workers.look(ask_agent, now, has_notice=self._handler.notice is not None)
-            if not workers.knows_processes:  # then no exit status tells the monitor of an end
+            # If the agent has started its workers in a way that we do not know, we get no exit statuses. The monitor
+            # must then find out itself which processes have gone.
+            if not workers.knows_processes:
                 monitor.find_exits(now)
 
             is_stopping = self.state.terminated_at is not None
-            if not is_stopping:
+            if not is_stopping:  # workers that we have sent SIGTERM are no longer checked for hangs
                 monitor.check(now)
             are_running = not is_stopping and workers.has_workers
 
             facts = self._collect_facts(now, workers, agent._remaining_restarts)
             order = self._decide(facts)
-            agent._in_exit_barrier = self.state.work is Work.FINISHED  # for torch's health check: no worker shows life
 
-            # While workers run, the waiting is left to the agent. It asks again after its monitor interval.
-            if isinstance(order, GoOn) or (isinstance(order, Wait) and are_running):
+            # This tells torch's health check that the node waits for the others, so that no worker can show life.
+            agent._in_exit_barrier = self.state.work is Work.FINISHED
+
+            # While workers run, we do not sleep here: the agent sleeps for its monitor interval, and then calls again.
+            can_agent_wait = isinstance(order, Wait) and are_running
+            if isinstance(order, GoOn) or can_agent_wait:
                 self._report_stronger_failure()
                 return
             self._carry_out(order, workers)
@@ -167,10 +179,16 @@ class Supervision:
             exit_barrier.close(has_succeeded=has_succeeded)
 
     def _collect_facts(self, now: float, workers: WorkerProcesses | None, restarts_left: int) -> Facts:
-        """Return what the supervisor needs to know. Without ``workers``, the agent has seen them exit with 0."""
+        """Return what the supervisor needs to know.
+
+        ``workers`` is None for an agent that is not steered. Its workers have then all exited with 0.
+        """
         self.store_error = self._find_store_error()
         news = self._handler.news
         notice = self._handler.notice
+
+        # Workers are "unaware" of a notice if they ask for notices, but have not asked since this one came.
+        are_unaware = notice is not None and workers is not None and workers.are_unaware
         facts_with = partial(
             Facts,
             now=now,
@@ -178,11 +196,11 @@ class Supervision:
             restarts_left=restarts_left,
             has_ranks=self._store.has_ranks,
             has_notice=notice is not None,
-            are_unaware=notice is not None and workers is not None and workers.are_unaware,
+            are_unaware=are_unaware,
             notice_ends_at=math.inf if notice is None else notice.deadline,
             sigterm_at=self._sigterm_at(),
             store_error=self.store_error,
-            hosts_store=self._store.rank == 0,
+            hosts_store=self._store.rank == 0,  # rank 0 hosts the TCPStore that the workers of all nodes use
         )
         if workers is None:
             return facts_with(work=Work.FINISHED, has_workers=False, has_processes=False)
@@ -195,6 +213,8 @@ class Supervision:
             )
 
         workers.look_at_processes(now)
+        # Before it stops the workers, the supervisor must know which of their processes live, and whether they save.
+        # An "orphan" is a process that has outlived its worker.
         return facts_with(
             work=workers.work,
             has_workers=workers.has_workers,
@@ -219,9 +239,12 @@ class Supervision:
         if self.state.terminated_at is not None:
             return True
 
-        # A new failure is reported first, because the other nodes wait for that.
+        # The supervisor's state still says RUNNING if the failure is new. It must then be reported without this delay,
+        # because the other nodes wait for the report.
         if workers.work is Work.FAILED:
             return self.state.work is not Work.RUNNING
+
+        # The workers will be stopped if the round must restart, or if the backend has been away for too long.
         return bool(news.waiting or self.store_error)
 
     def _decide(self, facts: Facts) -> Order:
@@ -238,14 +261,15 @@ class Supervision:
                 self._pause(workers)
             case ReportEnd():
                 self._report_end(order.work)
-            case ReportStop():
+            case ReportStop():  # the leader waits to hear that this node has nothing more to report or to save
                 self._report(stopped=True)
-            case Gather():
-                self._report_stacks()  # first: when all have gathered, the other nodes stop their workers
+            case Gather():  # before a planned restart, the members wait for each other, to stop their workers together
+                # The stacks come first, because the other nodes stop their workers as soon as the wait is over.
+                self._report_stacks()
                 await_all_notified(self._store, self._store.world, lambda: self._handler.restart_is_planned)
             case Terminate():
                 self._terminate(workers)
-            case Kill() if workers is not None:
+            case Kill() if workers is not None:  # an agent that is not steered has no processes for us to kill
                 ranks = ", ".join(map(str, workers.kill()))
                 logger.warning(
                     "Killing the processes of rank %s: they have not ended %g s after SIGTERM.", ranks, order.after
@@ -259,27 +283,34 @@ class Supervision:
         time.sleep(STOP_PAUSE if awaits_processes else PAUSE)
 
     def _report_end(self, work: Work) -> None:
-        """Tell the other nodes how the workers have ended by themselves."""
+        """Tell the other nodes how the workers have ended by themselves. ``work`` is the supervisor's judgement."""
         if work is Work.FINISHED:
-            self._handler.finish(rejoins=self._limits.can_restart)
-
-            # The members also count themselves in rank 0's TCPStore. So the job can succeed while the backend is away.
-            finish_all = partial(self._handler.finish, self._store.world)
-            self._exit_barrier = ExitBarrier(self._store, self._store.rank, self._store.world, finish_all)
+            self._report_finish()
         elif work is Work.GAVE_UP:
             logger.warning("The workers exited with 0 after a signal or a notice, so they have not finished.")
-            self._handler.report_saved()  # nobody needs to wait for them
+            self._handler.report_saved()  # so the leader does not delay the restart for a save of these workers
         else:
-            # If all have exited with 0, the supervisor has found that SIGTERM ended them.
-            if self.workers is not None and self.workers.work is Work.FINISHED:
-                self.workers.fail_terminated()
-            self.failure = self.workers.failure() if self.workers else None
-            self._report()
+            self._report_failure()
+
+    def _report_finish(self) -> None:
+        self._handler.finish(rejoins=self._limits.can_restart)
+
+        # The members also count themselves in rank 0's TCPStore. So the job can succeed while the backend is away.
+        finish_all = partial(self._handler.finish, self._store.world)
+        self._exit_barrier = ExitBarrier(self._store, self._store.rank, self._store.world, finish_all)
+
+    def _report_failure(self) -> None:
+        # The supervisor also sees a failure in workers that have all exited with 0, if SIGTERM has made them exit.
+        if self.workers is not None and self.workers.work is Work.FINISHED:
+            self.workers.fail_terminated()
+        self.failure = self.workers.failure() if self.workers else None
+        self._report()
 
     def _report_stronger_failure(self, *, also_recorded: bool = False) -> None:
-        """Report a failure that says more than the last one: workers that end by themselves add evidence.
+        """Report the workers' failure if it is the first, or has stronger evidence than the failure reported before.
 
-        With ``also_recorded``, the exception in an error file counts even if no worker of this node has failed.
+        After one worker has failed, the error of another may show the true cause. With ``also_recorded``, the
+        exception in an error file is reported even if no worker of this node has failed yet.
         """
         may_have_failure = also_recorded or self.state.work is Work.FAILED
         if self.workers is None or not may_have_failure:

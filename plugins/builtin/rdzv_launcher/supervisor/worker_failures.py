@@ -2,6 +2,8 @@
 
 The *evidence* of a failure is its kind, such as a GPU fault or a lost peer. The leader compares the evidence of all
 nodes to find the cause, and to decide whether that counts against a host.
+
+*Our module* is ``rdzv_core.worker``. If a program imports it, each uncaught exception is written to the error file.
 """
 
 from __future__ import annotations
@@ -66,11 +68,11 @@ def describe_failure(
     Args:
         rank: Its rank in the job.
         status: Its exit status, or minus the signal that ended it; None if it has not ended.
-            0 is a failure only after SIGTERM.
+            A status of 0 means that a handler of SIGTERM has exited with it.
         error_file: Where it may have recorded an exception.
         stderr: Where NCCL's watchdog may have logged the cause.
         lacked_memory: The kernel has killed some process of this host for memory while the worker ran.
-        records_exceptions: Our module is in its program.
+        records_exceptions: Its program has imported our module, so no uncaught exception is missing from the file.
     """
     exceptions = _find_exceptions(error_file, status)
     if exceptions:
@@ -78,15 +80,16 @@ def describe_failure(
     else:
         evidence, line = _judge_exit(status, stderr, records_exceptions=records_exceptions)
 
-    # After an error of NCCL's watchdog, the program runs on with empty results, and may raise anything. So the
-    # watchdog's error decides. Only a GPU fault stands in any case.
+    # After an error of NCCL's watchdog, the program runs on with empty results, and may raise anything. So an error in
+    # the watchdog's log replaces the evidence found above, unless that is a GPU fault.
     if stderr is not None and evidence is not Evidence.CARD_FAULT:
         exception_line = exceptions[0].lines[0] if exceptions else ""
         if watchdog_verdict := _judge_watchdog(stderr, exception_line):
             evidence, line = watchdog_verdict
 
-    # The kernel kills for memory with SIGKILL. It may have hit the worker, or a process of its DataLoader.
-    was_killed = _LOADER_KILLED in line if line else status in _KILLED
+    # The kernel kills for memory with SIGKILL. If it hits a process of the DataLoader, the worker raises an error that
+    # says so. If it hits the worker itself, there is no error line, and only the status shows the signal.
+    was_killed = (_LOADER_KILLED in line) if line else (status in _KILLED)
     if lacked_memory and was_killed:
         evidence = Evidence.OUT_OF_MEMORY
 
@@ -113,7 +116,8 @@ def _judge_exceptions(exceptions: list[Raised], error_file: str) -> tuple[Eviden
     """Return the evidence of a worker's exceptions, and the line that shows it."""
     evidence, line = judge_exception(exceptions)
 
-    # This file says that NCCL's watchdog had given up before. An unknown exception may then only be a consequence.
+    # OWN_ERROR is the answer for an exception that we do not know. Our module writes the second file if NCCL's watchdog
+    # had given up before the exception. The exception may then be a mere consequence, which hides the true cause.
     if evidence is Evidence.OWN_ERROR and Path(error_file + LATE_SUFFIX).exists():
         return Evidence.HIDDEN, line
     return evidence, line
@@ -121,15 +125,17 @@ def _judge_exceptions(exceptions: list[Raised], error_file: str) -> tuple[Eviden
 
 def _judge_exit(status: int | None, stderr: Stderr | None, *, records_exceptions: bool) -> tuple[Evidence, str]:
     """Return the evidence of a worker without a recorded exception, and the line of its stderr that shows it."""
-    if status is None:
+    if status is None:  # the worker still runs, so it has no status to judge
         return Evidence.UNEXPLAINED, ""
 
-    # NCCL's watchdog aborts a worker whose GPU has failed, and also one that only waited. Only the log tells which.
+    # SIGABRT: NCCL's watchdog aborts a worker whose GPU has failed, and also a worker that only waited for a peer.
+    # Only the last error in the log tells the two apart.
     if judge_status(status) is Evidence.ABORTED and stderr is not None:
         line = stderr.last_error()
         return judge_status(status, line), line
 
-    # The program may have caught an exception of any kind, and printed it itself.
+    # Our module would have recorded an uncaught exception. So this program has probably caught one, and exited with 1.
+    # That exception may be a lost peer, so the failure is HIDDEN, which never counts against the host.
     if status == 1 and records_exceptions:
         return Evidence.HIDDEN, ""
 
@@ -187,7 +193,7 @@ def _parse_exception(text: str) -> Raised | None:
     qualified_name = message[0].partition(":")[0]
     name = qualified_name.rpartition(".")[2]
 
-    # The last frame before the message has raised it.
+    # The exception was raised in the file of the last frame before the message.
     file = ""
     for line in lines[: lines.index(message[0])]:
         if frame := _FRAME.match(line):

@@ -9,6 +9,9 @@ A worker is its whole session. Its DataLoader's processes keep the memory of its
 - The *signs* of a worker are the times at which it last did each thing. Its *sampler* keeps them.
 - A *notice* is the warning that workers get before a planned restart or a preemption, so that they can save.
 - The *evidence* of a failure is its kind, ordered by how much it says about the cause.
+- The launcher knows which process is the program only if that has imported *our module*, ``rdzv_core.worker``.
+- A worker is a *command*, as with torchrun, or a Python *function*, as with ``elastic_launch``.
+- An *orphan* is a process whose parent has ended. The launcher adopts it, and must collect its exit status.
 """
 
 from __future__ import annotations
@@ -72,14 +75,14 @@ class _Worker:
     stderr: Stderr
     daemons: Daemons
     heir: int | None = None
-    """If that was a wrapper, and its program goes on: the process to wait for now."""
+    """The process to wait for now, if a wrapper has ended and its program goes on."""
     wrapper_status: int = 0
     """The exit status of a wrapper that has ended before its program."""
     status: int | None = None
     """The exit status of the worker as a whole; None until its program has ended."""
     failure: WorkerFailure | None = None
     has_warned: bool = False
-    """The log has said that it runs on after its error file."""
+    """Whether the log has said that the worker runs on after it has written its error file."""
 
     @property
     def family(self) -> Family:
@@ -90,7 +93,10 @@ class _Worker:
         return _reap_child(self.heir) if self.heir else self.poll()
 
     def kill(self) -> None:
-        """A killed program cannot end its daemons, which may hold a port or a GPU. Only those that save are spared."""
+        """Send SIGKILL to the whole family, except to daemons that are saving.
+
+        The other daemons are killed too: they may hold a port or a GPU, and a killed program cannot end them.
+        """
         self.family.send(set(self.family.living) - set(self.daemons.saving), signal.SIGKILL)
 
 
@@ -111,7 +117,7 @@ class WorkerProcesses:
         self._workers = _find_workers(agent, self._context, samplers)
 
         self._failed: list[_Worker] = []
-        """In the order in which that was seen."""
+        """The workers that have failed, in the order in which we saw them fail."""
         self._agent_result: Any = None
         """The ``RunResult`` in which the agent has said that the workers have ended; None before that."""
         self._polled_at = NEVER
@@ -119,15 +125,22 @@ class WorkerProcesses:
         self._known_pids: list[int] = []
         """The processes that were found last, and have not been seen to end since."""
 
-        # A function returns before its process ends, and another program than torchrun may reap its children.
+        # Does each end of a worker show as a zombie child of this process? Then one system call can replace a poll.
+        # It does not for a function, which returns before its process ends. Nor does it in a program other than
+        # torchrun, which may collect the exit statuses of its children itself.
         are_children = bool(self._workers) and all(map(_is_child, self._workers))
         self._ends_leave_zombies = are_children and self._are_commands and under_the_launcher()
 
         self._is_asking_agent = False
+        """True during the agent's own check of the workers."""
         self._is_stopping = False
+        """The workers have got a signal to stop, so their ends are no failures."""
         self._is_killing = False
+        """The workers have got SIGKILL."""
         self._is_abandoned = False
+        """Some processes have outlived SIGKILL, and nobody waits for them any more."""
 
+        # From now on, torch calls our routine when it wants to stop the workers.
         if self._workers and self._context is not None:
             self._context._close = self._close
 
@@ -135,8 +148,10 @@ class WorkerProcesses:
 
     def look(self, ask_agent: Callable[[], Any], now: float, *, has_notice: bool = False) -> None:
         """Find out whether workers have ended. ``ask_agent`` is the agent's own check."""
-        # The agent calls this ten times a second. A full poll is needed only for error files, or after a change.
-        if now >= self._polled_at + ERROR_INTERVAL:
+        # The agent calls this ten times a second, so the poll is skipped while nothing has changed. But a new error
+        # file is no change that we could notice, so there is a poll at least once in each ERROR_INTERVAL.
+        is_poll_due = now >= self._polled_at + ERROR_INTERVAL
+        if is_poll_due:
             self._polled_at = now
         elif self._is_unchanged():
             return
@@ -145,10 +160,12 @@ class WorkerProcesses:
         if self._orphans.is_due(now):
             self._reap_orphans(now)
 
-        # With an heir, torch would take the end of the wrapper for that of the worker.
         is_end_known = self._is_stopping or self._failed or self._agent_result is not None
-        if not is_end_known and not self._has_heirs:
-            self._ask_agent(ask_agent, now, has_notice=has_notice)
+        if is_end_known:  # the agent's check could add nothing
+            return
+        if self._has_heirs:  # the agent would take the end of a wrapper for the end of its worker
+            return
+        self._ask_agent(ask_agent, now, has_notice=has_notice)
 
     @property
     def knows_processes(self) -> bool:
@@ -180,6 +197,7 @@ class WorkerProcesses:
     @property
     def died_of_sigterm(self) -> bool:
         """Whether a worker has ended after SIGTERM: by the signal, or by its handler with any status."""
+        # If all workers have exited with 0, none counts as failed yet, but a handler of SIGTERM may have ended them.
         ended = self._workers if self.work is Work.FINISHED else self._failed
         return any(worker.status in _BY_SIGTERM or worker.sampler.signs.got_sigterm for worker in ended)
 
@@ -192,7 +210,7 @@ class WorkerProcesses:
         return not any(signs.got_notice or signs.saved > NEVER for signs in all_signs)
 
     def fail_terminated(self) -> None:
-        """All have exited with 0. Count those as failed that had got SIGTERM before."""
+        """All workers have exited with 0. Count a worker as failed if it had got SIGTERM before."""
         for worker in self._workers:
             if worker.sampler.signs.got_sigterm:
                 self._fail(worker)
@@ -201,21 +219,24 @@ class WorkerProcesses:
         """Return the failure that says most about the cause."""
         failures = [worker.failure for worker in self._failed if worker.failure]
 
-        # A worker may have recorded its error, and not have ended yet. After our SIGTERM, an error proves nothing.
+        # A worker that still runs may already have written an exception to its error file. That counts only until we
+        # send SIGTERM, because the signal itself may cause exceptions.
         if not self._is_stopping:
             running = [worker for worker in self._workers if worker.status is None]
             failures += [self._describe(worker) for worker in running if recorded_exceptions(worker.error_file)]
 
+        # The agent may have seen failures that we have not, above all if we do not know its processes.
         if self._agent_result is not None and self._agent_result.state != WorkerState.SUCCEEDED:
             failures += failures_in(self._agent_result)
         return max(failures, key=lambda failure: failure.evidence, default=None)
 
     def result(self) -> Any:
-        """Return the ``RunResult`` for workers that have finished or failed. Those that were stopped are not in it."""
-        if not self._failed:
+        """Return torch's ``RunResult`` for workers that have finished or failed. It lists none that we have stopped."""
+        if not self._failed:  # we have seen no failure, so the agent's own result is right
             return self._agent_result
 
-        # The likeliest causes come first. Otherwise the order stays that in which they were seen.
+        # The workers with the strongest evidence come first, because they are the likeliest cause. Within each of the
+        # two groups, the order stays that of the failures: the sort is stable, and False comes before True.
         strongest = max(worker.failure.evidence for worker in self._failed if worker.failure)
 
         def is_weaker(worker: _Worker) -> bool:
@@ -245,24 +266,29 @@ class WorkerProcesses:
         finally:
             self._is_asking_agent = False
 
-        # A worker may have ended just now. The agent has then reaped it, so no zombie will show that.
+        # A worker may have ended since our poll, and the agent's check has then collected its exit status. That leaves
+        # no zombie, so _is_unchanged() would miss the end. So poll again if we rely on zombies, or if the agent has
+        # seen an end.
         have_ended = result.state != WorkerState.HEALTHY
         if have_ended or self._ends_leave_zombies:
             self._poll(now, has_notice=has_notice)
 
-        # Our own failures say more than the agent's. With an heir, the agent has only seen a wrapper end.
+        # Keep the agent's result only if we know no better. Our own failures say more than the agent's, and if a
+        # worker has an heir, the agent has only seen a wrapper end.
         if have_ended and not self._failed and not self._has_heirs:
             self._agent_result = result
 
     def _poll(self, now: float, *, has_notice: bool) -> None:
         """Collect the exit statuses, and find the workers that have failed."""
-        connections = Connections()
+        connections = Connections()  # all workers share one reading of the TCP connections, which show uploads
         for worker in self._workers:
             self._collect_status(worker, now, has_notice=has_notice)
-            if self._is_stopping or worker.failure is not None:  # after our SIGTERM, no end is a failure
+            if self._is_stopping:  # an end after our SIGTERM is no failure
+                continue
+            if worker.failure is not None:  # it has been judged before
                 continue
 
-            if worker.status is None:
+            if worker.status is None:  # a worker may hang after an exception, and has then failed although it lives
                 worker.sampler.look_for_error(worker.error_file, now, connections)
                 _warn_of_recorded_error(worker, now)
             if self._has_failed(worker, now, has_notice=has_notice):
@@ -281,30 +307,35 @@ class WorkerProcesses:
         if worker.status != 0:
             return True
 
-        # A handler of SIGTERM may exit with 0. That is expected at a notice. Otherwise the other workers may wait for
-        # this one for ever. If all have ended, the supervisor judges them together.
+        # The status is 0, but a handler of SIGTERM may have ended the worker. During a notice, that is expected.
+        # Without a notice it is a failure, because the workers that still run may wait for this one for ever.
+        # If no worker runs any more, the supervisor judges all of them together.
         return worker.sampler.signs.got_sigterm and not has_notice and self.has_workers
 
     def _note_end(self, worker: _Worker, status: int, now: float, *, has_notice: bool) -> None:
-        """The process that the launcher waited for has ended. The worker has ended only if its program has."""
-        worker.sampler.look(now, Connections())  # for what it has written last
-        if status == 0:
-            status = worker.wrapper_status  # a worker has succeeded only if its wrapper has too
+        """A process of the worker has ended with ``status``: the first one, or an heir.
+
+        If the program still runs, wait for an heir from now on. Otherwise the worker as a whole has ended.
+        """
+        worker.sampler.look(now, Connections())  # read the last signs, such as whether it has got SIGTERM
+        if status == 0:  # an heir's success does not make up for a wrapper that has failed before
+            status = worker.wrapper_status
 
         was_first_process = worker.heir is None
         worker.heir = None
-        if not self._is_stopping:  # during a stop, the launcher waits for all processes in any case
+        # An heir is needed only while the workers run. During a stop, the launcher waits for all processes anyway.
+        if not self._is_stopping:
             worker.family.look()
             self._looked_at = NEVER  # so the next look_at_processes() is due
             worker.heir = _find_heir(worker, status, has_notice=has_notice)
 
-        if worker.heir is None:
+        if worker.heir is None:  # the program has ended too
             worker.status = status
             worker.sampler.note_exit(now)
             return
 
         worker.wrapper_status = status
-        if was_first_process:  # one line is enough for wrappers inside wrappers
+        if was_first_process:  # if several wrappers are nested, only the end of the outermost is logged
             text = "The wrapper of local rank %d has ended with status %d. Waiting for its program, process %d."
             logger.warning(text, worker.local_rank, status, worker.sampler.program or worker.heir)
 
@@ -331,11 +362,12 @@ class WorkerProcesses:
         text = "The worker of local rank %d (process %d) %s: %s.%s"
         logger.warning(text, worker.local_rank, worker.family.first, how, failure.text, details)
 
-        # All workers share the folder of the logs, so one line is enough.
+        # A full log folder may be the cause. All workers share that folder, so only the first failure checks it.
         is_first_failure = len(self._failed) == 1
         if is_first_failure and (full_folder := describe_full_folder(worker.error_file)):
             logger.warning("%s", full_folder)
 
+        # Only its stderr tells whether NCCL has aborted a worker for a GPU fault, or for a lost peer.
         if failure.evidence is Evidence.ABORTED and not worker.stderr.is_readable:
             logger.info(
                 "An abort counts as a host failure only if the launcher can read its error message. To allow that, "
@@ -356,25 +388,27 @@ class WorkerProcesses:
 
     def look_at_processes(self, now: float) -> None:
         """Find out which processes live, and whether they save. This costs more than :meth:`look`."""
-        # The next round waits for the last process, so its end is not left until the next look is due.
+        # During a stop, the next round waits for the last process. So look at once when all seem to have ended, even
+        # if no look is due.
         is_due = now >= self._looked_at + saves.INTERVAL
-        may_all_have_ended = self._is_stopping and self._forget_ended_processes()
+        may_all_have_ended = self._is_stopping and self._have_known_processes_ended()
         if not (is_due or may_all_have_ended):
             return
 
         self._looked_at = now
         connections = Connections()
         for worker in self._find_processes():
-            if self._is_killing:  # one may have forked just before SIGKILL
+            if self._is_killing:  # kill again, because a process may have forked just before the last SIGKILL
                 worker.kill()
             else:
+                # Workers that are saving get more time. Until SIGTERM, also read the other signs without delay.
                 worker.daemons.look(now, connections)
                 worker.sampler.look_for_save(now, connections)
                 worker.sampler.look(now, connections, closely=not self._is_stopping)
         self._reap_orphans(now)
 
-    def _forget_ended_processes(self) -> bool:
-        """Return whether all known ones have ended. This is called very often, and mostly reads one process."""
+    def _have_known_processes_ended(self) -> bool:
+        """Whether all of ``_known_pids`` have ended. Ended ones are dropped, so most calls read only one process."""
         while self._known_pids and not processes.is_alive(self._known_pids[-1]):
             self._known_pids.pop()
         return not self._known_pids
@@ -386,7 +420,7 @@ class WorkerProcesses:
 
     @property
     def orphaned_at(self) -> float:
-        """When the last worker ended that has left one of these behind."""
+        """When the last worker ended that has left a living process behind."""
         return max((signs.ended for signs in self._signs_with_orphans), default=NEVER)
 
     def wrote_at(self, now: float, *, have_hung: bool = False) -> float:
@@ -427,7 +461,7 @@ class WorkerProcesses:
         return sorted(pid for worker in self._workers for pid in worker.family.attached)
 
     def release(self) -> None:
-        """Give torch its routine back. Else a reference cycle keeps the round's files open until Python collects it."""
+        """Undo the replacement of torch's ``_close``. It is a reference cycle, which keeps the round's files open."""
         if self._workers and self._context is not None:
             del self._context._close
 
@@ -446,18 +480,19 @@ class WorkerProcesses:
     # --- torch stops them ----------------------------------------------------------------------------------
 
     def _close(self, death_sig: signal.Signals, timeout: float = 30) -> None:
-        """Takes the place of torch's routine, which signals and awaits only the processes that it has started.
+        """Send ``death_sig`` to all processes of the workers, wait for them, and kill those that are left.
 
-        torch calls it in its check if a worker has ended, and when the launcher ends or gets a signal.
+        This replaces torch's ``_close``, which signals and awaits only the processes that torch has started itself.
+        torch calls it during its check if a worker has ended, and when the launcher ends or gets a signal.
         """
         if self._is_abandoned:
             return  # torch would wait for processes that SIGKILL has not ended
         if self._is_asking_agent and self.has_workers:
-            return  # one may fail just now, and torch would then stop the others
+            return  # a worker has failed during the agent's check, and only our supervisor may stop the others
         deadline = time.monotonic() + timeout
 
-        # In the agent's check, the supervisor still decides about the processes that are left.
-        # What a successful worker has started is left running.
+        # In two cases we leave the workers' other processes alone. During the agent's check, our supervisor decides
+        # about them later. And after the workers have succeeded, what they have started may go on running.
         must_stop_processes = not self._is_asking_agent and self.work is not Work.FINISHED
         left = self._find_processes() if must_stop_processes else []
 
@@ -465,9 +500,10 @@ class WorkerProcesses:
         for worker in left:
             programs += [(worker.family, pid) for pid in _find_programs(worker)]
             _signal_what_torch_misses(worker.family, death_sig)
-        type(self._context)._close(self._context, death_sig=death_sig, timeout=timeout)
+        torchs_close = type(self._context)._close  # our replacement is only on the instance
+        torchs_close(self._context, death_sig=death_sig, timeout=timeout)
 
-        if left:
+        if left:  # the processes have got the signal, so their ends are no failures
             self._is_stopping = True
         have_ended = self._await_processes(left, programs, deadline)
         if not have_ended and (ranks := self.kill()):
@@ -475,22 +511,24 @@ class WorkerProcesses:
             logger.warning(text, _join(ranks))
 
     def _await_processes(self, left: list[_Worker], programs: list[tuple[Family, int]], deadline: float) -> bool:
-        """Wait for the processes of these workers, and return whether all have ended.
+        """Wait for the processes of the workers in ``left``, and return whether all have ended.
 
-        The ``programs`` get the time until the ``deadline``. What outlives them gets it only while it saves.
+        ``programs`` has the family and the process id of each program. While one of them lives, the wait lasts until
+        the ``deadline``. After that it ends as soon as no process has saved for ``LEFTOVER_SECONDS``.
         """
-        needed_at = time.monotonic()
+        busy_at = time.monotonic()  # when a program last lived, or another process last saved
         while left:
             now = time.monotonic()
-            if now >= min(deadline, needed_at + LEFTOVER_SECONDS):
+            if now >= min(deadline, busy_at + LEFTOVER_SECONDS):
                 return False
 
             self.look_at_processes(now)
             left = [worker for worker in left if worker.family.attached]
-            if any(pid in family.living for family, pid in programs):
-                needed_at = now
+            has_living_program = any(pid in family.living for family, pid in programs)
+            if has_living_program:
+                busy_at = now
             else:
-                needed_at = max(needed_at, self.wrote_at(now), self.orphans_wrote_at(now))
+                busy_at = max(busy_at, self.wrote_at(now), self.orphans_wrote_at(now))
             time.sleep(_CLOSE_PAUSE if left else 0)
         return True
 
@@ -533,34 +571,39 @@ def _warn_of_recorded_error(worker: _Worker, now: float) -> None:
 
 
 def _find_heir(worker: _Worker, status: int, *, has_notice: bool) -> int | None:
-    """A process of the worker has ended with this status. Return the one that stands for its program from now on."""
+    """A process of the worker has ended with ``status``. Return the heir to wait for; None if the worker has ended."""
     family = worker.family
     signs = worker.sampler.signs
-    program = worker.sampler.program
+    program = worker.sampler.program  # 0 if the program is unknown
 
     if program:
-        # A script that has succeeded may leave a helper running, which has imported our module too.
+        # A script that has succeeded may leave a helper running, which has imported our module and so looks like the
+        # program. Nobody must wait for such a helper. It has neither joined a process group nor reported a step.
         has_trained = signs.has_joined or signs.stepped > NEVER
         has_succeeded = status == 0 and not has_notice and not signs.got_sigterm
         if has_succeeded and not has_trained:
             return None
     elif has_notice and status in _BY_SIGTERM:
-        # No program has named itself. But at a notice, a Python that has outlived the signal may be saving.
+        # The program is unknown, and SIGTERM has ended the wrapper during a notice. A Python process that has outlived
+        # the signal may be the program, and may be saving. If there are several, the lowest process id is taken.
         program = min(family.pythons(), default=0)
 
     if program == family.first:
-        return None  # it has no wrapper
-    return family.heir(program)
+        return None  # the program had no wrapper, so the process that has ended was the program itself
+    return family.heir(program)  # None if the program is unknown, or has ended too
 
 
 def _find_programs(worker: _Worker) -> list[int]:
-    """Return the program of a worker. If none has named itself, any of its topmost Pythons may be it."""
+    """Return the program of a worker. If that is unknown, any of its topmost Python processes may be the program."""
     program = worker.sampler.program
     return [program] if program else worker.family.pythons()
 
 
 def _signal_what_torch_misses(family: Family, number: signal.Signals) -> None:
-    """torch signals only the process group of the first process, and only while that lives."""
+    """Signal the attached processes that torch misses.
+
+    torch signals only the process group of the first process, and only while that process lives.
+    """
     if not family.has_session:
         return  # a function, which has no session of its own
     torchs_group = family.first if family.first in family.living else None
@@ -586,7 +629,7 @@ def _reap_child(pid: int) -> int | None:
 
 
 def _find_workers(agent: Any, context: Any, samplers: Mapping[int, WorkerSampler]) -> list[_Worker]:
-    """Return the workers of an agent; none if we do not know how it has started them."""
+    """Return the agent's workers; none if we do not know its ``context``, torch's object that has started them."""
     polls = _find_polls(context)
     error_files = getattr(context, "error_files", {})
     stderr_files = getattr(context, "stderrs", {})
