@@ -183,7 +183,7 @@ class NodeLog:
                 # The leader has formed a round with other members than before. In round 1, all members are new.
                 return event.level, f"Round {event.round} has different members ({event.changes})."
             case RoundStalled() if self._logged_cause and not self._has_logged(event.reason):
-                # The log has already warned of the hang. This event only adds what the workers' stacks have shown since.
+                # The log has already warned of the hang. This event only adds what the stacks have shown since.
                 return logging.INFO, event.log_line
             case NodeLeft():
                 return self._choose_last_line(event.log_line)
