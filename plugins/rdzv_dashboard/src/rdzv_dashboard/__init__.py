@@ -46,7 +46,7 @@ def timeline(endpoint: str | None, backend: str | None, run: str, output: str | 
     with open_run(endpoint, run, backend) as handler:
         found = read_run(handler.backend)
     if not found.events:
-        if found.overview.state == "unreadable":  # the sentence says why
+        if found.overview.state == "unreadable":  # its data is damaged, or the key is wrong: the sentence says which
             raise ValueError(found.overview.sentence)
         raise ValueError(f"The backend has no history of run '{run}'.")
 
@@ -63,8 +63,8 @@ def serve(endpoint: str | None, backend: str | None, port: int) -> None:
     from rdzv_dashboard.store import ANY_RUN, Store
 
     store = Store(endpoint, backend)
-    store.run(ANY_RUN)  # an endpoint that is wrong is an error now, and not on the page
-    store.survey()  # begins to read the runs
+    store.run(ANY_RUN)  # a trial read with a dummy id, so that a wrong endpoint fails the command and not a page
+    store.survey()  # starts to read all runs in the background, for the first page
 
     with Dashboard(store, port) as dashboard:
         sys.stdout.write(f"The dashboard is at {dashboard.url}, for this machine only. Ctrl-C ends it.\n")

@@ -1,6 +1,7 @@
 """What Prometheus reads: https://prometheus.io/docs/instrumenting/exposition_formats/.
 
-An *account* is the summary of a job: its faults, restarts and lost time, by cause and by host.
+An *overview* says what a run and its nodes do now. An *account* is the summary of a job: its faults, restarts and lost
+time, by cause and by host. A *survey* is the list of all runs.
 """
 
 from __future__ import annotations
@@ -65,7 +66,8 @@ def _format_sample(name: str, labels: dict[str, str], value: float) -> str:
 def _samples(run: Run) -> Iterator[_Sample]:
     overview, events, account = run
     yield "rdzv_run_state", {"state": overview.state, "outcome": overview.outcome}, 1
-    if overview.state == "unreadable":  # it may be healthy, and only have another run key
+    if overview.state == "unreadable":
+        # The run may be healthy, and only use a key that the dashboard lacks. Zeros would raise a false alarm.
         return
 
     completed = [event for event in events if isinstance(event, RoundCompleted)]
@@ -74,8 +76,8 @@ def _samples(run: Run) -> Iterator[_Sample]:
     yield "rdzv_lost_nodes", {}, _count_faults(account, "loss") if account else 0
     yield "rdzv_round_wait_seconds", {}, completed[-1].waited if completed else 0.0
 
-    ended_at = read_time(overview.since)  # empty if the run goes on, or its end is unknown
-    if ended_at:
+    ended_at = read_time(overview.since)
+    if ended_at:  # a run that goes on, or whose end is unknown, has no such time
         yield "rdzv_run_end_timestamp_seconds", {}, ended_at
 
     yield from _bad_node_samples(overview)
@@ -85,15 +87,16 @@ def _samples(run: Run) -> Iterator[_Sample]:
 
 
 def _bad_node_samples(overview: Overview) -> Iterator[_Sample]:
+    # A live node's `trouble` is "failed", "stalled", "slow" or "draining", and empty if the node is well.
     bad_nodes = [node for node in overview.nodes if node.trouble or node.state == "lost"]
-    bad_nodes += overview.kept_out
+    bad_nodes += overview.kept_out  # drained, or unfit after a health check
     counts = Counter((node.host, node.trouble or node.state) for node in bad_nodes)
     for (host, state), count in counts.items():
         yield "rdzv_bad_nodes", {"host": host, "state": state}, count
 
 
 def _account_samples(account: Account) -> Iterator[_Sample]:
-    """A value that cannot be known is left out, and so is a cost of zero."""
+    """Yield the job's length and what its faults have cost. Leave out unknown values (None), and costs of zero."""
     if account.seconds is not None:
         yield "rdzv_job_seconds", {}, account.seconds
     if account.repeated_steps is not None:
@@ -109,7 +112,8 @@ def _account_samples(account: Account) -> Iterator[_Sample]:
 def _host_failure_samples(account: Account) -> Iterator[_Sample]:
     for cause, kind in HOST_FAULTS.items():
         counts = {host: faults.get(cause, 0) for host, faults in account.hosts.items()}
-        counts[""] = _count_faults(account, cause) - sum(counts.values())  # those that no host is blamed for
+        # The faults that no host is blamed for get an empty label.
+        counts[""] = _count_faults(account, cause) - sum(counts.values())
         for host, count in counts.items():
             if count:
                 yield "rdzv_host_failures", {"host": host, "kind": kind}, count

@@ -2,6 +2,9 @@
 
 A history names nodes by their hosts, and a host may have several. So a set of nodes is a ``Counter`` of hosts.
 A *notice* is the warning that workers get before a planned restart or a preemption, so that they can save.
+
+A round has two events: ``RoundDecided`` when the leader has chosen its members, and ``RoundCompleted`` when they have
+all connected, so that the round *begins*. *Trouble* is a failure or a hang of the workers.
 """
 
 from __future__ import annotations
@@ -41,11 +44,11 @@ class Phase:
     hosts: Counter[str]
     """How many nodes each host had."""
     lost: Counter[str]
-    """Those that were lost at the end."""
+    """The nodes that were lost at the end of the phase."""
     trouble: tuple[str, str] = ("", "")
     """The host whose workers ended the round, and ``failed`` or ``hung``."""
     preempted: Counter[str] = field(default_factory=Counter)
-    """Those that gave notice."""
+    """The nodes that were about to leave, so that the workers got a notice."""
 
 
 def phases(events: Iterable[Event], now: float | None = None) -> list[Phase]:
@@ -69,25 +72,27 @@ class _Replay:
         self._time = -math.inf
         """The time of the latest event."""
         self._hosts_of_leaders: dict[str, str] = {}
-        """By node id. If a leader is lost, the next one may know only its id."""
+        """By node id. A leader that is lost may be named by its id, since its successor may not know its host."""
 
         # The phase that is under way.
         self._begin: float | None = None
         """None before the first round, and while the run has no nodes."""
         self._round: int | None = None
+        """None while the nodes wait for a round."""
         self._hosts = Counter[str]()
         self._preempted = Counter[str]()
 
         self._lost = Counter[str]()
-        """Members of the last round that are no longer in ``_hosts``. The next round says whether they are back."""
+        """Members of the last round that were lost. They may be back in the next round."""
         self._trouble: NodeFailed | RoundStalled | None = None
         """A failure or a hang that is not yet marked in its phase."""
 
     def add(self, event: Event) -> None:
         """Take in the next event."""
-        from rdzv_core.runs import JobStopped  # `rdzv --help` imports this module
+        from rdzv_core.runs import JobStopped  # not at the top, where it would slow down `rdzv --help`
 
-        self._time = max(self._time, read_time(event.at) or 0.0)  # the clocks of two leaders may differ
+        # The clocks of two leaders may differ, but the time of the phases must never go back.
+        self._time = max(self._time, read_time(event.at) or 0.0)
         match event:
             case RoundDecided():
                 self._decide_round(event)
@@ -97,13 +102,14 @@ class _Replay:
                 self._lose_members(event)
             case NodeFailed() | RoundStalled():
                 self._trouble = event
-                if event.host:
-                    self._note_members([event.host])
+                if event.host:  # empty if no single host is to blame
+                    self._ensure_members([event.host])
             case NoticeGiven():
-                self._preempted.update(self._note_members(event.hosts))
-            case JobStopped():
+                leaving = self._ensure_members(event.hosts)
+                self._preempted.update(leaving)
+            case JobStopped():  # all nodes have gone without closing the run
                 self._stop_job(event.waited)
-            case NodesWaiting():
+            case NodesWaiting():  # the round ends, so that waiting nodes can join the next one
                 self._end_phase()
                 self._round = None
             case RunClosed():
@@ -121,37 +127,45 @@ class _Replay:
         return self._phases
 
     def _decide_round(self, event: RoundDecided) -> None:
-        """End the round before, and let the new members wait until theirs has completed."""
-        gone = self._note_members(event.left)
+        """End the old round, and begin the phase in which the new members wait for their round to begin."""
+        left = self._ensure_members(event.left)
+        self._end_old_round(event)
 
-        # The old round stopped working before this decision. One that hung stopped at its last progress.
-        idle = event.idle
-        if isinstance(self._trouble, RoundStalled):
-            idle += self._trouble.seconds
-        if self._round is not None and idle > 0:
-            self._end_phase(ago=idle)
-            self._round = None
-        self._end_phase()
-        self._mark_trouble()
-
-        # The event names only who has joined and who has left. So a lost member that is not among those is back.
         are_all_new = len(event.joined) == event.world
-        stayed = Counter[str]() if are_all_new else self._hosts + self._lost - gone
+        if are_all_new:
+            stayed = Counter[str]()
+        else:
+            # The event lists only the changes. So a lost member is back, unless the event says that it has left.
+            old_members = self._hosts + self._lost
+            stayed = old_members - left
         self._hosts = stayed + Counter(event.joined)
         self._lost = Counter()
         self._round = None
         self._hosts_of_leaders[event.node_id] = event.addr or event.node_id
 
+    def _end_old_round(self, decision: RoundDecided) -> None:
+        """End the old round at the time when it stopped working. From then until the decision, its nodes waited."""
+        idle_seconds = decision.idle  # since the leader saw that the old round must end
+        if isinstance(self._trouble, RoundStalled):  # the workers had hung for some time before the leader saw it
+            idle_seconds += self._trouble.seconds
+
+        is_still_running = self._round is not None  # an earlier event, such as a loss, may have ended the round
+        if is_still_running and idle_seconds > 0:
+            self._end_phase(ago=idle_seconds)
+            self._round = None
+        self._end_phase()
+        self._mark_trouble()
+
     def _begin_round(self, event: RoundCompleted) -> None:
-        if self._begin is None:  # only this event says since when the first nodes have waited
-            waited = min(max(event.waited, 0.0), DAY)  # the store may hold any number
+        if self._begin is None:  # no earlier event says when the first nodes began to wait
+            waited = min(max(event.waited, 0.0), DAY)  # limited, since a damaged history may hold any number
             end_of_last_phase = self._phases[-1].end if self._phases else -math.inf
             self._begin = max(self._time - waited, end_of_last_phase)
         self._end_phase()
         self._round = event.round
 
     def _lose_members(self, event: MembersLost) -> None:
-        gone = self._note_members(event.hosts)
+        gone = self._ensure_members(event.hosts)
         self._end_phase(lost=gone.elements())
         self._hosts = self._hosts - gone
         self._lost = gone
@@ -170,9 +184,9 @@ class _Replay:
 
     def _end_phase(self, lost: Iterable[str] = (), ago: float = 0.0) -> None:
         """End the current phase ``ago`` seconds before the latest event. The next one begins there."""
-        if self._begin is None:
+        if self._begin is None:  # no phase is under way
             return
-        end = max(self._begin, self._time - ago)
+        end = max(self._begin, self._time - ago)  # `ago` may reach back to before this phase
         phase = Phase(
             begin=self._begin,
             end=end,
@@ -186,9 +200,9 @@ class _Replay:
         self._begin = end
 
     def _mark_trouble(self) -> None:
-        """Mark a failure or a hang in the last phase of its round.
+        """If a failure or a hang was reported, mark it in the last phase of the round in which it happened.
 
-        That phase may have ended: the leader reports trouble only when the next round forms, or when the run ends.
+        Other phases may have followed: the leader reports trouble only when the next round forms, or the run ends.
         """
         event = self._trouble
         if event is None:
@@ -201,11 +215,11 @@ class _Replay:
                 self._phases[index] = replace(phase, trouble=(event.host or NO_HOST, kind))
                 return
 
-    def _note_members(self, names: Iterable[str]) -> Counter[str]:
-        """Return the hosts of the members that an event names by host or by id."""
+    def _ensure_members(self, names: Iterable[str]) -> Counter[str]:
+        """Return the hosts of the members that an event names by host or by id. Add unknown members to all phases."""
         members = Counter(self._hosts_of_leaders.get(name, name) for name in names)
 
-        # A history keeps only its last entries. Unknown members joined before those, so they were in all phases.
+        # A history drops its oldest entries. An unknown member joined in a dropped entry, so it was there all along.
         unknown = members - self._hosts - self._lost
         self._hosts.update(unknown)
         for phase in self._phases:

@@ -1,7 +1,7 @@
 """The server of the dashboard: it only reads, and only answers this machine.
 
 An *overview* says what a run and its nodes do now. An *account* is the summary of a job: its faults, restarts and lost
-time. ``page.js`` shows the JSON that ``/events`` sends.
+time. A *survey* is the list of all runs. ``page.js`` shows the JSON that ``/events`` sends.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ POLICY = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self
 """What a page may load: nothing from elsewhere, and no script but ours."""
 SVG_POLICY = "default-src 'none'; style-src 'unsafe-inline'"
 OWN_NAMES = re.compile(r"(localhost|127\.0\.0\.1|\[::1\])(:\d+)?", re.IGNORECASE)
-"""What a browser calls this machine. Any other name may be that of a website that wants to read the page."""
+"""The names of this machine in a Host header. A website could point its own name at 127.0.0.1 to read the page."""
 
 
 class Dashboard(ThreadingTCPServer):
@@ -67,7 +67,7 @@ class _Request(BaseHTTPRequestHandler):
     def do_GET(self) -> None:
         """Answer a browser or Prometheus."""
         path, _, query = self.path.partition("?")
-        run = parse_qs(query).get("run", [""])[0]
+        run = parse_qs(query).get("run", [""])[0]  # empty for the pages about all runs
         with suppress(ConnectionError, TimeoutError):  # the browser has left
             if not OWN_NAMES.fullmatch(self.headers.get("Host", "")):
                 self._answer(403, "text/plain", "Open the dashboard as localhost or 127.0.0.1.\n")
@@ -93,7 +93,7 @@ class _Request(BaseHTTPRequestHandler):
         return 404, "text/plain", "There is no such page.\n"
 
     def _stream(self, run: str) -> None:
-        """Send what a page shows, now and whenever it changes."""
+        """Send what a page shows as server-sent events, now and whenever it changes, until the browser leaves."""
         self._begin(200, "text/event-stream")
         last_content = ""
         while True:
@@ -104,10 +104,11 @@ class _Request(BaseHTTPRequestHandler):
 
             if content != last_content:
                 self.wfile.write(f"data: {content}\n\n".encode())
-            else:  # send a comment: that fails if the browser has left, and so ends this loop
+            else:
+                # Only a failing write shows that the browser has left. So send an empty comment, which it ignores.
                 self.wfile.write(b":\n\n")
             last_content = content
-            time.sleep(FRESH)
+            time.sleep(FRESH)  # for so long, the store would answer from its cache
 
     def _describe_all_runs(self) -> dict[str, Any]:
         runs, is_complete = self.server.store.survey()
@@ -118,11 +119,12 @@ class _Request(BaseHTTPRequestHandler):
         return {"runs": rows, "note": " ".join(notes)}
 
     def _describe_run(self, run: str) -> dict[str, Any]:
+        """Return the JSON for the page of one run. The inner lists are the rows of its tables."""
         overview, events, account = self.server.store.run(run)
         nodes = [[node.rank, node.host, node.label, node.node_id, node.pid, node.reason] for node in overview.rows]
         history = [[event.at, sentence] for event, sentence in zip(events, sentences(events), strict=True)]
         summary = None
-        if account:
+        if account:  # a run without a history has none
             summary = {"sentence": account.sentence, "causes": account.table, "remarks": account.remarks}
         return {
             "run": run,
@@ -142,7 +144,7 @@ class _Request(BaseHTTPRequestHandler):
         self.send_header("Content-Type", f"{kind}; charset=utf-8")
         self.send_header("Cache-Control", "no-store")
         self.send_header("Content-Security-Policy", SVG_POLICY if kind == SVG else POLICY)
-        self.send_header("Cross-Origin-Resource-Policy", "same-origin")  # else a website could try run ids
+        self.send_header("Cross-Origin-Resource-Policy", "same-origin")  # else a website could probe for run ids
         self.send_header("X-Content-Type-Options", "nosniff")
         self.end_headers()
 
@@ -153,9 +155,9 @@ class _Request(BaseHTTPRequestHandler):
 def _row(run: str, found: Run) -> list[object]:
     """Return the cells of a run in the list of all runs."""
     overview, _, account = found
-    figures = account.row if account else ("", "", "")
+    length, restarts, lost_time = account.row if account else ("", "", "")
     ended_at = overview.since[: len("2026-01-02 03:04")]  # to the minute
-    return [run, overview.label, _node_count(found), overview.sentence, *figures, ended_at]
+    return [run, overview.label, _node_count(found), overview.sentence, length, restarts, lost_time, ended_at]
 
 
 def _node_count(found: Run) -> int | str:

@@ -1,7 +1,8 @@
 """Reads runs for all pages together.
 
 An *overview* says what a run and its nodes do now. An *account* is the summary of a job: its faults, restarts and lost
-time. A *survey* is the list of all runs.
+time. A *survey* is the list of all runs. It takes two steps in the background: the *listing* asks the store which runs
+there are, and then two *readers* read them, one the live runs and one the ended runs.
 """
 
 from __future__ import annotations
@@ -27,7 +28,7 @@ PATIENCE = 0.5
 """Seconds for which the list of all runs waits for the store. Then it answers from what is known."""
 
 LONGEST_GAP = 300.0
-"""Seconds between two listings in which a whole job may have come and gone under the id of an ended run."""
+"""Seconds after which a listing is outdated: a new job may have begun and ended under the id of an ended run."""
 
 ANY_RUN = "rdzv"
 """A backend is always opened for one run. This id serves for questions about the whole store."""
@@ -50,7 +51,7 @@ class Run(NamedTuple):
 
     @property
     def recency(self) -> tuple[bool, str]:
-        """The order of ``rdzv list``, reversed."""
+        """A sort key that is greatest for runs with nodes, and then for the run that ended, or else began, last."""
         has_nodes = self.overview.alive > 0
         began = self.account.began if self.account else ""
         return has_nodes, self.overview.since or began or ""
@@ -68,7 +69,7 @@ class Survey(NamedTuple):
 class _Task:
     """Work in the background that is done on demand, and never twice at a time.
 
-    After the work, it pauses for ``pause_factor`` times as long as that took. This spares a slow store.
+    To spare a slow store, the next attempt waits for ``pause_factor`` times the duration of the last one.
     """
 
     def __init__(self, work: Callable[[], None], *, pause_factor: float = 0.0) -> None:
@@ -81,7 +82,7 @@ class _Task:
         """The error of the last attempt; None if that succeeded."""
 
     def start(self) -> Future[None]:
-        """Begin, unless it runs or has just ended."""
+        """Begin the work, unless it is under way or its pause is not over. Return the latest attempt."""
         with self._lock:
             if self._future is None or (self._future.done() and monotonic() >= self._next_start):
                 self._future = in_thread(self._run)
@@ -91,12 +92,13 @@ class _Task:
         began = monotonic()
         try:
             self._work()
-        except ValueError as error:
+        except ValueError as error:  # the store cannot be read: try again soon, however long this attempt took
             self._next_start = monotonic() + FRESH
             self.error = error
         else:
             duration = monotonic() - began
-            self._next_start = began + max(FRESH, (1 + self._pause_factor) * duration)
+            pause = self._pause_factor * duration
+            self._next_start = began + max(FRESH, duration + pause)
             self.error = None
 
 
@@ -114,27 +116,23 @@ class Store:
         """For :meth:`run`: until when each answer is fresh, and the answer."""
 
         self._listed: dict[str, bool] = {}
-        """Whether each run has ended, so that only its history is left."""
+        """The last listing: for each run id, whether the run has ended, so that only its history is left."""
         self._listed_at = -math.inf
         self._known: dict[str, Run] = {}
         """For :meth:`survey`: the listed runs that have been read."""
         self._final: set[str] = set()
         """The runs that were read after they had ended. They are not read again."""
-        self._listing = _Task(self._list, pause_factor=2)
+        self._listing = _Task(self._list, pause_factor=2)  # it keeps the store busy for a third of the time at most
         self._readers = _Task(self._read_live), _Task(self._read_ended)
 
     def run(self, run: str) -> Run:
         """What a run is doing, and what has happened to it."""
         with self._lock:
-            self._answers = {
-                name: (fresh_until, answer)
-                for name, (fresh_until, answer) in self._answers.items()
-                if monotonic() < fresh_until
-            }
+            self._drop_stale_answers()
             if run not in self._answers:
                 try:
                     found: Run | ValueError = self._ask(run, read_run)
-                except ValueError as error:  # it is kept too, so that a store that fails is not asked more often
+                except ValueError as error:  # errors are cached too, so that not each page asks a failing store
                     found = error
                 self._answers[run] = monotonic() + FRESH, found
             _, found = self._answers[run]
@@ -143,20 +141,30 @@ class Store:
             raise found.with_traceback(None)  # else its traceback would grow with each raise
         return found
 
+    def _drop_stale_answers(self) -> None:
+        self._answers = {
+            name: (fresh_until, answer)
+            for name, (fresh_until, answer) in self._answers.items()
+            if monotonic() < fresh_until
+        }
+
     def survey(self) -> Survey:
         """All runs that are known within ``PATIENCE``. The reading goes on in the background."""
-        wait([self._listing.start()], PATIENCE / 2)
+        time_per_step = PATIENCE / 2
+        wait([self._listing.start()], time_per_step)
         if error := self._listing.error:
             raise error.with_traceback(None)
-        unfinished_readers = wait([reader.start() for reader in self._readers], PATIENCE / 2).not_done
+        readings = [reader.start() for reader in self._readers]
+        unfinished_readers = wait(readings, time_per_step).not_done
 
-        # Other threads go on changing these.
+        # The background threads go on changing these attributes, so read each only once.
         is_recent = self._is_listing_recent()
         listed = self._listed
         known = self._known.copy()
 
-        has_all = known.keys() >= listed.keys() and not any(reader.error for reader in self._readers)
-        is_complete = is_recent and has_all and not unfinished_readers
+        has_read_all = all(run in known for run in listed)
+        has_reader_failed = any(reader.error for reader in self._readers)
+        is_complete = is_recent and has_read_all and not has_reader_failed and not unfinished_readers
         return Survey(_runs_to_show(listed, known), is_complete)
 
     def _is_listing_recent(self) -> bool:
@@ -164,16 +172,18 @@ class Store:
 
     def _list(self) -> None:
         """Find out which runs there are, and start to read them."""
-        live, remembered = self._ask(ANY_RUN, lambda backend: (backend.runs(), backend.remembered_runs()))
-        # Each is None if the backend cannot list. A run that is in both has not ended.
-        listed = dict.fromkeys(remembered or (), True) | dict.fromkeys(live or (), False)
+        listed = self._ask(ANY_RUN, _list_runs)
 
         if self._is_listing_recent():
-            self._final &= {run for run, has_ended in listed.items() if has_ended}
-        else:  # a whole job may have come and gone under the id of an ended run
+            # A run is no longer final if it is gone, or if a new job has taken its id.
+            ended_runs = {run for run, has_ended in listed.items() if has_ended}
+            self._final &= ended_runs
+        else:  # since the last listing, a new job may have begun and ended under any id
             self._final.clear()
 
-        for run in self._known.copy().keys() - listed.keys():  # a copy, because the readers add runs
+        known_runs = self._known.copy().keys()  # a copy, because the readers may add runs meanwhile
+        vanished_runs = known_runs - listed.keys()
+        for run in vanished_runs:
             del self._known[run]
 
         self._listed, self._listed_at = listed, monotonic()
@@ -192,12 +202,12 @@ class Store:
                 self._final.add(run)
 
     def _read_listed(self, run: str) -> bool:
-        """Read a run for the survey. Return whether the answer is final, if the run has ended."""
+        """Read a run into ``_known``. Return False if the read may have missed something, and is worth repeating."""
         try:
             found = self._ask(run, read_run)
         except ValueError as error:
-            # If the whole store is away, this raises. Otherwise one damaged run must not hide the others.
-            self._ask(ANY_RUN, lambda backend: backend.count())
+            self._raise_if_unreachable()
+            # Only this run is damaged. That must not hide the other runs.
             self._known[run] = Run(Overview(state="unreadable", sentence=str(error), nodes=()))
             return False
 
@@ -205,10 +215,13 @@ class Store:
         completed = tuple(event for event in found.events if isinstance(event, RoundCompleted))
         self._known[run] = found._replace(events=completed[-1:])
 
-        if found.overview.state == "unreadable":
+        if found.overview.state == "unreadable":  # damaged data or a wrong key: another read would find the same
             return True
-        # Without events, the store may only have failed to send the history this time.
+        # If the store has failed to send the history this time, the events are empty or the state is "unknown".
         return bool(found.events) and found.overview.state != "unknown"
+
+    def _raise_if_unreachable(self) -> None:
+        self._ask(ANY_RUN, lambda backend: backend.count())  # any cheap request would do
 
     def _ask(self, run: str, read: Callable[[CoordinationBackend], T]) -> T:
         try:
@@ -218,6 +231,18 @@ class Store:
             raise ValueError(str(error)) from None
 
 
+def _list_runs(backend: CoordinationBackend) -> dict[str, bool]:
+    """Return for each run on the store whether it has ended, so that only its history is left."""
+    # Both calls return None if the backend cannot list its runs.
+    live = backend.runs() or ()
+    with_history = backend.remembered_runs() or ()
+
+    has_ended = dict.fromkeys(with_history, True)
+    for run in live:
+        has_ended[run] = False
+    return has_ended
+
+
 def _runs_to_show(listed: dict[str, bool], known: dict[str, Run]) -> dict[str, Run]:
     """Return the listed runs that have been read, in the order of a survey."""
     shown = []
@@ -225,7 +250,8 @@ def _runs_to_show(listed: dict[str, bool], known: dict[str, Run]) -> dict[str, R
         if run not in known:
             continue
         if has_ended and known[run].overview.state == "unknown":
-            continue  # its history holds only the notes of jobs that run as ID@..., because this id was taken
+            # This history is of no job. It only has notes from jobs that found the id taken, and ran under another.
+            continue
         shown.append(run)
     shown.sort(key=lambda run: known[run].recency, reverse=True)
     return {run: known[run] for run in shown}

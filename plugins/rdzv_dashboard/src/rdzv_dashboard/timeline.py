@@ -26,7 +26,7 @@ _Scale: TypeAlias = Callable[[float], float]
 """From a time to its place in the picture."""
 
 _Fate: TypeAlias = tuple[bool, str]
-"""Whether a node was there in a phase, and its fault at the end of it; empty without one."""
+"""What happened to a node in a phase: whether it was a member, and its fault (a key of ``MARKS``, or empty)."""
 
 MARKS = {
     "lost": "m-5 -5l10 10m0 -10l-10 10",
@@ -50,8 +50,16 @@ TOP = 116
 """Where the first host is."""
 LAST_LABEL = 932
 """The rightmost place for the middle of a time on the axis, so that the picture does not cut it off."""
+LAST_ROUND_NAME = RIGHT - 40
+"""The name of a round must begin to the left of this place, or the picture would cut it off."""
+ROUND_NAMES_Y = TOP - 14
+"""The names of the rounds stand above the first row."""
+CHARACTER_WIDTH = 8
+"""The room for each character in the name of a round."""
 GAP = 8
 """Between two rows."""
+MARGIN = 16
+"""Where the heading and the names of the hosts begin."""
 
 STYLE = """
 svg { font: 13px system-ui, sans-serif; --paper: #fff; --ink: #1f2328; --soft: #59636e; --line: #d8dee4;
@@ -68,56 +76,70 @@ text { fill: var(--ink) } .soft { fill: var(--soft); font-size: 11px } .title { 
 
 
 def draw(run: str, events: Sequence[Event], now: float | None = None, account: Account | None = None) -> str:
-    """Draw the history of a run as SVG. ``events`` and ``now`` are those of :func:`phases`."""
-    found = phases(events, now)
-    begin = found[0].begin if found else 0.0
-    end = found[-1].end if found else 0.0
+    """Draw the history of a run as SVG. The picture ends at ``now``, or without it at the last event."""
+    all_phases = phases(events, now)
+    begin = all_phases[0].begin if all_phases else 0.0
+    end = all_phases[-1].end if all_phases else 0.0
 
     def x(at: float) -> float:
-        return LEFT + (at - begin) * (RIGHT - LEFT) / max(end - begin, 1.0)
+        duration = max(end - begin, 1.0)  # never zero, even if all events have the same time
+        return LEFT + (at - begin) * (RIGHT - LEFT) / duration
 
-    rows = _group_hosts(found)
-    heights = [12 + 4 * int(math.log2(len(hosts))) for hosts in rows.values()]  # a row of many hosts is thicker
+    rows = _group_hosts(all_phases)
+    heights = [_row_height(len(hosts)) for hosts in rows.values()]
     bottom = TOP + sum(heights) + GAP * len(heights)
     picture_height = bottom + 28  # the times of the axis stand below the rows
 
     svg = Element("svg", xmlns="http://www.w3.org/2000/svg", viewBox=f"0 0 {WIDTH} {picture_height}")
     _add(svg, "style", text=STYLE)
     _add(svg, "rect", "paper", width=WIDTH, height=picture_height)
-    _add_heading(svg, run, found, account)
+    _add_heading(svg, run, all_phases, account)
     _add_legend(svg)
     _add_axis(svg, begin, end, x, bottom)
 
     y = TOP
     for (fates, hosts), height in zip(rows.items(), heights, strict=True):
-        _add_row(svg, hosts, list(zip(found, fates, strict=True)), x, y, height)
+        phases_and_fates = list(zip(all_phases, fates, strict=True))
+        _add_row(svg, hosts, phases_and_fates, x, y, height)
         y += height + GAP
 
-    _add_rounds(svg, found, x, bottom)
-    _name_gaps(svg, found, x, bottom)
+    _add_rounds(svg, all_phases, x, bottom)
+    _name_gaps(svg, all_phases, x, bottom)
     return tostring(svg, encoding="unicode")
 
 
-def _group_hosts(found: Sequence[Phase]) -> dict[tuple[_Fate, ...], list[str]]:
-    """Return the rows of the picture: hosts share one if the same happened to them in each phase."""
+def _row_height(nodes: int) -> int:
+    """A row has 12 pixels, and 4 more each time that the number of its nodes doubles."""
+    return 12 + 4 * int(math.log2(nodes))
+
+
+def _group_hosts(all_phases: Sequence[Phase]) -> dict[tuple[_Fate, ...], list[str]]:
+    """Return the rows of the picture. Nodes share a row if they had the same fate in each phase.
+
+    The key of a row is those fates, and its value is the host of each of its nodes.
+    """
     rows = defaultdict(list)
-    hosts = dict.fromkeys(host for phase in found for host in phase.hosts)  # in order of appearance
+    hosts = dict.fromkeys(host for phase in all_phases for host in phase.hosts)  # in order of appearance
     for host in hosts:
-        most_nodes = max(phase.hosts[host] for phase in found)
+        most_nodes = max(phase.hosts[host] for phase in all_phases)
         for node in range(most_nodes):
-            fates = tuple(_fate(phase, host, node) for phase in found)
+            fates = tuple(_fate(phase, host, node) for phase in all_phases)
             rows[fates].append(host)
 
-    troubles = [phase.trouble for phase in found]
+    # Failures and hangs that no host is blamed for get a row of their own.
+    troubles = [phase.trouble for phase in all_phases]
     if any(host == NO_HOST for host, _ in troubles):
-        fates = tuple(_fate(phase, NO_HOST, 0) for phase in found)
+        fates = tuple(_fate(phase, NO_HOST, node=0) for phase in all_phases)
         rows[fates].append(NO_HOST)
     return rows
 
 
 def _fate(phase: Phase, host: str, node: int) -> _Fate:
-    """Return what happened in a phase to the node of this host that has the number ``node``."""
-    # The nodes of one host have no names. So its last ones count as the lost ones, and those before as the preempted.
+    """Return what happened in a phase to the node of this host that has the number ``node``.
+
+    A phase only counts the nodes of a host. So the faults are dealt out by number: the highest numbers are the lost
+    nodes, the next lower ones are the preempted nodes, and node 0 gets a failure or a hang.
+    """
     count = phase.hosts[host]
     first_lost = count - phase.lost[host]
     first_preempted = first_lost - phase.preempted[host]
@@ -126,28 +148,29 @@ def _fate(phase: Phase, host: str, node: int) -> _Fate:
     if first_preempted <= node < count:
         return True, "preempted"
 
-    # Its first one counts as the one whose workers failed or hung.
     was_there = node < count
-    troubled_host, trouble = phase.trouble
+    troubled_host, failed_or_hung = phase.trouble
     if host == troubled_host and node == 0:
-        return was_there, trouble
+        return was_there, failed_or_hung
     return was_there, ""
 
 
-def _add_heading(svg: Element, run: str, found: Sequence[Phase], account: Account | None) -> None:
-    _add(svg, "text", "title", _shorten(run, 70), x=16, y=28)
+def _add_heading(svg: Element, run: str, all_phases: Sequence[Phase], account: Account | None) -> None:
+    """Add up to three lines: the run id, the summary of the job, and the period that the picture shows."""
+    _add(svg, "text", "title", _shorten(run, most=70), x=MARGIN, y=28)
 
-    summary = "" if found else "No round has completed."
+    summary = "" if all_phases else "No round has completed."
     if account:
         summary = account.sentence
-    _add(svg, "text", "", summary, x=16, y=50)
+    _add(svg, "text", text=summary, x=MARGIN, y=50)
 
-    if found:
+    if all_phases:
         form = "%Y-%m-%d %H:%M:%S"
-        period = f"{_clock(found[0].begin, form)} to {_clock(found[-1].end, form)} UTC."
+        period = f"{_clock(all_phases[0].begin, form)} to {_clock(all_phases[-1].end, form)} UTC."
+        # `dropped` is None if the history has lost an unknown number of entries, which needs the remark too.
         if account is not None and account.dropped != 0:
             period += " The backend has dropped older entries."
-        _add(svg, "text", "soft", period, x=16, y=70)
+        _add(svg, "text", "soft", period, x=MARGIN, y=70)
 
 
 def _add_legend(svg: Element) -> None:
@@ -193,9 +216,10 @@ def _add_row(
     y: int,
     height: int,
 ) -> None:
+    """Add a row: the names of its hosts, a bar for each phase in which they were members, and a mark for each fault."""
     middle = y + height // 2
-    name = _shorten(hosts[0], 26) if len(hosts) == 1 else f"{_shorten(hosts[0], 16)} and {len(hosts) - 1} more"
-    label = _add(svg, "text", "", name, x=16, y=middle + 5)
+    baseline = middle + 5  # centres the text on the row
+    label = _add(svg, "text", text=_row_name(hosts), x=MARGIN, y=baseline)
     _add(label, "title", text=", ".join(hosts))  # a tooltip
 
     for phase, (was_there, _) in fates:
@@ -208,6 +232,13 @@ def _add_row(
             _add(svg, "path", fault, d=f"M{x(phase.end):.1f} {middle}{MARKS[fault]}")
 
 
+def _row_name(hosts: Sequence[str]) -> str:
+    """Return a name that is short enough for the space to the left of the bars."""
+    if len(hosts) == 1:
+        return _shorten(hosts[0], most=26)
+    return f"{_shorten(hosts[0], most=16)} and {len(hosts) - 1} more"
+
+
 def _add_bar(svg: Element, phase: Phase, x: _Scale, y: int, height: int) -> None:
     is_wait = phase.round is None
     css_class = "waits" if is_wait else "runs"
@@ -216,24 +247,26 @@ def _add_bar(svg: Element, phase: Phase, x: _Scale, y: int, height: int) -> None
     _add(svg, "rect", css_class, x=x(phase.begin), y=y + inset, width=width, height=height - 2 * inset, rx=2)
 
 
-def _add_rounds(svg: Element, found: Sequence[Phase], x: _Scale, bottom: int) -> None:
+def _add_rounds(svg: Element, all_phases: Sequence[Phase], x: _Scale, bottom: int) -> None:
     """Name each round that has room for it, and give each phase a tooltip."""
     end_of_last_name = 0.0
-    for phase in found:
+    for phase in all_phases:
         left = x(phase.begin)
-        name = "Waiting" if phase.round is None else f"Round {phase.round}"
-        has_room = end_of_last_name <= left < RIGHT - 40  # further right, the picture would cut the name off
-        if phase.round is not None and has_room:
-            _add(svg, "text", "soft", name, x=left, y=TOP - 14)
-            end_of_last_name = left + 8 * len(name)  # pixels for each character
+        is_round = phase.round is not None
+        name = f"Round {phase.round}" if is_round else "Waiting"
+        has_room = end_of_last_name <= left < LAST_ROUND_NAME
+        if is_round and has_room:
+            _add(svg, "text", "soft", name, x=left, y=ROUND_NAMES_Y)
+            end_of_last_name = left + CHARACTER_WIDTH * len(name)
 
+        # A transparent rectangle over all rows carries the tooltip.
         nodes = sum(phase.hosts.values())
         area = _add(svg, "rect", "phase", x=left, y=TOP, width=x(phase.end) - left, height=bottom - TOP)
         _add(area, "title", text=f"{name}: {nodes} nodes, {_clock(phase.begin)} to {_clock(phase.end)}")
 
 
-def _name_gaps(svg: Element, found: Sequence[Phase], x: _Scale, bottom: int) -> None:
-    for before, after in pairwise(found):
+def _name_gaps(svg: Element, all_phases: Sequence[Phase], x: _Scale, bottom: int) -> None:
+    for before, after in pairwise(all_phases):
         if x(after.begin) - x(before.end) > 70:  # the words fit into the gap
             _add(svg, "text", "soft middle", "no nodes", x=x((before.end + after.begin) / 2), y=(TOP + bottom) / 2)
 

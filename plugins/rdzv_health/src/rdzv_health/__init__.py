@@ -23,6 +23,7 @@ def command(parser: argparse.ArgumentParser) -> Callable[[argparse.Namespace], i
 
 
 def _run(given: argparse.Namespace) -> int:
+    """Run the checks once, print what each has found, and return the exit status."""
     from dataclasses import asdict
 
     from rdzv_health.checks import check_node
@@ -32,7 +33,7 @@ def _run(given: argparse.Namespace) -> int:
     sys.stderr.writelines(f"rdzv: {warning}\n" for warning in values.warnings)
 
     findings = check_node(values)
-    if not findings:
+    if not findings:  # each check gives a finding, even if it passes
         raise ValueError(
             "No check of this node is turned on. Set RDZV_HEALTH_GPUS, RDZV_HEALTH_MEMORY, RDZV_HEALTH_SHM, "
             "RDZV_HEALTH_DISK, RDZV_HEALTH_FOLDERS or RDZV_HEALTH_COMMAND."

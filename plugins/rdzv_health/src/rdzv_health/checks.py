@@ -1,8 +1,8 @@
 """Runs the checks of one node, all at once.
 
-Each is a process: a call on a hung file system or a broken driver never returns, and no thread can be killed. A check
-exits with 0 if all is well, and with 75 (``EX_TEMPFAIL``) if the fault may be temporary. Its last line says what
-it found.
+Each check is a process, because a call on a hung file system or a broken driver never returns, and a thread could not
+be killed then. A check exits with 0 if all is well, and with 75 (``EX_TEMPFAIL``) if the fault may be temporary. The
+last line of its output says what it found.
 """
 
 from __future__ import annotations
@@ -81,19 +81,23 @@ def _commands(values: OptionValues) -> Iterator[tuple[str, list[str]]]:
 
     if values["health_gpus"]:
         counts = [values["health_gpus"]]
-        if values["health_nvlinks"] is not None:
+        if values["health_nvlinks"] is not None:  # without this number, the check compares the GPUs with each other
             counts.append(values["health_nvlinks"])
         yield "GPUs", _own_program("gpus", *counts)
 
 
 def _own_program(program: str, *arguments: object) -> list[str]:
+    """Return the command line that runs a module of this package."""
     return [sys.executable, str(Path(__file__).with_name(f"{program}.py")), *map(str, arguments)]
 
 
 def _run(
     commands: Mapping[str, list[str]], timeout: float, retry_for: float, always_retried: Collection[str] = ()
 ) -> list[Finding]:
-    """Run checks, and those that fail again for up to ``retry_for`` seconds. Return the last finding of each."""
+    """Run the checks, and retry the failed ones for up to ``retry_for`` seconds. Return the last finding of each.
+
+    ``always_retried`` names the checks whose failures count as temporary, whatever their exit status is.
+    """
     findings: dict[str, Finding] = {}
     deadline = time.monotonic() + retry_for
     backoff = Backoff(FIRST_PAUSE, LONGEST_PAUSE)
@@ -106,14 +110,15 @@ def _run(
             for check in checks.values():
                 check.kill()
 
-        # One permanent fault makes the node unhealthy, whatever becomes of the others.
         failed = [name for name in commands if findings[name].level == "failure"]
+        # A retry is useful only if all faults may go away, since a single one keeps the node out.
         can_recover = all(checks[name].may_be_temporary or name in always_retried for name in failed)
         time_left = deadline - time.monotonic()
-        if not failed or not can_recover or time_left <= 0:
+        should_retry = bool(failed) and can_recover and time_left > 0
+        if not should_retry:
             return list(findings.values())
 
-        if is_first_try:
+        if is_first_try:  # warn only once
             faults = describe_faults(findings.values())
             logger.warning("A check has failed (%s). Retrying for %.0f s.", faults, time_left)
         time.sleep(min(backoff.next(), time_left))
@@ -121,7 +126,10 @@ def _run(
 
 
 class _Check:
-    """One running check. A thread reads its output, and waits for a process that does not end when it is killed."""
+    """One running check.
+
+    A thread reads its output and waits for its exit. So the caller does not hang if the process survives even SIGKILL.
+    """
 
     def __init__(self, name: str, command: list[str], timeout: float) -> None:
         self._name = name
@@ -129,6 +137,8 @@ class _Check:
         self.may_be_temporary = False
         self._deadline = time.monotonic() + timeout
         self._last_line = b""
+
+        # In a session of its own, so that kill() also reaches the processes that the check starts.
         self._process = subprocess.Popen(
             command, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, start_new_session=True
         )
@@ -153,7 +163,8 @@ class _Check:
             text = f"no answer within {self._timeout:g} s"
         else:
             last_line = self._last_line.decode(errors="replace").strip()
-            text = mask_secrets(visible(last_line)) or f"exit status {status}"
+            printable_line = mask_secrets(visible(last_line))  # visible() escapes control characters
+            text = printable_line or f"exit status {status}"
         return Finding(level="ok" if status == 0 else "failure", check=self._name, text=text)
 
     def kill(self) -> None:

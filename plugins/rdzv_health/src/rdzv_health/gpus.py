@@ -24,12 +24,17 @@ _UNSUPPORTED = (
 )
 """The errors that mean no fault: this card, driver or user cannot answer the question."""
 _PID_NAMESPACE_OF_HOST = 0xEFFFFFFC
-"""Linux's PROC_PID_INIT_INO."""
+"""The inode of the host's PID namespace, which is fixed: Linux's PROC_PID_INIT_INO."""
 _STARTING = (nvml.NVML_GPU_FABRIC_STATE_NOT_STARTED, nvml.NVML_GPU_FABRIC_STATE_IN_PROGRESS)
 
 
 def check(expected: int, least_links: int | None = None) -> tuple[int, str]:
-    """Check the GPUs of this job. Return the exit status, and what was found."""
+    """Check the GPUs of this job. Return the exit status, and what was found.
+
+    Args:
+        expected: How many GPUs the job needs.
+        least_links: How many active NVLinks each must have; None to compare the GPUs with each other.
+    """
     permanent: list[str] = []
     temporary: list[str] = []
     links: dict[int, list[bool]] = {}  # for each GPU that answers: whether each of its NVLinks is active
@@ -46,9 +51,12 @@ def check(expected: int, least_links: int | None = None) -> tuple[int, str]:
         except nvml.NVMLError as error:
             permanent.append(f"GPU {index} does not answer ({error})")
 
-    if len(links) < expected:
-        permanent.append(f"{len(links)} of {expected} GPUs are there")
-    temporary += _missing_links(links, expected, least_links, has_switch=has_switch)  # they come up with the fabric
+    answering_gpus = len(links)
+    if answering_gpus < expected:
+        permanent.append(f"{answering_gpus} of {expected} GPUs are there")
+
+    # A missing NVLink may be temporary, since links become active only when the fabric has started.
+    temporary += _missing_links(links, expected, least_links, has_switch=has_switch)
 
     if permanent:
         return 1, ", ".join(permanent + temporary)
@@ -76,7 +84,14 @@ def _leads_to_switch(gpu: Any, states: dict[int, bool]) -> bool:
 def _missing_links(
     links: dict[int, list[bool]], expected: int, least: int | None, *, has_switch: bool
 ) -> Iterator[str]:
-    """Describe each GPU that has too few active NVLinks. ``least`` is the number that the user requires, if any."""
+    """Describe each GPU that has too few active NVLinks.
+
+    Args:
+        links: For each GPU, whether each of its NVLink ports is active. A card without NVLink has an empty list.
+        expected: How many GPUs the job needs.
+        least: How many active NVLinks the user requires of each GPU; None if the user has set no number.
+        has_switch: Some GPU of this node is connected to an NVLink switch.
+    """
     gpus_with_links = [states for states in links.values() if states]
     for index, states in links.items():
         active = states.count(True)
@@ -85,16 +100,19 @@ def _missing_links(
             is_extra = not states and len(gpus_with_links) >= expected
             needed = 0 if is_extra else least
         elif active > 0 or has_switch:
-            # It should have as many as the best GPU of its kind. Cards with as many ports count as one kind.
-            needed = max(other.count(True) for other in links.values() if len(other) == len(states))
+            # This GPU is wired for NVLink. So it should have as many active links as the best GPU with as many ports.
+            gpus_of_same_kind = [other for other in links.values() if len(other) == len(states)]
+            needed = max(other.count(True) for other in gpus_of_same_kind)
         else:
-            needed = 0  # without a switch, a card that has no active link may just have no bridge
+            # Without a switch, NVLink needs a bridge between two cards. It is no fault if none is fitted.
+            needed = 0
 
         if active < needed:
             yield f"GPU {index} has {active} of {needed} NVLinks"
 
 
 def _permanent_faults(gpu: Any) -> Iterator[str]:
+    """Describe the faults of a GPU's memory. NVML's "volatile" count is of the errors since the driver was loaded."""
     errors = _query(
         nvml.nvmlDeviceGetTotalEccErrors, gpu, nvml.NVML_MEMORY_ERROR_TYPE_UNCORRECTED, nvml.NVML_VOLATILE_ECC
     )
@@ -124,7 +142,7 @@ def _temporary_faults(gpu: Any) -> Iterator[str]:
 
 
 def _query(function: Callable[..., Any], *arguments: Any) -> Any:
-    """None if the card or the driver lacks this feature."""
+    """Call a function of NVML. Return None if the card or the driver lacks this feature."""
     try:
         return function(*arguments)
     except nvml.NVMLError as error:
@@ -141,7 +159,7 @@ def _visible_gpus() -> Iterator[int]:
         yield from indexes
         return
 
-    # The variable has indexes, or the beginnings of UUIDs.
+    # The variable lists either indexes ("0,1") or UUIDs, which may be shortened ("GPU-8a3f").
     names = [name.strip() for name in variable.split(",")]
     uuids = tuple(name for name in names if name.startswith("GPU-"))
     for index in indexes:
@@ -153,29 +171,33 @@ def _visible_gpus() -> Iterator[int]:
 def _has_uuid(index: int, beginnings: tuple[str, ...]) -> bool:
     try:
         uuid: str = nvml.nvmlDeviceGetUUID(nvml.nvmlDeviceGetHandleByIndex(index))
-    except nvml.NVMLError:  # a lost card has no UUID; if it is ours, too few are there
+    except nvml.NVMLError:  # the card does not answer; if it is this job's, check() reports too few GPUs
         return False
     return uuid.startswith(beginnings)
 
 
 def _is_foreign(pid: int) -> bool:
-    """Whether the process is known to be another user's."""
+    """Whether the process certainly belongs to another user's job. In doubt, the answer is False."""
     try:
         is_in_container = os.stat("/proc/self/ns/pid").st_ino != _PID_NAMESPACE_OF_HOST
-        if is_in_container:  # NVML's process ids may be those of the host
+        if is_in_container:  # NVML may give the host's process ids, which mean other processes in our /proc
             return False
-        if os.stat(f"/proc/{pid}").st_uid == os.getuid():
+        is_same_user = os.stat(f"/proc/{pid}").st_uid == os.getuid()
+        if is_same_user:
             return False
-        # NVIDIA's Multi-Process Service uses the GPU on behalf of others.
-        return not Path(f"/proc/{pid}/comm").read_bytes().startswith(b"nvidia-cuda-mps")
+
+        # The server of NVIDIA's Multi-Process Service is no job: it uses the GPU on behalf of its clients.
+        is_mps_server = Path(f"/proc/{pid}/comm").read_bytes().startswith(b"nvidia-cuda-mps")
+        return not is_mps_server
     except OSError:  # the process has ended, or is hidden
         return False
 
 
 def _fabric_info(gpu: Any) -> Any:
-    """All zeros if the card has no fabric. Old drivers have only the call that CUDA 14 removes."""
+    """Return NVML's struct about the GPU's fabric. It is all zeros if the card has no fabric."""
     info = nvml.c_nvmlGpuFabricInfoV_t()
     is_lacking = _query(nvml.nvmlDeviceGetGpuFabricInfoV, gpu, ctypes.byref(info)) is None
+    # Old drivers have only the older call. pynvml may lack that call, since CUDA 14 removes it.
     if is_lacking and hasattr(nvml, "nvmlDeviceGetGpuFabricInfo"):
         info = nvml.c_nvmlGpuFabricInfo_t()
         _query(nvml.nvmlDeviceGetGpuFabricInfo, gpu, ctypes.byref(info))
@@ -183,16 +205,21 @@ def _fabric_info(gpu: Any) -> Any:
 
 
 def fabric() -> tuple[int, str]:
-    """Return the exit status, and the cluster and clique of the job's GPUs: they name its NVLink domain."""
+    """Return the exit status, and the name of the NVLink domain of the first GPU that has joined a fabric.
+
+    A *domain* is the GPUs, on any nodes, that NVLink connects. NVML identifies it by a cluster UUID and a clique id.
+    """
     for index in _visible_gpus():
         info = _fabric_info(nvml.nvmlDeviceGetHandleByIndex(index))
         if info.state in _STARTING:
             return os.EX_TEMPFAIL, "it is not ready"
 
-        start = type(info).clusterUuid.offset  # read its bytes, because the field's type varies by release
+        # The type of the field `clusterUuid` varies between releases of pynvml. So cut its bytes out of the struct.
+        start = type(info).clusterUuid.offset
         cluster = bytes(info)[start : start + nvml.NVML_GPU_FABRIC_UUID_LEN]
         has_joined = info.state == nvml.NVML_GPU_FABRIC_STATE_COMPLETED and info.status == nvml.NVML_SUCCESS
-        if has_joined and any(cluster):  # an id of all zeros names no cluster
+        is_in_cluster = any(cluster)  # outside a cluster, the UUID is all zeros
+        if has_joined and is_in_cluster:
             return 0, f"{cluster.hex()}.{info.cliqueId}"
     return 1, "there is no fabric"
 

@@ -42,8 +42,9 @@ def rdzv_node_attributes(options: OptionValues) -> dict[str, str]:
 
 @hookimpl
 def rdzv_before_join(options: OptionValues) -> str | None:
-    """Check this node alone."""
-    if all(options.sources[option.name] == "default" for option in OPTIONS):
+    """Run the checks that need no other node. Return why this node must stay out; None if it may join."""
+    is_any_option_set = any(options.sources[option.name] != "default" for option in OPTIONS)
+    if not is_any_option_set:
         return None
 
     findings = check_node(options, retry_for=options["health_retry_timeout"], was_fit=_was_fit.is_set())
@@ -51,7 +52,7 @@ def rdzv_before_join(options: OptionValues) -> str | None:
         return f"it is unhealthy ({faults})"
 
     _was_fit.set()
-    if findings:  # there are none if the options only ask for the check between nodes
+    if findings:  # one for each check that has run; none has if only the network check `health_pairs` is on
         logger.info("This node is healthy: checked %s.", ", ".join(finding.check for finding in findings))
     return None
 
@@ -62,7 +63,8 @@ def rdzv_after_join(joined: JoinedRound, options: OptionValues) -> str | None:
     if joined.was_spare and (reason := rdzv_before_join(options)):
         return reason
 
-    if joined.world < 2 or options["health_pairs"] == "never":
+    is_alone = joined.world < 2
+    if is_alone or options["health_pairs"] == "never":
         return None
     from rdzv_health.pairs import check_pairs  # imports torch
 

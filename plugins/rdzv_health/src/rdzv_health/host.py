@@ -12,7 +12,7 @@ _GIB = 2**30
 
 
 def check(arguments: list[str]) -> tuple[bool, str]:
-    """Return whether all is well, and what was found."""
+    """Run the check that the command line names. Return whether all is well, and what was found. Sizes are bytes."""
     match arguments:
         case ["memory", needed]:
             return _compare(available_memory(), int(needed), "available")
@@ -21,7 +21,9 @@ def check(arguments: list[str]) -> tuple[bool, str]:
             return _compare(shutil.disk_usage(path).free, int(needed), f"free in {path}")
         case ["folder", path]:
             path = os.path.expanduser(path)
-            os.statvfs(path)  # asks the server of a network mount; a listing may come from the cache
+            # Both calls raise or hang if the folder is broken. The listing shows that the folder is readable, but may
+            # come from a cache. statvfs() makes a network mount ask its server.
+            os.statvfs(path)
             with os.scandir(path) as entries:
                 next(entries, None)
             return True, "it answers"

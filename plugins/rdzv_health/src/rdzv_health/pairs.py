@@ -1,7 +1,8 @@
 """Lets the members of a round measure a small all-reduce in pairs. Rank 0 compares the results.
 
 The members form a ring: *link* ``i`` connects rank ``i`` with the next one. In one *turn*, links that share no member
-are measured at the same time. The members coordinate through the round's store.
+are measured at the same time. The members coordinate through the round's store: they *vote* whether to measure at all,
+take the turns, and read the *verdict*, in which rank 0 says which members have a bad network.
 """
 
 from __future__ import annotations
@@ -26,27 +27,35 @@ logger = logging.getLogger("rdzv_core.health")
 
 BYTES = 4 * 2**20
 REPEATS = 5
-"""The best of so many counts: one slow all-reduce says nothing."""
+"""Each measurement is the fastest of so many all-reduces, since a single slow one says nothing about the link."""
 
 STEPS = 5
 """The vote, three turns and the verdict: each may take ``health_timeout``."""
 
+_MAY_STAY = ""
+"""In place of the reason to leave, for a member whose network was not found to be bad."""
+_ERROR_LENGTH = 150
+"""So many characters from the end of an error of gloo go into the verdict."""
+
 
 def check_pairs(joined: JoinedRound, values: OptionValues) -> str | None:
-    """Return why this member must leave. If the check itself does not complete, no member must."""
+    """Return why this member must leave; None if it may stay. If the check does not complete, all members stay."""
     deadline = time.monotonic() + STEPS * values["health_timeout"]
 
     def may_go_on() -> bool:
+        """Return False once the round must restart, or the time is up."""
         return joined.is_current() and time.monotonic() < deadline
 
     try:
-        verdict = call_store(_Member(joined, values).take_part, may_go_on)
-    except dist.DistError:  # rank 0 has ended
-        verdict = None
+        # call_store() runs take_part() in a thread, and sets its event `stop` when may_go_on() returns False.
+        reason = call_store(_Member(joined, values).take_part, may_go_on)
+    except dist.DistError:  # rank 0, which hosts the store, has ended
+        reason = None
 
-    if verdict is None:
+    if reason is None:  # the check did not complete
         logger.warning("Not all nodes have measured their network. One was lost, or lacks RDZV_HEALTH_PAIRS.")
-    return verdict or None  # it is empty for a good member
+        return None
+    return None if reason == _MAY_STAY else reason
 
 
 class _Member:
@@ -56,14 +65,14 @@ class _Member:
         self._store = dist.PrefixStore("health", joined.store)
 
     def take_part(self, stop: threading.Event) -> str | None:
-        """Return why this member is bad; empty if it is not, None if it was stopped."""
-        # All members measure if one of them wants it.
+        """Vote and measure. Return why this member must leave, or ``_MAY_STAY``; None if ``stop`` was set first."""
+        # A member knows only whether its own workers failed in the last round. So one vote makes all members measure.
         wants_check = self._joined.follows_failure or self._values["health_pairs"] == "always"
         self._store.add("wanted", 1 if wants_check else 0)
         if not self._wait_for_all("vote", stop):
             return None
         if self._read_counter("wanted") == 0:
-            return ""
+            return _MAY_STAY
 
         for number, links in enumerate(turns(self._joined.world)):
             self._take_turn(links)
@@ -85,12 +94,14 @@ class _Member:
             self._measure(previous_link, side=1)
 
     def _read_verdict(self, stop: threading.Event) -> str | None:
+        """Wait for the verdict, and log it. Return as :meth:`take_part` does."""
         if not await_keys(self._store, ["verdict"], stop.wait):
             return None
         typical, reasons = json.loads(self._store.get("verdict"))
         self._store.add("read", 1)
 
-        # When a bad member leaves, the others stop waiting for the verdict. So it stays until all have read that.
+        # A bad member waits until all have read the verdict. Its leaving restarts the round, which would stop the
+        # members that still wait for the verdict.
         rank = str(self._joined.rank)  # keys are strings in JSON
         if rank in reasons:
             poll(lambda: self._read_counter("read") >= self._joined.world, stop.wait)
@@ -98,7 +109,7 @@ class _Member:
         logger.info("Typical all-reduce between two nodes: %s.", typical)
         for reason in reasons.values():
             logger.warning("A node is left out: %s.", reason)
-        return str(reasons.get(rank, ""))
+        return str(reasons.get(rank, _MAY_STAY))
 
     def _wait_for_all(self, key: str, stop: threading.Event) -> bool:
         """A barrier. Return False if this member was stopped before all had arrived."""
@@ -114,24 +125,28 @@ class _Member:
         deadline = time.monotonic() + timeout
         try:
             store = dist.PrefixStore(f"link/{link}", self._store)
-            group = dist.ProcessGroupGloo(store, side, 2, timedelta(seconds=timeout))
-            latency = min(_all_reduce(group, 1, deadline) for _ in range(REPEATS))
+            group_size = 2
+            group = dist.ProcessGroupGloo(store, side, group_size, timedelta(seconds=timeout))
+            latency = min(_all_reduce(group, 1, deadline) for _ in range(REPEATS))  # the time for a single byte
             transfer_seconds = min(_all_reduce(group, BYTES, deadline) for _ in range(REPEATS))
         except RuntimeError as error:  # gloo cannot connect, or times out
             one_line = " ".join(str(error).split())
-            return Link(error=f"failed: {one_line[-150:]}")
+            return Link(error=f"failed: {one_line[-_ERROR_LENGTH:]}")
         return Link(latency=latency, bandwidth=BYTES / transfer_seconds)
 
     def _judge(self) -> tuple[str, dict[int, str]]:
         """Return the typical result, and for the rank of each bad member why it is bad."""
         world = self._joined.world
-        results = [json.loads(data) for data in self._store.multi_get([f"result/{rank}" for rank in range(world)])]
+        # Each rank has stored its host, and what it measured on the link to the next rank.
+        keys = [f"result/{rank}" for rank in range(world)]
+        results = [json.loads(data) for data in self._store.multi_get(keys)]
         hosts = [host for host, _ in results]
         next_hosts = hosts[1:] + hosts[:1]
 
         links = []
         for (host, fields), next_host in zip(results, next_hosts, strict=True):
-            links.append(replace(Link(**fields), is_local=host == next_host))
+            is_within_one_host = host == next_host
+            links.append(replace(Link(**fields), is_local=is_within_one_host))
 
         reasons = {}
         for rank in bad_ranks(links, self._values["health_pair_factor"]):

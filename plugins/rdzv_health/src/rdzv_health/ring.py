@@ -9,7 +9,7 @@ from statistics import median
 NOISE = 0.002
 """Seconds by which a latency may always exceed the typical one."""
 _FEWEST_FOR_MEDIAN = 5
-"""One bad member spoils two links. Of fewer links than this, those would shift the median."""
+"""A bad member spoils two links. The median is that of a good link only if there are at least three others."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -36,14 +36,14 @@ def turns(world: int) -> list[range]:
 
 
 def typical_link(links: Sequence[Link]) -> Link:
-    """Return what a good link measures: the median of the links that work, or the best of a few."""
+    """Return what a good link measures: the median of the links that work, or in a small ring their best values."""
     working = [link for link in links if not link.error]
-    if not working:  # its error stands for all
+    if not working:  # then a failure is typical, and the first link serves as the example
         return links[0]
 
     # A link within one host is faster than any network, so it is no standard for the others.
     between_hosts = [link for link in working if not link.is_local]
-    sample = between_hosts or working
+    sample = between_hosts or working  # all members may be on one host
     latencies = [link.latency for link in sample]
     bandwidths = [link.bandwidth for link in sample]
 
@@ -53,17 +53,18 @@ def typical_link(links: Sequence[Link]) -> Link:
 
 
 def bad_ranks(links: Sequence[Link], factor: float) -> list[int]:
-    """The members that did badly with both partners, of which at least one did well with another."""
+    """Return the members whose two links are both bad, while one of their neighbours has a good link."""
     world = len(links)
     typical = typical_link(links)
     is_link_good = [_is_good(link, typical, factor) for link in links]
+    # A member's links are `rank - 1` and `rank`. For rank 0, the index -1 closes the ring.
     has_good_link = [is_link_good[rank - 1] or is_link_good[rank] for rank in range(world)]
 
     bad = []
     for rank in range(world):
-        # If both partners have only bad links too, nothing proves that the fault is this member's.
-        has_good_partner = has_good_link[rank - 1] or has_good_link[(rank + 1) % world]
-        if has_good_partner and not has_good_link[rank]:
+        # A neighbour with a good link has a working network. Only that proves that the fault is this member's.
+        has_good_neighbour = has_good_link[rank - 1] or has_good_link[(rank + 1) % world]
+        if has_good_neighbour and not has_good_link[rank]:
             bad.append(rank)
     return bad
 

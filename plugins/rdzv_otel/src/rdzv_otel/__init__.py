@@ -1,6 +1,7 @@
 """Traces the joins of a node with OpenTelemetry: one span for each join, with a child for each of its phases.
 
-Without an SDK, the API of OpenTelemetry records nothing.
+A *join* lasts from ``NodeJoining`` until the node's round begins (``RoundCompleted``) or the node gives up
+(``JoinGivenUp``). Without an SDK, the API of OpenTelemetry records nothing.
 """
 
 from __future__ import annotations
@@ -60,16 +61,20 @@ class JoinTracer:
 
         join = self._joins.get(event.node_id)
         if isinstance(event, RoundCompleted | JoinGivenUp):
-            if join is None:  # a node that has never reached the store has had no NodeJoining
-                began_at = at - int(event.waited * 1e9)
-                join = _Join(self._tracer, self._parent, event, began_at)
-            join.end(event, at)
-            self._joins.pop(event.node_id, None)
+            self._end_join(join, event, at)
         elif join is not None:
             join.add(event, at)
-        elif event.level >= logging.INFO:  # an event for debugging is not worth a span of its own
+        elif event.level >= logging.INFO:  # outside a join, only such events are worth a span of their own
             span = _start(self._tracer, event.name, self._parent, event, at)
             _end(span, event, at)
+
+    def _end_join(self, join: _Join | None, event: RoundCompleted | JoinGivenUp, at: int) -> None:
+        if join is None:
+            # A node that has never reached the store emits no NodeJoining. So the span is begun now, and dated back.
+            began_at = at - int(event.waited * 1e9)  # `waited` is in seconds, `at` in nanoseconds
+            join = _Join(self._tracer, self._parent, event, began_at)
+        join.end(event, at)
+        self._joins.pop(event.node_id, None)
 
 
 class _Join:
@@ -107,11 +112,10 @@ def _start(tracer: Tracer, name: str, parent: Context, event: Event, at: int) ->
 def _end(span: Span, event: Event, at: int) -> None:
     """End a span with ``event``, whose attributes replace those of the event that began it."""
     span.set_attributes(_attributes(event))
-    match event:
-        case JoinGivenUp(error="RendezvousGracefulExitError"):
-            pass  # no failure: the run does not need this node
-        case JoinGivenUp() | JoinVetoed() | RoundGivenUp():
-            span.set_status(StatusCode.ERROR, event.reason)
+    # A graceful exit is no failure: the run does not need this node.
+    is_graceful_exit = isinstance(event, JoinGivenUp) and event.error == "RendezvousGracefulExitError"
+    if isinstance(event, JoinGivenUp | JoinVetoed | RoundGivenUp) and not is_graceful_exit:
+        span.set_status(StatusCode.ERROR, event.reason)
     span.end(at)
 
 
