@@ -38,7 +38,15 @@ def ends(suite: Any, what: str, holds: Callable[[], bool], *, earliest: float, l
 
 
 def holds_for(suite: Any, seconds: float, look: Callable[[], None], *, begin: Callable[[], None], lasts: float) -> None:
-    """Call ``look`` for so many seconds. Start again if it fails after a pause of more than ``lasts`` seconds."""
+    """Check for ``seconds`` that a value which is renewed does not expire. Try up to five times on a slow machine.
+
+    Args:
+        suite: The test class.
+        seconds: How long to check.
+        look: Renews the value, and asserts that it still exists.
+        begin: Creates the value.
+        lasts: Seconds for which the value lasts without a renewal.
+    """
     for tries_left in reversed(range(5)):
         last_success = time.monotonic()
         begin()
@@ -47,11 +55,11 @@ def holds_for(suite: Any, seconds: float, look: Callable[[], None], *, begin: Ca
             while (began := time.monotonic()) < end:
                 look()
                 last_success = began
-                time.sleep(suite.ttl / 6)
+                time.sleep(suite.ttl / 6)  # several renewals in each TTL
             return
         except AssertionError:
             if not tries_left:
                 raise
-            # After a longer pause the value may rightly have expired: the machine was too slow to renew it.
-            if time.monotonic() - last_success < lasts:
+            was_renewed_in_time = time.monotonic() - last_success < lasts
+            if was_renewed_in_time:  # so the backend is at fault, and not a slow machine
                 raise

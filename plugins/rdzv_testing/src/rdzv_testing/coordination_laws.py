@@ -8,8 +8,20 @@ live records, in order of arrival. A *tombstone* is the mark that a node leaves 
 is a part of the list of a round's members. A node numbers its writes with a growing ``seq``, so that a late request
 cannot undo a newer one.
 
-Time is real here. Laws about expiry check both limits: not before the TTL, counted from before the call, and not later
-than the TTL plus ``notice`` and ``slack``, counted from after it.
+Most laws rest on these calls:
+
+* ``announce(node_id, seq, record, ttl)`` and ``keep_alive(node_id, seq, ttl)`` also take the leader's *lease* if it is
+  free, unless ``lead=False``. Their answer is ``known`` if the store has accepted the call, and ``leads`` if the node
+  has the lease. ``keep`` is for how many more seconds the register and the pages are kept.
+* ``roster(version, timeout)`` waits until the roster differs from that version. It may return only the changes, which
+  ``onto()`` applies to the older roster. ``wait_state(token, timeout)`` waits likewise for the register.
+* ``publish(group, pages, keep)`` stores pages, and ``remember(entry, keep)`` adds an entry to the run's *history*.
+
+The fixtures ``backend`` and ``other`` are two clients of one run, and ``open_backend(run_id)`` opens more. ``LONG`` is
+a time that does not end during a test. ``Waiting(call)`` makes a call in a thread. ``written(answer)`` checks the form
+of an answer of ``set_state()``. After ``self.limit`` seconds, a test fails because it hangs.
+
+The laws use the real clock. A value must not expire before its TTL, and must be gone ``soon`` after it.
 """
 
 from __future__ import annotations
@@ -83,9 +95,11 @@ class CoordinationConformance(RegisterConformance):
     def test_the_roster_is_in_order_of_arrival(self, backend: CoordinationBackend, other: CoordinationBackend) -> None:
         """Records are in the order of their first announce, for all clients."""
         names = [f"n{n}" for n in (7, 3, 11, 1, 9, 2, 10, 5, 12, 4)]
-        for n, name in enumerate(names):  # neither the name, nor the seq, nor the client gives the order
+        # The names are shuffled, the seqs fall, and the clients alternate. So a backend that sorts by these fails.
+        for n, name in enumerate(names):
             client = other if n % 2 else backend
-            client.announce(name, 20 - n, b"", LONG)
+            falling_seq = 20 - n
+            client.announce(name, falling_seq, b"", LONG)
 
         for client in (backend, other):
             roster = read(client)
@@ -171,6 +185,7 @@ class CoordinationConformance(RegisterConformance):
 
         A keep-alive with another ``seq`` does not renew a record.
         """
+        # The leader "silent" sends nothing more, "mistaken" sends only wrong keep-alives, and "heir" waits to lead.
         began = time.monotonic()
         assert backend.announce("silent", 5, b"", self.ttl).leads
         backend.announce("mistaken", 5, b"", self.ttl, lead=False)
@@ -178,7 +193,7 @@ class CoordinationConformance(RegisterConformance):
         other.announce("heir", 1, b"", LONG, lead=False)
 
         def listed_in_spite_of_false_keep_alives() -> bool:
-            for seq in (4, 6):
+            for seq in (4, 6):  # just below and just above the record's seq
                 assert not backend.keep_alive("mistaken", seq, LONG).known
             return "mistaken" in ids(read(other))
 
@@ -193,6 +208,7 @@ class CoordinationConformance(RegisterConformance):
         )
         assert read(other).withdrawn == frozenset(), "silence was taken for a withdrawal"
 
+        # A keep-alive cannot bring the expired node back. An announce can, and the node then arrives last.
         late = backend.keep_alive("silent", 5, LONG)
         assert (late.known, late.leads) == (False, False)
         assert ids(read(other)) == ["heir"]
@@ -231,12 +247,14 @@ class CoordinationConformance(RegisterConformance):
                 assert ids(read(reader)) == names
                 return int(back_door.traffic() - before)
 
-        # Several rounds are measured, since a backend may clean up only now and then.
+        # A backend may clean up only now and then, so that the cost rises and falls. Therefore the dearest of several
+        # early reads is compared with the cheapest of several late ones.
         early_rounds = (5, 10, 15)
         late_rounds = (50, 55, 60)
         costs = {}
         token = None
-        for number in range(1, 61):
+        for number in range(1, max(late_rounds) + 1):
+            # One round: each node announces itself, and the leader reads the roster and writes the register.
             for name in names:
                 leader.announce(name, number, b"round %02d" % number, self.limit)
             leader.roster(None, BRIEF)
@@ -246,7 +264,8 @@ class CoordinationConformance(RegisterConformance):
 
         early = max(costs[number] for number in early_rounds)
         late = min(costs[number] for number in late_rounds)
-        assert late <= 1.5 * early, f"a first read costs {early} in the first 15 rounds, and {late} after 50"
+        tolerance = 1.5  # a cost that grows with each round would be about three times as high
+        assert late <= tolerance * early, f"a first read costs {early} in the first 15 rounds, and {late} after 50"
 
     def test_a_leader_that_is_alive_keeps_all_that_it_has(
         self, backend: CoordinationBackend, other: CoordinationBackend
@@ -256,17 +275,20 @@ class CoordinationConformance(RegisterConformance):
         seqs = itertools.count(1)
 
         def begin(ttl: float) -> Callable[[], None]:
-            seq = next(seqs)  # counts the attempts
+            """Set up a leader with a register and a page. On a slow machine, this is called again with a longer TTL."""
+            seq = next(seqs)
+            is_retry = seq > 1
             other.keep_alive("follower", 1, LONG, lead=False)
             assert backend.announce("leader", seq, b"", ttl).leads
-            if seq > 1:  # the register of the last attempt is about to expire
+            if is_retry:  # the register is left from the attempt before, and must not expire during this setup
                 backend.keep_alive("leader", seq, ttl, keep=LONG)
             written(backend.set_state(b"state"))
             backend.publish("g", [b"page"], LONG)
 
-            # Another node leaves, and lets register and pages expire after one TTL.
-            other.announce("leaves", 2 * seq, b"", LONG, lead=False)
-            other.withdraw("leaves", 2 * seq + 1, ttl, keep=ttl)
+            # Another node withdraws with `keep`. Now register and pages expire after one TTL, unless they are renewed.
+            leaver_seq = 2 * seq  # this node uses two seqs in each attempt
+            other.announce("leaves", leaver_seq, b"", LONG, lead=False)
+            other.withdraw("leaves", leaver_seq + 1, ttl, keep=ttl)
 
             def renew_and_check() -> None:
                 assert not other.keep_alive("follower", 1, LONG).leads, "the lease ended though its owner is alive"
@@ -335,12 +357,13 @@ class CoordinationConformance(RegisterConformance):
         assert backend.announce("n1", 1, b"", LONG, lead=False).lease_remaining == 0.0
 
         began = time.monotonic()
-        most = LONG + 0.001  # (now + LONG) - now can be a little more than LONG
+        most = LONG + 0.001  # in floating point, (now + LONG) - now can be a little more than LONG
         assert 0 < backend.announce("leader", 1, b"", LONG).lease_remaining <= most
 
         first = other.keep_alive("n1", 1, LONG)
         assert not first.leads
-        least = LONG - (time.monotonic() - began) - self.notice
+        elapsed = time.monotonic() - began
+        least = LONG - elapsed - self.notice  # a backend's times need only be exact to `notice` seconds
         assert least <= first.lease_remaining <= most
 
         eventually(
@@ -414,13 +437,13 @@ class CoordinationConformance(RegisterConformance):
             other.announce("silent", 1, b"", self.ttl)
             return read(backend)
 
-        # On a busy machine, the record may expire before it is read.
+        # On a busy machine, the record may expire before it is read. So announce it until a read has seen it.
         seen = eventually(
             "it is there", announce_and_read, within=self.soon, until=lambda roster: ids(roster) == ["silent"]
         )
         done = time.monotonic()
 
-        roster = backend.roster(seen.version, LONG)
+        roster = backend.roster(seen.version, LONG)  # only the expiry can end this wait
         assert roster is not None
         assert ids(roster.onto(seen)) == []
         assert time.monotonic() <= done + self.ttl + self.soon
@@ -432,19 +455,21 @@ class CoordinationConformance(RegisterConformance):
         """After random announces and withdrawals, changes applied to an old roster give the current one."""
         rng = random.Random(seed)
         model = _RosterModel()
-        kept: Roster | None = None
+        kept: Roster | None = None  # the reader's copy, to which it applies the changes
         for step in range(80):
             client = rng.choice([backend, other])
             node_id = f"n{rng.randrange(6)}"
             seq = rng.randrange(step // 4 + 3)  # grows slowly, so that some requests are new and some are late
-            if rng.random() < 0.6:
+            should_announce = rng.random() < 0.6  # more often than withdrawing, so that the roster has some records
+            if should_announce:
                 record = b"%d" % step
                 assert client.announce(node_id, seq, record, LONG).known == model.announce(node_id, seq, record)
             else:
                 client.withdraw(node_id, seq, LONG)
                 model.withdraw(node_id, seq)
 
-            if rng.random() < 0.4:  # not at each step, so that an answer may span several changes
+            should_read = rng.random() < 0.4  # not at each step, so that an answer may span several changes
+            if should_read:
                 answer = backend.roster(None if kept is None else kept.version)
                 if answer is not None:  # else nothing has changed
                     kept = answer.onto(kept)
@@ -507,24 +532,28 @@ class CoordinationConformance(RegisterConformance):
                 assert waiter.result(within=self.soon) == (state, token_of(reader))
 
     def test_a_new_round_wakes_rank_0_and_its_write_wakes_all(self, open_backend: MakeBackend, run_id: str) -> None:
-        """``set_state_for`` compares the token and wakes the first node. After the next write, all have their pages."""
+        """``set_state_for`` writes as ``set_state`` does, and wakes rank 0. Its write then wakes the other members."""
         leader, first, second = (open_backend(run_id) for _ in range(3))
         first.announce("first", 1, b"", LONG, lead=False)
         second.announce("second", 1, b"", LONG, lead=False)
         waiting = Waiting(lambda: first.wait_state(None, LONG))
         assert waiting.blocks(), "the call did not wait"
 
-        # The leader begins a round.
+        # The leader begins a round. The audience says which node is rank 0, and which nodes will read each page.
         leader.publish("g", [b"zero", b"one"], LONG)
         audience = Audience(first="first", group="g", readers=[["first"], ["second"]])
         written(leader.set_state_for(b"round", None, audience))
         assert waiting.result(within=self.soon) == (b"round", token_of(first))
+
+        # A second write without a token loses.
         assert leader.set_state_for(b"rival", None, audience) == (b"round", token_of(leader), False)
 
-        # Rank 0 writes its address.
+        # Rank 0 writes its address, which wakes the other member.
         waiting = Waiting(functools.partial(second.wait_state, token_of(second), LONG))
         written(first.set_state(b"address", token_of(first)))
         assert waiting.result(within=self.soon) == (b"address", token_of(second))
+
+        # That member can read any page, and its own page more than once.
         assert [second.page("g", n) for n in (0, 1, 1)] == [b"zero", b"one", b"one"]
 
     def test_giving_up_the_lease_wakes_the_waiters(
@@ -539,17 +568,19 @@ class CoordinationConformance(RegisterConformance):
         ]
         seqs = itertools.count(1)
         for give_up in ways_to_give_up:
-            other.wait_state(token, 0.0)  # it may still have to report the lease that was given up before
+            # A lease that was given up in the pass before could end the next wait at once. Let it end this one instead.
+            other.wait_state(token, 0.0)
             waiting = Waiting(lambda: other.wait_state(token, LONG))
             assert waiting.blocks()
 
-            # Again and again: the thread may be slow to begin its wait, and need not see what happened before.
+            # The thread may be slow to begin its wait, and so miss the event. Take the lease and give it up until the
+            # thread wakes.
             latest = time.monotonic() + self.soon
             while waiting.blocks() and time.monotonic() < latest:
                 seq = next(seqs)
                 assert backend.announce("leader", seq, b"", LONG).leads
                 give_up(seq)
-            waiting.result(within=0)
+            waiting.result(within=0)  # fails if the thread still waits
 
     def test_a_wait_blocks_nobody_else(self, backend: CoordinationBackend) -> None:
         """While one thread waits for the register and one for the roster, all other calls work."""
@@ -572,7 +603,7 @@ class CoordinationConformance(RegisterConformance):
         for call in calls:
             Waiting(call).result(within=self.soon)
 
-        # The last two calls have ended the waits.
+        # set_state() has ended the wait for the register, and announce() the wait for the roster.
         assert for_register.result(within=self.soon) is not None
         assert for_roster.result(within=self.soon) is not None
 
@@ -591,7 +622,7 @@ class CoordinationConformance(RegisterConformance):
         for waiter in waiting:
             with contextlib.suppress(RendezvousError):
                 assert waiter.result(within=self.soon) is None
-        backend.close()  # a second one is no error
+        backend.close()  # closing twice is no error
 
     # --- pages
 
@@ -632,7 +663,10 @@ class CoordinationConformance(RegisterConformance):
             assert stranger.page(group, 0) is None
 
     def test_the_longest_names_are_kept_apart(self, backend: CoordinationBackend, other: CoordinationBackend) -> None:
-        """A node id and a group have up to 64 characters. ``KeyValueBackend`` makes keys of up to 140 from them."""
+        """Node ids and groups of 64 characters, the most allowed, stay apart if only their last characters differ.
+
+        A backend that is built on ``KeyValueBackend`` gets keys of up to 140 characters for them.
+        """
         names = ["n" * 63 + last for last in "ab"]
         for name in names:
             backend.announce(name, 1, name.encode(), LONG)
@@ -642,6 +676,7 @@ class CoordinationConformance(RegisterConformance):
         assert roster is not None
         assert {entry.node_id: entry.record for entry in roster.records} == {name: name.encode() for name in names}
         for name in names:
+            # If the end of a long key is cut off, pages 1 and 11 get the same key.
             assert [other.page(name, n) for n in (1, 11)] == [f"{name} {n}".encode() for n in (1, 11)]
 
     # --- how long things are kept
@@ -675,6 +710,7 @@ class CoordinationConformance(RegisterConformance):
         )
         assert written(other.set_state(b"new life")).did_set, "an expired register takes a first write"
 
+        # The run whose node withdrew without `keep` still has its register and its page.
         assert token_of(without_keep) is not None
         assert without_keep.page("g", 0) == b"page"
 
@@ -715,7 +751,7 @@ class CoordinationConformance(RegisterConformance):
         assert backend.page("g", 0) is None
         roster = read(backend)
         assert (roster.records, roster.withdrawn) == ((), frozenset())
-        assert backend.announce("n1", 1, b"", LONG).leads
+        assert backend.announce("n1", 1, b"", LONG).leads  # a low seq is accepted again: the tombstone's seq is gone
 
         assert token_of(neighbour) is not None
         assert ids(read(neighbour)) == ["neighbour"]
@@ -729,8 +765,9 @@ class CoordinationConformance(RegisterConformance):
     def test_the_history_is_kept_in_order_or_not_at_all(self, open_backend: MakeBackend, run_id: str) -> None:
         """``history()`` returns what ``remember()`` was given, also after the last node has left; or always nothing."""
         backend = open_backend(run_id)
-        open_backend(f"{run_id}2").remember(b"elsewhere", LONG)
+        open_backend(f"{run_id}2").remember(b"elsewhere", LONG)  # another run's entry must not show up
         backend.announce("n1", 1, b"", LONG)
+        # More than ten entries, so that a backend fails which sorts their numbers as text.
         entries = tuple(f"entry {number}".encode() for number in range(12))
         for entry in (*entries, b""):  # an empty one only renews the history
             backend.remember(entry, LONG)
@@ -741,7 +778,7 @@ class CoordinationConformance(RegisterConformance):
         backend.forget()
         assert backend.history() == ()
 
-        if not kept:  # only now: the calls above must work even without a history
+        if not kept:  # the skip comes last, because the calls above must work even in a backend without a history
             pytest.skip(f"{type(backend).__name__} keeps no history()")
 
     def test_an_empty_entry_renews_the_history(self, open_backend: MakeBackend, run_id: str) -> None:
@@ -775,7 +812,7 @@ class CoordinationConformance(RegisterConformance):
 
     def test_the_runs_of_a_store_are_listed_or_none(self, open_backend: MakeBackend, run_id: str) -> None:
         """Each run with a node or a register is listed, or ``runs()`` returns None."""
-        other_run_id = f"{run_id}/2"
+        other_run_id = f"{run_id}/2"  # the slash must come back as it is, even if the backend's keys escape it
         open_backend(run_id).announce("n1", 1, b"", LONG)
         open_backend(other_run_id).set_state(b"state")
 
@@ -829,6 +866,7 @@ class CoordinationConformance(RegisterConformance):
         history = first.history()
 
         def leave(node: CoordinationBackend, node_id: str, *, keep: float | None, remaining: list[str]) -> None:
+            """Let a node leave and clean up. Check what a new client then finds."""
             node.withdraw(node_id, 2, LONG, keep=keep)
             node.after_leaving()
             reader = open_backend(run_id)
@@ -837,7 +875,7 @@ class CoordinationConformance(RegisterConformance):
             assert ids(read(reader)) == remaining
 
         leave(first, "n1", keep=None, remaining=["n2"])
-        leave(last, "n2", keep=LONG, remaining=[])  # a withdrawal has a `keep` when the run has ended
+        leave(last, "n2", keep=LONG, remaining=[])  # as at the end of a run, when nodes withdraw with `keep`
 
     # --- failures
 
@@ -847,6 +885,7 @@ class CoordinationConformance(RegisterConformance):
         neighbour = open_backend(f"{run_id}2")
         assert backend.announce("n1", 5, b"here", LONG).leads
 
+        # In the other run, a node with the same id may use a lower seq, and lead. Its withdrawal does not reach ours.
         assert ids(read(neighbour)) == []
         assert neighbour.announce("n1", 1, b"there", LONG).leads
         neighbour.withdraw("n1", 9, LONG)
@@ -881,7 +920,7 @@ class CoordinationConformance(RegisterConformance):
         def has_succeeded_often() -> bool:
             with contextlib.suppress(RendezvousConnectionError):
                 was_known.append(backend.keep_alive("n1", 1, endless_ttl).known)
-            return len(was_known) >= 3
+            return len(was_known) >= 3  # a single success could be luck
 
         back_door.slow_down()
         try:
@@ -890,7 +929,9 @@ class CoordinationConformance(RegisterConformance):
             back_door.mend()
 
         assert all(was_known)
-        assert back_door.connections_made() - connections_before <= self.connections
+        # The backend must not open a new connection after each timeout.
+        new_connections = back_door.connections_made() - connections_before
+        assert new_connections <= self.connections
 
     def test_a_forgotten_connection_is_replaced_and_hides_no_node(
         self, open_backend: MakeBackend, back_door: Any, run_id: str
@@ -900,26 +941,29 @@ class CoordinationConformance(RegisterConformance):
             pytest.skip(f"{type(self).__name__} declares no reconnect")
         endless_ttl = 2 * self.limit  # longer than any test
 
-        # The reader sees a record with a short TTL, and misses its renewal.
+        # The reader sees the record of "alive" with a short TTL. Then its connections go silent, so that it misses the
+        # renewal. If the record expires before it is renewed, the machine was too slow: try again with twice the TTL.
         for attempt in itertools.count():
             run = f"{run_id}-{attempt}"
             reader = open_backend(run)
             reader.announce("reader", 1, b"", endless_ttl)
             open_backend(run).announce("alive", 1, b"", self.ttl * 2**attempt)
             seen = read(reader)
-            reader.roster(seen.version, BRIEF)  # a backend may keep the connections of these waits
+            # Wait once in both ways, since a backend may open connections for its waits, and keep them.
+            reader.roster(seen.version, BRIEF)
             reader.wait_state(None, BRIEF)
 
             back_door.forget_connections()
             writer = open_backend(run)
-            if writer.keep_alive("alive", 1, endless_ttl).known:  # else the machine was too slow for this TTL
+            was_renewed = writer.keep_alive("alive", 1, endless_ttl).known
+            if was_renewed:
                 break
 
         writer.announce("new", 1, b"", endless_ttl)
         written(writer.set_state(b"state"))
 
         def has_caught_up() -> bool:
-            """Calls may fail until the reader has replaced its connections."""
+            """Update ``seen``, and return whether the reader sees both writes. Calls fail until it has reconnected."""
             nonlocal seen
             with contextlib.suppress(RendezvousConnectionError):
                 changes = reader.roster(seen.version, BRIEF)
@@ -928,7 +972,7 @@ class CoordinationConformance(RegisterConformance):
             assert "alive" in ids(seen), "a silent connection was taken for a silent node"
 
             try:
-                reader.keep_alive("reader", 1, endless_ttl)
+                reader.keep_alive("reader", 1, endless_ttl)  # calls that do not wait must work again too
                 sees_register = reader.wait_state(None, BRIEF) is not None
             except RendezvousConnectionError:
                 return False
@@ -941,7 +985,8 @@ class CoordinationConformance(RegisterConformance):
         self, backend: CoordinationBackend, other: CoordinationBackend, back_door: Any
     ) -> None:
         """If the answer to an announce is lost, the backend finds out or sets ``maybe_applied``."""
-        backend.announce("n1", 1, b"old", LONG)  # connects, so that not the answer to a login is lost
+        # Connect first. Otherwise the answer that is lost could be that to a login.
+        backend.announce("n1", 1, b"old", LONG)
         back_door.lose_next_answer()
         try:
             maybe_applied = backend.announce("n1", 2, b"new", LONG).known
@@ -949,6 +994,7 @@ class CoordinationConformance(RegisterConformance):
             maybe_applied = error.maybe_applied
         assert maybe_applied, f"announce() was reported as refused, or as surely not applied. {lost_answer(back_door)}"
 
+        # The caller repeats the announce, which must do no harm.
         assert backend.announce("n1", 2, b"new", LONG).known
         assert [entry.record for entry in read(other).records] == [b"new"]
 
@@ -958,13 +1004,15 @@ class CoordinationConformance(RegisterConformance):
         """Changes wake a child of ``fork()`` and its parent. When the child closes, the parent's node still leads."""
         assert backend.announce("parent", 1, b"", LONG).leads
         token = written(backend.set_state(b"parent")).token
-        backend.wait_state(token, BRIEF)  # a backend may keep the connections of these waits
+
+        # Wait once in both ways, since a backend may keep the connections of its waits, which the child then inherits.
+        backend.wait_state(token, BRIEF)
         backend.roster(read(backend).version, BRIEF)
 
         def check_that_changes_wake(node_id: str) -> None:
             state = Waiting(functools.partial(backend.wait_state, token_of(backend), LONG))
             roster = Waiting(functools.partial(backend.roster, read(backend).version, LONG))
-            all_block([state, roster])  # gives the waits time to begin
+            all_block([state, roster])  # called only for its short pause, in which the waits can begin
 
             written(backend.set_state(node_id.encode(), token_of(backend)))
             backend.announce(node_id, 1, b"", LONG, lead=False)
@@ -975,7 +1023,7 @@ class CoordinationConformance(RegisterConformance):
             check_that_changes_wake("child")
             backend.close()
 
-        self.in_a_child(backend.close)  # a child that closes it without having used it
+        self.in_a_child(backend.close)  # the first child closes the backend without having used it
         self.in_a_child(child)
 
         assert backend.keep_alive("parent", 1, LONG).leads
@@ -998,6 +1046,7 @@ class CoordinationConformance(RegisterConformance):
             calls: dict[str, Callable[[], object]] = {
                 "announce()": lambda: backend.announce("n1", 2, b"", LONG),
                 "keep_alive()": lambda: backend.keep_alive("n1", 1, LONG),
+                # With an old seq, the node stays in the roster even if this request arrives after mend().
                 "withdraw() with an old seq": lambda: backend.withdraw("n1", 0, LONG),
                 "roster()": backend.roster,
                 "roster() with the current version": lambda: backend.roster(version, 0.0),
@@ -1008,7 +1057,7 @@ class CoordinationConformance(RegisterConformance):
             for name, call in calls.items():
                 self.fails_in_time(call, name)
 
-            # A wait may also end as if nothing had changed.
+            # wait_state() need not raise: it may also return None at its timeout.
             waiting = Waiting(lambda: backend.wait_state(token, BRIEF))
             with contextlib.suppress(RendezvousConnectionError):
                 assert waiting.result(within=BRIEF + self.deadline + self.slack) is None
@@ -1016,7 +1065,7 @@ class CoordinationConformance(RegisterConformance):
             mend()
 
         eventually("the roster is back", lambda: ids(read(backend)) == ["n1"], within=self.soon)
-        assert backend.announce("n1", 3, b"", LONG).known
+        assert backend.announce("n1", 3, b"", LONG).known  # the failed announce with seq 2 may have arrived
 
     def wakes_the_roster(
         self, backend: CoordinationBackend, change: Callable[[], KeepAliveAnswer | None], expected: list[str]
@@ -1047,20 +1096,21 @@ class CoordinationConformance(RegisterConformance):
         If the machine was too slow to renew them in time, start again with twice the TTL.
 
         Args:
-            begin: Takes a TTL, and returns a function that checks the things and renews them.
+            begin: Creates the things with the given TTL. Returns a function that renews them, and asserts they exist.
         """
         for attempt in range(6):
             ttl = self.ttl * 2**attempt
             renewed_at = time.monotonic()
             renew_and_check = begin(ttl)
-            end = time.monotonic() + ttl + self.notice
+            end = time.monotonic() + ttl + self.notice  # by then, an expiry would have shown
             try:
                 while (began := time.monotonic()) < end:
                     renew_and_check()
                     renewed_at = began
-                    time.sleep(ttl / 6)
+                    time.sleep(ttl / 6)  # several renewals in each half of the TTL
             except AssertionError:
-                # KeyValueBackend renews only once half of the TTL is over. So a longer pause may end a value rightly.
+                # A backend may skip a renewal while half of the TTL is left, as KeyValueBackend does. So the backend is
+                # surely at fault only if the last renewal was less than half a TTL ago.
                 was_in_time = time.monotonic() - renewed_at < ttl / 2
                 if was_in_time:
                     raise
@@ -1081,7 +1131,8 @@ class CoordinationConformance(RegisterConformance):
         remaining = dict(things)
         while remaining:
             for what, exists in tuple(remaining.items()):
-                # The store has answered at some time between these two. Each check takes the one in its favour.
+                # The store answers at an unknown moment during exists(). Each assertion gives the backend the benefit
+                # of the doubt: it uses the start of the call against `latest`, and the end against `earliest`.
                 look_began = time.monotonic()
                 did_exist = exists()
                 look_ended = time.monotonic()

@@ -21,7 +21,8 @@ _DONE = b"done"
 def in_a_child(call: Callable[[], None], *, within: float) -> None:
     """Make a call in a forked child. Fail if it raises, hangs, or writes to or shuts down a parent's socket.
 
-    Two processes on one connection get wrong answers only now and then. So the child's inherited sockets lead to us.
+    Two processes that share a connection get wrong answers only now and then, so a test could miss that. Therefore the
+    child replaces each socket that it inherits by one end of a *trap*: a socket pair that the parent watches.
     """
     trap_reader, trap_writer = socket.socketpair()
     result_reader, result_writer = socket.socketpair()
@@ -32,14 +33,15 @@ def in_a_child(call: Callable[[], None], *, within: float) -> None:
             _run_as_child(call, trap_writer, result_writer)
 
         try:
-            result_writer.close()  # so that the reader sees the end of a child that crashes
+            result_writer.close()  # now only the child has this end, so its crash shows as the end of the stream
             _check_child(trap_reader, result_reader, within)
-        finally:
+        finally:  # the child may hang
             os.kill(child_pid, signal.SIGKILL)
             os.waitpid(child_pid, 0)
 
 
 def _run_as_child(call: Callable[[], None], trap: socket.socket, result: socket.socket) -> NoReturn:
+    """Make the call, send ``_DONE`` or the traceback to the parent, and end the process."""
     try:
         _replace_sockets(trap.fileno(), but=result.fileno())
         call()

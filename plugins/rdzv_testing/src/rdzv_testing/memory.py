@@ -6,6 +6,7 @@ level-2 client for one run, :class:`MemoryRegister` a level-1 client.
 The *register* is the one value of a run that all nodes share; its *token* identifies one write. A *record* is the value
 that a node writes about itself, and it expires unless the node sends keep-alives. The *roster* is the live records. A
 *tombstone* is the mark that a node leaves when it withdraws. A *page* is a part of the list of a round's members.
+The node that holds the *lease* is the leader.
 
 Each call first drops what has expired. To use a clock of your own without threads, call with ``timeout=0``, subscribe
 with :meth:`MemoryStore.on_change`, and call :meth:`MemoryStore.sweep` at :meth:`MemoryStore.next_expiry`. Tokens and
@@ -140,7 +141,8 @@ class MemoryStore:
             earlier_ids = set(self._runs)
             self._runs = copy.deepcopy(snapshot._runs)
             for run_id in earlier_ids | set(self._runs):
-                if run_id in self._runs:  # its roster counts the same revisions again, which must be new versions
+                if run_id in self._runs:
+                    # The roster will count through the same revisions again. They must not match versions from before.
                     self._runs[run_id].incarnation = self._random_word()
                 self._notify(run_id, *Change)
 
@@ -322,11 +324,11 @@ class MemoryRegister(_Client, RendezvousBackend):
         """Write the register if its token is still ``token``."""
         with self._counter_lock:
             self.writes += 1
-        self._wait_for_latency()
+        self._wait_for_latency()  # the request travels to the store
         answer = super().set_state(state, token)
-        self._wait_for_latency()
+        self._wait_for_latency()  # the answer travels back
 
-        if answer is None:
+        if answer is None:  # the write has failed: it had a token, but the register is empty
             return None
         _, _, did_set = answer
         if did_set:
@@ -352,7 +354,10 @@ class MemoryBackend(_Client, CoordinationBackend):
     """
 
     _leases_given_up: int | None = None
-    """The run's count when a wait last reported it. So a lease that is given up between two waits is not missed."""
+    """How often a leader had given up its lease when :meth:`wait_state` last looked; None before its first call.
+
+    With this count, the next call notices a lease that was given up while this client did not wait.
+    """
 
     def announce(self, node_id: str, seq: int, record: bytes, ttl: float, *, lead: bool = True) -> KeepAliveAnswer:
         """Store the node's record, and take or give up the lease."""
@@ -390,36 +395,44 @@ class MemoryBackend(_Client, CoordinationBackend):
             self._lead(run, node_id, now, wanted=False)
 
     def roster(self, seen: Hashable | None = None, timeout: float = 0.0) -> Roster | None:
-        """Read the live records, or the changes since ``seen``. Block while there are none."""
+        """Read the live records, or the changes since the version ``seen``. Without a change, wait for one.
+
+        Return None after ``timeout`` seconds, or if the client is closed meanwhile.
+        """
         with self._store._lock:
             deadline = self._store.now() + timeout
             while True:
-                # close() ends a wait without an error. A plain read on a closed client fails, as other calls do.
+                # close() ends a wait without an error. A call that does not wait goes on, and fails in _enter().
                 if self._closed and timeout > 0:
                     return None
 
                 run = self._enter()
                 if seen is None or run.version != seen:
                     return run.roster(seen)
-                if not self._wait(Change.ROSTER, deadline, run.next_expiry()):
+                has_waited = self._wait(Change.ROSTER, deadline, run.next_expiry())
+                if not has_waited:  # the time is up
                     return None
 
     def wait_state(self, token: Token | None, timeout: float) -> tuple[bytes, Token] | None:
-        """Block until the token changes, the register is lost, or a leader gives up its lease."""
+        """Block until the register has another token than ``token``, and return it.
+
+        Return None if the register is lost, a leader gives up its lease, the client is closed, or the time is up.
+        """
         with self._store._lock:
             deadline = self._store.now() + timeout
             run = self._enter()
-            if self._leases_given_up is None:  # what happened before the first wait is no news
+            if self._leases_given_up is None:  # leases that were given up before this client's first wait do not count
                 self._leases_given_up = run.leases_given_up
 
             while not self._closed:
                 run = self._enter()
                 if not _has_token(run.register, token):
                     return _content(run.register)
-                if run.leases_given_up != self._leases_given_up:  # the caller may take the lease now
+                if run.leases_given_up != self._leases_given_up:  # wake the caller, so that it can take the free lease
                     self._leases_given_up = run.leases_given_up
                     return None
-                if not self._wait(Change.REGISTER, deadline, _expiry_of(run.register)):
+                has_waited = self._wait(Change.REGISTER, deadline, _expiry_of(run.register))
+                if not has_waited:  # the time is up
                     return None
             return None
 
@@ -496,7 +509,7 @@ class MemoryBackend(_Client, CoordinationBackend):
             self._notify(Change.LEASE)
 
     def _wait(self, change: Change, deadline: float, expiry: float) -> bool:
-        """Wait for a change, an expiry or the deadline. Return False if the deadline is over."""
+        """Wait for a change, an expiry or the deadline. Return False at once if the deadline is over already."""
         now = self._store.now()
         if now >= deadline:
             return False

@@ -4,6 +4,8 @@ The *register* is the one value of a run that all nodes share; its *token* ident
 that a node writes about itself, and it expires unless the node sends keep-alives. The *roster* is the live records, in
 order of arrival. A *tombstone* is the mark that a node leaves when it withdraws. A *page* is a part of the list of a
 round's members. A node numbers its writes with a growing ``seq``, so that a late request cannot undo a newer one.
+
+The roster's *revision* counts its changes. A reader that says which revision it has seen gets only the later changes.
 """
 
 from __future__ import annotations
@@ -98,15 +100,20 @@ class Run:
     history: list[bytes] = field(default_factory=list)
     history_expires: float = 0.0
     records: dict[str, Record] = field(default_factory=dict)
-    """By id, in the order of their last announce."""
+    """By id, in the order of their last announce. So :meth:`_changed_since` needs to look only at the last ones."""
     arrivals: int = 0
+    """The number of records that were ever added."""
     revision: int = 0
     """The number of changes of the roster."""
     departures: list[Departure] = field(default_factory=list)
+    """The records that were removed, oldest first: to tell a reader which nodes have gone since its revision."""
     departures_since: int = 0
     """Departures up to this revision are forgotten."""
     record_expiries: list[tuple[float, str]] = field(default_factory=list)
-    """A heap of times and node ids. Each record has an entry that is not later than its expiry."""
+    """A heap of times and node ids. Each record has an entry that is not later than its expiry.
+
+    Entries are not updated when a record is renewed or removed. :meth:`next_expiry` does that when they reach the top.
+    """
     tombstones: dict[str, Tombstone] = field(default_factory=dict)
     tombstone_expiries: list[tuple[float, str]] = field(default_factory=list)
     """A heap of times and node ids."""
@@ -127,7 +134,7 @@ class Run:
         if stored is not None and seq < stored.seq:
             return False
         tombstone = self.tombstones.get(node_id)
-        if tombstone is not None and seq <= tombstone.seq:
+        if tombstone is not None and seq <= tombstone.seq:  # at the same seq, the withdrawal wins
             return False
 
         self.records.pop(node_id, None)  # so that it moves to the end of the dict
@@ -143,7 +150,7 @@ class Run:
             added_in = stored.added_in
         self.records[node_id] = Record(seq, record, expires, arrival, added_in, changed_in=self.revision)
 
-        # A later expiry needs no new entry: next_expiry() corrects an entry that is too early.
+        # The heap needs a new entry only if the record has none that is early enough.
         if stored is None or expires < stored.expires:
             heapq.heappush(self.record_expiries, (expires, node_id))
         return True
@@ -154,8 +161,7 @@ class Run:
         if stored is None or stored.seq != seq:
             return False
 
-        # A later expiry needs no new entry: next_expiry() corrects an entry that is too early.
-        if expires < stored.expires:
+        if expires < stored.expires:  # the record's entry in the heap may be too late now
             heapq.heappush(self.record_expiries, (expires, node_id))
         stored.expires = expires
         return True
@@ -172,7 +178,7 @@ class Run:
         self.tombstones[node_id] = Tombstone(seq, expires)
         heapq.heappush(self.tombstone_expiries, (expires, node_id))
         had_record = self.remove(node_id)
-        if not had_record:  # the roster changes all the same: it lists the withdrawn nodes
+        if not had_record:  # remove() has counted no change, but readers must learn of the new tombstone
             self.revision += 1
         return True
 
@@ -185,8 +191,10 @@ class Run:
         self.departures.append(Departure(node_id, stored.added_in, removed_in=self.revision))
 
         if len(self.departures) > _DEPARTURES_KEPT:
+            # Forget the older half at once, so that the list is not shifted at each departure.
             half = len(self.departures) // 2
-            self.departures_since = self.departures[half - 1].removed_in
+            last_forgotten = self.departures[half - 1]
+            self.departures_since = last_forgotten.removed_in
             del self.departures[:half]
         return True
 
@@ -266,7 +274,10 @@ class Run:
             group.expires = expires
 
     def next_expiry(self) -> float:
-        """Return when the next record expires; infinity if none does. Its entry is then on top of the heap."""
+        """Return when the next record expires; infinity if none does.
+
+        This also repairs the top of ``record_expiries``, so that the top entry is that of this record afterwards.
+        """
         heap = self.record_expiries
         while heap:
             expires, node_id = heap[0]
@@ -276,12 +287,12 @@ class Run:
 
             # The entry is out of date: its record is gone, or was renewed.
             heapq.heappop(heap)
-            if stored is not None:
+            if stored is not None:  # renewed
                 heapq.heappush(heap, (stored.expires, node_id))
         return math.inf
 
     def sweep(self, now: float) -> set[Change]:
-        """Drop what has expired. Return the changes."""
+        """Drop what has expired. Return the changes for which waiting clients must be woken."""
         changes: set[Change] = set()
         while self.next_expiry() <= now:
             _, node_id = heapq.heappop(self.record_expiries)
@@ -292,7 +303,7 @@ class Run:
             self.register = None
             changes.add(Change.REGISTER)
 
-        # No client is woken for the rest.
+        # The expiry of a lease, a tombstone or a page wakes no client, so it is not among the changes.
         if self.lease is not None and self.lease.expires <= now:
             self.lease = None
         self._sweep_tombstones(now)

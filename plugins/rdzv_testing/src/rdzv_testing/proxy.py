@@ -91,7 +91,7 @@ class FaultProxy:
         self._tls = tls
         self._listener = _listen()
         self._listener.setblocking(False)
-        self._wake_reader, self._wake_writer = socket.socketpair()
+        self._wake_reader, self._wake_writer = socket.socketpair()  # lets other threads interrupt select()
         self._wake_reader.setblocking(False)
         self._selector = selectors.DefaultSelector()
         self._pipes: set[_Pipe] = set()
@@ -99,6 +99,7 @@ class FaultProxy:
         self._running = True
         self._replies_to_lose = 0
         self._lose_replies_to = b""
+        """Only a request that contains these bytes loses its reply."""
         self._most_connections = 0
 
         self.delay = 0.0
@@ -251,12 +252,12 @@ class FaultProxy:
     def _accept(self) -> None:
         try:
             client, _ = self._listener.accept()
-        except OSError:  # as after die()
+        except OSError:  # for example, die() has shut the listener down since select() returned
             return
         self.connections += 1
 
         server = self._connect_to_server()
-        if server is None:
+        if server is None:  # pass the failure on to the client, as a reset
             client.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, _RESET_ON_CLOSE)
             client.close()
             return
@@ -272,7 +273,8 @@ class FaultProxy:
             return None
 
     def _open_pipe(self, client: socket.socket, server: socket.socket) -> None:
-        for each in (client, server):
+        """Begin to forward data between two sockets."""
+        for each in (client, server):  # the proxy must add no delay of its own
             each.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
 
         pipe = _Pipe(client, server)
@@ -288,7 +290,7 @@ class FaultProxy:
             self._selector.register(each, selectors.EVENT_READ, pipe)
 
     def _count_open(self) -> int:
-        """Count the connections without those that a client has closed, and whose last data is still to be read."""
+        """Count the connections that clients have open. A pipe may outlive its client's close() for a moment."""
         poller = select.poll()
         for pipe in self._pipes:
             poller.register(pipe.client, select.POLLRDHUP)
@@ -303,12 +305,13 @@ class FaultProxy:
                 data = pipe.tls[source].decrypt(data)
                 if not data:  # a part of the handshake, or of a TLS record
                     return
-        except OSError:
-            data = b""
-
-        if not data:  # the connection is closed or broken
+        except OSError:  # the connection is broken
             self._end(pipe, reset=False)
-        elif pipe.is_forgotten:
+            return
+
+        if not data:  # the other side has closed the connection
+            self._end(pipe, reset=False)
+        elif pipe.is_forgotten:  # drop the data, as a firewall would
             return
         elif source is pipe.client:
             self._forward_request(pipe, data)
@@ -319,7 +322,7 @@ class FaultProxy:
         if self.drop_requests:
             return
 
-        # A connection ends at its first lost reply, so it counts only once.
+        # A pipe ends when it loses a reply. So a second request on it must not use up another of the replies to lose.
         may_lose_reply = self._replies_to_lose and not pipe.loses_reply
         if may_lose_reply and self._lose_replies_to in data:
             self._replies_to_lose -= 1
@@ -346,8 +349,8 @@ class FaultProxy:
                 return
             _, receiver, data = pipe.deliveries.popleft()
 
-            # With `drip`, a client gets one byte now, and the rest waits again.
-            if self.drip and receiver is pipe.client and len(data) > 1:
+            is_dripping = self.drip and receiver is pipe.client
+            if is_dripping and len(data) > 1:  # send one byte now, and queue the rest again
                 pipe.deliveries.appendleft(_Delivery(time.monotonic() + self.drip, receiver, data[1:]))
                 data = data[:1]
 
@@ -358,12 +361,13 @@ class FaultProxy:
                 self._end(pipe, reset=True)
 
     def _end(self, pipe: _Pipe, *, reset: bool) -> None:
-        """Close both sockets of a pipe. Each step may fail on a broken one, and the others must still happen."""
+        """Close both sockets of a pipe, unless that was done before. With ``reset``, the peers get a TCP reset."""
         if not pipe.is_open:
             return
         pipe.is_open = False
         self._pipes.discard(pipe)
 
+        # Each step may fail if the socket is broken or the selector is closed. The other steps must still happen.
         for each in (pipe.client, pipe.server):
             with contextlib.suppress(KeyError, ValueError, RuntimeError):
                 self._selector.unregister(each)

@@ -3,6 +3,10 @@
 A *law* is a conformance test. The *register* is the one value of a run that all nodes share. A *token* identifies one
 write of it, and a write with an old token fails. The *back door* reads and writes the store without the backend; its
 *powers* are what else it can do, such as to cut the connection.
+
+The fixtures are in ``suite``: ``backend`` and ``other`` are two clients of one run, and ``open_backend(run_id)`` opens
+more. ``Waiting(call)`` makes a call in a thread, and ``together(calls)`` makes several at the same time. A limit of
+``self.deadline + self.slack`` is the time in which a call must notice an outage, plus an allowance for a busy machine.
 """
 
 from __future__ import annotations
@@ -133,12 +137,12 @@ class RegisterConformance(ConformanceSuite):
     def test_bytes_are_kept_exactly(self, backend: RendezvousBackend, back_door: BackDoor, run_id: str) -> None:
         """All bytes are stored unchanged: none, NUL, line ends, invalid UTF-8, the largest value."""
         token: Token = None
-        noise = random.Random(0).randbytes(self.largest)
-        for state in (b"", b"\0", b"\0a\0", b" padded \r\n", bytes(range(256)), b"\xff\xfe", noise):
+        largest_value = random.Random(0).randbytes(self.largest)
+        for state in (b"", b"\0", b"\0a\0", b" padded \r\n", bytes(range(256)), b"\xff\xfe", largest_value):
             try:
                 _, token, did_set = written(backend.set_state(state, token))
             except RendezvousError as error:
-                if state is not noise:  # only the largest value can be over a limit
+                if state is not largest_value:  # the advice about the size would mislead for a small value
                     raise
                 advice = "If the store has a lower limit, set the attribute `largest` of the test class."
                 raise AssertionError(f"A register of {self.largest} bytes was refused. {advice}") from error
@@ -186,6 +190,8 @@ class RegisterConformance(ConformanceSuite):
     def test_of_rivals_with_equal_bytes_at_most_one_is_told_yes(self, open_backend: MakeBackend, run_id: str) -> None:
         """Of several writers with the same token and equal bytes, at most one is told that it succeeded."""
         rivals = [open_backend(run_id) for _ in range(RIVALS)]
+
+        # They race twice: for the empty register, without a token, and then with the token of that first write.
         for state, is_first_write in ((b"start", True), (b"equal", False)):
             tokens = [token_of(rival) for rival in rivals]
             assert is_first_write == (tokens[0] is None)
@@ -194,7 +200,7 @@ class RegisterConformance(ConformanceSuite):
             winners = [answer for answer in answers if answer.did_set]
             assert len(winners) == 1, f"{len(winners)} of {RIVALS} rivals with equal bytes were told yes"
 
-        # The same without a race: the second finds its own bytes in the register, but has not written them.
+        # Now one after the other. The second rival finds its bytes in the register, and must still report a loss.
         stale = token_of(rivals[0])
         assert written(rivals[0].set_state(b"again", stale)).did_set
         assert not written(rivals[1].set_state(b"again", stale)).did_set, "the second of two equal writes was told yes"
@@ -206,7 +212,7 @@ class RegisterConformance(ConformanceSuite):
         def append(mark: bytes) -> None:
             wins = 0
             while wins < writes_per_thread:
-                before, token = backend.get_state() or (b"", None)
+                before, token = backend.get_state() or (b"", None)  # at first, the register is empty
                 if written(backend.set_state(before + mark, token)).did_set:
                     wins += 1
 
@@ -248,7 +254,7 @@ class RegisterConformance(ConformanceSuite):
         lost = written(backend.set_state(b"lost in the failover", base)).token
         back_door.roll_back()
 
-        # If tokens are only a counter, this write gets the token of the lost one.
+        # A backend whose tokens are a plain counter would give this write the token of the write that was rolled back.
         survivor = written(other.set_state(b"survivor", token_of(other))).token
         assert survivor != lost
         assert not written(backend.set_state(b"late", lost)).did_set
@@ -280,6 +286,7 @@ class RegisterConformance(ConformanceSuite):
 
     def test_two_runs_never_meet(self, open_backend: MakeBackend, run_id: str) -> None:
         """Each run has its own register, even if the ids are similar or contain special characters."""
+        # The special characters stand at the beginning of an id, and at its end.
         names = [f"{nasty}{run_id}" for nasty in NASTY_RUN_IDS]
         names += [f"{run_id}{nasty}" for nasty in NASTY_RUN_IDS]
         clients = {name: open_backend(name) for name in names}
@@ -306,7 +313,8 @@ class RegisterConformance(ConformanceSuite):
         assert back_door.read_register(run_id) == b"stays"
         content = staying.get_state()
         assert content is not None
-        assert written(staying.set_state(b"goes on", content[1])).did_set
+        _, token = content
+        assert written(staying.set_state(b"goes on", token)).did_set
 
     def test_it_survives_pickling_or_refuses_with_a_sentence(self, backend: RendezvousBackend) -> None:
         """A client can be pickled, or the error names its class."""
@@ -316,9 +324,10 @@ class RegisterConformance(ConformanceSuite):
         except (TypeError, pickle.PicklingError, RendezvousError) as refusal:
             sentence = str(refusal)
             assert type(backend).__name__ in sentence, f"the refusal does not name the class: {sentence!r}"
-            assert len(sentence.split()) >= 6, f"the refusal is no sentence: {sentence!r}"
+            fewest_words = 6  # Python's own "cannot pickle 'X' object" is too short to help the user
+            assert len(sentence.split()) >= fewest_words, f"the refusal is no sentence: {sentence!r}"
         else:
-            twin = pickle.loads(pickled)  # noqa: S301  (it was pickled four lines above)
+            twin = pickle.loads(pickled)  # noqa: S301  (this test has made the pickle)
             try:
                 assert twin.get_state() == backend.get_state()
             finally:
@@ -329,8 +338,11 @@ class RegisterConformance(ConformanceSuite):
     ) -> None:
         """The installed backend makes handlers from an endpoint and options, and two of them complete a round."""
         pytest.importorskip("torch")
+        # Without `peer_connections`, the nodes keep no connections to each other to show that they are alive.
         options = {"join_timeout": self.deadline + self.slack, "peer_connections": False, **options}
-        parameters = RendezvousParameters(backend.name, endpoint, run_id, 2, 2, "127.0.0.1", **options)
+        parameters = RendezvousParameters(
+            backend.name, endpoint, run_id, min_nodes=2, max_nodes=2, local_addr="127.0.0.1", **options
+        )
         nodes = [get_rendezvous_handler(parameters) for _ in range(2)]
 
         try:
@@ -345,10 +357,10 @@ class RegisterConformance(ConformanceSuite):
         self, backend: RendezvousBackend, back_door: Any, run_id: str
     ) -> None:
         """A node has at most ``connections`` open at once, also while it leads, waits and writes the history."""
-        # A real node uses a level-1 backend through this adapter.
+        # A node needs the calls of a CoordinationBackend. For a backend that has only a register, an adapter adds them.
         node = backend if isinstance(backend, CoordinationBackend) else RegisterCoordination(backend, run_id=run_id)
-        back_door.most_connections()  # counts anew from here
-        for seq in (1, 2):
+        back_door.most_connections()  # resets the maximum
+        for seq in (1, 2):  # connections that the first round leaves open add to those of the second
             _lead_one_round(node, seq)
 
         most = back_door.most_connections()
@@ -407,9 +419,10 @@ class RegisterConformance(ConformanceSuite):
             assert written(backend.set_state(b"child", token)).did_set
             close(backend)
 
-        self.in_a_child(functools.partial(close, backend))  # a child that closes it without having used it
+        self.in_a_child(functools.partial(close, backend))  # the first child closes the backend without having used it
         self.in_a_child(write)
 
+        # The parent's client still works, and loses against the child's write.
         late = written(backend.set_state(b"late", token))
         assert (late.state, late.did_set) == (b"child", False)
 
@@ -419,7 +432,8 @@ class RegisterConformance(ConformanceSuite):
         """Check that reads and writes fail in time between ``cut()`` and ``mend()``, and work again afterwards."""
         if callable(cut):
             token = written(backend.set_state(b"before")).token
-        else:  # suites for the first release pass the back door and the register's token instead
+        else:
+            # Suites for the first release write b"before" themselves, and call this with (backend, back_door, token).
             back_door = cut
             token = mend
             cut = back_door.cut
@@ -434,8 +448,9 @@ class RegisterConformance(ConformanceSuite):
 
         content = backend.get_state()
         assert content is not None
-        assert content[0] in (b"before", b"during")  # a write that has failed may have arrived all the same
-        assert written(backend.set_state(b"after", content[1])).did_set
+        state, current_token = content
+        assert state in (b"before", b"during")  # a write that has failed may have arrived all the same
+        assert written(backend.set_state(b"after", current_token)).did_set
 
     def fails_in_time(self, call: Callable[[], object], name: str = "the call") -> None:
         """Check that the call raises a connection error in time."""
@@ -449,7 +464,8 @@ class RegisterConformance(ConformanceSuite):
         took = time.monotonic() - began
 
         assert took <= self.deadline + self.slack, f"{name} took {took:.1f} s to notice a lost connection"
-        assert len(text.split()) >= 4, f"the error of {name} is no sentence: {text!r}"
+        fewest_words = 4  # a bare "Connection refused" is too short to help the user
+        assert len(text.split()) >= fewest_words, f"the error of {name} is no sentence: {text!r}"
 
 
 class WriteAnswer(NamedTuple):
@@ -469,8 +485,12 @@ def _write_together(clients: list[RendezvousBackend], states: list[bytes], token
 
 
 def _lead_one_round(node: CoordinationBackend, seq: int) -> None:
-    """Be as busy as a leader can be: two threads wait for changes, one renews the lease, and one writes the history."""
-    token = node.announce("leader", seq, b"", LONG).token
+    """Make as many calls at once as a leader ever does.
+
+    One thread waits for the register, one waits for the *roster* (the list of live nodes), one renews the leader's
+    lease, and one adds to the run's history. ``seq`` numbers the node's announcements, and must grow with each round.
+    """
+    token = node.announce("leader", seq, b"", LONG).token  # enters the roster, and learns the register's token
     roster = node.roster()
     assert roster is not None
 
@@ -483,9 +503,9 @@ def _lead_one_round(node: CoordinationBackend, seq: int) -> None:
         functools.partial(node.remember, b"entry", LONG),
     ]
     together(calls)
-    all_block(waits)  # gives the waits time to connect
+    all_block(waits)  # called only for its short pause, in which the waits can connect
 
-    # Each of these changes ends one wait.
+    # The write ends the wait for the register, and the announcement ends the wait for the roster.
     written(node.set_state(b"round %d" % seq, token))
     node.announce("other", seq, b"%d" % seq, LONG)
     for wait in waits:
@@ -520,7 +540,7 @@ def token_of(backend: RendezvousBackend) -> Token | None:
 def damaged(token: Token) -> list[Token]:
     """Return tokens of several types that differ from this one."""
     wrong: list[Token] = [0, 1, -1, True, 10**40, 1.5, "", "0", "1", "x", "ä", b"", b"\xff\xfe", (), (1, "x"), object()]
-    wrong += [[token], {"token": token}, str(token) + " ", repr(token)]
+    wrong += [[token], {"token": token}, str(token) + " ", repr(token)]  # the real token, wrapped or as text
 
     # Near misses, in the type of the real token.
     match token:
@@ -528,6 +548,8 @@ def damaged(token: Token) -> list[Token]:
             wrong += [token[:-1], token * 2, token[::-1]]
         case int():
             wrong += [token + 1, token - 1, -token, float(token) + 0.5]
-        case _:
+        case _:  # a type of the backend's own, which we cannot alter
             pass
+
+    # By chance, a candidate may equal the real token.
     return [candidate for candidate in wrong if candidate != token]

@@ -140,7 +140,7 @@ class ConformanceSuite:
         opened: list[Any] = []
         test = request.node.name
 
-        # Both steps run in a thread, so that one that hangs fails this test and does not stop the others.
+        # `Waiting` opens and closes each backend in a thread. So a hang fails this test, and the other tests still run.
         def open_one(run_id: str) -> Any:
             opening = Waiting(functools.partial(make_backend, run_id), f"make_backend() for {test}")
             backend = opening.result(within=self.limit)
@@ -208,9 +208,9 @@ def _with_time_limit(law: Callable[..., None]) -> Callable[..., None]:
 
 
 def _mark_weakness(suite: type[ConformanceSuite], declared_name: str, reason: str) -> None:
-    """Expect a law to fail in this suite. It may be declared under its name in an earlier release."""
+    """Expect a law to fail in this suite."""
     name = declared_name
-    if not hasattr(suite, name):
+    if not hasattr(suite, name):  # the suite may use the name that the law had in an earlier release
         name = RENAMED_LAWS.get(declared_name, declared_name)
 
     law = getattr(suite, name, None)
@@ -219,7 +219,8 @@ def _mark_weakness(suite: type[ConformanceSuite], declared_name: str, reason: st
             f"{suite.__name__} declares a weakness in {declared_name!r}, but there is no such conformance test"
         )
 
-    # A law that has taken the place of another is not the same test, so it may pass.
+    # With `strict`, a law that passes fails the suite. But the successor of an old law may check other things than the
+    # backend's author knew, so it is allowed to pass.
     is_renamed = name != declared_name
     setattr(suite, name, _expected_to_fail(law, reason, strict=not is_renamed))
 
@@ -254,14 +255,15 @@ def eventually(
 
     Args:
         what: The expected event, for the error.
-        look: Returns the current state.
+        look: Returns the current state. None never counts as the expected result.
         within: Timeout in seconds.
         every: Seconds between two calls.
         until: Returns whether a result is the expected one; by default, whether it is true.
     """
     deadline = time.monotonic() + within
     while True:
-        # The clock comes first, so that the last look begins after the deadline, however slow the machine is.
+        # Read the clock before look(). So the test fails only after a call that began after the deadline, and not
+        # because this thread was held up between the call and the clock.
         is_late = time.monotonic() >= deadline
         seen = look()
         if seen is not None and until(seen):
@@ -272,7 +274,10 @@ def eventually(
 
 
 class _Worker(threading.Thread):
-    """Makes one call after the other, and never ends: servers that a call has started may end with their thread."""
+    """A thread that is reused for one call after the other.
+
+    It never ends, because a server process that a call has started may be killed when its parent thread ends.
+    """
 
     idle: ClassVar[list[_Worker]] = []
 
@@ -308,10 +313,11 @@ class Waiting(Generic[T]):
         self._error: BaseException | None = None
         self.began = time.monotonic()
         self.ended = 0.0
-        """When the call returned, on ``time.monotonic``."""
+        """When the call returned, on ``time.monotonic``; 0.0 until then."""
         self._done = threading.Event()
 
-        try:  # no check before: another thread could take the last idle one in between
+        # Reuse an idle worker. A test for an empty list would race with other threads that take workers.
+        try:
             self._worker = _Worker.idle.pop()
         except IndexError:
             self._worker = _Worker()
