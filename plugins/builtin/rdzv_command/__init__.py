@@ -22,21 +22,21 @@ def main(arguments: Sequence[str] | None = None) -> int:
         The exit status: 0 on success, 1 on failure, 2 for a usage error.
     """
     words = command_first(sys.argv[1:] if arguments is None else arguments)
-    _mend_streams()
+    _repair_standard_streams()
 
     log = logging.getLogger("rdzv_core")
     level = log.level
     try:
-        if "_ARGCOMPLETE" in os.environ:  # the shell asks how the line may go on
-            _complete_for_shell()
+        if "_ARGCOMPLETE" in os.environ:  # the user has pressed Tab in a shell
+            _complete_for_shell()  # this exits the process
         args = _parse(words)
 
-        log.setLevel(logging.CRITICAL)  # the error that we print has what the engine would log
-        status = args.do(args)
+        log.setLevel(logging.CRITICAL)  # the engine's log would only repeat the error that is printed below
+        status = args.do(args)  # the parser has set `do` to the function of the chosen command
         return int(status or 0)
     except KeyboardInterrupt:
         if sys.stdout.isatty():
-            sys.stdout.write("\n")  # after the ^C of the terminal
+            sys.stdout.write("\n")  # end the line in which the terminal has echoed ^C
         return 130  # as shells report SIGINT
     except BrokenPipeError:  # the reader of our output, such as `head`, has seen enough
         # Python flushes stdout again at its exit, which must not fail too.
@@ -66,7 +66,7 @@ def _parse(words: list[str]) -> Namespace:
     return parser.parse_args(words)
 
 
-def _mend_streams() -> None:
+def _repair_standard_streams() -> None:
     """Replace streams that the shell has closed, and let any text be written to a terminal that lacks its letters."""
     for name, mode in (("stdin", "r"), ("stdout", "w"), ("stderr", "w")):
         stream = getattr(sys, name)

@@ -2,6 +2,10 @@
 
 A *notice* is the warning that workers get before a restart, so that they can save. A *soft* one lasts longer while
 they are still saving. To *drain* a host is to take it out of the run, and to keep it from joining again.
+
+An ``Overview`` is the present state of a run, with a ``sentence`` that describes it for people. A run is *lost* if all
+its nodes have gone silent without closing it. A *namesake* is another job that wanted the same id, and runs as
+``ID@...``.
 """
 
 from __future__ import annotations
@@ -50,6 +54,7 @@ def _restart(args: Namespace) -> None:
         )
         notice = restart(handler.backend, f"{_who()} ran `rdzv restart`", args.notice)
 
+    # Without a notice, the restart has begun at once.
     save_first = f"get up to {show_duration(notice.seconds)} to save, and then " if notice else ""
     _say(f"The workers of run '{args.run}' {save_first}restart in a new round.")
 
@@ -81,7 +86,7 @@ def _drain(args: Namespace) -> None:
             raise ValueError(f"Nothing was changed, because the run has no round. {overview.sentence}")
 
         if args.undo:
-            _let_back_in(args, handler.backend, overview)
+            _let_back_in(args, handler.backend, overview)  # this prints its own message
             return
         message = _take_out(args, handler.backend, overview)
     _say(message)
@@ -89,7 +94,7 @@ def _drain(args: Namespace) -> None:
 
 def _has_round(overview: Overview) -> bool:
     """The list of drained hosts is stored with a round, so a run without one cannot have it."""
-    if overview.state == "stopped":
+    if overview.state == "stopped":  # by Ctrl-C
         return bool(overview.nodes)
     return overview.state in ("running", "restarting", "lost")
 
@@ -122,9 +127,10 @@ def _take_out(args: Namespace, backend: CoordinationBackend, overview: Overview)
         reason += f" ({args.reason[:LONGEST_REASON]})"
     notice = drain(backend, args.run, name, reason, args.notice)
 
-    if all(node.state != "running" for node in nodes):
+    runs_workers = any(node.state == "running" for node in nodes)
+    if not runs_workers:
         effect = "It runs no workers, so none restart."
-    elif notice is None:
+    elif notice is None:  # the restart has begun at once
         effect = "The workers restart without it."
     elif notice.soft:
         effect = f"All workers get {show_duration(notice.seconds)} to save, or up to 5 min while they write or pause."
@@ -154,11 +160,11 @@ def _close(args: Namespace) -> None:
     with open_run(args.endpoint, args.run, args.backend) as handler:
         overview = _look_before_change(args, handler.backend)
         if not _can_be_closed(overview):
-            raise ValueError(overview.sentence)
+            raise ValueError(overview.sentence)  # it says that the run is over, or unknown
 
         _confirm(args, f"End run '{args.run}' on {count_nodes(len(overview.nodes))}? {overview.sentence}")
         handler.set_closed(f"closed by {_who()} with `rdzv close`")
-        handler.leave("`rdzv close` has finished")
+        handler.leave("`rdzv close` has finished")  # ends the handler's threads, which set_closed() has started
 
     if overview.alive:
         effect = "Its workers get exit_timeout (20 s by default) to end by themselves, and are then stopped."
@@ -188,9 +194,10 @@ def _free(args: Namespace) -> None:
 
 
 def _look_before_change(args: Namespace, backend: CoordinationBackend) -> Overview:
-    """Look at the run, and refuse a lost one whose id a live job has asked for.
+    """Return the overview of the run. Raise if the run is lost, and a namesake has live nodes.
 
-    The user may mean that job. But it may be a stranger's, beside a suspended one, so the command must not act on it.
+    The user may mean the namesake. But it may also be a stranger's job, and the user's own job only suspended. So the
+    command changes neither.
     """
     overview, namesakes = look_with_namesakes(backend)
     if successors := find_successors(args, overview, namesakes):

@@ -57,7 +57,10 @@ def _suggest(message: str) -> str:
 
 
 def add_store_arguments(parser: ArgumentParser, *, run: bool = False, json: bool = False) -> None:
-    """Declare ``--endpoint`` and ``--backend``, for :func:`rdzv_core.runs.open_run`; and ``RUN`` and ``--json``."""
+    """Declare ``--endpoint`` and ``--backend``, which :func:`rdzv_core.runs.open_run` takes.
+
+    With ``run``, also declare the argument ``RUN``. With ``json``, also declare ``--json``.
+    """
     parser.add_argument(
         "--endpoint",
         default=_default_endpoint(),
@@ -88,14 +91,18 @@ def command_first(words: Sequence[str]) -> list[str]:
         if word in _OPTIONS_WITH_VALUE:
             index += 2  # the next word is its value
         elif name in _OPTIONS_WITH_VALUE or name in _FLAGS:
-            index += 1
+            index += 1  # a flag, or --option=value
         else:
-            return [word, *words[:index], *words[index + 1 :]]
-    return list(words)
+            # The first word that is no such option is the command.
+            before, after = words[:index], words[index + 1 :]
+            return [word, *before, *after]
+    return list(words)  # there is no command, which the parser reports
 
 
 def make_parser(chosen: str) -> ArgumentParser:
-    """Return the parser for a command line that begins with ``chosen``. Its result has the :data:`Action` ``do``.
+    """Return the parser for a command line whose first word is ``chosen``.
+
+    The parsed arguments have an attribute ``do``: the :data:`Action` that runs the command.
 
     Raises:
         PluginError: The plugin of that command is missing or broken.
@@ -105,7 +112,9 @@ def make_parser(chosen: str) -> ArgumentParser:
         description="Inspect and manage runs, check a backend, or start a development server.",
         epilog="Exit status: 0 on success, 1 on failure, 2 for a usage error.",
     )
-    if chosen not in OWN:  # reading the version takes time, which the core's commands need not spend
+
+    # Reading the version is slow. If the line begins with a command of the core, it cannot be `rdzv --version`.
+    if chosen not in OWN:
         parser.add_argument("--version", action="version", version=f"rdzv {Installation.read().version}")
 
     # All commands are listed for the help. Only the chosen one declares its arguments, which may import much.
@@ -117,6 +126,7 @@ def make_parser(chosen: str) -> ArgumentParser:
             declare_own = getattr(module, f"{name}_command")
             subparser.set_defaults(do=declare_own(subparser))
 
+    # A plugin's command is a function that declares its arguments. Its docstring is the help.
     for name, declare in _plugins(chosen).items():
         description = (declare.__doc__ or "").strip()
         summary = description.partition("\n")[0].rstrip(".")
@@ -128,16 +138,19 @@ def make_parser(chosen: str) -> ArgumentParser:
 
 
 def _plugins(chosen: str) -> dict[str, Callable[[ArgumentParser], Action]]:
-    """The commands of plugins that the parser needs: the chosen one, or all for the help."""
+    """Return the commands of plugins that the parser needs: the chosen one, or all for the help."""
     if chosen in OWN:
-        return {}
+        return {}  # a command of the core needs no plugin, so do not search for any
 
     discovery = Discovery()
     names = [name for name in discovery.names(COMMANDS) if name not in OWN]
     if chosen in names:
         return {chosen: discovery.load(COMMANDS, chosen)}
 
-    # The user may mean the command of one of our plugins that is missing.
+    # The word may be the command of one of our own plugins that is not installed. Then say how to install it.
     if hint := Installation.read().hint(chosen):
         raise PluginError(f"The command '{chosen}' is not installed. {hint}")
+
+    # The word is an option such as --help, or unknown, so the parser lists all commands. An old release of the
+    # dashboard plugin has no entry points, and earlier_commands() supplies its commands.
     return earlier_commands(add_store_arguments) | discovery.load_all(COMMANDS, names)

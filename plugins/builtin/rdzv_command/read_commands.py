@@ -1,7 +1,8 @@
 """The commands that read runs.
 
 An ``Overview`` is the present state of a run. An ``Account`` is the summary of its last job, from its history.
-A *namesake* is another job that wanted the same id, and runs as ``ID@...``.
+A *namesake* is another job that wanted the same id, and runs as ``ID@...``. A run is *lost* if all its nodes have
+gone silent without closing it. A namesake with live nodes is then its *successor*.
 """
 
 from __future__ import annotations
@@ -49,9 +50,7 @@ def _list(args: Namespace) -> None:
     runs = _read_runs(args)
 
     if args.json:
-        print_json(
-            [{"run": run, **asdict(overview), "nodes": len(overview.nodes)} for run, (overview, _) in runs.items()]
-        )
+        print_json([_as_list_element(run, overview) for run, (overview, _account) in runs.items()])
     elif runs:
         print_lines(run_table(runs))
     else:
@@ -59,9 +58,14 @@ def _list(args: Namespace) -> None:
         sys.stderr.write(f"rdzv: there are no runs{hint}\n")
 
 
+def _as_list_element(run: str, overview: Overview) -> dict[str, Any]:
+    """Return a run for ``rdzv list --json``. It has the number of nodes in place of their list."""
+    return {"run": run, **asdict(overview), "nodes": len(overview.nodes)}
+
+
 def _read_runs(args: Namespace) -> dict[str, _ListedRun]:
     """Read each run that is to be listed, in the order of their ids."""
-    with open_run(args.endpoint, "rdzv", args.backend) as handler:  # any run id serves to list all runs
+    with open_run(args.endpoint, "rdzv", args.backend) as handler:  # a handler needs a run id, but any will do
         current_ids = handler.backend.runs()
         if current_ids is None:
             raise ValueError(f"The backend '{handler.get_backend()}' cannot list its runs. `rdzv show RUN` shows one.")
@@ -75,24 +79,25 @@ def _read_runs(args: Namespace) -> dict[str, _ListedRun]:
         for run in sorted({*current_ids, *ended_ids}):
             overview, account = _read_listed_run(args, run, handler.backend)
 
-            # The history of an unknown run holds only the notes of its namesakes.
-            if run in current_ids or overview.state != "unknown":
+            # An id may have a history only because namesakes have noted themselves in it. That is no run to list.
+            has_only_namesakes = run not in current_ids and overview.state == "unknown"
+            if not has_only_namesakes:
                 runs[run] = overview, account
     return runs
 
 
 def _read_listed_run(args: Namespace, run: str, store: CoordinationBackend) -> _ListedRun:
-    """One run that cannot be read does not end the list. A store that no longer answers does."""
+    """Read one run for the list. If that fails, return it as unreadable; raise only if the whole store has failed."""
     try:
         with open_run(args.endpoint, run, args.backend) as handler:
-            history = cache(handler.backend.history)
+            history = cache(handler.backend.history)  # look() and the summary share one read
             overview = look(handler.backend, history=history)
 
             entries = () if args.json else if_readable(history)  # the JSON has no summary
             now = time.time() if overview.alive else None  # the summary of a live job counts until now
             return overview, read_account(entries, now)
     except (RendezvousError, ValueError) as error:
-        store.runs()  # raises if the store is the cause
+        store.runs()  # only a probe: it raises if the store itself no longer answers
         return Overview(state="unreadable", sentence=visible(str(error)), nodes=()), None
 
 
@@ -105,7 +110,7 @@ def show_command(parser: ArgumentParser) -> Action:
 def _show(args: Namespace) -> int:
     with open_run(args.endpoint, args.run, args.backend) as handler:
         run, overview = _look_at_meant_run(args, handler.backend)
-        if overview.state == "unknown":
+        if overview.state == "unknown":  # the store has no such run, perhaps because the endpoint is wrong
             overview = replace(overview, sentence=overview.sentence + _describe_listing_error(handler.backend))
 
     if args.json:
@@ -145,17 +150,22 @@ def _watch(args: Namespace) -> None:
     is_terminal = sys.stdout.isatty()
     last_lines = None
 
-    # Without any event to wait for, poll() still tells when nobody reads any more, as after `| head`.
+    # The loop sleeps in poll(), to end as soon as the reader of a pipe has gone, as with `| head`. poll() reports a
+    # broken pipe even if it is asked for no events.
+    no_events = 0
     broken_pipe = select.poll()
-    broken_pipe.register(sys.stdout.fileno(), 0)
+    broken_pipe.register(sys.stdout.fileno(), no_events)
 
     with open_run(args.endpoint, args.run, args.backend) as handler:
         while True:
             try:
-                lines = screen(*_look_at_meant_run(args, handler.backend))
+                run, overview = _look_at_meant_run(args, handler.backend)
+                lines = screen(run, overview)
             except RendezvousConnectionError as error:
-                # A wrong password ends the command at its start. Later, any error may pass, so it is only shown.
-                if error.permanent and last_lines is None:
+                # A permanent error at the first read, such as a wrong password, ends the command. Any other error may
+                # pass, so show it and keep watching.
+                is_first_read = last_lines is None
+                if error.permanent and is_first_read:
                     raise
                 lines = [str(error)]
 
@@ -166,8 +176,8 @@ def _watch(args: Namespace) -> None:
             sys.stdout.flush()
             last_lines = lines
 
-            if broken_pipe.poll(1000 * WATCH_INTERVAL):
-                raise BrokenPipeError
+            if broken_pipe.poll(1000 * WATCH_INTERVAL):  # in milliseconds
+                raise BrokenPipeError  # main() then exits quietly
 
 
 def _redraw(lines: list[str]) -> None:
@@ -187,7 +197,7 @@ def _history(args: Namespace) -> int:
         entries = handler.backend.history()
         overview = look(handler.backend, history=lambda: entries)
 
-    # A run that cannot be read may be healthy, so its job does not count as ended.
+    # A job without nodes is shown as stopped, and its time ends there. A run that cannot be read may still have nodes.
     may_be_live = overview.alive > 0 or overview.state == "unreadable"
     events = list(read_events(entries, has_nodes=may_be_live))
     account = read_account(entries, time.time() if may_be_live else None)
@@ -196,7 +206,7 @@ def _history(args: Namespace) -> int:
         _print_history_as_json(events, account)
     elif events:
         _print_history(events, account)
-    elif overview.state == "unreadable":
+    elif overview.state == "unreadable":  # say why, for example that the run has another key
         sys.stderr.write(f"rdzv: {overview.sentence}\n")
     else:
         sys.stderr.write(f"rdzv: there is no history of run '{args.run}', or the backend keeps none\n")
@@ -223,5 +233,8 @@ def _print_history_as_json(events: list[Event], account: Account | None) -> None
 
 
 def _as_entry(account: Account, last: dict[str, Any]) -> dict[str, Any]:
-    """Programs that read the list may take its last element for the last event, and expect its fields."""
+    """Return the summary as the last element of the JSON list.
+
+    It copies the fields of the ``last`` event, because programs may expect those fields in the list's last element.
+    """
     return {**last, "event": "account", "level": "INFO", "node_id": "", **account.to_dict()}

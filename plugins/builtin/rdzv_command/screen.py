@@ -31,10 +31,11 @@ def screen(run: str, overview: Overview) -> list[str]:
     most_nodes = MOST_NODES
     lines = wrapped(_describe_run(run, overview, most_nodes))
     if not sys.stdout.isatty():
-        return lines
+        return lines  # a file or a pipe has no height
 
+    # List fewer nodes until the text fits into the terminal.
     size = shutil.get_terminal_size()
-    usable_rows = size.lines - 1  # the cursor needs one too
+    usable_rows = size.lines - 1  # the last row is for the cursor
     while most_nodes > 1 and _count_rows(lines, size.columns) > usable_rows:
         most_nodes -= 1
         lines = wrapped(_describe_run(run, overview, most_nodes))
@@ -65,11 +66,13 @@ def print_lines(lines: Iterable[str]) -> None:
 
 
 def _describe_run(run: str, overview: Overview, most_nodes: int) -> list[str]:
+    """Return a sentence about the run, and a table of at most ``most_nodes`` of its nodes."""
     headline = f"Run '{visible(run)}': {overview.sentence}"
     nodes = overview.rows
     if not nodes:
         return [headline]
 
+    # Choose the nodes that need attention most, but show them in their original order, which is by rank.
     most_urgent = sorted(nodes, key=_urgency)[:most_nodes]
     shown = sorted(most_urgent, key=nodes.index)
 

@@ -16,8 +16,11 @@ def serve_command(parser: ArgumentParser) -> Action:
     names = discovery.names(SERVERS)
 
     def installed(name: str) -> str:
-        if name not in names and (hint := Installation.read().hint(name)):
-            raise ArgumentTypeError(f"'{name}' is not installed. {hint}")
+        """Say how to install a server that one of our plugins offers. argparse refuses any other unknown name."""
+        if name not in names:
+            install_hint = Installation.read().hint(name)
+            if install_hint:
+                raise ArgumentTypeError(f"'{name}' is not installed. {install_hint}")
         return name
 
     def start(args: Namespace) -> int:

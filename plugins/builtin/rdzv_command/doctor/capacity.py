@@ -13,10 +13,17 @@ from rdzv_engine.for_command import ports_of_stores
 SMALL_JOB = 16
 """Up to this many nodes, limits that are high enough are not listed."""
 
+CONNECTIONS_PER_NODE = 3
+"""A node with one worker makes so many connections to rank 0: two from its launcher, and one from the worker."""
+
 
 def check_capacity(nodes: int, workers: int, ports: range | None) -> Iterator[Finding]:
-    """Name each limit that ``nodes`` nodes would meet, with ``workers`` workers each and these ``bootstrap_ports``."""
-    connections = nodes * max(workers, 2)  # first two of each launcher, and then one of each worker
+    """Check the limits of this machine against a job of ``nodes`` nodes with ``workers`` workers each.
+
+    ``ports`` is the option ``bootstrap_ports``: the ports at which rank 0 may listen; None for any.
+    """
+    # Connections come in two waves: first two from each launcher, and later one from each worker. The larger counts.
+    connections = nodes * max(workers, 2)
     findings = [
         _check_files(nodes, workers),
         *_check_backlog(connections),
@@ -24,6 +31,7 @@ def check_capacity(nodes: int, workers: int, ports: range | None) -> Iterator[Fi
         *_check_ports(nodes, ports),
     ]
     for finding in findings:
+        # A small job is far from all limits, so listing those that are fine would be noise.
         if finding.level != "ok" or nodes > SMALL_JOB:
             yield finding
 
@@ -45,10 +53,11 @@ def _check_backlog(needed: int) -> Iterator[Finding]:
     text = f"Rank 0 may get {needed} connections at once"
     for limit in read_sysctl(setting):  # one value, or none if this system hides it
         if limit < BACKLOG:
-            advice = _advise("each retry costs seconds", setting, min(2 * needed, BACKLOG))
+            advised_limit = min(2 * needed, BACKLOG)  # twice the need, to leave room
+            advice = _advise("each retry costs seconds", setting, advised_limit)
             yield warn_if(needed > limit, "backlog", f"{text}; {setting} is {limit}.", advice)
         else:
-            # The store asks for no more than BACKLOG, so a warning could advise nothing.
+            # The store itself limits its queue to BACKLOG. A higher setting would not help, so there is no warning.
             overflow = " The others are retried." if needed > BACKLOG else ""
             sentences = f"{text}; its backlog is {BACKLOG}, the largest possible.{overflow}"
             yield Finding(level="ok", check="backlog", text=sentences)
@@ -67,15 +76,18 @@ def _advise(effect: str, setting: str, value: int) -> str:
 
 
 def _check_ports(nodes: int, ports: range | None) -> Iterator[Finding]:
+    """Check that rank 0 has enough ports to listen at, and that this machine has enough to connect from."""
     if ports is not None:
-        needed = ports_of_stores() + 1  # and one for the connections between launchers
+        needed = ports_of_stores() + 1  # the TCPStores of the rounds, and one port for connections between launchers
         text = f"Rank 0 listens on up to {needed} ports; bootstrap_ports has {len(ports)}."
         yield warn_if(needed > len(ports), "ports", text, f"Allow {needed} for each launcher of a machine.")
 
-    if port_range := read_sysctl("net.ipv4.ip_local_port_range"):
-        count = port_range[-1] - port_range[0] + 1
+    port_range = read_sysctl("net.ipv4.ip_local_port_range")  # the first and last port; empty if the system hides them
+    if port_range:
+        available = port_range[-1] - port_range[0] + 1
+        needed = CONNECTIONS_PER_NODE * nodes
         text = (
-            f"This machine has {count} ports for outgoing connections. If all {nodes} nodes share its address, "
-            f"as behind a NAT, they need {3 * nodes} to reach rank 0's TCPStore."
+            f"This machine has {available} ports for outgoing connections. If all {nodes} nodes share its address, "
+            f"as behind a NAT, they need {needed} to reach rank 0's TCPStore."
         )
-        yield warn_if(3 * nodes > count, "ports", text, "Widen net.ipv4.ip_local_port_range, or use more addresses.")
+        yield warn_if(needed > available, "ports", text, "Widen net.ipv4.ip_local_port_range, or use more addresses.")

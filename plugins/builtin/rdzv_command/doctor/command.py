@@ -25,6 +25,9 @@ from rdzv_core.text import clean, show
 WORKERS = 8
 """Workers per node, unless the user says: most machines for training have eight GPUs."""
 
+RETRY_PAUSE = 0.5
+"""Seconds between two tries to reach a store that is not up yet."""
+
 
 def doctor_command(parser: ArgumentParser) -> Action:
     """Declare ``rdzv doctor``."""
@@ -37,7 +40,7 @@ def doctor_command(parser: ArgumentParser) -> Action:
     add(
         "--peer",
         nargs="?",
-        const="",
+        const="",  # the NAME if --peer is given without one; without --peer, the value is None
         type=clean,
         metavar="NAME",
         help="also test connections to and from a second node that runs the same command; NAME identifies the pair",
@@ -54,6 +57,7 @@ def _count(text: str) -> int:
 
 
 def _doctor(args: Namespace) -> int:
+    """Run the checks and print their findings. Return the exit status: 1 if a check has failed."""
     findings = []
     for finding in _examine(args):
         findings.append(finding)
@@ -76,8 +80,8 @@ def _print_finding(finding: Finding) -> None:
 
 
 def _print_conclusion(failed_checks: set[str], *, has_peer: bool) -> None:
-    # A job may use another torchrun than the one on PATH, or none.
-    if failed_checks - {torchrun.CHECK}:
+    # A failure of torchrun alone does not keep nodes apart: a job may use another torchrun than that on PATH, or none.
+    if any(check != torchrun.CHECK for check in failed_checks):
         sys.stdout.write("\nNodes cannot meet here.\n")
         return
 
@@ -89,18 +93,20 @@ def _print_conclusion(failed_checks: set[str], *, has_peer: bool) -> None:
 
 def _examine(args: Namespace) -> Iterator[Finding]:
     """Run the checks, and yield each finding as soon as it is there."""
-    config = {"bootstrap_ports": args.bootstrap_ports} if args.bootstrap_ports else {}
-    typed_ports = read_options(HANDLER_OPTIONS, config=config, environ={})["bootstrap_ports"]
+    ports_from_argument = _parse_ports(args.bootstrap_ports)
 
-    # Without a backend, open_run() below fails and asks for one. People first get the checks that need none.
+    # If the user has named no backend, open_run() below raises, and asks for one. Before that, show the checks that
+    # need no backend. With --json the error would discard their findings, so skip them.
     names_backend = args.endpoint or args.backend
     if not names_backend and not args.json:
         yield from _examine_machine(args.local_addr)
 
     has_failed = False
     run_id = f"doctor-{secrets.token_hex(8)}"  # the checks write, so they need a run of their own
+
+    # hosts=True: if the backend's store runs in one of the nodes, this process may open it, as a node would.
     with open_run(args.endpoint, run_id, args.backend, nodes=args.nodes, hosts=True) as handler:
-        ports = typed_ports or handler.options["bootstrap_ports"]
+        ports = ports_from_argument or handler.options["bootstrap_ports"]
         if args.peer is not None:
             _await_store(handler.backend, args.wait)
 
@@ -109,16 +115,23 @@ def _examine(args: Namespace) -> Iterator[Finding]:
             yield finding
         yield from check_capacity(args.nodes, args.nproc_per_node, ports)
 
-        # The two nodes find each other through the backend, so that must work.
+        # The two nodes find each other through the backend, so skip their test if a check above has failed.
         if args.peer is not None and not has_failed:
             address = address_of(handler, args.nodes, args.local_addr)
             for finding in _check_peer(args, address, ports):
                 has_failed |= finding.level == "failure"
                 yield finding
 
-    # This comes last: it may take long, and a peer must not wait for it.
+    # torchrun is checked last, because starting it takes seconds, and the second node must not wait for that.
     if not has_failed:
         yield from torchrun.check_torchrun(handler.get_backend())
+
+
+def _parse_ports(text: str | None) -> range | None:
+    """Read ``--bootstrap-ports`` as a job reads its option of that name; None if it is not given."""
+    config = {"bootstrap_ports": text} if text else {}
+    ports: range | None = read_options(HANDLER_OPTIONS, config=config, environ={})["bootstrap_ports"]
+    return ports
 
 
 def _examine_machine(local_addr: str | None) -> Iterator[Finding]:
@@ -128,7 +141,7 @@ def _examine_machine(local_addr: str | None) -> Iterator[Finding]:
 
 
 def _await_store(backend: CoordinationBackend, seconds: float) -> None:
-    """Wait until the store answers. The other node may be the one that hosts it."""
+    """Wait until the store answers: the second node may host it, and start later. Later checks report any error."""
     deadline = monotonic() + seconds
     is_first_try = True
     while monotonic() < deadline:
@@ -136,13 +149,13 @@ def _await_store(backend: CoordinationBackend, seconds: float) -> None:
             backend.get_state()
             return
         except RendezvousError as error:
-            may_pass = not getattr(error, "permanent", True)  # only a connection error has this attribute
-            if not may_pass:
-                return  # the checks say why
+            is_temporary = not getattr(error, "permanent", True)  # only a connection error can be temporary
+            if not is_temporary:
+                return  # waiting would not help
             if is_first_try:
                 sys.stderr.write(f"Waiting up to {seconds} s for the backend. {error}\n")
         is_first_try = False
-        sleep(0.5)
+        sleep(RETRY_PAUSE)
 
 
 def _check_peer(args: Namespace, address: str, ports: range | None) -> Iterator[Finding]:

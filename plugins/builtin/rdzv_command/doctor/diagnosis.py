@@ -24,11 +24,12 @@ def diagnose(handler: DynamicRendezvousHandler, nodes: int, local_addr: str | No
     endpoint = handler.endpoint
     has_key = bool(handler.options["run_key"] or handler.options["run_key_file"])
 
-    # These are generators, so a check runs only when the loop comes to it.
+    # Each check is a name for its errors, and a generator, which runs only when the loop comes to it.
+    # "address" comes before "access": slow DNS may make torch's calls fail, and the user should see that cause first.
     checks = (
         ("name", check_names(endpoint)),
         ("port", check_ports(endpoint, backend)),
-        ("address", check_address(handler, nodes, local_addr)),  # first: slow DNS may fail torch's calls
+        ("address", check_address(handler, nodes, local_addr)),
         ("access", check_access(backend)),
         ("server", check_server(backend, nodes)),
         ("torch", check_torch(handler.options)),

@@ -14,7 +14,10 @@ from rdzv_launcher.for_command import assumptions
 
 
 def check_torch(options: Mapping[str, Any]) -> Iterator[Finding]:
-    """A change in torch is a warning, or a failure if one of these options of the handler cannot work with it."""
+    """Check that the installed torch meets each assumption.
+
+    A broken assumption is a failure if one of the job's ``options`` depends on it, and otherwise a warning.
+    """
     try:
         version = import_module("torch").__version__
     except (ImportError, OSError) as error:
@@ -22,16 +25,16 @@ def check_torch(options: Mapping[str, Any]) -> Iterator[Finding]:
         yield Finding(level="warning", check="torch", text=f"torch was not checked: {error}.", advice=advice)
         return
 
-    changed = [assumption for assumption in assumptions.ALL if not assumption.holds]
-    for assumption in changed:
-        # A launcher refuses to start with an option that needs this assumption. Otherwise it only warns.
+    broken = [assumption for assumption in assumptions.ALL if not assumption.holds]
+    for assumption in broken:
+        # The errors with which a launcher would refuse to start: one for each option that needs this assumption.
         refusals = assumption.refusals(options)
         for refusal in refusals:
             yield Finding(level="failure", check="torch", text=refusal, advice=assumptions.ADVICE)
         if not refusals:
             yield Finding(level="warning", check="torch", text=assumption.complaint, advice=assumptions.ADVICE)
 
-    if not changed:
+    if not broken:
         yield Finding(level="ok", check="torch", text=f"torch {version} works as rdzv-core assumes.")
 
 

@@ -37,8 +37,9 @@ def check_names(endpoint: Endpoint | None) -> Iterator[Finding]:
 
 
 def _check_name(host: str) -> Finding:
+    """Fail if DNS does not know the host, and warn if it answers slowly."""
     took, answer = _look_up(lambda: socket.getaddrinfo(host, None, type=socket.SOCK_STREAM))
-    if not isinstance(answer, list):
+    if isinstance(answer, OSError):
         return Finding(
             level="failure",
             check="name",
@@ -96,7 +97,7 @@ def address_of(handler: DynamicRendezvousHandler, nodes: int, local_addr: str | 
 def check_address(handler: DynamicRendezvousHandler, nodes: int, local_addr: str | None) -> Iterator[Finding]:
     """Check the address that other nodes would use for this one."""
     address = address_of(handler, nodes, local_addr)
-    check_own_address(address)
+    check_own_address(address)  # raises if this machine cannot listen there
     yield _check_reverse_dns(address)
 
     if not is_loopback(address):
@@ -112,7 +113,7 @@ def check_address(handler: DynamicRendezvousHandler, nodes: int, local_addr: str
 
 
 def _check_reverse_dns(address: str) -> Finding:
-    """Only the time counts: torch does not need the name, but waits for the answer."""
+    """Warn if the reverse look-up of the address is slow. It may fail: torch waits for it, but needs no name."""
     took, _ = _look_up(lambda: socket.getnameinfo((address, 0), socket.NI_NAMEREQD))
     text = f"Other nodes reach this one at {address}. Reverse DNS for it took {duration(took)}."
     if took < SLOW_DNS:
@@ -138,9 +139,10 @@ def check_host_name(address: str, *, is_typed: bool) -> Iterator[Finding]:
         return  # gloo then ignores the name
     cause = describe_useless_host_name()
     if not cause:
-        return
+        return  # the name leads to an address that other machines can use
 
-    # The launcher sets the variable by itself, unless it knows no interface, or the user has chosen the address.
+    # The user must set the variable if no interface is known to have the address, or if --local-addr is given.
+    # Otherwise the launcher sets it.
     text = f"{cause}, so gloo would fail between machines."
     interface = interface_of(address)
     if interface is None or is_typed:

@@ -27,6 +27,7 @@ from rdzv_engine.for_command import PROBE_SECONDS, check_own_address, explain
 MOST_PORTS = 32
 """Of a longer range, the first ports are tested: a job takes the first free ones."""
 TTL = 15.0
+"""Seconds after which a record expires without a keep-alive."""
 PAUSE = 0.1
 """Seconds between two looks at the store."""
 
@@ -38,11 +39,12 @@ class _Node(msgspec.Struct, kw_only=True):
     address: str
     ports: Annotated[list[Annotated[int, msgspec.Meta(gt=0, lt=65536)]], msgspec.Meta(max_length=MOST_PORTS)]
     step: int = 0
+    """How often the node has announced its record. The backend takes it as the version of the record."""
     findings: list[Finding] = []
 
 
 def check_paths(backend: CoordinationBackend, address: str, ports: range | None, timeout: float) -> Iterator[Finding]:
-    """Test the paths to and from the other node that does so in the run of ``backend``.
+    """Test the connections to and from a second node, which calls this function for the same run.
 
     Args:
         backend: Its run is for these two nodes only.
@@ -58,23 +60,27 @@ def check_paths(backend: CoordinationBackend, address: str, ports: range | None,
     with _answering(address, ports, node_id.encode()) as open_ports:
         own = _Node(node_id=node_id, address=address, ports=open_ports)
         try:
-            other = _exchange(backend, own, timeout)
+            # Step 1: learn the other node's ports, and connect to them.
+            other = _exchange_next_step(backend, own, timeout)
             own.findings = list(_connect(address, other))
             yield from own.findings
 
-            other = _exchange(backend, own, timeout)
+            # Step 2: swap the findings, so that both nodes show both directions.
+            other = _exchange_next_step(backend, own, timeout)
             yield from other.findings
 
-            # Stay until the other node has read our findings. It may be gone already, with a store that it hosted.
+            # Step 3: stay until the other node has read our findings. An error is harmless here: the other node may
+            # have finished already, and taken a store with it that it hosted.
             with suppress(RendezvousError):
-                _exchange(backend, own, timeout)
+                _exchange_next_step(backend, own, timeout)
         finally:
             with suppress(RendezvousError):  # the record expires anyway
-                backend.withdraw(node_id, own.step + 1, TTL)
+                next_version = own.step + 1
+                backend.withdraw(node_id, next_version, TTL)
 
 
-def _exchange(backend: CoordinationBackend, own: _Node, timeout: float) -> _Node:
-    """Announce the next step, and return the other node's record when it is as far."""
+def _exchange_next_step(backend: CoordinationBackend, own: _Node, timeout: float) -> _Node:
+    """Increase ``own.step``, and store ``own``. Return the other node's record once it has reached that step too."""
     own.step += 1
     backend.announce(own.node_id, own.step, msgspec.json.encode(own), TTL, lead=False)
 
@@ -85,7 +91,9 @@ def _exchange(backend: CoordinationBackend, own: _Node, timeout: float) -> _Node
             raise RendezvousStateError("More than two nodes run this test. Give each pair a name: --peer NAME.")
         if others and others[0].step >= own.step:
             return others[0]
-        if not others and own.step > 1:  # it was there for the first step
+
+        has_met_before = own.step > 1
+        if has_met_before and not others:
             raise RendezvousStateError("The other node has left the test. Run it again on both nodes.")
 
         sleep(PAUSE)
@@ -115,14 +123,14 @@ def _answering(address: str, ports: range | None, greeting: bytes) -> Iterator[l
             with suppress(OSError):  # the port is taken, and a job would skip it too
                 listener = stack.enter_context(listen(address, port))
                 listener.setblocking(False)
-                selector.register(listener, selectors.EVENT_READ, listener)
+                selector.register(listener, selectors.EVENT_READ, data=listener)
                 open_ports.append(listener.getsockname()[1])
 
         is_over = threading.Event()
         thread = threading.Thread(target=_answer, args=(selector, greeting, is_over.is_set), daemon=True)
         thread.start()
 
-        # The stack runs these in reverse order, and before it closes the sockets.
+        # The stack unwinds in reverse order: it tells the thread to end, waits for it, and then closes the sockets.
         stack.callback(thread.join)
         stack.callback(is_over.set)
         yield open_ports
@@ -144,10 +152,11 @@ def _connect(own: str, other: _Node) -> Iterator[Finding]:
         text = f"{other.address} cannot listen on any of its ports."
         yield Finding(level="failure", check="path", text=text, advice="Choose bootstrap_ports that are free there.")
 
-    # Try all at once: behind a firewall, each takes the whole timeout.
+    # Try all ports at once: behind a firewall, each takes the whole timeout.
     with ThreadPoolExecutor(MOST_PORTS) as threads:
         problems = list(threads.map(partial(_try_port, own, other), other.ports))
 
+    # A problem is a cause with its remedy. None stands for a port that works.
     ports_by_problem: dict[tuple[str, str] | None, list[int]] = {}
     for port, problem in zip(other.ports, problems, strict=True):
         ports_by_problem.setdefault(problem, []).append(port)

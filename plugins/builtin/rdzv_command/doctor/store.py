@@ -21,6 +21,7 @@ TIMEOUT = 5.0
 CALLS = 9
 """How many calls are timed."""
 TTL = 15.0
+"""Seconds after which the data of the trial run expires."""
 
 
 def check_access(backend: CoordinationBackend) -> Iterator[Finding]:
@@ -35,14 +36,15 @@ def check_server(backend: CoordinationBackend, nodes: int) -> Iterator[Finding]:
 
 
 def check_run_key(endpoint: Endpoint | None, own: str, has_key: bool) -> Iterator[Finding]:
-    """Warn if other machines reach the store, and no run key is set."""
+    """Warn if other machines may reach the store, and no run key is set. ``own`` is this node's address, if known."""
     if has_key:
         yield Finding(level="ok", check="run key", text="A run key is set, so nodes ignore unsigned data.")
         return
     if endpoint is None:
-        return  # as with a folder, which the permissions of its files protect
+        return  # the store has no network address; a folder, for example, is protected by its permissions
 
-    # Even a store at localhost may be open to others, if this node has an address for them.
+    # An endpoint at localhost is not enough to be safe. If this node has an address for other machines, they may reach
+    # the same store by another name.
     has_outer_address = bool(own) and not is_loopback(own)
     if has_outer_address or not endpoint.is_loopback:
         yield Finding(
@@ -68,31 +70,34 @@ def check_latency(backend: CoordinationBackend) -> Iterator[Finding]:
 
 
 def check_round_trip(backend: CoordinationBackend) -> Iterator[Finding]:
-    """Do what the nodes of a job do. If a step fails, what was written expires."""
+    """Make each call that the nodes of a job make, and check that the store returns what was written."""
+    # Write a record, the register, a page and an entry of the history. Each write of a record needs a higher version.
     node = "doctor"
-    backend.announce(node, 1, b"record", TTL)
+    first_version, changed_version, last_version = 1, 2, 3
+    backend.announce(node, first_version, b"record", TTL)
     backend.set_state(b"register")
     backend.publish("group", [b"page"], TTL)
     backend.remember(b"entry", TTL)
-    held = backend.wait_state(None, TIMEOUT)
-    page = backend.page("group", 0)
 
-    # A leader also renews the register, and reads what has changed in the roster.
-    is_known = backend.keep_alive(node, 1, TTL, keep=TTL, group="group").known
+    stored = backend.wait_state(None, TIMEOUT)  # the register with its token; None if it is missing
+    first_page = backend.page("group", 0)
+
+    # A leader also renews the register and the pages with its keep-alive, and reads what has changed in the roster.
+    knows_node = backend.keep_alive(node, first_version, TTL, keep=TTL, group="group").known
     roster = backend.roster()
-    backend.announce(node, 2, b"changed", TTL)
-    backend.roster(roster and roster.version)
+    backend.announce(node, changed_version, b"changed", TTL)
+    backend.roster(None if roster is None else roster.version)
 
-    # The other calls only need to be allowed.
+    # The answers of these calls are not checked. They only show that the server permits them.
     backend.count()
     backend.replace_entry(b"entry", b"later entry", TTL)
     backend.history()
-    backend.withdraw(node, 3, TTL, keep=TTL)
-    backend.forget()
+    backend.withdraw(node, last_version, TTL, keep=TTL)
+    backend.forget()  # if a call above raises, the data expires by itself
 
-    has_register = held is not None and held[0] == b"register"
-    has_record = is_known and roster is not None and bool(roster.records)
-    if has_register and has_record and page == b"page":
+    has_register = stored is not None and stored[0] == b"register"
+    has_record = knows_node and roster is not None and bool(roster.records)
+    if has_register and has_record and first_page == b"page":
         yield Finding(level="ok", check="round trip", text="A node joined a trial run, and left it.")
     else:
         yield Finding(

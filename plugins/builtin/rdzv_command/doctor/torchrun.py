@@ -32,6 +32,10 @@ OVERLONG_ID = 5077
 """The length of the run id of the trial. rdzv-core refuses it, and names this number, before it opens any store."""
 
 FIRST_WITH_PLUGINS = "2.6"
+"""The first release of torch whose torchrun loads backends from plugins."""
+
+LONGEST_QUOTE = 200
+"""Characters of torchrun's output that a finding shows."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -61,31 +65,45 @@ def check_torchrun(backend: str) -> Iterator[Finding]:
     # Where torch has taken the name, such as c10d, torchrun knows our backend with a prefix.
     entry_points = Discovery().names(TORCHRUN)
     name = f"rdzv-{backend}" if f"rdzv-{backend}" in entry_points else backend
-    if name in IN_PLACE_OF:
+    if name in IN_PLACE_OF:  # torchrun keeps this name for a backend of torch; the table has the name for ours
         text = f"With --rdzv-backend={name}, torchrun uses torch's own backend and not this one."
         yield Finding(level="warning", check=CHECK, text=text, advice=f"Use --rdzv-backend={IN_PLACE_OF[name]}.")
         return
 
     # A backend without an entry point for torchrun is found through that of the core.
-    is_registered = _is_registered_here(name if name in entry_points else CORE_ENTRY)
-    path = shutil.which("torchrun")
+    entry_point = name if name in entry_points else CORE_ENTRY
+    is_registered = _is_registered_here(entry_point)
 
+    path = shutil.which("torchrun")
     if path is None:
-        if is_registered is False:
-            yield _fault_of_this_torch(name, is_fatal=True)
-        elif is_registered:
-            advice = _use_this_python()
-            yield Finding(level="warning", check=CHECK, text="There is no torchrun on PATH.", advice=advice)
+        yield from _check_without_torchrun(name, is_registered)
     elif is_registered is None or not _runs_in_this_python(path):
-        # Our own torch says nothing about that torchrun, so it must be asked.
-        answer = _ask(path, name)
-        if is_registered is False:
-            yield _fault_of_this_torch(name, is_fatal=not answer.knows)
-        yield _judge(path, name, answer, works_here=bool(is_registered))
+        # The registry of this Python's torch cannot be read, or is not the one that this torchrun uses.
+        yield from _check_by_starting(path, name, is_registered)
     elif is_registered:
+        # This torchrun uses the registry that was just read, so it need not be started.
         yield _judge(path, name, Answer(knows=True), works_here=True)
     else:
         yield _fault_of_this_torch(name, is_fatal=True)
+
+
+def _check_without_torchrun(name: str, is_registered: bool | None) -> Iterator[Finding]:
+    """There is no torchrun on PATH, so only the torch of this Python can start a job."""
+    if is_registered is None:
+        return  # torch is missing here, or its registry cannot be read, so there is nothing to judge
+    if is_registered:
+        yield Finding(level="warning", check=CHECK, text="There is no torchrun on PATH.", advice=_use_this_python())
+    else:
+        yield _fault_of_this_torch(name, is_fatal=True)
+
+
+def _check_by_starting(path: str, name: str, is_registered: bool | None) -> Iterator[Finding]:
+    """Ask the torchrun at ``path``. ``is_registered``: whether this Python's torch has the backend; None if unknown."""
+    answer = _ask(path, name)
+    if is_registered is False:
+        # A fault of this Python's torch is only a warning if jobs can use that torchrun instead.
+        yield _fault_of_this_torch(name, is_fatal=not answer.knows)
+    yield _judge(path, name, answer, works_here=bool(is_registered))
 
 
 def _judge(path: str, name: str, answer: Answer, *, works_here: bool) -> Finding:
@@ -113,6 +131,8 @@ def _use_this_python() -> str:
 def _fault_of_this_torch(name: str, *, is_fatal: bool) -> Finding:
     """Say why the torch of this Python does not know the backend."""
     version = import_module("torch").__version__
+
+    # torch has this private function since the release in which it began to load backends from entry points.
     reads_plugins = hasattr(_rendezvous_of_torch().registry, "_register_out_of_tree_handlers")
     if reads_plugins:
         text = f"torch {version} could not load the plugin for --rdzv-backend={name}."
@@ -149,8 +169,11 @@ def _runs_in_this_python(path: str) -> bool:
 
 
 def _ask(path: str, name: str) -> Answer:
-    """Start torchrun with a job that cannot begin, and see who refuses it. That also works through a wrapper."""
-    # The variables of the user's own job would change the arguments of the trial.
+    """Start torchrun with a run id that is too long, and see from the error whether it knows the backend.
+
+    Only our backend refuses that id. This test also works if ``path`` is a wrapper script.
+    """
+    # torchrun takes options from PET_* variables, and we do from RDZV_*. Those of the user would change the trial.
     environment = {key: value for key, value in os.environ.items() if not key.startswith(("PET_", "RDZV_"))}
 
     with tempfile.TemporaryDirectory(ignore_cleanup_errors=True) as folder, tempfile.TemporaryFile() as output:
@@ -162,7 +185,7 @@ def _ask(path: str, name: str) -> Answer:
                 stdout=output,
                 stderr=output,
                 env=environment,
-                start_new_session=True,
+                start_new_session=True,  # so that killpg() below reaches all its processes, and no others
             )
         except OSError as error:
             return Answer(knows=None, trouble=f"it cannot be started ({error.strerror}).")
@@ -173,7 +196,7 @@ def _ask(path: str, name: str) -> Answer:
             return Answer(knows=None, trouble=f"it did not answer within {TIMEOUT:g} s.")
         finally:
             with suppress(ProcessLookupError, PermissionError):
-                os.killpg(process.pid, signal.SIGKILL)  # a wrapper's children too
+                os.killpg(process.pid, signal.SIGKILL)  # even after its exit, a wrapper may have left children
             process.wait()
 
         output.seek(0)
@@ -181,7 +204,8 @@ def _ask(path: str, name: str) -> Answer:
 
 
 def _read_answer(output: str, name: str, status: int) -> Answer:
-    if f"{OVERLONG_ID} characters" in output:  # only rdzv-core refuses the run id
+    """Tell from the output and the exit status of the trial whether torchrun knows the backend."""
+    if f"{OVERLONG_ID} characters" in output:  # the backend was found, and has refused the run id
         return Answer(knows=True)
 
     is_unknown_to_torch = f"backend '{name}' is not registered" in output
@@ -189,6 +213,7 @@ def _read_answer(output: str, name: str, status: int) -> Answer:
     if is_unknown_to_torch or is_unknown_to_core:
         return Answer(knows=False)
 
-    last_line = output.strip().rpartition("\n")[2][:200]
+    # torchrun has failed for another reason. The last line of a traceback names the error.
+    last_line = output.strip().split("\n")[-1][:LONGEST_QUOTE]
     ending = f", and said: {last_line}" if last_line else "."
     return Answer(knows=None, trouble=f"it exited with {status}{ending}")

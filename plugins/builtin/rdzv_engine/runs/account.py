@@ -1,7 +1,8 @@
 """The summary of a job: how long it ran, and what its faults have cost.
 
-It is made from the run's history. A job has *stopped* if all its nodes have gone before its end. Its last *sign of
-life* is the last entry that a member wrote in advance for that case. A *pause* is a stop by Ctrl-C.
+It is made from the run's *history*, the log of events in the backend. A job has *stopped* if all its nodes have gone
+before its end. A killed node cannot write that, so one member keeps writing a *sign of life*, and the last one tells
+when the job has stopped. A *pause* is a stop by Ctrl-C. An *outage* is any other time in which the job had no nodes.
 """
 
 from __future__ import annotations
@@ -86,6 +87,7 @@ class Account(GainsFields):
 
     @property
     def _restarts(self) -> int:
+        """Each round but the first is a restart, unless it follows a pause."""
         return self.rounds - 1 - self.pauses
 
     @property
@@ -98,9 +100,12 @@ class Account(GainsFields):
     @property
     def sentence(self) -> str:
         """The summary in one line."""
+        # The wait after the last round has led to no restart, so the sentence names it separately.
+        seconds_in_restarts = (self.lost_seconds or 0.0) - self.last_wait
+
         losses = []
         loss_to_restarts = describe_loss(
-            (self.lost_seconds or 0.0) - self.last_wait,
+            seconds_in_restarts,
             self._restarts,
             self.repeated_steps or 0,
             self.repeated_seconds or 0.0,
@@ -154,6 +159,7 @@ class Account(GainsFields):
         elif not self.is_time_complete:
             remarks.append("Not all the lost time is known: only reported steps show when workers are back at work.")
 
+        # A backend keeps only the newest entries. Nodes store totals of the older ones, unless they fail to.
         if self.dropped is None:
             remarks.append("The backend no longer has the oldest entries, and nobody had added them up.")
         elif self.dropped:
@@ -180,17 +186,27 @@ def read_account(entries: Sequence[bytes], now: float | None = None) -> Account 
     # Ctrl-C closes the run as failed, so that no node goes on. But for its user, the job has only stopped.
     if totals.was_interrupted:
         totals.outcome = totals.ended = ""
-        now = None
+        now = None  # any nodes that are left are only leaving
 
-    has_lost_all_nodes = now is None and not totals.outcome
-    stopped_at = totals.alive_at if has_lost_all_nodes else 0.0  # 0 also without a sign of life
-    sums = totals.total(has_stopped=bool(stopped_at))
+    # A job without nodes and without an outcome has stopped, at its last sign of life.
+    stopped_at = 0.0
+    if now is None and not totals.outcome:
+        stopped_at = totals.alive_at  # 0 if the history has no sign of life; the job then does not count as stopped
+    has_stopped = bool(stopped_at)
+    sums = totals.total(has_stopped=has_stopped)
 
+    # The sums have only the waits that led to a round. Add the wait after the last round, to the millisecond.
     last_wait = totals.last_wait(until=_end_of(totals, now))
     if last_wait:
         sums.seconds["waiting"] = round(sums.seconds.get("waiting", 0.0) + last_wait, 3)
 
-    restarts = totals.rounds - 1 - sums.pauses
+    restarts = totals.rounds - 1 - sums.pauses  # the first round is no restart, nor is a round after a pause
+    restarts_with_known_time = sums.measured
+    restarts_with_known_steps = sums.repeats_known
+
+    # If the totals lack round 1, entries were dropped before anybody counted them.
+    includes_first_round = bool(totals.first_id)
+
     causes = _costs_by_cause(sums)
     return Account(
         rounds=totals.rounds,
@@ -199,17 +215,17 @@ def read_account(entries: Sequence[bytes], now: float | None = None) -> Account 
         seconds=_length(totals, stopped_at or now, sums.pause_seconds),
         causes=causes,
         lost_seconds=_lost_seconds(causes, restarts),
-        is_time_complete=sums.measured == restarts,
-        repeated_steps=sums.repeated if sums.repeats_known else None,
-        are_steps_complete=sums.repeats_known == restarts,
+        is_time_complete=restarts_with_known_time == restarts,
+        repeated_steps=sums.repeated if restarts_with_known_steps else None,
+        are_steps_complete=restarts_with_known_steps == restarts,
         hosts=_faults_by_host(sums),
-        dropped=reading.dropped if totals.first_id else None,  # without round 1, an unknown number is missing
+        dropped=reading.dropped if includes_first_round else None,
         repeated_seconds=sums.repeated_seconds or None,
-        stopped=_show_time_of_day(stopped_at) if stopped_at else None,
+        stopped=_show_time_of_day(stopped_at) if has_stopped else None,
         nodes=totals.nodes or None,
         pauses=sums.pauses,
         last_wait=last_wait,
-        gave_up=bool(stopped_at) and _has_given_up(entries),
+        gave_up=has_stopped and _has_given_up(entries),
     )
 
 
@@ -256,7 +272,8 @@ def _length(totals: JobTotals, now: float | None, paused: float) -> float | None
 
 
 def _show_time_of_day(seconds: float) -> str:
-    return time.strftime("%Y-%m-%d %H:%M:%S UTC", time.gmtime(min(seconds, 1e10)))
+    seconds = min(seconds, 1e10)  # the history may hold any number, and gmtime() fails on a huge one
+    return time.strftime("%Y-%m-%d %H:%M:%S UTC", time.gmtime(seconds))
 
 
 def _show_time(seconds: float | None) -> str:

@@ -2,6 +2,9 @@
 
 Both are changes of the *register*, the one value of a run that all nodes share. A *notice* is the time that workers get
 to save before a restart. A *hard* one ends on time, and a *soft* one lasts longer while they are still saving.
+
+To *drain* a host is to keep it out of the run. A *view* is a snapshot of the register, and of what each node has
+stored about itself.
 """
 
 from __future__ import annotations
@@ -54,15 +57,19 @@ def drain(backend: CoordinationBackend, run: str, name: str, reason: str, notice
 
     def change(register: Register) -> dict[str, Any] | None:
         if register.closed:
-            return None
+            return None  # the run has ended
 
-        view = read_view(backend)  # at each try, because a spare may have become a member
-        others = room_to_drain(replace(register, drained=_drained_except(register, name)), view)
+        # This runs again if another write comes first. Read the nodes each time: a spare may have become a member.
+        view = read_view(backend)
+
+        # The list of drained names has a limit. A name that is drained again must not count twice against it.
+        without_name = replace(register, drained=_drained_except(register, name))
+        others = room_to_drain(without_name, view)  # the names to keep; None if no room can be made
         if others is None:
             raise ValueError(f"Run '{run}' keeps {MOST_NAMES} hosts out already. --undo lets one join again.")
         changes: dict[str, Any] = {"drained": {**others, name: Exclusion(reason=reason)}}
 
-        # A spare leaves without a restart.
+        # The job must restart only if the name stands for members that run workers. A spare just leaves.
         members = [node for node in nodes_named(name, overview(view).nodes) if node.state == "running"]
         if members:
             changes |= _restarting(register, view, f"{members[0].host} leaves: {reason}", notice)
@@ -90,8 +97,13 @@ def _running_notice(register: Register | None) -> Notice | None:
 
 
 def _restarting(register: Register, view: View, reason: str, seconds: float | None) -> dict[str, Any]:
-    """Return the changes that begin a restart. ``seconds`` is the time of a hard notice; None asks for a soft one."""
-    if seconds == 0 or register.must_restart:  # in the second case, the workers are being stopped already
+    """Return the changes to the register that begin a restart; empty if a running notice leads to one already.
+
+    ``seconds`` is the time of a hard notice. 0 restarts without a notice, and None asks for a soft notice.
+    """
+    if seconds == 0:
+        return _restarting_at_once(register, view, reason)
+    if register.must_restart:  # the workers are being stopped already, so a notice would come too late
         return _restarting_at_once(register, view, reason)
 
     if seconds is None:
@@ -103,7 +115,7 @@ def _restarting(register: Register, view: View, reason: str, seconds: float | No
         return {"notice": notice, "reason": reason}
 
     if not is_replaced_by_hard_notice(register.notice, seconds):
-        return {}  # a hard notice runs, and this one must not prolong it
+        return {}  # the running hard notice ends no later than this one would, and must not be prolonged
     if not all_have_ability(view.records, Ability.ACCEPTS_NEW_FIELDS):
         raise ValueError("The run has nodes of an older version, which cannot pass a notice on. Omit --notice.")
     return {"notice": Notice(seconds=seconds, reason=reason), "reason": reason}
@@ -115,7 +127,8 @@ def _restarting_at_once(register: Register, view: View, reason: str) -> dict[str
     are_all_at_work = not register.must_restart and all(node.state == "running" for node in members)
     planned = register.planned or are_all_at_work
 
-    # A running notice stays in the register, because it makes the restart free. But it is no longer the cause.
+    # A running notice stays in the register, so that the restart does not count against the job's limit. But if the
+    # notice was given to admit a new node, that is no longer the cause of the restart.
     notice = replace(register.notice, admits=False) if register.notice else None
     return {"restart": True, "planned": planned, "reason": reason, "notice": notice}
 

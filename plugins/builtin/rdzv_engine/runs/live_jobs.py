@@ -2,6 +2,9 @@
 
 The *register* is the one value of a run that all nodes share, and names the job of its latest round. Each node stores a
 *record* about itself, which expires without keep-alives. The *history* lasts for days after both have expired.
+
+A ``Job`` is the evidence of which job a node belongs to, such as its command and the master address on its command
+line. Nodes of one job may spell that address differently, and so begin in different runs, until some of them move.
 """
 
 from __future__ import annotations
@@ -21,11 +24,11 @@ from rdzv_engine.node.node_lists import readable_records
 from rdzv_engine.runtime.signed import SignedBackend
 from rdzv_engine.wire import decode_register, without_signature
 
-FEW = 64
-"""Before a first round, the records of more nodes are not read: each of them would read all."""
+MOST_RECORDS = 64
+"""The records of a larger run are not read, because each new node would read all of them."""
 
 LONGEST_SUSPENSION = 7 * 86_400.0
-"""Seconds after its last sign of life for which a job keeps its run. Its namesakes keep renewing the history."""
+"""Seconds after its last sign of life for which a job keeps its run. Other jobs may renew its history for ever."""
 
 FIRST_MINOR_THAT_MOVES = 9
 """Since then, a node that waits for its first round also looks under the other spellings of its master."""
@@ -49,26 +52,32 @@ def read_jobs(backend: CoordinationBackend, own: Job) -> dict[Job, str]:
 
 
 def _read_jobs(backend: CoordinationBackend, own: Job) -> dict[Job, str]:
-    state = backend.get_state()
-    register = decode_register(without_signature(state[0])) if state else None
+    stored = backend.get_state()
+    register = None
+    if stored:
+        data, _token = stored
+        register = decode_register(without_signature(data))
     job_of_round = _job_of_open_round(register)
 
-    count = backend.count()
-    if count and job_of_round is not None:
+    # If the run has live nodes, the job of its round owns it. Without a round, their records say whose they are.
+    node_count = backend.count()
+    if node_count and job_of_round is not None:
         return {job_of_round: "settled"}
-    if count > FEW:
-        return {Job(): "waiting"}
+    if node_count > MOST_RECORDS:
+        any_job = Job()
+        return {any_job: "waiting"}
 
-    roster = backend.roster() if count else None
-    if roster is not None and roster.records:  # a count may include nodes that have expired
+    roster = backend.roster() if node_count else None
+    if roster is not None and roster.records:  # the count may have included nodes that have expired
         return _waiting_jobs(roster, register)
 
-    if register is None:
+    # The run has no live nodes, but its job may only be suspended.
+    if register is None:  # the register has expired, or there has never been one
         silent_jobs = _remembered_jobs(backend)
     elif job_of_round is not None:
         silent_jobs = [job_of_round]
     else:
-        return {}
+        return {}  # the job has ended, has never had a round, or is known to be dead
     return {job: "silent" for job in silent_jobs if not _is_requeued(job, own)}
 
 
@@ -89,7 +98,8 @@ def _waiting_jobs(roster: Roster, register: Register | None) -> dict[Job, str]:
     unsigned = tuple(replace(entry, record=without_signature(entry.record)) for entry in roster.records)
     records = list(readable_records(replace(roster, records=unsigned)))
 
-    # The nodes of a job that has ended are about to leave. Those of the next job say that they come after it.
+    # In a closed run, the nodes of the job that has ended are about to leave. Keep only those of the next job: their
+    # `after` has the random name (`life`) of the job that had ended when they came.
     if register is not None and register.closed is not None:
         records = [record for record in records if record.after == register.life]
 
@@ -98,21 +108,28 @@ def _waiting_jobs(roster: Roster, register: Register | None) -> dict[Job, str]:
 
 
 def _remembered_jobs(backend: CoordinationBackend) -> list[Job]:
-    """The history outlasts the register. Return its last job, if that has neither ended nor left."""
+    """Return the last job of the history, as a list of one, if that job may only be suspended. Otherwise no job."""
     try:
         entries = backend.history()
     except RendezvousError as error:
-        if isinstance(error, RendezvousConnectionError) and not error.permanent:
+        is_outage = isinstance(error, RendezvousConnectionError) and not error.permanent
+        if is_outage:
             raise
-        return []  # a job also runs if it may not read the history
+        return []  # the store may deny access to the history, and that must not keep the caller's job from running
 
     newest_first = (decode_event(without_signature(entry)) for entry in reversed(entries))
     last = next((event for event in newest_first if isinstance(event, JobStopped | RoundDecided | RunClosed)), None)
 
-    # A member keeps writing a JobStopped in advance, with what it has typed. When it leaves, it drops that origin.
-    if not isinstance(last, JobStopped) or not last.origin:
+    # In spite of its name, a JobStopped is a sign of life. A member keeps writing it in advance, in case that the job
+    # is killed. If a new round or a close comes after it, the sign is out of date.
+    if not isinstance(last, JobStopped):
         return []
-    alive_at = read_time(last.at) or 0
+
+    # The origin describes the member's command line. A member that leaves in good order writes a sign without it.
+    if not last.origin:
+        return []
+
+    alive_at = read_time(last.at) or 0  # a time that cannot be read counts as long ago
     if time.time() >= alive_at + LONGEST_SUSPENSION:
         return []
-    return [read_job("", "", last.origin)]
+    return [read_job(command="", tag="", origin=last.origin)]  # a sign of life has only the origin

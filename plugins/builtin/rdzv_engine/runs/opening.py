@@ -27,7 +27,7 @@ def open_run(
 ) -> Iterator[DynamicRendezvousHandler]:
     """Open a handler that takes no part in the run. With ``hosts`` it may host the store, as a node would.
 
-    The endpoint may be empty if ``backend`` is given, and needs none.
+    ``nodes`` is the largest size of the job. The endpoint may be empty if ``backend`` names a backend that needs none.
 
     Raises:
         ValueError: The endpoint or the backend is missing or wrong.
@@ -36,8 +36,8 @@ def open_run(
     backend = name_in_registry(clean(backend or "") or _backend_of(endpoint))
 
     config: dict[str, Any] = {} if hosts else {"is_host": False}  # torch's option, which every backend accepts
-    params = RendezvousParameters(backend, endpoint, run, 1, nodes, **config)
-    params.joins = False
+    params = RendezvousParameters(backend, endpoint, run, min_nodes=1, max_nodes=nodes, **config)
+    params.joins = False  # tells the backend's plugin that this is a tool, and no node of the job
 
     handler = registry.create_handler(params)
     if not isinstance(handler, DynamicRendezvousHandler):  # a plugin may have a protocol of its own
@@ -50,7 +50,7 @@ def open_run(
 
 
 def name_in_registry(backend: str) -> str:
-    """Take off the prefix that a backend has in torchrun, where torch has taken its short name."""
+    """Return our name of a backend. In torchrun it may have the prefix ``rdzv-``, since torch uses the short name."""
     return backend if backend in registry.names() else backend.removeprefix("rdzv-")
 
 
@@ -61,16 +61,20 @@ def find_backend(endpoint: str) -> str:
         ValueError: Several backends declare its scheme, or the plugin for paths is missing.
     """
     scheme, separator, _ = endpoint.partition("://")
-    if not separator:
+    if not separator:  # no URL: a path, or an address such as HOST:PORT, which fits any backend
         return _backend_for_paths() if PATH.match(endpoint) else ""
 
     if scheme.lower() != FILE:
         return name_in_registry(registry.backend_of(scheme.lower()))
-    if FILE in registry.names():
-        return FILE  # a backend of that name keeps its URLs
 
-    # If there is none, the name gets the registry's usual error for an unknown backend.
-    return _backend_for_paths() or registry.backend_of(FILE)
+    # A file:// URL goes to a backend that is itself named "file", and otherwise to the backend for paths.
+    if FILE in registry.names():
+        return FILE
+    if backend := _backend_for_paths():
+        return backend
+
+    # No backend takes the URL. Return a name all the same, so that the registry raises its usual error for it.
+    return registry.backend_of(FILE)
 
 
 def _backend_for_paths() -> str:
@@ -84,6 +88,7 @@ def _backend_for_paths() -> str:
 
 
 def _backend_of(endpoint: str) -> str:
+    """Like :func:`find_backend`, but raise with advice if the endpoint does not tell the backend."""
     if backend := find_backend(endpoint):
         return backend
 

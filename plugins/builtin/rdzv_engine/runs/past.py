@@ -3,6 +3,10 @@
 Several nodes write a history, so its events may come late or twice. A job has *stopped* if all its nodes have gone
 before its end. A killed node cannot write that, so a member keeps writing a ``JobStopped`` in advance: a *sign of
 life*. It counts only if it turns out that no node was left after it.
+
+A round has two events: the leader's *decision* to form it (``RoundDecided``), and its *completion*, which rank 0 writes
+when it has joined (``RoundCompleted``). A member that *gives notice* announces that it leaves soon, as at a preemption.
+A host is *unfit* if it fails its health checks, and *drained* if the leader keeps it out of the next rounds.
 """
 
 from __future__ import annotations
@@ -59,12 +63,13 @@ def read_events(entries: Iterable[bytes], *, has_nodes: bool = True) -> Iterator
 
 def _put_decisions_first(events: Iterable[Event]) -> list[Event]:
     """Put the decision of each round before its completion. Two nodes write them, and the leader may be the slower."""
-    groups: list[list[Event]] = []  # each event has its own, except for a late decision
-    group_of_completion: dict[tuple[int, str], list[Event]] = {}
+    # Each event gets a list of its own, so that a late decision can be inserted into the list of its completion.
+    groups: list[list[Event]] = []
+    group_of_completion: dict[tuple[int, str], list[Event]] = {}  # by the number and the id of the round
     for event in events:
         if isinstance(event, RoundDecided):
             earlier_group = group_of_completion.pop((event.round, event.round_id), None)
-            if earlier_group is not None:
+            if earlier_group is not None:  # the completion was written first
                 earlier_group.insert(0, event)
                 continue
 
@@ -77,26 +82,30 @@ def _put_decisions_first(events: Iterable[Event]) -> list[Event]:
 
 def _drop_repeats(events: Iterable[Event]) -> Iterator[Event]:
     """Leave out what another node has reported already."""
-    topics: set[tuple[str, int]] = set()
-    gone: set[str] = set()
+    reported_topics: set[tuple[str, int]] = set()  # each with the number of its round
+    reported_ids: set[str] = set()  # of nodes that were lost, or have given notice
     for event in events:
         if isinstance(event, RoundDecided):
-            # Begin anew, because the next job under this run id has the same numbers.
-            topics.clear()
-            gone.clear()
+            # Forget the earlier rounds. A later job under this run id uses the same round numbers again.
+            reported_topics.clear()
+            reported_ids.clear()
             yield event
+
         elif isinstance(event, ProgressResumed | StartedOver | TrainingChanged | JobDiffers):
-            # Several members write these. A job may differ in several ways at once.
+            # Several members write these events, so keep one of each kind in a round. JobDiffers is a warning that may
+            # come with several reasons at once, so keep one for each reason.
             topic = event.reason if isinstance(event, JobDiffers) else event.name
-            if (topic, event.round) not in topics:
-                topics.add((topic, event.round))
+            if (topic, event.round) not in reported_topics:
+                reported_topics.add((topic, event.round))
                 yield event
+
         elif isinstance(event, MembersLost | NoticeGiven) and event.node_ids:
-            # A new leader may report these nodes again.
-            news = _without_nodes(event, gone)
-            gone.update(event.node_ids)
-            if news is not None:
-                yield news
+            # A new leader may report the same nodes again. An event without ids cannot be compared, and is kept below.
+            about_new_nodes = _without_nodes(event, reported_ids)
+            reported_ids.update(event.node_ids)
+            if about_new_nodes is not None:
+                yield about_new_nodes
+
         else:
             yield event
 
@@ -114,50 +123,70 @@ def _without_nodes(event: MembersLost | NoticeGiven, known_ids: set[str]) -> Eve
 
 
 def _keep_real_stops(events: Sequence[Event], *, has_nodes: bool) -> Iterator[Event]:
-    """Keep only the signs of life after which no node was left. Such a one stands for the nodes that went with it."""
-    starts = [index for index, event in enumerate(events) if isinstance(event, RoundDecided)]
-    rounds = [events[start:end] for start, end in pairwise([0, *starts, len(events)])]
+    """Drop all signs of life, except for the last one of each round in which the job has really stopped.
 
-    for this_round, next_round in pairwise([*rounds, ()]):
+    ``has_nodes`` says whether the run has live nodes now.
+    """
+    # Split the events before each decision. The first part has the events before any round.
+    starts = [index for index, event in enumerate(events) if isinstance(event, RoundDecided)]
+    bounds = [0, *starts, len(events)]
+    rounds = [events[start:end] for start, end in pairwise(bounds)]
+    next_rounds = [*rounds[1:], ()]  # no events follow the last round
+
+    for this_round, next_round in zip(rounds, next_rounds, strict=True):
         signs = [event for event in this_round if isinstance(event, JobStopped)]
         if signs and _has_stopped(this_round, next_round, has_nodes):
             last_sign = max(signs, key=lambda sign: sign.at)
-            yield from _until_stop(this_round, last_sign)
+            yield from _drop_effects_of_stop(this_round, last_sign)
         else:
             yield from (event for event in this_round if not isinstance(event, JobStopped))
 
 
-def _until_stop(events: Sequence[Event], stop: JobStopped) -> Iterator[Event]:
-    """Leave out what only follows from the stop: its losses, and the close that keeps old nodes from going on."""
-    interrupted_ids = Notes.of(events).interrupted
+def _drop_effects_of_stop(events: Sequence[Event], stop: JobStopped) -> Iterator[Event]:
+    """Yield the events of a round in which the job has stopped, without those that only repeat that fact."""
+    ids_left_at_ctrl_c = Notes.of(events).interrupted
 
-    # A lost node is a fault only if others have outlived it, and waited for a replacement.
+    # When a whole job is killed, its last leader may still report the other nodes as lost. A loss is a fault of its own
+    # only if the writer of the last sign of life has outlived it, and waited some seconds for the next round.
     are_losses_faults = stop.waited >= TOGETHER
     for event in events:
         if event is stop:
-            are_losses_faults = False  # the nodes that go from now on go with the job
-            yield replace(stop, interrupted=bool(interrupted_ids))
+            are_losses_faults = False  # later losses are part of the stop
+            yield replace(stop, interrupted=bool(ids_left_at_ctrl_c))
         elif isinstance(event, MembersLost):
-            were_interrupted = bool(event.node_ids) and interrupted_ids.issuperset(event.node_ids)
-            if are_losses_faults and not were_interrupted:
+            have_left_at_ctrl_c = bool(event.node_ids) and ids_left_at_ctrl_c.issuperset(event.node_ids)
+            if are_losses_faults and not have_left_at_ctrl_c:
                 yield event
-        elif not isinstance(event, JobStopped | RunClosed):
+        elif isinstance(event, JobStopped):
+            continue  # an earlier sign of life
+        elif isinstance(event, RunClosed):
+            continue  # the run was closed only so that no old node goes on, which is no outcome of the job
+        else:
             yield event
 
 
 def _has_stopped(this_round: Sequence[Event], next_round: Sequence[Event], has_nodes: bool) -> bool:
-    """Whether all nodes have gone in ``this_round``. Takes the events of two rounds; the second may have none."""
-    notes = Notes.of(this_round)
+    """Whether all nodes have gone in ``this_round``, before the job's end.
 
-    # If a node of the next round has closed the run, it had found the job stopped. That is no outcome of the job.
-    successors = {event.node_id for event in next_round}
+    Args:
+        this_round: The events of one round.
+        next_round: Those of the round after it; empty if there is none.
+        has_nodes: Whether the run has live nodes now.
+    """
+    summary = Notes.of(this_round)
+
+    # A node that finds a stopped job closes its run, and then goes on into the next round. Ignore such a close.
+    next_node_ids = {event.node_id for event in next_round}
     closes = [event for event in this_round if isinstance(event, RunClosed)]
-    outcomes = {close.outcome for close in closes if close.node_id not in successors}
-    if outcomes:
-        return outcomes == {"failed"} and bool(notes.interrupted)  # Ctrl-C closes a run as failed
+    outcomes = {close.outcome for close in closes if close.node_id not in next_node_ids}
 
+    # A job that has closed its run has ended, not stopped. The exception is Ctrl-C, which closes the run as failed.
+    if outcomes:
+        return outcomes == {"failed"} and bool(summary.interrupted)
+
+    # If another round follows, the job has stopped only if there was a time without any node between the two.
     if next_round:
-        return notes.has_gap_before(Notes.of(next_round))
+        return summary.has_gap_before(Notes.of(next_round))
     return not has_nodes
 
 
@@ -177,22 +206,23 @@ def sentences(events: Sequence[Event]) -> list[str]:
     hosts = hosts_of(events)
 
     def with_host(word: re.Match[str]) -> str:
-        node_id = word[0]
-        if node_id not in hosts:
-            return node_id
-        host = f" ({hosts[node_id]})"
-        is_named_already = word.string.startswith(host, word.end())
-        return node_id if is_named_already else node_id + host
+        """Add the host if the word is a node id, unless the sentence has the host there already."""
+        text = word.group()
+        if text not in hosts:
+            return text
+        host = f" ({hosts[text]})"
+        is_followed_by_host = word.string.startswith(host, word.end())
+        return text if is_followed_by_host else text + host
 
     lines = []
-    has_given_up = False  # whether a node has given up since the last round was decided
+    has_given_up = False  # whether a node has stopped waiting for a round since the last decision
     for event in events:
         if isinstance(event, JoinGivenUp):
             has_given_up = True
         elif isinstance(event, RoundDecided):
             has_given_up = False
 
-        # Such a stop has the same name here as in `rdzv list` and `rdzv show`.
+        # If the nodes have left because no round formed, say "gave up", as `rdzv list` and `rdzv show` do.
         line = event.log_line
         if has_given_up and isinstance(event, JobStopped):
             line = f"The job gave up after round {event.round}: {event.reason.rstrip('.')}."
@@ -228,10 +258,12 @@ def _after(past: Past, event: Event, hosts: Mapping[str, str]) -> Past:
             return _after_decision(past, event, hosts)
 
         case MembersLost():
-            lost = some(_named(event.hosts, hosts), NAMED) or count_nodes(event.lost)  # a leader may know no names
-            return replace(_without(past, event.node_ids), failure=PastFailure(reason=f"lost {lost}", at=_time(event)))
-        case NoticeGiven():
-            return _without(past, event.node_ids)
+            lost_hosts = _hosts_for(event.hosts, hosts)
+            lost = some(lost_hosts, NAMED) or count_nodes(event.lost)  # list some hosts, or else give only the number
+            failure = PastFailure(reason=f"lost {lost}", at=_time(event))
+            return replace(_with_gone_nodes(past, event.node_ids), failure=failure)
+        case NoticeGiven():  # these members leave, which is no failure
+            return _with_gone_nodes(past, event.node_ids)
         case JobStopped():
             return replace(past, stopped_at=_time(event), was_interrupted=event.interrupted)
 
@@ -239,18 +271,18 @@ def _after(past: Past, event: Event, hosts: Mapping[str, str]) -> Past:
             return replace(past, failure=PastFailure(reason=visible(event.reason), at=_time(event), is_hang=True))
         case NodeFailed():
             return replace(past, failure=PastFailure(reason=visible(event.reason), at=_time(event)))
-        case StartedOver() | TrainingChanged():
+        case StartedOver() | TrainingChanged():  # a restart has spoilt the training; keep the last warning of each kind
             return replace(past, warnings={**past.warnings, event.name: visible(event.log_line)})
 
-        case JoinVetoed():
+        case JoinVetoed():  # a host has failed its health checks
             return replace(past, unfit=_with_latest(past.unfit, _unfit_node(event)))
         case HostDrained():
             return replace(past, drained=_with_latest(past.drained, _drained_node(event, hosts)))
 
-        case JoinGivenUp() if past.end is not None and past.end.outcome != GAVE_UP:
-            # The job had ended already, and keeps its outcome. This may be a spare that came late.
-            return replace(past, gave_up_at=_time(event))
-        case JoinGivenUp():
+        case JoinGivenUp():  # a node has stopped waiting for a round
+            has_real_outcome = past.end is not None and past.end.outcome != GAVE_UP
+            if has_real_outcome:  # the job keeps its outcome: this node may be a spare that came after the end
+                return replace(past, gave_up_at=_time(event))
             return replace(past, end=_end(event, GAVE_UP))
         case RunClosed():
             return replace(past, end=_end(event, event.outcome))
@@ -258,17 +290,20 @@ def _after(past: Past, event: Event, hosts: Mapping[str, str]) -> Past:
 
 
 def _after_decision(past: Past, event: RoundDecided, hosts: Mapping[str, str]) -> Past:
+    """Return what is known of the job when a new round begins. What was known of an end or a stop is dropped."""
     # A decision lists only the hosts that have joined and left. A host may have several nodes, so they are counted.
     stayed = Counter[str]()
-    if len(event.joined) != event.world:
-        stayed = Counter(past.members) - Counter(_named(event.left, hosts))
-    members = (*stayed.elements(), *_named(event.joined, hosts))
+    are_all_members_new = len(event.joined) == event.world
+    if not are_all_members_new:
+        stayed = Counter(past.members) - Counter(_hosts_for(event.left, hosts))
+    members = (*stayed.elements(), *_hosts_for(event.joined, hosts))
 
-    # After a long pause, the same job counts from 1 again.
+    # Round 1 may begin another job. But after a long pause, the same job counts from 1 again too. The checksum of the
+    # command, which is part of the round's id, tells the two cases apart.
     command = facts_of(event.round_id).first_command
     is_same_job = event.round > 1 or command == past.command
 
-    # A host that has joined is no longer kept out. And with round 1, the list of drained hosts is empty again.
+    # A host that has joined is no longer kept out. In round 1, the leader begins with no drained hosts at all.
     unfit = tuple(node for node in past.unfit if node.host not in event.joined)
     drained: tuple[NodeOverview, ...] = ()
     if event.round > 1:
@@ -304,13 +339,13 @@ def _end(event: RunClosed | JoinGivenUp, outcome: str) -> Closed:
     return Closed(by=visible(event.node_id), outcome=visible(outcome), reason=visible(event.reason), at=_time(event))
 
 
-def _without(past: Past, node_ids: Iterable[str]) -> Past:
-    """After the end, a leader takes the nodes that have given up before it for lost."""
+def _with_gone_nodes(past: Past, node_ids: Iterable[str]) -> Past:
+    """Note that these members have gone, unless the job has ended: a leader then reports nodes that merely gave up."""
     return past if past.end is not None else replace(past, gone=past.gone.union(node_ids))
 
 
-def _named(names: Iterable[str], hosts: Mapping[str, str]) -> list[str]:
-    """A leader writes the id of a node whose host it does not know."""
+def _hosts_for(names: Iterable[str], hosts: Mapping[str, str]) -> list[str]:
+    """Replace the node ids among these names by hosts. A leader writes the id if it does not know a node's host."""
     return [hosts.get(name, visible(name)) for name in names]
 
 

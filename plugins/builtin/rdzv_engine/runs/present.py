@@ -2,7 +2,9 @@
 
 The *register* is the one value of a run that all nodes share. It holds the leader's latest decision, and expires unless
 a leader renews it. Each node stores a *record* about itself, and the *roster* lists the live ones. *Pages* list the
-members of a round. With a *run key*, all of these are signed.
+members of a round. With a *run key*, all of these are signed. A record expires one *TTL* after its node's last
+keep-alive. The *history* is the run's log of events. A run's *silence* is the time since a leader last renewed the
+register.
 """
 
 from __future__ import annotations
@@ -36,6 +38,12 @@ READERS = 8
 LONGEST_WATCH = 60.0
 """Seconds that a look may wait to tell whether the nodes of a silent run are dead."""
 
+EXPIRY_MARGIN = 2.0
+"""Seconds that such a look waits beyond one TTL, so that it does not end just before the records expire."""
+
+RENEWAL_CHECK_INTERVAL = 0.5
+"""Seconds between two checks, during that wait, whether a leader has renewed the register."""
+
 
 def look(backend: CoordinationBackend, *, history: Callable[[], Sequence[bytes]] | None = None) -> Overview:
     """Say what a run is doing, or how it has ended.
@@ -48,26 +56,29 @@ def look(backend: CoordinationBackend, *, history: Callable[[], Sequence[bytes]]
         return Overview(state="unreadable", sentence=str(error), nodes=())
 
     events: tuple[Event, ...] = ()
-    lost_at = ""
+    lost_at = ""  # when a leader was last heard of; shown if the run turns out to have no nodes
     with suppress(RendezvousError):  # the present is worth showing without the past
         read_history = history or backend.history
         entries = read_history()
         events = tuple(read_events(entries, has_nodes=bool(view.records)))
 
-        # A run that is signed with another key looks empty.
+        # A run that is signed with another key looks empty, because all its data is ignored.
         looks_empty = not (events or view.register or view.records)
-        if looks_empty and (sentence := _explain_key(backend, entries)):
-            return Overview(state="unreadable", sentence=sentence, nodes=())
+        if looks_empty:
+            key_problem = _explain_key(backend, entries)
+            if key_problem:
+                return Overview(state="unreadable", sentence=key_problem, nodes=())
 
-        is_open = view.register is not None and view.register.closed is None
-        silence = _silence(backend, events) if is_open else None
-        if silence and view.register is not None:
-            ttl = view.register.rules.ttl
-            if not _may_be_unrenewed(events, silence, ttl):
+        # If nobody has closed the run, its nodes may all have been killed. The silence tells whether, and when.
+        register = view.register
+        if register is not None and register.closed is None:
+            silence = _silence(backend, events)
+            ttl = register.rules.ttl
+            if silence and not _may_never_have_been_renewed(events, silence, ttl):
                 lost_at = time.strftime("%Y-%m-%d %H:%M UTC", time.gmtime(time.time() - silence))
 
-            # Live nodes would have renewed the register, so these records may be those of dead ones.
-            if view.records and silence > ttl:
+            # Live nodes would have renewed the register within a TTL. So these records may belong to dead nodes.
+            if silence and silence > ttl and view.records:
                 _await_expiry(backend, ttl)
                 view = read_view(backend)
 
@@ -113,7 +124,8 @@ def _read_members(backend: CoordinationBackend, register: Register) -> dict[str,
 def _silence(backend: CoordinationBackend, events: Sequence[Event]) -> float | None:
     """Seconds since a leader last renewed the register; None if that is unknown.
 
-    Each renewal makes the register last for ``keep`` seconds, which a decision in the history tells.
+    Each renewal sets the register to expire after ``keep`` seconds. The history has that number in the leader's
+    decision of each round. So the silence is ``keep`` minus the time that the register has left.
     """
     decision = _last_decision(events)
     if decision is None:
@@ -123,15 +135,24 @@ def _silence(backend: CoordinationBackend, events: Sequence[Event]) -> float | N
         return None  # this backend cannot tell
 
     silence = decision.keep - seconds_left
-    if seconds_left == math.inf and (decided_at := read_time(decision.at)):
-        silence = time.time() - decided_at  # no keep-alive has followed the first round
 
-    is_plausible = 0 <= silence < time.time()  # the history may hold any number
+    # On some backends, a register has no expiry until its first renewal. The leader was then last heard of when it
+    # decided the round.
+    if seconds_left == math.inf:
+        decided_at = read_time(decision.at)
+        if decided_at:
+            silence = time.time() - decided_at
+
+    # The history may hold any number. The last renewal cannot be in the future, nor before 1970.
+    is_plausible = 0 <= silence < time.time()
     return silence if is_plausible else None
 
 
-def _may_be_unrenewed(events: Sequence[Event], silence: float, ttl: float) -> bool:
-    """Whether the register expires when a new one would. If no leader has renewed it, ``silence`` is wrong."""
+def _may_never_have_been_renewed(events: Sequence[Event], silence: float, ttl: float) -> bool:
+    """Whether the register still seems to have the expiry that it got when it was created, give or take a TTL.
+
+    That expiry is ``FIRST_KEEP`` and not ``keep``, so the ``silence`` that was computed from it is wrong.
+    """
     decision = _last_decision(events)
     decided_at = read_time(decision.at) if decision is not None else None
     if decision is None or not decided_at:
@@ -152,24 +173,28 @@ def _last_decision(events: Sequence[Event]) -> RoundDecided | None:
 def _await_expiry(backend: CoordinationBackend, ttl: float) -> None:
     """Wait until the records expire, or a leader renews the register.
 
-    On a store without a clock, records expire only for a reader that has watched them for one TTL.
+    On a store without a clock, such as a folder, records expire only for a reader that has watched them for one TTL.
     """
-    deadline = time.monotonic() + min(ttl + 2, LONGEST_WATCH)
+    deadline = time.monotonic() + min(ttl + EXPIRY_MARGIN, LONGEST_WATCH)
     seconds_left = backend.expires_in() or 0.0
     while time.monotonic() < deadline:
         roster = backend.roster()
         if not roster or not roster.records:
-            return
-        backend.roster(roster.version, 0.5)  # waits for a change
+            return  # all records have expired
+        backend.roster(roster.version, RENEWAL_CHECK_INTERVAL)  # only a pause, which ends early if the roster changes
 
         seconds_left_before = seconds_left
         seconds_left = backend.expires_in() or 0.0
         if seconds_left > seconds_left_before:
-            return  # a leader lives
+            return  # the register was renewed, so a leader lives
 
 
 def rewrite(backend: CoordinationBackend, change: Callable[[Register], dict[str, Any] | None]) -> Register | None:
-    """Change the register, and return it. ``change`` returns the new values of some fields, or None to leave it."""
+    """Change the register by compare-and-set, and return it; None if the run has no register.
+
+    ``change`` returns the new values of some fields, or None to leave the register as it is. It is called again if
+    another write comes first.
+    """
     stored = backend.get_state()
     while stored is not None:
         state, token = stored
@@ -178,7 +203,7 @@ def rewrite(backend: CoordinationBackend, change: Callable[[Register], dict[str,
         if changes is None:
             return register
 
-        changed = rewritten(register, token_hex(6), **changes)
+        changed = rewritten(register, write_id=token_hex(6), **changes)  # the next revision, with a random id
         answer = backend.set_state(encode_register(changed), token)
         if answer is None:
             return None  # the register has expired meanwhile

@@ -80,9 +80,9 @@ class TCPBootstrap:
     ) -> None:
         raise_file_limit()
         self._run_id = run_id
-        self._probe = Probe(timeout)
+        self._probe = Probe(timeout)  # tests with a plain socket whether rank 0 can be reached
         self._local_addr = local_addr
-        self._other_addr: str | None = None  # published instead, for members that lack the IP version of local_addr
+        self._other_addr: str | None = None  # replaces local_addr if some members lack its IP version
         self._endpoint = endpoint
         self._shared = shared
         self._timeout = timedelta(seconds=timeout)
@@ -91,7 +91,7 @@ class TCPBootstrap:
         self._tls = tls or StoreTLS()
 
         self._servers: dict[str, Any] = {}  # by the id of their round
-        self._relay: Relay | None = None
+        self._relay: Relay | None = None  # forwards localhost to the store, in a round with one node
         self._hosted_id = ""  # the newest round that this node opened a store for
         self._connected_id = ""  # the newest round whose store it has reached
         self._connected_round = 0  # the number of that round
@@ -114,8 +114,8 @@ class TCPBootstrap:
 
         Args:
             assignment: This node's place in the round.
-            versions: The IP versions (4, 6) of the members' own addresses, if they differ and a member could not reach
-                the last store. This store and later ones then get an address of the other version.
+            versions: The IP versions (4, 6) of the members' own addresses. The caller passes both if they differ and a
+                member could not reach the last store. From this store on, rank 0 then uses its other IP version.
 
         Raises:
             RendezvousConnectionError: torch is missing, or this machine cannot listen at its own address, or at none
@@ -135,12 +135,13 @@ class TCPBootstrap:
             server = serve_tcp_store(
                 self._published_addr, listener, timeout=self._timeout, tls=self._tls_of(assignment)
             )
-        self._hosted_id = assignment.round_id  # set first: connect() drops servers that it does not know
+        # Set the id first. Otherwise a connect() in another thread could drop the new server as an old one.
+        self._hosted_id = assignment.round_id
         self._servers[assignment.round_id] = server
 
-        # A program for one machine may look for its store at localhost.
+        # A program that was written for one machine may look for its store at localhost.
         if assignment.world == 1:
-            with suppress(OSError):  # the store itself may listen there
+            with suppress(OSError):  # no relay is needed if the store itself listens at localhost
                 self._relay = Relay(listen(LOOPBACK, server.port), (self._published_addr, server.port))
         return Bootstrap(addr=self._published_addr, port=server.port)
 
@@ -157,9 +158,13 @@ class TCPBootstrap:
             relay.close()
 
     def _check_file_limit(self, world: int) -> None:
+        """Raise if this process may not open a store, and a connection for each of ``world`` members."""
         limit = raise_file_limit()
         needed = STORE_FILES + world
-        if not self._servers:  # otherwise the count would include the last round's connections, which will be closed
+
+        # Files that are open already count too. But while an older store is open, they include its connections, which
+        # will be closed soon, so the count would be too high.
+        if not self._servers:
             needed += count_open_files()
 
         if needed > limit:
@@ -177,7 +182,9 @@ class TCPBootstrap:
         except OSError as error:
             if error.errno not in PORT_TAKEN:
                 raise
-            last_error = str(error)  # the error itself would keep our callers' frames alive, and a server in them
+            # Keep only the text. The exception's traceback would keep the callers' frames alive, and with them an old
+            # server and its port.
+            last_error = str(error)
 
         allowed = f"{self._ports[0]}-{self._ports[-1]}" if self._ports else "any"
         raise RendezvousConnectionError(
@@ -203,7 +210,8 @@ class TCPBootstrap:
         if store is None:
             store = self._open_client(assignment, Address(host=address.addr, port=address.port))
 
-        # This round may have been given up while it connected. It must not take the store of a newer round away.
+        # Connecting may take so long that a newer round has begun meanwhile. So keep the newest server that this node
+        # has opened, and never move the connected round backwards.
         self._drop_servers_except(self._connected_id, assignment.round_id, self._hosted_id)
         if assignment.round >= self._connected_round:
             self._connected_id = assignment.round_id
@@ -216,19 +224,22 @@ class TCPBootstrap:
         """Connect to the TCPStore of another node."""
         tls = self._tls_of(assignment)
 
-        # Probe first: after a failure, torch's client would retry for its whole timeout, and not say why.
+        # Try a plain connection first. After a failure, torch's client would retry for its whole timeout, and not say
+        # why.
         probe = self._probe.connect(self._local_addr, address, assignment.world)
+        members_agree_on_tls = assignment.tls
         try:
             with probe:
-                if not assignment.tls:  # only one side may use TLS, unless all members have agreed on it
-                    check_store(probe, tls)
+                # Without an agreement, each node follows its own environment, so one end may use TLS and the other not.
+                if not members_agree_on_tls:
+                    check_store(probe, tls)  # raises a RuntimeError in that case
             return torch_distributed().TCPStore(
                 address.host, address.port, is_master=False, wait_for_workers=False, timeout=self._timeout, **tls
             )
         except RuntimeError as error:
             failed = f"{self._local_addr} cannot use the TCPStore of rank 0 at {address}"
-            tls_difference = None if assignment.tls else describe_refusal(error)
-            if tls_difference is None:
+            tls_difference = None if members_agree_on_tls else describe_refusal(error)
+            if tls_difference is None:  # the cause is not TLS, so the next round may succeed
                 first_line = str(error).partition("\n")[0]
                 raise RendezvousConnectionError(f"{failed}: {first_line}") from error
 
@@ -242,6 +253,8 @@ class TCPBootstrap:
         """Return the TLS arguments of this round's TCPStore. A round uses TLS only if all its members can."""
         if assignment.tls:
             return self._tls.secured("round", self._run_id, assignment.life, assignment.round_id)
+
+        # Warn if the user expects TLS, and raise if the user requires it.
         self._tls.do_without(
             "the TCPStore of rank 0",
             "another node has a torch before 2.16, an older rdzv-core, store_tls=off, or TORCH_TCPSTORE_TLS_* set",

@@ -2,7 +2,8 @@
 
 The *session* is the node's state machine, and the *runner* drives it with threads. A *record* is the value that a node
 writes about itself. It expires unless the node sends keep-alives. A backend of *level 1* can only read and write one
-value. One of *level 2* also keeps records, and wakes nodes that wait.
+value. One of *level 2* also keeps records, and wakes nodes that wait. The *TTL* is the time after which a record
+expires. *Peers* are direct connections between launchers, which show a lost node sooner than the TTL does.
 """
 
 from __future__ import annotations
@@ -53,7 +54,20 @@ def build_runner(
     stores: TCPBootstrap | None,
     node_id: str | None,
 ) -> Runner:
-    """Build a node that has not started yet. The arguments are those of ``DynamicRendezvousHandler.with_options``."""
+    """Build a node that has not started yet.
+
+    Args:
+        values: The options of the handler.
+        backend: Where the nodes of the run meet.
+        run_id: The run to join.
+        min_nodes: The fewest nodes of a round.
+        max_nodes: The most nodes of a round.
+        local_addr: Where other nodes reach this one; empty to find it out later.
+        store: A c10d ``Store`` that each join returns; None for a new TCPStore of rank 0 in each round.
+        endpoint: Where the backend is; None if it has no network address.
+        stores: The caller's own way to open and reach the store of each round; None for ours.
+        node_id: The id of this node; None for a random one.
+    """
     _check_gevent()
     clock = Clock()
     key = run_key(values)
@@ -65,29 +79,33 @@ def build_runner(
         level2 = SignedBackend(level2, run_id, key)
 
     history = None
-    if values["history_ttl"]:
+    if values["history_ttl"]:  # 0 turns the history off
+        # The origin describes the launcher's command line. It is read later, when the session below exists.
         history = History(level2, values["history_ttl"], lambda: session.presence.identity.origin)
 
     record = Record(
         node_id=node_id,
-        seq=0,
+        seq=0,  # the version of the record; the store has none yet
         addr=local_addr,
         pid=os.getpid(),
-        local_id=next(_local_ids),
+        local_id=next(_local_ids),  # tells the nodes of one process apart
         rank_hint=values["rank_hint"],
         domain=values["domain"] or slurm.read_switch(os.environ),
         min_nodes=min_nodes,
         max_nodes=max_nodes,
-        tls=stores is None and tls.is_offered,  # a caller's own stores need not know of TLS
+        tls=stores is None and tls.is_offered,  # only our own stores are known to support TLS
     )
     session: Session = Session(
         record,
         _session_settings(run_id, backend.name, min_nodes, max_nodes, values),
         clock=clock,
-        chance=Random(SystemRandom().getrandbits(128)),  # its own: a fork would share the global one
+        chance=Random(SystemRandom().getrandbits(128)),  # forked nodes would all draw alike from the global generator
         emit=fan_out(history) if history else fan_out(),
     )
-    session.reporter.add_listener(Leftovers(level2, lambda: session.presence.identity, session.reporter.emit))
+
+    # Warn if a launcher of an earlier attempt still runs on this host.
+    leftovers = Leftovers(level2, lambda: session.presence.identity, session.reporter.emit)
+    session.reporter.add_listener(leftovers)
 
     peers = None
     if stores is None:
@@ -104,7 +122,7 @@ def build_runner(
         )
 
     lock_files = None
-    if values["lock_files"]:
+    if values["lock_files"]:  # they show at once which nodes have died on this host
         lock_files = LockFiles(f"{backend.name} {endpoint} {run_id}", node_id)
     return Runner(session, level2, stores, clock, lock_files, peers, history)
 
@@ -114,12 +132,13 @@ def _build_peers(node_id: str, max_nodes: int, values: OptionValues) -> Peers | 
     if not values["peer_connections"] or max_nodes <= 1:
         return None
 
-    # The connections need a port too. A round must not lack one for its store because of them.
+    # Rank 0 needs one more port for these connections. If the stores of the rounds need all ports, the stores win.
     ports = values["bootstrap_ports"]
     if ports is not None and len(ports) <= ports_of_stores():
         return None
 
-    # With gevent, all threads are one for asyncio, and that has room for one event loop only.
+    # The connections run an asyncio loop in a thread. Under gevent, all threads share one thread of the system, and
+    # asyncio allows only one loop in it.
     if _is_patched_by_gevent("threading"):
         logging.getLogger("rdzv_core.dynamic").warning(
             "gevent has patched threading, so this node has no connections to the other launchers. A lost node is "
@@ -132,7 +151,7 @@ def _build_peers(node_id: str, max_nodes: int, values: OptionValues) -> Peers | 
 
 
 def _as_level_2(backend: RendezvousBackend, run_id: str, values: OptionValues) -> CoordinationBackend:
-    """Return the backend; one of level 1 in a wrapper that polls it."""
+    """Return a backend of level 2 as it is. Wrap one of level 1 in an adapter that polls it for changes."""
     poll_interval = values["store_poll_interval"]
     is_interval_set = not _is_default(values, "store_poll_interval")
 
@@ -143,9 +162,9 @@ def _as_level_2(backend: RendezvousBackend, run_id: str, values: OptionValues) -
         return backend
 
     if is_interval_set:
-        # The record of a node that has left lasts for one TTL.
+        # When a node leaves, the store says so for only one TTL. The others must poll within that time.
         _check_poll_interval(poll_interval, ttl_of(values), limit_name="the TTL", option="keep_alive_interval")
-        # Within this timeout rank 0 must see the round, and then the others must see its store.
+        # Within this timeout, rank 0 must see the new round, and after that the others must see rank 0's address.
         _check_poll_interval(
             poll_interval, values["bootstrap_timeout"], limit_name="bootstrap_timeout", option="bootstrap_timeout"
         )
@@ -180,7 +199,7 @@ def _is_patched_by_gevent(module: str) -> bool:
 
 
 def _choose_node_id(given: str | None, backend: str) -> str:
-    """Return the id that the backend has given, or a random one."""
+    """Return the id that the backend has given, after checking it. Without one, return 12 random hex digits."""
     if given is None:
         return f"{SystemRandom().getrandbits(48):012x}"
 
@@ -196,6 +215,10 @@ def _choose_node_id(given: str | None, backend: str) -> str:
 def _session_settings(
     run_id: str, backend: str, min_nodes: int, max_nodes: int, values: OptionValues
 ) -> SessionSettings:
+    """Collect the options that the session needs. ``rules`` must be the same on all nodes; ``policy`` need not."""
+    # The session's waits allow for the default poll interval. A longer interval delays each change by the difference.
+    poll_delay = max(0.0, values["store_poll_interval"] - POLL_INTERVAL)
+
     return SessionSettings(
         run_id=run_id,
         backend=backend,
@@ -209,18 +232,19 @@ def _session_settings(
         store_outage_timeout=values["store_outage_timeout"],
         closed_ttl=values["closed_ttl"],
         fail_when_drained=values["fail_when_drained"],
-        poll_delay=max(0.0, values["store_poll_interval"] - POLL_INTERVAL),  # how much later than usual it sees changes
+        poll_delay=poll_delay,
         has_run_key=bool(values["run_key"] or values["run_key_file"]),
     )
 
 
 def _leader_policy(values: OptionValues, min_nodes: int, max_nodes: int) -> Policy:
     """Return the settings by which this node decides while it leads."""
-    # By default the leader chooses this wait, by the number of nodes that were lost.
+    # The time to wait for replacements after a loss. With None, the leader chooses it by the number of lost nodes.
     regroup = None if _is_default(values, "regroup_timeout") else values["regroup_timeout"]
 
-    # Unless the user has set a limit, a job that hangs again and again gets one (rule 18). It leaves enough rounds to
-    # drain a bad host.
+    # If the user has not limited the rounds without progress, a job that hangs in each round would restart for ever.
+    # So such rounds get a limit of their own (rule 18). It is at least max_node_failures, so that a bad host can be
+    # taken out of the job before the job is given up.
     has_default_limit = _is_default(values, "max_rounds_without_progress")
     detects_hangs = bool(values["hang_timeout"] or values["stall_timeout"])
     max_hung_rounds = 0  # no limit
@@ -237,20 +261,23 @@ def _leader_policy(values: OptionValues, min_nodes: int, max_nodes: int) -> Poli
         max_node_failures=values["max_node_failures"],
         failure_window=values["failure_window"],
         max_futile_rounds=values["max_rounds_without_progress"],
-        outlasts_outages=has_default_limit,  # the default limit waits until a fault has lasted for two minutes
+        # A short outage of a service can fail many rounds quickly. So the default limit ends a job only after the
+        # fault has lasted for two minutes.
+        outlasts_outages=has_default_limit,
         max_hung_rounds=max_hung_rounds,
         drain_stragglers=values["drain_stragglers"],
     )
 
 
 def _read_segment(values: OptionValues, min_nodes: int, max_nodes: int) -> int:
-    """Return how many nodes a round takes from each network domain that it uses; 0 for any number."""
+    """Return how many nodes a round takes from each network domain that it uses, such as a rack; 0 for any number."""
     segment: int | None = values["segment"]
     if not segment:
         return 0
     if values["placement"] != "domain":
         raise OptionError([f"Option 'segment' needs placement=domain; placement is {values['placement']}."])
 
+    # A round consists of whole segments, so its size is a multiple of the segment.
     largest_round = max_nodes // segment * segment
     if largest_round < min_nodes:
         raise OptionError([f"Option 'segment': no multiple of {segment} is within --nnodes={min_nodes}:{max_nodes}."])

@@ -69,9 +69,10 @@ def open_handler(
     _log_options(params, backend.name, endpoint or location, values)
     _warn_of_likely_mistakes(params, endpoint, values)
 
-    not_of_backend = [option for option in values.options if option not in options]
+    # The handler gets all options but the backend's. That includes those that plugins have added while reading.
+    options_for_handler = [option for option in values.options if option not in options]
     return kind.with_options(
-        values.only(not_of_backend),
+        values.only(options_for_handler),
         backend,
         params.run_id,
         params.min_nodes,
@@ -137,10 +138,12 @@ def _warn_of_likely_mistakes(params: RendezvousParameters, endpoint: Endpoint | 
 def _loopback_warnings(params: RendezvousParameters, endpoint: Endpoint | None) -> list[str]:
     """Return a warning if this node would take a loopback address, which nodes on other machines cannot reach."""
     if params.max_nodes == 1:
-        return []
+        return []  # no other node has to reach this one
+    if params.local_addr:
+        return []  # the user has chosen the address
 
-    # Without --local-addr, a node takes the address that leads to the endpoint.
-    if params.local_addr or endpoint is None or not endpoint.is_loopback:
+    # The node takes the address that leads to the endpoint. That is a loopback address only if the endpoint is one.
+    if endpoint is None or not endpoint.is_loopback:
         return []
     return [
         f"the endpoint '{endpoint}' is on this machine, so nodes on other machines cannot find this node. For a job "

@@ -130,17 +130,21 @@ class DynamicRendezvousHandler(RendezvousHandler, Extensible):
         self.endpoint = endpoint
         self.options = options
 
-        self._checks = JoinChecks(runner, ttl_of(options))
+        self._checks = JoinChecks(runner, ttl_of(options))  # the hooks that may keep this node out of a round
         self._placement_hooks: tuple[PlacementHook, ...] = ()
 
         self.round = 0
         self.follows_loss = False
-        self._own_notice: Deadline | None = None
+        self._own_notice: Deadline | None = None  # set by give_notice(), when this node itself must leave
         self._last_join_succeeded = False
+
+        # Options that the user has set, but only a launcher implements. The first join warns of them.
         self._options_without_launcher = changed_launcher_options(options)
 
+        # Withdraw the node when the handler is garbage collected. At the exit of the process, _withdraw_all_at_exit()
+        # withdraws all nodes in _runners instead, because it also waits for the store.
         self._finalizer = weakref.finalize(self, _withdraw_dropped, runner)
-        self._finalizer.atexit = False  # _withdraw_all_at_exit() does that, and also waits for the store
+        self._finalizer.atexit = False
         _runners.add(runner)
 
     @classmethod
@@ -201,7 +205,8 @@ class DynamicRendezvousHandler(RendezvousHandler, Extensible):
             values, backend, run_id, min_nodes, max_nodes, local_addr, store=store, endpoint=endpoint, stores=stores
         )
 
-        # torch's handler keeps the caller's own object. So does this one, unless an option has changed a timeout.
+        # With torch's handler, `handler.settings.timeout` is the very object that the caller has passed. Keep that
+        # true, unless an option has overridden one of its values.
         if timeout is not None and timeout == handler._settings.timeout:
             handler._settings = replace(handler._settings, timeout=timeout)
         return handler
@@ -228,6 +233,7 @@ class DynamicRendezvousHandler(RendezvousHandler, Extensible):
         if not run_id:
             raise ValueError("The run id must be a non-empty string.")
 
+        # If a plugin has an option with the same name as one of the core, the handler needs the core's value.
         values = for_handler(values)
         runner = build_runner(
             values,
@@ -281,17 +287,18 @@ class DynamicRendezvousHandler(RendezvousHandler, Extensible):
         """
         self._last_join_succeeded = False
         self._warn_of_options_without_launcher()
-        limit = self._settings.timeout.join.total_seconds() if timeout is None else timeout
-        self._checks.before_join(limit, self.is_closed)
+        join_timeout = self._settings.timeout.join.total_seconds() if timeout is None else timeout
+        self._checks.before_join(join_timeout, self.is_closed)
 
         try:
-            joined: Joined = self._ask(partial(Join, limit))
+            joined: Joined = self._ask(partial(Join, join_timeout))
             self._checks.after_join(joined, lambda: self.round_is_current)
         except RendezvousTimeoutError as error:
-            # The missing nodes may be there, but with another run key. Only the backend knows that.
+            # The missing nodes may have come, but signed their data with another key. The backend has then ignored
+            # them, and its `doubt` is a sentence that says so.
             if isinstance(self.backend, SignedBackend) and self.backend.doubt:
-                error_with_doubt = RendezvousTimeoutError(f"{error} {self.backend.doubt}")
-                raise self._session.reporter.add_context(error_with_doubt) from None
+                explained_error = RendezvousTimeoutError(f"{error} {self.backend.doubt}")
+                raise self._session.reporter.add_context(explained_error) from None
             raise
         except RendezvousError:
             raise  # the session or a check has ended the join, so there is nothing to abandon
@@ -302,7 +309,7 @@ class DynamicRendezvousHandler(RendezvousHandler, Extensible):
         self._last_join_succeeded = True
 
         assignment = joined.assignment
-        self._runner.export_key(assignment)
+        self._runner.export_key(assignment)  # workers need the TLS key of this round's store
         self.round = assignment.round
         self.follows_loss = joined.follows_loss
         store_info = RendezvousStoreInfo(joined.address.addr, joined.address.port)
@@ -363,21 +370,25 @@ class DynamicRendezvousHandler(RendezvousHandler, Extensible):
     ) -> bool:
         """Leave, and before that close the run as :meth:`shutdown` does, unless ``close`` is False.
 
-        A node does not close the run if others have formed a new round after it finished, or if its last
-        ``next_rendezvous()`` raised. With ``success`` it only reports that it has finished itself, unless all members
-        have. Never raises.
+        The run stays open if others have formed a new round after this node finished, or if this node's last
+        ``next_rendezvous()`` raised. With the outcome ``success``, the node reports that it has finished, and closes
+        the run only if all members have. Never raises.
+
+        Returns:
+            Whether the backend confirmed each step in time.
         """
         if timeout is None:
             timeout = self.options["close_timeout"]
         is_confirmed = True
 
-        # A node whose last join has failed must not end the job of the others (rule 9).
+        # Only a member may end the job. A node whose last join has failed must leave the others at work (rule 9).
         may_close = close and self._runner.is_running and self._last_join_succeeded
 
-        # The job is a success only when all members have finished (rule 15). Until then it has no outcome.
+        # The job is a success only when all members have finished (rule 15).
         if may_close and outcome == "success":
             is_confirmed = self._report_finish(timeout)
-            may_close = self.outcome is not None
+            has_job_ended = self.outcome is not None
+            may_close = has_job_ended
 
         if may_close:
             try:
@@ -398,8 +409,8 @@ class DynamicRendezvousHandler(RendezvousHandler, Extensible):
 
         self.post_leave(reason, timeout, kind=kind)
         has_ended = self._runner.join(timeout + SLACK_SECONDS)
-        self._finalizer.detach()
-        self._runner.stores.close()
+        self._finalizer.detach()  # garbage collection need not withdraw the node again
+        self._runner.stores.close()  # the TCPStores that this node has opened as rank 0
         return has_ended and self._session.has_withdrawn
 
     @gained("kind")
@@ -428,7 +439,9 @@ class DynamicRendezvousHandler(RendezvousHandler, Extensible):
         """Whether workers that exit with 0 now count as finished. After a notice or a node loss, they must restart."""
         if self.notice is not None:
             return False
-        return not self.news.waiting or self.news.is_planned  # in a planned restart, all members are still at work
+        if not self.news.waiting:
+            return True  # the round goes on
+        return self.news.is_planned  # a planned restart follows no fault: all members were still at work
 
     @property
     def outcome(self) -> str | None:
@@ -508,7 +521,8 @@ class DynamicRendezvousHandler(RendezvousHandler, Extensible):
         """Why the round restarts soon, and by which ``time.monotonic()``; None if no node has given notice."""
         workers = self._session.follower.workers
         if self._own_notice is not None and workers.is_notice_soft:
-            return self._own_notice  # it is hard, and replaces the soft one before the leader has done so
+            # This node's own notice is hard. The leader will replace the soft notice with it, but has not yet.
+            return self._own_notice
         return _merge_notices(workers.notice, self._own_notice)
 
     @property
@@ -574,10 +588,13 @@ class DynamicRendezvousHandler(RendezvousHandler, Extensible):
             )
 
     def _ask(self, make_message: Callable[[Promise[T]], Message], timeout: float = math.inf) -> T:
-        """Send a message with a promise to the session. Return its answer, or raise its error."""
+        """Send a request to the session, and wait. Return its answer, or raise its error.
+
+        ``make_message`` builds the request around the *promise*: the object into which the session puts its answer.
+        """
         reporter = self._session.reporter
         self._runner.start()
-        if not self._runner.is_in_this_process:  # no thread here would answer
+        if not self._runner.is_in_this_process:  # a child of fork() lacks the threads that would answer
             fork_error = RendezvousError(
                 f"This handler of run '{reporter.run_id}' belongs to the process that created it, not to this child "
                 "of fork(). Create a new handler here, or pass the parent's rank and TCPStore address to the child."
@@ -587,7 +604,8 @@ class DynamicRendezvousHandler(RendezvousHandler, Extensible):
         reply: Reply[T] = Reply()
         self._runner.post(make_message(reply))
 
-        # The session answers by its own timeout, unless it is stuck in a call.
+        # The session itself answers with an error when the timeout is over. No answer at all means that it is stuck in
+        # a call of the backend.
         answer = reply.wait(timeout + SLACK_SECONDS)
         if answer is None:
             timeout_error = RendezvousTimeoutError(
@@ -604,7 +622,7 @@ class DynamicRendezvousHandler(RendezvousHandler, Extensible):
         """Report that this node has finished. Return whether the leader has noted that in time."""
         self.finish()
 
-        # If this node left before that, the others would take it for lost.
+        # If this node left before the leader has noted its finish, the others would take it for lost.
         deadline = time.monotonic() + timeout
         while not self._session.follower.may_depart and self._runner.is_running and time.monotonic() < deadline:
             time.sleep(FINISH_PAUSE)

@@ -56,43 +56,49 @@ class History:
     Args:
         backend: Keeps the history.
         ttl: How long, in seconds. A node that has written an entry keeps the history for as long as it is there itself.
-        origin: Returns what this node's launcher has typed.
+        origin: Returns a description of this launcher's command line; empty by default. Signs of life include it, so
+            that a later job can tell whose run this is.
     """
 
     def __init__(self, backend: CoordinationBackend, ttl: float, origin: Callable[[], str] = str) -> None:
         self._origin = origin
         self._backend = backend
         self._ttl = ttl
-        self._renewal_interval = ttl / 4
+        self._renewal_interval = ttl / 4  # so the history survives a few renewals that fail
         self._has_led = False
-        """This node led the run when it last said what it waits for."""
+        """Whether this node was the leader at its latest ``RoundAwaited``. Only the leader stores a failed join."""
 
         self._witness = Witness()
         self._witness_lock = threading.Lock()
         self._last_sign_of_life = b""
         self._renewed_at = 0.0
 
-        self._events: Queue[Event | None] = Queue()  # CPython's SimpleQueue.get() can miss its timeout for good
-        self._writer_started = threading.Lock()  # taken once, and never released
+        # None in the queue ends the writer. This is no SimpleQueue, whose get() can block past its timeout in CPython.
+        self._events: Queue[Event | None] = Queue()
+        self._writer_started = threading.Lock()  # a flag that only one thread can set: it is never released
         self._closing = threading.Event()
         self._writer = threading.Thread(target=self._write_events, name="rdzv-history", daemon=True)
 
     def __call__(self, event: Event) -> None:
-        """Take an event."""
+        """Take an event of this node, and queue it for the writer if it belongs in the history."""
         if isinstance(event, RoundAwaited):
-            self._has_led = bool(event.present)  # only the leader knows which nodes are present
+            self._has_led = bool(event.present)  # only the leader's event lists the nodes that are present
+
+        # The events decide whether this node is the witness, and when its next sign of life is due.
         with self._witness_lock:
             self._witness.hear(event, time.monotonic())
 
-        # A witness that leaves an open run adds a last sign of life, since it may be the last node.
+        # This may be the last node to leave. So a witness stores a last sign of life in place of the event.
         if isinstance(event, NodeLeft):
             sign = self._make_sign_of_life(f"all nodes have left (one said: {event.reason})", leaves=event.kind)
             if sign is not None:
                 event = sign
 
-        if type(event) in KINDS and _is_author(event, has_led=self._has_led):
+        belongs_in_history = type(event) in KINDS
+        if belongs_in_history and _is_author(event, has_led=self._has_led):
             self._events.put(event)
-            if self._writer_started.acquire(blocking=False):  # events come from several threads
+            is_first_entry = self._writer_started.acquire(blocking=False)  # events come from several threads
+            if is_first_entry:
                 self._writer.start()
 
     def _write_events(self) -> None:
@@ -123,12 +129,13 @@ class History:
         sign = self._make_sign_of_life("this was the last sign of life of its nodes")
         if sign is not None:
             sign = replace(sign, origin=self._origin())
-            with suppress(Exception):  # a bug in the backend's optional method must not end the thread
+            with suppress(Exception):  # even a bug in a backend's replace_entry() must not end the writer's thread
                 entry = encode_event(sign)
                 self._backend.replace_entry(self._last_sign_of_life, entry, self._ttl)
                 self._last_sign_of_life = entry
 
-        # Not every backend stores signs of life. An empty entry is not added, and only renews the history.
+        # A sign of life may not have renewed the history: this node may be no witness, and some backends ignore
+        # replace_entry(). Storing an empty entry adds nothing, but renews the history on every backend.
         if time.monotonic() >= self._renewed_at + self._renewal_interval:
             self._store_entry(b"")
 
@@ -138,7 +145,7 @@ class History:
             return self._witness.testify(reason, time.monotonic(), Clock().wall(), leaves=leaves)
 
     def _store_entry(self, entry: bytes) -> None:
-        """Add an entry, and retry while the store is unreachable. Readers drop an entry that has come twice."""
+        """Add an entry, and retry while the store is unreachable. A retry may add it twice, which readers handle."""
         self._renewed_at = time.monotonic()
         for pause in RETRY_PAUSES:
             try:
@@ -146,9 +153,9 @@ class History:
             except RendezvousConnectionError:
                 is_closing = self._closing.wait(pause)
                 if is_closing:
-                    return  # the history must not hold up the end
+                    return  # give the entry up, so that the process can exit
             except RendezvousError:
-                return  # the entry is lost, and no decision depends on it
+                return  # a retry would not help, and the job does not depend on its history
             else:
                 return
 
@@ -163,7 +170,7 @@ class History:
 def _may_need_totals(event: Event) -> bool:
     """Whether to check after this event if new totals are due. That costs a read of the history."""
     if isinstance(event, RoundDecided):
-        # A job that begins in round 1 after each long pause may never reach a later round.
+        # Check in round 1 too. After a long pause a job counts from 1 again, so it may never reach TOTALS_ROUNDS.
         return event.round == 1 or event.round % TOTALS_ROUNDS == 0
 
     # A node that fails its checks may be started again and again, without any new round.
@@ -171,16 +178,22 @@ def _may_need_totals(event: Event) -> bool:
 
 
 def _is_author(event: Event, *, has_led: bool) -> bool:
-    """Whether this node writes the entry. Most events happen on one node only."""
+    """Whether this node writes the event into the history. Of an event that many nodes have, only a few write it."""
     match event:
-        case RoundCompleted():  # happens on all members
+        case RoundCompleted():  # all members have this event
             return event.rank == 0
+
         case ProgressResumed() | StartedOver() | TrainingChanged() | JobDiffers():
-            # Not every member knows of these. So ranks 0, 1, 2, 4, 8, ... write, and readers keep one entry.
-            return event.rank.bit_count() <= 1
-        case RunClosed(by=closed_by):
+            # Many members may have these events, but rank 0 need not be among them. So ranks 0, 1, 2, 4, 8, ... write
+            # them, and readers drop the repeats.
+            return event.rank.bit_count() <= 1  # 0, or a power of two
+
+        case RunClosed(by=closed_by):  # all nodes have this event, and the node that has closed the run writes it
             return closed_by == event.node_id
+
         case JoinGivenUp(error=error):
-            # The leader says why no round formed. The join of a closed run fails too, but RunClosed explains that.
+            # Only the leader knows why no round has formed. Other errors need no entry: if the join has failed because
+            # the run is closed, RunClosed says so already.
             return has_led and error in ("RendezvousTimeoutError", "RendezvousStateError")
-    return True
+
+    return True  # any other event happens on one node only

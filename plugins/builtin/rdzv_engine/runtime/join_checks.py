@@ -77,7 +77,11 @@ class JoinChecks:
         return None
 
     def _wait_as_new_node(self, veto: str | None, limit: float, is_closed: Callable[[], bool]) -> str | None:
-        """Wait while most members fail their checks too. Return the veto if this node must leave."""
+        """For a node that is in no round yet: repeat the checks while most members fail theirs too.
+
+        Returns:
+            The veto if this node must stay out; None if it may join.
+        """
         deadline = time.monotonic() + limit
         remind_at = 0.0
         has_waited = False
@@ -87,9 +91,13 @@ class JoinChecks:
             has_time = now < deadline
             if not has_time:
                 return veto
-            if not self._are_most_members_unfit(is_closed):
-                # If they were until now, the fault may just have passed for this node too.
-                return self._find_veto() if has_waited else veto
+
+            is_fault_shared = self._are_most_members_unfit(is_closed)
+            if not is_fault_shared:
+                if has_waited:
+                    # Most members were unfit a moment ago. The shared fault may have passed, so check once more.
+                    return self._find_veto()
+                return veto  # the fault is that of this host
 
             if now >= remind_at:
                 remind_at = now + REMINDER
@@ -100,7 +108,7 @@ class JoinChecks:
         return None
 
     def _are_most_members_unfit(self, is_closed: Callable[[], bool]) -> bool:
-        """Read that from the register. False if the run is closed, or cannot be read."""
+        """Read the leader's count from the register. False if the run is closed, or cannot be read."""
         try:
             if is_closed():  # this also fetches the register
                 return False
@@ -110,37 +118,56 @@ class JoinChecks:
         return register is not None and register.unfit is Unfit.MOST
 
     def _wait_as_member(self, veto: str | None, limit: float) -> str | None:
-        """Report the veto, and wait while others may have the same fault. Return the veto if this node must leave."""
+        """For a member of the last round: report the veto, and repeat the checks until they pass or it must leave.
+
+        Returns:
+            The veto if this node must leave; None if it may go on to join.
+
+        Raises:
+            RendezvousTimeoutError: Most members are still unfit after ``limit`` seconds.
+        """
         session = self._session
         began = time.monotonic()
-        unanswered_since = checked_at = remind_at = began
+        unanswered_since = began
+        checked_at = began
+        remind_at = began
         self._runner.post(CheckFailed(str(veto)))
 
         while veto is not None:
             now = time.monotonic()
             news = session.follower.news
-            if news.closed is not None or session.follower.workers.own_notice is not None:
-                return None  # the run is over, or this node leaves: the join fails at once, and says why
-            if session.failure is not None:
-                raise session.failure
 
-            # A leader of an older release never answers. The time of an outage of the store does not show that.
-            if news.unfit is not None or session.contact.outage_since is not None:
+            # In these two cases, let the join go on. It fails at once, with a better reason than the veto.
+            if news.closed is not None:
+                return None  # the run is over
+            if session.follower.workers.own_notice is not None:
+                return None  # this node must leave anyway, as at a preemption
+
+            if session.failure is not None:
+                raise session.failure  # the session cannot go on, so no answer will come
+
+            # A leader of an older release never answers, so this node leaves after some time without an answer. That
+            # time does not run while the store is unreachable, because no leader could answer then.
+            has_leader_answered = news.unfit is not None
+            if has_leader_answered or session.contact.outage_since is not None:
                 unanswered_since = now
 
             are_most_unfit = news.unfit is Unfit.MOST
             seconds_left = began + limit - now
             if seconds_left <= 0:
-                if are_most_unfit:  # no fault of this host, so the error is a timeout and no veto
-                    self._give_up_on_shared_fault(veto, limit)
+                if are_most_unfit:  # a veto would blame this host for a fault that most hosts have
+                    self._raise_shared_fault_timeout(veto, limit)
                 return veto
-            if not self._runner.is_running or must_leave_unfit(news, now - unanswered_since, self._ttl):
-                return veto
+            if not self._runner.is_running:
+                return veto  # the node has left the run meanwhile
+            if must_leave_unfit(news, now - unanswered_since, self._ttl):
+                return veto  # only a few members are unfit, the others have gone on, or the leader does not answer
 
             if are_most_unfit and now >= remind_at:
                 remind_at = now + REMINDER
                 logger.warning(SHARED_FAULT, seconds_left, veto)
 
+            # Look at the leader's answer often, but run the checks only now and then.
             if now >= checked_at + RECHECK_SECONDS:
                 veto = self._find_veto()
                 checked_at = time.monotonic()
@@ -148,20 +175,20 @@ class JoinChecks:
                 time.sleep(NEWS_PAUSE)
         return None
 
-    def _give_up_on_shared_fault(self, veto: str, limit: float) -> NoReturn:
+    def _raise_shared_fault_timeout(self, veto: str, limit: float) -> NoReturn:
         self._runner.post(Abandon())
         text = f"Most hosts of run '{self._run_id}' have failed their checks for {limit:.0f} s"
         raise self._session.reporter.add_context(RendezvousTimeoutError(f"{text} (join_timeout). This one: {veto}."))
 
     def after_join(self, joined: Joined, is_current: Callable[[], bool]) -> None:
-        """Raise if this node must give its rank back."""
-        report = self._session.follower.stage.report
+        """Ask the hooks about the round that has just formed. Raise if one of them keeps this node out."""
+        last_report = self._session.follower.stage.report  # how this node's workers have ended in the round before
         joined_round = JoinedRound(
             store=joined.store,
             rank=joined.assignment.rank,
             world=joined.assignment.world,
             addr=self._session.presence.identity.addr,
-            follows_failure=bool(report.failure or report.stall),
+            follows_failure=bool(last_report.failure or last_report.stall),
             is_current=is_current,
             was_spare=joined.was_spare,
         )
@@ -170,14 +197,16 @@ class JoinChecks:
             self._raise_if_vetoed(check(self._run_id, self._node_id, joined_round))
 
     def _raise_if_vetoed(self, veto: str | None) -> None:
+        """If there is a veto: give up this node's place, emit the veto for the log and the history, and raise."""
         if veto is None:
             return
         veto = mask_secrets(str(veto))
 
-        self._runner.start()  # so that leaving completes the history, which lists this node
-        self._runner.post(Abandon())  # so that the others do not wait for it
+        # The veto goes into the run's history. Only a runner that has started finishes writing it when the node leaves.
+        self._runner.start()
+        self._runner.post(Abandon())  # so that the others do not wait for this node
 
-        # A node that has never joined may not know its address yet. If it finds none, the host's name has to do.
+        # A node that has never joined may not know its address yet. Then look it up, and fall back on the host name.
         addr = socket.gethostname()
         with suppress(RendezvousError):
             addr = self._session.presence.identity.addr or self._runner.stores.locate()

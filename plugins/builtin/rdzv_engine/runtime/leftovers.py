@@ -1,4 +1,4 @@
-"""Warns a launcher of an older one on its host that has typed the same node rank. That may be a forgotten attempt.
+"""Warns if an older launcher on this host has the same ``--node-rank``: a *leftover* of an earlier attempt, perhaps.
 
 A *record* is the value that a node writes about itself. The *roster* has the live records of a run, in order of
 arrival. A *notice* is the warning that workers get before a planned restart or a preemption, so that they can save.
@@ -37,16 +37,19 @@ class Leftovers:
         self._has_checked = False
 
     def __call__(self, event: Event) -> None:
-        """Take an event."""
+        """At the first event which shows that the store has this node's record, start the check."""
         if self._has_checked:
             return
-        if not isinstance(event, RoundAwaited | NodeSpare | RankAssigned):
-            return  # only these show that the store has this node's record
+        is_record_stored = isinstance(event, RoundAwaited | NodeSpare | RankAssigned)
+        if not is_record_stored:
+            return
         self._has_checked = True
 
         own = self._identity()
-        if NODE_RANK_ATTRIBUTE in own.attrs and own.max_nodes > 1:
-            # In a thread, so that no round waits for the calls.
+        has_node_rank = NODE_RANK_ATTRIBUTE in own.attrs
+        is_multi_node = own.max_nodes > 1
+        if has_node_rank and is_multi_node:
+            # Use a thread, so that no round waits for the calls of the backend.
             threading.Thread(target=self._warn_of_leftover, args=(own,), name="rdzv-leftovers", daemon=True).start()
 
     def _warn_of_leftover(self, own: Record) -> None:
@@ -55,7 +58,7 @@ class Leftovers:
             if self._backend.count() <= MOST_NODES:
                 roster = self._backend.roster()
         if roster is None:
-            return
+            return  # the run is too large, or cannot be read
 
         older = find_leftover(own, readable_records(roster))
         if older is None:
@@ -66,6 +69,7 @@ class Leftovers:
             f"process {older.pid}. Both may get a place, and keep another node out. If the older one is left from an "
             "earlier attempt, stop it"
         )
+        # This event logs the reason as a warning. Its round and rank are 0 for a node that has no round yet.
         self._emit(JobDiffers, round=0, rank=0, reason=reason)
 
 
@@ -76,8 +80,10 @@ def find_leftover(own: Record, records: Iterable[Record]) -> Record | None:
             break  # the rest came later, and only the newer of two launchers warns
 
         has_same_place = record.addr == own.addr and _typed_rank(record) == _typed_rank(own)
-        if not has_same_place or record.pid == own.pid:
+        if not has_same_place:
             continue
+        if record.pid == own.pid:
+            continue  # another node of this very process is no leftover
 
         # A launcher that has finished, or has given notice, is about to free its place.
         is_leaving = record.done or record.report.notice is not None
@@ -87,7 +93,7 @@ def find_leftover(own: Record, records: Iterable[Record]) -> Record | None:
 
 
 def _typed_rank(record: Record) -> str:
-    """Return the launcher's ``--node-rank``. An older release has no attribute for it, but asks for that rank."""
+    """Return the launcher's ``--node-rank``. An older release stores it only as ``rank_hint``."""
     return record.attrs.get(NODE_RANK_ATTRIBUTE, str(record.rank_hint))
 
 

@@ -23,9 +23,9 @@ def own_address(endpoint: Endpoint | None, *, shared: bool) -> str:
         shared: Whether other nodes are to reach this one.
 
     Returns:
-        A numeric address. If the endpoint is None, or its name means this machine itself (as ``127.0.1.1`` in
-        ``/etc/hosts`` does, and a Service with IPVS), the address of the default route, or else the only one that
-        this machine has. Loopback if the endpoint is ``localhost``.
+        A numeric address; loopback if the endpoint is ``localhost``. In two cases no route to the store shows a useful
+        address: the endpoint is None, or its name resolves to this machine itself. The result is then the address of
+        the default route, or else the only address that this machine has.
 
     Raises:
         RendezvousConnectionError: The store's name is not known, or no interface leads to it. The error is
@@ -36,6 +36,7 @@ def own_address(endpoint: Endpoint | None, *, shared: bool) -> str:
     if endpoint.is_unix_socket:
         return LOOPBACK  # only nodes of this machine reach such a store
 
+    # An endpoint may list several servers. The first one with a route decides.
     last_error: OSError | None = None
     for store in endpoint.addresses:
         try:
@@ -57,12 +58,13 @@ def _address_for_others(source: str, store: Address, *, shared: bool) -> str:
     if store.is_loopback:
         return source  # the user has typed localhost
 
-    # The store's name may mean this machine itself. On another machine, such a source does not lead to this node.
+    # The store's name may resolve to this machine itself: to 127.0.1.1 by /etc/hosts, or to the address of a Kubernetes
+    # Service, which every host has with IPVS. Other machines cannot reach this node at such an address.
     is_only_local = is_loopback(source) or is_service_address(source)
     if not is_only_local:
         return source
 
-    outer = outer_address()
+    outer = outer_address()  # that of the default route, or else the only one of this machine
     if outer is None and shared:
         raise RendezvousConnectionError(
             f"This node cannot find the address at which others reach it. The backend's host '{store.host}' is "
@@ -70,29 +72,29 @@ def _address_for_others(source: str, store: Address, *, shared: bool) -> str:
             f"address of one of its interfaces that the other nodes can reach.",
             permanent=True,
         )
-    return outer or source
+    return outer or source  # a local address is good enough for a job with one node
 
 
 def _address_without_endpoint(*, shared: bool) -> str:
-    """Return this machine's address if the store has none, as a folder."""
-    outer = outer_address()
+    """Return this machine's address when the store has no network address, for example because it is a folder."""
+    outer = outer_address()  # that of the default route, or else the only one of this machine
     if outer:
         return outer
     if not shared:
-        return LOOPBACK
+        return LOOPBACK  # no other node has to reach this one
 
-    # Compute nodes often have several networks and no default route. Then only their name shows which to take.
+    # Compute nodes often have several networks and no default route. Take the network that the host name is in.
     try:
         return source_address(Address(host=socket.gethostname(), port=1))  # any port: nothing is sent
     except (OSError, ValueError):
-        return LOOPBACK
+        return LOOPBACK  # the host name does not resolve; nodes on this machine can still meet
 
 
 def check_own_address(address: str) -> None:
     """Make sure that this machine can listen at ``address``.
 
     Raises:
-        RendezvousConnectionError: It cannot; torch's store would take seconds to say so, in thirty lines.
+        RendezvousConnectionError: It cannot. torch's store would fail too, but after seconds, and with a long trace.
     """
     try:
         family, _, _, _, target = socket.getaddrinfo(address, 0, type=socket.SOCK_STREAM)[0]

@@ -24,9 +24,9 @@ SWEEP_SECONDS = 3600.0
 """How often one launcher of this host looks for them."""
 
 CROWD = 16
-"""If a run has more launchers than this on one host, they share their checks."""
+"""From this many other launchers of a run on one host, a check by one launcher spares the others theirs."""
 SHARED_SECONDS = 1.0
-"""How long such a check holds for the others. A launcher that replaces a dead one needs longer to start."""
+"""For how long the others skip their check. A launcher that replaces a dead one needs longer than this to start."""
 
 
 class LockFiles:
@@ -50,7 +50,8 @@ class LockFiles:
     def find_dead(self) -> frozenset[str]:
         """Lock the file of this node; return the ids of the nodes on this host that had one and have died.
 
-        Each id is returned once. If no file can be locked, the answer is empty: such nodes count as dead after a TTL.
+        The files of the dead nodes are deleted, so each death is reported once. If lock files do not work here, the
+        answer is empty. Dead nodes are then noticed later, when their keep-alives are missed.
         """
         try:
             self._folder.mkdir(mode=0o700, exist_ok=True)
@@ -62,12 +63,15 @@ class LockFiles:
             return frozenset()
 
         dead_files = [path for path in files if self._delete_if_dead(path)]
-        with suppress(OSError):
+        with suppress(OSError):  # a failed clean-up must not lose the answer
             self._delete_old_files()
         return frozenset(path.name.removeprefix("node-") for path in dead_files)
 
     def _files_to_check(self) -> list[Path]:
-        """Return the files of the other nodes. N launchers of a crowd would make N * N checks, so they share them."""
+        """Return the files of the other nodes; none if another launcher of a crowded host has just checked them.
+
+        Otherwise N launchers that start together would make N * N checks.
+        """
         if _age(self._last_check) < SHARED_SECONDS:
             return []
 
@@ -78,17 +82,19 @@ class LockFiles:
 
     def _lock_own_file(self) -> None:
         if self._descriptor is not None:
-            return
+            return  # an earlier call has locked it
 
-        # Lock it under another name: a launcher that saw it without a lock would take this node for dead.
+        # Create and lock the file under a hidden name, and then move it into place. A launcher that saw the file before
+        # it is locked would take this node for dead.
         hidden = self._folder / f".{self._path.parent.name}-{self._path.name}"
         self._descriptor = os.open(hidden, os.O_CREAT | os.O_EXCL | os.O_RDWR, 0o600)
         fcntl.flock(self._descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
-        keep_from_children(self._descriptor)
+        keep_from_children(self._descriptor)  # a forked child would hold the lock after this process has died
 
+        # A node that leaves removes the run's folder if it is empty. That may happen between mkdir() and rename().
         while hidden.exists():
             self._path.parent.mkdir(mode=0o700, exist_ok=True)
-            with suppress(FileNotFoundError):  # the last node has just left, and removed the folder: try again
+            with suppress(FileNotFoundError):
                 hidden.rename(self._path)
 
     def _delete_old_files(self) -> None:
@@ -103,7 +109,7 @@ class LockFiles:
                 path = Path(folder, name)
                 if _age(path) > KEEP_SECONDS:
                     self._delete_if_dead(path)
-            with suppress(OSError):  # it is not empty
+            with suppress(OSError):  # a folder that still has files stays
                 os.rmdir(folder)
 
     def _delete_if_dead(self, path: Path) -> bool:
@@ -111,13 +117,13 @@ class LockFiles:
         try:
             file = os.open(path, os.O_RDWR | os.O_NOFOLLOW)
         except OSError:
-            return False  # it has left, or another launcher was faster
+            return False  # the file is gone: its node has left, or another launcher has deleted it
 
         try:
             fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
             path.unlink()
         except OSError:
-            return False  # its node lives, or another launcher was faster
+            return False  # the lock is held, so the node lives; or another launcher has deleted the file
         finally:
             os.close(file)
         return True
@@ -126,9 +132,9 @@ class LockFiles:
         """Unlock the file. If this node has not ``left`` the run, the file stays, for the next launcher to find."""
         descriptor, self._descriptor = self._descriptor, None
         if descriptor is None:
-            return
+            return  # the file was never locked, or is closed already
 
-        may_be_inherited(descriptor)
+        may_be_inherited(descriptor)  # undoes keep_from_children(), because another file may get this number
         with suppress(OSError):
             if left:
                 self._path.unlink()

@@ -14,8 +14,8 @@ Both ends send lines:
   answers a plea, and comes before a goodbye, unless this connection has had it already.
 - The *goodbye* says that the sender closes the connection, and has not died.
 
-Older releases take any line after the greeting for a goodbye. So pleas go only to a node that has put a blank after its
-id, and news only to one that has put two.
+Older releases take any line after the greeting for a goodbye. So the end of a greeting says what its sender
+understands: one blank after the id stands for pleas, and two blanks for pleas and news.
 """
 
 from __future__ import annotations
@@ -47,7 +47,7 @@ RECONNECT_SECONDS = 0.25
 """Seconds that a node has to connect again before its process counts as dead."""
 
 ALONE_SECONDS = 0.15
-"""The same if no other connection has ended, so that no crowd connects. A cgroup may hold a process for 0.1 s."""
+"""The shorter time that applies if no other connection has just ended. A cgroup may throttle a process for 0.1 s."""
 
 CONNECT_SECONDS = 10.0
 """Seconds after which an attempt to connect is given up."""
@@ -63,7 +63,10 @@ PROBES = 3
 """How many of them may be lost. So a connection ends 4 s after its last answer."""
 
 HURRY_SECONDS = 3.0
-"""How long a member hurries after silence. TCP itself retries only after a second, so a stall would look longer."""
+"""For how long a member *hurries* after silence: it makes many short attempts to connect.
+
+TCP repeats a lost attempt only after a second, so a stall of the network would otherwise seem longer than it is.
+"""
 
 HURRIED_INTERVAL = 0.15
 """Seconds between two attempts to connect while a member hurries."""
@@ -114,9 +117,9 @@ class Peers:
         self._ports = ports
 
         # Until the owner sets the callbacks, nothing is reported, and neither pleas nor news are sent.
-        self.report_to(_ignore)
-        self.plead_with(lambda: None, math.inf)
-        self.share_news(lambda: b"", _ignore)
+        self.report_to(died=_ignore)
+        self.plead_with(own_plea=lambda: None, pause=math.inf)
+        self.share_news(own_news=lambda: b"", on_news=_ignore)
 
         self._has_warned = False
         self._lock = threading.Lock()
@@ -128,15 +131,22 @@ class Peers:
         # The rest belongs to the thread.
         self._stopping = asyncio.Event()
         self._listeners: dict[str, socket.socket] = {}  # by address
-        self._serving: set[asyncio.Task[None]] = set()  # asyncio keeps no task alive
+        self._serving: set[asyncio.Task[None]] = set()  # asyncio itself holds only weak references to tasks
         self._suspects: set[str] = set()  # nodes that were reported as silent
         self._connected: dict[str, asyncio.StreamWriter] = {}  # by node id
         self._takes_pleas: set[asyncio.StreamWriter] = set()
-        self._last_news: dict[asyncio.StreamWriter, bytes] = {}  # has only the connections that take news
-        self._awaited: dict[str, asyncio.StreamWriter] = {}  # broken connections that were not made again yet
-        self._last_ends = deque([-math.inf], maxlen=2)  # when the last two of those have ended
+        self._last_news: dict[asyncio.StreamWriter, bytes] = {}  # the last news sent on each connection that takes news
+
+        # As rank 0: the ended connection of each member that may still connect again, by node id.
+        self._awaited: dict[str, asyncio.StreamWriter] = {}
+        # When the last two connections of members have ended. That shows whether several have ended together.
+        self._last_ends = deque([-math.inf], maxlen=2)
+
+        # As another member: the task that stays connected to rank 0, and the address while the connection is up.
         self._to_rank_0: asyncio.Task[None] | None = None
-        self._connected_rank_0: tuple[str, int] | None = None  # its address, while that task is connected
+        self._connected_rank_0: tuple[str, int] | None = None
+
+        # This node's place in its latest round.
         self._round = 0
         self._rank = 0
 
@@ -153,7 +163,7 @@ class Peers:
             died: Its process has died.
             silent: It does not answer. Called on both ends; the flag says whether this node should check on it.
             heard: It was silent, and is connected again.
-            cut_off: It has sent a plea. Called on rank 0, and for rank 0's own on the ranks that report on it.
+            cut_off: It has sent a plea. Rank 0 gets the pleas of all members, and ranks 1 to 3 get those of rank 0.
         """
         self._on_died = died
         self._on_silent = silent
@@ -201,11 +211,11 @@ class Peers:
                 return
             self._is_closed = True
             if self._thread is None or self._loop is None:
-                return  # it has never started
+                return  # the thread has never started, so there are no connections
 
             self._says_goodbye = left
             self._loop.call_soon_threadsafe(self._stopping.set)
-        self._thread.join(1.0)
+        self._thread.join(1.0)  # time for the goodbyes; a thread that is stuck must not hold up the exit
 
     def _call_in_thread(self, work: Callable[..., Coroutine[Any, Any, int | None]], *args: Any) -> int | None:
         """Let the thread do ``work``, and wait for the result; None if it fails."""
@@ -245,28 +255,32 @@ class Peers:
 
         for listener in self._listeners.values():
             asyncio.get_running_loop().remove_reader(listener)
-            may_be_inherited(listener.fileno())
+            may_be_inherited(listener.fileno())  # undoes keep_from_children(): another file may get this number
             listener.close()
 
-        await asyncio.sleep(0)  # a task that is cancelled before it starts would not close its connection
+        # Let new tasks take their first step. A task that is cancelled before that would not close its connection.
+        await asyncio.sleep(0)
         tasks = asyncio.all_tasks() - {asyncio.current_task()}
         for task in tasks:
-            task.cancel()  # each says goodbye
+            task.cancel()  # a cancelled task says goodbye, and closes its connection
         await asyncio.gather(*tasks, return_exceptions=True)
 
     async def _send_pleas(self) -> None:
-        while self._plea_pause < math.inf:  # infinite unless plead_with() has set it
+        """While this node cannot reach the store, repeat its plea to all connected nodes that understand pleas."""
+        while self._plea_pause < math.inf:  # an infinite pause means that the owner wants no pleas
             await asyncio.sleep(self._plea_pause)
             plea = self._own_plea()
             if plea is None:
-                continue
+                continue  # there is nothing to plead for at present
 
             ranks = " ".join(map(str, plea.ranks))
             line = f"plea {plea.round_id} {ranks}\n".encode()
             for writer in self._takes_pleas:
-                # Pleas are repeated, so none needs to queue behind data that is still unsent.
-                if not writer.is_closing() and not writer.transport.get_write_buffer_size():
-                    writer.write(line)
+                if writer.is_closing():
+                    continue
+                if writer.transport.get_write_buffer_size():
+                    continue  # earlier data is still unsent; the next plea comes soon, so do not pile them up
+                writer.write(line)
 
     def _send_news(self, writer: asyncio.StreamWriter) -> None:
         """Send this node's news, if the other end takes news and has not had this yet."""
@@ -294,53 +308,65 @@ class Peers:
             asyncio.get_running_loop().add_reader(listener, self._accept, listener)
 
     def _accept(self, listener: socket.socket) -> None:
-        """Accept those who wait. Out of files, asyncio's own server would log a traceback for each backlog slot."""
+        """Accept the connections that wait, and start a task for each.
+
+        asyncio's own server is not used: without free files, it would log a traceback for each slot of the backlog.
+        """
         loop = asyncio.get_running_loop()
         try:
-            for _ in range(BACKLOG):
+            for _ in range(BACKLOG):  # at most one full queue, so that the other tasks get their turn
                 connection, _address = listener.accept()
                 task = loop.create_task(self._serve(connection))
                 self._serving.add(task)
                 task.add_done_callback(self._serving.discard)
         except (BlockingIOError, ConnectionError):
-            pass  # nobody else waits, or one has given up
+            pass  # the queue is empty, or a client has given up; the loop calls again when more are waiting
         except OSError as error:
-            # Probably out of files. The listener stays readable, so the loop would spin without a pause.
+            # The process is probably out of files. Stop accepting for a while, or the loop would call this without end.
             self._warn_once(str(error.strerror))
             loop.remove_reader(listener)
             loop.call_later(ACCEPT_PAUSE, self._accept_when_ready, listener)
 
     async def _connect(self, assignment: Assignment, address: Bootstrap) -> None:
+        """Note this node's place in a new round, and move its connection to the rank 0 of that round."""
         if assignment.round < self._round:
-            return  # this took so long that the next round has begun
+            return  # this call comes so late that a newer round has begun
         self._round = assignment.round
         self._rank = assignment.rank
 
-        # A node that has had news has pleaded. It must stop its workers before those of this round start.
-        have_pleaded = [writer for writer, news in self._last_news.items() if news]
-        for writer in have_pleaded:
+        # Nodes that were sent news before had pleaded, so they may still be without the store. Tell them of the new
+        # round, because they must stop their workers before the workers of this round start.
+        cut_off_connections = [writer for writer, news in self._last_news.items() if news]
+        for writer in cut_off_connections:
             self._send_news(writer)
 
-        if assignment.rank > 0 and self._connected_rank_0 == (address.addr, address.peer_port):
-            return  # the same launcher again; new connections of thousands of members would cost it seconds
+        # Keep the connection if rank 0 is the same launcher. Accepting thousands of members anew would cost it seconds.
+        is_rank_0 = assignment.rank == 0
+        if not is_rank_0 and self._connected_rank_0 == (address.addr, address.peer_port):
+            return
 
         if self._to_rank_0 is not None:
-            self._to_rank_0.cancel()  # it says goodbye
+            self._to_rank_0.cancel()  # the task says goodbye to the former rank 0
         self._to_rank_0 = None
         self._connected_rank_0 = None
-        if assignment.rank > 0 and address.peer_port:  # a rank 0 that does not listen has no port
+
+        does_rank_0_listen = bool(address.peer_port)
+        if not is_rank_0 and does_rank_0_listen:
             self._to_rank_0 = asyncio.create_task(self._stay_connected(address))
 
     async def _serve(self, connection: socket.socket) -> None:
         """Hold a connection that a member has made to this node, and report the member if it is lost."""
         reader, writer = await asyncio.open_connection(sock=connection)
         peer, end = await self._hold(reader, writer)
-        if not peer or end is _End.GOODBYE:
+        if not peer:
+            return  # the client has never greeted, so there is no node to report
+        if end is _End.GOODBYE:
             return
         if peer in self._connected:
-            return  # it has a newer connection
+            return  # the member has made a newer connection already
 
-        # A member that lives connects again at once. A silent one has had its time already.
+        # After a close or a reset, give the member a moment to connect again. After silence, seconds have passed
+        # already, so report it at once.
         if end is not _End.SILENT and await self._comes_back(peer, writer):
             return
 
@@ -356,17 +382,21 @@ class Peers:
         began = monotonic()
         self._last_ends.append(began)
 
-        # Sleep twice: if this thread was late, a new connection may still wait to be accepted after the first.
+        # Sleep in two halves. If this thread is held up past the end of a single sleep, it would wake and judge before
+        # it has accepted the member's new connection. The second half gives it the time for that.
         await asyncio.sleep(ALONE_SECONDS / 2)
         await asyncio.sleep(ALONE_SECONDS / 2)
 
         # If a proxy has closed all connections, many members connect at once, and need longer.
-        have_several_ended = self._last_ends[0] > began - RECONNECT_SECONDS
+        second_latest_end = self._last_ends[0]
+        have_several_ended = second_latest_end > began - RECONNECT_SECONDS
         if have_several_ended:
             await asyncio.sleep(RECONNECT_SECONDS - ALONE_SECONDS)
 
-        # A greeting removes the entry. If that connection has ended too, its own task reports the member.
-        if self._awaited.get(peer) is not ended:
+        # The greeting of a new connection removes the entry. If the new connection has ended too, its task has put in
+        # another entry, and that task reports the member.
+        has_connected_again = self._awaited.get(peer) is not ended
+        if has_connected_again:
             return True
         del self._awaited[peer]
         return False
@@ -377,8 +407,8 @@ class Peers:
         self._on_silent(peer, reports)
 
     async def _stay_connected(self, address: Bootstrap) -> None:
-        """Hold a connection to rank 0, and make it again when it ends."""
-        rank_0 = ""  # its id, once it has greeted
+        """Hold a connection to rank 0, and make it again when it ends, until rank 0 says goodbye or has died."""
+        rank_0_id = ""  # known once rank 0 has greeted
         target = (address.addr, address.peer_port)
         backoff = Backoff(FIRST_PAUSE, LONGEST_PAUSE)
         pause = 0.0
@@ -391,21 +421,17 @@ class Peers:
             try:
                 reader, writer = await asyncio.wait_for(asyncio.open_connection(*target), timeout)
             except ConnectionRefusedError:
-                # This shows a death only if the port has answered before. Otherwise a firewall may refuse it.
-                if rank_0:
-                    self._report_dead_rank_0(rank_0)
+                # If rank 0 has greeted at this port before, its process has died. If not, a firewall may be refusing.
+                if rank_0_id:
+                    self._report_dead_rank_0(rank_0_id)
                     return
             except (OSError, asyncio.TimeoutError):
-                pass  # proves nothing: try again
+                pass  # the network may be at fault, so try again
             else:
-                if self._stopping.is_set() or asyncio.current_task() is not self._to_rank_0:
-                    writer.close()  # before Python 3.12, wait_for() may swallow that it was cancelled
+                if self._has_missed_cancel():
+                    writer.close()
                     return
-
-                # Of the addresses of a name, stay with the one that answers.
-                peername = writer.get_extra_info("peername")
-                if peername:  # None if the connection has ended already
-                    target = peername[:2]
+                target = _remote_address(writer) or target  # a name may have several addresses: keep the one that works
 
                 self._connected_rank_0 = (address.addr, address.peer_port)
                 peer, end = await self._hold(reader, writer)
@@ -413,22 +439,30 @@ class Peers:
                 if end is _End.GOODBYE:
                     return
 
-                if peer:  # the connection has worked, so make the next one at once
-                    rank_0 = peer
+                if peer:  # rank 0 has greeted, so the path works: connect again without a pause
+                    rank_0_id = peer
                     pause = 0.0
                     backoff.reset()
 
-                # After silence or a reset, rank 0 may suspect this node too, so hurry. After a close, the next attempt
-                # shows whether rank 0 has died.
-                if peer and end is not _End.BROKEN:
-                    self._suspect(peer, reports=self._rank <= REPORTERS and end is _End.SILENT)
-                    hurry_until = monotonic() + HURRY_SECONDS
+                    # After silence or a reset, rank 0 may suspect this node too, so hurry to show that it lives. A
+                    # plain close needs no suspicion: the next attempt is refused if rank 0 has died.
+                    if end in (_End.SILENT, _End.RESET):
+                        self._suspect_rank_0(peer, end)
+                        hurry_until = monotonic() + HURRY_SECONDS
 
             if is_hurried:
                 await asyncio.sleep(began + HURRIED_INTERVAL - monotonic())
             else:
                 await asyncio.sleep(pause)
                 pause = backoff.next()
+
+    def _has_missed_cancel(self) -> bool:
+        """Whether the task that connects to rank 0 was cancelled. Before Python 3.12, wait_for() may swallow that."""
+        return self._stopping.is_set() or asyncio.current_task() is not self._to_rank_0
+
+    def _suspect_rank_0(self, node_id: str, end: _End) -> None:
+        """Only the first ranks ask through the store whether rank 0 lives, and only if it has not answered at all."""
+        self._suspect(node_id, reports=self._rank <= REPORTERS and end is _End.SILENT)
 
     def _report_dead_rank_0(self, node_id: str) -> None:
         if self._rank <= REPORTERS:
@@ -443,7 +477,7 @@ class Peers:
 
         try:
             _turn_on_keep_alives(connection)
-            writer.write(self._node_id.encode() + _TAKES_NEWS)
+            writer.write(self._node_id.encode() + _TAKES_NEWS)  # this node's greeting
             greeting = await reader.readline()
             peer = greeting.decode("ascii", "replace").strip()
             self._add_connection(peer, writer, greeting)
@@ -452,15 +486,16 @@ class Peers:
             while self._handle_line(peer, writer, line):
                 line = await reader.readline()
 
-            # Any other whole line counts as a goodbye. At the end of the stream, readline() returns no whole line.
+            # A whole line that is neither news nor a plea counts as a goodbye. If the other end has closed the
+            # connection without one, readline() has returned bytes without a newline.
             end = _End.GOODBYE if line.endswith(b"\n") else _End.BROKEN
             return peer, end
         except ConnectionError:
             return peer, _End.RESET
-        except (OSError, ValueError):  # no answer to the keep-alives; or a line without an end
+        except (OSError, ValueError):  # the keep-alives have timed out, or a line is too long for readline()
             return peer, _End.SILENT
         except asyncio.CancelledError:  # this node leaves, or goes to another rank 0
-            self._send_news(writer)  # the other end may be without its store, and must learn why
+            self._send_news(writer)  # if the other node cannot reach the store, only this tells it what has happened
             if self._says_goodbye:
                 writer.write(GOODBYE)
             raise
@@ -470,13 +505,14 @@ class Peers:
             writer.close()
 
     def _add_connection(self, peer: str, writer: asyncio.StreamWriter, greeting: bytes) -> None:
+        """Note a node that has greeted, and which kinds of lines it understands."""
         if greeting.endswith(_TAKES_PLEAS):
             self._takes_pleas.add(writer)
         if greeting.endswith(_TAKES_NEWS):
-            self._last_news[writer] = b""
+            self._last_news[writer] = b""  # it takes news, and has had none yet
         self._connected[peer] = writer
 
-        # If its last connection was lost, the node is back.
+        # If the node's last connection was lost, stop waiting for it, and take back any suspicion.
         self._awaited.pop(peer, None)
         if peer in self._suspects:
             self._suspects.remove(peer)
@@ -489,20 +525,32 @@ class Peers:
         self._last_news.pop(writer, None)
 
     def _handle_line(self, peer: str, writer: asyncio.StreamWriter, line: bytes) -> bool:
-        """Act on a line of the other node. Returns False if it ends the connection."""
+        """Act on news or a plea, and return True. Return False for any other line, which ends the connection."""
         if news := _NEWS.fullmatch(line):
             self._on_news(news[1])
             return True
 
         if plea := _PLEA.fullmatch(line):
-            self._send_news(writer)
-            if self._rank <= REPORTERS:  # rank 0 vouches for the members in the store, and ranks 1 to 3 for rank 0
+            self._send_news(writer)  # the sender cannot read the register itself
+
+            # Pass the plea on, so that this node says in the store that these members live. Rank 0 does so for all
+            # members. A plea of rank 0 reaches all members, and only ranks 1 to 3 pass it on, to spare the store.
+            if self._rank <= REPORTERS:
                 round_id = plea[1].decode()
                 ranks = tuple(int(rank) for rank in plea[2].split())
                 self._on_plea(peer, Plea(round_id, ranks))
             return True
 
         return False
+
+
+def _remote_address(writer: asyncio.StreamWriter) -> tuple[str, int] | None:
+    """Return the IP address and the port of the other end; None if the connection has ended already."""
+    peername = writer.get_extra_info("peername")
+    if not peername:
+        return None
+    host, port, *_ipv6_fields = peername
+    return host, port
 
 
 def _turn_on_keep_alives(connection: socket.socket) -> None:

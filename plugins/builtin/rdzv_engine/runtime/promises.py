@@ -38,12 +38,13 @@ class Reply(Generic[T]):
     def wait(self, timeout: float) -> T | None:
         """Return the answer, or raise the error. Return None after ``timeout`` seconds.
 
-        Python runs signal handlers in the main thread, between two instructions. If a signal arrives just before that
-        thread blocks, the handler does not run until it wakes. So it wakes now and then, else Ctrl-C could be lost.
+        The main thread wakes every ``WAKE_SECONDS``, or Ctrl-C could be lost: if a signal arrives just before that
+        thread blocks, Python runs the signal's handler only when the thread wakes.
         """
         is_main = threading.current_thread() is threading.main_thread()
         if timeout == math.inf and not is_main:
-            self._pending.acquire()  # this thread need not wake for a deadline, nor for signals
+            # There is no deadline and no signal to wake for. Block until the answer is there; the loop is then skipped.
+            self._pending.acquire()
 
         deadline = time.monotonic() + timeout
         longest_block = WAKE_SECONDS if is_main else LONGEST_BLOCK

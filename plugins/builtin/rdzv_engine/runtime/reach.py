@@ -36,9 +36,12 @@ class Probe:
         Raises:
             RendezvousConnectionError: It cannot be reached; names both nodes, the cause and the remedy.
         """
-        # A full backlog drops connections as a firewall does. Each member makes two: the probe, and torch's.
-        backlog = min((BACKLOG, *read_sysctl("net.core.somaxconn")))
-        may_be_full = 2 * world > backlog
+        # Usually a short timeout is enough to detect a firewall. But in a large round, rank 0's queue of connections
+        # may be full, and then drops packets just as a firewall does. In that case, wait for the whole timeout.
+        system_limits = read_sysctl("net.core.somaxconn")  # one value, or none if this system hides it
+        backlog = min((BACKLOG, *system_limits))
+        connections = 2 * world  # each member makes this probe, and the connection of torch's client
+        may_be_full = connections > backlog
         seconds = self._timeout if may_be_full else min(self._next_timeout, self._timeout)
 
         try:
@@ -54,9 +57,13 @@ class Probe:
 
 
 def explain(error: OSError, own: str, other: str) -> tuple[str, str]:
-    """Why the node at ``own`` could not connect to the one at ``other``, as a clause; and the remedy, as a sentence."""
+    """Explain why the node at ``own`` could not connect to the node at ``other``.
+
+    Returns:
+        The cause, as a clause; and the remedy, as a sentence.
+    """
     cause = error.strerror or str(error)
-    if error.errno in (errno.EMFILE, errno.ENFILE):
+    if error.errno in (errno.EMFILE, errno.ENFILE):  # too many open files
         return cause, MORE_FILES
     if isinstance(error, socket.gaierror):
         return f"DNS does not know the name ({cause})", f"Repair DNS, or {_OTHER_ADDRESS}."
@@ -67,7 +74,7 @@ def explain(error: OSError, own: str, other: str) -> tuple[str, str]:
         cause += "; both nodes have this address, as containers on Docker's default bridge do"
         return cause, "If they are on two machines, start the containers with --network=host."
 
-    # Addresses that cannot work come first. The kind of error only allows a guess.
+    # The first two cases are certain, because such addresses cannot work. The last two are guesses from the error.
     if is_loopback(other_ip) and not is_loopback(own_ip):
         cause += f"; {other_ip} is the loopback address, which leads to no other machine"
     elif _is_ipv6(other_ip) != _is_ipv6(own_ip):
@@ -77,7 +84,8 @@ def explain(error: OSError, own: str, other: str) -> tuple[str, str]:
     elif isinstance(error, ConnectionRefusedError):
         cause += "; a firewall rejects it, the launcher has ended, or another machine has this address"
 
-    if other_ip != other:
+    is_host_name = other_ip != other
+    if is_host_name:
         cause += f" (the name resolves to {other_ip})"
     return cause, f"Set bootstrap_ports and open these ports between the nodes, or {_OTHER_ADDRESS}."
 

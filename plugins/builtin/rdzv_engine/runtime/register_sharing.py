@@ -39,9 +39,9 @@ class RegisterSharing:
         """Return the newest register that this node knows, in Base64; empty if there is none."""
         register = self._replica.known
         if register is None or register is self._last_register:
-            return self._last_packed
+            return self._last_packed  # there is nothing new to encode
 
-        with suppress(RendezvousStateError):  # if it cannot be encoded, the one before is sent
+        with suppress(RendezvousStateError):  # if this register cannot be encoded, return the previous one
             data = encode_register(register)
             if self._signer is not None:
                 data = self._signer.sign_for_peer(data)

@@ -9,7 +9,11 @@ One thread at a time runs the session. A watcher or a side task that has a messa
 thread must be woken first. The session's own thread runs it when a time has come, for users, and for messages that
 found it busy. A user's thread never does: a signal handler may raise an exception in any of its lines.
 
-The watcher of the register also does the side task that its message leads to. If that takes long, another takes over.
+If a message of the register's watcher makes the session order a side task, the watcher's thread does that task itself.
+If the task takes long, a new thread takes over the watch.
+
+*Peers* are direct connections between the launchers of a round. *Lock files* show which nodes have died on this host.
+Both show a death sooner than missed keep-alives do. The *history* is the run's log of events in the backend.
 """
 
 from __future__ import annotations
@@ -102,7 +106,7 @@ class Runner:
             self._attach_peers(peers)
         self._watchers = Watchers(backend, self._deliver)
         self._placement_hook: PlacementHook | None = None
-        self._shares_store = shares_agent_store()
+        self._shares_store = shares_agent_store()  # whether the workers use the launchers' store of a round
 
         self._pid = os.getpid()
         self._start_lock = threading.Lock()
@@ -112,10 +116,10 @@ class Runner:
 
         self._messages: deque[Message] = deque()
         self._wake_up = threading.Lock()
-        """Released to wake the session's thread. Unlike an event, a signal handler may use it."""
+        """Released to wake the session's thread. It is no ``threading.Event``, which is unsafe in a signal handler."""
 
-        self._session_lock = threading.Lock()  # guards the session, and what follows
-        self._steps = session.run()
+        self._session_lock = threading.Lock()  # guards the session, and the attributes below
+        self._steps = session.run()  # the generator that yields the session's orders
         self._pending_task: Task | None = None
         """A side task that the session has ordered, and no thread has taken yet."""
         self._due_at = math.inf
@@ -133,15 +137,19 @@ class Runner:
             cut_off=lambda node_id, plea: self.post(PeerCutOff(node_id, plea)),
         )
 
-        # A member that cannot reach the store tells its peers that it lives: that is a plea (rule 8).
+        # A member that cannot reach the store sends a *plea* to its peers at intervals. It says that the member lives,
+        # so that the member does not count as lost (rule 8).
         session = self.session
         cut_off = session.cut_off_members
-        peers.plead_with(lambda: cut_off.own_plea(session.follower.stage, self._clock.monotonic()), cut_off.pause)
+        peers.plead_with(
+            own_plea=lambda: cut_off.own_plea(session.follower.stage, self._clock.monotonic()),
+            pause=cut_off.pause,
+        )
 
-        # They answer with the register, so that it learns of a restart.
+        # The peers answer a plea with their register, so that such a member still learns of a restart.
         signer = self.backend if isinstance(self.backend, SignedBackend) else None
         sharing = RegisterSharing(session.replica, signer, self.post)
-        peers.share_news(sharing.pack, sharing.take)
+        peers.share_news(own_news=sharing.pack, on_news=sharing.take)
 
     def ask_for_ranks(self, place: PlacementHook) -> None:
         """Let a hook order the members of a new round. Call it before :meth:`start`."""
@@ -174,7 +182,7 @@ class Runner:
 
     def start(self) -> None:
         """Call this before each request of a user. The first call starts the threads."""
-        self._shares_store = shares_agent_store()  # the environment is slow: do not ask it while a round waits
+        self._shares_store = shares_agent_store()  # read the environment now, so that no round waits for that
 
         with self._start_lock:
             if self.started:
@@ -191,14 +199,15 @@ class Runner:
     # --- the session -------------------------------------------------------------------------------------
 
     def _run(self) -> None:
-        """Run the session's own thread."""
+        """The loop of the session's own thread: run the session, and then sleep until a timer or a message."""
         try:
             while True:
                 with self._session_lock:
                     self._advance()
                     self._start_pending_task()
 
-                    # During a join, the register's watcher may hang in a side task. Wake in time to replace it.
+                    # During a join, the register's watcher may hang in a side task. So wake often: watch_register()
+                    # below then starts another watcher.
                     is_joining = self.session.follower.stage.join is not None
                     longest_sleep = TAKEOVER_SECONDS if is_joining else LONGEST_SLEEP
                     self._wakes_at = min(self._due_at, self._clock.monotonic() + longest_sleep)
@@ -215,17 +224,25 @@ class Runner:
             self._wake_up.release()
 
     def _deliver(self, message: Message) -> Task | None:
-        """Like :meth:`post`, but the calling thread runs the session, unless another does. Returns a task to do."""
-        if self.ended or not self._session_lock.acquire(blocking=False):
-            self.post(message)
+        """Hand a message to the session, and run the session in the calling thread if no other thread is running it.
+
+        Returns:
+            A side task that the session has ordered, and that the caller must now do or start; None if there is none.
+        """
+        if self.ended:
+            self.post(message)  # this refuses the message
+            return None
+        if not self._session_lock.acquire(blocking=False):
+            self.post(message)  # the session is busy; its own thread passes the message on
             return None
 
         try:
             self._messages.append(message)
             self._advance()
 
-            # The session's thread has to clean up, or would sleep past the session's new timer.
-            if self.ended or self._due_at < self._wakes_at:
+            # Wake the session's thread if it must clean up after the session, or would sleep past a new timer.
+            would_oversleep = self._due_at < self._wakes_at
+            if self.ended or would_oversleep:
                 self._wake_session_thread()
 
             task, self._pending_task = self._pending_task, None
@@ -249,7 +266,7 @@ class Runner:
             self._due_at = math.inf if order.until is None else order.until
         except StopIteration:
             self.ended = True
-        except BaseException as error:  # also sys.exit() in a plugin: the order must not stay without an answer
+        except BaseException as error:  # even after sys.exit() in a plugin, the callers that wait must get an error
             self._handle_fault(error)
 
     def _step(self, order: Order) -> Order:
@@ -258,7 +275,7 @@ class Runner:
             answer = self._execute(order)
         except RendezvousError as failure:
             error = failure
-        except StopIteration as fault:  # of a backend: the caller would take it for the end of the session
+        except StopIteration as fault:  # if a backend raises it, _advance() would take it for the end of the session
             raise RuntimeError("a call raised StopIteration") from fault
         else:
             return self._steps.send(answer)
@@ -267,21 +284,27 @@ class Runner:
     def _execute(self, order: Order) -> object:
         """Do what the session has ordered, and return the answer; None for an order without one."""
         match order:
-            case Call():
+            case Call():  # a method of the backend
                 return getattr(self.backend, order.name)(*order.args, **order.kwargs)
-            case Connect() | Host():
-                # The calling thread can take only one task. An earlier one gets a thread of its own.
+
+            case Connect() | Host():  # connect to the store of a round, or open it
+                # Leave the side task for the thread that runs the session, which takes it when the session sleeps. It
+                # can take only one task, so an earlier task that is still pending gets a new thread.
                 self._start_pending_task()
                 self._pending_task = partial(self._run_side_task, order)
-            case WatchRoster():
+
+            case WatchRoster():  # start or stop watching the list of live nodes, which only a leader does
                 self._watchers.watch_roster(order)
-            case Locate():
+
+            case Locate():  # find this node's own address
                 return self.stores.locate()
-            case FindDead():
+
+            case FindDead():  # find the nodes that have died on this host
                 if self._lock_files is None:
                     return frozenset()
                 return self._lock_files.find_dead()
-            case Place():
+
+            case Place():  # ask the user's hook for the ranks of a new round
                 if self._placement_hook is None:
                     return Placed()  # no opinion: the placement option decides
                 return self._placement_hook(order.members, order.previous)
@@ -298,9 +321,9 @@ class Runner:
             self._logged_faults.add(repr(error))
             logger.exception("An internal error in %s interrupted the rendezvous, which continues", package)
             logger.warning("The last messages of this node, oldest first:\n%s", self.session.trace)
-        self.session.handle_fault(error, package)
+        self.session.handle_fault(error, package)  # this fails the calls of users that are waiting
 
-        time.sleep(FAULT_PAUSE)
+        time.sleep(FAULT_PAUSE)  # an error that repeats must not make this thread spin
         self._steps = self.session.run()
         self._due_at = -math.inf  # at once
 
@@ -316,18 +339,19 @@ class Runner:
         self._reject_messages()
         self._watchers.close()
 
-        # A node that could not withdraw from the store must look dead, so that others withdraw it.
+        # If this node could not remove itself from the store, it says no goodbye to its peers, and leaves its lock file
+        # behind. The others then take it for dead, and remove it.
         if self._peers is not None:
             self._peers.close(left=self.session.has_withdrawn)
         if self._lock_files is not None:
             self._lock_files.close(left=self.session.has_withdrawn)
 
         if self._history is not None:
-            self._history.close()  # it still needs the backend
+            self._history.close()  # this writes the last entries, so it comes before the backend is closed
         try:
             with closing(self.backend), suppress(RendezvousError):
                 if self.session.has_withdrawn:
-                    self.backend.after_leaving()
+                    self.backend.after_leaving()  # a store in which nothing expires deletes its stale data now
         finally:
             self._closed.set()
 
@@ -339,13 +363,13 @@ class Runner:
             start_task(task)
 
     def _run_side_task(self, order: Connect | Host) -> None:
-        # The result gets no variable: that would keep a store, and its port, for as long as the next task takes.
+        # Do not keep the result in a variable. It may hold a store, whose port would stay open during the next task.
         next_task = self._deliver(self._connect(order) if isinstance(order, Connect) else self._host(order))
         if next_task is not None:  # as when rank 0 connects to the store that it has just opened
             next_task()
 
     def _host(self, order: Host) -> Hosted:
-        """Open the store of a round, and a port for the other launchers. The session judges any error."""
+        """Open the store of a round, and a port for the other launchers. An error goes to the session in the result."""
         assignment = order.assignment
         try:
             address = self._open_store(order)
@@ -363,7 +387,7 @@ class Runner:
         return self.stores.host(order.assignment)
 
     def _connect(self, order: Connect) -> Connected:
-        """Connect to the store of a round, and to the launcher of its rank 0. The session judges any error."""
+        """Connect to the store of a round, and to its rank 0's launcher. An error goes to the session in the result."""
         assignment = order.assignment
         try:
             store = self.stores.connect(assignment, order.address)
@@ -371,7 +395,7 @@ class Runner:
                 self._peers.connect(assignment, order.address)
 
             workers_address = None
-            if not self._shares_store:  # the workers open a store of their own
+            if not self._shares_store:  # the workers open a store of their own, so all nodes must agree on its address
                 workers_address = self.stores.address_for_workers(assignment, store)
         except Exception as error:
             return Connected(assignment.round_id, None, error)

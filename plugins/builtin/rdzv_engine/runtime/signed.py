@@ -104,7 +104,7 @@ class SignedBackend(Unpicklable, CoordinationBackend):
 
         if label not in self._ignored_labels:
             self._ignored_labels.add(label)
-            # The history outlasts each job and its key, so entries with another key are normal.
+            # The history also has the entries of earlier jobs, which had other keys. Those deserve no warning.
             level = logging.DEBUG if label == ENTRY else logging.WARNING
             logger.log(
                 level, "run '%s': ignored %s, which was not signed with this run's key", self._run_id, visible(label)
@@ -127,7 +127,8 @@ class SignedBackend(Unpicklable, CoordinationBackend):
         state = self._verify(REGISTER, signed)
         self._register_has_our_key = state is not None
         if not state:
-            return mark_wrongly_signed(signed), token  # with its token, so that nobody reads it in a loop
+            # Keep the token. A watcher that lacks it would be woken for the same register again and again.
+            return mark_wrongly_signed(signed), token
         return state, token
 
     def _read_write_answer(self, answer: tuple[bytes, Token, bool] | None) -> tuple[bytes, Token, bool] | None:
@@ -178,16 +179,18 @@ class SignedBackend(Unpicklable, CoordinationBackend):
         """Read the records, without those that are wrongly signed.
 
         Raises:
-            RendezvousStateError: That is most of them, and no register has this node's key. So it is this node that
-                has the wrong key, and must not lead.
+            RendezvousStateError: Most records are wrongly signed, and the register does not have this node's key
+                either. Then it is this node that has the wrong key, and it must not lead.
         """
         roster = self._backend.roster(seen, timeout)
         if roster is None:
-            return None
+            return None  # nothing has changed since the version `seen`
 
-        # A roster with a base has only the changes since that one. The nodes that it does not name are still there.
+        # The backend may answer with only the changes since an earlier roster. The count below needs all live nodes, so
+        # begin with those of the earlier roster that have not gone.
         has_our_key: dict[str, bool] = {}
-        if roster.base is not None:
+        has_only_changes = roster.base is not None
+        if has_only_changes:
             has_our_key = {node: is_ours for node, is_ours in self._has_our_key.items() if node not in roster.gone}
 
         entries: list[RosterEntry] = []

@@ -3,8 +3,9 @@
 The *register* is the one value of a run that all nodes share. It holds the leader's latest decision, and its *token*
 changes with each write. The *roster* has the live records of a run: the values that the nodes write about themselves.
 
-The watchers pass what they see to the *session*, the node's state machine. A *nudge* tells it that a wait has ended
-early without a new register: the register is lost, or a leader has given up its lease.
+The watchers pass what they see to the *session*, the node's state machine. The backend ends a wait early, without a new
+register, if the register is lost or the leader has stepped down. The watcher then sends a *nudge*, which makes the
+session ask the store at once with a keep-alive.
 """
 
 from __future__ import annotations
@@ -31,10 +32,10 @@ WATCH_SECONDS = 60.0
 """Seconds that a watcher blocks before it blocks again; nothing is lost in between."""
 
 QUICK_SECONDS = 0.1
-"""Seconds; a wait that ends without news within this time is not begun again before it has passed."""
+"""A wait that ends empty within so many seconds has not really blocked. If that repeats, the watcher pauses as long."""
 
 RETRY_SECONDS = 1.0
-"""Seconds that a watcher pauses after an error, about; the session has its own, quicker retries."""
+"""The longest pause of a watcher after an error, and the shortest time between two nudges, in seconds."""
 
 
 class Watchers:
@@ -47,10 +48,11 @@ class Watchers:
         self._is_leader = threading.Event()
         self._has_roster_thread = False
 
-        self._watching = threading.Lock()  # held by the thread that watches the register; guards what follows
-        self._token: object = None
+        # The thread that watches the register holds this lock. Only that thread uses the attributes below.
+        self._watching = threading.Lock()
+        self._token: object = None  # of the last register that was seen
         self._nudged_at = 0.0
-        self._owes_nudge = False
+        self._owes_nudge = False  # a wait has ended early, and the session has not been told yet
 
     def watch_register(self) -> None:
         """Start a thread that watches the register, unless one does. A thread that is busy with a task does not."""
@@ -77,6 +79,7 @@ class Watchers:
         self._is_leader.set()  # wakes the roster's thread
 
     def _follow_register(self) -> None:
+        """Pass each change of the register to the session. The thread begins with ``_watching`` held."""
         while not self._closed.is_set():
             message = self._wait_for_register()
             if message is None:
@@ -85,7 +88,8 @@ class Watchers:
             if task is None:
                 continue
 
-            # Doing the task here saves a thread. It may hang, so let another thread take over the watch meanwhile.
+            # Doing the task in this thread saves starting another. But the task may hang, so release the lock: a call
+            # of watch_register() can then start a new watcher.
             self._watching.release()
             task()
             if not self._watching.acquire(blocking=False):
@@ -96,13 +100,15 @@ class Watchers:
         asked_at = time.monotonic()
         timeout = WATCH_SECONDS
 
-        # A nudge costs a keep-alive, so nudges are RETRY_SECONDS apart. Until the next is due, the watch goes on.
+        # Each nudge costs the store a keep-alive, so nudges are at least RETRY_SECONDS apart. Send the nudge if it is
+        # due. Otherwise keep watching, but only until it is due.
         if self._owes_nudge:
-            timeout = self._nudged_at + RETRY_SECONDS - asked_at
-        if timeout <= 0:
-            self._owes_nudge = False
-            self._nudged_at = asked_at
-            return Nudge()
+            until_nudge = self._nudged_at + RETRY_SECONDS - asked_at
+            if until_nudge <= 0:
+                self._owes_nudge = False
+                self._nudged_at = asked_at
+                return Nudge()
+            timeout = until_nudge
 
         try:
             seen = self._backend.wait_state(self._token, timeout)
@@ -115,15 +121,22 @@ class Watchers:
             return StateSeen(data, token)
 
         waited = time.monotonic() - asked_at
+
+        # While the register is lost, some backends end every wait at once. Pause from the second time on, or this
+        # thread would spin.
         if self._owes_nudge and waited < QUICK_SECONDS:
-            self._closed.wait(QUICK_SECONDS)  # do not spin: some backends say at each call that the register is lost
-        if waited < timeout:  # the register is lost, or the lease is free
+            self._closed.wait(QUICK_SECONDS)
+
+        has_ended_early = waited < timeout
+        if has_ended_early:
             self._owes_nudge = True
         return None
 
     def _follow_roster(self, roster: Roster | None) -> None:
+        """While this node leads, pass the whole roster to the session at each change. ``roster`` is the last known."""
         while not self._closed.is_set():
-            if not self._is_leader.wait(WATCH_SECONDS):
+            is_leader = self._is_leader.wait(WATCH_SECONDS)
+            if not is_leader:
                 continue
 
             known_version = None if roster is None else roster.version
@@ -134,17 +147,18 @@ class Watchers:
                 self._pause_after_error()
                 continue
             if change is None:
-                continue
+                continue  # nothing has changed within the timeout
 
             seen_at = time.monotonic()
             cpu_time_before = time.thread_time()
-            roster = change.onto(roster)
+            roster = change.onto(roster)  # the answer may hold only the records that have changed
             if self._is_leader.is_set():  # the node may have stopped leading during the call
                 task = self._deliver(RosterSeen(roster, seen_at))
                 if task is not None:
-                    start_task(task)  # it may hang, and no other thread would watch the roster
+                    start_task(task)  # in a new thread: the task may hang, and only this thread watches the roster
 
-            # In a storm of joins, pause for as long as this has computed: the next read brings more at once.
+            # Pause for as much CPU time as this change has cost. When thousands of nodes join at once, the next read
+            # then brings many changes together, and this thread uses at most half a core.
             self._closed.wait(time.thread_time() - cpu_time_before)
 
     def _pause_after_error(self) -> None:
