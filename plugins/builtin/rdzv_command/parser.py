@@ -151,6 +151,6 @@ def _plugins(chosen: str) -> dict[str, Callable[[ArgumentParser], Action]]:
     if hint := Installation.read().hint(chosen):
         raise PluginError(f"The command '{chosen}' is not installed. {hint}")
 
-    # The word is an option such as --help, or unknown, so the parser lists all commands. An old release of the
-    # dashboard plugin has no entry points, and earlier_commands() supplies its commands.
+    # The word is an option such as --help, or unknown, so the parser lists all commands. An old release of one of our
+    # plugins has no entry points, and earlier_commands() supplies its commands.
     return earlier_commands(add_store_arguments) | discovery.load_all(COMMANDS, names)
