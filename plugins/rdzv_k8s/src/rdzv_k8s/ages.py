@@ -25,8 +25,9 @@ def least_age(found: Object, server_time: datetime, own_time: float) -> float:
     if not writes or found.spec.renew_time is None:
         return 0.0
 
-    # Several servers may have different clocks, and so may writer and reader. One wrong clock must expire nothing.
-    by_servers = server_time.timestamp() - max(writes) - 1  # both are cut to whole seconds
+    # The age can be measured by the clocks of the API servers, or by those of writer and reader. Any of them may be
+    # wrong. Take the smaller age, so that a single wrong clock lets nothing expire early.
+    by_servers = server_time.timestamp() - max(writes) - 1  # less 1 s, since both are cut to whole seconds
     by_clients = own_time - found.spec.renew_time.timestamp()
     return max(0.0, min(by_servers, by_clients))
 

@@ -96,13 +96,13 @@ class Api:
         deadline = monotonic() + self.patience.timeout
         data = b"" if body is None else msgspec.json.encode(body)
         answer = self._send(verb, path, data, deadline)
-        while answer.status == HTTPStatus.TOO_MANY_REQUESTS:
+        while answer.status == HTTPStatus.TOO_MANY_REQUESTS:  # `_send` pauses first, and raises at the deadline
             answer = self._send(verb, path, data, deadline)
 
         is_success = answer.status < HTTPStatus.MULTIPLE_CHOICES
         if not is_success:
             self._raise_unless_expected(verb, answer)
-        self._accepted.add(verb)
+        self._accepted.add(verb)  # an expected refusal also shows that the account has the right
         return answer if is_success else None
 
     def decode(self, answer: Answer | None, kind: type[T]) -> T:
@@ -135,11 +135,11 @@ class Api:
 
         if answer.status == HTTPStatus.UNAUTHORIZED:  # the token or the certificate may have been replaced
             self.target.credentials.forget()
-            self._pool.close_idle()  # they may have an old certificate
+            self._pool.close_idle()  # idle connections have logged in with the old certificate
             self._token_read_due = 0.0
             answer = self._exchange(verb, path, body, deadline)
 
-        # An overloaded server asks for a pause. That holds for all threads.
+        # An overloaded server asks for a pause. All threads of this client observe it before their next request.
         retry_after = answer.headers.get(b"retry-after", b"")
         if answer.status == HTTPStatus.TOO_MANY_REQUESTS or retry_after:
             self._paused_until = monotonic() + _pause_seconds(retry_after)
@@ -157,7 +157,7 @@ class Api:
         """Raise the error for a refusal, unless the object is missing, exists already, or fails a condition."""
         try:
             status = self.decode(answer, Status)
-        except RendezvousConnectionError:
+        except RendezvousConnectionError:  # the body is no Status object
             reason = "The answer is not from Kubernetes: check the endpoint"
         else:
             if _is_expected_refusal(verb, answer.status, status):
@@ -186,7 +186,8 @@ class Api:
             maybe_applied=is_server_error and METHODS[verb] != "GET",
             permanent=not is_server_error,
         )
-        # Without the Role, a join fails at once. But a server that is starting may refuse a verb that has worked.
+        # A final error makes a join fail at once, which is right if the Role is missing. If this verb has worked
+        # before, the refusal may come from a server that is starting, and is not final.
         error.is_final = lacks_verb and verb not in self._accepted
         return error
 
@@ -209,7 +210,9 @@ class Api:
                     return Answer(status=head.status, headers={}, stream=connection)
                 answer = Answer(status=head.status, headers=head.headers, body=connection.read_body(deadline))
         except (OSError, ValueError) as error:  # a ValueError comes from wrong credentials
-            if not isinstance(error, TimeoutError):  # the pool finds out whether a late connection is dead
+            # If this connection has broken, the idle ones may be dead too. After a timeout the server may only be slow,
+            # and the pool itself finds out whether it is.
+            if not isinstance(error, TimeoutError):
                 self._pool.close_idle()
             raise self._connection_error(verb, error, is_sent=is_sent) from error
 
@@ -224,7 +227,7 @@ class Api:
             return self.error(f"cannot be used: {tls.reason}.", permanent=True)
         if is_sent:
             return self.error(f"did not answer: {error}.", maybe_applied=METHODS[verb] != "GET")
-        if tls and isinstance(error, OSError):
+        if tls and isinstance(error, OSError):  # the handshake has failed, but the next one may work
             return self.error(f"cannot be reached: {tls.reason}.")
         return self.error(f"cannot be reached: {str(error).rstrip('.')}.")
 
@@ -245,9 +248,10 @@ def _is_expected_refusal(verb: str, code: int, status: Status) -> bool:
     match code:
         case HTTPStatus.CONFLICT:
             return True
-        case HTTPStatus.NOT_FOUND:  # the other verbs name no single object
+        case HTTPStatus.NOT_FOUND:  # only these verbs name one object, which may be missing
             return verb in ("get", "patch", "delete")
-        case HTTPStatus.UNPROCESSABLE_ENTITY:  # a test in a patch has failed; with causes, the object is invalid
+        # Without causes, this status means that a test in a patch has failed. With causes, the object is invalid.
+        case HTTPStatus.UNPROCESSABLE_ENTITY:
             return verb == "patch" and not status.details.causes
     return False
 

@@ -4,6 +4,7 @@ The *register* is the one value of a run that all nodes share. It is in the run'
 and a *token* identifies one write of it. A *record* is the value that a node writes about itself, in a Lease of its
 own. It expires unless the node sends keep-alives, and a node that withdraws leaves a *tombstone*. The *roster* is the
 list of live records. A *page* is a part of the list of a round's members, and a *group* is all pages of one round.
+The leader's *term* ends unless it renews it. The ``notes`` of a Lease are its annotations.
 """
 
 from __future__ import annotations
@@ -34,7 +35,8 @@ from .pod import Identity
 from .run import Run, answer_for, register_of, term_left
 
 _PUBLISHED_COUNTS = range(8, 101)
-"""Numbers of nodes that the leader publishes soon. Fewer are cheap to list; more wait for its next keep-alive."""
+"""While the number of nodes is in this range, the leader writes each new number into the run's Lease soon. Fewer nodes
+are cheap to list. A higher number is written only with the leader's next keep-alive."""
 
 
 class K8sRendezvousBackend(Unpicklable, CoordinationBackend):
@@ -69,7 +71,8 @@ class K8sRendezvousBackend(Unpicklable, CoordinationBackend):
 
     def set_state_for(self, state: bytes, token: Token | None, audience: Audience) -> tuple[bytes, Token, bool] | None:
         """Write the register. If the pages come with it, only rank 0 has something to do."""
-        # The other members wait until rank 0 has written the register once more. Wake them only to read their page.
+        # The pages of a small round are copied into this write. Then only rank 0 must wake: the other members can do
+        # nothing until it has written the register once more. Without a copy, all wake, to read their pages.
         copy_of_pages = self._pages.take_copy()
         only_node_to_wake = audience.first if copy_of_pages else ""
         written = self._run.write(state, token, *copy_of_pages, first=only_node_to_wake)
@@ -86,15 +89,17 @@ class K8sRendezvousBackend(Unpicklable, CoordinationBackend):
         return self._run.wait(token, timeout, self._announced)
 
     def announce(self, node_id: str, seq: int, record: bytes, ttl: float, *, lead: bool = True) -> KeepAliveAnswer:
-        """Write the node's Lease. A node that watches needs no second request: its keep-alives check the watch."""
+        """Write the node's Lease, and say who leads."""
         self._announced.add(node_id)
         self.api.patience.ttl = ttl
         known = self._nodes.announce(node_id, seq, record, ttl)
 
+        # If the watch shows a leader, that saves a second request. A watch that has stopped delivering is found out by
+        # the next keep-alive.
         run = self._run.watched()
         if run and not _must_write_leadership(run, node_id, ttl, lead=lead):
             return answer_for(node_id, run, known=known)
-        return self._answer(node_id, ttl, 0.0, known=known, lead=lead)
+        return self._answer(node_id, ttl, keep=0.0, known=known, lead=lead)
 
     def keep_alive(
         self, node_id: str, seq: int, ttl: float, *, lead: bool = True, keep: float = 0.0, group: str = ""
@@ -115,7 +120,8 @@ class K8sRendezvousBackend(Unpicklable, CoordinationBackend):
         if keep is None:
             return
 
-        # Each write of the run's Lease goes to all nodes. When they leave together, only a few must write.
+        # Each write of the run's Lease goes to all nodes, and all of them leave at the end of a run. So skip the write
+        # if another node has just set the same expiry: at most 5% of that time has passed.
         was_just_set = run is not None and run.notes.ttl == keep and run.remaining >= 0.95 * keep
         if not was_just_set:
             self._run.keep(keep)
@@ -127,11 +133,13 @@ class K8sRendezvousBackend(Unpicklable, CoordinationBackend):
             self._nodes.delete_tombstone()
             self._leases.delete_if_deserted()
         if self._has_led:
-            self._leases.find(self._leases.by_kind(all_runs=True))  # a list removes the expired Leases that it finds
+            self._leases.find(self._leases.by_kind(all_runs=True))  # deletes each expired Lease that it lists
 
     def roster(self, seen: Hashable | None = None, timeout: float = 0.0) -> Roster | None:
         """List or watch the Leases of the nodes. A leader that watches also publishes their number."""
         count = self._nodes.count
+        # `due_in` is the time until this node must publish the number. It is infinite unless this node leads, and the
+        # number has changed.
         due_in = self._run.count_due_in(count) if count in _PUBLISHED_COUNTS else inf
         if due_in >= timeout:
             return self._nodes.roster(seen, timeout)
@@ -154,7 +162,7 @@ class K8sRendezvousBackend(Unpicklable, CoordinationBackend):
         return run.notes.count
 
     def publish(self, group: str, pages: Sequence[bytes], keep: float) -> None:
-        """Store the pages, and which pods there are."""
+        """Store the pages, and the census: a list of the pods that exist now, by which a deleted pod is noticed."""
         self._pages.publish(group, pages, keep)
         self._nodes.take_census(keep)
 
@@ -235,6 +243,7 @@ def _must_write_leadership(run: Lease, node_id: str, ttl: float, *, lead: bool) 
     if not lead:
         return True
 
-    # Each renewal goes to all nodes. A TTL is at least three keep-alive intervals, and a term of two can wait.
+    # Each renewal goes to all nodes, so leave it to the next keep-alive if that is safe. A TTL is at least three
+    # keep-alive intervals, so two thirds of it are enough. A term that is longer than the TTL is corrected now.
     can_wait_for_keep_alive = 2 * ttl / 3 < term_left(run) <= ttl
     return not can_wait_for_keep_alive

@@ -28,7 +28,8 @@ def open_pod_handler(params: RendezvousParameters) -> PodHandler:
     """Create the handler. See :func:`rdzv_k8s.create_handler`."""
     values = read_options(HANDLER_OPTIONS, K8S_OPTIONS, config=params.config, environ=os.environ).only(K8S_OPTIONS)
 
-    # The command `rdzv` does not join. It follows KUBECONFIG even in a pod, while a node keeps the pod's account.
+    # A client that does not join, such as the command `rdzv`, follows KUBECONFIG even in a pod, as kubectl does. A node
+    # uses the pod's service account.
     target = find_target(
         params.endpoint, values["service_account"], os.environ, values["kube_context"], as_kubectl=not params.joins
     )
@@ -48,18 +49,18 @@ def open_pod_handler(params: RendezvousParameters) -> PodHandler:
 
 
 def _new_node_id(pod_name: str) -> str:
-    """Return an id of at most 64 characters. The pods of a Job differ in the end of their names, so that stays."""
+    """Return an id of at most 64 characters. Keep the end of the name, where the pods of a Job differ."""
     return f"{pod_name[-55:]}-{secrets.token_hex(4)}"
 
 
 def _defaults(max_nodes: int, identity: Identity, environ: Mapping[str, str]) -> dict[str, object]:
     defaults: dict[str, object] = {}
     if identity.pod:
-        defaults["fail_when_drained"] = True  # a Job replaces no pod that has succeeded
+        # A node that is taken out of the run must exit with a failure: a Job replaces no pod that has succeeded.
+        defaults["fail_when_drained"] = True
     if max_nodes > 1000:
-        defaults["keep_alive_interval"] = (
-            10.0  # each keep-alive is a write to the cluster's etcd; kubelets use 10 s too
-        )
+        # Each keep-alive is a write to the cluster's etcd, so a large job sends them only as often as kubelets do.
+        defaults["keep_alive_interval"] = 10.0
 
     hint = rank_hint(environ)
     if hint is not None:  # in an Indexed Job, the ranks follow the indexes of the pods
@@ -77,18 +78,19 @@ class PodHandler(DynamicRendezvousHandler):
         self._is_leaving = False
         self._first_read_timeout = api.patience.timeout
 
-        self._unstarted: list[Lookout] = []
+        # A lookout is a thread that reports each version of one object. The first join starts them.
+        self._unstarted_lookouts: list[Lookout] = []
         if identity.pod:
             pods = f"/api/v1/namespaces/{api.target.namespace}/pods"
-            self._unstarted.append(Lookout(api, pods, identity.pod.name, _weakly(self._saw_pod)))
+            self._unstarted_lookouts.append(Lookout(api, pods, identity.pod.name, _weakly(self._saw_pod)))
         if identity.machine:
             self.observe(Observers(attributes={"k8s.node": identity.machine}))
-            self._unstarted.append(Lookout(api, "/api/v1/nodes", identity.machine, _weakly(self._saw_machine)))
+            self._unstarted_lookouts.append(Lookout(api, "/api/v1/nodes", identity.machine, _weakly(self._saw_machine)))
 
     def next_rendezvous(self, timeout: float | None = None) -> RendezvousInfo:
         """Join a round. The first call reads pod and Node before that: they give the domain, or a reason to leave."""
-        while self._unstarted:
-            lookout = self._unstarted.pop(0)
+        while self._unstarted_lookouts:
+            lookout = self._unstarted_lookouts.pop(0)
             lookout.start()
             lookout.has_looked.wait(self._first_read_timeout)
         return super().next_rendezvous(timeout)

@@ -22,7 +22,7 @@ from .credentials import Credentials, check_token
 from .login_program import run_login
 
 _BY_PROXY = "run `kubectl proxy`, and use the endpoint http://127.0.0.1:8001/NAMESPACE"
-_UNSUPPORTED = ("proxy-url", "as", "username")
+_UNSUPPORTED = ("proxy-url", "as", "username")  # fields of a cluster or a user
 
 
 @dataclass(kw_only=True, repr=False)
@@ -63,7 +63,7 @@ class Kubeconfig(Credentials):
         self._paths = os.pathsep.join(paths)
         self._lock = threading.Lock()
         self._login = _Login()
-        self._expiry = -inf
+        self._expiry = -inf  # so the first use logs in
 
         with self._loading() as library:
             files = library.KubeConfigMerger(self._paths)
@@ -131,7 +131,7 @@ class Kubeconfig(Credentials):
                 files.config, self._context, config_base_path=None, config_persister=files.save_changes
             )
             loader.load_and_set(login)
-            # The loader has this attribute only after a kind of login that expires.
+            # An exec plugin tells its own expiry. For other logins, the loader has `expiry` only if they expire.
             expiry = library.parse_rfc3339(exec_expiry) if exec_expiry else getattr(loader, "expiry", None)
         return login, (expiry.timestamp() if expiry else inf)
 
@@ -184,7 +184,13 @@ def _entry(files: Any, kind: str, name: object) -> dict[str, Any]:
 
 
 def _replace_exec_by_credentials(files: Any, context: str) -> str:
-    """Run the user's exec plugin, if it is the way to log in, in place of the loader. Return the expiry."""
+    """If the context's user logs in with an exec plugin, run it, and put its credentials into ``files`` instead.
+
+    The loader could run the plugin too, but would hide its prompts.
+
+    Returns:
+        When the credentials expire; empty if no plugin has run, or if it does not say.
+    """
     chosen = _entry(files, "context", context)
     user_entries = {each["name"]: each for each in files.config.value["users"]}
     if not chosen.get("user"):
@@ -194,7 +200,7 @@ def _replace_exec_by_credentials(files: Any, context: str) -> str:
     user = user_entry.value.get("user") or {}
     if not user.get("exec"):
         return ""
-    if any(user.get(key) for key in ("token", "tokenFile", "auth-provider")):  # the loader prefers these
+    if any(user.get(key) for key in ("token", "tokenFile", "auth-provider")):  # these win over a plugin
         return ""
 
     folder = os.path.dirname(os.path.abspath(user_entry.path))  # of the file that defines this user

@@ -23,7 +23,7 @@ from .lease import FIRST_KEEP, Kind, Lease, Notes, Step, annotations_of, put, re
 from .objects import Object, ObjectList, Owner
 
 _SILENT = Notes(ttl=86400.0, state="silent")
-"""Replaces the expired record of a pod. If its Lease was deleted, that would prove the pod's death."""
+"""Replaces the expired record of a pod. The Lease must stay: readers take a missing Lease as proof of a deleted pod."""
 _REMOVAL_SECONDS = 1.0
 """How long one list may remove expired objects. It only hides the rest."""
 _LIST_LIMIT = 500
@@ -71,7 +71,7 @@ class Leases:
     def find(self, path: str) -> tuple[dict[str, Lease], int]:
         """Return the objects of a list by their names, and the version of the list."""
         parts = list(self._list(path, _LIST_LIMIT))
-        _, version = parts[0]
+        _, version = parts[0]  # all parts have the same
 
         stop_removing_at = monotonic() + _REMOVAL_SECONDS
         found = {}
@@ -112,7 +112,8 @@ class Leases:
 
     def delete_if_deserted(self) -> None:
         """Delete tombstones, census and pages, unless a node is alive."""
-        # All nodes of a run ask at its end. For most, a short list is enough.
+        # All nodes call this at the end of a run. Most of them find a live node among the first few, and so need no
+        # full list.
         first_nodes, _ = next(self._list(self.by_kind("node"), _SHORT_LIST_LIMIT))
         if any(lease.notes.state == "live" and lease.remaining > 0 for lease in first_nodes):
             return
@@ -123,8 +124,9 @@ class Leases:
 
         for lease in found.values():
             was_deleted = self.delete(lease)
-            # Each node deletes its own tombstone. But if census or pages are gone, another node is doing this work.
-            is_of_a_node = lease.notes.state != ""
+            # If census or pages are gone already, another node is doing this work, so stop. A missing tombstone says
+            # nothing: each node deletes its own.
+            is_of_a_node = lease.notes.state != ""  # only the Lease of a node has a state
             if not was_deleted and not is_of_a_node:
                 return
 
@@ -148,6 +150,7 @@ class Leases:
             owners=meta.owner_references,
             notes=notes,
             damage=damage,
+            # A version that this client has seen before keeps the time that it got then.
             written_at=self._writes.written_at(meta.name, meta.resource_version, age, now),
             renewed_at=self._renewals.written_at(meta.name, found.spec.renew_time, age, now),
         )
@@ -174,11 +177,15 @@ class Leases:
         return self.parse(self.api.decode(answer, Object), answer.date) if answer else None
 
     def _apply_expiry(self, lease: Lease, *, remove: bool) -> Lease | None:
-        """Return what a reader may see of an object. With ``remove``, also make it so on the server."""
+        """Return an object as it is after its expiry: unchanged, marked as silent, or None.
+
+        With ``remove``, also mark or delete it on the server.
+        """
         if lease.remaining > 0:
             return lease
 
-        # A missing Lease would prove that its pod is dead. So the Lease of a pod stays, and is marked as silent.
+        # The Lease of a pod stays, and is marked as silent. It keeps its slot (Job and index), so that a pod that
+        # replaces this one is recognized.
         silent = replace(_SILENT, slot=lease.notes.slot)
         if remove:
             with suppress(ForbiddenError):  # a reader needs no right to write

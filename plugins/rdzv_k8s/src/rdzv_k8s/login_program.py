@@ -57,7 +57,7 @@ def _exec_info(plugin: Mapping[str, Any], cluster: Mapping[str, Any], *, is_inte
 
 
 def _run(command: list[str], environment: Mapping[str, str], folder: str, *, is_interactive: bool) -> bytes:
-    """Return the program's stdout. That is a file, because a browser that it opens would keep a pipe open."""
+    """Run the program, and return its stdout. That goes to a file: a browser that it opens would keep a pipe open."""
     stderr_tail: deque[bytes] = deque(maxlen=10)
     with tempfile.TemporaryFile() as answer:
         try:
@@ -65,7 +65,8 @@ def _run(command: list[str], environment: Mapping[str, str], folder: str, *, is_
                 command,
                 stdin=None if is_interactive else subprocess.DEVNULL,
                 stdout=answer,
-                stderr=None if os.isatty(2) else subprocess.PIPE,  # a terminal shows it; else ``_relay`` does
+                # The program writes to a terminal directly. Any other stderr goes through ``_relay``.
+                stderr=None if os.isatty(2) else subprocess.PIPE,
                 cwd=folder,
                 env=environment,
             )
@@ -77,13 +78,14 @@ def _run(command: list[str], environment: Mapping[str, str], folder: str, *, is_
         try:
             status = process.wait()
         finally:
-            process.kill()  # after Ctrl-C
+            process.kill()  # in case Ctrl-C has ended the wait; it does nothing after an exit
 
-        # A browser may keep stderr open, so do not wait for its end. Wait longer if an error needs the text.
+        # A browser may keep stderr open, so wait only a short time for the relay to end. Wait longer after a failure,
+        # because the error quotes the end of stderr.
         has_failed = status != 0
         relay.join(5.0 if has_failed else 0.5)
         if has_failed:
-            chunks = list(stderr_tail)  # the thread may still append
+            chunks = list(stderr_tail)  # a copy, since the relay may still append
             text = b"".join(chunks).decode(errors="replace").strip()[-500:]
             raise ValueError(f"the login failed: {command[0]} exited with {status}. {text}".strip())
         answer.seek(0)

@@ -49,13 +49,15 @@ class Lookout(threading.Thread):
                 ended_watch = self._follow()
             except RendezvousConnectionError as error:
                 logger.debug("Cannot watch %s: %s", self._path, error)
-                # The right is optional, so all pods of a job may lack it. They ask rarely, and at different times.
-                # A refusal of what has worked before may only come from a server that is starting.
+                # The right to watch is optional, so all pods of a job may lack it. Then they retry rarely, each at a
+                # random time. But if a watch has worked before, the refusal may come from a server that is just
+                # starting.
                 lacks_right = isinstance(error, ForbiddenError) and not has_worked
                 pause = _FORBIDDEN_SECONDS * SystemRandom().uniform(0.2, 1) if lacks_right else backoff.next()
             else:
                 has_worked = True
-                if not ended_watch.has_failed:  # a healthy server also ends a watch, after many minutes
+                # A watch that has lasted a while has not failed: a healthy server ends each after many minutes.
+                if not ended_watch.has_failed:
                     backoff.reset()
                 pause = backoff.next()
             self.has_looked.set()
@@ -69,6 +71,6 @@ class Lookout(threading.Thread):
 
         with closing(Watch(self._api, self._path, listed.metadata.resource_version)) as watch:
             while watch.is_open and not self._api.closed.is_set():
-                for change in watch.read(1.0):
+                for change in watch.read(seconds=1.0):  # short, so that a closed client is noticed
                     self._on_change(change.object)
         return watch

@@ -1,4 +1,8 @@
-"""A copy of some Leases that a watch keeps up to date. It has no thread: the caller that waits reads the watch."""
+"""A copy of some Leases that a watch keeps up to date. It has no thread: the caller that waits reads the watch.
+
+A *list* is one request for all objects. A *watch* then delivers their changes. Each change has a higher resource
+*version*, so the copy is behind if any other request has shown a higher version than the copy has.
+"""
 
 from __future__ import annotations
 
@@ -45,7 +49,7 @@ class Mirror:
         self._version = 0
         """The resource version up to which ``_items`` has all changes."""
         self._newest_version = 0
-        """The highest version that a request has shown. A wait never returns less."""
+        """The highest version that a request has shown. A wait never returns a copy that is older."""
         self._lag_check = (0, 0.0)
         """A version that the watch must reach, and by when."""
         self._watch: Watch | None = None
@@ -56,13 +60,13 @@ class Mirror:
         """When a forbidden watch is tried again; 0.0 if none was ever forbidden."""
         self._backoff = Backoff(2 * _TICK, _LONGEST_PAUSE)
         self._state: _State = "idle"
-        """Only while a thread is ``following`` the watch is the copy up to date."""
+        """The copy stays up to date only in the state ``following``, in which a thread reads the watch."""
 
     def read(self) -> Mapping[str, Lease]:
         """Ask the server for the objects."""
         items, version = self._leases.find(self._path)
         with self._lock:
-            if version > self._version:
+            if version > self._version:  # the watch may be ahead of this list
                 self._items = dict(items)
                 self._version = version
         self.saw(max(items.values(), key=lambda lease: lease.version, default=None))
@@ -79,7 +83,7 @@ class Mirror:
         return self._items.get(name)
 
     def watched(self, name: str, patience: float) -> Lease | None:
-        """Return an object without a request; None unless a thread reads the watch, and that is not behind.
+        """Return an object without a request. Return None if no thread reads the watch, or if the copy is behind.
 
         Wait for a list that is under way, and then up to ``patience`` seconds for the object to exist.
         """
@@ -107,13 +111,14 @@ class Mirror:
 
     def _wait(self, is_news: Callable[[Mapping[str, Lease]], bool], timeout: float) -> Mapping[str, Lease] | None:
         end = monotonic() + timeout
-        read_timeout = 0.0  # the copy may have news already
+        read_timeout = 0.0  # the first pass must not block: the copy may have news already
         while not self._closed.is_set():
             if self._watch is not None and self._watch.is_open:
                 self._apply_changes(self._watch, read_timeout)
             else:
                 self._open_after_pause(end)
 
+            # With many objects, measure what the check below costs, to pause accordingly.
             cpu_time_before = thread_time() if len(self._items) > _MANY_OBJECTS else None
             with self._lock:
                 items = dict(self._items)
@@ -126,7 +131,8 @@ class Mirror:
                 break
             self._set_state("following" if self._watch and self._watch.is_open else "idle")
 
-            if cpu_time_before is not None:  # many objects change all the time: use at most a tenth of a core
+            # Many objects change all the time. Pause ten times as long as the check took, to use a tenth of a core.
+            if cpu_time_before is not None:
                 cpu_seconds = thread_time() - cpu_time_before
                 self._closed.wait(min(_TICK, 10 * cpu_seconds))
             read_timeout = min(_TICK, end - monotonic())
@@ -138,12 +144,13 @@ class Mirror:
         if watch is None:
             return
 
-        # If a Lease seems expired, only a new list tells a silent node from a silent watch.
+        # If a Lease seems expired, its node may have stopped, or the watch may have lost its renewals. Only a new list
+        # can tell.
         if self._is_lagging(watch) or any(lease.remaining <= 0 for lease in items.values()):
             watch.close()
 
         if not watch.is_open:
-            if not watch.has_failed:
+            if not watch.has_failed:  # only a watch that broke soon after its start makes the pauses grow
                 self._end_backoff()
             self._watch = None
 
@@ -164,7 +171,8 @@ class Mirror:
                     del self._items[lease.name]
 
     def _open_after_pause(self, end_of_wait: float) -> None:
-        # No wait ends without having asked the server, even if the pause is longer.
+        # Cut the pause short at the end of the wait, so that each wait asks the server at least once. But a very short
+        # wait may still pause for one tick.
         latest = max(end_of_wait, monotonic() + _TICK)
         open_at = min(self._opened_at + self._pause, latest)
         is_closed = self._closed.wait(max(0.0, open_at - monotonic()))
@@ -172,7 +180,7 @@ class Mirror:
             self._open()
 
     def _is_lagging(self, watch: Watch) -> bool:
-        """Whether the watch has missed its deadline for a version. If it has reached that version, set the next."""
+        """Whether the watch has not delivered a known version in time. If it has, begin the check of the newest one."""
         version, deadline = self._lag_check
         if watch.version < version:
             return monotonic() > deadline
@@ -189,11 +197,13 @@ class Mirror:
         self._pause = self._backoff.next()
         self._lag_check = (0, 0.0)
         with self._lock:
-            self._version = self._newest_version = 0  # a restored server counts from a lower version
+            # Forget the versions: a server that was restored from a backup counts from a lower one.
+            self._version = self._newest_version = 0
 
         self._set_state("listing")
         self.read()
-        if monotonic() < self._poll_until:  # without the right to watch, the next list follows after one tick
+        # A watch was forbidden a short while ago. Poll instead: the next list follows after one tick.
+        if monotonic() < self._poll_until:
             self._end_backoff()
             return
 

@@ -2,7 +2,8 @@
 
 A *page* is a part of the list of a round's members and their ranks, and a *group* is all pages of one round. The
 *register* is the one value of a run that all nodes share. It is in the run's Lease, which all nodes watch. The *census*
-lists the pods of a round, and lives as long as the pages.
+lists the pods of a round, and lives as long as the pages. The *arrival* of a Lease is the resource version of its first
+write, so it tells which of two groups is older.
 """
 
 from __future__ import annotations
@@ -34,7 +35,8 @@ class Pages:
 
     def publish(self, group: str, pages: Sequence[bytes], keep: float) -> None:
         """Store pages; renew those that exist."""
-        # Usually a keep-alive deletes the old pages. But rounds can come faster than keep-alives.
+        # The pages of earlier rounds are usually deleted at the leader's next keep-alive. If no keep-alive has come
+        # since the last round, delete them now.
         if self._current_group is not None:
             self._delete_older(self._current_group, self._find())
 
@@ -89,7 +91,8 @@ class Pages:
             if self._leases.create(name, "pages", Notes(ttl=keep, data=data)):
                 return True
 
-            # A conflict does not prove that the Lease exists: it may also be one about the counter of a quota.
+            # The server has answered with a conflict. Usually the Lease exists. But two writers may also have collided
+            # on the counter of a resource quota; then the Lease is missing, and the next pass creates it.
             existing = self._leases.get(name)
             if existing and self._renew(existing, keep):
                 break
@@ -105,13 +108,14 @@ class Pages:
                 self._renew(lease, seconds)
 
     def _renew(self, lease: Lease, seconds: float) -> Lease | None:
+        # Store the arrival: until the first change it is the Lease's own version, which this patch raises.
         return self._leases.patch(lease.name, *note(ttl=seconds, arrival=lease.arrival), renew())
 
     def _delete_older(self, group: str, found: Collection[Lease]) -> None:
-        """Old pages would fill a quota. Newer ones stay: the register may name them by now."""
+        """Delete the groups before ``group``, which would fill a quota. The register may name a newer one by now."""
         arrivals = [lease.arrival for lease in found if lease.name.startswith(self._prefix(group))]
-        group_arrival = min(arrivals, default=0)  # the resource version at which this group was first written
-        with suppress(ForbiddenError):  # a round needs no right to delete
+        group_arrival = min(arrivals, default=0)  # if the group is missing, nothing counts as older
+        with suppress(ForbiddenError):  # rounds must also work without the right to delete
             for lease in found:
                 if lease.arrival < group_arrival and not _is_census(lease):
                     self._leases.delete(lease)

@@ -60,16 +60,17 @@ def identify(target: Target, environ: Mapping[str, str]) -> Identity:
         ValueError: A variable that names an owner is wrong.
     """
     account = target.credentials
-    if not isinstance(account, ServiceAccount):
+    if not isinstance(account, ServiceAccount):  # only a service account's token tells which pod this is
         return Identity()
-    if account.namespace() != target.namespace:  # an owner in another namespace counts as deleted
+    if account.namespace() != target.namespace:  # pod and Job cannot own Leases in another namespace
         return Identity()
 
     claims = _claims_of(account.token())
     pod = claims.pod or _from_variables("POD", environ)
     job = _from_variables("JOB", environ)
     index = _number("JOB_COMPLETION_INDEX", environ)
-    if job and pod and not _can_own(job, pod, index):  # the garbage collector deletes what has a wrong owner
+    # If the Leases named an owner that does not exist, the garbage collector would delete them at once.
+    if job and pod and not _can_be_job_of_pod(job, pod, index):
         logger.warning(
             "JOB_NAME=%s and JOB_UID are not used: that is not the Job of the pod %s. Set them from the pod's labels "
             "batch.kubernetes.io/job-name and controller-uid, so that the run's Leases are deleted with the Job.",
@@ -95,8 +96,8 @@ def rank_hint(environ: Mapping[str, str]) -> int | None:
     return job_index * _MOST_PODS + pod_index
 
 
-def _can_own(job: _Named, pod: _Named, index: int | None) -> bool:
-    """Judge by the pod's name, because the Role allows reading neither pods nor Jobs."""
+def _can_be_job_of_pod(job: _Named, pod: _Named, index: int | None) -> bool:
+    """Whether this can be the pod's Job. Judge by the names, because the account may read neither pods nor Jobs."""
     if job.uid == pod.uid:  # JOB_UID was set from the wrong field
         return False
 

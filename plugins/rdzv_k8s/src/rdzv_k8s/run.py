@@ -3,7 +3,9 @@
 The *register* is the one value of a run that all nodes share. It holds the leader's latest decision, and is written by
 compare-and-set: a *token* identifies one write. The leader is the Lease's holder, and its *term* ends unless it renews
 it. A *page* is a part of the list of a round's members. The *keepers* are the owners that outlive a pod: the Job, or
-else the service account. ``note()`` returns the steps of a patch that set annotations.
+else the service account. The ``notes`` of a Lease are its annotations, and ``note()`` returns the steps of a
+patch that set some. ``expect()`` and ``unchanged()`` make a patch conditional; it returns None if the condition fails.
+The *mirror* is a copy of the Lease that a watch keeps up to date, and ``saw()`` tells it of a newer version.
 """
 
 from __future__ import annotations
@@ -24,6 +26,7 @@ from .mirror import Mirror
 from .objects import Owner
 
 _HOLDER = "/spec/holderIdentity"
+_NOBODY = ""
 _NO_PAGES = note(group="", pages=b"")
 """Drops the copy of the pages. Each later change of the object would send it to all nodes again."""
 _COUNT_SECONDS = 0.5
@@ -84,7 +87,9 @@ class Run:
     def __init__(self, leases: Leases, pod: Owner | None) -> None:
         self._leases = leases
         self._name = leases.prefix
-        self._pod = pod if leases.keepers else None  # as the only owner, it would take the register along
+        # The leader's pod may own the Lease only beside a keeper. If it were the only owner, the register would be
+        # deleted with the pod.
+        self._pod = pod if leases.keepers else None
         self._own_leader: str | None = None
         """The node of this client that led at its last call."""
         self._departure: _Departure | None = None
@@ -125,23 +130,27 @@ class Run:
         """
         new_token = secrets.token_hex(8)
         steps = [*note(token=new_token, data=state), *more]
-        if first:
+        if first:  # `quiet` holds the token, so that it applies to this write only
             steps += note(quiet=new_token, first=first)
 
+        # The usual case takes one request: the server compares the token.
         if isinstance(token, str) and self._patch(expect("/metadata/annotations/token", token), *steps):
             return state, new_token, True
 
+        # The token did not match, or the caller expects an empty register. Read what is there.
         for _ in self._leases.api.attempts():
             run = self.get()
             register = register_of(run)
-            if register or token is not None:
-                break  # the register is not as the caller expects
+            is_first_write = register is None and token is None
+            if not is_first_write:
+                break  # this write has lost
 
-            # This is the first write. The Lease may exist without a register, because it also names the leader.
+            # The Lease may exist without a register, because it also names the leader.
             if run is None:
                 run = self._create()
             if run and self._patch(unchanged(run), *steps, *note(ttl=FIRST_KEEP)):
                 return state, new_token, True
+            # Another node has created or changed the Lease since our read, so try again.
         return (*register, False) if register else None
 
     def wait(self, token: Token | None, timeout: float, node_ids: Collection[str]) -> tuple[bytes, Token] | None:
@@ -155,7 +164,7 @@ class Run:
             if self._departure is None:  # what happened before the first wait is no news
                 self._departure = departure
 
-            # ``_departure`` stays as it is, so that the next wait still reports a leader that has gone.
+            # Return before ``_departure`` is updated. If a leader has gone too, the next wait then reports that.
             if has_changed and not _can_sleep_through(run, node_ids, end):
                 return True
 
@@ -163,17 +172,22 @@ class Run:
             self._departure = departure
             return has_leader_gone
 
+        # If only a leader has gone, the token is the same, and the result is None.
         found = self.mirror.wait(is_news, timeout)
         run = found.get(self._name) if found else None
         return register_of(run) if _token_of(run) != token else None
 
     def lead(self, node_id: str, ttl: float, keep: float, count: int) -> Lease | None:
-        """Take the leader's lease if it is free, or renew it. Return the object, whichever node leads."""
+        """Take the leader's lease if it is free, or renew it. Return the object, whichever node leads.
+
+        The term lasts ``ttl`` seconds. A leader also publishes the ``count`` of nodes, and keeps the register for
+        ``keep`` more seconds, unless that is 0.
+        """
         renewal = [renew(), *_NO_PAGES, *note(term=ttl, count=count)]
         if keep > 0:
             renewal += note(ttl=keep)
 
-        if self._own_leader == node_id:  # it probably still leads, which saves a read
+        if self._own_leader == node_id:  # it probably still leads, so try to renew without a read
             run = self._patch(expect(_HOLDER, node_id), *renewal)
             if run:
                 return run
@@ -185,7 +199,7 @@ class Run:
                 run = self._create_as_leader(node_id, ttl, keep)
             elif run.holder != node_id and term_left(run):
                 break  # another node leads
-            else:
+            else:  # the last term has ended, or this node is the holder
                 run = self._hand_over(run, node_id, self._pod, *renewal)
 
             if run:
@@ -212,8 +226,8 @@ class Run:
             run = self.get()
             if run is None or run.holder != node_id:
                 break
-            run = self._hand_over(run, "", None, *note(resigned=timestamp()))
-            if run:  # else another node has written since our read
+            run = self._hand_over(run, _NOBODY, None, *note(resigned=timestamp()))
+            if run:  # None means that another node has written since our read
                 break
         return run
 
@@ -231,7 +245,8 @@ class Run:
             unchanged(run),
             put(_HOLDER, holder),
             put("/metadata/ownerReferences", owners),
-            *note(pod=pod.uid if pod else "", ttl=max(0.0, run.remaining)),  # a new leader does not extend its life
+            # The TTL counts from each write. Store what is left of it, so that this write does not extend it.
+            *note(pod=pod.uid if pod else "", ttl=max(0.0, run.remaining)),
             *steps,
         )
 
@@ -250,14 +265,17 @@ class Run:
 
 def _can_sleep_through(run: Lease | None, node_ids: Collection[str], end_of_wait: float) -> bool:
     """Whether the last write of the register is meant to wake only a node of another client."""
-    if run is None or not run.notes.token:
+    if run is None or not run.notes.token:  # the register is lost, which all nodes must learn
         return False
     if run.notes.quiet != run.notes.token:  # an ordinary write wakes all
         return False
-    if not node_ids or run.notes.first in node_ids:  # a client without nodes only observes, and sees each write
+    if not node_ids:  # a client without nodes only observes, and sees each write
+        return False
+    if run.notes.first in node_ids:  # the write is meant for a node of this client
         return False
 
-    # Without a leader, a node must wake to take over. And a wait that ends returns what there is.
+    # Sleep on only while there is a leader and time is left. Without a leader, a node must wake to take over. And when
+    # its time is up, a wait must return the current register.
     return bool(leader_of(run)) and monotonic() < end_of_wait
 
 

@@ -36,7 +36,8 @@ def find_target(
 ) -> Target:
     """Complete what the user typed with what a pod knows, or else with the kubeconfig.
 
-    With ``as_kubectl``, a file that ``KUBECONFIG`` names comes before the pod.
+    ``text`` is the endpoint, ``folder`` has the files of a pod's service account, and ``context`` is one of the
+    kubeconfig. With ``as_kubectl``, a file that ``KUBECONFIG`` names is preferred to the service account.
 
     Raises:
         ValueError: Something is missing or wrong.
@@ -92,7 +93,7 @@ def _find_server(
         raise ValueError(_explain_missing_credentials(server, folder, context, environ))
 
     server = _parse(config.server)
-    if given and given.addresses != server.addresses:  # its credentials must not go to another server
+    if given and given.addresses != server.addresses:  # the kubeconfig's login must not go to another server
         raise ValueError(
             f"The kubeconfig's context is for {server.addresses[0]}, not for {given.addresses[0]}. Use the "
             "endpoint k8s:///NAMESPACE, and choose the cluster with RDZV_KUBE_CONTEXT."

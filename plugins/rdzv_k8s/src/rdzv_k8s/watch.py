@@ -43,7 +43,9 @@ class Watch:
             try:
                 lines = self._stream.read_lines(monotonic() + seconds)
                 changes = [_DECODER.decode(line) for line in lines]
-            except (OSError, msgspec.DecodeError, UnicodeError, RecursionError):  # also "410: the version is too old"
+            # An error that the server sends in the watch, such as "410: the version is too old", is no valid change,
+            # and so ends up here too.
+            except (OSError, msgspec.DecodeError, UnicodeError, RecursionError):
                 self.has_failed = monotonic() - self._opened_at < _SHORTEST_LIFE
                 self.close()
                 return []
