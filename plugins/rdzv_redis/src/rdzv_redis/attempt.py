@@ -40,15 +40,16 @@ class Attempt:
         try:
             return read(reply)
         except (TypeError, ValueError, LookupError, ArithmeticError) as error:
-            if self.stream is not None:  # it may be the answer to another command, and all later ones too
+            # The reply may belong to another command. Then all later replies on this connection would be wrong too.
+            if self.stream is not None:
                 self.stream.close("an answer on this connection had the wrong form")
             text = self._describe_bad_answer(f"has the wrong form ({reprlib.repr(reply)})")
             raise RendezvousConnectionError(text, maybe_applied=self.writes, backend="redis") from error
 
     def error(self, failure: Exception, then: Then) -> RendezvousError:
-        """The error for one of :data:`rdzv_redis.refusals.FAILURES`."""
+        """Return the error for a failure of network or server. ``then`` says what kind of failure it is."""
         text = self._describe(failure)
-        if then is Then.BLAME_DATA:
+        if then is Then.BLAME_DATA:  # the server works, but a key of the run holds something else than it should
             return RendezvousStateError(text, backend="redis")
         return RendezvousConnectionError(
             text, maybe_applied=self.writes and self.unsure, permanent=then is Then.GIVE_UP, backend="redis"
@@ -57,10 +58,11 @@ class Attempt:
     def _describe(self, failure: Exception) -> str:
         server = f"Redis at {self.where}"
         match failure:
-            case Refusal():
-                reply, _, _ = str(failure).partition(" In this mode ")  # protected mode: unsafe advice follows
+            case Refusal():  # an error reply
+                # A server in protected mode goes on with unsafe advice. Cut that off.
+                reply, _, _ = str(failure).partition(" In this mode ")
                 return f"{server} refused to {self.what}: {meaning_of(failure).advice}. It said: {reply}"
-            case Obstacle():
+            case Obstacle():  # we know the cause, and its text says what to do
                 return f"Could not {self.what} at {self.where}: {failure}"
             case TooLarge():
                 return self._describe_bad_answer(f"is too large ({failure})")

@@ -5,7 +5,8 @@ that wait.
 
 The *register* is the one value of a run that all nodes share; it is written by compare-and-set. A *record* is the value
 that a node writes about itself; it expires unless the node sends keep-alives. The *roster* lists the live records. A
-*page* is the part of a round's result that some of its members need.
+*page* is the part of a round's result that some of its members need, and a *group* is all pages of one round. The
+leader is the node that holds the *lease*.
 """
 
 from __future__ import annotations
@@ -101,7 +102,9 @@ class RedisRendezvousBackend(Unpicklable, CoordinationBackend):
 
     def set_state_for(self, state: bytes, token: Token | None, audience: Audience) -> tuple[bytes, Token, bool] | None:
         """Write the register, and wake only rank 0; with ``wait_replicas``, all nodes."""
-        if self._link.target.wait_replicas:  # only set_state can hold its message back until the replicas have it
+        # The nodes must not hear of a write before the replicas have it. Only the script set_state can delay its
+        # message.
+        if self._link.target.wait_replicas:
             return self.set_state(state, token)
 
         # For each page, the ids of its readers and then a comma.
@@ -119,12 +122,13 @@ class RedisRendezvousBackend(Unpicklable, CoordinationBackend):
 
     def announce(self, node_id: str, seq: int, record: bytes, ttl: float, *, lead: bool = True) -> KeepAliveAnswer:
         """Store the node's record. One command; the first call also subscribes to the register."""
-        self._link.patience.ttl = ttl  # the node must leave a dead server before its record expires
+        # The link's time limits depend on the TTL: the node must leave a dead server before its record expires.
+        self._link.patience.ttl = ttl
         keys = (*self._keys.roster, self._keys.register)
         arguments = (node_id, seq, bytes(record), _ms(ttl), int(lead))
 
         def announce(with_state: bool) -> tuple[KeepAliveAnswer, bytes | None]:
-            all_arguments = (*arguments, 1) if with_state else arguments
+            all_arguments = (*arguments, 1) if with_state else arguments  # one more argument asks for the state
             return self._run_keep_alive("announce a node", "announce", keys, all_arguments)
 
         return self._register.subscribe_before(node_id, announce)
@@ -155,7 +159,7 @@ class RedisRendezvousBackend(Unpicklable, CoordinationBackend):
     def withdraw(self, node_id: str, seq: int, ttl: float, *, keep: float | None = None) -> None:
         """Remove the node's record and leave a tombstone. One command."""
         keys = (*self._keys.roster, self._keys.register, self._keys.pages, self._keys.groups)
-        keep_ms = "" if keep is None else _ms(keep)
+        keep_ms = "" if keep is None else _ms(keep)  # empty: the expiry of register and pages stays as it is
         self._link.run("withdraw a node", "withdraw", keys, (node_id, seq, _ms(ttl), keep_ms))
 
     # -- level 2: the roster
@@ -192,6 +196,7 @@ class RedisRendezvousBackend(Unpicklable, CoordinationBackend):
 
     def replace_entry(self, old: bytes, new: bytes, keep: float) -> None:
         """Add an entry to the history, and delete another. Three commands; four unless ``old`` is the last entry."""
+        # Read only the last entry at first. If that is not the one to delete, read all.
         entries = self._read_history(start=-1)
         if old and old not in entries.values():
             entries = self._read_history()
@@ -206,7 +211,7 @@ class RedisRendezvousBackend(Unpicklable, CoordinationBackend):
         return tuple(self._read_history().values())
 
     def _read_history(self, start: int = 0) -> dict[bytes, bytes]:
-        """Return each member of the sorted set, with its entry."""
+        """Return the entries from ``start`` on, each under its name in the sorted set: its time, and the entry."""
         return self._link.command("read the history", "ZRANGE", self._keys.history, start, -1, read=_parse_history)
 
     def runs(self) -> tuple[str, ...]:

@@ -1,7 +1,7 @@
-"""Finds the primary of a key in a Redis Cluster. The ids of its nodes tell this cluster from a stranger's.
+"""Finds the primary of a key in a Redis Cluster. The ids of its nodes tell this cluster from others.
 
 An address may pass to a server of another cluster. A *view* is what one node says about its cluster, and a *witness* is
-a node while it is asked for that.
+a node while it is asked for that. The *seeds* are the addresses in the endpoint.
 """
 
 from __future__ import annotations
@@ -58,7 +58,7 @@ class Cluster:
 
     def __init__(self, dialler: Dialler) -> None:
         self._dialler = dialler
-        self._known = _View()
+        self._known = _View()  # the last view that was trusted; empty at first
 
     def shards(self, target: Target, deadline: float) -> list[Shard]:
         """Return each primary with its replicas."""
@@ -74,10 +74,11 @@ class Cluster:
         if primary is None:
             raise Obstacle(f"no node of the cluster has slot {slot}. Run 'redis-cli --cluster check'.", Then.RECONNECT)
 
-        # The view may be old, and a stranger may have the address now. So the server must show its own view.
+        # The view may be old, and a server of another cluster may have the address now. So ask the server for its own
+        # view, and compare the two.
         with ExitStack() as close_on_failure:
             stream = close_on_failure.enter_context(closing(self._dialler.open_primary(target, primary, deadline)))
-            with suppress(Refusal, TypeError, ValueError, LookupError):  # then it is in no cluster
+            with suppress(Refusal, TypeError, ValueError, LookupError):  # a server without a view is in no cluster
                 if view.is_same_cluster(self._ask_for_view(target, stream, primary, deadline)):
                     close_on_failure.pop_all()
                     return stream
@@ -96,7 +97,7 @@ class Cluster:
             partial(self._ask_for_view, target),
             deadline=deadline,
             is_enough=partial(self._choose_view, seeds),
-            pause=min(target.read_timeout / 8, 1),
+            pause=min(target.read_timeout / 8, 1),  # one answer is usually enough, so give each node a head start
         )
         view = self._choose_view(seeds, answers, is_final=True)
         if view is None:
@@ -109,14 +110,18 @@ class Cluster:
         self, seeds: Sequence[Address], answers: Mapping[Witness, _View | Exception], *, is_final: bool = False
     ) -> _View | None:
         """Return the view to trust, if there is one yet. ``is_final``: no more answers will come."""
-        # One node of the known cluster is enough. Another cluster counts only after all nodes have had their time.
+        # The answer of a single node is enough if it is in the cluster that this client already knows.
         for answer in answers.values():
             if isinstance(answer, _View) and self._known.is_same_cluster(answer):
                 return answer
-        if self._known.ids and not is_final:
+
+        # Do not move to another cluster while a node of the known one may still answer.
+        knows_cluster = bool(self._known.ids)
+        if knows_cluster and not is_final:
             return None
 
-        # Take the cluster that most hosts of the endpoint are in. A host that is down counts for one that lists it.
+        # Take the cluster that more than half of the seeds are in. A seed is in a cluster if its own view says so, or
+        # if that cluster lists it: the seed may be down.
         seed_answers = {node: answer for node, answer in answers.items() if node.address in seeds}
         views = [answer for answer in seed_answers.values() if isinstance(answer, _View)]
         for view in views:
@@ -127,10 +132,11 @@ class Cluster:
                 return view
 
         # A client that has no cluster yet needs no majority, if all that have answered agree.
-        if not is_final or self._known.ids or not views:
-            return None
-        first = views[0]
-        return first if all(first.is_same_cluster(view) for view in views) else None
+        if is_final and not knows_cluster and views:
+            first = views[0]
+            if all(first.is_same_cluster(view) for view in views):
+                return first
+        return None
 
     def _ask_for_view(self, target: Target, stream: Stream, asked: Address, deadline: float) -> _View:
         view = _View()
@@ -148,7 +154,7 @@ class Cluster:
     def _add_node(self, view: _View, node: Any, target: Target, asked: Address) -> Address:
         """Add a node of the reply to CLUSTER SLOTS to the view, and return its address."""
         host, port, node_id, *metadata = node
-        if not host:  # that means the host that was asked
+        if not host:  # in this reply, an empty host stands for the host that was asked
             host = asked.host.encode()
         address = target.remap(address_in(host, port))
         view.ids[address] = data_in(node_id)

@@ -56,7 +56,8 @@ def examine(link: Link, nodes: int) -> Iterator[Finding]:
     yield from _examine_commands(link, _STORE_COMMANDS, "A job needs none of them, but a RedisStore does.")
     yield from _examine_channels(link, "SPUBLISH" if stream.is_sharded else "PUBLISH")
 
-    connections = nodes if stream.takes_both else 2 * nodes  # with RESP2, messages need a second connection
+    # A node needs a second connection if one cannot take both commands and messages, as with RESP2.
+    connections = nodes if stream.takes_both else 2 * nodes
     yield from _examine_server(link, info, nodes, connections)
     yield from _examine_backlog(link, nodes, connections)
     yield from examine_failover(link, info, needs_functions=not runs_scripts)
@@ -82,7 +83,8 @@ def _examine_protection(link: Link) -> Iterator[Finding]:
         text = "There is no TLS: others on the network can read and change what is sent, also passwords."
         yield warning("TLS", text, "Enable TLS on the server, and use rediss://.")
 
-    # Take away what would still log in: a credential provider, and the certificate files of a user's client.
+    # Try logins that should fail. First remove what would let them in all the same: a credential provider, and the
+    # certificate files of a user's redis-py client, which are among the settings that are passed on.
     without_files = {name: value for name, value in target.passed_on.items() if not name.endswith("file")}
     target = replace(target, credential_provider=None, passed_on=without_files)
     anonymous = replace(target, username=None, password=None, password_file=None, ssl_certfile=None, ssl_keyfile=None)
@@ -106,9 +108,11 @@ def _is_open(target: Target, key: str) -> bool:
 
 
 def _examine_key_rights(link: Link) -> Iterator[Finding]:
-    """Try the key and the channel of another team. A user may not read its own rights, so all are found by use."""
+    """Check that this user cannot use a key or a channel of another team. Try them: it may not read its own ACL."""
     prefix = link.target.prefix
-    foreign_name = f"{prefix}:doctor:{link.key}"  # in our slot, but of a team whose prefix begins with ours
+    # This name belongs to a team with the prefix "<our prefix>:doctor". It contains our key, so in a cluster it is on
+    # the same server.
+    foreign_name = f"{prefix}:doctor:{link.key}"
     too_many = []
     if _works(link, "EXISTS", foreign_name):
         too_many.append("keys")
@@ -139,6 +143,7 @@ def _examine_script_rights(link: Link, runs_scripts: bool) -> Iterator[Finding]:
         text = "This user may run EVAL, and so can stop the server with an endless script."
         advice = "From Redis 7 on, first install the functions: 'python -m rdzv_redis.functions ENDPOINT'. "
         yield warning("rights", text, advice + _advise_rule(link.target, "-eval -evalsha +fcall"))
+    # Without EVAL, the user needs the functions that an administrator installs.
     elif not _works(link, "FCALL", library().function("is_installed"), 1, link.key):
         text = "This user may not run scripts, and cannot call the functions of this version of rdzv-redis."
         yield warning("functions", text, "Let an administrator run 'python -m rdzv_redis.functions ENDPOINT'.")
@@ -217,6 +222,7 @@ def _examine_version(info: Mapping[str, str]) -> Finding:
 
 
 def _examine_eviction(info: Mapping[str, str]) -> Iterator[Finding]:
+    """Warn if the server may delete keys. Without a memory limit, its policy never applies."""
     policy = info.get("maxmemory_policy", "noeviction")
     has_memory_limit = info.get("maxmemory") != "0"
     if policy != "noeviction" and has_memory_limit:
@@ -233,7 +239,8 @@ def _examine_maxclients(info: Mapping[str, str], nodes: int, connections: int) -
     needed = connections + int(used)
     if int(limit) < needed:
         yield Finding(
-            level="failure" if int(limit) < connections else "warning",  # the other clients may leave
+            # If the nodes would fit without the other clients, it is only a warning: those clients may leave.
+            level="failure" if int(limit) < connections else "warning",
             check="server",
             text=f"The server takes {limit} connections and has {used} now, and {nodes} nodes need {connections}.",
             advice=f"Set maxclients to {needed} or more, and the server's limit of open files higher.",

@@ -31,7 +31,7 @@ def warning(check: str, text: str, advice: str) -> Finding:
 
 
 def examine_failover(link: Link, info: Mapping[str, str], *, needs_functions: bool) -> Iterator[Finding]:
-    """Log in on each server.
+    """Check that a run would survive a failover: the Sentinels, the login on each server, and the replicas.
 
     Args:
         link: Leads to a primary.
@@ -42,8 +42,8 @@ def examine_failover(link: Link, info: Mapping[str, str], *, needs_functions: bo
     if target.mode == "sentinel":
         yield _compare_sentinels(target)
 
-    if target.mode == "single":  # the link itself has checked the primary
-        primaries = []
+    if target.mode == "single":
+        primaries = []  # the other checks have used the only primary already
         replicas_by_primary = [_replicas_in(info)]
     else:
         try:
@@ -56,7 +56,7 @@ def examine_failover(link: Link, info: Mapping[str, str], *, needs_functions: bo
 
     yield from _examine_servers(link, primaries, replicas_by_primary, needs_functions=needs_functions)
 
-    are_replicas_known = bool(info or primaries)
+    are_replicas_known = bool(info or primaries)  # from INFO, or from the Sentinels or the cluster
     if are_replicas_known:
         yield from _examine_replica_count(link, fewest=min(map(len, replicas_by_primary), default=0))
     if info:
@@ -94,9 +94,11 @@ def _compare_sentinels(target: Target) -> Finding:
         text = f"The Sentinels disagree ({summary(answers)})."
         return Finding(level="failure", check="sentinels", text=text, advice=advice)
 
-    # With fewer than three, the loss of one leaves no majority. The epoch is unknown if the user lacks permissions.
+    # All listed Sentinels must answer, and they must be at least three: with fewer, the loss of one leaves no majority.
     have_enough_answered = len(views) >= max(len(answers), 3)
-    if not have_enough_answered or any(view.epoch is None for view in views):
+    # The epoch numbers the failovers. A Sentinel does not tell it to a user who lacks the permission.
+    is_epoch_missing = any(view.epoch is None for view in views)
+    if not have_enough_answered or is_epoch_missing:
         advice = (
             "List all Sentinels, three or more. Give their user the permissions that the README of rdzv-redis shows."
         )
@@ -126,7 +128,8 @@ def _examine_server(link: Link, address: Address, *, is_primary: bool, needs_fun
         try:
             stream.ask(deadline, "EXISTS", link.key)
         except Refusal as refusal:
-            if refusal.code != "MOVED":  # MOVED is fine: a server checks the rights first
+            # MOVED only says that another server has the key. The server has checked the user's rights before that.
+            if refusal.code != "MOVED":
                 raise
         if needs_functions:
             stream.ask(deadline, "FCALL", library().function("is_installed"), 0)
@@ -142,7 +145,7 @@ def _examine_server(link: Link, address: Address, *, is_primary: bool, needs_fun
             text = f"{server} would lock all nodes out after a failover. {error}"
             advice = "Create the user on each server: Redis does not replicate users."
             yield warning("failover", text, advice)
-        else:
+        else:  # the replica was not reached, or its trouble may be temporary
             advice = (
                 "Make sure that it runs and has this user. A managed service hides its replicas, and does this for you."
             )
@@ -150,9 +153,9 @@ def _examine_server(link: Link, address: Address, *, is_primary: bool, needs_fun
 
 
 def _examine_replica_count(link: Link, fewest: int) -> Iterator[Finding]:
-    """``fewest`` is the lowest number of replicas that any primary has."""
+    """Check that there are enough replicas. ``fewest`` is the lowest number that any primary has."""
     wanted = link.target.wait_replicas
-    if wanted and fewest <= wanted:
+    if wanted and fewest <= wanted:  # each write waits for `wanted` replicas, so one more is needed as a spare
         text = f"wait_replicas is {wanted}, and the number of replicas is {fewest}: no round can start"
         advice = f"Run {wanted + 1} replicas for each primary, or lower wait_replicas."
         if fewest < wanted:

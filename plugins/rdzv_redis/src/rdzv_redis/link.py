@@ -5,7 +5,9 @@ never changes. If the connection breaks, they are retried with growing random pa
 connection is made in the background, and outlives a call that is late. A forked child opens its own connections.
 
 A *stream* is one connection. The *listener* is a second one, only for messages. An *attempt* is a call with all its
-tries; it is *unsure* once a try that failed may have run on the server.
+tries; it is *unsure* once a try that failed may have run on the server. A *retired* stream takes no new calls, and
+closes after its last reply. A *refusal* is an error reply, and ``Then`` says what a client does after a failure.
+``Patience`` holds the time limits, which grow while the server is slow.
 """
 
 from __future__ import annotations
@@ -52,7 +54,8 @@ class _Connections:
     """What a link has in one process."""
 
     def __init__(self, mode: str, patience: Patience) -> None:
-        self.dialler = Dialler(patience)
+        self.dialler = Dialler(patience)  # opens connections, and logs in
+        # Finds the primary. It is not used with a single server.
         self.finder = Sentinels(self.dialler) if mode == "sentinel" else Cluster(self.dialler)
 
         self.connecting = threading.Lock()  # guards what follows
@@ -69,7 +72,9 @@ class _Connections:
 def _close_later(dialler: Dialler, pid: int) -> None:
     if pid != os.getpid():  # a forked child leaves the connections of its parent alone
         return
-    if loop := LOOP.peek():  # not in this thread: the garbage collector may run while it holds a stream's lock
+    # Let the event loop close the streams. The garbage collector calls this function in any thread, perhaps in one that
+    # holds a stream's lock. Without a loop, no stream was ever opened.
+    if loop := LOOP.peek():
         loop.call_soon_threadsafe(dialler.close)
 
 
@@ -120,7 +125,7 @@ class Link(Unpicklable):
         repeatable: bool = True,
         replicas: int = 0,
     ) -> tuple[T, Attempt]:
-        """Run the script ``name``. Return what ``read`` makes of its reply, and whether it may have run more than once.
+        """Run the script ``name``. Return what ``read`` makes of its reply, and the attempt, which may be unsure.
 
         A script that is not ``repeatable`` is retried only if it has surely not run. ``what`` says what it does, for
         errors. The call returns when so many ``replicas`` have the write.
@@ -128,13 +133,15 @@ class Link(Unpicklable):
         attempt = Attempt(where=self, what=what, writes=writes)
 
         def exchange(stream: Stream, deadline: float) -> Any:
-            # A call that cannot be sent again waits longer for its reply.
+            # A call that cannot be sent again insists: it waits for its reply even when the server seems dead.
             with nullcontext() if repeatable else insisting():
                 reply = self._caller.call(stream, deadline, name, (len(keys), *keys, *arguments))
 
             if replicas:
                 was_unsure = attempt.unsure
-                attempt.unsure = True  # stays so if WAIT fails: the primary has the write, but may lose it
+                # The primary has the write now, but a failover may still lose it. If WAIT raises, the attempt stays
+                # unsure.
+                attempt.unsure = True
                 _wait_for_replicas(stream, deadline, replicas)
                 attempt.unsure = was_unsure
             return reply
@@ -176,7 +183,10 @@ class Link(Unpicklable):
         repeatable: bool = True,
         listens: bool = False,
     ) -> T:
-        """Call ``exchange`` with a connection and a deadline, again if that can help. ``listens``: to subscribe."""
+        """Call ``exchange`` with a connection and a deadline, and retry while that can help.
+
+        With ``listens``, it gets the connection for messages, on which it may subscribe.
+        """
         deadline = monotonic() + self.target.read_timeout
         pauses = Backoff(_FIRST_PAUSE, _LONGEST_PAUSE)
         failure: Exception | None = None
@@ -194,7 +204,8 @@ class Link(Unpicklable):
             pause = pauses.next()
             can_retry_help = then in (Then.RETRY, Then.RECONNECT)
             is_retry_safe = repeatable or not attempt.unsure
-            if not can_retry_help or not is_retry_safe or monotonic() + pause >= deadline:
+            may_retry = can_retry_help and is_retry_safe
+            if not may_retry or monotonic() + pause >= deadline:
                 raise attempt.error(failure, then) from failure
             self.pause(pause)
 
@@ -203,12 +214,12 @@ class Link(Unpicklable):
 
     def _try(self, attempt: Attempt, exchange: Callable[[Stream, float], T], deadline: float, listens: bool) -> T:
         """Make one try of a call."""
-        attempt.stream = None  # in case no connection can be made
+        attempt.stream = None  # if no connection can be made, the stream of the last try must not stay there
         stream = self._connected(deadline, listens)
         attempt.stream = stream
 
         try:
-            if listens:
+            if listens:  # a subscription needs a lasting connection, and following ASK opens one for a single call
                 return exchange(stream, deadline)
             return self._follow_ask(exchange, stream, deadline)
         except FAILURES as failure:
@@ -219,13 +230,15 @@ class Link(Unpicklable):
 
     def _retire_after(self, failure: Exception, stream: Stream, listens: bool) -> None:
         """Let the next try take a new connection, if the failure calls for that."""
-        if isinstance(failure, TimeoutError):  # the stream itself knows whether the server is slow or dead
+        # A slow server keeps its connection. If the server is dead, the stream retires itself.
+        if isinstance(failure, TimeoutError):
             return
         if next_step(failure) not in (Then.RECONNECT, Then.REPORT_AND_RECONNECT):
             return
 
         stream.retire()
-        if listens and isinstance(failure, Refusal):  # the stream for commands leads to the same server
+        # The server that has refused the subscription is also that of the stream for commands, so leave it there too.
+        if listens and isinstance(failure, Refusal):
             for_commands = self._connections.get().stream
             if for_commands is not None:
                 for_commands.retire()
@@ -244,16 +257,18 @@ class Link(Unpicklable):
                 address = self.target.remap(address_in(host.encode(), redirect["port"]))
                 new_server = self._connections.get().dialler.open(self.target, address, deadline)
             except (*FAILURES, ValueError) as failure:
-                raise refusal from failure  # after ASK, the call is retried until the move has ended
+                # The new server was not reached. Raise ASK, so that the call is retried until the slot has moved.
+                raise refusal from failure
 
         with closing(new_server):
-            if not new_server.ask_if_allowed(deadline, "ASKING"):  # a user who may not must also wait for that
+            # A user who may not run ASKING cannot use the new server yet, and also retries until the slot has moved.
+            if not new_server.ask_if_allowed(deadline, "ASKING"):
                 raise Refusal(redirect.group())
             new_server.is_asking = True
             return exchange(new_server, deadline)
 
     def _next_step(self, failure: Exception, *, is_retry: bool) -> Then:
-        """Some failures mean a wrong setting if a new connection has not helped."""
+        """Return what to do after a failure. NOAUTH and MOVED mean a wrong setting if a retry gets them too."""
         if is_retry and isinstance(failure, Refusal):
             lacks_password = failure.code == "NOAUTH"
             lacks_cluster_scheme = failure.code == "MOVED" and self.target.mode != "cluster"
@@ -268,6 +283,7 @@ class Link(Unpicklable):
         connections = self._connections.get()
         stream = connections.stream
         if stream is not None and not listens:
+            # Send no command while the server still owes the reply to a call that has timed out.
             stream.await_late_replies(deadline)
 
         # Threads share a new connection: one makes it, and the others wait here.
@@ -278,6 +294,7 @@ class Link(Unpicklable):
             if stream is None or not stream.is_usable():
                 stream = self._replace_stream(connections, deadline)
 
+            # `takes_both`: the server accepts commands on a connection that has subscribed.
             can_share = stream.takes_both and not self._listens_apart
             if not listens or can_share:
                 return stream
@@ -286,6 +303,7 @@ class Link(Unpicklable):
             connections.connecting.release()
 
     def _replace_stream(self, connections: _Connections, deadline: float) -> Stream:
+        """Open a new stream for commands, and retire the listener of the old one."""
         connections.stream = None
 
         # The new stream may lead to another server, and the listener must follow it.
@@ -297,7 +315,8 @@ class Link(Unpicklable):
 
         stream = connections.new_stream.take(self._open, deadline, is_open=Stream.is_usable)
         connections.stream = stream
-        if isinstance(connections.finder, Sentinels):  # a node may go back to this primary without a majority
+        # Remember the primary: to reconnect to the same one, the word of a single Sentinel is enough.
+        if isinstance(connections.finder, Sentinels):
             connections.finder.primary = stream.address
         return stream
 
@@ -305,7 +324,8 @@ class Link(Unpicklable):
         """Return a second connection to the server of ``stream``."""
         if connections.listener is None or not connections.listener.is_usable():
             assert connections.new_listener is not None
-            ips = [stream.connection.host] if stream.address else []  # its name may also lead to other servers
+            # Use the same IP address, because the host name may lead to several servers. A Unix socket has no address.
+            ips = [stream.connection.host] if stream.address else []
             connect = partial(connections.dialler.open, self.target, stream.address, ips=ips)
             connections.listener = connections.new_listener.take(connect, deadline, is_open=Stream.is_usable)
         return connections.listener

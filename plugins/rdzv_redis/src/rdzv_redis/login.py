@@ -31,9 +31,10 @@ _NAME_MISMATCH = (62, 64)  # X509_V_ERR_HOSTNAME_MISMATCH and X509_V_ERR_IP_ADDR
 _CLIENT_FILES = "the options ssl_certfile and ssl_keyfile"
 _NO_TLS = "timeout; if this port has no TLS, write redis://"
 _NO_LOGIN = "the credential provider has not answered yet"
+_LONGEST_TLS_PROBE = 2  # seconds to find out whether a port speaks TLS
 
-# From the first to before the second of these versions, Valkey tears a message apart that a connection sends to itself:
-# a large one always, and each one if it has many I/O threads.
+# These versions of Valkey (SINCE <= version < UNTIL) damage a message that a connection publishes to itself. That
+# always happens to a large message, and to each message if the server has many I/O threads.
 _VALKEY_TEARS_SINCE = (9,)
 _VALKEY_TEARS_UNTIL = (9, 1, 2)
 
@@ -49,10 +50,13 @@ class Dialler:
         self.names: dict[Address, str] = {}  # the host names that a cluster announces beside IP addresses
 
     def open(self, target: Target, address: Address | None, deadline: float, ips: Sequence[str] = ()) -> Stream:
-        """Log in at the first IP address that takes a connection. The address None is the target's Unix socket."""
+        """Log in at the first of ``ips`` that takes a connection; by default, those of the address's host.
+
+        The address None is the target's Unix socket.
+        """
         try:
             if address is None:
-                ips = [""]
+                ips = [""]  # one try; a Unix socket has no IP address
             elif not ips:
                 ips = resolve(address.host, address.port, time_left(deadline))
             login = _read_login(target, deadline)
@@ -61,15 +65,18 @@ class Dialler:
             if obstacle := _explain(error, target, address, deadline):
                 raise obstacle from error
             raise
-        except ValueError as error:  # a file was there at the start, so it is probably being replaced
+        # The credential provider has failed, or a file with a password or a certificate cannot be read. The file was
+        # readable at the start, so it is probably being replaced: the error is not permanent.
+        except ValueError as error:
             raise Obstacle(str(error), Then.REPORT) from error
 
     def open_primary(self, target: Target, address: Address, deadline: float) -> Stream:
-        """Log in on a server that others have named. Their news may be old."""
+        """Log in on the server that Sentinels or a cluster have named as the primary. It may no longer be that."""
         try:
             stream = self.open(target, address, deadline)
         except (Obstacle, OSError) as failure:
-            # Another program may have this address now. Then the next try asks for the primary again.
+            # If the answer is not from Redis, another program has taken over the address. That is no wrong setting, so
+            # reconnect: the next try asks for the primary again.
             then = Then.RECONNECT if isinstance(failure.__cause__, NotRedis) else next_step(failure)
             raise Obstacle(f"the primary {address} was not reached: {failure}", then) from failure
 
@@ -94,23 +101,25 @@ class Dialler:
 
             try:
                 if address is not None:
-                    # A dead address must not hide the others. TCP's own retries would be late after an outage.
-                    share = min(time_left(deadline), target.read_timeout) / len(ips)
-                    stream.tap.socket = dial(ips[0], address.port, share)
+                    # Each IP address gets a part of the time, so that a dead one leaves time for the others. And after
+                    # an outage, a new connection succeeds sooner than TCP's own retries would.
+                    dial_timeout = min(time_left(deadline), target.read_timeout) / len(ips)
+                    stream.tap.socket = dial(ips[0], address.port, dial_timeout)
                 with awaiting(_NO_TLS if target.has_tls else "it has not answered the login yet"):
                     return _greet(stream, target, deadline)
             except FAILURES as failure:
                 stream.close()
                 was_connected = stream.tap.transport is not None
-                is_other_name = getattr(failure, "verify_code", 0) in _NAME_MISMATCH
+                is_name_mismatch = getattr(failure, "verify_code", 0) in _NAME_MISMATCH
 
-                if is_other_name and len(tls_names) > 1:
+                if is_name_mismatch and len(tls_names) > 1:
                     del tls_names[0]
-                elif not was_connected and len(ips) > 1 and diagnose(failure) is None:  # not a mistake with TLS
+                elif not was_connected and len(ips) > 1 and not _is_tls_failure(failure):
+                    # This IP address is unreachable, but the next one may work.
                     del ips[0]
                 elif was_connected and protocol == 3 and _lacks_resp3(failure, stream):
                     protocol = 2
-                    has_answered = isinstance(failure, Refusal)  # that saves the PING of the next try
+                    has_answered = isinstance(failure, Refusal)  # an error reply proves Redis, which saves a PING
                 else:
                     raise
 
@@ -120,7 +129,8 @@ class Dialler:
             return [None]
 
         names = [address.host if target.has_tls else None]
-        # Sentinels and clusters name servers by IP address. The certificate may have a host of the endpoint.
+        # Sentinels and clusters name servers by IP address, but a certificate usually has host names. So also try the
+        # name that the cluster gives for this server, and the hosts of the endpoint.
         is_announced_by_ip = address.host in ips and address not in target.endpoint.addresses
         if is_announced_by_ip:
             endpoint_hosts = [listed.host for listed in target.endpoint.addresses]
@@ -142,6 +152,10 @@ class Dialler:
                 stream.close()
 
 
+def _is_tls_failure(failure: Exception) -> bool:
+    return diagnose(failure) is not None
+
+
 def _read_login(target: Target, deadline: float) -> dict[str, Any]:
     """Return user and password. A credential provider runs in a thread: if it hangs, it must not hold up the call."""
     login = in_thread(target.read_login) if target.credential_provider else None
@@ -159,11 +173,12 @@ def _greet(stream: Stream, target: Target, deadline: float) -> Stream:
         advice = f"Write {scheme}+sentinel://{stream.address}/SERVICE, with the name that the Sentinel monitors."
         raise Obstacle(f"this is a Sentinel, which knows the server but stores nothing. {advice}", Then.GIVE_UP)
 
-    # A server may send anything for its version, or nothing.
+    # The version may be missing, or of any type. repr() gives a text to search in each case.
     version = tuple(int(number) for number in re.findall(r"\d{1,9}", repr(hello.get(b"version"))))
     tears_messages = hello.get(b"server") == b"valkey" and _VALKEY_TEARS_SINCE <= version < _VALKEY_TEARS_UNTIL
     has_sharded_channels = version[:1] != (6,)  # they came with Redis 7
 
+    # Commands and messages can share one connection with RESP3, unless that would damage the messages.
     stream.takes_both = hello.get(b"proto") == 3 and not tears_messages
     stream.is_sharded = target.mode == "cluster" and has_sharded_channels
     stream.is_replica = hello.get(b"role") in (b"replica", b"slave")
@@ -171,21 +186,23 @@ def _greet(stream: Stream, target: Target, deadline: float) -> Stream:
 
 
 def _log_in_and_read_hello(stream: Stream, target: Target, deadline: float) -> dict[bytes, Any]:
-    """Return what the server says about itself. With RESP2 that costs a command, so it may be empty."""
+    """Return the fields of HELLO. A login with RESP2 has no HELLO, so they are empty unless the role is needed."""
     connection = stream.connection
     replies = connect_and_keep_replies(stream, deadline)
     hello = replies[0] if connection.protocol == 3 else {}
     if not isinstance(hello, dict):
         raise NotRedis(repr(hello)[:40])
 
+    # HELLO accepts any password if the server has none. Only AUTH without a user name reports that mistake.
     if hello and connection.password and not connection.username:
         stream.ask(deadline, "AUTH", connection.password)  # HELLO does not tell if the server has no password
 
-    # A server that others have named may be a replica by now.
+    # The primary that Sentinels or a cluster have named may be a replica by now, so its role is worth a command.
     if not hello and target.mode in ("sentinel", "cluster"):
         return _ask_for_role(stream, deadline)
 
-    # The first answer shows mistakes with TLS. A witness without TLS gets its question at once.
+    # Get a first answer now, so that a wrong port or a mistake with TLS is explained as a failure of the login. A
+    # witness without TLS needs no PING: the question for the primary follows at once.
     if not stream.has_answered and (target.mode == "single" or target.has_tls):
         stream.ask_if_allowed(deadline, "PING")
     return hello
@@ -215,28 +232,33 @@ def _lacks_resp3(failure: Exception, stream: Stream) -> bool:
             return False
 
 
+def _probe_for_tls(address: Address, deadline: float) -> bool:
+    return speaks_tls(address.host, address.port, min(time_left(deadline), _LONGEST_TLS_PROBE))
+
+
 def _explain(error: Exception, target: Target, address: Address | None, deadline: float) -> Obstacle | None:
-    """Find out why a server took the connection and then did not answer as Redis does. None if that is not the case."""
+    """Explain why a server took the connection, but did not answer as Redis does. Return None for other errors."""
     tls_problem = diagnose(
         error, ca="the options ssl_ca_certs and ssl_check_hostname", cert=_CLIENT_FILES, plain="redis://"
     )
     if tls_problem and tls_problem.permanent:
         return Obstacle(f"{tls_problem.reason}.", Then.GIVE_UP)
 
-    # A port without TLS may never answer the handshake. The error stays a timeout, and gets a hint.
+    # A port without TLS may never answer the handshake. Put that hint into the text of the timeout, which the caller
+    # raises.
     if target.has_tls and str(error) == "timeout":
         error.args = (_NO_TLS,)
 
     is_closed_or_garbled = isinstance(error, ConnectionResetError | BrokenPipeError | NotRedis)
-    if not tls_problem and not is_closed_or_garbled:
+    if not tls_problem and not is_closed_or_garbled:  # such as a timeout or a refused connection
         return None
 
-    if address and not target.has_tls and speaks_tls(address.host, address.port, min(time_left(deadline), 2)):
+    if address and not target.has_tls and _probe_for_tls(address, deadline):
         return Obstacle("this port speaks TLS. Begin the endpoint with rediss:// instead of redis://.", Then.GIVE_UP)
     if isinstance(error, NotRedis):
         return Obstacle(f"this is not a Redis server. Check the port. It said: {error}", Then.GIVE_UP)
 
-    # Several causes look the same, and some of them pass.
+    # The server has closed the connection. That has several possible causes, and some are temporary, so retry.
     if target.has_tls:
         other = f"a port without TLS, and Redis at maxclients or if it wants a client certificate: see {_CLIENT_FILES}"
     else:

@@ -34,7 +34,7 @@ class Tap(asyncio.BufferedProtocol):
 
     def __init__(self, tls_name: str | None) -> None:
         self.tls_name = tls_name
-        self.partial_size = 0  # of what has arrived since the last whole answer
+        self.partial_size = 0  # bytes since the last whole answer; the reader of the answers resets it
         self.has_received = False
         self.received_at = 0.0
         self.socket: socket.socket | None = None  # connected, for redis-py to take
@@ -93,7 +93,8 @@ TAP: ContextVar[Tap] = ContextVar("tap")
 class _Loop(asyncio.SelectorEventLoop):
     def __init__(self) -> None:
         super().__init__()
-        # Keeps connections alive in a forked child. Their destructors would take them out of the parent's selector.
+        # This set keeps a forked child from freeing the connections that it has inherited. Their destructors would
+        # unregister the sockets from the selector, which the child shares with its parent.
         self.tasks: set[asyncio.Task[None]] = set()
 
         logger = logging.getLogger("rdzv_core.redis")
@@ -104,7 +105,7 @@ class _Loop(asyncio.SelectorEventLoop):
                 "asyncio.run() will fail here. If the program needs it, use another backend."
             )
 
-        # redis-py logs each message, in older versions as INFO.
+        # redis-py logs each pub/sub message, in older versions as INFO. Hide those that our own thread receives.
         logging.getLogger("push_response").addFilter(lambda record: record.threadName != _THREAD)
         threading.Thread(target=self.run_forever, name=_THREAD, daemon=True).start()
 

@@ -123,7 +123,8 @@ class Caller:
         try:
             return _call_function(stream, deadline, name, words)
         except Refusal:
-            self._calls_functions = False  # the administrator may allow scripts instead
+            # Try a script again at the next call: the administrator may allow scripts instead of functions.
+            self._calls_functions = False
             raise
 
 
@@ -139,7 +140,10 @@ def _call_script(stream: Stream, deadline: float, name: str, words: tuple[Word, 
 
 
 def _call_function(stream: Stream, deadline: float, name: str, words: tuple[Word, ...]) -> Any:
-    """Call the function of a script, in the newest library that the server has."""
+    """Call the function of a script, in the newest library that the server has.
+
+    Each pass of the loop tries one library, and then prepares the call for the next older one.
+    """
     suffix = "_sharded" if stream.is_sharded else ""
     function = library().function(name + suffix)
     for older_library in _RELEASED_LIBRARIES:
@@ -149,7 +153,8 @@ def _call_function(stream: Stream, deadline: float, name: str, words: tuple[Word
             if refusal.code != "no function":
                 raise
 
-        if name == "set_state_for" and older_library in _WITHOUT_SET_STATE_FOR:  # then the write wakes all nodes
+        # The oldest libraries cannot wake a single node. Use their plain write, which wakes all.
+        if name == "set_state_for" and older_library in _WITHOUT_SET_STATE_FOR:
             name = "set_state"
             words = words[:-_AUDIENCE_WORDS]
         function = f"{older_library}_{name}{suffix}"

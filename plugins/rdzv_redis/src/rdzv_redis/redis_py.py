@@ -58,16 +58,20 @@ def new_connection(target: Target, **settings: Any) -> Any:
     else:
         connection_class = Connection
 
-    if target.is_of_client:
+    if target.is_of_client:  # the user has passed a client of redis-py, whose name and TLS settings we copy
         settings.update(target.passed_on)
-    else:  # the other settings of a URL are in our TLS context
+    else:  # a URL's other settings for redis-py are about TLS, and `read_certificates` applies them
         settings["client_name"] = target.passed_on.get("client_name")
-    if hasattr(redis, "DriverInfo"):  # otherwise these versions parse their own metadata
+    # Versions of redis-py that have DriverInfo would parse their package's metadata for each connection.
+    if hasattr(redis, "DriverInfo"):
         settings["driver_info"] = None
 
     connection: Any = connection_class(db=target.database, socket_timeout=None, **settings)
-    connection.driver_info = connection.lib_name = connection.lib_version = None  # saves two commands
-    if target.has_tls and not target.is_of_client:  # redis-py would also trust the system's authorities
+    # With these set, each login would send two more commands, to name the library and its version.
+    connection.driver_info = connection.lib_name = connection.lib_version = None
+
+    # Use our own TLS context. That of redis-py trusts the system's authorities even if the user names one.
+    if target.has_tls and not target.is_of_client:
         connection.ssl_context.context = target.read_certificates()
     return connection
 
@@ -97,7 +101,7 @@ def failure_of(error: Exception, of_socket: Exception | None = None) -> Exceptio
     """Turn what redis-py has raised into one of :data:`rdzv_redis.refusals.FAILURES`.
 
     Args:
-        error: The exception of redis-py. It is not the cause of a refusal, because it may quote a password.
+        error: The exception of redis-py. It may quote a password, so it is not chained to a ``Refusal``.
         of_socket: Why the connection has ended, if that is known. redis-py may hide it.
     """
     text = str(error)
@@ -113,6 +117,7 @@ def failure_of(error: Exception, of_socket: Exception | None = None) -> Exceptio
     if not isinstance(error, exceptions.ConnectionError | OSError):  # then the parser has failed
         return NotRedis(text.removeprefix("Protocol Error: ")[:60])
 
+    # The connection has failed. Return the most exact cause that is known.
     if of_socket is not None:
         return of_socket
     cause = error.__cause__ or error.__context__
@@ -127,7 +132,8 @@ def _code_of(error: Exception, text: str) -> str | None:
     if code or not isinstance(error, exceptions.AuthenticationError):
         return code
 
-    # This one class stands for three codes.
+    # AuthenticationError stands for three codes: NOAUTH, WRONGPASS, and ERR with a text that `Refusal` recognizes, such
+    # as "no password is set".
     if "authenticat" in text.lower():
         return "NOAUTH"
     has_known_text = Refusal(text).code != "unknown"
@@ -200,7 +206,7 @@ def _find_unsupported_setting(target: Target, pool: Any, *, has_tls: bool) -> st
     """Return the name of a setting that our own connections would ignore."""
     settings = pool.connection_kwargs
     if not pool.connection_class.__module__.startswith("redis."):
-        return "connection_class"
+        return "connection_class"  # the user's own subclass
     if settings.get("redis_connect_func") and target.mode != "cluster":  # a cluster sets its own
         return "redis_connect_func"
     if has_tls and settings.get("ssl_cert_reqs", "required") in (None, "none", 0):  # we always check the certificate

@@ -2,7 +2,7 @@
 
 The *register* is the one value of a run that all nodes share. It is written by compare-and-set, and each write gives it
 a new *token*. A *page* is the part of a round's result that some of its members need. A node *announces* itself when it
-writes its record.
+writes its *record*, the value that describes it. The leader is the node that holds the *lease*.
 
 Each write sends the register to all nodes. A message can be lost, so a client reads once after it has subscribed. It
 can also be late, so a client takes it only if its token is newer than the caller's; otherwise it reads again.
@@ -49,29 +49,30 @@ class Register:
         self._subscription = Subscription(channels, keys.register)
 
         # The first announce and the first wait share one subscription and one read.
-        self._right_to_subscribe = threading.Lock()  # taken once, by the one that comes first
-        self._may_wait = threading.Event()  # that one no longer uses the subscription
+        self._right_to_subscribe = threading.Lock()  # never released: the announce or the wait gets it
+        self._may_wait = threading.Event()  # set when no announce uses the subscription any more
         self._has_node_channel = False
-        self._is_awaited = False  # a wait expects the register in the answer to the first announce
-        self._from_announce: Any = _UNKNOWN  # that register
+        self._wait_wants_register = False  # a wait expects the register in the answer to the first announce
+        self._from_announce: Any = _UNKNOWN  # the register in that answer
 
         # What the waits have learned.
         self._page_message = b""
         self._is_lease_free = False  # a leader has given it up, and no wait has reported that yet
-        self._seen_token: Any = _UNKNOWN  # the newest that a wait has seen
+        self._seen_token: Any = _UNKNOWN  # the newest that a wait has seen; unknown if messages may be lost
         self._token_at_loss: Token | None = None  # the caller's token when a wait found the register empty
 
     # -- get_state
 
     def read(self) -> tuple[bytes, Token] | None:
         """Read the register. Its bytes are not sent again if a message has brought them."""
-        if not self._subscription.newest:
+        if not self._subscription.newest:  # no message has come yet
             return self._read_whole()
 
         token = self._link.command("read the register", "HGET", self._keys.register, "token", read=_parse_token)
         if token is None:
             return None
 
+        # The bytes in the newest message are current only if its token is the one on the server.
         state, token_of_message = _parse_write_message(self._subscription.newest)
         if token_of_message == token and _is_token(token):
             return state, token
@@ -101,20 +102,23 @@ class Register:
             The register after the call, and whether this write has won. None if the register is empty.
         """
         state = bytes(state)
-        write_id = secrets.token_urlsafe(9)  # by it, the script recognizes a retry of a write that has won
+        # The write id becomes part of the new token. So the script recognizes the retry of a write that has won.
+        write_id = secrets.token_urlsafe(9)
         arguments: tuple[Word, ...] = (state, _expected_token(token), write_id, *audience)
         keys = (self._keys.register, self._keys.pages)
         run_script = partial(self._link.run, "write the register", script, keys, read=partial(_parse_write, state))
 
-        # A failover can lose a write that no replica has. So the message to the nodes waits for the replicas.
+        # A failover can lose a write that no replica has. So with wait_replicas, the script writes without a message
+        # ("quiet"), and the message follows below, when the replicas have the write.
         replicas = self._link.target.wait_replicas
         if replicas:
             answer, attempt = run_script((*arguments, "quiet"), replicas=replicas)
         else:
             answer, attempt = run_script(arguments)
 
-        has_won = answer is not None and answer[2]
-        if attempt.unsure and not has_won:
+        has_won = answer is not None and answer[2]  # the answer is (state, token, has won)
+        may_have_won_earlier = attempt.unsure  # a try whose answer was lost may have run on the server
+        if may_have_won_earlier and not has_won:
             raise RendezvousConnectionError(
                 f"Redis at {self._link.target} did not answer a write to the register of run {self._keys.run_id!r}, "
                 "and now the register holds another write. Ours may have been applied before that: read again before "
@@ -126,7 +130,7 @@ class Register:
 
         if replicas and has_won:
             # With the same write id and a token that cannot win, the script only sends the message.
-            with suppress(RendezvousConnectionError):  # then the nodes see the write at their next keep-alive
+            with suppress(RendezvousConnectionError):  # without a message, the next keep-alive shows the write
                 run_script((state, _LOSING_TOKEN, write_id))
         return answer
 
@@ -136,7 +140,7 @@ class Register:
         """Return this page once, if it came with the register; otherwise None."""
         message = self._page_message
         encoded_name = name.encode()
-        header = b"@%d %b" % (len(encoded_name), encoded_name)
+        header = b"@%d %b" % (len(encoded_name), encoded_name)  # a page's message is "@<length> <name><page>"
         if not message.startswith(header):
             return None
 
@@ -144,23 +148,23 @@ class Register:
         return message.removeprefix(header)
 
     def subscribe_before(self, node_id: str, announce: Announce) -> KeepAliveAnswer:
-        """Subscribe before a node's first announce. The first wait then takes the register from its answer."""
+        """Call ``announce``. The first time, subscribe before that, and keep the register for the first wait."""
         if not self._has_node_channel:
             self._has_node_channel = True
             self._subscription.add(self._keys.channel_of(node_id))
 
         is_first = self._right_to_subscribe.acquire(blocking=False)
-        if not is_first:
+        if not is_first:  # an earlier announce or a wait has subscribed
             answer, _ = announce(False)
             return answer
 
         try:
             with self._subscription.opening():
-                answer, state = announce(self._is_awaited)
+                answer, state = announce(self._wait_wants_register)
 
             if answer.token is None:  # the register is empty
                 self._from_announce = None
-            elif state is not None and _is_token(answer.token):  # otherwise the wait reads it
+            elif state is not None and _is_token(answer.token):  # without both, the wait must read the register
                 self._from_announce = state, answer.token
             return answer
         finally:
@@ -172,21 +176,22 @@ class Register:
         """See :meth:`rdzv_core.backend.CoordinationBackend.wait_state`."""
         began = monotonic()
         try:
-            if self._seen_token is _UNKNOWN:
+            if self._seen_token is _UNKNOWN:  # as in the first wait, where the announce may save a read
                 register = self._take_from_announce(token, began, timeout)
                 if register is not None:
                     return register
             return self._wait(token, began, timeout)
-        except Closed:
+        except Closed:  # another thread has closed the backend
             return None
 
     def _take_from_announce(self, token: Token | None, began: float, timeout: float) -> tuple[bytes, Token] | None:
         """Begin the first wait. Return the register if the first announce has brought one that the caller can use."""
         register: tuple[bytes, Token] | None = self._await_announce(token, timeout)
 
-        # That register may be older than the caller's token. And a wait whose time is up must return the current one.
-        must_read = register is _UNKNOWN or token is not None or monotonic() - began >= timeout
-        if must_read:
+        # If the caller has a token, the announce's register may be older than that, and so is of no use.
+        is_usable = register is not _UNKNOWN and token is None
+        # A wait whose time is up must return what the server has now, so it reads too.
+        if not is_usable or monotonic() - began >= timeout:
             self._subscription.discard()  # the messages from the time before the first wait
             return None
 
@@ -196,25 +201,29 @@ class Register:
     def _await_announce(self, token: Token | None, timeout: float) -> Any:
         """Give a first announce the time to subscribe. Return the register in its answer, or ``_UNKNOWN``."""
         if token is None:  # the caller does not know the register yet
-            self._is_awaited = True
+            self._wait_wants_register = True
             self._may_wait.wait(min(timeout, _ANNOUNCE_SECONDS))
 
-        # If no announce has begun, this wait subscribes. Otherwise it lets the announce finish.
+        # If no announce has begun, this wait will subscribe itself, and need not wait for one.
         if self._right_to_subscribe.acquire(blocking=False):
             self._may_wait.set()
-        self._may_wait.wait(4 * self._link.patience.silence)  # longer than login, subscribe and announce take
+        # Let an announce finish. Its login, its subscription and its command each give up after `silence` seconds
+        # without an answer, so four times that is enough.
+        self._may_wait.wait(4 * self._link.patience.silence)
 
         register, self._from_announce = self._from_announce, _UNKNOWN
         return register
 
     def _wait(self, token: Token | None, began: float, timeout: float) -> tuple[bytes, Token] | None:
+        """Follow the messages until the register changes, the lease is free, or the time is up."""
         messages: list[bytes] = []
         while True:
-            if not messages:
+            if not messages:  # this is the first pass, or the last pass has waited in vain
                 may_have_missed = self._subscription.open()
                 if may_have_missed:
                     self._seen_token = _UNKNOWN
-                # Before this call reads the register or gives up, it looks at the messages that have come.
+                # Take the messages that have come, without waiting, if this pass would otherwise read the register or
+                # end with a timeout.
                 if self._seen_token != token or monotonic() - began >= timeout:
                     messages = self._subscription.next()
 
@@ -222,10 +231,12 @@ class Register:
             last_write = self._note_messages(messages)
             if last_write and self._seen_token is not _UNKNOWN:
                 state, self._seen_token = _parse_write_message(last_write)
-                if _count_of(self._seen_token) > _count_of(token):
+                is_newer = _count_of(self._seen_token) > _count_of(token)
+                if is_newer:
                     return state, self._seen_token
 
-            # Only the server can tell whether a message was late, or the register has gone back or was lost.
+            # The last token seen is unknown, or it differs from the caller's and no message has shown it to be newer. A
+            # message may have been late, or the server may have lost writes. Only a read can tell.
             if self._seen_token != token:
                 register = self._read_whole()
                 is_change = self._note_read(register, token)
@@ -258,9 +269,10 @@ class Register:
             self._token_at_loss = None
             return bool(self._seen_token != token)
 
-        # Report a lost register once; the next call waits for the next write.
+        # The register is empty. If the caller has a token, the register was lost. Report that once: the next call with
+        # the same token waits for the next write.
         was_reported = self._token_at_loss == token
-        self._seen_token = token
+        self._seen_token = token  # so that the wait does not read again until a message comes
         self._token_at_loss = token
         return token is not None and not was_reported
 
@@ -295,7 +307,8 @@ def _parse_fields(reply: Any) -> tuple[str | None, bytes | None]:
 
 def _parse_write(own_state: bytes, reply: Any) -> tuple[bytes, Token, bool] | None:
     """Parse ``[1, token]`` (it has won), ``[0]`` (the register is empty), or ``[0, token, state]``."""
-    if reply[0]:
+    has_won = reply[0]
+    if has_won:
         return own_state, data_in(reply[1]).decode(), True
     if len(reply) == 1:
         return None

@@ -47,6 +47,8 @@ class RosterReader:
 
     def _wait(self, seen: Hashable, timeout: float) -> Roster | None:
         end = monotonic() + timeout
+        # While many nodes join, the roster has probably changed already. So read it without a subscription, and
+        # subscribe again only if it has not.
         if self._is_storm and not self._link.closed:
             self._subscription.release()
             roster, _ = self._read_roster(seen)
@@ -54,7 +56,8 @@ class RosterReader:
                 return roster
 
         while True:
-            # Subscribe before the read, so that no change is missed. The read covers the messages that have come.
+            # Subscribe before the read, so that no change is missed. The messages that have come so far are only
+            # counted: the read shows their changes.
             self._subscription.open()
             messages = self._subscription.next()
             self._is_storm = len(messages) >= _STORM
@@ -66,18 +69,19 @@ class RosterReader:
 
             # No message comes when a record expires, so read again at that time.
             longest_wait = left if next_expiry is None else min(left, next_expiry + _EXPIRY_MARGIN)
-            self._subscription.next(longest_wait, timeout - left)
+            self._subscription.next(longest_wait, waited=timeout - left)
 
     def _read_roster(self, seen: Hashable | None) -> tuple[Roster | None, float | None]:
         """Return the roster unless its version is ``seen``, and the seconds until a record may expire."""
-        version = seen if isinstance(seen, str) and seen.isdecimal() else ""  # anything else is no version of ours
+        # Our versions are decimal texts. For anything else, the empty version asks for the whole roster.
+        version = seen if isinstance(seen, str) and seen.isdecimal() else ""
         parse = partial(_parse_roster, version)
         answer, _ = self._link.run("read the roster", "roster", self._keys.roster, [version], read=parse, writes=False)
         return answer
 
 
 def _parse_roster(seen: str, reply: Any) -> tuple[Roster | None, float | None]:
-    """Parse the reply of ``roster.lua``."""
+    """Parse the reply of ``roster.lua``: the version, the time to the next expiry, and four more fields if changed."""
     next_expiry_ms = int(reply[1])
     next_expiry = None if next_expiry_ms < 0 else next_expiry_ms / 1000
     is_unchanged = len(reply) == 2
@@ -85,7 +89,8 @@ def _parse_roster(seen: str, reply: Any) -> tuple[Roster | None, float | None]:
         return None, next_expiry
 
     version, _, base, ids_and_values, gone, withdrawn = reply
-    if base not in (b"", seen.encode()):  # the base is empty if the roster is complete
+    # The reply has the changes since the version `base`, or the whole roster if `base` is empty.
+    if base not in (b"", seen.encode()):
         raise ValueError("the changes are those since another version")
 
     pairs = zip(ids_and_values[::2], ids_and_values[1::2], strict=True)

@@ -45,7 +45,7 @@ class View(Shard):
     has_quorum: bool = False
     """It knows other Sentinels, and reaches most of them."""
     rivals: Mapping[Address, bool] = field(default_factory=dict)
-    """The servers that may act as a primary, and whether the Sentinel sees them do so."""
+    """The servers that may act as a primary. True for each that this Sentinel reaches, and sees in that role."""
 
     def __str__(self) -> str:
         epoch = "" if self.epoch is None else f" in epoch {self.epoch}"
@@ -59,25 +59,33 @@ def elect(answers: Mapping[Witness, View | Exception]) -> list[View]:
     if not views:
         return []
 
-    # A Sentinel that has not answered might name another primary, so it counts as a voter.
+    # A Sentinel that has not answered might name another primary, so it counts as a voter. One that does not monitor
+    # the service does not.
     failures = [answer for answer in answers.values() if not isinstance(answer, View | _NoService)]
     voters = len(views) + len(failures)
     [(primary, votes)] = Counter(_vote_of(view, views) for view in views).most_common(1)
-    if 2 * votes <= voters:
+    has_majority = 2 * votes > voters
+    if not has_majority:
         return []
 
     majority = [view for view in views if _vote_of(view, views) == primary]
-    return sorted(majority, key=lambda view: view.primary != primary)  # those that name it themselves come first
+
+    # Callers take the primary from the first view. So the views that have missed the last failover go to the end.
+    up_to_date = [view for view in majority if view.primary == primary]
+    behind = [view for view in majority if view.primary != primary]
+    return up_to_date + behind
 
 
 def _vote_of(view: View, newest_first: list[View]) -> Address:
     """Return the primary that a Sentinel votes for. If it has missed a failover, it will follow the higher epoch."""
-    if view.epoch is None:
+    if view.epoch is None:  # the user may not ask for it, so no view is known to be newer
         return view.primary
 
     for other in newest_first:
         is_newer = (other.epoch or 0) > view.epoch
-        if is_newer and other.primary in view.replicas:  # the epoch of a stranger is void
+        # A failover promotes a replica. If the other primary is none of this view's replicas, the other Sentinel is a
+        # stranger, and its epoch means nothing here.
+        if is_newer and other.primary in view.replicas:
             return other.primary
     return view.primary
 
@@ -104,7 +112,8 @@ class Sentinels:
             is_enough=lambda answers: not everybody and bool(elect(answers)),
         )
 
-        # The usual advice for a refused login would name the options of the primary.
+        # Replace each refused login by an error of our own. The usual advice names the options for the primary's login,
+        # but Sentinels have other options.
         for sentinel, answer in answers.items():
             if isinstance(answer, Refusal) and answer.code in _LOGIN_REFUSALS:
                 answers[sentinel] = Obstacle(
@@ -121,6 +130,7 @@ class Sentinels:
             return majority
 
         views = _views_in(answers)
+        # There is no majority. A stranger must not keep this client from going back to its primary, so leave those out.
         own_views = [view for view in views if not self._is_of_stranger(view)]
         if self._are_enough_without_majority(own_views, asked=len(answers)):
             return own_views
@@ -130,19 +140,20 @@ class Sentinels:
         raise no_agreement(answers, f"{why}, so no primary has a majority")
 
     def _is_of_stranger(self, view: View) -> bool:
-        """Whether the Sentinel does not know this client's primary. It must not keep the client from going back."""
+        """Whether the Sentinel knows this client's last primary neither as its primary nor as a replica."""
         return self.primary is not None and self.primary not in (view.primary, *view.replicas)
 
     def _are_enough_without_majority(self, views: list[View], asked: int) -> bool:
+        """Whether to trust these views, although they are no majority of the ``asked`` Sentinels."""
         primaries = {view.primary for view in views}
-        if len(primaries) != 1:
+        if len(primaries) != 1:  # none has answered, or they disagree
             return False
 
         # To go back to the same primary, one Sentinel is enough.
         if primaries == {self.primary}:
             return True
 
-        # Otherwise half of them are, if each reaches a majority itself.
+        # For another primary, half of the Sentinels are enough, if each of them reaches a majority of its peers.
         return 2 * len(views) >= asked and all(view.has_quorum for view in views)
 
     def shards(self, target: Target, deadline: float) -> list[Shard]:
@@ -150,7 +161,7 @@ class Sentinels:
         return [self._majority(target, deadline)[0]]
 
     def open(self, target: Target, key: str, deadline: float) -> Stream:
-        """Connect to the primary. Nodes stay with an earlier one while it takes writes, so a new node must wait."""
+        """Connect to the primary. Fail while a rival takes writes: other nodes of the run may still be using it."""
         views = self._majority(target, deadline)
         primary = views[0].primary
         trials = {in_thread(self._try_write, target, rival, key): rival for rival in self._rivals_of(primary, views)}
@@ -161,7 +172,7 @@ class Sentinels:
                 raise TimeoutError("timeout")
 
             for trial, rival in trials.items():
-                if _is_second_primary(rival, trial, views, (stream.connection.host, primary.port)):
+                if _is_second_primary(rival, trial, views, primary_at=(stream.connection.host, primary.port)):
                     raise Obstacle(
                         f"the Sentinels name {primary}, but {rival} is a primary too, and may have other nodes. After "
                         "a failover this takes seconds. If it lasts, stop that server, and set min-replicas-to-write.",
@@ -184,7 +195,8 @@ class Sentinels:
         """Make a write that changes nothing. Return the IP address, since a server may be listed under two names."""
         ips = resolve(server.host, server.port, target.read_timeout / 2)
         deadline = monotonic() + min(target.read_timeout / 6, 2)  # a dead rival must not use up the time of the call
-        stem = key or f"{target.prefix}:{{}}"  # a name that the user's rights allow
+        # The name must match the user's ACL pattern, "<prefix>:{*". A link that belongs to no run has no key.
+        stem = key or f"{target.prefix}:{{}}"
         with closing(self._dialler.open(target, server, deadline, ips)) as stream:
             stream.ask(deadline, "DEL", f"{stem}:trial")
             return str(stream.connection.host)
@@ -196,7 +208,8 @@ def _is_second_primary(rival: Address, trial: Future[str], views: list[View], pr
     if failure is None:  # it takes writes; but it may be the primary itself, under another name
         return (trial.result(), rival.port) != primary_at
 
-    # A rival that does not answer is dead, unless a Sentinel sees it act as a primary. Then it is only slow.
+    # A rival that has timed out counts as a primary only if a Sentinel sees it in that role: then it is slow, and not
+    # dead. After any other failure, it is down or refuses writes.
     return isinstance(failure, TimeoutError) and any(view.rivals.get(rival) for view in views)
 
 
@@ -209,19 +222,20 @@ def _ask_for_view(service: str, stream: Stream, sentinel: Address, deadline: flo
 
     # The user may lack the rights for the other questions. Their answer is None then.
     ask = partial(stream.ask_if_allowed, deadline, "SENTINEL")
-    master = fields_in(ask("MASTER", service) or [])  # during a failover still the old one
+    master = fields_in(ask("MASTER", service) or [])  # during a failover, this is still the old primary
     replicas = [fields_in(replica) for replica in ask("REPLICAS", service) or []]
     with_port = [server for server in (master, *replicas) if int(server.get(b"port", 0))]
     servers = {address_in(server[b"ip"], server[b"port"]): server for server in with_port}
 
-    # Only a server that follows a primary is surely none itself. And another Sentinel's primary may win the vote.
+    # A server is a rival unless it is a replica with a working link to its primary. This Sentinel's own primary is a
+    # rival too, because the primary of other Sentinels may win the vote.
     rivals = {primary: False}
     for address, server in servers.items():
         is_primary = _acts_as_primary(server)
         if is_primary or server.get(b"master-link-status") != b"ok":
             rivals[address] = is_primary
 
-    sentinel_id = ask("MYID") or (stream.connection.host, sentinel.port)
+    sentinel_id = ask("MYID") or (stream.connection.host, sentinel.port)  # without its id, its address must do
     epoch = int(master[b"config-epoch"]) if master else None
     knows_others = int(master.get(b"num-other-sentinels", 0)) != 0
     has_quorum = knows_others and bool(ask("CKQUORUM", service))

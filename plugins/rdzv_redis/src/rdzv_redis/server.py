@@ -149,6 +149,7 @@ class RedisServer(ProgramServer):
 
         if self._tls_files:
             cert, key, ca = self._tls_files
+            # Port 0 turns off the port without TLS.
             settings += ["--port", "0", "--tls-port", str(self.port), "--tls-auth-clients", "yes"]
             settings += ["--tls-cert-file", cert, "--tls-key-file", key, "--tls-ca-cert-file", ca]
         else:
@@ -166,7 +167,7 @@ class RedisServer(ProgramServer):
         try:
             with socket.create_connection((self.host, self.port), timeout=1) as probe:
                 if self._tls_files:
-                    return True  # we have no client certificate
+                    return True  # a PING would need a client certificate, so the open port must do
                 probe.sendall(b"PING\r\n")
                 return probe.recv(64).startswith((b"+PONG", b"-NOAUTH"))
         except OSError:

@@ -91,7 +91,8 @@ class RedisStore(ServerStore):
             values = self._run("read keys", "store_read", names, parse_values)
             return [key for key, value in zip(names, values, strict=True) if value is None]
 
-        self._wait(names, read_and_find_missing)  # not `wait`, which also accepts a queue of that name
+        # The public `wait` would not do here: it also returns if there is only a queue with that name.
+        self._wait(names, read_and_find_missing)
         return values
 
     def add(self, key: str, amount: int) -> int:
@@ -176,11 +177,12 @@ class RedisStore(ServerStore):
                 break
 
             written_keys = subscription.next(min(seconds - waited, _LONGEST_SILENCE), waited)
-            if not written_keys:
+            if not written_keys:  # no message for a while: let the caller ask the server
                 break
             awaited.difference_update(written_keys)
 
-        if self._channels.polls:  # the loop has not waited, so pause until the next poll
+        # If this client gets no messages and must poll, the loop has ended at once. Pause until the next poll.
+        if self._channels.polls:
             subscription.next(began + seconds - monotonic(), monotonic() - began)
 
     # -- queues
@@ -200,10 +202,10 @@ class RedisStore(ServerStore):
         popped: list[bytes] = []
 
         def pop_or_report_missing() -> list[str]:
-            # Read first: a pop whose answer is lost cannot be retried.
+            # Pop only if the queue has a value. If an answer is lost, a read can be retried, but a pop cannot.
             if self._length(names[0]):
                 value = self._run("pop from a queue", "store_pop", names, data_of_script)
-                if value is not None:  # otherwise another client was faster
+                if value is not None:  # None: another client has emptied the queue since the read
                     popped.append(value)
                     return []
 
@@ -236,13 +238,13 @@ class RedisStore(ServerStore):
 
     def _write(self, what: str, script: str, arguments: list[Any], read: Callable[[Any], T]) -> T:
         """Run a script that writes, with retries until the store's timeout. Its first argument is a key."""
-        key_list(arguments[:1])  # checks its type
+        key_list(arguments[:1])  # raises if the key has the wrong type
         run = partial(self._run, what, script, arguments, read)
         return self._retry(run, is_repeatable=script == _REPEATABLE_WRITE)
 
     def _run(self, what: str, script: str, arguments: list[Any], read: Callable[[Any], T]) -> T:
         """Run a script of the store. Return what ``read`` makes of its reply."""
-        if script != "store_delete":  # all others renew the expiry
+        if script != "store_delete":  # all other scripts renew the store's expiry, and take the TTL first
             arguments = [self._ttl_ms, *arguments]
 
         run = partial(self._link.run, what, script, self._redis_keys_of(script), arguments, read=read)

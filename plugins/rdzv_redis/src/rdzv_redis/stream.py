@@ -4,7 +4,9 @@ Replies come in the order of the commands. After any failure this order is unkno
 is no failure: it is dropped when it comes, and new calls wait for that.
 
 A *retired* stream takes no new calls, and closes when no caller waits for a reply. Its *tap* sees the bytes that
-arrive, and why the socket has ended. Its *patience* holds the time limits, which grow while the server is slow.
+arrive, and why the socket has ended. Its *patience* holds the time limits, which grow while the server is slow. A
+request is *late* when its caller has timed out. The server is *silent* when it has sent nothing for so long that it
+counts as dead. A *push* is what the server sends outside of a reply: a message, or a confirmation of a subscription.
 """
 
 from __future__ import annotations
@@ -111,7 +113,8 @@ class Stream:
     def connect(self, deadline: float) -> None:
         """Let redis-py log in, on the tap's socket if it has one."""
         with self._lock:
-            if self._failure is not None:  # it was closed already, so no task will close the socket
+            # The stream was closed before it began. The task that closes the socket will never start, so close it here.
+            if self._failure is not None:
                 if self.tap.socket is not None:
                     self.tap.socket.close()
                 raise self._failure
@@ -129,7 +132,8 @@ class Stream:
     def await_late_replies(self, deadline: float) -> None:
         """Wait until the server has answered the calls that gave up, or close the connection if it does not.
 
-        More commands would add to its load. And if a proxy has dropped one, they would get each other's replies.
+        More commands would add to the server's load. And if a proxy has dropped a command, later ones would
+        get each other's replies.
         """
         while (request := self._oldest_late_request()) is not None:
             self._await_late_reply(request, deadline)
@@ -138,11 +142,13 @@ class Stream:
         return next(iter(self._late), None)  # needs no lock, even if another thread empties the list
 
     def _await_late_reply(self, request: _Request, deadline: float) -> None:
+        """Wait once: until the reply comes, is overdue, or this call's time is up. The caller then looks again."""
         due = self._late_reply_due(request)
         if monotonic() >= due:
-            self._give_up(request)
+            self._drop_if_still_overdue(request)
             return
 
+        # A caller such as the store may allow more time than the deadline of one call. That is `patience.end`.
         end_of_call = max(deadline, self._patience.end)
         left = min(due, end_of_call) - monotonic()
         if left > 0:
@@ -168,12 +174,15 @@ class Stream:
         return None
 
     def subscribe(self, inbox: Inbox) -> Callable[[float], None]:
-        """Subscribe in one packet with the next command, or when the returned function waits for the confirmation."""
+        """Queue a subscription. Return a function that takes a deadline, and waits for the server's confirmation.
+
+        The subscription is sent with the next command, or when that function is called.
+        """
         with self._lock:
             self._has_subscribed = True
             self._inboxes.add(inbox)
             verb = b"SSUBSCRIBE" if self.is_sharded else b"SUBSCRIBE"
-            request = self._queue([verb, *inbox.channels], len(inbox.channels), inbox)
+            request = self._queue([verb, *inbox.channels], channels=len(inbox.channels), inbox=inbox)
             return partial(self._outcome, request)
 
     def unsubscribe(self, inbox: Inbox, deadline: float) -> None:
@@ -186,7 +195,7 @@ class Stream:
                 return
 
             verb = b"SUNSUBSCRIBE" if self.is_sharded else b"UNSUBSCRIBE"
-            request = self._queue([verb, *unused], len(unused))
+            request = self._queue([verb, *unused], channels=len(unused))
         self._outcome(request, deadline)
 
     def take(self, inbox: Inbox, deadline: float) -> list[bytes]:
@@ -200,7 +209,8 @@ class Stream:
 
         if not inbox.messages:
             self._loop.catch_up()  # a message may have arrived that the loop has not read yet
-        if not inbox.messages and self._failure is not None:  # messages that came before the end still count
+        # If the connection has ended, the caller first gets the messages that came before, and the next call raises.
+        if not inbox.messages and self._failure is not None:
             raise self._failure
         return [inbox.messages.popleft() for _ in range(len(inbox.messages))]
 
@@ -244,33 +254,36 @@ class Stream:
         if self._unsent:
             self._loop.call_soon_threadsafe(self._has_work.set)
 
-        # The time limit moves while bytes arrive, so an empty queue is not yet a timeout.
+        # Bytes that arrive extend the time limit. So an empty queue is not yet a timeout: the limit is computed again.
         while True:
             due = self._patience.answer_due(deadline, request.asked_at, self._silent_at(request))
             try:
                 outcome = request.outcome.get(timeout=max(due - monotonic(), 0))
                 break
             except Empty:
-                self._loop.catch_up()  # the reply may have arrived, and only the loop's thread is late
-                self._check_time(request, deadline)
+                # The reply may have arrived, and only the thread of the event loop is behind.
+                self._loop.catch_up()
+                self._raise_if_timed_out(request, deadline)
 
         if isinstance(outcome, Exception):
             raise outcome
         return outcome
 
-    def _check_time(self, request: _Request, deadline: float) -> None:
-        """Raise ``TimeoutError`` if the caller's time is over, and there is no reply."""
+    def _raise_if_timed_out(self, request: _Request, deadline: float) -> None:
+        """If the caller's time is over and there is no reply, mark the request as late and raise ``TimeoutError``."""
         with self._lock:
             now = monotonic()
             silent_at = self._silent_at(request)
-            if not request.outcome.empty():
+            if not request.outcome.empty():  # the reply has come at the last moment
                 return
             if now < self._patience.answer_due(deadline, request.asked_at, silent_at):
                 return
 
-            # A slow server keeps its connection, and a silent one does not. A retired one waited only for its callers.
             request.is_late = True
             self._late.append(request)
+
+            # A stream waits for the late reply of a slow server. But it is dropped if the server is silent, or if it
+            # is retired, and so was open only for the callers that still waited.
             if self._is_retired or now >= silent_at:
                 self._drop()
         raise TimeoutError("timeout")
@@ -279,7 +292,8 @@ class Stream:
         """Return when the server counts as dead, unless more comes from it."""
         last_sign_of_life = max(request.asked_at, self._replied_at)
 
-        # A part of an answer counts too. Whole messages do not: they would hide a command that a proxy has dropped.
+        # The first bytes of a long answer are a sign of life too. Complete pub/sub messages are not: they keep coming
+        # even if a proxy has dropped our command.
         if self.tap.partial_size:
             last_sign_of_life = max(last_sign_of_life, self.tap.received_at)
         return self._patience.silent_at(last_sign_of_life, len(request.data))
@@ -287,7 +301,7 @@ class Stream:
     def _late_reply_due(self, late: _Request) -> float:
         return self._patience.late_answer_due(late.asked_at, self._silent_at(late))
 
-    def _give_up(self, late: _Request) -> None:
+    def _drop_if_still_overdue(self, late: _Request) -> None:
         """Drop the connection, unless the reply has come at the last moment."""
         self._loop.catch_up()
         with self._lock:
@@ -295,7 +309,7 @@ class Stream:
                 self._drop()
 
     def _drop(self) -> None:
-        """Take no more calls. One that cannot be sent again may still wait for its reply."""
+        """Stop waiting for late replies, and retire the stream. Callers that still wait may yet get their replies."""
         self._late.clear()
         self._replied.notify_all()
         self.retire("the server has not answered for too long")
@@ -353,14 +367,16 @@ class Stream:
             return
 
         try:
+            # The end of the login is delivered like a reply, to the request that `connect` waits for.
             reply = await self.connection.connect()
             while self._deliver(reply):
-                self.tap.partial_size = 0
+                self.tap.partial_size = 0  # the answer is complete
                 try:
                     reply = await self.connection.read_response(disconnect_on_error=False, push_request=True)
                 except Exception as error:
                     reply = failure_of(error)
-                    if not isinstance(reply, Refusal):  # a refusal is a reply, and the connection stays in step
+                    # An error reply is delivered like any other. After all other errors, the order of replies is lost.
+                    if not isinstance(reply, Refusal):
                         raise
         except Exception as error:
             self.close(failure_of(error, self.tap.failure))
@@ -377,14 +393,16 @@ class Stream:
             return self._failure is None
 
     def _deliver_push(self, reply: Any) -> bool:
-        """Return False if it is none. redis-py returns a push as a plain list, so only its form tells it apart."""
+        """Deliver ``reply`` if it is a push, and return whether it is. Only its form tells: both are plain lists."""
         match reply:
-            # Each channel of ours has "}:" in its name. A reply with a list of names may begin with "message" too.
+            # A message. An ordinary reply, such as a list of keys, may begin with "message" too. So also check for
+            # "}:", which each of our channels has in its name.
             case [b"message" | b"smessage", bytes(channel), bytes(message)] if b"}:" in channel:
                 for inbox in self._inboxes:
                     if channel in inbox.channels:
                         inbox.put(message)
                 return True
+            # A confirmation: (un)subscribe, the channel, and the number of subscriptions.
             case [bytes(kind), _, int()] if kind.endswith(b"subscribe"):
                 self._note_confirmation(kind.upper())
                 return True
@@ -394,7 +412,8 @@ class Stream:
     def _note_confirmation(self, verb: bytes) -> None:
         """The server has subscribed to one channel, or has unsubscribed from one."""
         was_asked_for = bool(self._sent) and self._sent[0].verb == verb
-        if not was_asked_for:  # the cluster has moved the slot
+        # A server unsubscribes a client by itself when the cluster has moved the channel's slot to another server.
+        if not was_asked_for:
             self._is_retired = True
             return
 
@@ -404,7 +423,7 @@ class Stream:
             self._answer_oldest(None)
 
     def _deliver_reply(self, reply: Any) -> None:
-        if not self._sent:
+        if not self._sent:  # no command waits for this reply, so the order of replies is lost
             self.close(str(reply) if isinstance(reply, Refusal) else "a reply came without a command")
             return
 

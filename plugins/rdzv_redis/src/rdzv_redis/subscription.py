@@ -49,7 +49,8 @@ class Channels:
 
     def note_publish_error(self, refusal: Refusal) -> None:
         """A script could not publish. The other nodes probably have the same rights, so their messages are missing."""
-        if next_step(refusal) is Then.GIVE_UP:  # other refusals pass by themselves
+        # Poll for ever if the refusal lasts until people repair something. Other refusals end by themselves.
+        if next_step(refusal) is Then.GIVE_UP:
             self._start_polling(f"publish ({refusal})", math.inf)
 
     def _start_polling(self, why: str, seconds: float = _POLLING_SECONDS) -> None:
@@ -71,16 +72,19 @@ class Channels:
     def _try_to_subscribe(self, inbox: Inbox, stream: Stream, deadline: float) -> Stream | None:
         try:
             await_confirmation = stream.subscribe(inbox)
-            # Wait even beyond the deadline, until the server counts as silent: polls would load a slow server more.
-            silent_at = self.link.patience.silent_at(monotonic(), 0)
+            # Wait beyond the deadline, until the server counts as dead. If a slow server made its clients poll, it
+            # would become slower still.
+            silent_at = self.link.patience.silent_at(heard_at=monotonic(), size=0)
             await_confirmation(max(deadline, silent_at))
         except Refusal as refusal:
             if refusal.code not in NOT_OFFERED:
                 raise
+            # The server does not know the command, or this user may not run it.
             self._start_polling(f"subscribe ({refusal})")
             return None
         except (ConnectionResetError, TimeoutError) as failure:
-            # Some proxies close the connection at SUBSCRIBE, or drop the command. But an outage looks the same.
+            # Some proxies close the connection at SUBSCRIBE, or drop the command. An outage looks the same, so retry on
+            # a new connection, and poll only after several such failures in a row.
             stream.retire()
             self._unanswered += 1
             if self._unanswered < _MOST_UNANSWERED:
@@ -124,14 +128,15 @@ class Subscription:
         """Subscribe, unless it is subscribed. Return whether it may have missed messages since the last call."""
         if self._link.closed:
             raise Closed
-        if self._channels.polls:
+        if self._channels.polls:  # a client that polls misses all messages
             return True
 
         has_new_channels = len(self._inbox.channels) < len(self._names)
-        if has_new_channels:
+        if has_new_channels:  # unsubscribe, so that all channels are subscribed together below
             self.release()
 
-        if self._subscribed.get().stream is not None:
+        is_subscribed = self._subscribed.get().stream is not None
+        if is_subscribed:  # then only a full inbox can have lost a message
             has_missed = self._inbox.has_overflowed
             self._inbox.has_overflowed = False
             return has_missed
@@ -143,13 +148,15 @@ class Subscription:
             if self._link.closed:
                 raise Closed from None
             raise
-        return True
+        return True  # what was sent before the subscription is lost
 
     @contextmanager
     def opening(self) -> Iterator[None]:
         """Subscribe for the first time, before the command in this block; with RESP3, in the same packet."""
         stream = self._link.call(Attempt(where=self._link, what=_SUBSCRIBE), lambda stream, _: stream, listens=True)
-        if not stream.takes_both:  # the command goes over another connection, so subscribe first
+        # If one connection cannot take both commands and messages, the command could overtake the subscription. So wait
+        # for the confirmation first.
+        if not stream.takes_both:
             with suppress(Closed):
                 self.open()
             yield
@@ -158,7 +165,7 @@ class Subscription:
         self._inbox = Inbox(self._names)
         await_confirmation = stream.subscribe(self._inbox)
         yield
-        with suppress(*FAILURES):  # then open() finds out why
+        with suppress(*FAILURES):  # if the subscription has failed, the next open() tries again and reports why
             await_confirmation(monotonic() + self._link.target.read_timeout)
             self._subscribed.get().stream = stream
 
@@ -175,7 +182,7 @@ class Subscription:
         if stream is None or self._channels.polls:
             poll_pause = max(waited / 4, _SHORTEST_POLL)
             timeout = min(timeout, poll_pause, _LONGEST_POLL)
-        if stream is None:
+        if stream is None:  # there is no subscription, so no message can end the pause
             self._link.pause(timeout)
             return []
 
@@ -185,12 +192,13 @@ class Subscription:
             self._subscribed.get().stream = None
             if self._link.closed:
                 raise Closed from None
+            # With `unsure`, the error says that the server stopped answering, and not that it was never reached.
             attempt = Attempt(where=self._link, what=f"listen to {self._names[0]}", unsure=True)
             raise attempt.error(failure, next_step(failure)) from failure
 
     def discard(self) -> None:
         """Drop the messages that have arrived, and a connection that has broken meanwhile."""
-        if self._subscribed.peek():
+        if self._subscribed.peek():  # None if this process has never used the subscription
             with suppress(RendezvousConnectionError):
                 self.next()
 

@@ -83,7 +83,7 @@ class Target:
     def sentinel_login(self) -> Target:
         """Return how to log in to a Sentinel. Sentinels have their own users, and no databases."""
         login = self.of_sentinels
-        if login is None:
+        if login is None:  # the settings come from options, and not from a user's client
             login = replace(
                 self,
                 endpoint=self.endpoint if self.sentinel_tls else replace(self.endpoint, scheme="redis+sentinel"),
@@ -93,6 +93,7 @@ class Target:
                 credential_provider=None,
                 passed_on={key: value for key, value in self.passed_on.items() if key != "client_name"},
             )
+        # The mode "witness" marks a connection that only asks for the primary.
         return replace(login, mode="witness", database=0, protocol=2)
 
     def remap(self, address: Address) -> Address:
@@ -125,7 +126,8 @@ class Target:
         if self.password is not None or self.password_file is None:
             return self.password
 
-        # An error names the option. In the login of a Sentinel, both fields hold the same path.
+        # An error must name the right option. `sentinel_login` copies the Sentinels' file into `password_file`, so the
+        # same object in both fields means that this is the login of a Sentinel.
         is_for_sentinel = self.password_file is self.sentinel_password_file
         option = "sentinel_password_file" if is_for_sentinel else "password_file"
         return read_secret_file(option, self.password_file)
@@ -156,6 +158,7 @@ def target_of(endpoint: Server | None, options: Mapping[str, Any], environ: Mapp
     if endpoint is None or isinstance(endpoint, str):
         return target_with(values, endpoint)
 
+    # The endpoint is a client of redis-py, which has its own address, login and TLS settings.
     if unusable := sorted(set(options) - {*_CALL_OPTIONS, "redis_protocol"}):
         raise ValueError(f"Option '{unusable[0]}' cannot be used with a client of redis-py. Set it on the client.")
     call_options = {name: values[name] for name in _CALL_OPTIONS}
@@ -177,7 +180,8 @@ def target_with(values: OptionValues, endpoint: str | None) -> Target:
     url = read_url(clean(endpoint or "") or values["redis_url"] or "")
     values = values.with_query(url.options, url.endpoint)
 
-    # The files are read again for each connection, perhaps after the program has changed its directory.
+    # Make the paths absolute: the files are read again for each connection, perhaps after the program has changed its
+    # directory.
     file_options = [name for name in (*_PASSWORD_FILES, *_TLS_FILES) if values[name]]
     files: dict[str, Any] = {name: Path(os.path.expanduser(values[name])).absolute() for name in file_options}
     plain_options = {name: values[name] for name in (*_CALL_OPTIONS, *_LOGIN_OPTIONS)}
@@ -228,7 +232,7 @@ def _load_provider(name: str) -> Any:
         found = pkgutil.resolve_name(name)
         is_factory = isinstance(found, type) or not hasattr(found, "get_credentials")
         provider = found() if is_factory else found
-        provider.get_credentials  # noqa: B018 - fails for anything else
+        provider.get_credentials  # noqa: B018 - raises AttributeError if this is no provider
     except Exception as error:
         advice = "Expected MODULE:NAME of a CredentialProvider of redis-py, in a module on PYTHONPATH"
         raise ValueError(mask_secrets(f"Option 'credential_provider': {name!r} gives {error!r}. {advice}.")) from error

@@ -111,7 +111,8 @@ def _parse(text: str) -> Endpoint:
 
 
 def _parse_sentinels(written_scheme: str, scheme: str, after_scheme: str) -> Endpoint:
-    # Spring names the service at the end: redis-sentinel://HOST,HOST/DB#SERVICE.
+    """Parse the URL of Sentinels. ``written_scheme`` is the user's, and ``scheme`` is our name for it."""
+    # Spring names the service at the end: redis-sentinel://HOST,HOST/DB#SERVICE. Move that into the query.
     service_key = "&service=" if "?" in after_scheme else "?service="
     after_scheme = re.sub(r"#(?=[\w.-]+$)", service_key, after_scheme)
 
@@ -121,7 +122,7 @@ def _parse_sentinels(written_scheme: str, scheme: str, after_scheme: str) -> End
         for part in after_scheme.removesuffix(";").split(f";{written_scheme}://")
     ]
 
-    # Spring has no colon before a password, so that looks like a user.
+    # Spring writes PASSWORD@HOST, without a colon, so the parser has taken the password for a user name.
     first = parts[0]
     is_of_spring = written_scheme.lower().endswith("-sentinel")
     if is_of_spring and first.password is None:
@@ -144,7 +145,7 @@ def _read_query(text: str, endpoint: Endpoint) -> tuple[dict[str, str], dict[str
             options[_our_key(key)] = value
     passed_on = {key: options.pop(key) for key in _PASSED_ON if key in options}
 
-    if "credential_provider" in options:
+    if "credential_provider" in options:  # an endpoint must not be able to make a node import code
         _refuse(text, "names code to run. Set credential_provider as an option, or RDZV_CREDENTIAL_PROVIDER")
     for key in options:
         if _NEEDS_CLIENT.fullmatch(key):

@@ -25,7 +25,7 @@ __all__ = ["Shard", "Witness", "ask_all", "no_agreement", "summary"]
 
 T = TypeVar("T")
 
-_SHARE = 0.6  # of read_timeout; the rest is for the primary
+_WITNESS_SHARE = 0.6  # of read_timeout; the rest is left for the login on the primary
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -59,9 +59,13 @@ def ask_all(
     is_enough: Callable[[dict[Witness, T | Exception]], object],
     pause: float = 0.0,
 ) -> dict[Witness, T | Exception]:
-    """Ask at each IP address until the answers are enough. With ``pause``, each server has so long to answer alone.
+    """Ask the servers behind these addresses until ``is_enough`` accepts the answers, or their time is up.
 
-    The others have twice as long as the first that answers, and at least their share of ``read_timeout``.
+    With ``pause``, the second server is asked so many seconds after the first, and so on; by default all at once. When
+    one server has answered, the others get twice the time that it took, but at least their share of ``read_timeout``.
+
+    Returns:
+        The answer or the failure of each server. One that has not answered has a ``TimeoutError``.
     """
     inquiry = _Inquiry(dialler, login, question, deadline, pause)
     inquiry.resolve_names(addresses)
@@ -70,7 +74,8 @@ def ask_all(
         if now >= inquiry.end:
             break
         if now >= deadline:
-            raise TimeoutError("timeout")  # the others have not had their time, so their silence means nothing
+            # The caller's time is up before that of the servers. Those that have not answered must not count as down.
+            raise TimeoutError("timeout")
 
         inquiry.ask_those_due(now)
         inquiry.await_answer(now)
@@ -94,10 +99,12 @@ class _Inquiry(Generic[T]):
         self._deadline = deadline
 
         self._began = monotonic()
-        self._earliest_end = self._began + _SHARE * login.read_timeout
-        time_for_primary = (1 - _SHARE) * login.read_timeout
+        # The servers always get their share of read_timeout. If the deadline is far, they may get all the time that the
+        # login on the primary does not need.
+        self._earliest_end = self._began + _WITNESS_SHARE * login.read_timeout
+        time_for_primary = (1 - _WITNESS_SHARE) * login.read_timeout
         self._latest_end = max(self._earliest_end, deadline - time_for_primary)
-        self.end = self._latest_end  # the first answer brings it forward
+        self.end = self._latest_end  # when to stop waiting; the first answer makes it earlier
 
         self._pause = pause
         self._next_question_at = 0.0
@@ -131,7 +138,7 @@ class _Inquiry(Generic[T]):
         for future in [future for future in self._running if future in done]:  # in the order of their start
             witness = self._running.pop(future)
             outcome: Any = future.exception() or future.result()
-            if witness.ips:
+            if witness.ips:  # this thread has asked a server; the others have looked up a name
                 self._note_answer(witness, outcome)
             elif future.exception():  # the name was not resolved
                 self.answers[witness] = outcome
@@ -154,7 +161,8 @@ class _Inquiry(Generic[T]):
         known_ips = {ip for witness in at_same_port for ip in witness.ips}
         new_ips = sorted(set(ips) - known_ips)
 
-        # A server may have an address of each family, so these are taken in pairs.
+        # One server may have both an IPv4 and an IPv6 address. Count one of each as one server, so that it does not get
+        # two votes.
         ipv4 = [ip for ip in new_ips if ":" not in ip]
         ipv6 = [ip for ip in new_ips if ":" in ip]
         for pair in zip_longest(ipv4, ipv6):
@@ -181,11 +189,12 @@ def summary(answers: Mapping[Witness, object]) -> str:
 
 
 def no_agreement(answers: Mapping[Witness, object], text: str) -> Exception:
-    """The failure if the answers name no primary. It is permanent only if that of each witness is."""
+    """Return the failure for answers that name no primary. It is permanent only if each witness fails permanently."""
     failures = [answer for answer in answers.values() if isinstance(answer, Exception)]
     have_all_failed = len(failures) == len(answers)
-    permanence = {next_step(failure) is Then.GIVE_UP for failure in failures}
-    if have_all_failed and len(permanence) == 1:
-        # One stands for all. What a server has said tells more than an error of the network.
+    is_permanent = [next_step(failure) is Then.GIVE_UP for failure in failures]
+    are_failures_alike = len(set(is_permanent)) == 1  # all are permanent, or all are temporary
+    if have_all_failed and are_failures_alike:
+        # Report one of the failures. Prefer a server's answer, which tells more than an error of the network.
         return next((failure for failure in failures if not isinstance(failure, OSError)), failures[0])
     return Obstacle(f"{text} ({summary(answers)}).", Then.RECONNECT)
