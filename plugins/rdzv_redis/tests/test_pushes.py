@@ -69,7 +69,7 @@ def test_the_answer_to_the_first_announce_has_the_register(backend, connect, val
     written, late = backend.set_state(b"state"), connect(valkey.endpoint)
     monkeypatch.delattr("rdzv_redis.register.Register._read_whole")
     waiting = Waiting(lambda: late.wait_state(None, LONG))
-    eventually("it waits", lambda: late._register._is_awaited)
+    eventually("it waits", lambda: late._register._wait_wants_register)
     late.announce("late", 1, b"", LONG)
     assert waiting.result() == written[:2]
 

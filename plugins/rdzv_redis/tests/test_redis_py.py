@@ -150,7 +150,7 @@ def test_a_program_with_gevent_is_told_why_asyncio_will_fail(monkeypatch, caplog
 def test_no_script_returns_a_null_which_kvrocks_sends_in_a_form_that_hangs(backend, valkey, run_id, monkeypatch):
     replies, call = [], Caller.call
     monkeypatch.setattr(Caller, "call", lambda *arguments: replies.append(call(*arguments)) or replies[-1])
-    backend._register._is_awaited = True
+    backend._register._wait_wants_register = True
     assert backend.announce("n1", 1, b"", LONG).token is None
     assert backend.keep_alive("n1", 1, LONG).token is None
     with closing(rdzv_redis.RedisStore(valkey.endpoint, run_id, timeout=0, options={"read_timeout": LONG})) as store:
