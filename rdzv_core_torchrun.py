@@ -32,13 +32,15 @@ def get_handler() -> Any:
 
 def _wrap_torch_once() -> None:
     registry = sys.modules[f"{_RENDEZVOUS}.api"].rendezvous_handler_registry
-    is_wrapped = getattr(registry.create_handler, "func", None) is _create_handler  # it is the partial from below
+    # After an earlier call, the method is the partial that is set below. A partial has its function in `func`.
+    is_wrapped = getattr(registry.create_handler, "func", None) is _create_handler
     if is_wrapped:
         return
 
     # Other packages patch this method too. If one has set it on the registry object, call that wrapper. Else look the
     # method up in the class at each call, because a package may replace it there later.
-    create_theirs = vars(registry).get("create_handler", partial(_call_method_of_class, registry))
+    method_of_class = partial(_call_method_of_class, registry)
+    create_theirs = vars(registry).get("create_handler", method_of_class)
     registry.create_handler = partial(_create_handler, registry, create_theirs)
 
     utils: Any = sys.modules[f"{_RENDEZVOUS}.utils"]
@@ -65,6 +67,7 @@ def _create_handler(registry: Any, create_theirs: Any, params: Any) -> Any:
     if os.environ.get("RDZV_OVERRIDE"):
         # A launch tool may have registered a backend of its own under one of these names of torch's.
         is_replaced_by_launcher = params.backend in ("c10d", "static") and not is_torchs
+        # The argument `is_torchs` is false only in that case. It is true for a name that torch does not have.
         handler = _entry().create_handler_with_override(params, is_torchs=not is_replaced_by_launcher)
         if handler:  # None if the override does not apply to this launcher
             return handler
@@ -82,7 +85,8 @@ def _create_handler(registry: Any, create_theirs: Any, params: Any) -> Any:
                 _entry().advise_on_failure(error, params.backend)
 
         # torch raises a ValueError for a name that it does not know. Only then do our own backends get their turn.
-        is_unknown_name = creators is not None and params.backend not in creators and isinstance(error, ValueError)
+        is_unregistered = creators is not None and params.backend not in creators
+        is_unknown_name = is_unregistered and isinstance(error, ValueError)
         if not is_unknown_name:
             raise
 

@@ -7,6 +7,8 @@ A *run* is what the backend stores under one run id. A *round* lasts from one st
 nodes are its *members*. A *spare* is a node that waits because the job is full.
 
 This module does not import torch: a store is any object with the two methods of :class:`Store`.
+
+``clean()`` removes the whitespace and the quotes around a text that a user has given.
 """
 
 from __future__ import annotations
@@ -68,6 +70,7 @@ logger = logging.getLogger(__name__)
 _LONGEST_RUN_ID = 4096  # characters
 _FIRST_PAUSE = 0.01  # seconds between two reads of a missing key
 _LONGEST_PAUSE = 0.5
+# Finds words such as `NotFound`, `no such key`, `timed out` and `Timeout`.
 _MISSING_KEY = re.compile(r"not.?found|no such key|time(d )?.?out", re.IGNORECASE)
 
 

@@ -1,5 +1,9 @@
 """Parses endpoints. Never asks DNS.
 
+``clean()`` removes the whitespace and the quotes around a text. ``unexpanded()`` returns a variable that no shell has
+replaced, such as ``$HOST``. ``mask_passwords()`` replaces the passwords that it recognizes by ``***``, and
+``mask_secrets()`` also replaces tokens and keys.
+
 >>> parse_endpoint("[2001:db8::1]:29400", default_port=6379).port
 29400
 >>> str(parse_endpoint("store://ann:s3cret@db/0", default_port=6379, schemes=("store",)))
@@ -37,9 +41,18 @@ _LONGEST_ENDPOINT = 65536  # characters
 _LONGEST_NAME = 253  # of a DNS name
 _LONGEST_LABEL = 63  # of one label of it
 _SCHEME = re.compile(r"([A-Za-z][A-Za-z0-9+.-]*)://")
-_LABEL = re.compile(r"\w(?:[\w-]*\w)?")
+_LABEL = re.compile(r"\w(?:[\w-]*\w)?")  # a part of a name between dots, such as `node-1`; no hyphen at either end
 _PORT = re.compile(r"[0-9]{1,5}")
-_PLAIN_LOCATION = re.compile(r"[^:]*:[0-9]{0,5}(?:/?,(?:[\w+-]+://)?(?:[\w.\[\]:-]+:[0-9]*)?)*(?:/[0-9]*)?(?:$|\?)")
+_QUERY_OR_FRAGMENT = re.compile(r"(?P<shown>[?#](?:\w*=)?).+", re.DOTALL)
+"""Matches ``?a=1&b=2``, of which only ``?a=`` may be shown."""
+_POSSIBLE_LOGIN = re.compile(r"^(?P<shown>[^:/\[]*:).+", re.DOTALL)
+"""Matches ``ann:s3cret``, of which only ``ann:`` may be shown. A colon in a path or in ``[::1]`` does not count."""
+_PLAIN_LOCATION = re.compile(
+    r"[^:]*:[0-9]{0,5}"  # the first host with its port: `a:2379`
+    r"(?:/?,(?:[\w+-]+://)?(?:[\w.\[\]:-]+:[0-9]*)?)*"  # further ones: `,b:2379` or `,https://b:2379`
+    r"(?:/[0-9]*)?"  # a number as path: `/0`
+    r"(?:$|\?)"  # the end, or a query
+)
 """Hosts with ports, and at most a number as path: nothing in it looks like a password."""
 
 
@@ -212,7 +225,8 @@ def mask_endpoint(text: str) -> str:
     """Return an endpoint for an error, without the parts that may be a secret. The endpoint may be malformed."""
     found = _SCHEME.match(text) or _SCHEME.match(text, 1)  # a stray character, such as a quote, may come first
     scheme = text[: found.end()] if found else ""
-    userinfo, at, location = text.removeprefix(scheme).rpartition("@")
+    after_scheme = text.removeprefix(scheme)
+    userinfo, at, location = after_scheme.rpartition("@")
 
     # In `a?b=c@d`, the '@' may be part of a query, or the '?' part of a password. So either side may be a secret.
     _, _, possible_query = userinfo.partition("?")
@@ -220,14 +234,26 @@ def mask_endpoint(text: str) -> str:
         return scheme + _MASK
 
     # A query or a fragment may have secrets, so show only its first key: `?a=1&b=2` becomes `?a=***`.
-    location = re.sub(r"([?#](?:\w*=)?).+", rf"\1{_MASK}", location, flags=re.DOTALL)
+    location = _QUERY_OR_FRAGMENT.sub(rf"\g<shown>{_MASK}", location)
     if at:  # any part of the text before the '@' may be the password
-        return mask_secrets(f"{scheme}{_MASK}@{location}")
-
-    if scheme and not _PLAIN_LOCATION.match(location):
+        location = f"{_MASK}@{location}"
+    elif scheme and not _PLAIN_LOCATION.match(location):
         # The URL may be SCHEME://USER:PASSWORD without a host, so hide all that follows the first colon.
-        location = re.sub(r"^([^:/\[]*:).+", rf"\1{_MASK}", location, flags=re.DOTALL)
+        location = _POSSIBLE_LOGIN.sub(rf"\g<shown>{_MASK}", location)
+
+    # The host or the path may still contain a secret that has a name, as in `host/password=s3cret`.
     return mask_secrets(scheme + location)
+
+
+def _has_password(text: str) -> bool:
+    """Return whether ``mask_passwords`` finds something to hide in the text."""
+    return mask_passwords(text) != text
+
+
+def _is_secret_parameter(parameter: str) -> bool:
+    """Return whether one ``key=value`` of a query is a secret, as ``token=abc`` is."""
+    as_query = f"?{parameter}"  # a key such as `token` is only recognized within a query
+    return _has_password(as_query)
 
 
 class _Parser:
@@ -251,7 +277,8 @@ class _Parser:
         if self._allow_list:
             # Remove spaces around the commas of a list of hosts. A password comes before the '@', and stays as it is.
             userinfo, at, hosts = self._text.rpartition("@")
-            self._text = userinfo + at + ",".join(host.strip() for host in hosts.split(","))
+            stripped_hosts = [host.strip() for host in hosts.split(",")]
+            self._text = userinfo + at + ",".join(stripped_hosts)
         if re.search(r"\s", self._text):
             self._refuse("it contains a space; are there two values in one variable?")
         if not self._text.isprintable():
@@ -259,7 +286,8 @@ class _Parser:
 
         scheme = _SCHEME.match(self._text)
         if scheme:
-            return self._parse_url(scheme[1].lower(), self._text[scheme.end() :])
+            after_scheme = self._text[scheme.end() :]
+            return self._parse_url(scheme[1].lower(), after_scheme)
 
         # It is no URL, so it may have only hosts and ports.
         if "://" in self._text:
@@ -290,8 +318,7 @@ class _Parser:
         path = slash + path
         if "@" in path or "@" in query:
             self._refuse("an '@' comes after a '/' or '?'; in a password write %40, %2F and %3F for them.")
-        has_password_in_path = mask_passwords(path) != path  # such as /0&password=...
-        if has_password_in_path:
+        if _has_password(path):  # such as /0&password=...
             self._refuse("its path contains an option; options follow a '?'.")
 
         user = password = None
@@ -322,7 +349,8 @@ class _Parser:
 
     def _drop_repeated_schemes(self, scheme: str, location: str) -> str:
         """Turn ``A,SCHEME://B`` into ``A,B``. ``location`` is the part of a URL between ``://`` and the query."""
-        # re.split() also returns the schemes that the pattern captures: [address, scheme, address, scheme, address].
+        # Split at each `,SCHEME://` or `/,SCHEME://`. re.split() also returns the schemes that the pattern captures:
+        # [address, scheme, address, scheme, address].
         first, *others = re.split(rf"/?,{_SCHEME.pattern}", location)
         later_schemes = others[::2]
         later_addresses = others[1::2]
@@ -365,8 +393,7 @@ class _Parser:
                 self._refuse(f"its query names {self._show_part(key)} twice.")
 
             # Quotes around a secret may belong to it, or may have been meant for a shell. Do not guess.
-            has_secret = mask_passwords(f"?{part}") != f"?{part}"  # the '?' makes it read the part as a query
-            if has_secret:
+            if _is_secret_parameter(part):
                 self._refuse_quotes(value)
             found[key] = self._decoded(value, "query")
         return tuple(found.items())
@@ -453,7 +480,8 @@ class _Parser:
             self._refuse(f"{self._show_part(host)} looks like a port; the host is missing.")
 
         labels = host.removesuffix(".").split(".")  # a fully qualified name may end in a dot
-        if len(host) > _LONGEST_NAME or any(len(label) > _LONGEST_LABEL for label in labels):
+        has_long_label = any(len(label) > _LONGEST_LABEL for label in labels)
+        if len(host) > _LONGEST_NAME or has_long_label:
             self._refuse(f"a host name has at most {_LONGEST_NAME} characters, {_LONGEST_LABEL} between dots.")
         if not all(_LABEL.fullmatch(label) for label in labels):
             self._refuse(f"{self._show_part(host)} is neither a host name nor an IP address.")

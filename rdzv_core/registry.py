@@ -93,7 +93,9 @@ class RendezvousHandlerRegistry:
         # The creator refuses options that it does not know, so declare those of the hook plugins for the call. A wrong
         # value of an `unneeded` option is only a warning. A command that only looks at the run needs none of them.
         joins = getattr(params, "joins", True)  # false for such a command; torch's parameters lack the attribute
-        with declare(plugin_options, unneeded=() if joins else plugin_options) as shared_with_backend:
+        unneeded = () if joins else plugin_options
+        # declare() yields a list that collects the plugins' options whose name the backend has too.
+        with declare(plugin_options, unneeded=unneeded) as shared_with_backend:
             handler = creator(params)
 
         name = handler.get_backend()
@@ -105,7 +107,8 @@ class RendezvousHandlerRegistry:
 
         if self._hooks is not None and isinstance(handler, RendezvousHandler):  # torch's own handlers have no observe()
             # If the backend and a plugin share the name of an option, the user's value need only suit the backend.
-            with declare(plugin_options, unneeded=shared_with_backend if joins else plugin_options):
+            unneeded_by_hooks = shared_with_backend if joins else plugin_options
+            with declare(plugin_options, unneeded=unneeded_by_hooks):
                 handler.observe(self._hooks.observers(params.run_id, params.config))
         return handler
 
@@ -124,7 +127,7 @@ class RendezvousHandlerRegistry:
 
         if backend not in self._installed():
             self._discovery.refresh()  # it may have been installed since the first lookup, as in a notebook
-        if backend not in self._installed():
+        if backend not in self._installed():  # not even after the refresh
             raise PluginError(self._describe_unknown(backend, others))
 
         group = BACKENDS if self._discovery.offers(BACKENDS, backend) else TORCHRUN
@@ -149,8 +152,9 @@ class RendezvousHandlerRegistry:
         installation = Installation.read()
         sentences = [f"There is no backend named {show(backend)}. Installed: {', '.join(names) or 'none'}."]
 
-        how_to_install = installation.hint(backend)
+        how_to_install = installation.hint(backend)  # a sentence with the command; empty if there is none
         if not how_to_install:  # no plugin that could be installed has this name, so the name may be misspelled
+            # `installation.plugins` has the names of this project's plugins, installed or not.
             candidates = {*names, *installation.plugins} - {backend}
             similar = difflib.get_close_matches(backend.lower(), candidates, n=1)
             if similar:

@@ -54,8 +54,8 @@ _UNITS = {
     **dict.fromkeys(("h", "hr", "hrs", "hour", "hours"), 3600),
     **dict.fromkeys(("d", "day", "days"), 86400),
 }
-_NUMBER = r"(?:[0-9]+(?:\.[0-9]*)?|\.[0-9]+)(?:e[+-]?[0-9]+)?"
-_AMOUNT = re.compile(rf"(?<![0-9])({_NUMBER})\s*([a-z]+)\s*")
+_NUMBER = r"(?:[0-9]+(?:\.[0-9]*)?|\.[0-9]+)(?:e[+-]?[0-9]+)?"  # `90`, `1.5`, `.5` or `1e3`
+_AMOUNT = re.compile(rf"(?<![0-9])({_NUMBER})\s*([a-z]+)\s*")  # a number and its unit: `1h` or `30 min`
 _VARIABLE = re.compile(r"\$?\{\{[^{]*?\}\}|\$\{[^{]+?\}|\$\([^(]+?\)|\$[A-Za-z_]\w*|%[A-Z_]{3,}%")
 
 # No pattern may search far ahead again and again: the text may be a worker's error with thousands of URLs.
@@ -135,7 +135,8 @@ def read_secret_file(option: str, path: str | Path) -> str:
     if text is None:
         raise ValueError(f"{refused}: it is not text in UTF-8. Save it as UTF-8.")
 
-    line = re.split(r"[\r\n]", _strip(text), maxsplit=1)[0]
+    content = _strip(text)  # this also removes empty lines at the beginning
+    line = re.split(r"[\r\n]", content, maxsplit=1)[0]
     if not line:
         raise ValueError(f"Option '{option}': the file {shown_path} is empty.")
     return clean_secret(line, f"Option '{option}', file {shown_path}")
@@ -178,7 +179,8 @@ def read_duration(text: str) -> float:
     amounts = _AMOUNT.findall(words)  # pairs of a number and a unit
     leftover = _AMOUNT.sub("", words)
     has_unknown_unit = any(unit not in _UNITS for _, unit in amounts)
-    if not amounts or leftover or has_unknown_unit:
+    has_only_amounts = amounts and not leftover
+    if not has_only_amounts or has_unknown_unit:
         raise ValueError(f"{show(text)} is not a duration, such as 90s, 5m or 1h30m.")
     return sign * sum(float(number) * _UNITS[unit] for number, unit in amounts)
 
@@ -236,11 +238,12 @@ def show_duration(seconds: float) -> str:
     """Return ``2.5 s``, ``95 s``, ``12 min``, ``2 h 10 min`` or ``3 d 4 h``."""
     if seconds < 9.95:  # below 10 s, show one decimal; 9.95 would already be rounded to 10.0
         return f"{seconds:.1f} s"
-    if seconds < 120:
+    if seconds < 120:  # show minutes only from two minutes on
         return f"{seconds:.0f} s"
 
-    hours, minutes = divmod(round(seconds / 60), 60)
-    if hours >= 48:
+    total_minutes = round(seconds / 60)
+    hours, minutes = divmod(total_minutes, 60)
+    if hours >= 48:  # and days only from two days on
         days, hours = divmod(hours, 24)
         return f"{days} d {hours} h"
     return f"{hours} h {minutes} min" if hours else f"{minutes} min"

@@ -43,6 +43,7 @@ _TOKEN_OF_A_MODEL = re.compile(
 
 # Constants, small numbers, punctuation, and tokens of a model such as `<pad>` or `[CLS]`.
 _NO_SECRET = re.compile(r"(?i:none|null|nil|true|false)\.?|-?[0-9.]{1,5}|\W+|<[^<>]{1,30}>|\[[A-Z]{1,10}\]")
+# A plain word of up to 12 letters, perhaps with punctuation: `not` or `Missing.`
 _WORD = re.compile(r"[A-Za-z]?[a-z]{1,11}[.:!?`]*")
 # What follows a name in a sentence, as in `--token is required` or `Bearer token is missing`.
 _PROSE = re.compile(
@@ -71,7 +72,8 @@ def mask_tokens(text: str) -> str:
             continue
         found = _VALUE.match(text, label.end())
         if found and _is_secret(label, found):
-            parts += [text[copied_until : found.start("value")], MASK]
+            before_secret = text[copied_until : found.start("value")]
+            parts += [before_secret, MASK]
             copied_until = found.end()
 
     parts.append(text[copied_until:])
@@ -110,7 +112,8 @@ def _is_secret(label: re.Match[str], found: re.Match[str]) -> bool:
         return _looks_random(value)
 
     # A plain word after a colon continues a sentence, as in `HF_TOKEN: not set`.
-    is_sentence = label["colon"] and not found["quote"] and _WORD.fullmatch(value)
+    is_unquoted_after_colon = label["colon"] and not found["quote"]
+    is_sentence = is_unquoted_after_colon and _WORD.fullmatch(value)
     return not is_sentence
 
 

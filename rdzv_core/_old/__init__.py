@@ -105,10 +105,15 @@ class MovedModules:
         if present is None:
             return None
 
-        # _present_name() translates any name below a moved package. Leave it to Python if no such module exists.
-        package = sys.modules.get(present.rpartition(".")[0])
-        if package is not None and PathFinder.find_spec(present, package.__path__) is None:
-            return None
+        # _present_name() translates any name below a moved package, even that of a module that does not exist. Only an
+        # imported package can be searched for the module. If the name has no package, or that package is not imported
+        # yet, skip the search: the import in exec_module() then reports a missing module.
+        package_name, _dot, _module_name = present.rpartition(".")
+        package = sys.modules.get(package_name)
+        if package is not None:
+            found = PathFinder.find_spec(present, package.__path__)
+            if found is None:
+                return None
 
         # This object is the loader too. It does not derive from importlib.abc.Loader, which is slow to import.
         return ModuleSpec(name, self)  # type: ignore[arg-type]

@@ -40,11 +40,13 @@ class PulseAlias:
 
         # The nearest class that defines either name wins, so an override under one name is called under both.
         names = {"keep_alive", "pulse"}
-        nearest = next(vars(base) for base in cls.__mro__ if any(name in vars(base) for name in names))
+        namespaces = (vars(base) for base in cls.__mro__)
+        nearest = next(namespace for namespace in namespaces if not names.isdisjoint(namespace))
         method = nearest.get("keep_alive") or nearest["pulse"]
 
         # An abstract method gets no alias, so that a backend without either method is asked only for `keep_alive`.
-        if callable(method) and not getattr(method, "__isabstractmethod__", False):
+        is_abstract = getattr(method, "__isabstractmethod__", False)
+        if callable(method) and not is_abstract:
             for missing_name in names - nearest.keys():
                 setattr(cls, missing_name, method)
 

@@ -36,7 +36,8 @@ def gained(*names: str) -> Callable[[Method], Method]:
             # Add the withheld arguments, except those that the override has passed itself, by position or by name.
             given_by_position = positions[: len(args)]
             missing = {name: value for name, value in withheld.items() if name not in given_by_position}
-            return method(*args, **{**missing, **kwargs})
+            keywords = missing | kwargs
+            return method(*args, **keywords)
 
         vars(with_withheld)["gained"] = names  # Extensible finds the method by this attribute
         return cast("Method", with_withheld)
@@ -66,12 +67,12 @@ class Extensible:
 
 
 def _adapt(kind: type, name: str, original: Any) -> None:
-    """Wrap the method ``name`` of ``kind``, if it lacks a parameter that ``original`` has gained."""
+    """Wrap the method ``name`` of the class ``kind``, if it lacks a parameter that ``original`` has gained."""
     member = inspect.getattr_static(kind, name)
     override = _function(member)
     if not inspect.isfunction(override):  # the subclass uses the name for something other than a method
         return
-    if hasattr(override, "withholds"):  # this function has wrapped it already
+    if hasattr(override, "withholds"):  # the mark from below: the override is wrapped already
         return
 
     parameters = inspect.signature(override).parameters
@@ -88,7 +89,9 @@ def _wrap_override(name: str, override: Any, lacking: list[str], positions: list
     """Wrap an override, to withhold ``lacking``. ``positions`` names the positional parameters of the base method."""
     kinds = {parameter.kind for parameter in inspect.signature(override).parameters.values()}
     takes_any_keyword = Parameter.VAR_KEYWORD in kinds
-    most_positional = len(positions) if Parameter.VAR_POSITIONAL in kinds else len(_positions(override))
+    takes_any_positional = Parameter.VAR_POSITIONAL in kinds
+    # How many arguments the override takes by position. With *args, it takes all that the base method takes.
+    most_positional = len(positions) if takes_any_positional else len(_positions(override))
 
     @functools.wraps(override)
     def with_known(*args: Any, **kwargs: Any) -> Any:
@@ -105,7 +108,8 @@ def _wrap_override(name: str, override: Any, lacking: list[str], positions: list
             withheld[last] = args[-1]
             args = args[:-1]
 
-        # An override in a subclass may have called this one through super(). Keep what was withheld from it too.
+        # Store the withheld arguments for the base method. An outer override, in a subclass, may have called this one
+        # through super(). The arguments that were withheld from that outer override must stay stored too.
         key = (id(args[0]), name)
         outer = _withheld.get()
         for_this_method = {**outer.get(key, {}), **withheld}

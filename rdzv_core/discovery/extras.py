@@ -15,6 +15,7 @@ if TYPE_CHECKING:
     from importlib_metadata import IDistribution
 
 CORE = "rdzv-core"
+# Matches a line of the metadata such as `rdzv-mystore>=0.1; extra == "mystore"`.
 _REQUIREMENT = re.compile(r"""(?P<name>[\w.-]+).*\bextra\s*==\s*["'](?P<extra>[\w.-]+)["']""")
 
 
@@ -41,7 +42,11 @@ class Installation:
             return cls()
 
         plugins = _find_plugins(core.requires or [])
-        present = [name for name in plugins.values() if any(importlib_metadata.distributions(name=name))]
+
+        def is_installed(name: str) -> bool:
+            return any(importlib_metadata.distributions(name=name))
+
+        present = [name for name in plugins.values() if is_installed(name)]
         return cls(
             version=core.version,
             plugins=plugins,
@@ -98,8 +103,9 @@ class Installation:
             return shlex.quote(f"{source}[{extra}]")
 
         folder, _, file = source.rpartition("/")
-        if re.match(r"rdzv_core-[0-9]", file):  # a wheel or an sdist; expect the plugin's file in the same folder
-            return shlex.join(["--find-links", folder, source, f"{folder}/{file.replace('rdzv_core', package)}"])
+        if re.match(r"rdzv_core-[0-9]", file):  # a wheel or an sdist, such as rdzv_core-0.1.0.tar.gz
+            plugin_file = file.replace("rdzv_core", package)  # expect it in the same folder
+            return shlex.join(["--find-links", folder, source, f"{folder}/{plugin_file}"])
 
         repository = self.origin["url"]  # it came from the URL of the repository, or of an archive of the repository
         if vcs := self.origin.get("vcs_info"):

@@ -100,7 +100,8 @@ class Discovery:
                 self._fail(group, name, _describe_clash(offers))
             else:
                 try:
-                    return self._loaded.setdefault(key, offers[0].load())  # another thread may have been faster
+                    plugin = offers[0].load()
+                    return self._loaded.setdefault(key, plugin)  # another thread may have been faster
                 except (Exception, SystemExit) as error:  # a module may call sys.exit() when it is imported
                     self._fail(group, name, f"{offers[0]} cannot be imported: {type(error).__name__}: {error}", error)
 

@@ -2,6 +2,8 @@
 
 A *round* lasts from one start of the workers to the next. The *leader* is the node that decides who is in a round. The
 *last call* is the wait for more nodes once the minimum has joined.
+
+``some(names, n)`` lists the first ``n`` names, and counts the rest. ``named_nodes()`` returns ``2 nodes (a, b)``.
 """
 
 from __future__ import annotations

@@ -3,6 +3,9 @@
 ``RDZV_HOOKS`` lists the plugins to load, separated by commas; empty means none. ``RDZV_TRACE_HOOKS=1`` logs every call.
 
 ``@gained`` names a parameter that a method got in a later release, so that an override without it keeps working.
+
+A ``Placed`` is the result of the placement hook: the ``order`` of the members, or a ``failure``, or neither, which
+keeps the default order. ``BEFORE_HOOKS`` has the names of the options that the core had before plugins had any.
 """
 
 from __future__ import annotations
@@ -39,6 +42,9 @@ PLACEMENT_DEADLINE = 1.0
 """Seconds for a placement hook; all nodes of the round wait for it."""
 ATTRIBUTES_LIMIT = 1024
 """The largest attributes of a node, in bytes: leaders read those of all nodes."""
+
+_MOST_IDS_SHOWN = 3
+"""How many missing or unknown node ids a message lists: a round may have thousands."""
 
 
 class Hooks(Extensible):
@@ -112,9 +118,8 @@ class Hooks(Extensible):
         """Return the attributes of this node from all plugins, without invalid ones, which are logged."""
         merged: dict[str, str] = {}
         for plugin, call in self._each_plugin("rdzv_node_attributes"):
-            answer = self._call_safely(
-                plugin, "rdzv_node_attributes", call, options=self._options_or_environment(options)
-            )
+            values = self._options_or_environment(options)
+            answer = self._call_safely(plugin, "rdzv_node_attributes", call, options=values)
             if isinstance(answer, Mapping):
                 for key, value in answer.items():
                     _add_attribute(merged, key, value, plugin)
@@ -166,7 +171,8 @@ class Hooks(Extensible):
 
         def ask() -> None:
             try:
-                order = hook(run_id=run_id, members=for_hook, options=self._options_or_environment(options))
+                values = self._options_or_environment(options)
+                order = hook(run_id=run_id, members=for_hook, options=values)
                 placed = _check_order(order, [member.node_id for member in for_hook])
             except BaseException as error:  # even after a SystemExit, the lock must be released and the caller answered
                 placed = Placed(failure=mask_secrets(f"It raised {type(error).__name__}: {error}"))
@@ -210,7 +216,7 @@ class Hooks(Extensible):
     def _register_plugin(self, manager: pluggy.PluginManager, name: str, plugin: Any) -> None:
         try:
             instance = plugin() if inspect.isclass(plugin) else plugin
-            hash(instance)  # raises if it is unhashable: pluggy could then not call one plugin alone
+            hash(instance)  # only a check: _each_plugin() needs hashable plugins, to call one alone
             manager.register(instance, name=name)
             manager.check_pending()  # raises if it implements a hook that does not exist
         except Exception as error:
@@ -287,7 +293,8 @@ def _objection(plugin: str, check: Callable[..., list[Any]], arguments: Mapping[
 
     if not answers:  # pluggy leaves out an answer of None, which means that the node may join
         return None
-    return str(answers[0]) or f"Hook plugin '{plugin}' gives no reason."
+    reason = str(answers[0])  # only one plugin was called, so this is the only answer
+    return reason or f"Hook plugin '{plugin}' gives no reason."
 
 
 def _member(candidate: Candidate, previous: Mapping[str, int]) -> specs.Member:
@@ -309,12 +316,11 @@ def _check_order(answer: Any, node_ids: list[str]) -> Placed:
     if sorted(order) == sorted(node_ids):
         return Placed(order=tuple(order))
 
-    # The message shows only three ids of each kind, since a round may have thousands.
     unknown = [node_id for node_id in order if node_id not in node_ids]
     missing = [node_id for node_id in node_ids if node_id not in order]
     return Placed(
         failure=f"It did not return each member once: {len(order)} ids for {len(node_ids)} members, "
-        f"missing {missing[:3]}, unknown {unknown[:3]}."
+        f"missing {missing[:_MOST_IDS_SHOWN]}, unknown {unknown[:_MOST_IDS_SHOWN]}."
     )
 
 

@@ -98,7 +98,8 @@ def dial(host: str, port: int, seconds: float, *, connect_timeout: float = math.
         candidates_left = len(candidates) - index
         with ExitStack() as close_on_failure:
             try:
-                connection = close_on_failure.enter_context(socket.socket(family, kind, protocol))
+                connection = socket.socket(family, kind, protocol)
+                close_on_failure.enter_context(connection)
                 connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
                 keep_alive(connection)
                 connection.settimeout(time_left(deadline) / candidates_left)
@@ -107,6 +108,7 @@ def dial(host: str, port: int, seconds: float, *, connect_timeout: float = math.
                 failure = error
             else:
                 close_on_failure.pop_all()  # the caller owns the socket now
+                # Let a thread that waits for this attempt see when the server sends data.
                 _current_progress().sockets.add(connection)
                 return connection
     raise failure

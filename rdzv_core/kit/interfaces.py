@@ -114,7 +114,9 @@ def describe_useless_host_name() -> str:
         with suppress(OSError), socket.socket(family, kind) as probe:
             probe.bind(target)  # fails if this machine does not have the address
             address = str(target[0])
-            return f"This host's name '{name}' leads to {address}" if is_loopback(address) else ""
+            if is_loopback(address):
+                return f"This host's name '{name}' leads to {address}"
+            return ""  # gloo listens at this address, and other machines may reach it
     return f"This host's name '{name}' leads to none of its addresses"
 
 
@@ -143,7 +145,8 @@ def _ipv6_interfaces() -> dict[str, str]:
     found = {}
     for hex_digits, _index, _prefix_length, scope, _flags, name in rows:
         if scope == _GLOBAL_SCOPE:
-            found[str(IPv6Address(int(hex_digits, 16)))] = name
+            address = IPv6Address(int(hex_digits, base=16))
+            found[str(address)] = name
     return found
 
 

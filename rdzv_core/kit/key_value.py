@@ -194,7 +194,7 @@ class KeyValueBackend(CoordinationBackend):
         if not self._has_waited:  # a lease that was given up before the first wait is no news
             self._lease_reported = self._read(LEASE, _Lease)
             self._has_waited = True
-        had_leader = False
+        had_leader = False  # whether a leader held the lease when this wait last found the lease in the store
 
         def lease_in(stored: Mapping[str, Stored]) -> _Lease | None:
             return self._decode(LEASE, _Lease, stored.get(LEASE, NOTHING))
@@ -214,7 +214,10 @@ class KeyValueBackend(CoordinationBackend):
             else:
                 had_leader = True
                 has_become_free = False
-            return has_become_free or token != _token(register_in(stored))
+            if has_become_free:
+                return True
+            register = register_in(stored)
+            return token != _token(register)
 
         stored = self.watch_values(_REGISTER_AND_LEASE, is_news, timeout)
         register = register_in(stored)
@@ -243,8 +246,8 @@ class KeyValueBackend(CoordinationBackend):
                 return None  # the node has sent a newer record
             return replace(newcomer, first=current.first)  # a live node keeps its place in the order of arrival
 
-        _, known = self._change(_node_key(node_id), _Node, write)
-        return self._answer_keep_alive(node_id, ttl, known=known, lead=lead)
+        _, was_written = self._change(_node_key(node_id), _Node, write)
+        return self._answer_keep_alive(node_id, ttl, known=was_written, lead=lead)
 
     def keep_alive(
         self, node_id: str, seq: int, ttl: float, *, lead: bool = True, keep: float = 0.0, group: str = ""
@@ -258,8 +261,8 @@ class KeyValueBackend(CoordinationBackend):
                 return None  # the store has another record than the node thinks, so the node must announce again
             return replace(current, ttl=ttl)
 
-        _, known = self._change(_node_key(node_id), _Node, renew)
-        answer = self._answer_keep_alive(node_id, ttl, known=known, lead=lead)
+        _, was_renewed = self._change(_node_key(node_id), _Node, renew)
+        answer = self._answer_keep_alive(node_id, ttl, known=was_renewed, lead=lead)
         if answer.leads and keep > 0:  # 0 leaves the lifetime of register and pages as it is
             self._keep_if_due(keep, _pages_prefix(group))
         return answer
@@ -282,6 +285,7 @@ class KeyValueBackend(CoordinationBackend):
 
     def roster(self, seen: Hashable | None = None, timeout: float = 0.0) -> Roster | None:
         """Read the live records. Block while the roster's version is ``seen``, and return None after the timeout."""
+        # is_news() keeps the latest roster here, with the bytes from which it was decoded. Both begin empty.
         roster = self._decode_roster({})
         decoded_contents: Mapping[str, bytes | None] = {}
 
@@ -330,9 +334,10 @@ class KeyValueBackend(CoordinationBackend):
             if not known:
                 return None
             leader = _leader(current)
-            if lead and leader in (None, node_id):  # take a free lease, or renew our own
+            is_free_or_ours = leader in (None, node_id)
+            if lead and is_free_or_ours:  # take it, or renew it
                 return _Lease(leader=node_id, ttl=ttl)
-            if leader == node_id:  # give it up
+            if leader == node_id:  # this node has the lease but no longer wants it, so give it up
                 return _Lease(leader=None, ttl=ttl)
             return None
 
@@ -346,9 +351,9 @@ class KeyValueBackend(CoordinationBackend):
             return dataclasses.replace(answer, known=False)
 
         lease_remaining = self._measure_lease(lease)
-        token = _token(self._read(REGISTER, _Register))
+        register = self._read(REGISTER, _Register)
         leads = known and _leader(lease) == node_id
-        return KeepAliveAnswer(known=known, leads=leads, lease_remaining=lease_remaining, token=token)
+        return KeepAliveAnswer(known=known, leads=leads, lease_remaining=lease_remaining, token=_token(register))
 
     def _measure_lease(self, lease: _Lease | None) -> float:
         """Return the seconds until a lease ends, counted from when this client first saw its latest write."""
@@ -399,7 +404,7 @@ class KeyValueBackend(CoordinationBackend):
 
             if new:  # an empty entry only keeps the history for longer
                 entries.append(bytes(new))
-            while len(entries) > HISTORY_LENGTH or sum(map(len, entries)) > HISTORY_BYTES:
+            while _is_too_long(entries):
                 del entries[0]  # the oldest
             return _History(entries=tuple(entries), ttl=ttl)
 
@@ -463,7 +468,7 @@ class KeyValueBackend(CoordinationBackend):
         def renew(current: _Register | None) -> _Register | None:
             return None if current is None else replace(current, ttl=seconds)
 
-        next_at = time.monotonic() + seconds / 2  # well before they expire
+        next_at = time.monotonic() + seconds / 2  # half of their lifetime, as a margin before they expire
         self._change(REGISTER, _Register, renew)
         self._keep_pages(seconds, pages_prefix)
         # Record the renewal only now, so that the next keep-alive repeats it if a write above has raised.
@@ -482,11 +487,12 @@ class KeyValueBackend(CoordinationBackend):
                 break  # nothing shows whether another node writes the pages, so this one does
 
             # Write even if the lifetime is the same, so that it counts from now.
-            was_written = self._write(REGISTER, replace(register, ttl=seconds), version) is not None
+            new_version = self._write(REGISTER, replace(register, ttl=seconds), version)
             if register.ttl == seconds:
                 return  # another node has changed the lifetime first, and that node writes the pages
-            if was_written:
-                break
+            if new_version is not None:
+                break  # this node has changed the lifetime, so it writes the pages
+            # Another client has written the register since the read, so try again.
         self._keep_pages(seconds, _ALL_PAGES)
 
     def _keep_pages(self, seconds: float, prefix: str) -> None:
@@ -517,6 +523,11 @@ class KeyValueBackend(CoordinationBackend):
                 backend=self.name,
             ) from error
         return _fill_in_first(value, version)
+
+
+def _is_too_long(history: list[bytes]) -> bool:
+    """Return whether a history has too many entries, or too many bytes."""
+    return len(history) > HISTORY_LENGTH or sum(map(len, history)) > HISTORY_BYTES
 
 
 def _fill_in_first(value: _AnyValue, version: int) -> _AnyValue:

@@ -105,9 +105,11 @@ class Patience:
         if asked_at > self._late_at + _LATE_CALL_MEMORY:
             self.delay = 0.0  # no call has been late recently
 
+        wait_if_slow = 2 * self.delay
+        seconds = max(deadline - asked_at, wait_if_slow)
         with suppress(futures.TimeoutError, futures.CancelledError):
             # Unlike result(), this waits without raising the call's own error.
-            call.exception(timeout=max(deadline - asked_at, 2 * self.delay))
+            call.exception(timeout=seconds)
         has_ended = call.done()
 
         # The call may end long after this wait, and its duration still counts for the next calls.
@@ -210,20 +212,20 @@ class Connector(Generic[T]):
             Exception: From ``connect``.
         """
         with self._lock:
-            attempts = self._unclaimed
+            inherited = self._unclaimed
             self._unclaimed = {}
 
         # These attempts were left by earlier callers. Drop those that have failed since: the server may be back by
         # now, so their errors must not reach this caller.
-        useless = {attempt: began for attempt, began in attempts.items() if _is_useless(attempt, is_open)}
-        attempts = {attempt: began for attempt, began in attempts.items() if attempt not in useless}
+        useless = {attempt: began for attempt, began in inherited.items() if _is_useless(attempt, is_open)}
+        attempts = {attempt: began for attempt, began in inherited.items() if attempt not in useless}
         self._discard(useless)
 
         try:
             return self._await_first(attempts, connect, deadline)
         finally:
             with self._lock:
-                self._unclaimed |= attempts  # by now, only those that the next caller can use
+                self._unclaimed |= attempts  # _await_first() has left only those that the next caller can use
             if self._is_closed:  # a close() during the wait has missed these attempts, so repeat it
                 self.close()
 
@@ -247,11 +249,14 @@ class Connector(Generic[T]):
         ``attempts`` maps each attempt to the time when it began. This method changes it in place, and leaves in it the
         attempts that the next caller can use.
         """
-        while not (ended := [attempt for attempt in attempts if attempt.done()]):
+        while True:
+            ended = [attempt for attempt in attempts if attempt.done()]
+            if ended:
+                break
             now = monotonic()
             pause = self._patience.reconnect
             if not attempts:
-                # Start one even if the deadline has passed: the next caller can use its connection.
+                # Start a first attempt even if the deadline has passed: the next caller can use its connection.
                 attempts[self._start_attempt(connect, now, pause)] = now
             elif now >= deadline:
                 raise self.timeout_error()
@@ -264,7 +269,8 @@ class Connector(Generic[T]):
 
         # Take the newest success. If all have failed, take the newest failure.
         succeeded = [attempt for attempt in ended if not attempt.exception()]
-        best = max(succeeded or ended, key=lambda attempt: attempts[attempt])
+        candidates = succeeded or ended
+        best = max(candidates, key=lambda attempt: attempts[attempt])
         del attempts[best]
         connection = best.result()  # if this raises, the other attempts go on for the next caller
         self._discard(attempts)

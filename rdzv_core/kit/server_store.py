@@ -38,6 +38,9 @@ QueueEmptyError: type[Exception] = getattr(dist, "QueueEmptyError", dist.DistSto
 _SMALLEST_INT64 = -(2**63)
 _LARGEST_INT64 = 2**63 - 1
 _MOST_KEYS_SHOWN = 8
+# Seconds. The pause between two tries of a call doubles from the first value up to the second.
+_FIRST_RETRY_PAUSE = 0.02
+_LONGEST_RETRY_PAUSE = 1.0
 _T = TypeVar("_T")
 
 _ALIVE: list[ServerStore] = []
@@ -74,7 +77,8 @@ class ServerStore(dist.Store):  # type: ignore[misc] # torch has no types here
         if not 0 <= rank < world_size:
             raise ValueError(f"Rank {rank} is not in a world of size {world_size}.")
 
-        # Each rank draws a random key. That of rank 0 becomes the prefix, and the other ranks get it under their own.
+        # Each rank draws a random key. The key of rank 0 becomes the prefix. Each other rank reads that prefix from
+        # its own key, where rank 0 writes it.
         own_key = f"fresh/{secrets.token_hex(8)}"
         if rank == 0:
             self._hand_out_prefix(own_key, other_ranks=world_size - 1)
@@ -176,7 +180,7 @@ class ServerStore(dist.Store):  # type: ignore[misc] # torch has no types here
         It is not repeated if it cannot succeed, or if it might take effect twice and ``is_repeatable`` is false.
         """
         end = time.monotonic() + self._seconds(seconds)
-        pauses = Backoff(0.02, 1.0)
+        pauses = Backoff(_FIRST_RETRY_PAUSE, _LONGEST_RETRY_PAUSE)
         level = logging.WARNING
         while True:
             try:
@@ -187,7 +191,7 @@ class ServerStore(dist.Store):  # type: ignore[misc] # torch has no types here
                 left = end - time.monotonic()
                 if not self._may_retry_after(error, is_repeatable=is_repeatable) or left <= 0:
                     raise
-                is_open = self._pause(0)  # does not sleep, and only asks
+                is_open = self._pause(0)  # a pause of 0 s only tells whether the store is still open
                 if not is_open:
                     raise
                 self._logger.log(level, "%s. The store retries for up to %.0f s.", str(error).rstrip("."), left)
@@ -197,9 +201,12 @@ class ServerStore(dist.Store):  # type: ignore[misc] # torch has no types here
 
     def _may_retry_after(self, error: BaseException | None, *, is_repeatable: bool) -> bool:
         """Return whether a retry is safe, and can succeed. The error may be of any class in ``_network_errors``."""
-        if getattr(error, "maybe_applied", False) and not is_repeatable:
+        # An error that lacks these attributes counts as not applied, permanent, and not final.
+        maybe_applied = getattr(error, "maybe_applied", False)
+        if maybe_applied and not is_repeatable:
             return False  # the call might take effect twice
-        if not getattr(error, "permanent", True):
+        is_permanent = getattr(error, "permanent", True)
+        if not is_permanent:
             return True  # an ordinary outage
         if getattr(error, "is_final", False):
             return False  # the server refuses this very request, such as a value that is too large

@@ -35,6 +35,7 @@ __all__ = ["DevServer", "ProgramServer", "free_port", "serve", "spawn"]
 _PORTS = range(12000, 32000)
 _TRIES = 200
 _STOP_SECONDS = 5.0  # for a process to stop after SIGSTOP
+_CHECK_INTERVAL = 0.2  # seconds between two checks whether a server still runs
 
 # Runs in the new process, and then becomes the server. Code between fork and exec would not be safe with threads.
 # 1 is PR_SET_PDEATHSIG, 9 is SIGKILL, which also ends a stopped process.
@@ -183,8 +184,8 @@ class ProgramServer(DevServer):
                 return
             except _PortTakenError:
                 if tries_left and is_restart:
-                    # Clients know the port, so try the same one again. The port that is in use may also be a second
-                    # one that the program opens.
+                    # Clients know the port, so a restart must keep it. Wait and try again: the program may have failed
+                    # on its own port, or on a second port that it opens.
                     time.sleep(self._PORT_PAUSE)
                     continue
                 if tries_left and not self._asked_port:
@@ -330,7 +331,7 @@ def serve(
             sys.stdout.flush()
 
             while server.pid is not None:  # the usual way out is the KeyboardInterrupt of a signal
-                time.sleep(0.2)
+                time.sleep(_CHECK_INTERVAL)
             raise server._failed("has ended")
     except KeyboardInterrupt:
         return 0

@@ -148,7 +148,7 @@ def check_store(connection: socket.socket, arguments: Mapping[str, str]) -> None
         RuntimeError: A client with these arguments would be refused; see :func:`describe_refusal`. Or the answer is
             that of another program.
     """
-    client_uses_tls = torch_has_tls() and bool(arguments.get("tls_psk") or _variables_set_by_user())
+    client_uses_tls = _would_use_tls(arguments)
     try:
         answer = greet_store(connection)
     except OSError:
@@ -164,6 +164,13 @@ def check_store(connection: socket.socket, arguments: Mapping[str, str]) -> None
     store_is_plain = len(answer) == _COUNT_SIZE
     if store_is_plain and client_uses_tls:
         raise RuntimeError(_HAS_NO_TLS)
+
+
+def _would_use_tls(arguments: Mapping[str, str]) -> bool:
+    """Whether a client with these ``TCPStore`` arguments uses TLS: with a derived key, or with the user's settings."""
+    if not torch_has_tls():
+        return False
+    return bool(arguments.get("tls_psk") or _variables_set_by_user())
 
 
 def wants_tls(error: Exception) -> bool:

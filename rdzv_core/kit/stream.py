@@ -79,15 +79,19 @@ class Stream:
         Raises:
             TimeoutError: Nothing came in time. Nothing is lost: a call with a later deadline continues.
         """
+        # A deadline is spent when one read has begun after it. The loop ends then, and so does each later call with it.
         while deadline > self._spent_deadline:
             if monotonic() >= deadline:
                 self._spent_deadline = deadline  # so this pass is the last one
 
             # Do not poll a closed socket, whose descriptor may be in use again. Its recv() raises the error.
-            is_closed = self._socket.fileno() < 0
-            if is_closed or self._readable.poll(_milliseconds_until(deadline)):
-                with suppress(*_NOT_READY):  # TLS may have received bytes, but no data yet
-                    return self._socket.recv(_PIECE)
+            is_open = self._socket.fileno() >= 0
+            if is_open:
+                has_arrived = self._readable.poll(_milliseconds_until(deadline))
+                if not has_arrived:
+                    continue
+            with suppress(*_NOT_READY):  # TLS may have received bytes, but no data yet
+                return self._socket.recv(_PIECE)
         raise TimeoutError("timed out")
 
     def is_quiet(self) -> bool:

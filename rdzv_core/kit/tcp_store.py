@@ -95,7 +95,8 @@ def borrow_socket(descriptor: int) -> Iterator[Any]:
     try:
         # gevent replaces socket.socket, so use the class in _socket. SOCK_NONBLOCK makes Python believe that the
         # socket is non-blocking already, so that it does not change the mode.
-        borrowed = _socket.socket(type=socket.SOCK_STREAM | getattr(socket, "SOCK_NONBLOCK", 0), fileno=copy)
+        nonblocking_flag = getattr(socket, "SOCK_NONBLOCK", 0)  # not every system has it
+        borrowed = _socket.socket(type=socket.SOCK_STREAM | nonblocking_flag, fileno=copy)
         try:
             yield borrowed
         finally:
@@ -153,7 +154,8 @@ def listen(address: str, port: int) -> socket.socket:
         return listen_everywhere(port)
 
     targets = socket.getaddrinfo(address, None, type=socket.SOCK_STREAM)
-    own, *others = {ip_address(target[0]) for *_, target in targets}
+    hosts = [socket_address[0] for *_, socket_address in targets]
+    own, *others = {ip_address(host) for host in hosts}  # a set, so that a repeated address counts once
     if others:  # the name has several addresses, and other machines may use any of them
         return listen_everywhere(port)
     if own.is_loopback and not _is_ip_address(address):
@@ -209,7 +211,8 @@ def serve_tcp_store(
             store = make_store(host, port, master_listen_fd=descriptor, **options)
         except RuntimeError as error:
             _close_unless_closed(descriptor, duplicate)
-            is_libuv_to_blame = "libuv" in str(error) and use_libuv is not False
+            may_have_used_libuv = use_libuv is not False  # None leaves the choice to torch
+            is_libuv_to_blame = may_have_used_libuv and "libuv" in str(error)
             if not is_libuv_to_blame:
                 raise
 

@@ -18,6 +18,7 @@ from rdzv_core.text import read_file, show
 __all__ = ["client_context"]
 
 _LONGEST_FILE = 8 * 2**20  # a bundle of all public authorities has 0.2 MiB
+# Captures the label and the body of `-----BEGIN LABEL----- body -----END LABEL-----`.
 _PEM_BLOCK = re.compile(r"-----BEGIN ([A-Z0-9 ]+)-----(.*?)-----END \1-----", re.DOTALL)
 _DER_CERTIFICATE = re.compile(rb"\x30\x82..\x30[\x81\x82]", re.DOTALL)  # a sequence that starts with a long sequence
 _KEY_MISMATCHES = {"KEY_VALUES_MISMATCH", "KEY_TYPE_MISMATCH", "NO_CERTIFICATE_ASSIGNED"}  # OpenSSL's reasons
@@ -148,7 +149,8 @@ def _load_authorities(context: ssl.SSLContext, file: _File) -> None:
 
 def _load_client_certificate(context: ssl.SSLContext, cert_file: _File, key_file: _File) -> None:
     """Give the context the client's certificate and key. Check them first: OpenSSL does not say which file is wrong."""
-    are_swapped = cert_file.key and key_file.certificates and not cert_file.certificates
+    cert_file_has_only_key = cert_file.key and not cert_file.certificates
+    are_swapped = cert_file_has_only_key and key_file.certificates
     if are_swapped:
         raise ValueError(
             f"{cert_file} is a private key, and '{key_file.option}' ({key_file.name}) a certificate. Exchange them."
@@ -174,7 +176,8 @@ def _load_client_certificate(context: ssl.SSLContext, cert_file: _File, key_file
         certificate = f"the certificate of '{cert_file.option}' ({cert_file.name})"
         if error.reason in _KEY_MISMATCHES:
             raise ValueError(f"{key_file} has a key that does not match {certificate}.") from error
-        reason = (error.reason or "the key is damaged").replace("_", " ").lower()
+        openssl_reason = error.reason or "the key is damaged"
+        reason = openssl_reason.replace("_", " ").lower()  # EE_KEY_TOO_SMALL becomes "ee key too small"
         raise ValueError(f"{key_file} cannot be used with {certificate}: {reason}.") from error
 
 

@@ -12,9 +12,10 @@ from rdzv_core.kit.dialling import dial
 __all__ = ["TlsFailure", "diagnose", "speaks_tls"]
 
 _NOT_TLS = re.compile("wrong version number|record layer failure|packet length too long|unknown protocol")
+# Matches reasons such as `tlsv13 alert certificate required` and `tlsv1 alert unknown ca`.
 _CLIENT_CERTIFICATE_REFUSED = re.compile("alert.*(certificate|unknown ca|decrypt error)")
 _CLOSED = (ssl.SSLEOFError, ssl.SSLZeroReturnError, ssl.SSLSyscallError)
-_TLS_BEGINNINGS = (b"\x16\x03", b"\x15\x03")  # how a handshake and an alert begin
+_TLS_BEGINNINGS = (b"\x16\x03", b"\x15\x03")  # the first two bytes of a handshake, and of an alert
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -1,4 +1,7 @@
-"""The declaration of an option: which values it takes, and how they are shown."""
+"""The declaration of an option: which values it takes, and how they are shown.
+
+``clean()`` removes the whitespace and the quotes around a text. ``clean_secret()`` refuses quotes instead.
+"""
 
 from __future__ import annotations
 
@@ -28,7 +31,8 @@ _EXPECTED: dict[Kind, str] = {
     "text": "a non-empty string",
     "ports": "a port, or a range of ports such as 29500-29599",
 }
-_PORTS = re.compile(r"([0-9]{1,5})(?:\s*-\s*([0-9]{1,5}))?")
+_PORTS = re.compile(r"([0-9]{1,5})(?:\s*-\s*([0-9]{1,5}))?")  # `29500`, or `29500-29599`
+_LARGEST_PORT = 65535
 _INTEGER = re.compile(r"[+-]?[0-9]{1,18}")
 
 _OFF = ("off", "false", "no", "none", "never")
@@ -121,14 +125,19 @@ class Option:
             if cleaned.lower() in self.choices:
                 return cleaned.lower()
 
-        # The result is None if the value cannot be converted. A choice that gets here is none of the allowed words.
-        try:
-            result = None if self.kind == "choice" else _READERS[self.kind](cleaned)
-        except (ValueError, TypeError, OverflowError):
-            result = None
+        result = self._convert(cleaned)
         if result is None or not self._allows(result):
             raise ValueError(self._refusal(value, result))
         return result
+
+    def _convert(self, value: Any) -> Any:
+        """Convert a value that is none of the words in ``choices``. Return None if that is not possible."""
+        if self.kind == "choice":  # it takes nothing but those words
+            return None
+        try:
+            return _READERS[self.kind](value)
+        except (ValueError, TypeError, OverflowError):
+            return None
 
     def _refusal(self, value: Any, result: Any) -> str:
         shown = "the value given" if self.secret else mask_secrets(repr(value))
@@ -141,7 +150,8 @@ class Option:
             return ": a variable was not expanded"
 
         if self.default is None:  # the option is off unless it is set
-            is_meant_as_off = result == 0 or clean(str(value)).lower() in _OFF
+            word = clean(str(value)).lower()
+            is_meant_as_off = result == 0 or word in _OFF
             if is_meant_as_off:
                 return "; to switch it off, do not set it"
 
@@ -221,7 +231,7 @@ def _read_ports(value: Any) -> range:
         first = int(found[1])
         last = int(found[2]) if found[2] else first
 
-    if not 1 <= first <= last <= 65535:
+    if not 1 <= first <= last <= _LARGEST_PORT:
         raise ValueError
     return range(first, last + 1)
 

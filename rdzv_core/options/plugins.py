@@ -79,7 +79,8 @@ def is_needed(option: Option) -> bool:
 def add_options_of_plugins(options: Sequence[Option]) -> list[Option]:
     """Return ``options`` together with those that :func:`declare` has set for the hook plugins."""
     combined = list(options)
-    has_handler_options = any(option.name == "join_timeout" for option in options)  # the handler's come as one group
+    # The handler's options always come as one group, so one of their names shows whether the group is there.
+    has_handler_options = any(option.name == "join_timeout" for option in options)
     if not has_handler_options:  # the plugins' options are only read together with the handler's
         return combined
 
@@ -112,7 +113,8 @@ def hide(options: Sequence[Option]) -> tuple[list[Option], list[Option]]:
             if option.name in taken:
                 hidden.append(option)
             elif taken.intersection(option.aliases):  # the option stays visible, and only loses these aliases
-                option = replace(option, aliases=tuple(alias for alias in option.aliases if alias not in taken))
+                free_aliases = tuple(alias for alias in option.aliases if alias not in taken)
+                option = replace(option, aliases=free_aliases)
         declared.append(option)
     return declared, hidden
 

@@ -3,6 +3,9 @@
 An option of an extension (a backend or a hook plugin) *hides* a newer option of the core with the same name. The
 extension then gets the user's value, and the core uses its default. The *source* of a value says where it came from;
 :class:`OptionValues` lists the sources.
+
+The *handler* is the core's rendezvous handler, so its options are the core's. ``PLUGIN_OF`` names the options of this
+project's own hook plugins, installed or not. ``clean()`` removes the whitespace and the quotes around a text.
 """
 
 from __future__ import annotations
@@ -29,6 +32,8 @@ OF_TORCHS_BACKENDS = frozenset(
 """Options of torch's backends. Scripts that choose the backend by a variable give them to every backend."""
 
 _OPENING_QUOTES = "\"'\u201c\u2018"
+_CLOSE_MATCH = 0.9  # difflib's similarity, from 0 to 1, from which a variable counts as misspelt
+_TIMEOUT_OF_TORCHRUN = 900  # torchrun itself adds timeout=900 to the configuration
 
 
 class OptionError(ValueError):
@@ -98,14 +103,18 @@ class OptionValues(Mapping[str, Any]):
         names = {option.name for option in options}
 
         # If an extension hides an option of the core, `self` has the extension's value under that name. A caller that
-        # asks for the core's option must get the core's value instead.
-        hidden_names = self._hidden or ()
-        asks_for_hidden = any(option.name in hidden_names and is_of_core(option) for option in options)
+        # asks for the core's option must get the core's value instead. for_handler() returns the core's values.
+        with_shared_name = [option for option in options if self._is_hidden(option.name)]
+        asks_for_hidden = any(is_of_core(option) for option in with_shared_name)
         whole = for_handler(self) if asks_for_hidden else self
 
         values = {name: value for name, value in whole.items() if name in names}
         sources = {name: whole.sources[name] for name in names}
         return self._with(options, values, sources)
+
+    def _is_hidden(self, name: str) -> bool:
+        """Return whether an extension hides the core's option of this name."""
+        return self._hidden is not None and name in self._hidden
 
     def _with(self, options: Sequence[Option], values: Mapping[str, Any], sources: Mapping[str, str]) -> OptionValues:
         other = OptionValues(options, values, sources)
@@ -166,7 +175,8 @@ def read_options(
         ValueError: Two groups declare the same name, and neither may hide the other.
     """
     of_groups = [option for group in groups for option in group]
-    declared, hidden = hide(add_options_of_plugins(of_groups))
+    with_plugins = add_options_of_plugins(of_groups)
+    declared, hidden = hide(with_plugins)  # all options, and those among them that an extension hides
     visible = [option for option in declared if option not in hidden]
 
     reader = _Reader(config or {}, environ or {})
@@ -212,7 +222,8 @@ class _Reader:
             self.warnings += describe_missing_plugins(name for name in undeclared if name in self._environ)
 
         for key in unknown:
-            # False is not from a user, whose values are text: our own commands give is_host=False to every backend.
+            # Our own commands give is_host=False to every backend, which needs no warning. A user's values are text, so
+            # they are never False.
             if key in OF_TORCHS_BACKENDS and self._config[key] is not False:
                 self.warnings.append(f"This backend ignores the option '{key}'.")
 
@@ -291,9 +302,8 @@ def _unquoted(config: Mapping[str, Any]) -> dict[str, Any]:
 
         if open_quotes and isinstance(value, str):
             text = value.rstrip()
-            ending = text[-len(open_quotes) :]
-            closes_quotes = clean(open_quotes + ending) == ""  # clean() leaves nothing of matching pairs of quotes
-            if closes_quotes:
+            ending = text[-len(open_quotes) :]  # as many characters as there are quotes to close
+            if _are_matching_quotes(open_quotes, ending):
                 value = text.removesuffix(ending)
                 open_quotes = ""
 
@@ -303,6 +313,10 @@ def _unquoted(config: Mapping[str, Any]) -> dict[str, Any]:
     if open_quotes:  # they were never closed, so they do not enclose the configuration: change nothing
         return dict(config)
     return given
+
+
+def _are_matching_quotes(opening: str, closing: str) -> bool:
+    return clean(opening + closing) == ""  # clean() removes each pair of quotes that match
 
 
 def _by_name(options: Sequence[Option]) -> dict[str, Option]:
@@ -330,7 +344,7 @@ def _describe_misspelt(environ: Mapping[str, str], names: Mapping[str, Option]) 
         if not name.startswith("RDZV_") or name in variables:
             continue
         # Other programs use this prefix too, so only a close match is a likely mistake.
-        near = difflib.get_close_matches(name, variables, n=1, cutoff=0.9)
+        near = difflib.get_close_matches(name, variables, n=1, cutoff=_CLOSE_MATCH)
         if near:
             warnings.append(f"The environment variable {name} is not read; did you mean {near[0]}?")
     return warnings
@@ -422,7 +436,7 @@ def describe(values: OptionValues) -> str:
         if source == "default":
             continue
         value = values[option.name]
-        if source == "config timeout" and value == 900:  # torchrun itself adds timeout=900, so no user has given it
+        if source == "config timeout" and value == _TIMEOUT_OF_TORCHRUN:  # no user has given it
             continue
         given.append(f"{option.name}={option.show(value)} ({source})")
     return ", ".join(given) or "default options"

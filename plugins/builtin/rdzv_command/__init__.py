@@ -21,7 +21,8 @@ def main(arguments: Sequence[str] | None = None) -> int:
     Returns:
         The exit status: 0 on success, 1 on failure, 2 for a usage error.
     """
-    words = command_first(sys.argv[1:] if arguments is None else arguments)
+    given = sys.argv[1:] if arguments is None else arguments
+    words = command_first(given)  # `--json list` becomes `list --json`
     _repair_standard_streams()
 
     log = logging.getLogger("rdzv_core")
@@ -40,7 +41,8 @@ def main(arguments: Sequence[str] | None = None) -> int:
         return 130  # as shells report SIGINT
     except BrokenPipeError:  # the reader of our output, such as `head`, has seen enough
         # Python flushes stdout again at its exit, which must not fail too.
-        os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
+        devnull = os.open(os.devnull, os.O_WRONLY)
+        os.dup2(devnull, sys.stdout.fileno())
         return 0
     except (RendezvousError, ValueError, OSError) as error:
         sys.stderr.write(f"rdzv: {error}\n")

@@ -2,6 +2,8 @@
 
 Such a run is a *namesake* of the run ``ID``, and notes itself in that run's history. A run is *lost* if all its nodes
 have gone silent.
+
+``look()`` returns the present state of a run as an ``Overview``, whose ``alive`` is the number of live nodes.
 """
 
 from __future__ import annotations

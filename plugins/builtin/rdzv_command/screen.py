@@ -1,6 +1,8 @@
 """Lays runs and their nodes out as text.
 
 An ``Overview`` is the present state of a run. An ``Account`` is the summary of its last job.
+
+``visible()`` replaces the control characters of a text, so that it is safe to print.
 """
 
 from __future__ import annotations
@@ -68,7 +70,7 @@ def print_lines(lines: Iterable[str]) -> None:
 def _describe_run(run: str, overview: Overview, most_nodes: int) -> list[str]:
     """Return a sentence about the run, and a table of at most ``most_nodes`` of its nodes."""
     headline = f"Run '{visible(run)}': {overview.sentence}"
-    nodes = overview.rows
+    nodes = overview.rows  # the nodes of the run, and then those that are kept out of it
     if not nodes:
         return [headline]
 

@@ -3,6 +3,9 @@
 An answer is *late* if its request has timed out. The connection stays open, and the next caller reads that answer
 first. A connection is *silent* while an answer is due and no byte arrives. ``Patience`` has the limits for both. A
 *watch* is a request whose answer stays open, and brings one line for each change.
+
+``patience.delay`` is the time that the server has needed for recent answers, and ``note_answer()`` updates it.
+``patience.end`` is a later deadline, which a caller may have set for a whole block with ``waiting_until()``.
 """
 
 from __future__ import annotations
@@ -69,13 +72,13 @@ class Connection:
 
     def request(self, method: str, path: str, headers: Mapping[str, str], body: bytes, deadline: float) -> Head:
         """Send a request, and return when the head of its answer has arrived. Read the body next."""
-        is_well_formed = _PATH.fullmatch(path) and all(map(str.isprintable, headers.values()))
+        is_well_formed = _PATH.fullmatch(path) and _are_printable(headers)
         if not is_well_formed:  # a line end, for example, would begin another header
             raise ConnectionError("the path or a header of the request has characters that HTTP does not allow")
         fields = "".join([f"{name}: {value}\r\n" for name, value in headers.items()])
         head = f"{method} {path} HTTP/1.1\r\nHost: {self._host}\r\nContent-Length: {len(body)}\r\n{fields}\r\n"
 
-        self._response.expect()
+        self._response.expect()  # forgets the previous answer
         self.asked_at = self.heard_at = monotonic()
         self._request_size = len(body)
         self._stream.write(head.encode() + body, self._extend(deadline))
@@ -119,11 +122,12 @@ class Connection:
         try:
             while not self._response.is_complete:
                 now = monotonic()
-                callers_deadline = max(deadline, patience.end)  # the caller may have extended it with waiting_until()
+                callers_deadline = max(deadline, patience.end)
                 wait_until = min(give_up_at(), callers_deadline)
                 self._read(max(now, wait_until))  # even without time left, take what has arrived
         except OSError:
-            if self.is_late and monotonic() < give_up_at():
+            has_timed_out = self.is_late  # _read() has just set it; after any other error it is false
+            if has_timed_out and monotonic() < give_up_at():
                 raise  # this caller is out of time, but the next one may still get the answer
             return False
 
@@ -154,7 +158,10 @@ class Connection:
             ConnectionError: The body has ended.
         """
         response = self._response
-        while not (lines := response.take_lines(is_whole)):
+        while True:
+            lines = response.take_lines(is_whole)
+            if lines:
+                return lines
             if response.is_complete:
                 raise ConnectionResetError("the answer has ended")
             try:
@@ -164,7 +171,6 @@ class Connection:
                     raise
                 return []  # only the deadline has passed, and the watch stays open
             self._read_what_has_arrived()
-        return lines
 
     def is_reusable(self) -> bool:
         """Return whether it can take a request: no answer is unread, and the server has not closed it."""
@@ -209,6 +215,10 @@ class Connection:
                 if not piece:  # the server has closed: a later read reports that, after the lines that came before
                     return
                 self._response.feed(piece)
+
+
+def _are_printable(headers: Mapping[str, str]) -> bool:
+    return all(map(str.isprintable, headers.values()))
 
 
 def _has_tcp_given_up(error: TimeoutError) -> bool:

@@ -16,6 +16,12 @@ A *watch* is a request whose answer stays open. Its connection leaves the pool.
 
 ``Patience`` has the time limits. A pool without one closes a connection whose request times out. A pool with one has a
 ``Connector``, which makes connections in the background.
+
+The limits of ``Patience`` are in seconds. ``timeout`` is the wait for a fast server. ``silence`` is the time without an
+answer after which a connection is silent, and ``shortest_silence`` is that time for a server that has been fast.
+
+A connection knows when its last request was sent (``asked_at``), when it last got data (``heard_at``), and how many
+seconds its last answer ``took``. ``PerProcess`` holds a value that each forked child makes anew.
 """
 
 from __future__ import annotations
@@ -33,6 +39,12 @@ from rdzv_core.kit.patience import Connector, Patience
 
 _SLOWER = 4
 """A slow server may take this many times as long for its next answer."""
+
+_GROWTH_IF_BALANCED = 2
+"""Behind a load balancer, each pause between two handshakes multiplies the whole wait only by this."""
+
+_OVERTAKING_MARGIN = 2 * _SLOWER
+"""In units of a slow answer's duration: twice what the next answer may take. The factor 2 is only a margin."""
 
 _LONGEST_PAUSE = 12
 """The limit of the pause between two handshakes, in units of ``shortest_silence``: a minute by default.
@@ -76,6 +88,7 @@ class _State:
             tried_at: When the earlier tries began that have had no answer.
         """
         with self.lock:
+            # A request counts as unanswered only if it is newer than the newest one that the server has answered.
             sent_at = [connection.asked_at for connection in (*self.silent, *self.lent)]
             unanswered = [at for at in sent_at if at > self.answered_up_to]
         waiting_since = min([*tried_at, *unanswered])
@@ -84,13 +97,14 @@ class _State:
 
         # Each pause multiplies the whole wait by `growth`, so the tries come after 5 s, 20 s, 80 s, for example.
         # Behind a load balancer they come more often, because the next try may reach a better server.
-        growth = 2 if patience.is_balanced else _SLOWER
-        growing_pause = (growth - 1) * waited
+        growth = _GROWTH_IF_BALANCED if patience.is_balanced else _SLOWER
+        uncapped_pause = (growth - 1) * waited  # so that waited + pause = growth * waited
         longest = _LONGEST_PAUSE * patience.shortest_silence
-        growing_pause = min(growing_pause, longest)
+        growing_pause = min(uncapped_pause, longest)
 
         # A server that has been slow recently may only be busy, and gets the time that its next answer may need.
-        pause_for_slow_server = min(_SLOWER * self.slow_seconds, 2 * longest)
+        longest_for_slow_server = 2 * longest
+        pause_for_slow_server = min(_SLOWER * self.slow_seconds, longest_for_slow_server)
         return last_try + max(first_pause, growing_pause, pause_for_slow_server)
 
 
@@ -220,11 +234,14 @@ class Pool:
             is_answer_overdue = state.late or state.silent or state.reading.locked()
             if is_answer_overdue:
                 # Keep the lock until this thread has its connection. Other threads wait behind it.
-                locks.enter_context(_holding(state.reading, self._extend(deadline), lambda: TimeoutError("timed out")))
+                reading = _holding(state.reading, self._extend(deadline), lambda: TimeoutError("timed out"))
+                locks.enter_context(reading)
                 self._await_late(state, deadline)
                 self._await_silent(state, deadline)
 
-            connection = self._take_idle(state) or self._open(state, deadline, self._take_idle)
+            connection = self._take_idle(state)
+            if connection is None:
+                connection = self._open(state, deadline, self._take_idle)
             with state.lock:
                 state.lent.add(connection)
             return connection
@@ -295,11 +312,11 @@ class Pool:
     def _note_speed(self, state: _State, connection: Connection) -> None:
         """Record whether the connection's last answer, or its handshake, was slow."""
         now = monotonic()
-        is_slow = connection.took > self._patience.timeout / 2
+        is_slow = connection.took > self._patience.timeout / 2  # it has used up over half of the usual wait
         seconds = connection.took if is_slow else 0.0
 
-        # Even a busy server answers some requests fast. So a much faster answer replaces the recorded slow one only
-        # when that record is old.
+        # Even a busy server answers some requests fast. So an answer that took less than half as long as the recorded
+        # slow one replaces that record only when the record is old.
         is_about_as_slow = seconds >= state.slow_seconds / 2
         if is_about_as_slow or now > state.slow_at + _SLOW_ANSWER_MEMORY:
             state.slow_seconds = seconds
@@ -382,10 +399,10 @@ class Pool:
 
             # A silent connection is dead if the server has answered a later request on another one. But a busy server
             # may answer out of order, so that request must be later by a margin that is well above the server's delay.
-            margin = max(self._patience.timeout, 2 * _SLOWER * state.slow_seconds)
+            margin = max(self._patience.timeout, _OVERTAKING_MARGIN * state.slow_seconds)
             overtaken_up_to = state.answered_up_to - margin
             for connection in state.silent.copy():
-                is_broken = not connection.is_late  # the read above has failed, and not with a timeout
+                is_broken = not connection.is_late  # drop_arrived_answer() leaves it late only after a timeout
                 is_overtaken = connection.asked_at <= overtaken_up_to
                 if is_broken or is_overtaken:
                     state.silent.remove(connection)

@@ -60,7 +60,8 @@ class Response:
         if not piece:
             # If no header gives the length of a body, the server marks its end by closing. Else closing cuts it off.
             has_length = any(name in self.headers for name in _LENGTH_HEADERS)
-            if not self.status or has_length:
+            is_head_missing = not self.status
+            if is_head_missing or has_length:
                 raise ConnectionResetError("it closed the connection")
             self.is_complete = True
 

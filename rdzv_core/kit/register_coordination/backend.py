@@ -11,6 +11,10 @@
 * A *stamp* is the nonce that an operation leaves in the value, to recognise its own write.
 
 Nothing expires in a level-1 backend. Each reader drops the parts whose lifetime is over by its own clock.
+
+The whole stored value is a ``Value``. Its methods ``with_...`` and ``without_...`` return an edited copy, and its
+``writes`` lists the stamps of the latest writes. An ``ExpiryTracker`` measures how long each part has left. A ``Pace``
+gives the growing pauses between two polls, and a ``Backoff`` those after another node has written first.
 """
 
 from __future__ import annotations
@@ -267,12 +271,12 @@ class RegisterCoordination(Unpicklable, CoordinationBackend):
                 return snapshot.value
 
             edited = edit(snapshot.value, stamp)
-            if edited is None or edited == snapshot.value:
+            if edited is None or edited == snapshot.value:  # there is nothing to write
                 return snapshot.value
             stored = self._encode(edited.with_stamp(stamp))
 
             # A node must see its own record and lease expire before other nodes do. So it counts their lifetime from
-            # the earliest try that may have been applied. After an unanswered write, that time must not move on.
+            # the earliest try that may have been applied. That is this try, unless an earlier one got no answer.
             if unanswered_write is None:
                 earliest_write_at = self._monotonic()
             with self._lock:
@@ -350,7 +354,11 @@ class RegisterCoordination(Unpicklable, CoordinationBackend):
             else:
                 renews_register = self._expiry.time_left(REGISTER_KEY, register.keep, now) < keep
 
-            renews_group = pages is not None and self._expiry.time_left(("group", group), pages.keep, now) < keep
+            if pages is None:
+                renews_group = False
+            else:
+                group_key = ("group", group)  # like REGISTER_KEY: the kind of the part, and its name
+                renews_group = self._expiry.time_left(group_key, pages.keep, now) < keep
 
         groups = [group] if renews_group else []
         return value.with_lifetime(keep, stamp, of_register=renews_register, of_groups=groups)

@@ -142,7 +142,8 @@ class Value(_Part, frozen=True):
         """Store a record. Return None if the call has arrived late."""
         if self.has_higher_seq(node_id, seq):
             return None
-        if any(tombstone.id == node_id and tombstone.seq == seq for tombstone in self.tombstones):
+        withdrawn_seqs = [tombstone.seq for tombstone in self.tombstones if tombstone.id == node_id]
+        if seq in withdrawn_seqs:
             return None  # a tombstone wins against a record with the same seq
 
         previous = self.node(node_id)

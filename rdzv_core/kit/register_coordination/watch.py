@@ -7,6 +7,8 @@ members). Each part has a *stamp*, the nonce of the write that last renewed it, 
 A reader notes when it first saw a stamp. If a read that begins a whole lifetime later shows the same stamp, the part
 has expired. This is never too early, and too late by at most the time between two reads. For its own stamps a node
 counts from before the write, so it is the first to see itself expire.
+
+A part's field ``renewed`` is its stamp. Its ``ttl`` or ``keep`` is its lifetime in seconds.
 """
 
 from __future__ import annotations
@@ -86,7 +88,7 @@ class ExpiryTracker:
     def _live_nodes(self, nodes: tuple[Node, ...], now: float) -> tuple[Node, ...]:
         in_time = {node.born for node in nodes if not self._has_expired(("node", node.id), node.ttl, now)}
 
-        # A late keep-alive does not bring back a record that this reader has seen expire (rule 2).
+        # A late keep-alive does not bring back a record that this reader has seen expire.
         alive = in_time - self._expired_nodes
         self._expired_nodes = frozenset(node.born for node in nodes if node.born not in alive)
         return tuple(node for node in nodes if node.born in alive)

@@ -1,4 +1,7 @@
-"""Checks whether this machine could be rank 0 of a large job. Any node may become rank 0."""
+"""Checks whether this machine could be rank 0 of a large job. Any node may become rank 0.
+
+A ``Finding`` is one result of a check. ``warn_if()`` makes a warning if its first argument is true, else an "ok".
+"""
 
 from __future__ import annotations
 
@@ -13,7 +16,8 @@ from rdzv_engine.for_command import ports_of_stores
 SMALL_JOB = 16
 """Up to this many nodes, limits that are high enough are not listed."""
 
-CONNECTIONS_PER_NODE = 3
+_CONNECTIONS_PER_LAUNCHER = 2
+CONNECTIONS_PER_NODE = _CONNECTIONS_PER_LAUNCHER + 1
 """A node with one worker makes so many connections to rank 0: two from its launcher, and one from the worker."""
 
 
@@ -23,7 +27,7 @@ def check_capacity(nodes: int, workers: int, ports: range | None) -> Iterator[Fi
     ``ports`` is the option ``bootstrap_ports``: the ports at which rank 0 may listen; None for any.
     """
     # Connections come in two waves: first two from each launcher, and later one from each worker. The larger counts.
-    connections = nodes * max(workers, 2)
+    connections = nodes * max(workers, _CONNECTIONS_PER_LAUNCHER)
     findings = [
         _check_files(nodes, workers),
         *_check_backlog(connections),
@@ -52,12 +56,13 @@ def _check_backlog(needed: int) -> Iterator[Finding]:
     setting = "net.core.somaxconn"
     text = f"Rank 0 may get {needed} connections at once"
     for limit in read_sysctl(setting):  # one value, or none if this system hides it
+        # The queue is limited by the smaller of this setting and BACKLOG, the length that rank 0 asks for.
         if limit < BACKLOG:
             advised_limit = min(2 * needed, BACKLOG)  # twice the need, to leave room
             advice = _advise("each retry costs seconds", setting, advised_limit)
             yield warn_if(needed > limit, "backlog", f"{text}; {setting} is {limit}.", advice)
         else:
-            # The store itself limits its queue to BACKLOG. A higher setting would not help, so there is no warning.
+            # A higher setting would not help, so there is no warning.
             overflow = " The others are retried." if needed > BACKLOG else ""
             sentences = f"{text}; its backlog is {BACKLOG}, the largest possible.{overflow}"
             yield Finding(level="ok", check="backlog", text=sentences)

@@ -110,6 +110,7 @@ def _examine(args: Namespace) -> Iterator[Finding]:
         if args.peer is not None:
             _await_store(handler.backend, args.wait)
 
+        # diagnose() runs the checks of the store, and of this node's path to it.
         for finding in diagnose(handler, args.nodes, args.local_addr):
             has_failed |= finding.level == "failure"
             yield finding

@@ -55,7 +55,7 @@ def check_paths(backend: CoordinationBackend, address: str, ports: range | None,
     Raises:
         RendezvousError: This node cannot listen, the other one did not come, or the store failed.
     """
-    check_own_address(address)
+    check_own_address(address)  # raises if this machine cannot listen there
     node_id = secrets.token_hex(8)
     with _answering(address, ports, node_id.encode()) as open_ports:
         own = _Node(node_id=node_id, address=address, ports=open_ports)
@@ -124,7 +124,8 @@ def _answering(address: str, ports: range | None, greeting: bytes) -> Iterator[l
                 listener = stack.enter_context(listen(address, port))
                 listener.setblocking(False)
                 selector.register(listener, selectors.EVENT_READ, data=listener)
-                open_ports.append(listener.getsockname()[1])
+                actual_port = listener.getsockname()[1]
+                open_ports.append(actual_port)
 
         is_over = threading.Event()
         thread = threading.Thread(target=_answer, args=(selector, greeting, is_over.is_set), daemon=True)
@@ -154,7 +155,8 @@ def _connect(own: str, other: _Node) -> Iterator[Finding]:
 
     # Try all ports at once: behind a firewall, each takes the whole timeout.
     with ThreadPoolExecutor(MOST_PORTS) as threads:
-        problems = list(threads.map(partial(_try_port, own, other), other.ports))
+        try_port = partial(_try_port, own, other)
+        problems = list(threads.map(try_port, other.ports))
 
     # A problem is a cause with its remedy. None stands for a port that works.
     ports_by_problem: dict[tuple[str, str] | None, list[int]] = {}

@@ -2,6 +2,8 @@
 
 A run stores a *record* of each node, which the *roster* lists. The *register* holds the leader's latest decision, and
 *pages* list the members of a round. A *run key* is the secret with which the nodes of a job sign all that.
+
+A ``Finding`` is one result of a check. ``warn_if()`` makes a warning if its first argument is true, else an "ok".
 """
 
 from __future__ import annotations
@@ -86,7 +88,8 @@ def check_round_trip(backend: CoordinationBackend) -> Iterator[Finding]:
     knows_node = backend.keep_alive(node, first_version, TTL, keep=TTL, group="group").known
     roster = backend.roster()
     backend.announce(node, changed_version, b"changed", TTL)
-    backend.roster(None if roster is None else roster.version)
+    seen_version = None if roster is None else roster.version
+    backend.roster(seen_version)
 
     # The answers of these calls are not checked. They only show that the server permits them.
     backend.count()
@@ -96,8 +99,9 @@ def check_round_trip(backend: CoordinationBackend) -> Iterator[Finding]:
     backend.forget()  # if a call above raises, the data expires by itself
 
     has_register = stored is not None and stored[0] == b"register"
-    has_record = knows_node and roster is not None and bool(roster.records)
-    if has_register and has_record and first_page == b"page":
+    is_in_roster = roster is not None and bool(roster.records)
+    has_page = first_page == b"page"
+    if all([has_register, knows_node, is_in_roster, has_page]):
         yield Finding(level="ok", check="round trip", text="A node joined a trial run, and left it.")
     else:
         yield Finding(

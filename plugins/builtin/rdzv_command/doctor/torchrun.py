@@ -1,6 +1,8 @@
 """Checks that the ``torchrun`` on PATH knows the backend. It may belong to another Python than this command.
 
 Starting torchrun takes seconds. So if it belongs to this Python, we look into the registry of our own torch instead.
+
+``see()`` returns a sentence that refers to an entry of the troubleshooting page.
 """
 
 from __future__ import annotations
@@ -62,10 +64,13 @@ def check_installed_backends() -> Iterator[Finding]:
 
 def check_torchrun(backend: str) -> Iterator[Finding]:
     """Fail if torchrun would refuse the backend, and warn if that is unknown."""
-    # Where torch has taken the name, such as c10d, torchrun knows our backend with a prefix.
+    # Find the name that a user gives to torchrun. If torch has taken the backend's name, as with c10d, our plugin may
+    # have an entry point with a prefix.
     entry_points = Discovery().names(TORCHRUN)
     name = f"rdzv-{backend}" if f"rdzv-{backend}" in entry_points else backend
-    if name in IN_PLACE_OF:  # torchrun keeps this name for a backend of torch; the table has the name for ours
+    # If there is no such entry point, the name may still be one of torch's. That happens with etcd, where ours is
+    # called etcd-v3. IN_PLACE_OF maps each name of torch's to that of our backend.
+    if name in IN_PLACE_OF:
         text = f"With --rdzv-backend={name}, torchrun uses torch's own backend and not this one."
         yield Finding(level="warning", check=CHECK, text=text, advice=f"Use --rdzv-backend={IN_PLACE_OF[name]}.")
         return
@@ -214,6 +219,7 @@ def _read_answer(output: str, name: str, status: int) -> Answer:
         return Answer(knows=False)
 
     # torchrun has failed for another reason. The last line of a traceback names the error.
-    last_line = output.strip().split("\n")[-1][:LONGEST_QUOTE]
+    lines = output.strip().split("\n")
+    last_line = lines[-1][:LONGEST_QUOTE]
     ending = f", and said: {last_line}" if last_line else "."
     return Answer(knows=None, trouble=f"it exited with {status}{ending}")
