@@ -9,6 +9,7 @@ to which an event adds the same however often it comes. Older rounds are only in
 * A *notice* is the warning that a node is about to leave, as at a preemption.
 * A *streak* is a series of restarts without a training step between them. Its *outage* is the time from the last step
   before it to the first step after it.
+* A *spare* is a node that waits while a round runs without it.
 
 The structs of this module are stored in the history, so the names of their fields cannot change.
 """
@@ -53,6 +54,7 @@ TOGETHER = 5.0
 """Nodes have gone together unless one has waited this many seconds for the others."""
 
 MOST_NODES = 100_000
+"""The limit for a number of lost nodes, since the store may hold any number."""
 
 MOST_HOSTS = 64
 """So many hosts keep their counts. Those with the fewest faults are forgotten."""
@@ -119,7 +121,7 @@ class Notes(Struct, kw_only=True, omit_defaults=True):
 
     def add(self, event: Event) -> None:
         """Take in an event of this round."""
-        at = _clamp_seconds(read_time(event.at) or 0.0)
+        at = _clamp_seconds(read_time(event.at) or 0.0)  # 0 if the time cannot be read
         match event:
             case RoundDecided():  # the leader has formed the round
                 self._add_decision(event, at)
@@ -189,7 +191,8 @@ class Notes(Struct, kw_only=True, omit_defaults=True):
             arrived_at = min(arrived_at, following.joined_at)
 
         # A gap needs a sign of life, and an arrival after it. A spare that took over had joined before that sign.
-        return 0 < self.alive_at < arrived_at
+        has_sign_of_life = self.alive_at > 0
+        return has_sign_of_life and self.alive_at < arrived_at
 
     def drop_faults_of_stop(self) -> None:
         """Forget the losses that only show that the whole job has stopped in this round: no host is to blame."""
@@ -201,8 +204,9 @@ class Notes(Struct, kw_only=True, omit_defaults=True):
 
         # A member was still waiting for the next round at its last sign of life. The members that were lost before
         # that sign are real faults, unless they have left at Ctrl-C.
-        awaited = list(self.lost.items())[: self.lost_before]
-        self.lost = {node_id: host for node_id, host in awaited if node_id not in self.interrupted}
+        losses_in_order = list(self.lost.items())
+        lost_before_sign = losses_in_order[: self.lost_before]
+        self.lost = {node_id: host for node_id, host in lost_before_sign if node_id not in self.interrupted}
 
     @property
     def faults(self) -> list[tuple[Cause, str]]:
@@ -330,8 +334,9 @@ class Sums(Struct, kw_only=True, omit_defaults=True):
             return  # no node has reported a first step in the following round, so the streak goes on
 
         # The outage is usable only if it begins in the same round as this streak. A node that has missed a round with
-        # steps measures from an earlier one. If the node has not named the round (0), its outage is accepted.
-        is_about_streak = following.last_round in (0, self.streak.last_round)
+        # steps measures from an earlier one. If the node has not named the round, its outage is accepted.
+        is_round_unnamed = following.last_round == 0
+        is_about_streak = is_round_unnamed or following.last_round == self.streak.last_round
         if not is_about_streak:
             self.end_streak()
             return
@@ -390,10 +395,10 @@ class JobTotals(Struct, kw_only=True, omit_defaults=True):
 
     def after(self, event: Event) -> JobTotals:
         """Add an event to these totals in place, and return them. If the event begins another job, return new ones."""
-        # Both kinds of event announce a round. The id shows whether this round 1 was seen before.
-        if isinstance(event, RoundDecided | RoundCompleted) and event.round == 1 and event.round_id != self.first_id:
+        if isinstance(event, RoundDecided | RoundCompleted) and self._is_new_first_round(event):
             if self._is_other_job(event.round_id):
-                return JobTotals(first_id=event.round_id, began=event.at).after(event)
+                new_totals = JobTotals(first_id=event.round_id, began=event.at)
+                return new_totals.after(event)
 
             # The same job goes on after a long pause, and counts from 1 again.
             self.first_id = event.round_id
@@ -401,6 +406,10 @@ class JobTotals(Struct, kw_only=True, omit_defaults=True):
 
         self._add(event)
         return self
+
+    def _is_new_first_round(self, event: RoundDecided | RoundCompleted) -> bool:
+        """Whether the event announces a round 1 that was not seen before. Each round is announced by both events."""
+        return event.round == 1 and event.round_id != self.first_id
 
     def _is_other_job(self, first_id: str) -> bool:
         """Whether a new round 1 with this id begins another job."""
@@ -413,6 +422,7 @@ class JobTotals(Struct, kw_only=True, omit_defaults=True):
         return facts_of(self.first_id).first_command != facts_of(first_id).first_command
 
     def _add(self, event: Event) -> None:
+        """Add an event of this job to the notes of its round. Move the rounds that become old into the sums."""
         if isinstance(event, RunClosed):
             self.ended = event.at
             self.outcome = event.outcome
@@ -421,7 +431,7 @@ class JobTotals(Struct, kw_only=True, omit_defaults=True):
             self.nodes = _clamp_count(event.world)
 
         # Events count rounds from the latest round 1, and the totals from the job's very first round.
-        number = self.earlier_rounds + getattr(event, "round", 0)
+        number = self.earlier_rounds + getattr(event, "round", 0)  # not every kind of event has a round
         if isinstance(event, ProgressResumed) and event.last_round:
             event = replace(event, last_round=self.earlier_rounds + event.last_round)
 

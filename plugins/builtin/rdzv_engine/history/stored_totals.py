@@ -49,10 +49,10 @@ class Reading:
 def add_up(entries: Sequence[bytes]) -> Reading:
     """Add up the entries of a history, which must come oldest first."""
     # Drop duplicates: a node writes an entry again if the answer to its write was lost.
-    entries = list(dict.fromkeys(entries))
-    events = [(entry, event) for entry in entries if (event := decode_event(entry))]
+    unique_entries = list(dict.fromkeys(entries))
+    events = [(entry, event) for entry in unique_entries if (event := decode_event(entry))]  # totals are no events
 
-    stored = _newest_totals(entries)
+    stored = _newest_totals(unique_entries)
     later_events = _events_after(stored.last, events)
     totals = stored.totals
     for _, event in later_events:
@@ -64,7 +64,8 @@ def add_up(entries: Sequence[bytes]) -> Reading:
 
     # New totals must be stored before the backend drops the events that the stored ones do not include.
     new_totals = None
-    if len(new_entries) >= DUE_ENTRIES or sum(map(len, new_entries)) >= DUE_BYTES:
+    new_bytes = sum(len(entry) for entry in new_entries)
+    if len(new_entries) >= DUE_ENTRIES or new_bytes >= DUE_BYTES:
         last_checksum = zlib.crc32(new_entries[-1])
         new_totals = msgspec.json.encode(_Totals(last=last_checksum, entries=ever_written, totals=totals))
     return Reading(totals=totals, kept=kept, dropped=max(0, ever_written - kept), new_totals=new_totals)

@@ -11,9 +11,12 @@ import math
 from rdzv_core.events import Event, LeaveKind, MembersLost, NodeJoining, NoticeGiven, RoundCompleted, RunClosed
 from rdzv_engine.history.entries import JobStopped
 
-# Seconds between two signs. The pause grows by a tenth of the round's age, so a long job writes little.
+# Seconds between two signs.
 SHORTEST_PAUSE = 1.0
 LONGEST_PAUSE = 60.0
+
+AGE_PER_SECOND_OF_PAUSE = 10
+"""The pause grows by one second whenever the round gets so many seconds older, so that a long job writes little."""
 
 FIRST_RANKS = 8
 """The members with a rank below this write a sign of life when they leave at Ctrl-C, even if they are no witnesses."""
@@ -28,7 +31,7 @@ class Witness:
         self._began = 0.0
         """The pauses grow from this time on."""
         self._waits_since = math.inf
-        """Since when this node waits for the next round."""
+        """Since when this node waits for the next round; infinite if it does not."""
         self.due = math.inf
         """The monotonic time of the next sign; infinite if this node is no witness."""
 
@@ -73,9 +76,11 @@ class Witness:
         if not is_witness and not reports_interrupt:
             return None
 
-        pause = min(SHORTEST_PAUSE + (now - self._began) / 10, LONGEST_PAUSE)
+        age = now - self._began
+        pause = min(SHORTEST_PAUSE + age / AGE_PER_SECOND_OF_PAUSE, LONGEST_PAUSE)
         self.due = math.inf if leaves else now + pause
 
+        waited = max(0.0, now - self._waits_since)  # 0 while this node does not wait for a round
         return JobStopped(
             run_id=own_round.run_id,
             node_id=own_round.node_id,
@@ -83,6 +88,6 @@ class Witness:
             at=at,
             round=own_round.round,
             reason=reason,
-            waited=round(max(0.0, now - self._waits_since), 3),
+            waited=round(waited, 3),
             interrupted=is_interrupted,
         )

@@ -7,6 +7,9 @@ differ on a full store, which answers reads and refuses writes. The log reports 
 A *record* is the value that a node writes about itself. It expires after a TTL unless the node sends keep-alives, one
 in each *interval*. A *turn* is one pass of the session's loop. A node *lags* if its keep-alives are slow or often fail.
 It is *informed* if it has had contact for a whole TTL.
+
+Numbered rules are those of docs/internals/protocol.md. ``rules`` in the code are the settings that all nodes share:
+``--nnodes``, the keep-alive interval and the TTL. ``chance`` is the node's source of random numbers.
 """
 
 from __future__ import annotations
@@ -44,6 +47,9 @@ FORGOTTEN_AFTER = 2
 
 _ROUTINE_CALLS = ("keep_alive", "get_state")
 """A turn without a failure has made these calls, or has not needed them."""
+
+_MOST_DOUBLINGS = 10
+"""Only keeps the power small: after thousands of attempts, it would not fit into a float."""
 
 _TIMED_CALLS = 9
 """The store's usual delay is the median of so many calls."""
@@ -140,8 +146,9 @@ class Contact:
         self.attempts += 1
         self.cause = cause
         self.failed_at = now
-        doublings = min(self.attempts, 10)  # after thousands of attempts, the power would not fit into a float
-        self.retry_within(min(SLOWEST_RETRY, FIRST_RETRY * 2**doublings), now)
+        doublings = min(self.attempts, _MOST_DOUBLINGS)
+        pause = min(SLOWEST_RETRY, FIRST_RETRY * 2**doublings)
+        self.retry_within(pause, now)
 
         if now < self._report_at:
             return False
@@ -193,7 +200,7 @@ class Contact:
         seconds = now - sent
         interval = self._rules.interval
         is_first = self.kept_alive_at == -math.inf
-        follows_failure = not is_first and self.failed_at > self.kept_alive_at  # a call has failed since the last one
+        follows_failure = not is_first and self.failed_at > self.kept_alive_at  # since the last keep-alive
 
         if seconds > interval:
             points = _LAG_POINTS  # a single keep-alive this slow makes the node lag

@@ -6,6 +6,9 @@ the next ranks vouch for it. An open connection alone proves nothing: the kernel
 
 A *record* is the value that a node writes about itself. It expires unless the node sends keep-alives. The *stage* says
 where this node is; ``stage.member_of`` has its round and rank, and is None if it is in no round.
+
+Numbered rules are those of docs/internals/protocol.md. ``rules`` in the code are the settings that all nodes share:
+``--nnodes``, the keep-alive interval and the TTL.
 """
 
 from __future__ import annotations
@@ -48,8 +51,9 @@ class CutOffMembers:
         # Plead from shortly before the record expires, until this node has given up on the store.
         since_keep_alive = now - self._contact.kept_alive_at
         gives_up_after = self._settings.store_outage_timeout + self._settings.rules.ttl
-        must_plead = self._contact.at_risk_after < since_keep_alive < gives_up_after
-        if not must_plead:
+        is_record_at_risk = since_keep_alive > self._contact.at_risk_after
+        has_given_up = since_keep_alive >= gives_up_after
+        if not is_record_at_risk or has_given_up:
             return None
 
         # Rank 0 cannot write its record now, so it also pleads for the members that it vouches for.

@@ -22,6 +22,10 @@ session's driver, and returns a ``T``.
   out of that job. ``newcomer.may_be_next_job`` says that it has another command, and that the job may be dead.
 * A *notice* is the warning that workers get before a planned restart or a preemption, so that they can save. A node's
   *own* notice says that this node must leave.
+
+Numbered rules are those of docs/internals/protocol.md. ``rules`` in the code are the settings that all nodes share:
+``--nnodes``, the keep-alive interval and the TTL. ``rewritten`` returns the next revision of a register, with a new
+write id and the given fields. ``reporter.note`` keeps a sentence that a later error shows.
 """
 
 from __future__ import annotations
@@ -138,6 +142,7 @@ class Follower:
         self.stage = Stage()
         self.news = News()
         self.last_trouble = Trouble()
+        """Why this node's last round could not start, or had to restart."""
         self.newcomer = Newcomer(settings, clock, reporter)
         self._entered_round = 0
         """The last round that this node has entered as a member; 0 if there is none."""
@@ -151,8 +156,11 @@ class Follower:
         self.paused_until = 0.0
         """When the last pause between two rounds ends."""
         self._page = PageLookup()
+        """How far this node is with reading its page in the register's round, and the rank that it has found."""
         self._hosting = Hosting(replica, chance, reporter)
+        """Opens the round's store if this node is rank 0."""
         self._restorer = Restorer(settings, replica=replica, lease=lease, chance=chance, reporter=reporter)
+        """Writes again what the store has lost. Its ``recorded_end`` is set if the history says that our job ended."""
         self._events = MemberEvents(reporter)
 
     # --- what users ask for ------------------------------------------------------------------------------
@@ -214,12 +222,14 @@ class Follower:
 
         while True:  # each write updates ``stored``, so the next pass finds the mark, or tries again
             register = self._replica.stored
-            is_member = self._page.rank is not None
-            if register is None or not register.fails_at_loss or not is_member:
+            if register is None or not register.fails_at_loss:
                 return  # no job would fail because this node leaves
+            if self._page.rank is None:
+                return  # this node is no member, so its leaving is no loss
             if register.excused or register.closed is not None:
                 return  # the mark is there, or comes too late
-            yield from self._replica.write(rewritten(register, random_id(self._chance), excused=True))
+            marked = rewritten(register, random_id(self._chance), excused=True)
+            yield from self._replica.write(marked)
 
     def fail(self, error: RendezvousError) -> None:
         """End the join, if there is one, with an error."""
@@ -302,8 +312,8 @@ class Follower:
             self._replica.remember(own=True)
 
     def _remember_if_own_job(self, answer: Answer) -> None:
-        """Remember the register if it is this node's. After a loss of data, a node writes that one again (rule 13)."""
-        if isinstance(answer, Assigned | Completed):
+        """Remember the register if it belongs to this node's job, to restore it after a loss of data (rule 13)."""
+        if isinstance(answer, Assigned | Completed):  # this node has a rank
             self.newcomer.note_membership(answer.assignment.life)
 
         if isinstance(answer, Republish):
@@ -318,7 +328,7 @@ class Follower:
         """Follow a register that a peer has sent, as far as that needs no call: stop the workers, or end (rule 8)."""
         self._note_register()
         answer = self._interpret_register()
-        self._replica.remember()
+        self._replica.remember()  # as ``replica.known``
 
         # Log it the first time that a peer's register stops the workers.
         must_restart = isinstance(answer, Stay) and answer.waiting
@@ -365,6 +375,7 @@ class Follower:
         return register.follows_loss and register.round <= self._entered_round + 1
 
     def _interpret_register(self) -> Answer:
+        """Return what the register asks of this node in its present state. This changes nothing."""
         stage = self.stage
         me = OwnState(
             node_id=self._node_id,
@@ -474,16 +485,16 @@ class Follower:
         joining = self.stage.join
         steady_at = self._steady_at()
 
-        # If the register may be that of a dead job, its pause between rounds does not apply to this node.
+        # A pause between rounds applies to this node only if the register cannot be that of another, dead job.
         if joining is not None and not self.newcomer.may_be_next_job:
             self._note_pause(joining, now)
 
-        is_new_spare = answer.spare and joining is not None and joining.spare_since is None
-        if is_new_spare:
+        is_timeout_running = joining is not None and joining.spare_since is None
+        if answer.spare and is_timeout_running:  # this node has just become a spare
             self._become_spare(now, steady_at)
 
         self._reporter.note(answer.why)
-        # This node has left its round, so a restart is no news. But a member that is lost only now is still logged.
+        # This node has left its round, so it knows of the restart. The call only logs a member that is lost after that.
         self._events.emit_restart(self._replica.stored, self.stage.report, is_news=False)
 
         if steady_at is not None and now >= steady_at:
@@ -545,7 +556,7 @@ class Follower:
         self.newcomer.note_end_of_job()
         self._reporter.note(answer.why)
         if self.stage.after == answer.life:
-            return  # the record says it already
+            return  # the record names the ended life already
         self.stage = self.stage.comes_after(answer.life)
         self._reporter.emit(RunBeginsAnew, reason=answer.why)
 
@@ -572,22 +583,23 @@ class Follower:
 
         self._reporter.note(answer.why)
         page = yield from read_page(register, self._node_id)
-        if page is None:  # it has not arrived yet, or the store has lost it
+        if page is None:  # the page has not arrived yet, or the store has lost it
             retry_at = now + PAGE_RETRY
-            if is_retry:
+            if is_retry:  # do not sleep beyond the time at which this node must give the round up
                 gives_up_at = lookup.since + PAGE_PATIENCE
                 retry_at = min(retry_at, gives_up_at)
             self._page = lookup.missing(retry_at)
             self._replica.read_soon()  # a newer round may have replaced this one
             return False
 
-        rank = page.ranks.get(self._node_id) if page.round_id == register.round_id else None
+        is_page_of_round = page.round_id == register.round_id
+        rank = page.ranks.get(self._node_id) if is_page_of_round else None
         self._page = lookup.found(rank)
 
         # If the page was slow to come, the round may have ended meanwhile. So read the register again before this node
         # connects. If rank 0's address is still missing, the node waits for a newer register anyway.
         connects_next = rank is not None and register.bootstrap is not None
-        if connects_next and self._clock.monotonic() - now > GRACE:
+        if connects_next and self._clock.monotonic() - now > GRACE:  # GRACE: the time allowed for a push to arrive
             yield from self._replica.read()
         return True
 
@@ -633,12 +645,16 @@ class Follower:
         joining = self.stage.join
         assignment = self.stage.assignment
         address = self.stage.address
-        if joining is None or assignment is None or address is None or message.round_id != assignment.round_id:
-            return  # too late: this node has given that round up
+        if joining is None or assignment is None or address is None:
+            return  # too late: this node is not connecting any more
+        if message.round_id != assignment.round_id:
+            return  # too late: this node has given that round up, and connects to a newer one
 
         register = self._replica.stored
-        if register is not None and (register.round_id != assignment.round_id or register.closed is not None):
-            return  # too late: the register names another round by now, or is closed
+        if register is not None and register.round_id != assignment.round_id:
+            return  # too late: another round has formed
+        if register is not None and register.closed is not None:
+            return  # too late: the job has ended
 
         if message.error is not None:
             self._give_up_unreachable(assignment.round, message.error)
@@ -717,15 +733,16 @@ class Follower:
 
         # When its own notice is over, obey_own_notice() sets news that stops the workers. Do not replace that with the
         # news of a register that asks for no restart.
-        stops_by_itself = not answer.waiting and not self.stage.done and self.workers.are_out_of_time
+        lets_workers_run = not answer.waiting and not self.stage.done
+        stops_by_itself = lets_workers_run and self.workers.are_out_of_time
         if not stops_by_itself:
             self.news = News(
                 waiting=answer.waiting,
                 restart=register.restart_kind,
                 reason=register.reason if answer.waiting else "",
-                is_planned=register.planned,
-                outlook=register.outlook,
-                unfit=register.unfit,
+                is_planned=register.planned,  # all members were at work, and stop their workers together
+                outlook=register.outlook,  # whether a next round can form
+                unfit=register.unfit,  # whether few or most members have failed a health check
                 outcome=self.news.outcome,
                 has_soft_notice=self.workers.is_notice_soft,
             )
@@ -744,7 +761,8 @@ class Follower:
         assignment = self.stage.assignment
         assert assignment is not None
 
-        # This runs in each turn until the workers have stopped. Only the first run finds no claim, or nothing waiting.
+        # This method is called again and again until the workers have stopped, but the event must come only once.
+        # Each call sets both ``waiting`` and the claim, so together they show that there was an earlier call.
         is_repeated = self.waiting != 0 and self.stage.claims
         if not is_repeated:
             self._reporter.emit(NodeSuperseded, round=assignment.round, reason=answer.why)
@@ -753,7 +771,8 @@ class Follower:
         stored = self._replica.stored
         outcome = self.news.outcome
         has_next_job_begun = stored is not None and stored.life != assignment.life
-        if self.stage.done and has_next_job_begun and not outcome:
+        awaits_outcome = self.stage.done and not outcome
+        if awaits_outcome and has_next_job_begun:
             outcome = "ended"  # its own job is over, and the register no longer says with which outcome
         self.news = News(waiting=1, restart=Restart.LOSS, reason=answer.why, is_over=True, outcome=outcome)
         self._reporter.note(answer.why)
@@ -781,8 +800,9 @@ class Follower:
         stored = self._replica.stored
         self._reporter.note(answer.why)
 
-        if assignment is not None and stored is not None and stored.life != assignment.life:
-            self.claim()  # the next life must not take this node for a new one
+        has_next_job_begun = assignment is not None and stored is not None and stored.life != assignment.life
+        if has_next_job_begun:
+            self.claim()  # or the next job would take this member for a new node
         if self.news.closed is None:  # only the first time
             self._emit_run_closed(closed)
 
@@ -794,8 +814,9 @@ class Follower:
 
         # The job that has ended may have run another program. Its outcome is then not this node's (rule 20).
         outcome = self._outcome(closed, assignment)
-        ran_other_program = self.newcomer.has_run is False and outcome == "success"
-        is_other_job = self.newcomer.is_stranger or ran_other_program
+        ran_other_program = self.newcomer.has_run is False  # None would mean that this node has seen no round
+        has_other_program_succeeded = ran_other_program and outcome == "success"
+        is_other_job = self.newcomer.is_stranger or has_other_program_succeeded
 
         self.news = News(
             waiting=1 if must_stop else 0,

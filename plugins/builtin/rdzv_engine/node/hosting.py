@@ -5,6 +5,9 @@ is written by compare-and-set.
 
 ``Steps[T]`` is a generator that yields orders to the session's driver, and returns a ``T``. The order ``Host`` opens
 the store in the background, and the message ``Hosted`` brings the result.
+
+Numbered rules are those of docs/internals/protocol.md. ``rewritten`` returns the next revision of a register, with a
+new write id and the given fields. ``reporter.note`` keeps a sentence that a later error shows.
 """
 
 from __future__ import annotations
@@ -50,7 +53,7 @@ class Hosting:
         if hosted is None or hosted.round_id != assignment.round_id:
             # Each round gets a new store: workers that find the keys of the last round would hang.
             versions = yield from self._ip_versions()
-            self._hosted = Hosted(assignment.round_id, address=None)
+            self._hosted = Hosted(assignment.round_id, address=None)  # stands in until take() gets the real result
             yield Host(assignment, versions)
             return False
 

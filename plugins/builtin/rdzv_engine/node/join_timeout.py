@@ -4,8 +4,12 @@
 * A *record* is the value that a node writes about itself. It expires unless the node sends keep-alives. A leader
   chooses members among the nodes that have one, until they *withdraw* it.
 * A *page* is a part of the list of a round's members and their ranks.
+* A *view* has the register, the records of all live nodes, and the members of the last round.
+* The *follower* acts on the register: it enters a round, or ends the join. Its *stage* says where this node is.
 
 ``Steps[T]`` is a generator that yields calls of the store to the session's driver, and returns a ``T``.
+
+Numbered rules are those of docs/internals/protocol.md. ``reporter.note`` keeps a sentence that a later error shows.
 """
 
 from __future__ import annotations
@@ -77,7 +81,8 @@ class JoinTimeout:
 
         text = yield from self._waiting.explain_timeout(view)
         text += self._contact.last_refusal + self._contact.slowness  # each is empty unless the store had that problem
-        self._follower.fail(RendezvousTimeoutError(f"{text} {see('It waits')}"))
+        pointer_to_docs = see("It waits")
+        self._follower.fail(RendezvousTimeoutError(f"{text} {pointer_to_docs}"))
 
     def _read_view_for_error(self) -> Steps[View]:
         """Read which nodes are there. Skip the last round's members if their pages would delay a keep-alive."""
@@ -91,11 +96,13 @@ class JoinTimeout:
         yield from self._replica.read()
         register = self._replica.stored
         stage = self._follower.stage
-        if register is None or register.closed is not None or register.lost:
-            return False  # there is no round, or it cannot start because it has lost a member
+        if register is None or register.closed is not None:
+            return False  # there is no round
+        if register.lost:
+            return False  # the round has lost a member, so it cannot start
         if register.round <= stage.last_round:
             return False  # this node has left that round
-        if stage.report.attempts:  # in so many rounds in a row it could not connect to rank 0
+        if stage.report.attempts:  # this node has failed to connect to rank 0 in the last round, or in several
             return False  # if each new rank extended the join, it would never end (rule 6)
 
         page = yield from read_page(register, self._reporter.node_id)

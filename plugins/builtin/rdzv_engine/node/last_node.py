@@ -9,6 +9,9 @@ left, or are only cut off from the store.
 * A *page* is a part of the list of a round's members.
 
 ``Steps[T]`` is a generator that yields calls of the store to the session's driver, and returns a ``T``.
+
+Numbered rules are those of docs/internals/protocol.md. ``rewritten`` returns the next revision of a register, with a
+new write id and the given fields.
 """
 
 from __future__ import annotations
@@ -38,8 +41,10 @@ def note_if_last(replica: Replica, presence: Presence, chance: Random, keep: flo
 
     yield from replica.read()
     register = replica.stored
-    if register is None or register.closed is not None or register.lost == register.world:
+    if register is None or register.closed is not None:
         return  # the register already shows that no job runs
+    if register.lost == register.world:
+        return  # the register already counts all members as lost
 
     # If many nodes leave together, each of them gets here, and would read all pages. So in a round with several pages,
     # they first compete for one write, and only the winner goes on.
@@ -54,7 +59,8 @@ def note_if_last(replica: Replica, presence: Presence, chance: Random, keep: flo
 
     # Count the members that have left a tombstone. A member without one may only be cut off from the store.
     view = yield from read_view(register)
-    withdrawn_members = view.withdrawn.intersection(view.gone)
+    members_without_record = view.gone
+    withdrawn_members = view.withdrawn.intersection(members_without_record)
     if len(withdrawn_members) == register.world:
         all_lost = rewritten(register, random_id(chance), lost=register.world, reason="all members have left")
         yield from _write(all_lost, replica, presence, keep)

@@ -4,6 +4,8 @@
 * A *record* is the value that a node writes about itself. A *view* has the register and the records of all live nodes.
 * A *delay* is a time in which ranks wait or the job does not move, but which is no reason for a restart.
 * A *life* is one job under a run id. A *drained* host must stay out of the next rounds.
+
+``rules`` in the code are the settings that all nodes share: ``--nnodes``, the keep-alive interval and the TTL.
 """
 
 from __future__ import annotations
@@ -78,7 +80,7 @@ class LeaderEvents:
                 self._emit(NodeSlow, round=number, host=view.hosts[node_id], reason=reason)
 
     def _warn_of_delay(self, number: int, view: View) -> None:
-        """Report a delay once, and again when no rank shows a sign of work any more."""
+        """Report a delay of round ``number`` once, and again when no rank shows a sign of work any more."""
         delay = None
         if view.reporting:  # the members with something to report; usually there are none, which saves the search
             # ``has_all_reports`` is False if a member that should be working has no record.
@@ -147,7 +149,8 @@ class LeaderEvents:
     def _emit_new_round(self, register: Register, view: View, member_ids: Sequence[str], last: RoundFaults) -> None:
         """Say which nodes have joined and left, and for how long the job stood still after the ``last`` round."""
         # In the first round of a job all members are new, whichever job had the run before.
-        is_same_job = view.register is not None and view.register.life == register.life
+        before = view.register  # the view is from before this write, so its members are those of the last round
+        is_same_job = before is not None and before.life == register.life
         old_members = view.members if is_same_job and view.members else {}
 
         joined = [node_id for node_id in member_ids if node_id not in old_members]

@@ -1,7 +1,7 @@
 """The part of a session that leads: read the roster, decide, publish, write.
 
 What only a leader remembers (the roster, the members of the present round, timers) is forgotten when the lease goes.
-The rules are those of :func:`rdzv_engine.machine.decide.decide`.
+What to write is decided by :func:`rdzv_engine.machine.decide.decide`.
 
 * The *register* is the one value of a run that all nodes share. It holds the leader's latest decision, and is written
   by compare-and-set.
@@ -10,11 +10,15 @@ The rules are those of :func:`rdzv_engine.machine.decide.decide`.
 * The *roster* is the list of all live records, and of the nodes that have *withdrawn* theirs. The store pushes its
   changes to the leader. A member is *silent* if its record is gone without a withdrawal.
 * A *view* is all that a decision rests on: the register, the records, and the members of the present round.
+  ``view.gone`` are the members that have no record and have not finished.
 * A *page* is a part of the list of a round's members and their ranks. The pages are published before the register.
 * A leader is *informed* if it has been in contact with the store for a whole TTL. Only then may it count a silent
   member as lost.
 
 ``Steps[T]`` is a generator that yields calls of the store to the session's driver, and returns a ``T``.
+
+Numbered rules are those of docs/internals/protocol.md. ``rules`` in the code are the settings that all nodes share:
+``--nnodes``, the keep-alive interval and the TTL. ``reporter.note`` keeps a sentence that a later error shows.
 """
 
 from __future__ import annotations
@@ -55,6 +59,8 @@ any that nodes name, and numbers must not run out. After a loss of data, a node 
 STALE = 2.0
 """Seconds; if the roster is older than this at the write, plus the store's delay, the leader decides again (rule 3)."""
 
+QUIET_INTERVALS = 2
+"""Keep-alive intervals without a new node, after which a leader assumes that all nodes are back from an outage."""
 
 MOST_DECISIONS = 8
 """How often a leader decides in a row while the roster keeps changing. After that, its next wake-up decides."""
@@ -190,7 +196,8 @@ class Tenure:
             self._roster_at = sent
             return False
 
-        self.saw_roster(changes.onto(self._roster), sent)
+        complete_roster = changes.onto(self._roster)
+        self.saw_roster(complete_roster, sent)
         if known_version is None:  # the first read: from now on, the changes are pushed
             yield WatchRoster(on=True, roster=self._roster)
         return True
@@ -262,10 +269,12 @@ class Tenure:
         decoded: dict[str, tuple[bytes, Record | None]] = {}
         for entry in entries:
             cached = self._decoded.get(entry.node_id)
-            if cached is None or cached[0] != entry.record:  # a new node, or new bytes
-                previous = cached[1] if cached is not None else None
-                cached = (entry.record, self._take_record(entry.node_id, entry.record, previous))
-            decoded[entry.node_id] = cached
+            old_data, old_record = cached if cached is not None else (None, None)
+            if cached is not None and old_data == entry.record:
+                decoded[entry.node_id] = cached
+            else:  # a new node, or new bytes
+                record = self._take_record(entry.node_id, entry.record, old_record)
+                decoded[entry.node_id] = (entry.record, record)
 
         self._decoded = decoded
         return tuple([record for _, record in decoded.values() if record is not None])
@@ -291,7 +300,8 @@ class Tenure:
         except RendezvousStateError as error:
             reason = error.message
         else:
-            if record.highest_round <= self._round + MOST_ROUNDS_AHEAD:
+            is_plausible = record.highest_round <= self._round + MOST_ROUNDS_AHEAD
+            if is_plausible:
                 return record
             reason = f"It says that it was in round {record.highest_round}; the run is in round {self._round}."
 
@@ -354,14 +364,14 @@ class Tenure:
         """Whether a silent member may count as lost.
 
         After an outage, a busy store may let the nodes in one by one. So a leader that has just become informed also
-        waits until the roster has not grown for two intervals (rule 3).
+        waits until the roster has not grown for ``QUIET_INTERVALS`` (rule 3).
         """
         if is_informed and self._roster_growth is None:
-            return True
+            return True  # the usual case: this leader is not waiting for nodes to return
 
         size = len(self.records)
-        largest, grew_at = self._roster_growth or (size, -math.inf)
-        if size > largest:
+        earlier_size, grew_at = self._roster_growth or (size, -math.inf)  # at the first look, no growth is known
+        if size > earlier_size:
             grew_at = now
 
         # A leader that is not informed only watches the size. Records may still expire, so the size may also shrink.
@@ -369,15 +379,17 @@ class Tenure:
             self._roster_growth = (size, grew_at)
             return False
 
-        has_stopped_growing = now - grew_at > 2 * self._settings.rules.interval
+        has_stopped_growing = now - grew_at > QUIET_INTERVALS * self._settings.rules.interval
         if has_stopped_growing:
             self._roster_growth = None
             return True
 
-        self._roster_growth = (max(size, largest), grew_at)
+        # Keep waiting. From now on, only a size above the largest so far counts as growth.
+        self._roster_growth = (max(size, earlier_size), grew_at)
         return False
 
     def _view(self, register: Register | None, *, is_informed: bool, leaving: bool) -> View:
+        """Collect what the next decision rests on. The arguments are as for :meth:`lead`."""
         records = self.records
         withdrawn = self._roster.withdrawn if self._roster is not None else frozenset()
         if leaving:  # as if this node had already withdrawn
@@ -403,14 +415,14 @@ class Tenure:
 
     def _decide(self, view: View, now: float) -> Decision:
         # decide() is a pure function, so it gets all the random ids that it may need.
-        stamp = WriteStamp(
-            life=random_id(self._chance),
+        ids_and_time = WriteStamp(
+            life=random_id(self._chance),  # names the job, if this decision begins one
             round_id=random_id(self._chance),
             write_id=random_id(self._chance),
             by=self._node_id,
             at=self._clock.wall(),
         )
-        decision = decide(view, self._settings.rules, self._settings.policy, self.decision.timers, now, stamp)
+        decision = decide(view, self._settings.rules, self._settings.policy, self.decision.timers, now, ids_and_time)
         self.decision = decision
         self.wake_at = decision.wake_at
 
@@ -458,7 +470,7 @@ class Tenure:
 
         draft = self._draft
         self._draft = None  # even if the write fails, because no round id may be written twice
-        audience = None
+        audience = None  # for a new round: which nodes the store wakes first
         if draft is not None:
             register = replace(register, round_id=draft.members.round_id)  # the id under which the pages are stored
             audience = draft.audience
@@ -475,7 +487,8 @@ class Tenure:
         self._events.wrote(register, view, member_ids, self._clock.monotonic())
 
         # With placement "hint", each node asks for a rank. Two equal wishes matter only if no hook has set the order.
-        is_placed_by_hints = self._settings.policy.placement == "hint" and member_ids == decision.member_ids
+        has_decided_order = member_ids == decision.member_ids
+        is_placed_by_hints = self._settings.policy.placement == "hint" and has_decided_order
         if member_ids and is_placed_by_hints:
             self._events.warn_of_shared_hints(register.round, view, member_ids)
         return member_ids

@@ -9,6 +9,10 @@
   member as lost. A node *lags* if its keep-alives are slow, or often fail.
 
 ``Steps[T]`` is a generator that yields calls of the store to the session's driver, and returns a ``T``.
+
+Numbered rules are those of docs/internals/protocol.md. ``rules`` in the code are the settings that all nodes share:
+``--nnodes``, the keep-alive interval and the TTL. ``chance`` is the node's source of random numbers. ``reporter.note``
+keeps a sentence that a later error shows.
 """
 
 from __future__ import annotations
@@ -52,7 +56,7 @@ class Lease:
         self._has_news = False
         """Something other than the register has changed since the last decision."""
         self._decided_on = -1
-        """``Replica.changes`` at the last decision."""
+        """``Replica.changes`` at the last decision; -1 before the first."""
         self._pause_until = 0.0
         """Until then, a change of the register or the roster does not wake the leader."""
 
@@ -85,12 +89,13 @@ class Lease:
             return
 
         faster = able_to_lead(self.tenure.records, rules) - {self._reporter.node_id}  # the nodes that do not lag
+        # A node that was faster at the last call keeps its time. The time of any other begins now.
         self._faster_since = {node_id: self._faster_since.get(node_id, now) for node_id in faster}
 
         # If the store has become slow for all nodes, the others need a TTL and an interval to notice and report that.
         # Only a node that has not lagged for so long is really faster.
-        faster_since = min(self._faster_since.values(), default=now)
-        has_faster_node = now >= faster_since + rules.ttl + rules.interval
+        earliest = min(self._faster_since.values(), default=now)
+        has_faster_node = now >= earliest + rules.ttl + rules.interval
         should_give_way = has_faster_node and not contact.is_informed(now)
         if should_give_way and self.is_wanted:  # if the lease is not wanted, it has given way already
             self.decline("it cannot stay informed, and other nodes reach the backend faster")

@@ -11,6 +11,10 @@ it lives. In any doubt it does nothing, and the TTL decides.
 * The *roster* is the list of all live records.
 
 ``Steps[T]`` is a generator that yields calls of the store to the session's driver, and returns a ``T``.
+
+Numbered rules are those of docs/internals/protocol.md. ``rules`` in the code are the settings that all nodes share:
+``--nnodes``, the keep-alive interval and the TTL. ``rewritten`` returns the next revision of a register, with a new
+write id and the given fields. ``reporter.note`` keeps a sentence that a later error shows.
 """
 
 from __future__ import annotations
@@ -126,12 +130,16 @@ class Losses:
         match message:
             case PeerDied(node_id):
                 self._dead.add(node_id)
-            case PeerSilent(node_id, reports=must_ask):
-                # The other end sees the same silence, and may ask whether this node lives. So watch the register.
+            case PeerSilent(node_id):
+                # The other end sees the same silence, and may ask whether this node lives. So watch the register,
+                # unless an earlier silence has made this node watch it already.
                 if not self._read_times:
                     self._read_times = [now + delay for delay in self._read_delays()]
-                # Only the lowest ranks must ask, and they ask each member once.
-                if must_ask and node_id not in self._questions:
+
+                # All members notice a silent rank 0. To spare the store, only a few of them must ask.
+                must_ask = message.reports
+                is_asked_already = node_id in self._questions
+                if must_ask and not is_asked_already:
                     self._silent[node_id] = now
             case PeerHeard(node_id):  # the connection works again
                 self._silent.pop(node_id, None)
@@ -199,7 +207,7 @@ class Losses:
             yield from self._write_asked(remove=settled)
             self._listed -= settled
 
-        # Postponed members are asked only when an open question ends with a death. That cannot happen any more.
+        # Postponed members are asked only after an asked member is found dead. With no question left, none will be.
         if not self._questions:
             self._postponed.clear()
         return withdrawn
@@ -221,10 +229,11 @@ class Losses:
         """Write the ids of the silent members into the register. Those that are not asked are left to the TTL."""
         silent = self._silent
         self._silent = {}
-        since = min(silent.values())
-        if not self._is_reliable(since):
+        first_silence_at = min(silent.values())
+        if not self._is_reliable(first_silence_at):
             return  # the silence may come from this node's own trouble
-        if CALLS_IN_A_TTL * self._contact.delay > self._ttl:
+        seconds_for_calls = CALLS_IN_A_TTL * self._contact.delay
+        if seconds_for_calls > self._ttl:
             return  # on so slow a store, asking is no faster than the TTL
 
         roster = yield from read_roster()
@@ -233,7 +242,8 @@ class Losses:
 
         # Postpone the members that do not fit into the register's list.
         room = MOST_NAMES - len(self._asked)
-        for node_id in list(seqs)[room:]:
+        without_room = list(seqs)[room:]
+        for node_id in without_room:
             self._postponed.add(node_id)
             del seqs[node_id]
         if not seqs:
@@ -243,7 +253,7 @@ class Losses:
 
         self._listed |= seqs.keys()
         is_written = yield from self._write_asked(add=seqs)
-        if is_written and self._is_reliable(since):  # checked again, because the calls may have taken long
+        if is_written and self._is_reliable(first_silence_at):  # checked again: the calls may have taken long
             self._await_answers(seqs, silent_since=max(silent.values()))
 
     def _await_answers(self, seqs: dict[str, int], silent_since: float) -> None:
@@ -251,7 +261,8 @@ class Losses:
         delay = self._contact.delay
         time_to_ask_and_check = 2 * OWN_CALLS * delay  # this counts towards ANSWER_PATIENCE
         least_time_to_answer = ANSWER_CALLS * delay
-        patience = max(ANSWER_PATIENCE - time_to_ask_and_check, least_time_to_answer) + self._poll_delay
+        time_to_answer = max(ANSWER_PATIENCE - time_to_ask_and_check, least_time_to_answer)
+        patience = time_to_answer + self._poll_delay
         due = self._clock.monotonic() + patience
         earliest = silent_since + ANSWER_PATIENCE
 
@@ -328,7 +339,8 @@ class Losses:
             if register is None or register.closed is not None:
                 return False  # no job runs, so nobody would answer
 
-            asked = tuple(sorted({*register.asked, *add} - {*remove}))
+            node_ids = {*register.asked, *add} - {*remove}
+            asked = tuple(sorted(node_ids))
             if len(asked) > MOST_NAMES:
                 return False  # another node has filled the list meanwhile
 
@@ -337,7 +349,8 @@ class Losses:
             if not is_write_needed:
                 return False
 
-            is_written = yield from self._replica.write(rewritten(register, random_id(self._chance), asked=asked))
+            changed = rewritten(register, random_id(self._chance), asked=asked)
+            is_written = yield from self._replica.write(changed)
             if is_written:
                 return True
 

@@ -47,7 +47,8 @@ class MemberEvents:
         # must still name the lost host.
         kind = register.restart_kind
         is_own_round = register.round_id == self._entered_round_id
-        is_first_loss = kind is Restart.LOSS and is_own_round and self._awaits_first_loss
+        is_loss_in_own_round = kind is Restart.LOSS and is_own_round
+        is_first_loss = is_loss_in_own_round and self._awaits_first_loss
         if is_first_loss:
             self._awaits_first_loss = False
         if not is_news and not is_first_loss:

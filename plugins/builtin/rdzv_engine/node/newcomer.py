@@ -11,6 +11,8 @@ that: the record of a killed node stays for a TTL.
 * A *spare* is a node that waits while a round runs without it.
 
 ``Steps[T]`` is a generator that yields calls of the store to the session's driver, and returns a ``T``.
+
+Numbered rules are those of docs/internals/protocol.md.
 """
 
 from __future__ import annotations
@@ -78,7 +80,10 @@ class Newcomer:
             self.seen_job = self._settings.rules
 
     def see(self, own: Record, register: Register | None) -> bool:
-        """Compare this node with the register's job. Returns True if that job has just closed the run, and so lived."""
+        """Compare this node's record, ``own``, with the register's job.
+
+        Returns True if this node took that job for possibly dead, and the job has now closed the run itself.
+        """
         if register is not None:
             self.seen_job = register.rules if register.closed is None else None
             if register.life == self._own_life:
@@ -134,8 +139,10 @@ class Newcomer:
     def is_refused(self, register: Register | None, *, is_spare: bool) -> Steps[bool]:
         """This node waits without a rank. Returns whether a live node keeps it out."""
         self.is_stranger = False
-        if register is None or not register.round_id or register.life == self._own_life:
-            return False  # no job has begun, or it is this node's own
+        if register is None or not register.round_id:
+            return False  # no job has begun
+        if register.life == self._own_life:
+            return False  # the job is this node's own
 
         relation = compare(self._own, self._job)
         self._relation = relation
@@ -173,7 +180,8 @@ class Newcomer:
         now = self._clock.monotonic()
         ttl = register.rules.ttl
         if self._check_at is None:  # the first check
-            delay = 2 * ttl if register.world > LARGE_WORLD else 0.0
+            time_for_leader = 2 * ttl
+            delay = time_for_leader if register.world > LARGE_WORLD else 0.0
             self._check_at = now + delay
             self._job_node_ids = frozenset()
         if now < self._check_at:
@@ -185,7 +193,8 @@ class Newcomer:
         view = View(register=register, records=records, members=members)
 
         earlier = self._job_node_ids
-        self._job_node_ids = frozenset(record.node_id for record in nodes_of_job(view, self._settings.rules))
+        job_records = nodes_of_job(view, self._settings.rules)  # those of its members and spares
+        self._job_node_ids = frozenset(record.node_id for record in job_records)
         self._is_job_alive = not self._job_node_ids.isdisjoint(earlier)  # a node was found at both checks
         self._check_at = self._clock.monotonic() + ttl + EXPIRY_DELAY
 

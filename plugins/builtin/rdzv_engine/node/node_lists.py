@@ -87,7 +87,8 @@ def read_hosts() -> Steps[dict[str, str]]:
         with suppress(*_OTHER_ENTRY):  # skip the other events
             decided = json.loads(entry)
             hosts[decided["node_id"]] = decided["addr"]
-            hosts.update(zip(decided["joined_ids"], decided["joined"], strict=True))
+            ids_with_hosts = zip(decided["joined_ids"], decided["joined"], strict=True)
+            hosts.update(ids_with_hosts)
     return {node_id: _printable(host, _LONGEST_HOST) for node_id, host in hosts.items() if host}
 
 
@@ -125,12 +126,14 @@ def read_view(register: Register | None, largest: float = math.inf) -> Steps[Vie
     """Read what a leader would see: the records, and the round's members unless they are more than ``largest``."""
     roster = yield from read_roster()
     members = None
-    if register is not None and register.round_id and register.world <= largest:
-        members = yield from read_members(register)
+    if register is not None and register.round_id:  # a round has formed
+        is_small_enough = register.world <= largest
+        if is_small_enough:
+            members = yield from read_members(register)
 
     records = tuple(readable_records(roster))
     view = View(register=register, records=records, withdrawn=roster.withdrawn, members=members)
-    if not view.gone:  # each member has a record, which has its host
+    if not view.gone:  # no member lacks a record, so the records have all the hosts
         return view
 
     hosts = yield from read_hosts()

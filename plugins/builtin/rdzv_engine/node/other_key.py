@@ -12,6 +12,9 @@ register can delete it too.
 * A *look* is one read of the register and the records.
 
 ``Steps[T]`` is a generator that yields calls of the store to the session's driver, and returns a ``T``.
+
+Numbered rules are those of docs/internals/protocol.md. ``rules`` in the code are the settings that all nodes share:
+``--nnodes``, the keep-alive interval and the TTL.
 """
 
 from __future__ import annotations
@@ -85,7 +88,8 @@ class OtherKey:
         self._hold_after_outage(theirs, now)
         free_at = self._free_at(theirs)
         if not has_records and now >= free_at:
-            yield from ask(CoordinationBackend.set_state, encode_register(self._closed_in_place_of(theirs)), token)
+            replacement = self._closed_in_place_of(theirs)
+            yield from ask(CoordinationBackend.set_state, encode_register(replacement), token)
             return False  # another node may have written first, which the next look shows
 
         # Records beside a closed register do not count: their nodes are leaving.
@@ -97,8 +101,8 @@ class OtherKey:
 
         # Records that outlast their TTL have been renewed, so the other job lives.
         expiry = _expiry(theirs)
-        occupied_since = self._occupied_since or now
-        is_alive = asked_at >= occupied_since + expiry
+        all_expired_at = (self._occupied_since or now) + expiry
+        is_alive = asked_at >= all_expired_at
         if is_alive or now >= deadline:
             raise RendezvousStateError(self._refusal(has_nodes=has_other_key_records))
 
@@ -109,7 +113,7 @@ class OtherKey:
 
         # Look again after the pause, but no later than when the records can have expired, or the join times out.
         pause = PAUSE * max(1, theirs.world // MEMBERS_PER_PAUSE)
-        self.look_at = min(now + min(pause, expiry), deadline)
+        self.look_at = min(now + pause, now + expiry, deadline)
         return False
 
     def _hold_after_outage(self, theirs: Register, now: float) -> None:

@@ -7,6 +7,9 @@
 * A node whose keep-alives are slow *stretches* its TTL and its keep-alive interval: it multiplies both by one factor.
 
 ``Steps[T]`` is a generator that yields calls of the store to the session's driver, and returns a ``T``.
+
+Numbered rules are those of docs/internals/protocol.md. ``rules`` in the code are the settings that all nodes share:
+``--nnodes``, the keep-alive interval and the TTL.
 """
 
 from __future__ import annotations
@@ -28,6 +31,9 @@ from rdzv_engine.wire import encode_record
 
 LONGEST_STRETCH = 8
 """On a slow store, a node's TTL and interval are at most so many times those of the run."""
+
+LEASE_MARGIN = 0.01
+"""Seconds after the end of another node's lease at which this node tries to take it. The value is only a margin."""
 
 
 def stretch_for(seconds: float, interval: float) -> int:
@@ -180,18 +186,21 @@ class Presence:
 
     def _apply_answer(self, answer: KeepAliveAnswer, sent: float) -> None:
         """Plan the next keep-alive, and note whether the store has the record."""
-        interval = self._settings.rules.interval
+        # The answered call has set the factor that was planned. Its duration decides the factor of the next call.
+        plain_interval = self._settings.rules.interval
         self._last_stretch = self._next_stretch
-        self._next_stretch = stretch_for(self._clock.monotonic() - sent, interval)
+        self._next_stretch = stretch_for(self._clock.monotonic() - sent, plain_interval)
 
-        self.keep_alive_at = sent + interval * self.stretch
+        # ``stretch`` is the smaller of the two factors. A larger new factor does not count yet, because the stored
+        # record has the shorter TTL until the next keep-alive arrives.
+        self.keep_alive_at = sent + plain_interval * self.stretch
         self._last_sent = sent
         self._last_seconds = self._clock.monotonic() - sent
         self._wanted_by = math.inf
 
         # If the leader has died, its lease is free when it runs out. Try to take it just after that.
         if not answer.leads and answer.lease_remaining > 0:
-            self.keep_alive_soon(answer.lease_remaining + 0.01)
+            self.keep_alive_soon(answer.lease_remaining + LEASE_MARGIN)
 
         if not answer.known:  # the store does not have this record
             self._stored = None

@@ -7,6 +7,8 @@
 * A close *by hand* is one by ``set_closed()``.
 
 ``Steps[T]`` is a generator that yields calls of the store to the session's driver, and returns a ``T``.
+
+Numbered rules are those of docs/internals/protocol.md.
 """
 
 from __future__ import annotations
@@ -103,8 +105,8 @@ class Replica:
         if self.is_read and token == self.token:
             return  # nothing new; ``read_at`` stays, because this node may have heard of a newer register
 
-        # The usual case is our own key. A new node that finds another key comes here too: decoding then raises, and its
-        # session waits for the other job to end.
+        # Decode the register in two cases. Usually, it has our own key. Or this node is new, and has found another key:
+        # decode_register() then raises, which makes the session wait for the other job to end.
         if theirs is None or self.known is None:
             self._take(decode_register(data), token)
             return
@@ -150,16 +152,18 @@ class Replica:
         on the old primary, and the others have gone on without that round (rule 13).
         """
         known = self.known
-        key = (register.life, register.round)
-        has_other_round = key in self._round_ids and self._round_ids[key] != register.round_id
+        life_and_number = (register.life, register.round)
+        seen_id = self._round_ids.get(life_and_number)
+        has_other_round = seen_id is not None and seen_id != register.round_id
         is_same_life = known is not None and known.life == register.life
         is_final = known is not None and known.is_closed_by_hand  # not even a failover undoes that
-        if has_other_round and is_same_life and not is_final:
+        is_failover = has_other_round and is_same_life
+        if is_failover and not is_final:
             self.known = register
             self.lost_at = self._clock.monotonic()
             self._round_ids = {}
 
-        self._round_ids[key] = register.round_id
+        self._round_ids[life_and_number] = register.round_id
         if len(self._round_ids) > REMEMBERED_ROUNDS:
             oldest = next(iter(self._round_ids))
             del self._round_ids[oldest]
@@ -168,8 +172,9 @@ class Replica:
         """Take in a pushed register."""
         if self.is_read and seen.token == self.token:
             return  # this node has it already
-        if peek_register(seen.data):  # it has another run key
-            self.read_soon()  # so that adopt() deals with it
+        has_other_key = peek_register(seen.data) is not None  # it decodes only a register with another run key
+        if has_other_key:
+            self.read_soon()  # read() passes the register to adopt(), which deals with other keys
             return
 
         register = decode_register(seen.data)

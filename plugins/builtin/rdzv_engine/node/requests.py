@@ -5,6 +5,9 @@ compare-and-set. A close *by hand* is one by ``set_closed()``. A close with ``on
 applies only to the round that this node is in. A ``Look`` asks whether the run is closed.
 
 ``Steps[T]`` is a generator that yields calls of the store to the session's driver, and returns a ``T``.
+
+Numbered rules are those of docs/internals/protocol.md. ``rules`` in the code are the settings that all nodes share:
+``--nnodes``, the keep-alive interval and the TTL. ``reporter.note`` keeps a sentence that a later error shows.
 """
 
 from __future__ import annotations

@@ -9,6 +9,8 @@
 * A *run key* signs what a job stores.
 
 ``Steps[T]`` is a generator that yields calls of the store to the session's driver, and returns a ``T``.
+
+Numbered rules are those of docs/internals/protocol.md. ``reporter.note`` keeps a sentence that a later error shows.
 """
 
 from __future__ import annotations
@@ -47,7 +49,7 @@ class Restorer:
         self.recorded_end: Closed | None = None
         """How this node's life has ended, if the stored register does not show that any more."""
         self._history_read_for = -1
-        """``Replica.changes`` when this node last looked for its end in the history."""
+        """``Replica.changes`` when this node last looked for its end in the history; -1 before the first look."""
 
     def look_for_end(self) -> Steps[None]:
         """If the register of this node's job is gone, look in the history whether the job has ended (rule 10).

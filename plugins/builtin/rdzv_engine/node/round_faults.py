@@ -8,6 +8,9 @@
 * A *notice* is the warning that workers get before a planned restart or a preemption, so that they can save. A member
   that must leave soon gives one. A *leaver* is such a member, or one that is *drained*: kept out of the next rounds.
 * A leader is *informed* if it has been in contact with the store for a whole TTL.
+
+Numbered rules are those of docs/internals/protocol.md. ``rules`` in the code are the settings that all nodes share:
+``--nnodes``, the keep-alive interval and the TTL.
 """
 
 from __future__ import annotations
@@ -79,8 +82,9 @@ class RoundFaults:
         reporting = view.reporting
 
         # From OWN_ERROR upwards, a worker has raised an error of its own, and has not just lost or awaited a peer.
-        if any(record.report.failure and record.report.evidence >= Evidence.OWN_ERROR for record in reporting):
-            cause = failure_cause(view.unfinished, self.number)
+        failures = (record.report for record in reporting if record.report.failure)
+        if any(report.evidence >= Evidence.OWN_ERROR for report in failures):
+            cause = failure_cause(view.unfinished, self.number)  # among the live members that have not finished
             if cause is not None:
                 # Name the host only for a fault of its GPU. Any other error may still follow from the loss of a peer.
                 host = cause.host if cause.is_card_fault else ""
@@ -92,7 +96,7 @@ class RoundFaults:
                 self._leavers[record.node_id] = f"{record.addr} leaves: {notice.reason}"
 
     def wrote(self, before: Register, register: Register, view: View, now: float) -> None:
-        """This leader has written ``register``, which names the same round."""
+        """This leader has replaced ``before`` with ``register``. Both name this round."""
         self.saw(register, view, now)
         if register.lost and not before.lost:
             unnamed = register.lost if view.members is None else 0  # without the list of members, only a number
@@ -106,7 +110,8 @@ class RoundFaults:
         is_new_notice = register.notice is not None and before.notice is None
         gives_notice_for_new_nodes = is_new_notice and not self._leavers
         if restarts_for_new_nodes or gives_notice_for_new_nodes:
-            self._emit(NodesWaiting, round=self.number, waiting=len(view.records) - len(view.live_members))
+            non_members = len(view.records) - len(view.live_members)
+            self._emit(NodesWaiting, round=self.number, waiting=non_members)
 
     def end(self, before: Register, view: View, policy: Policy, *, is_closed: bool) -> None:
         """The next round has formed, or the run is closed: report the lost members, and why the round has ended."""

@@ -31,6 +31,10 @@ Each fact has one owner, and only the owner changes it:
 * :mod:`~rdzv_engine.node.workers`: what this node reports of its workers, and their notices
 * :mod:`~rdzv_engine.node.requests`: what users have asked for, besides a round
 * :class:`Session`: whether this node leaves
+
+Numbered rules are those of docs/internals/protocol.md. ``rules`` in the code are the settings that all nodes share:
+``--nnodes``, the keep-alive interval and the TTL. ``chance`` is the node's source of random numbers. ``reporter.note``
+keeps a sentence that a later error shows.
 """
 
 from __future__ import annotations
@@ -104,6 +108,9 @@ CONNECTING = 1.0
 
 OLDEST_ROSTER = 2.5
 """Intervals. A leader reads the roster at least every two intervals, so an older roster means that its reads fail."""
+
+IGNORED_RECORD_PAUSE = 2 * GRACE
+"""The most seconds before a record that the store has ignored is written again. It only needs to be short."""
 
 
 class Session:
@@ -294,7 +301,7 @@ class Session:
         if self.presence.is_announced:
             self._was_accepted = True
 
-        self._forget_unreported()
+        self._forget_unreported()  # the store has not refused this node's record in this turn
 
         seconds = self.contact.end_trouble(self._clock.monotonic())
         if seconds is not None:
@@ -302,7 +309,10 @@ class Session:
             self.reporter.emit(StoreBack, outage=seconds)
 
     def _track_calls(self, steps: Steps[None]) -> Steps[None]:
-        """Like ``yield from steps``, but note which calls the store has answered, and which have failed."""
+        """Like ``yield from steps``, but note which calls the store has answered, and which have failed.
+
+        Each pass hands ``steps`` the answer to its last order, or the error, and passes its next order to the driver.
+        """
         answer: object = None
         error: RendezvousError | None = None
         while True:
@@ -358,7 +368,8 @@ class Session:
             self._take_messages()
             register = self.replica.stored
             is_member = self.follower.stage.member_of is not None
-            if is_member and register is not None and register.is_quiet:
+            has_no_news = register is not None and register.is_quiet
+            if is_member and has_no_news:
                 yield sleep  # sleep on until the same time
 
     def _wake_at(self) -> float | None:
@@ -426,7 +437,7 @@ class Session:
                     self.replica.hear(message.register)
                 case WorkersEnded() | WorkersStalled() | WorkersCounted() | WorkersPaced() | WorkersSaved():
                     self.follower.report(message)
-                case CheckFailed() | Notice():
+                case CheckFailed() | Notice():  # about the node itself: a health check has failed, or it must leave
                     self.follower.report(message)
 
     def _take_join(self, join: Join) -> None:
@@ -447,7 +458,7 @@ class Session:
         if self.leaving is None:
             self.leaving = leave
         self.leave_by = now + leave.timeout
-        self.contact.retry_by(now)
+        self.contact.retry_by(now)  # do not wait out the pause after a failed call
 
     def _take_roster(self, message: RosterSeen) -> None:
         tenure = self.lease.tenure
@@ -558,14 +569,16 @@ class Session:
         if not answer.known:
             # The store has ignored the record, because it has a newer withdrawal of this node. The record stays due, so
             # a short pause must keep the retries from flooding the store.
-            self.contact.retry_within(2 * GRACE, sent)
+            self.contact.retry_within(IGNORED_RECORD_PAUSE, sent)
         yield from self._apply_answer(answer, sent)
 
     def _keep_alive(self) -> Steps[None]:
         # A leader that cannot read the roster must not keep the lease (rule 11).
         tenure = self.lease.tenure
-        if tenure is not None and tenure.roster_age > OLDEST_ROSTER * self.presence.interval + tenure.delay:
-            self.lease.decline("its roster is old")
+        if tenure is not None:
+            highest_age = OLDEST_ROSTER * self.presence.interval + tenure.delay  # ``delay``: the time of one read
+            if tenure.roster_age > highest_age:
+                self.lease.decline("its roster is old")
 
         stored = self.replica.stored
         round_id = stored.round_id if stored is not None else ""
@@ -652,7 +665,8 @@ class Session:
         before = self.replica.stored
         tenure = self.lease.tenure
         if tenure is not None:
-            if tenure.roster_age > self._settings.rules.interval + tenure.delay:
+            highest_age = self._settings.rules.interval + tenure.delay  # ``delay``: the time of one read
+            if tenure.roster_age > highest_age:
                 yield from tenure.refresh()  # no push has come for an interval, and one may have been lost
 
             # The register may be that of a dead job. The decision needs what this node has found out about that job.
@@ -665,7 +679,8 @@ class Session:
         was_closed = before is not None and before.closed is not None
 
         if self.reporter.node_id in member_ids:
-            self.follower.set_own_rank(member_ids.index(self.reporter.node_id))
+            own_rank = member_ids.index(self.reporter.node_id)  # the ids are in order of rank
+            self.follower.set_own_rank(own_rank)
         if has_formed_round and was_closed:
             # The new job's register still has the expiry time of the closed one, until a keep-alive renews it.
             self.presence.keep_alive_soon()
@@ -745,7 +760,7 @@ class Session:
         else:  # the store has never answered this node
             option = "connect_timeout"
             timeout = self._settings.connect_timeout
-            self.follower.newcomer.note_start_in_outage()
+            self.follower.newcomer.note_start_in_outage()  # the store may come back empty, while a job still runs
         outage = now - self._count_outage_from(error, now)
         is_final = self._is_final(error)
 
@@ -763,7 +778,8 @@ class Session:
             self._give_up_on_store(outage, option, is_refused=error.permanent or answers_other_calls)
 
         # A leaving node stops trying to withdraw if the store refuses it for good, or has never answered it.
-        if self.leaving is not None and (is_final or not contact.has_succeeded):
+        is_retry_hopeless = is_final or not contact.has_succeeded
+        if self.leaving is not None and is_retry_hopeless:
             self._is_over = True
 
     def _is_final(self, error: RendezvousConnectionError) -> bool:
@@ -788,7 +804,8 @@ class Session:
 
         # This node's workers have ended or hang, and the store does not take the record that tells the leader. Without
         # a timeout, the node would hold its GPUs for ever.
-        if self.follower.stage.needs_leader and self.presence.is_outdated(self.follower.stage):
+        is_leader_unaware = self.follower.stage.needs_leader and self.presence.is_outdated(self.follower.stage)
+        if is_leader_unaware:
             if not self._unreported_since:
                 self._unreported_since = now
             times.append(self._unreported_since)
@@ -846,7 +863,7 @@ class Session:
         """End what has run out of time. This makes no call, so it also works during an outage."""
         now = self._clock.monotonic()
         outage_since = self.contact.outage_since
-        self.follower.obey_own_notice()
+        self.follower.obey_own_notice()  # if this node is being preempted, its workers must stop in time
 
         # While the store answers, a turn ends overdue joins and requests with a better message. In an outage it cannot.
         if outage_since is not None:
@@ -855,7 +872,8 @@ class Session:
                 self.follower.fail(self._unreachable_error(now - joining.since))
             self.requests.fail(self._unreachable_error(now - outage_since), due_by=now)
 
-        if self.leaving is not None and now >= self.leave_by and not self._is_over:
+        is_leave_overdue = self.leaving is not None and now >= self.leave_by
+        if is_leave_overdue and not self._is_over:
             self.reporter.note("left without notifying the other nodes: the backend does not answer")
             self._is_over = True
 

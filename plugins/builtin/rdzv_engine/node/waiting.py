@@ -7,6 +7,8 @@
 * The *last call* is the wait for more nodes once a round has its minimum.
 
 ``Steps[T]`` is a generator that yields calls of the store to the session's driver, and returns a ``T``.
+
+``rules`` in the code are the settings that all nodes share: ``--nnodes``, the keep-alive interval and the TTL.
 """
 
 from __future__ import annotations
@@ -62,7 +64,7 @@ class WaitReports:
         """When :meth:`report` has something to say."""
         self._had_loss = False
         self._was_last_call = False
-        """What the last call of :meth:`report` found, so that a change is noticed."""
+        """These two keep what :meth:`report` found the previous time, so that it notices a change."""
 
     def report(self) -> Steps[None]:
         """Say what this node waits for: after a second, again after a loss or in the last call, and each minute."""
@@ -101,7 +103,7 @@ class WaitReports:
         is_new_last_call = is_last_call and not self._was_last_call
         self._was_last_call = is_last_call
 
-        # For a last call, a report that is due soon anyway is not put off.
+        # News moves the report to FIRST_REPORT from now. A last call does so only if that makes the report earlier.
         is_report_far_off = self.report_at is not None and self.report_at > now + FIRST_REPORT
         return is_new_loss or (is_new_last_call and is_report_far_off)
 
@@ -136,7 +138,8 @@ class WaitReports:
 
         # With the option ``segment``, only complete groups of nodes count, so their number says too little.
         rules = self._settings.rules
-        return rules.min_nodes < rules.max_nodes and not self._settings.policy.segment
+        is_elastic = rules.min_nodes < rules.max_nodes  # a job of fixed size has no last call
+        return is_elastic and not self._settings.policy.segment
 
     def _last_call(self, node_count: int) -> float | None:
         """Return the most seconds for which the run waits for more nodes once it has enough; None if that is unknown.
@@ -169,7 +172,7 @@ class WaitReports:
             here=node_count,
             present=tuple(record.addr for record in present),
             others=tuple(record.addr for record in others),
-            patience=time_left,
+            patience=time_left,  # until the join times out
             after_loss=self._has_loss,
             last_call=self._last_call(node_count),
         )
@@ -215,7 +218,8 @@ class WaitReports:
 
         run_id = self._settings.run_id
         other_runs = [run for run in runs or () if run != run_id]  # None: this backend cannot list its runs
-        similar = [visible(run) for run in get_close_matches(run_id, other_runs)]
+        close_matches = get_close_matches(run_id, other_runs)
+        similar = [visible(run) for run in close_matches]
         return f" This backend also has runs with a similar id: {', '.join(similar)}." if similar else ""
 
     def _timeout_text(self, view: View) -> str:

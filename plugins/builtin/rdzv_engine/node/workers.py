@@ -8,6 +8,8 @@
 * A *stall* says that the workers report no progress. A *standstill* says that their counts of collectives do not move.
 * A *position* describes the workers of a standstill that are at one place in the code: whether they wait or work, and
   how many collectives they have ``begun`` in each process group. They are *mute* if these counts are unknown.
+
+Numbered rules are those of docs/internals/protocol.md.
 """
 
 from __future__ import annotations
@@ -122,7 +124,7 @@ class Workers:
             report = _updated(report, news, lasted=now - self._began, restart=restart)
 
         if isinstance(news, WorkersEnded) and not _is_urgent(report, stage.own_report):
-            self._unwritten = report
+            self._unwritten = report  # the next join writes it
             return stage
         self._unwritten = None
         return stage.reports(report)
@@ -161,17 +163,19 @@ def _updated(report: Report, news: WorkerNews, *, lasted: float, restart: Restar
             return _with_end(report, news, lasted=lasted, restart=restart)
 
         case WorkersStalled(stall, silent, just_ended):
+            # ``silent``: the workers have not begun to report their progress.
+            # ``just_ended``: a worker has ended within ``stall_timeout``, and the others may have waited for it.
             has_stacks = stall is not None and bool(stall.places)
             if restart is not None and not has_stacks:
                 return report  # the round restarts already, so the leader needs only the stacks, to find the cause
-            stall = _storable_stall(stall) if stall is not None else None  # None: the workers progress again
-            return replace(report, stall=stall, silent=silent, just_ended=just_ended, lasted=lasted)
+            stored_stall = _storable_stall(stall) if stall is not None else None  # None: the workers progress again
+            return replace(report, stall=stored_stall, silent=silent, just_ended=just_ended, lasted=lasted)
 
         case WorkersCounted(standstill, is_last):
             if restart is not None and not is_last:
-                return report  # likewise, it needs only the last counts before the workers are stopped
-            standstill = _storable_standstill(standstill) if standstill is not None else None
-            return replace(report, standstill=standstill)
+                return report  # the round restarts already, so the leader needs only the last counts, as evidence
+            stored_standstill = _storable_standstill(standstill) if standstill is not None else None
+            return replace(report, standstill=stored_standstill)
 
         case WorkersPaced(seconds):  # their time for a step, by which the leader finds slow nodes
             is_plausible = 0 < seconds < LONGEST_TIME
@@ -199,6 +203,7 @@ def _with_end(report: Report, news: WorkersEnded, *, lasted: float, restart: Res
 
     step = None if news.step is None else _storable_count(news.step)
     stopped = news.stopped or report.stopped  # once all workers have stopped, later news does not undo that
+    # ``advanced`` says that the workers have got further, even if ``step`` does not show it.
     return replace(report, step=step, advanced=news.advanced, stopped=stopped)
 
 
@@ -257,7 +262,9 @@ class _Kind(NamedTuple):
 def _storable_standstill(standstill: Standstill) -> Standstill:
     """Keep the most important positions, as far as they fit into a record."""
     by_kind: dict[_Kind, list[Position]] = {}
-    for position in _merged_positions(map(_storable_position, standstill.positions)):
+    shortened_positions = map(_storable_position, standstill.positions)
+    for position in _merged_positions(shortened_positions):
+        # ``is_blocked``: they wait for peers or data, and do no work. Mute workers may be waiting too.
         is_mute_and_idle = position.mute and not position.works
         kind = _Kind(works=position.works, may_wait=position.is_blocked or is_mute_and_idle)
         by_kind.setdefault(kind, []).append(position)
@@ -267,9 +274,9 @@ def _storable_standstill(standstill: Standstill) -> Standstill:
     while not _fit_into_record(kept):
         kept = [_without_last_group(position) for position in kept]
 
-    # The other positions fill the room that is left. False sorts first, so those that neither work nor wait come first:
-    # they are the likely cause of a hang.
-    for kind in sorted(by_kind):
+    # The other positions fill the room that is left. Those that neither work nor wait go first, because they are the
+    # likely cause of a hang.
+    for kind in sorted(by_kind):  # _Kind(works=False, may_wait=False) sorts first
         for position in by_kind[kind][1:]:
             if _fit_into_record([*kept, position]):
                 kept.append(position)
@@ -304,7 +311,7 @@ def _merged_positions(positions: Iterable[Position]) -> list[Position]:
             position.where,
             position.waits,
             position.works,
-            position.loads,
+            position.loads,  # they wait for a DataLoader
             position.exited,
             position.mute,
             position.state,

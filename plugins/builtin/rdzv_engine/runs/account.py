@@ -38,6 +38,9 @@ _LABELS = {
 NAMED_HOSTS = 5
 """So many hosts are named for people."""
 
+_LATEST_TIME = 1e10
+"""Seconds since 1970, far in the future. The history may hold any number, and ``gmtime()`` fails on a huge one."""
+
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Cost:
@@ -159,8 +162,8 @@ class Account(GainsFields):
         elif not self.is_time_complete:
             remarks.append("Not all the lost time is known: only reported steps show when workers are back at work.")
 
-        # A backend keeps only the newest entries. Nodes store totals of the older ones, unless they fail to.
-        if self.dropped is None:
+        # A backend keeps only the newest entries. So nodes store totals of the older ones from time to time.
+        if self.dropped is None:  # the stored totals, if any, lack the first round
             remarks.append("The backend no longer has the oldest entries, and nobody had added them up.")
         elif self.dropped:
             remarks.append(f"The {self.dropped:,} oldest entries were dropped. The summary includes them.")
@@ -178,7 +181,7 @@ def read_account(entries: Sequence[bytes], now: float | None = None) -> Account 
         entries: The history, oldest first.
         now: Seconds since 1970, if the job still has nodes. Without it, a job lasts until its last sign of life.
     """
-    reading = add_up(entries)
+    reading = add_up(entries)  # the totals of the last job, and how many entries the backend has dropped
     totals = reading.totals
     if not totals.rounds:
         return None
@@ -198,7 +201,8 @@ def read_account(entries: Sequence[bytes], now: float | None = None) -> Account 
     # The sums have only the waits that led to a round. Add the wait after the last round, to the millisecond.
     last_wait = totals.last_wait(until=_end_of(totals, now))
     if last_wait:
-        sums.seconds["waiting"] = round(sums.seconds.get("waiting", 0.0) + last_wait, 3)
+        earlier_waits = sums.seconds.get("waiting", 0.0)
+        sums.seconds["waiting"] = round(earlier_waits + last_wait, 3)
 
     restarts = totals.rounds - 1 - sums.pauses  # the first round is no restart, nor is a round after a pause
     restarts_with_known_time = sums.measured
@@ -272,7 +276,7 @@ def _length(totals: JobTotals, now: float | None, paused: float) -> float | None
 
 
 def _show_time_of_day(seconds: float) -> str:
-    seconds = min(seconds, 1e10)  # the history may hold any number, and gmtime() fails on a huge one
+    seconds = min(seconds, _LATEST_TIME)
     return time.strftime("%Y-%m-%d %H:%M:%S UTC", time.gmtime(seconds))
 
 

@@ -3,8 +3,10 @@
 Both are changes of the *register*, the one value of a run that all nodes share. A *notice* is the time that workers get
 to save before a restart. A *hard* one ends on time, and a *soft* one lasts longer while they are still saving.
 
-To *drain* a host is to keep it out of the run. A *view* is a snapshot of the register, and of what each node has
-stored about itself.
+To *drain* a host is to keep it out of the run. A *spare* is a node that waits while a round runs without it. A *view*
+is a snapshot of the register, and of what each node has stored about itself.
+
+``rewrite(backend, change)`` sets the fields that ``change`` returns, by compare-and-set. None leaves all as they are.
 """
 
 from __future__ import annotations
@@ -70,7 +72,8 @@ def drain(backend: CoordinationBackend, run: str, name: str, reason: str, notice
         changes: dict[str, Any] = {"drained": {**others, name: Exclusion(reason=reason)}}
 
         # The job must restart only if the name stands for members that run workers. A spare just leaves.
-        members = [node for node in nodes_named(name, overview(view).nodes) if node.state == "running"]
+        named_nodes = nodes_named(name, overview(view).nodes)
+        members = [node for node in named_nodes if node.state == "running"]
         if members:
             changes |= _restarting(register, view, f"{members[0].host} leaves: {reason}", notice)
         return changes

@@ -31,7 +31,7 @@ LONGEST_SUSPENSION = 7 * 86_400.0
 """Seconds after its last sign of life for which a job keeps its run. Other jobs may renew its history for ever."""
 
 FIRST_MINOR_THAT_MOVES = 9
-"""Since then, a node that waits for its first round also looks under the other spellings of its master."""
+"""Since this minor version, a node that waits for its first round also looks under other spellings of its master."""
 
 
 def read_jobs(backend: CoordinationBackend, own: Job) -> dict[Job, str]:
@@ -95,8 +95,10 @@ def _is_requeued(silent_job: Job, own: Job) -> bool:
 
 def _waiting_jobs(roster: Roster, register: Register | None) -> dict[Job, str]:
     """Return the jobs of the nodes that wait for a first round."""
-    unsigned = tuple(replace(entry, record=without_signature(entry.record)) for entry in roster.records)
-    records = list(readable_records(replace(roster, records=unsigned)))
+    # Strip the signatures, so that the records of any run key can be read.
+    unsigned_entries = [replace(entry, record=without_signature(entry.record)) for entry in roster.records]
+    unsigned_roster = replace(roster, records=tuple(unsigned_entries))
+    records = list(readable_records(unsigned_roster))
 
     # In a closed run, the nodes of the job that has ended are about to leave. Keep only those of the next job: their
     # `after` has the random name (`life`) of the job that had ended when they came.
@@ -104,7 +106,8 @@ def _waiting_jobs(roster: Roster, register: Register | None) -> dict[Job, str]:
         records = [record for record in records if record.after == register.life]
 
     has_older_node = any(record.minor < FIRST_MINOR_THAT_MOVES for record in records)
-    return dict.fromkeys(map(job_of, records), "settled" if has_older_node else "waiting")
+    state = "settled" if has_older_node else "waiting"  # nodes of an older release never move to another run
+    return {job_of(record): state for record in records}
 
 
 def _remembered_jobs(backend: CoordinationBackend) -> list[Job]:
@@ -118,7 +121,8 @@ def _remembered_jobs(backend: CoordinationBackend) -> list[Job]:
         return []  # the store may deny access to the history, and that must not keep the caller's job from running
 
     newest_first = (decode_event(without_signature(entry)) for entry in reversed(entries))
-    last = next((event for event in newest_first if isinstance(event, JobStopped | RoundDecided | RunClosed)), None)
+    about_whole_job = (event for event in newest_first if isinstance(event, JobStopped | RoundDecided | RunClosed))
+    last = next(about_whole_job, None)
 
     # In spite of its name, a JobStopped is a sign of life. A member keeps writing it in advance, in case that the job
     # is killed. If a new round or a close comes after it, the sign is out of date.

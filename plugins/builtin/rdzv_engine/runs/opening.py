@@ -15,6 +15,7 @@ from rdzv_core.text import clean
 from rdzv_engine.runtime.handler import DynamicRendezvousHandler
 
 PATH = re.compile(r"[/~]|\.\.?(/|$)")
+"""Matches the start of ``/data``, ``~/runs``, ``./runs``, ``../runs``, ``.`` and ``..``."""
 FILE = "file"
 """The backend that declares this scheme also gets the endpoints that are paths."""
 EXTRA_FOR_PATHS = "folder"
@@ -32,8 +33,9 @@ def open_run(
     Raises:
         ValueError: The endpoint or the backend is missing or wrong.
     """
-    endpoint = clean(endpoint or "")
-    backend = name_in_registry(clean(backend or "") or _backend_of(endpoint))
+    endpoint = clean(endpoint or "")  # without the spaces and quotes around it
+    given_name = clean(backend or "")
+    backend = name_in_registry(given_name or _backend_of(endpoint))
 
     config: dict[str, Any] = {} if hosts else {"is_host": False}  # torch's option, which every backend accepts
     params = RendezvousParameters(backend, endpoint, run, min_nodes=1, max_nodes=nodes, **config)
@@ -65,7 +67,8 @@ def find_backend(endpoint: str) -> str:
         return _backend_for_paths() if PATH.match(endpoint) else ""
 
     if scheme.lower() != FILE:
-        return name_in_registry(registry.backend_of(scheme.lower()))
+        backend_of_scheme = registry.backend_of(scheme.lower())
+        return name_in_registry(backend_of_scheme)
 
     # A file:// URL goes to a backend that is itself named "file", and otherwise to the backend for paths.
     if FILE in registry.names():

@@ -7,6 +7,9 @@ life*. It counts only if it turns out that no node was left after it.
 A round has two events: the leader's *decision* to form it (``RoundDecided``), and its *completion*, which rank 0 writes
 when it has joined (``RoundCompleted``). A member that *gives notice* announces that it leaves soon, as at a preemption.
 A host is *unfit* if it fails its health checks, and *drained* if the leader keeps it out of the next rounds.
+
+``Notes`` sums up the events of one round, and ``Past`` those of one job. ``visible`` replaces the control characters in
+a text from the store.
 """
 
 from __future__ import annotations
@@ -43,6 +46,9 @@ from rdzv_engine.machine.missing_nodes import NAMED
 from rdzv_engine.machine.overview import GAVE_UP, NodeOverview, Past, PastFailure
 from rdzv_engine.machine.register import Closed
 from rdzv_engine.machine.round_ids import facts_of
+
+_WORD = re.compile(r"[\w-]+")
+"""A word with its hyphens, such as ``round`` or ``gpu7-3fa2``. Any of them may be a node id."""
 
 
 def read_history(backend: CoordinationBackend) -> Iterator[Event]:
@@ -148,7 +154,7 @@ def _drop_effects_of_stop(events: Sequence[Event], stop: JobStopped) -> Iterator
 
     # When a whole job is killed, its last leader may still report the other nodes as lost. A loss is a fault of its own
     # only if the writer of the last sign of life has outlived it, and waited some seconds for the next round.
-    are_losses_faults = stop.waited >= TOGETHER
+    are_losses_faults = stop.waited >= TOGETHER  # within so many seconds, nodes count as having gone together
     for event in events:
         if event is stop:
             are_losses_faults = False  # later losses are part of the stop
@@ -173,7 +179,7 @@ def _has_stopped(this_round: Sequence[Event], next_round: Sequence[Event], has_n
         next_round: Those of the round after it; empty if there is none.
         has_nodes: Whether the run has live nodes now.
     """
-    summary = Notes.of(this_round)
+    notes = Notes.of(this_round)
 
     # A node that finds a stopped job closes its run, and then goes on into the next round. Ignore such a close.
     next_node_ids = {event.node_id for event in next_round}
@@ -182,11 +188,11 @@ def _has_stopped(this_round: Sequence[Event], next_round: Sequence[Event], has_n
 
     # A job that has closed its run has ended, not stopped. The exception is Ctrl-C, which closes the run as failed.
     if outcomes:
-        return outcomes == {"failed"} and bool(summary.interrupted)
+        return outcomes == {"failed"} and bool(notes.interrupted)
 
     # If another round follows, the job has stopped only if there was a time without any node between the two.
     if next_round:
-        return summary.has_gap_before(Notes.of(next_round))
+        return notes.has_gap_before(Notes.of(next_round))
     return not has_nodes
 
 
@@ -226,7 +232,8 @@ def sentences(events: Sequence[Event]) -> list[str]:
         line = event.log_line
         if has_given_up and isinstance(event, JobStopped):
             line = f"The job gave up after round {event.round}: {event.reason.rstrip('.')}."
-        lines.append(visible(re.sub(r"[\w-]+", with_host, line)))
+        line_with_hosts = _WORD.sub(with_host, line)
+        lines.append(visible(line_with_hosts))
     return lines
 
 
@@ -275,9 +282,11 @@ def _after(past: Past, event: Event, hosts: Mapping[str, str]) -> Past:
             return replace(past, warnings={**past.warnings, event.name: visible(event.log_line)})
 
         case JoinVetoed():  # a host has failed its health checks
-            return replace(past, unfit=_with_latest(past.unfit, _unfit_node(event)))
+            node = _unfit_node(event)
+            return replace(past, unfit=_with_latest(past.unfit, node))
         case HostDrained():
-            return replace(past, drained=_with_latest(past.drained, _drained_node(event, hosts)))
+            node = _drained_node(event, hosts)
+            return replace(past, drained=_with_latest(past.drained, node))
 
         case JoinGivenUp():  # a node has stopped waiting for a round
             has_real_outcome = past.end is not None and past.end.outcome != GAVE_UP
@@ -295,8 +304,10 @@ def _after_decision(past: Past, event: RoundDecided, hosts: Mapping[str, str]) -
     stayed = Counter[str]()
     are_all_members_new = len(event.joined) == event.world
     if not are_all_members_new:
-        stayed = Counter(past.members) - Counter(_hosts_for(event.left, hosts))
-    members = (*stayed.elements(), *_hosts_for(event.joined, hosts))
+        left_hosts = _hosts_for(event.left, hosts)
+        stayed = Counter(past.members) - Counter(left_hosts)
+    joined_hosts = _hosts_for(event.joined, hosts)
+    members = (*stayed.elements(), *joined_hosts)
 
     # Round 1 may begin another job. But after a long pause, the same job counts from 1 again too. The checksum of the
     # command, which is part of the round's id, tells the two cases apart.

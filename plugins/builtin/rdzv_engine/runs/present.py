@@ -4,7 +4,7 @@ The *register* is the one value of a run that all nodes share. It holds the lead
 a leader renews it. Each node stores a *record* about itself, and the *roster* lists the live ones. *Pages* list the
 members of a round. With a *run key*, all of these are signed. A record expires one *TTL* after its node's last
 keep-alive. The *history* is the run's log of events. A run's *silence* is the time since a leader last renewed the
-register.
+register. A *view* is a snapshot of the register, the records and the members.
 """
 
 from __future__ import annotations
@@ -44,6 +44,9 @@ EXPIRY_MARGIN = 2.0
 RENEWAL_CHECK_INTERVAL = 0.5
 """Seconds between two checks, during that wait, whether a leader has renewed the register."""
 
+WRITE_ID_BYTES = 6
+"""Random bytes in the id that tells one write of the register from another."""
+
 
 def look(backend: CoordinationBackend, *, history: Callable[[], Sequence[bytes]] | None = None) -> Overview:
     """Say what a run is doing, or how it has ended.
@@ -75,15 +78,19 @@ def look(backend: CoordinationBackend, *, history: Callable[[], Sequence[bytes]]
             silence = _silence(backend, events)
             ttl = register.rules.ttl
             if silence and not _may_never_have_been_renewed(events, silence, ttl):
-                lost_at = time.strftime("%Y-%m-%d %H:%M UTC", time.gmtime(time.time() - silence))
+                last_renewal = time.gmtime(time.time() - silence)
+                lost_at = time.strftime("%Y-%m-%d %H:%M UTC", last_renewal)
 
             # Live nodes would have renewed the register within a TTL. So these records may belong to dead nodes.
-            if silence and silence > ttl and view.records:
+            is_renewal_overdue = silence is not None and silence > ttl
+            if is_renewal_overdue and view.records:
                 _await_expiry(backend, ttl)
                 view = read_view(backend)
 
     hosts = hosts_of(events) | {record.node_id: record.addr for record in view.records}
-    return overview(replace(view, hosts=hosts), replace(past_of(events), lost_at=lost_at))
+    present = replace(view, hosts=hosts)
+    past = replace(past_of(events), lost_at=lost_at)
+    return overview(present, past)
 
 
 def _explain_key(backend: CoordinationBackend, entries: Sequence[bytes]) -> str:
@@ -203,7 +210,8 @@ def rewrite(backend: CoordinationBackend, change: Callable[[Register], dict[str,
         if changes is None:
             return register
 
-        changed = rewritten(register, write_id=token_hex(6), **changes)  # the next revision, with a random id
+        write_id = token_hex(WRITE_ID_BYTES)
+        changed = rewritten(register, write_id=write_id, **changes)  # the next revision of the register
         answer = backend.set_state(encode_register(changed), token)
         if answer is None:
             return None  # the register has expired meanwhile
