@@ -9,6 +9,12 @@ the warning that workers get before a planned restart or a preemption, so that t
 
 The ``node`` of a *cause* is the member that is blamed, if any. Its *symptom* is the error or the place of the hang, and
 its *suspects* are the members that have it. A *card fault* is a fault of a GPU, which no program can cause.
+
+``view`` is what the leader has read: the register, the records of the live nodes, and the members' ranks by node id.
+Its ``reporting`` are the live members with a report on the register's round, and ``gone`` are the unfinished members
+without a record. ``groups`` sorts the live nodes by where they are: still in the round, or back at the *barrier*, where
+nodes wait for the next one. ``policy`` has the leader's own options. The numbered rules are those of
+``docs/internals/protocol.md``.
 """
 
 from __future__ import annotations
@@ -37,6 +43,9 @@ KEPT_TEXT = 150
 
 NAMED_CAUSES = 5
 """So many failures fit into the reason of a closed run."""
+
+_SIGNS_OF_SAME_FAILURE = 2
+"""In so many ways a failure must resemble an earlier one. A second bad host may well resemble it in one by chance."""
 
 
 def cause_of_end(view: View, policy: Policy) -> Cause | None:
@@ -97,9 +106,8 @@ def _has_come_back(cause: Cause, drain: Drain, register: Register, view: View) -
     failed_at_same_step = step is not None and step == ledger.step
     is_stuck = not drain.progressed or failed_at_same_step
 
-    # A second bad host may well show one of these by chance, so it takes two.
     similarities = [is_same_rank, is_same_symptom, is_stuck]
-    return similarities.count(True) >= 2
+    return similarities.count(True) >= _SIGNS_OF_SAME_FAILURE
 
 
 def has_used_up_restarts(cause: Cause, view: View, policy: Policy) -> bool:
@@ -110,7 +118,8 @@ def has_used_up_restarts(cause: Cause, view: View, policy: Policy) -> bool:
 
     # A failure is ``final`` if its member has no restart left. ``allowed`` is the member's --max-restarts: with 0, it
     # never had restarts that a bad host could use up.
-    if not any(record.report.final and record.report.allowed for record in view.reporting):
+    final_reports = [record.report for record in view.reporting if record.report.final]
+    if not any(report.allowed for report in final_reports):
         return False
     if cause.is_card_fault:
         return True
@@ -210,7 +219,8 @@ def next_ledger(register: Register, view: View, cause: Cause | None, policy: Pol
         return replace(ledger, hangs=0)
 
     blamed = name_of(cause.node, view) if cause.node else ""
-    failures = (*ledger.failures, Failure(name=blamed, reason=shortened(cause.reason, KEPT_TEXT)))
+    new_failure = Failure(name=blamed, reason=shortened(cause.reason, KEPT_TEXT))
+    failures = (*ledger.failures, new_failure)
 
     is_futile = not _has_progressed(register, view, policy)
     is_futile_hang = is_futile and register.restart_kind is Restart.STALL
@@ -223,6 +233,8 @@ def next_ledger(register: Register, view: View, cause: Cause | None, policy: Pol
     if drain is not None and has_come_back:
         drain = replace(drain, age=0.0)
 
+    # ``hangs`` counts the futile hangs in a row. ``streak`` counts the rounds that failing workers have ended, and sets
+    # the pause before the next round. ``suspect`` is the host that was blamed last.
     return replace(
         ledger,
         failures=failures[-KEPT_FAILURES:],
@@ -244,14 +256,14 @@ def _advance_ledger(register: Register, view: View, policy: Policy) -> Ledger:
     # cannot be compared. Each round adds its length to their age.
     oldest_kept = policy.failure_window - lasted
     kept = [failure for failure in old.failures if failure.age <= oldest_kept]
-    failures = tuple(replace(failure, age=round(failure.age + lasted, 1)) for failure in kept)
+    failures = tuple(replace(failure, age=_aged(failure.age, lasted)) for failure in kept)
 
     drain = None
     if old.drain and old.drain.age <= oldest_kept:
         drain = replace(
             old.drain,
             rank=min(old.drain.rank, register.world - 1),  # a rank that the job no longer has counts as its last
-            age=round(old.drain.age + lasted, 1),
+            age=_aged(old.drain.age, lasted),
             progressed=old.drain.progressed or has_progressed,
         )
 
@@ -264,6 +276,11 @@ def _advance_ledger(register: Register, view: View, policy: Policy) -> Ledger:
     return replace(ledger, futile=0, streak=0, step=old.step if step is None else step)
 
 
+def _aged(age: float, seconds: float) -> float:
+    """Add ``seconds`` to the age of an entry. The ledger keeps ages in tenths of a second."""
+    return round(age + seconds, 1)
+
+
 def _has_progressed(register: Register, view: View, policy: Policy) -> bool:
     """Whether the job has got further in the round that has ended."""
     ledger = register.ledger or Ledger()
@@ -272,7 +289,8 @@ def _has_progressed(register: Register, view: View, policy: Policy) -> bool:
 
     # If the workers report no steps, a round that hangs exactly where the last one did has only repeated that round,
     # however long it ran. ``ledger.hang`` is the last round's fingerprint.
-    if step is None and ledger.hang and ledger.hang == _fingerprint_of_hang(register, view):
+    may_repeat_hang = step is None and bool(ledger.hang)
+    if may_repeat_hang and ledger.hang == _fingerprint_of_hang(register, view):
         return False
 
     # No earlier round has reported a step, so any step is progress. If this round has none either, its length decides.
@@ -320,7 +338,8 @@ def describe_lack_of_progress(ledger: Ledger) -> str:
     last_reasons: dict[str, str] = {}
     for failure in reversed(failures_since_progress):
         last_reasons.setdefault(failure.name, failure.reason)
-    causes = "; ".join(list(last_reasons.values())[:NAMED_CAUSES])
+    named_reasons = list(last_reasons.values())[:NAMED_CAUSES]
+    causes = "; ".join(named_reasons)
 
     rounds = "1 round has" if ledger.futile == 1 else f"{ledger.futile} rounds have"
     have_all_hung = ledger.hangs >= ledger.futile

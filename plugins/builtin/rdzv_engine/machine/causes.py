@@ -10,6 +10,8 @@ unless something is wrong with the process itself, such as ``stopped by a signal
 
 The *evidence* of a failure is its kind. The kinds are ordered by how strongly they suggest that this worker is the
 origin of the trouble, and not a victim. The weakest is ``LOST_PEER``: an exception because another worker has gone.
+
+The numbered rules are those of ``docs/internals/protocol.md``.
 """
 
 from __future__ import annotations
@@ -166,7 +168,8 @@ def _cause_by_counts(standstills: Standstills, members: Sequence[Record]) -> Cau
     # ``reason`` only lists places in stacks. It does not show a stopped process, or that a rank without a stack lags.
     if position.state or not position.where:
         reason = f"rank {position.rank} on {node.addr} is {position.state or 'behind'}; {reason}"
-    return Cause(reason=reason, node=node, symptom=symptoms.pop() or "behind", suspects=len(suspects))
+    symptom = symptoms.pop() or "behind"  # the suspects may have neither a state nor a stack
+    return Cause(reason=reason, node=node, symptom=symptom, suspects=len(suspects))
 
 
 def _suspects_by_counts(standstills: Standstills) -> list[tuple[Record, Position]]:
@@ -183,8 +186,10 @@ def _suspects_by_counts(standstills: Standstills) -> list[tuple[Record, Position
 
 def _cause_by_stacks(members: Sequence[Record], round_number: int) -> Cause:
     """Find the host to blame by the stacks, when counts of collectives are missing. ``members`` have not finished."""
-    stalls = [(record, stall) for record in members if (stall := record.report_on(round_number).stall)]
-    reason = describe_places([(record, place) for record, stall in stalls for place in stall.places])
+    reports = [(record, record.report_on(round_number)) for record in members]
+    stalls = [(record, report.stall) for record, report in reports if report.stall]
+    places = [(record, place) for record, stall in stalls for place in stall.places]
+    reason = describe_places(places)
     if not reason:  # no member has sent its places yet
         last_step = max(stall.step for _, stall in stalls)
         reason = f"the job stopped at step {last_step:,}"

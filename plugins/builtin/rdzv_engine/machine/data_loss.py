@@ -3,6 +3,11 @@
 The *register* is the one value of a run that all nodes share, and names the current round. The list of that round's
 members is stored apart. A *record* is the value that a node writes about itself. If a node must write it again during a
 round, it adds a *claim*: the round that it is in. With a *roll call*, the leader asks all members to do that.
+
+``view`` is what the leader has read: the register, the records of the live nodes, and the members' ranks by node id.
+``rules`` has the ``--nnodes`` and the keep-alive options, which all nodes of a run share. ``timers`` is what the leader
+remembers between two decisions. ``stamp`` has new random ids for the next write. ``rewritten()`` copies a register as
+its next revision; it stores nothing. The numbered rules are those of ``docs/internals/protocol.md``.
 """
 
 from __future__ import annotations
@@ -22,12 +27,14 @@ def find_data_loss(view: View) -> str | None:
     """Say what shows that the store has lost data; None if nothing does."""
     register = view.register
     if register is None:
-        if any(record.last_round > 0 or record.claim is not None for record in view.records):
+        has_any_left_a_round = any(record.last_round > 0 for record in view.records)
+        if has_any_left_a_round or any(record.claim is not None for record in view.records):
             return "the register is empty, yet nodes have been in rounds"
         if view.seen_job:  # the leader has seen a job here that has not ended, or may have missed one in an outage
             return "the register is empty, and may have had a job"
         return None
 
+    # A round has formed, but the list of its members is missing.
     if register.round_id and view.members is None:
         return f"the members of round {register.round} ({register.round_id}) cannot be read"
 

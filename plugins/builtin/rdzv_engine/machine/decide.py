@@ -10,6 +10,12 @@ compare-and-set. A *record* is the value that a node writes about itself; it exp
 The *roster* is the live records. A *life* is one job under a run id. A *notice* is the warning that workers get before
 a planned restart or a preemption, so that they can save. The *rules* are the ``--nnodes`` and the keep-alive options,
 which all nodes of a run must share. A member *overstays* if it does not leave its round in time when it is told to.
+
+``view`` is what the leader has read: the register, the records of the live nodes, and the members' ranks by node id.
+``groups`` sorts the live nodes by where they are; its ``done``, ``absent`` and ``lost`` are numbers of members.
+``policy`` has the leader's own options. ``timers`` is what the leader remembers between two decisions. ``stamp`` has
+new random ids for the next write. ``rewritten()`` copies a register as its next revision; it stores nothing. A member
+is *unfit* if it fails its health checks.
 """
 
 from __future__ import annotations
@@ -130,7 +136,7 @@ def _decide_on_rounds(
 
 def _update_leave_timer(register: Register | None, timers: Timers, now: float) -> Timers:
     """Note since when the register has told the members to leave their round."""
-    if register is None or not (register.must_restart or register.closed):
+    if register is None or not (register.must_restart or register.closed):  # no member has been told to leave
         return replace(timers, must_leave_since=None, must_leave_round="")
 
     has_timer_started = timers.must_leave_since is not None and timers.must_leave_round == register.round_id
@@ -213,7 +219,7 @@ def _remove_unreadable_fields(view: View) -> Register | None:
 
     # Each release knows a minor version of the stored format. If even version 0 can read the register, there is no
     # need to go through all records.
-    if register.for_minor(0) == register:
+    if register.for_minor(0) == register:  # for_minor() drops the fields that this version does not know
         return None
 
     oldest_minor = common_minor(view.records)

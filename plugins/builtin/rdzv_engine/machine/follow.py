@@ -7,6 +7,9 @@ The *register* is the one value of a run that all nodes share, and holds the lea
 job under a run id. A *page* is the part of a round's list of members on which a node finds its rank. A node is *at the
 barrier* when it is ready for the next round, and a *spare* if a round runs without it. The register's *bootstrap* is
 the address of rank 0's TCPStore. A host that is *drained* must stay out of the next rounds.
+
+The *rules* of a node or a register are the ``--nnodes`` and the keep-alive options. The numbered rules are those of
+``docs/internals/protocol.md``.
 """
 
 from __future__ import annotations
@@ -218,7 +221,7 @@ def follow(node: OwnState, stored: Register | None, known: Register | None, page
     if node.assignment is not None:
         return _in_round(node.assignment, stored)
     if node.joining:
-        return _at_barrier(node, stored, page, now - page.since)
+        return _at_barrier(node, stored, page, waited=now - page.since)
     return Wait(spare=False, why="this node has not joined")
 
 

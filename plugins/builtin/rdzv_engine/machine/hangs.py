@@ -5,6 +5,8 @@ has not moved for ``hang_timeout``. Each *position* in a standstill describes so
 collectives they have begun, whether they *wait* for their peers, and whether they show a sign of *work*. A rank is
 *blocked* if it waits for peers or a DataLoader and does no work, and *mute* if a call holds its GIL, so that it has no
 counts. A rank is *behind* if it has not begun a collective in which another rank waits.
+
+The numbered rules are those of ``docs/internals/protocol.md``.
 """
 
 from __future__ import annotations
@@ -49,12 +51,14 @@ class Standstills:
 
         # A mute rank may be waiting for a live rank that is not mute. If all live ranks are mute, they may just be in
         # the same long computation.
-        mute_may_wait = any(not position.mute and not position.exited for position in positions)
+        live = [position for position in positions if not position.exited]
+        mute_may_wait = any(not position.mute for position in live)
 
         count = 0
         for position in positions:
             is_idle_and_mute = position.mute and not position.works
-            if position.is_blocked or (is_idle_and_mute and mute_may_wait):
+            may_wait_mutely = is_idle_and_mute and mute_may_wait
+            if position.is_blocked or may_wait_mutely:
                 count += position.count
         return count
 
@@ -184,7 +188,8 @@ def find_delay(members: Sequence[Record], round_number: int, *, has_all_reports:
 def _find_awaited_rank(standstills: Standstills) -> tuple[Record, Position] | None:
     """Return who keeps other ranks waiting; None if none is blocked in a collective, or the reports do not show it."""
     positions = standstills.positions
-    is_any_blocked_on_peers = any(position.waits and position.is_blocked for _, position in positions)
+    waiters = [position for _, position in positions if position.waits]
+    is_any_blocked_on_peers = any(waiter.is_blocked for waiter in waiters)
     if not is_any_blocked_on_peers:
         return None
 
@@ -238,10 +243,10 @@ def _explain_no_restart(standstills: Standstills) -> str:
     """Name the condition of :attr:`Standstills.is_hang` that does not hold."""
     if working := [position for _, position in standstills.positions if position.works]:
         named = _most_likely_awaited(working, standstills)
-        sign = f": {named.sign}" if named.sign else ""
+        sign = f": {named.sign}" if named.sign else ""  # the sign of work, in words
         return f"rank {named.rank} may be at work{sign}"
 
-    if not standstills.is_complete:
+    if not standstills.is_complete:  # a live member has reported no standstill
         return "other nodes have not reported a hang"
 
     # Ranks are blocked, none works, and all live members have reported. is_hang is then false for only one reason: a

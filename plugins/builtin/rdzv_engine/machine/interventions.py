@@ -2,6 +2,11 @@
 
 The *register* is the one value of a run that all nodes share. An *intervention* is a change to it during a round: for a
 hang, a slow host, failed health checks, or the time that workers get to save.
+
+``view`` is what the leader has read: the register, the records of the live nodes, and the members' ranks by node id.
+``groups`` sorts the live nodes by where they are. ``policy`` has the leader's own options. ``timers`` is what the
+leader remembers between two decisions. ``stamp`` has new random ids for the next write. ``rewritten()`` copies a
+register as its next revision; it stores nothing. The numbered rules are those of ``docs/internals/protocol.md``.
 """
 
 from __future__ import annotations
@@ -26,7 +31,8 @@ def intervene(
     timers = idle.timers
     wanted = judge_unfit(view, groups) or find_intervention(view, groups, policy)
     if wanted is None:  # if an intervention was waiting for its time, its reason has passed
-        return replace(idle, timers=replace(timers, pending=None))
+        timers = replace(timers, pending=None)
+        return replace(idle, timers=timers)
 
     # Some interventions wait: a host must stay slow for a while, and workers need their time to save.
     if wanted.delay:
@@ -35,7 +41,8 @@ def intervene(
         if now < pending.until:
             return replace(idle, timers=timers).waking_by(pending.until)
 
-    return Decision(register=rewritten(wanted.register, stamp.write_id), timers=timers, why=wanted.register.reason)
+    updated = rewritten(wanted.register, stamp.write_id)
+    return Decision(register=updated, timers=timers, why=wanted.register.reason)
 
 
 def _schedule(wanted: Intervention, pending: Hold | None, now: float) -> Hold:

@@ -2,6 +2,12 @@
 
 The *register* is the one value of a run that all nodes share, and holds the leader's latest decision. A *record* is the
 value that a node writes about itself; it is gone when the node has left.
+
+``view`` is what the leader has read: the register, the records of the live nodes, and the members' ranks by node id.
+``groups`` sorts the live nodes by where they are; its ``done``, ``absent`` and ``lost`` are numbers of members.
+``policy`` has the leader's own options. ``timers`` is what the leader remembers between two decisions. ``stamp`` has
+new random ids for the next write. ``rewritten()`` copies a register as its next revision; it stores nothing. The
+numbered rules are those of ``docs/internals/protocol.md``.
 """
 
 from __future__ import annotations
@@ -18,8 +24,11 @@ from rdzv_engine.machine.verdicts import restart_without_bad_host
 from rdzv_engine.machine.view import NodeGroups, View
 
 LIST_DELAY = 1.0
-"""Seconds before the register lists members that have finished, for each 1,000 members: a write wakes all nodes.
-Most jobs have ended by then."""
+"""Seconds before the register lists members that have finished, for each MEMBERS_PER_DELAY members: a write wakes all
+nodes. Most jobs have ended by then."""
+
+MEMBERS_PER_DELAY = 1000
+"""A round with more members waits longer than LIST_DELAY, in proportion to its size."""
 
 
 def end_job(
@@ -61,21 +70,28 @@ def list_finished_members(view: View, groups: NodeGroups, idle: Decision, now: f
     listed = register.finished_ranks if register is not None else frozenset()
     unlisted = _ranks_to_list(view, groups) - listed
     if register is None or not unlisted:
-        return replace(idle, timers=replace(idle.timers, unlisted_since=None))
+        return _with_unlisted_since(idle, None)
 
     since = now if idle.timers.unlisted_since is None else idle.timers.unlisted_since
-    decision = replace(idle, timers=replace(idle.timers, unlisted_since=since))
-    due = since + LIST_DELAY * max(1, register.world / 1000)
+    decision = _with_unlisted_since(idle, since)
+    due = since + LIST_DELAY * max(1, register.world / MEMBERS_PER_DELAY)
 
     # Do not wait if an unlisted member has already left. Only this leader knows that it had finished, and a new leader
     # would take it for lost.
-    members = view.members or {}
-    is_urgent = any(members[node_id] not in listed for node_id in view.finished_and_left)
+    rank_by_id = view.members or {}
+    is_urgent = any(rank_by_id[node_id] not in listed for node_id in view.finished_and_left)
     if now < due and not is_urgent:
         return decision.waking_by(due)
 
-    updated = rewritten(register.with_finished_ranks(listed | unlisted), stamp.write_id)
+    with_all_listed = register.with_finished_ranks(listed | unlisted)
+    updated = rewritten(with_all_listed, stamp.write_id)
     return replace(decision, register=updated, why=f"members that have finished: {groups.done}")
+
+
+def _with_unlisted_since(decision: Decision, since: float | None) -> Decision:
+    """Note since when the register has lacked members that have finished; None if it lacks none."""
+    timers = replace(decision.timers, unlisted_since=since)
+    return replace(decision, timers=timers)
 
 
 def _ranks_to_list(view: View, groups: NodeGroups) -> set[int]:
@@ -85,9 +101,10 @@ def _ranks_to_list(view: View, groups: NodeGroups) -> set[int]:
     if not all_have_ability(view.records, Ability.ACCEPTS_NEW_FIELDS):  # an older node could not read the list
         return set()
 
+    # A member that is *done for good* has finished, and joins no further round.
     still_here = (record.node_id for record in (*groups.in_round, *groups.done_for_good) if record.done)
     finished = view.finished_and_left.union(still_here)
 
-    members = view.members or {}  # no rank is known if the store has lost the list of members
-    ranks = (members[node_id] for node_id in finished if node_id in members)
+    rank_by_id = view.members or {}  # no rank is known if the store has lost the list of members
+    ranks = (rank_by_id[node_id] for node_id in finished if node_id in rank_by_id)
     return {rank for rank in ranks if rank < LISTED_RANKS}

@@ -6,6 +6,10 @@ A *record* is the value that a node writes about itself, and the *register* is t
 share. Both say which job they belong to. A *launch* is the nodes that were started together, as by one ``srun``. A
 job's *origin* is what was typed to start it under ``RDZV_OVERRIDE``, such as its *master*: the address and port at
 which torch would have let the nodes meet. A job with the default run id has a *tag*, made of its command and launch.
+
+A *view* is what a node has read: the register, the records of the live nodes, and the members' ranks by node id. A
+*spare* is a node that waits while a round runs without it. A job's ``Rules`` are its ``--nnodes`` and its keep-alive
+options, and nothing else. The numbered rules are those of ``docs/internals/protocol.md``.
 """
 
 from __future__ import annotations
@@ -253,7 +257,8 @@ def read_job(command: str, tag: str, origin: str) -> Job:
 
 def common_origin(members: Sequence[Record]) -> str:
     """Return the origin that the members of a job's first round have in common. Later nodes are compared with it."""
-    jobs = list(dict.fromkeys(job_of(record) for record in members))  # without duplicates, in order
+    job_of_each = [job_of(record) for record in members]
+    jobs = list(dict.fromkeys(job_of_each))  # without duplicates, in order
     with_origin = [job for job in jobs if job.has_origin]
     if not with_origin:
         return ""
@@ -286,7 +291,8 @@ def of_one_job(nodes: Sequence[Record], minimum: int, last: Register | None, mem
     ``last`` is the register of the last round, if there was one, and ``members`` are the ids of that round's members.
     """
     # Nodes have neither a tag nor an origin if the user has chosen the run id. Then all count as one job.
-    if not any(record.job or record.origin for record in nodes):
+    does_any_name_its_job = any(record.job or record.origin for record in nodes)  # ``job`` is the tag
+    if not does_any_name_its_job:
         return list(nodes)
 
     # The run stays with its job while one of the members is left.
@@ -345,17 +351,21 @@ def nodes_of_job(view: View, own: Rules) -> list[Record]:
     members = view.members or {}
     theirs = register.rules
 
-    # A record shows its --nnodes, but not its keep-alive options. If the two jobs differ only in those options, the
-    # asking node's own peers look like spares of the register's job. So no spare is counted then. That is safe only if
-    # the members can be told from the spares: their list is known, or all of them are lost.
+    # The caller may belong to a second job under this run id, with other rules than the register's job.
     has_same_nnodes = (own.min_nodes, own.max_nodes) == (theirs.min_nodes, theirs.max_nodes)
     only_keep_alives_differ = has_same_nnodes and own != theirs
-    are_members_known = bool(members) or register.lost == register.world
+
+    # A record does not show keep-alive options. If only those differ, the nodes of the second job look like spares of
+    # the register's job, so no spare is counted. That requires known members, or a member might be left out too.
+    are_all_members_lost = register.lost == register.world  # both are numbers of members
+    are_members_known = bool(members) or are_all_members_lost
     ignores_spares = only_keep_alives_differ and are_members_known
 
     def has_been_in_round(record: Record) -> bool:
-        # A node that is not listed may still say that it is in a round (its claim), or report on one.
-        return record.node_id in members or record.claim is not None or record.report.round > 0
+        if record.node_id in members:
+            return True
+        # A node that is not listed may still say that it is in a round (its claim), or report on its workers in one.
+        return record.claim is not None or record.report.round > 0
 
     def is_spare(record: Record) -> bool:
         if ignores_spares or not record.has_nnodes_of(theirs):

@@ -2,6 +2,11 @@
 
 The *register* is the one value of a run that all nodes share, and names the current round. A *record* is the value that
 a node writes about itself. With a *segment*, a round takes exactly so many nodes of a *domain*, such as a rack.
+
+``view`` is what this node has read: the register, the records of the live nodes, and the list of members. ``rules`` has
+the ``--nnodes`` and the keep-alive options, which all nodes of a run share. A node is *at the barrier* when it is ready
+for the next round. A *life* is one job under a run id. ``choose()`` takes as many of the candidates as fit into a
+round. ``some()`` joins the first few names of a list, and counts the rest.
 """
 
 from __future__ import annotations
@@ -48,10 +53,11 @@ def describe_missing_nodes(view: View, rules: Rules, segment: int = 0) -> str:
     if incomplete := incomplete_domains(waiting, segment):
         parts.append(f"domains with too few nodes: {some(incomplete, NAMED)}")
 
+    possible_members = choose(waiting, rules.max_nodes, segment)
     advice = _advise(
         do_nnodes_differ=bool(with_other_nnodes),
         is_last_round_occupied=bool(groups.in_round or leaving),
-        are_too_few=len(choose(waiting, rules.max_nodes, segment)) < rules.min_nodes,
+        are_too_few=len(possible_members) < rules.min_nodes,
         have_some_given_up=have_some_given_up,
     )
     return f"{'; '.join(parts)}. {advice}"

@@ -5,6 +5,14 @@ counts the rounds that have failed. A *record* is the value that a node writes a
 without keep-alives. A node is *at the barrier* when it is ready for the next round. *Last call* is the wait for more
 nodes once the minimum is there. A *life* is one job under a run id. A *drained* host must stay out of the next rounds.
 With a *segment*, a round takes nodes only in groups of that size, each from one part of the network such as a rack.
+
+``view`` is what the leader has read: the register, the records of the live nodes, and the members' ranks by node id.
+``groups`` sorts the live nodes by where they are; its ``done``, ``absent`` and ``lost`` are numbers of members.
+``rules`` has the ``--nnodes`` and the keep-alive options, which all nodes of a run share. ``policy`` has the leader's
+own options. ``timers`` is what the leader remembers between two decisions. ``stamp`` has new random ids for the next
+write. ``rewritten()`` copies a register as its next revision; it stores nothing. ``all_have_ability()`` asks whether
+the release of each live node is new enough for a feature. The numbered rules are those of
+``docs/internals/protocol.md``.
 """
 
 from __future__ import annotations
@@ -37,6 +45,7 @@ def try_to_form_round(
     # ``groups.at_barrier`` lists the members of the last round first, and choose() takes the first nodes. So these
     # members keep their places: their work would be lost if they were left out (rule 5).
     at_barrier = [record for record in groups.at_barrier if record.has_nnodes_of(rules)]
+    # Two jobs may share the run id by accident. Only the nodes of one of them are candidates.
     candidates = of_one_job(at_barrier, rules.min_nodes, view.register, view.members or ())
     size = len(choose(candidates, rules.max_nodes, policy.segment))
     if size < rules.min_nodes:
@@ -140,7 +149,7 @@ def _form_round(
 ) -> Decision:
     """Form the next round, unless the failures of the last ones end the job or ask for a pause (rule 18)."""
     # ``last`` is the register that the new round builds on.
-    if view.register is None:
+    if view.register is None:  # the job's first round
         last = _begin_life(candidates, rules, stamp)
     else:
         last = account_for_last_round(view.register, view, candidates, policy)
@@ -156,7 +165,8 @@ def _form_round(
             candidates = [record for record in candidates if newly_drained.isdisjoint((record.node_id, record.addr))]
 
     members = choose(candidates, rules.max_nodes, policy.segment)
-    member_ids = place(policy.placement, members, view.members or {})
+    previous_ranks = view.members or {}
+    member_ids = place(policy.placement, members, previous_ranks)  # in the order of their new ranks
     formed = _register_of_round(members, last, view, groups, rules, stamp)
 
     # Members that have not left the old round in time must not be taken for new nodes in later decisions.
@@ -198,7 +208,8 @@ def _register_of_round(
 
     # If members could not connect to rank 0 in the last round, the new register says so, and all nodes log it.
     no_connection = describe_unreachable(groups.back_at_barrier)
-    was_unreachable = bool(no_connection) or last.trouble is Restart.UNREACHABLE
+    restarted_for_that = last.trouble is Restart.UNREACHABLE  # ``trouble`` is the kind of a register's reason
+    was_unreachable = bool(no_connection) or restarted_for_that
 
     # ``job`` and ``origin`` let later nodes find out whether they belong to this job. Older nodes cannot read them.
     can_name_job = all_have_ability(view.records, Ability.ACCEPTS_NEW_FIELDS)
@@ -207,7 +218,7 @@ def _register_of_round(
         revision=last.revision + 1,
         write_id=stamp.write_id,
         rules=rules,
-        after=last.after,
+        after=last.after,  # the life that ended before this one
         round=number,
         round_id=make_round_id(stamp.round_id, _collect_facts(members, groups, last)),
         world=len(members),

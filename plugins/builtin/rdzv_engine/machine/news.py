@@ -3,6 +3,8 @@
 It comes from the *register*: the one value of a run that all nodes share, which holds the leader's latest decision. A
 member is *unfit* if it fails its health checks. A *notice* is the warning that workers get before a planned restart or
 a preemption, so that they can save.
+
+The numbered rules are those of ``docs/internals/protocol.md``.
 """
 
 from __future__ import annotations
@@ -62,7 +64,8 @@ class News(Struct, frozen=True, kw_only=True):
 
         # The register stores this end as "failed". Only ``self.outcome`` tells it from other failures.
         if self.outcome == "no progress":
-            return RendezvousNoProgressError(f"{end} {see('It restarts again and again')}")
+            link_to_docs = see("It restarts again and again")
+            return RendezvousNoProgressError(f"{end} {link_to_docs}")
 
         if closed.by_hand:
             remedy = f"Its id is free again {closed_ttl:g} s after its last node has left; until then use another."

@@ -8,6 +8,11 @@ value that a node writes about itself. It expires after a TTL without keep-alive
 A node is *at the barrier* when it is ready for the next round. A member is *done for good* if it has finished and joins
 no other round. A *notice* is the warning that workers get before a planned restart or a preemption. A member without a
 record is *absent*. It is *lost* once it has withdrawn its record, or the leader is sure that it is dead.
+
+``view`` is what the leader has read: the register, the records of the live nodes, and the members' ranks by node id.
+``groups`` sorts the live nodes by where they are; its ``done``, ``absent`` and ``lost`` are numbers of members.
+``rules`` has the ``--nnodes`` and the keep-alive options, which all nodes of a run share. ``policy`` has the leader's
+own options. The numbered rules are those of ``docs/internals/protocol.md``.
 """
 
 from __future__ import annotations
@@ -40,7 +45,8 @@ def end_of_job(view: View, groups: NodeGroups, policy: Policy) -> End | None:
     register = view.register
     if register is None or not register.round_id:  # no round has formed yet
         return None
-    if groups.done >= max(1, register.world):  # all members have finished, and there is at least one
+    needed_for_success = max(1, register.world)  # all members, and at least one
+    if groups.done >= needed_for_success:
         return End(outcome="success", reason=_describe_finished(register, groups))
 
     # All other ends are failures, and wait until each absent member is known to be lost. Such a member may still come
@@ -95,7 +101,8 @@ def _out_of_restarts(register: Register, view: View, groups: NodeGroups) -> End 
 
     # Wait until each member has finished, or reports that its workers have stopped. The first worker to fail is often
     # only a victim, and a member that does not report may turn out to be lost.
-    if not all(record.done or record.report_on(register.round).stopped for record in groups.in_round):
+    have_all_ended = all(record.done or record.report_on(register.round).stopped for record in groups.in_round)
+    if not have_all_ended:
         return None
 
     members = view.live_members or groups.failed  # the store may have lost the list of members

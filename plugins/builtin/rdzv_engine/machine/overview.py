@@ -7,6 +7,11 @@ check. A *notice* is the warning that workers get before a planned restart or a 
 
 A node is *at the barrier* when it is ready for the next round. A member has *dropped out* if it has failed, has left
 its round, or is lost. A run is *closed* when its register says how the job has ended.
+
+``view`` is what was read from the store: the register, the records of the live nodes, and the members' ranks by node
+id. ``groups`` sorts the live nodes by where they are. The ``Rules`` of a run are its ``--nnodes`` and keep-alive
+options. A *life* is one job under a run id, and a *spare* waits while a round runs without it. ``some()`` joins the
+first few names of a list, and counts the rest.
 """
 
 from __future__ import annotations
@@ -96,7 +101,8 @@ class Overview:
         merged_drains = set()
         for node in self.nodes:
             drain = drains.get(node.node_id) or drains.get(node.host)
-            is_spare = self.state == "running" and node.state == "waiting" and node.rank is None
+            waits_without_rank = node.state == "waiting" and node.rank is None
+            is_spare = self.state == "running" and waits_without_rank
             if drain is not None:  # the node is in both lists, and gets one row
                 merged_drains.add(drain)
                 rows.append(replace(node, state=drain.state, reason=drain.reason))
@@ -158,7 +164,8 @@ def overview(view: View, past: Past | None = None) -> Overview:
     register = view.register
 
     # After Ctrl-C, the nodes may all have left without an end in the history. That run is stopped, and not lost.
-    has_stopped_at_ctrl_c = past.was_interrupted and past.end is None and not view.records
+    have_all_left_without_end = past.end is None and not view.records
+    has_stopped_at_ctrl_c = past.was_interrupted and have_all_left_without_end
     if has_stopped_at_ctrl_c:
         run = _describe_interrupted_run(view, past)
     elif register is not None and register.closed is not None:
@@ -234,12 +241,13 @@ def _describe_running_round(
 
     # A delay: ranks wait or stand still, but the evidence is too weak for a restart.
     if delay := find_delay(view.live_members, register.round, has_all_reports=view.has_all_reports):
-        sentences.append(f"{delay.reason[0].upper()}{delay.reason[1:]}.")
+        capitalized = delay.reason[0].upper() + delay.reason[1:]
+        sentences.append(f"{capitalized}.")
     if groups.at_barrier:
         sentences.append(f"Waiting for a place: {_name_hosts(groups.at_barrier)}.")
 
     if (notice := register.notice) is not None:
-        extension = ", or longer while they write" if notice.soft else ""
+        extension = ", or longer while they write" if notice.soft else ""  # a soft notice has no fixed end
         sentences.append(f"Its workers have {notice.seconds:.0f} s to save{extension}: {notice.reason}.")
         at_work = [record for record in groups.in_round if not record.done]
         unsaved = [record for record in at_work if not record.report_on(register.round).saved]
@@ -303,7 +311,7 @@ def _rules_of_most_nodes(view: View) -> Rules:
 
 def _with_troubles(nodes: Sequence[NodeOverview], view: View, register: Register) -> tuple[NodeOverview, ...]:
     """Add what is wrong with live members, and why."""
-    slowdowns = stragglers(view)
+    slowdowns = stragglers(view)  # by node id: the time of a step, as a multiple of the median
     hang = stall_cause(view.live_members, register.round, has_all_reports=view.has_all_reports)
     members = {record.node_id: record for record in view.live_members}
 
@@ -382,7 +390,8 @@ def _describe_run_without_nodes(view: View, past: Past) -> Overview:
     if past.end is not None:
         return _describe_recorded_end(view, past, past.end)
 
-    has_had_round = bool(past.members) or (view.register is not None and bool(view.register.round_id))
+    register_names_round = view.register is not None and bool(view.register.round_id)
+    has_had_round = bool(past.members) or register_names_round
     if has_had_round:
         return _describe_lost_run(view, past)
 
@@ -427,7 +436,7 @@ def _describe_lost_run(view: View, past: Past) -> Overview:
 
 
 def _describe_end(end: Closed) -> str:
-    when = re.sub(r"\.[0-9]+", "", end.at)  # in whole seconds
+    when = re.sub(r"\.[0-9]+", "", end.at)  # in whole seconds: 12:00:07.250 becomes 12:00:07
     how = "by hand" if end.by_hand else end.outcome
     return f"The job ended at {when} ({how}): {end.reason.rstrip('.')}."
 
@@ -455,7 +464,11 @@ def _list_nodes(view: View, states: Mapping[str, str], leaving: Sequence[Record]
         )
         for record in (*leaving, *view.records)
     ]
-    return tuple(sorted([*lost, *live], key=lambda node: math.inf if node.rank is None else node.rank))
+    return tuple(sorted([*lost, *live], key=_rank_or_last))
+
+
+def _rank_or_last(node: NodeOverview) -> float:
+    return math.inf if node.rank is None else node.rank
 
 
 def _list_drained(view: View) -> list[NodeOverview]:

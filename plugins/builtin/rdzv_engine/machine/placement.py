@@ -7,6 +7,8 @@ keeps them if it can. Every leader gets the same order for the same members.
 
 A *record* is the value that a node writes about itself. Its *domain* is the part of the network that the node is in,
 such as a rack. With a *segment*, a round takes exactly so many nodes of a domain, or none.
+
+The numbered rules are those of ``docs/internals/protocol.md``.
 """
 
 from __future__ import annotations
@@ -145,9 +147,13 @@ def _keep_indexes(names: Sequence[str], old_indexes: Mapping[str, int]) -> tuple
     """
     kept: dict[int, str] = {}
     moved = []
+
+    def is_free(index: int) -> bool:
+        return 0 <= index < len(names) and index not in kept
+
     for name in sorted(names, key=lambda name: old_indexes.get(name, math.inf)):
         index = old_indexes.get(name)
-        if index is not None and 0 <= index < len(names) and index not in kept:
+        if index is not None and is_free(index):
             kept[index] = name
         else:
             moved.append(name)

@@ -5,6 +5,8 @@ compare-and-set. A *life* is one job under a run id, from its first round to its
 a round's members. A node is *at the barrier* when it is ready for the next round. To *drain* a host is to keep it out
 of the next rounds. A *notice* is the warning that workers get before a planned restart or a preemption, so that they
 can save.
+
+The numbered rules are those of ``docs/internals/protocol.md``.
 """
 
 from __future__ import annotations

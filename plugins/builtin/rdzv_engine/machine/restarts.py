@@ -7,6 +7,13 @@ them whether a next round is ready.
 A node is *at the barrier* when it is ready for the next round, and *waiting* if the round must restart for it. A member
 is *done* when its workers have finished. It has *dropped out* if it has failed, has left the round, or is lost. A
 *notice* is the warning that workers get before a planned restart or a preemption, so that they can save.
+
+``view`` is what the leader has read: the register, the records of the live nodes, and the members' ranks by node id.
+``groups`` sorts the live nodes by where they are; its ``done``, ``absent`` and ``lost`` are numbers of members.
+``rules`` has the ``--nnodes`` and the keep-alive options, which all nodes of a run share. ``policy`` has the leader's
+own options. ``stamp`` has new random ids for the next write. ``rewritten()`` copies a register as its next revision; it
+stores nothing. ``choose()`` takes as many of the candidates as fit into a round. The numbered rules are those of
+``docs/internals/protocol.md``.
 """
 
 from __future__ import annotations
@@ -55,9 +62,10 @@ def update_restart(view: View, groups: NodeGroups, rules: Rules, policy: Policy,
         reason, kind_of_reason = _explain_restart(view, groups, waiting, lost)
 
     # No fault forces a restart for new nodes, so workers that would save get a notice first (rule 19).
-    is_only_for_newcomers = waiting > 0 and not register.must_restart and not groups.has_dropouts
+    is_round_intact = not register.must_restart and not groups.has_dropouts
+    is_only_for_newcomers = waiting > 0 and is_round_intact
     if is_only_for_newcomers:
-        notice = planned_notice(view, reason, admits=True)
+        notice = planned_notice(view, reason, admits=True)  # ``admits``: the restart is to let new nodes in
         if notice is not None:  # None if no worker would save
             return rewritten(register, stamp.write_id, notice=notice, reason=reason)
 
@@ -96,7 +104,8 @@ def _is_worth_a_write(register: Register, groups: NodeGroups, waiting: int, lost
 
     # While ``planned`` is set, members that are done stay in the round. Once another member has dropped out, they must
     # go to the barrier too, so a write must clear ``planned``.
-    return register.planned and groups.done > 0 and groups.has_dropouts
+    keeps_done_members = register.planned and groups.done > 0
+    return keeps_done_members and groups.has_dropouts
 
 
 def _count_waiting(register: Register, groups: NodeGroups, rules: Rules, policy: Policy) -> int:
@@ -117,7 +126,8 @@ def _count_waiting(register: Register, groups: NodeGroups, rules: Rules, policy:
 
     # Compare with the members that are still in the round, and not with its original size. Otherwise a member that has
     # left a full round would never count, and it and the others would wait for each other forever.
-    would_grow = min(rules.max_nodes, in_round + waiting) > in_round
+    next_size = min(rules.max_nodes, in_round + waiting)
+    would_grow = next_size > in_round
     return waiting if would_grow else 0
 
 

@@ -14,6 +14,11 @@ and stop their workers together.
 The ledger has three counts. ``futile`` counts the rounds that have failed in any way since the job last got further.
 ``hangs`` counts how many of the latest ones have hung. ``streak`` counts the rounds that failing workers have ended,
 from the last round with progress on; the pause before the next round grows with it.
+
+``view`` is what the leader has read: the register, the records of the live nodes, and the members' ranks by node id.
+``groups`` sorts the live nodes by where they are. ``policy`` has the leader's own options. ``all_have_ability()`` asks
+whether the release of each live node is new enough for a feature. The *cause* of a failed round names the member that
+is blamed, if any, as its ``node``. The numbered rules are those of ``docs/internals/protocol.md``.
 """
 
 from __future__ import annotations
@@ -70,6 +75,9 @@ LONGEST_SOFT_NOTICE = 300.0
 
 RECOVERY = 30.0
 """Seconds for the last hosts to pass their checks, when a fault of most hosts has ended for the others."""
+
+_MOST_DOUBLINGS = 10
+"""Any number will do that takes :data:`FIRST_PAUSE` beyond :data:`LONGEST_PAUSE`."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -174,8 +182,8 @@ def _pass_on_notice(register: Register, view: View, members: Sequence[Record]) -
         reason = f"{record.addr} leaves: {notice.reason}"
         if not all_have_ability(view.records, Ability.ACCEPTS_NEW_FIELDS):  # an older node could not read a notice
             return Intervention(register=_with_restart(register, members, reason))
-        notice = Notice(seconds=notice.seconds, reason=reason)
-        return Intervention(register=replace(register, notice=notice, reason=reason))
+        notice_for_all = Notice(seconds=notice.seconds, reason=reason)
+        return Intervention(register=replace(register, notice=notice_for_all, reason=reason))
     return None
 
 
@@ -223,7 +231,7 @@ def _with_restart_after_notice(
 
 def _drain_slowest(register: Register, view: View, groups: NodeGroups, policy: Policy) -> Intervention | None:
     """Drain the slowest member if it stays slow; None if there is none, or the job needs it."""
-    slowdowns = stragglers(view)
+    slowdowns = stragglers(view)  # by node id: the time of a step, as a multiple of the median
     ledger = register.ledger or Ledger()
 
     # Only one host is drained for each rank. If its successor is slow too, that rank has more to do than the others.
@@ -238,7 +246,8 @@ def _drain_slowest(register: Register, view: View, groups: NodeGroups, policy: P
         return None
 
     slowest = max(suspects, key=lambda record: slowdowns[record.node_id])
-    nodes = [record for record in (*groups.in_round, *groups.newcomers) if record.has_nnodes_of(register.rules)]
+    present = (*groups.in_round, *groups.newcomers)
+    nodes = [record for record in present if record.has_nnodes_of(register.rules)]  # those with the run's --nnodes
     drained = room_to_drain(register, view)
     if drained is None:  # the list of drained hosts is full
         return None
@@ -321,7 +330,7 @@ def account_for_last_round(register: Register, view: View, candidates: Sequence[
     ledger = next_ledger(register, view, cause, policy)
 
     has_limits = policy.max_node_failures or policy.max_futile_rounds or policy.max_hung_rounds
-    if not has_limits:
+    if not has_limits:  # no failure can cost a host or end the job, so only the pauses need a count
         return _with_streak_only(register, ledger)
     if ledger == Ledger():  # there is nothing to remember, so the register gets no ledger
         return _with_ledger(register, ledger)
@@ -352,7 +361,8 @@ def _with_ledger(register: Register, ledger: Ledger) -> Register:
 
 def _must_give_up(ledger: Ledger, policy: Policy) -> bool:
     """Whether too many rounds have ended without progress. A limit of 0 means that there is no limit."""
-    if 0 < policy.max_hung_rounds <= ledger.hangs:
+    has_hung_too_often = 0 < policy.max_hung_rounds <= ledger.hangs
+    if has_hung_too_often:
         return True
 
     is_at_limit = 0 < policy.max_futile_rounds <= ledger.futile
@@ -361,7 +371,7 @@ def _must_give_up(ledger: Ledger, policy: Policy) -> bool:
 
     # A limit that the user has set applies at once. The default limit must not end a job during a short outage, so it
     # applies only when the rounds have been failing for OUTAGE seconds.
-    if not policy.outlasts_outages:
+    if not policy.outlasts_outages:  # the flag is set for the default limit
         return True
     if ledger.streak >= OUTAGE_STREAK:  # the pauses alone have taken that long
         return True
@@ -391,7 +401,7 @@ def _drain_cause(
         return None
 
     ledger = register.ledger or Ledger()
-    drain = drain_for(cause, node, view)
+    drain = drain_for(cause, node, view)  # what the ledger keeps of a drain: the host's name, its rank and its error
     failures_of_others = tuple(failure for failure in ledger.failures if failure.name != drain.name)
     own_failures = len(ledger.failures) - len(failures_of_others)
 
@@ -442,9 +452,9 @@ def pause_before_next_round(register: Register, view: View) -> int:
     if not all_have_ability(view.records, Ability.WAITS_OUT_PAUSES):
         return 0
 
-    # The second failure gets the first pause. Ten doublings are more than enough to reach the longest one.
-    doublings = min(streak - 2, 10)
-    return min(FIRST_PAUSE << doublings, LONGEST_PAUSE)
+    doublings = min(streak - 2, _MOST_DOUBLINGS)  # the second failure gets the first pause, which is not doubled
+    doubled_pause = FIRST_PAUSE << doublings
+    return min(doubled_pause, LONGEST_PAUSE)
 
 
 # --- drains --------------------------------------------------------------------------------------------------

@@ -7,6 +7,9 @@ The *report* in a record is about the node's workers, and the *claim* says which
 A node is *at the barrier* when it is ready for the next round, and *adrift* when it is in a round that the register
 does not name. A *life* is one job under a run id. A *drained* node must stay out of the next rounds. A member is *done*
 when its workers have finished. It is *done for good* if it also joins no further round, like an older launcher.
+
+A member without a record is *absent*; it is *lost* once the leader is sure that it has left or died. The numbered rules
+are those of ``docs/internals/protocol.md``.
 """
 
 from __future__ import annotations
@@ -176,7 +179,7 @@ def group_nodes(view: View, *, overstayed: bool) -> NodeGroups:
     register = view.register
     in_round, done_for_good, back_at_barrier, newcomers = _sort_records(view)
 
-    number = view.round
+    number = view.round  # a report may still be about an earlier round
     failed = tuple(record for record in in_round if record.report.failure and record.report.round == number)
 
     # A member that has finished and gone back to the barrier no longer says ``done``. Its report says ``rejoins``.
@@ -190,7 +193,8 @@ def group_nodes(view: View, *, overstayed: bool) -> NodeGroups:
     cut_off = 0
     has_member_dropped_out = bool(back_at_barrier or failed)
     round_ends = register is None or register.restart or has_member_dropped_out or overstayed
-    if absent and not round_ends and _are_vouched_for(view, in_round):
+    may_be_cut_off = absent > 0 and not round_ends
+    if may_be_cut_off and _are_vouched_for(view, in_round):
         cut_off = absent
         absent = lost = 0
 

@@ -5,6 +5,8 @@ the keys of the last round would hang. A store lives until the round after it is
 nodes may still be talking to it.
 
 An *assignment* is one node's place in a round: the round's number and id, the node's rank, and the number of members.
+
+A ``Bootstrap`` is the address of rank 0's store.
 """
 
 from __future__ import annotations
@@ -121,7 +123,7 @@ class TCPBootstrap:
             RendezvousConnectionError: torch is missing, or this machine cannot listen at its own address, or at none
                 of the ports that it may use, or it may not open a file for each member.
         """
-        if len(versions) > 1:
+        if len(versions) > 1:  # the members use both versions, and one could not reach the last store
             self._switch_ip_version()
         check_own_address(self._published_addr)
         torch_distributed()  # if torch is missing, fail before a port is taken
@@ -159,7 +161,7 @@ class TCPBootstrap:
 
     def _check_file_limit(self, world: int) -> None:
         """Raise if this process may not open a store, and a connection for each of ``world`` members."""
-        limit = raise_file_limit()
+        limit = raise_file_limit()  # raises the limit on open files as far as it may, and returns it
         needed = STORE_FILES + world
 
         # Files that are open already count too. But while an older store is open, they include its connections, which

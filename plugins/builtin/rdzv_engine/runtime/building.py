@@ -4,6 +4,9 @@ The *session* is the node's state machine, and the *runner* drives it with threa
 writes about itself. It expires unless the node sends keep-alives. A backend of *level 1* can only read and write one
 value. One of *level 2* also keeps records, and wakes nodes that wait. The *TTL* is the time after which a record
 expires. *Peers* are direct connections between launchers, which show a lost node sooner than the TTL does.
+
+With a *run key*, nodes sign all that they store. A node's *policy* has the options by which it decides while it leads.
+The numbered rules are those of ``docs/internals/protocol.md``.
 """
 
 from __future__ import annotations
@@ -80,8 +83,9 @@ def build_runner(
 
     history = None
     if values["history_ttl"]:  # 0 turns the history off
-        # The origin describes the launcher's command line. It is read later, when the session below exists.
-        history = History(level2, values["history_ttl"], lambda: session.presence.identity.origin)
+        # ``presence.identity`` is this node's record, and its origin describes the launcher's command line. That is
+        # read later, when the session below exists.
+        history = History(level2, values["history_ttl"], origin=lambda: session.presence.identity.origin)
 
     record = Record(
         node_id=node_id,
@@ -99,8 +103,8 @@ def build_runner(
         record,
         _session_settings(run_id, backend.name, min_nodes, max_nodes, values),
         clock=clock,
-        chance=Random(SystemRandom().getrandbits(128)),  # forked nodes would all draw alike from the global generator
-        emit=fan_out(history) if history else fan_out(),
+        chance=_own_random_generator(),
+        emit=fan_out(history) if history else fan_out(),  # fan_out() passes each event on to listeners
     )
 
     # Warn if a launcher of an earlier attempt still runs on this host.
@@ -114,7 +118,7 @@ def build_runner(
             run_id=run_id,
             local_addr=local_addr,
             endpoint=endpoint,
-            shared=max_nodes > 1,
+            shared=max_nodes > 1,  # other nodes must be able to reach this one
             timeout=values["bootstrap_timeout"],
             store=store,
             ports=values["bootstrap_ports"],
@@ -125,6 +129,12 @@ def build_runner(
     if values["lock_files"]:  # they show at once which nodes have died on this host
         lock_files = LockFiles(f"{backend.name} {endpoint} {run_id}", node_id)
     return Runner(session, level2, stores, clock, lock_files, peers, history)
+
+
+def _own_random_generator() -> Random:
+    """Return a generator with a fresh seed. Forked nodes would all draw alike from the global one."""
+    seed = SystemRandom().getrandbits(128)
+    return Random(seed)
 
 
 def _build_peers(node_id: str, max_nodes: int, values: OptionValues) -> Peers | None:
@@ -147,7 +157,8 @@ def _build_peers(node_id: str, max_nodes: int, values: OptionValues) -> Peers | 
         return None
 
     # Begin with the last port, far from MASTER_PORT: some programs use the ports after that.
-    return Peers(node_id, None if ports is None else ports[::-1])
+    ports_from_last = None if ports is None else ports[::-1]
+    return Peers(node_id, ports_from_last)
 
 
 def _as_level_2(backend: RendezvousBackend, run_id: str, values: OptionValues) -> CoordinationBackend:
@@ -201,7 +212,8 @@ def _is_patched_by_gevent(module: str) -> bool:
 def _choose_node_id(given: str | None, backend: str) -> str:
     """Return the id that the backend has given, after checking it. Without one, return 12 random hex digits."""
     if given is None:
-        return f"{SystemRandom().getrandbits(48):012x}"
+        number = SystemRandom().getrandbits(48)  # 4 bits for each digit
+        return f"{number:012x}"
 
     # The id becomes part of a file name, and launchers send it to each other as a line of ASCII.
     if not re.fullmatch(r"[A-Za-z0-9._-]{1,64}", given):

@@ -64,7 +64,8 @@ def open_handler(
     """
     handler_options = _handler_options(params, defaults)
     values = read_options(handler_options, options, config=params.config, environ=os.environ)
-    backend, endpoint = connect(values.only(options))
+    values_for_backend = values.only(options)
+    backend, endpoint = connect(values_for_backend)
 
     _log_options(params, backend.name, endpoint or location, values)
     _warn_of_likely_mistakes(params, endpoint, values)

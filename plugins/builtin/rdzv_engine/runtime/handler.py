@@ -8,6 +8,11 @@ nodes share, and holds the leader's latest decision. *News* is what this node ha
 
 A *notice* is the warning that workers get before a planned restart or a preemption, so that they can save. A *hard*
 notice ends on time, because a node must leave. A *soft* one lasts longer while workers are saving.
+
+``@gained`` names the parameters that a method has gained since a release, so that a subclass whose override lacks them
+still works. The ``kind`` of a leave says in one word why the node leaves, such as ``preempted``; the ``reason`` says it
+to people. The session's ``reporter`` emits events, and its ``add_context()`` completes an error before it is raised.
+The numbered rules are those of ``docs/internals/protocol.md``.
 """
 
 from __future__ import annotations
@@ -291,7 +296,7 @@ class DynamicRendezvousHandler(RendezvousHandler, Extensible):
         self._checks.before_join(join_timeout, self.is_closed)
 
         try:
-            joined: Joined = self._ask(partial(Join, join_timeout))
+            joined: Joined = self._ask(partial(Join, join_timeout))  # blocks until this node is in a round
             self._checks.after_join(joined, lambda: self.round_is_current)
         except RendezvousTimeoutError as error:
             # The missing nodes may have come, but signed their data with another key. The backend has then ignored
@@ -308,7 +313,7 @@ class DynamicRendezvousHandler(RendezvousHandler, Extensible):
             raise
         self._last_join_succeeded = True
 
-        assignment = joined.assignment
+        assignment = joined.assignment  # the round, and this node's rank in it
         self._runner.export_key(assignment)  # workers need the TLS key of this round's store
         self.round = assignment.round
         self.follows_loss = joined.follows_loss
@@ -381,14 +386,16 @@ class DynamicRendezvousHandler(RendezvousHandler, Extensible):
             timeout = self.options["close_timeout"]
         is_confirmed = True
 
-        # Only a member may end the job. A node whose last join has failed must leave the others at work (rule 9).
-        may_close = close and self._runner.is_running and self._last_join_succeeded
+        # Only a member may end the job. A node that has left, or whose last join has failed, must leave the others at
+        # work (rule 9).
+        may_close = close and self._is_member()
 
         # The job is a success only when all members have finished (rule 15).
         if may_close and outcome == "success":
             is_confirmed = self._report_finish(timeout)
-            has_job_ended = self.outcome is not None
-            may_close = has_job_ended
+            outcome_of_whole_job = self.outcome
+            if outcome_of_whole_job is None:  # the job has not ended, so other members may still be at work
+                may_close = False
 
         if may_close:
             try:
@@ -577,6 +584,10 @@ class DynamicRendezvousHandler(RendezvousHandler, Extensible):
         return self._session.reporter.story
 
     # --- helpers -----------------------------------------------------------------------------------------
+
+    def _is_member(self) -> bool:
+        """Whether this node has not left, and its last join has succeeded."""
+        return self._runner.is_running and self._last_join_succeeded
 
     def _warn_of_options_without_launcher(self) -> None:
         """Warn once of each option that the user has set, and that only a launcher implements."""

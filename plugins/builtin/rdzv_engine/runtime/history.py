@@ -42,10 +42,16 @@ CLOSE_SECONDS = 2.0
 """Seconds to write what is left at the end."""
 
 RETRY_PAUSES = (0.2, 1.0, 2.0, *[5.0] * 120)
-"""Seconds between the tries to write an entry while the store is away."""
+"""Seconds between the tries to write an entry while the store is away: about ten minutes in all."""
 
 TOTALS_ROUNDS = 4
 """After so many rounds the leader checks whether new totals are due. A round of 10,000 nodes has about 20 entries."""
+
+RENEWALS_PER_TTL = 4
+"""The history is renewed so often within its TTL, so that it survives a few renewals that fail."""
+
+_ERRORS_WITHOUT_ROUND = ("RendezvousTimeoutError", "RendezvousStateError")
+"""The errors of a join that get an entry, by name. If a join fails because the run is closed, RunClosed says so."""
 
 
 class History:
@@ -64,7 +70,7 @@ class History:
         self._origin = origin
         self._backend = backend
         self._ttl = ttl
-        self._renewal_interval = ttl / 4  # so the history survives a few renewals that fail
+        self._renewal_interval = ttl / RENEWALS_PER_TTL
         self._has_led = False
         """Whether this node was the leader at its latest ``RoundAwaited``. Only the leader stores a failed join."""
 
@@ -81,7 +87,7 @@ class History:
 
     def __call__(self, event: Event) -> None:
         """Take an event of this node, and queue it for the writer if it belongs in the history."""
-        if isinstance(event, RoundAwaited):
+        if isinstance(event, RoundAwaited):  # this node waits for a round
             self._has_led = bool(event.present)  # only the leader's event lists the nodes that are present
 
         # The events decide whether this node is the witness, and when its next sign of life is due.
@@ -105,7 +111,8 @@ class History:
         """Run the writer's thread, until :meth:`close`."""
         while True:
             until_sign_of_life = self._witness.due - time.monotonic()
-            timeout = max(0.0, min(self._renewal_interval, until_sign_of_life))
+            until_next_renewal = min(self._renewal_interval, until_sign_of_life)
+            timeout = max(0.0, until_next_renewal)
             try:
                 event = self._events.get(timeout=timeout)
             except Empty:
@@ -149,7 +156,7 @@ class History:
         self._renewed_at = time.monotonic()
         for pause in RETRY_PAUSES:
             try:
-                self._backend.remember(entry, self._ttl)
+                self._backend.remember(entry, self._ttl)  # appends to the history
             except RendezvousConnectionError:
                 is_closing = self._closing.wait(pause)
                 if is_closing:
@@ -192,8 +199,8 @@ def _is_author(event: Event, *, has_led: bool) -> bool:
             return closed_by == event.node_id
 
         case JoinGivenUp(error=error):
-            # Only the leader knows why no round has formed. Other errors need no entry: if the join has failed because
-            # the run is closed, RunClosed says so already.
-            return has_led and error in ("RendezvousTimeoutError", "RendezvousStateError")
+            if not has_led:  # only the leader knows why no round has formed
+                return False
+            return error in _ERRORS_WITHOUT_ROUND
 
     return True  # any other event happens on one node only

@@ -7,6 +7,10 @@ for the checks to pass (rule 21).
 The leader counts the unfit members, and writes the result into the *register*: the one value of a run that all nodes
 share. *News* is what a node has last learned about its round. A *notice* is the warning that workers get before a
 planned restart or a preemption, so that they can save.
+
+The *session* is the node's state machine, and the *runner* drives it. In the session, ``follower`` knows the node's
+round, ``contact`` whether the store answers, and ``presence.identity`` is what the node has stored about itself. The
+numbered rules are those of ``docs/internals/protocol.md``.
 """
 
 from __future__ import annotations
@@ -83,7 +87,7 @@ class JoinChecks:
             The veto if this node must stay out; None if it may join.
         """
         deadline = time.monotonic() + limit
-        remind_at = 0.0
+        remind_at = 0.0  # when to log that this node waits: at once, and then every REMINDER seconds
         has_waited = False
 
         while veto is not None:
@@ -130,7 +134,7 @@ class JoinChecks:
         began = time.monotonic()
         unanswered_since = began
         checked_at = began
-        remind_at = began
+        remind_at = began  # when to log that this node waits: at once, and then every REMINDER seconds
         self._runner.post(CheckFailed(str(veto)))
 
         while veto is not None:
@@ -160,7 +164,8 @@ class JoinChecks:
                 return veto
             if not self._runner.is_running:
                 return veto  # the node has left the run meanwhile
-            if must_leave_unfit(news, now - unanswered_since, self._ttl):
+            seconds_unanswered = now - unanswered_since
+            if must_leave_unfit(news, seconds_unanswered, self._ttl):
                 return veto  # only a few members are unfit, the others have gone on, or the leader does not answer
 
             if are_most_unfit and now >= remind_at:
@@ -190,7 +195,7 @@ class JoinChecks:
             addr=self._session.presence.identity.addr,
             follows_failure=bool(last_report.failure or last_report.stall),
             is_current=is_current,
-            was_spare=joined.was_spare,
+            was_spare=joined.was_spare,  # this node has waited while a round ran without it
         )
 
         for check in self._after_join:

@@ -40,6 +40,7 @@ class Leftovers:
         """At the first event which shows that the store has this node's record, start the check."""
         if self._has_checked:
             return
+        # The node waits for a round, waits while one runs without it, or has a rank.
         is_record_stored = isinstance(event, RoundAwaited | NodeSpare | RankAssigned)
         if not is_record_stored:
             return

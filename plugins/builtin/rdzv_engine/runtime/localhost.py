@@ -85,7 +85,8 @@ def _address_without_endpoint(*, shared: bool) -> str:
 
     # Compute nodes often have several networks and no default route. Take the network that the host name is in.
     try:
-        return source_address(Address(host=socket.gethostname(), port=1))  # any port: nothing is sent
+        this_host = Address(host=socket.gethostname(), port=1)  # any port: nothing is sent
+        return source_address(this_host)
     except (OSError, ValueError):
         return LOOPBACK  # the host name does not resolve; nodes on this machine can still meet
 
@@ -97,7 +98,8 @@ def check_own_address(address: str) -> None:
         RendezvousConnectionError: It cannot. torch's store would fail too, but after seconds, and with a long trace.
     """
     try:
-        family, _, _, _, target = socket.getaddrinfo(address, 0, type=socket.SOCK_STREAM)[0]
+        answers = socket.getaddrinfo(address, 0, type=socket.SOCK_STREAM)  # port 0 stands for any free one
+        family, _, _, _, target = answers[0]
         with socket.socket(family, socket.SOCK_STREAM) as probe:
             probe.bind(target)
     except (OSError, UnicodeError) as error:

@@ -84,9 +84,13 @@ _TAKES_NEWS = b"  \n"
 """How the greeting of such a node ends. One that takes news takes pleas too."""
 
 _PLEA = re.compile(rb"plea (\w{1,64})((?: \d{1,9})+)\n")
-"""The id of a round, and ranks."""
+"""The id of a round, and the ranks that live, as in ``plea 3f9a1c 4 17``."""
 
 _NEWS = re.compile(rb"news (\S+)\n")
+"""A register as one word, in Base64, as in ``news eyJ2IjoxfQ==``."""
+
+_GOODBYE_SECONDS = 1.0
+"""How long close() waits for the goodbyes to be sent. A thread that is stuck must not hold up the exit."""
 
 
 class _End(Enum):
@@ -140,7 +144,7 @@ class Peers:
         # As rank 0: the ended connection of each member that may still connect again, by node id.
         self._awaited: dict[str, asyncio.StreamWriter] = {}
         # When the last two connections of members have ended. That shows whether several have ended together.
-        self._last_ends = deque([-math.inf], maxlen=2)
+        self._last_ends = deque([-math.inf], maxlen=2)  # -inf stands in for the end before the first
 
         # As another member: the task that stays connected to rank 0, and the address while the connection is up.
         self._to_rank_0: asyncio.Task[None] | None = None
@@ -215,7 +219,7 @@ class Peers:
 
             self._says_goodbye = left
             self._loop.call_soon_threadsafe(self._stopping.set)
-        self._thread.join(1.0)  # time for the goodbyes; a thread that is stuck must not hold up the exit
+        self._thread.join(_GOODBYE_SECONDS)
 
     def _call_in_thread(self, work: Callable[..., Coroutine[Any, Any, int | None]], *args: Any) -> int | None:
         """Let the thread do ``work``, and wait for the result; None if it fails."""
@@ -374,7 +378,7 @@ class Peers:
         if end is _End.BROKEN:
             self._on_died(peer)
         else:
-            self._suspect(peer, reports=True)
+            self._suspect(peer, reports=True)  # and ask through the store whether the member lives
 
     async def _comes_back(self, peer: str, ended: asyncio.StreamWriter) -> bool:
         """Wait a moment after a member's connection has ended. Return whether it has made a new one."""
@@ -389,7 +393,8 @@ class Peers:
 
         # If a proxy has closed all connections, many members connect at once, and need longer.
         second_latest_end = self._last_ends[0]
-        have_several_ended = second_latest_end > began - RECONNECT_SECONDS
+        shortly_before = began - RECONNECT_SECONDS
+        have_several_ended = second_latest_end > shortly_before
         if have_several_ended:
             await asyncio.sleep(RECONNECT_SECONDS - ALONE_SECONDS)
 
@@ -409,7 +414,7 @@ class Peers:
     async def _stay_connected(self, address: Bootstrap) -> None:
         """Hold a connection to rank 0, and make it again when it ends, until rank 0 says goodbye or has died."""
         rank_0_id = ""  # known once rank 0 has greeted
-        target = (address.addr, address.peer_port)
+        target = (address.addr, address.peer_port)  # rank 0's host, and the port of its launcher
         backoff = Backoff(FIRST_PAUSE, LONGEST_PAUSE)
         pause = 0.0
         hurry_until = 0.0
@@ -450,7 +455,7 @@ class Peers:
                         self._suspect_rank_0(peer, end)
                         hurry_until = monotonic() + HURRY_SECONDS
 
-            if is_hurried:
+            if is_hurried:  # attempts begin at a fixed interval, however long each takes
                 await asyncio.sleep(began + HURRIED_INTERVAL - monotonic())
             else:
                 await asyncio.sleep(pause)

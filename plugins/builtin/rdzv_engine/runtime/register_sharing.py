@@ -2,6 +2,8 @@
 
 The *register* is the one value of a run that all nodes share. It holds the leader's latest decision. A member that did
 not learn of it would keep its workers running beside those of the next round.
+
+The numbered rules are those of ``docs/internals/protocol.md``.
 """
 
 from __future__ import annotations

@@ -14,6 +14,10 @@ If the task takes long, a new thread takes over the watch.
 
 *Peers* are direct connections between the launchers of a round. *Lock files* show which nodes have died on this host.
 Both show a death sooner than missed keep-alives do. The *history* is the run's log of events in the backend.
+
+In the session, ``follower.stage`` says where the node is, such as in a join or in a round, and ``replica`` is its copy
+of the register. An *assignment* is the node's round and its rank there. The numbered rules are those of
+``docs/internals/protocol.md``.
 """
 
 from __future__ import annotations
@@ -132,7 +136,8 @@ class Runner:
         """Link the session with the connections to other launchers."""
         peers.report_to(
             died=lambda node_id: self.post(PeerDied(node_id)),
-            silent=lambda node_id, reports: self.post(PeerSilent(node_id, reports)),
+            # With ``must_ask``, this node is the one that asks through the store whether the silent node lives.
+            silent=lambda node_id, must_ask: self.post(PeerSilent(node_id, must_ask)),
             heard=lambda node_id: self.post(PeerHeard(node_id)),
             cut_off=lambda node_id, plea: self.post(PeerCutOff(node_id, plea)),
         )
@@ -215,7 +220,8 @@ class Runner:
                     return
 
                 self._watchers.watch_register()  # does nothing while a thread watches
-                self._wake_up.acquire(timeout=max(0.0, self._wakes_at - self._clock.monotonic()))
+                seconds_to_sleep = max(0.0, self._wakes_at - self._clock.monotonic())
+                self._wake_up.acquire(timeout=seconds_to_sleep)
         finally:
             self._close()
 

@@ -203,7 +203,8 @@ class SignedBackend(Unpicklable, CoordinationBackend):
 
         nodes = len(has_our_key)
         strangers = list(has_our_key.values()).count(False)
-        if strangers > nodes / 2 and not self._register_has_our_key:
+        are_most_strangers = strangers > nodes / 2
+        if are_most_strangers and not self._register_has_our_key:
             raise RendezvousStateError(
                 f"{strangers} of {nodes} nodes of run '{self._run_id}' have another run_key than this node, or "
                 f"none. Give all nodes the same RDZV_RUN_KEY."

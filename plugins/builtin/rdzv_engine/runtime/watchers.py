@@ -103,7 +103,8 @@ class Watchers:
         # Each nudge costs the store a keep-alive, so nudges are at least RETRY_SECONDS apart. Send the nudge if it is
         # due. Otherwise keep watching, but only until it is due.
         if self._owes_nudge:
-            until_nudge = self._nudged_at + RETRY_SECONDS - asked_at
+            nudge_due_at = self._nudged_at + RETRY_SECONDS
+            until_nudge = nudge_due_at - asked_at
             if until_nudge <= 0:
                 self._owes_nudge = False
                 self._nudged_at = asked_at

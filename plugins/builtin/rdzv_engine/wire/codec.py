@@ -17,12 +17,16 @@ from rdzv_engine.wire.signatures import WRONG_SIGNATURE, is_signed
 _T = TypeVar("_T")
 _F = TypeVar("_F", bound=Form)
 
+_QUOTED_BYTES = 40
+"""An error quotes so many bytes of a value that cannot be read. The exact number does not matter."""
+
 
 def encode(value: object, form: type[Form], limit: int, what: str, **stored: object) -> bytes:
     """Encode the dataclass ``value`` in at most ``limit`` bytes. ``stored`` replaces fields of it, or adds some."""
     # The dataclass has slots, so these name its fields. Each stored value also has the version of the format, ``v``.
     fields = {name: getattr(value, name) for name in type(value).__slots__}  # type: ignore[attr-defined]
-    versioned = SimpleNamespace(v=VERSION, **(fields | stored))
+    fields.update(stored)
+    versioned = SimpleNamespace(v=VERSION, **fields)
 
     try:
         # Check the limits of the form as each reader will, so that a bad value fails here and not on all other nodes.
@@ -102,6 +106,6 @@ def _explain_unreadable(data: bytes, error: Exception) -> str:
         return "it is signed with a run key, and this process has none. Set the RDZV_RUN_KEY of the run's nodes."
 
     return (
-        f"{error}. It begins with {data[:40]!r}. Another version of rdzv-core wrote it, or another program. Use "
-        "another run id, or delete the run's keys."
+        f"{error}. It begins with {data[:_QUOTED_BYTES]!r}. Another version of rdzv-core wrote it, or another "
+        "program. Use another run id, or delete the run's keys."
     )

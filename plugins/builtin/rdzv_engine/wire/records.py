@@ -48,7 +48,12 @@ _FAILURE_IN_WORDS = re.compile(
     r"|.*exited with status (?P<status>\d+)"
     r"|.*killed by SIG(?P<signal>ABRT|TERM|PIPE)"
 )
-"""How nodes before minor version 4 describe the failure of a worker."""
+"""How nodes before minor version 4 describe the failure of a worker. An example for each line of the pattern:
+``rank 1 exited with status 1 (OSError: disk full)``, ``rank 1 exited with status 1``, ``rank 1 was killed by SIGABRT``.
+"""
+
+_LONGEST_STATUS = 9
+"""So many digits of an exit status are read. No real status is longer, and int() raises for thousands of digits."""
 
 
 def encode_record(record: Record) -> bytes:
@@ -61,7 +66,7 @@ def encode_record(record: Record) -> bytes:
         attrs[OWN_ATTRIBUTE] = str(record.minor)
     if record.tls:
         attrs[f"{_FIELD_PREFIX}tls"] = "true"
-    if record.lags:
+    if record.lags:  # the node's keep-alives have been slow
         attrs[f"{_FIELD_PREFIX}lags"] = "true"
     if record.report != NO_REPORT:
         attrs |= _encode_report(record.report)
@@ -91,7 +96,8 @@ def decode_record(data: bytes) -> Record:
 
     # ``tls`` and ``lags`` are flags of the record, and true if they are there. All other fields belong to the report.
     attrs = record.attrs
-    fields = {key.removeprefix(_FIELD_PREFIX): text for key, text in attrs.items() if key.startswith(_FIELD_PREFIX)}
+    field_keys = [key for key in attrs if key.startswith(_FIELD_PREFIX)]
+    fields = {key.removeprefix(_FIELD_PREFIX): attrs[key] for key in field_keys}
     tls = fields.pop("tls", None) is not None
     lags = fields.pop("lags", None) is not None
     report = _decode_report(fields) if fields else NO_REPORT
@@ -148,7 +154,7 @@ def read_failure(text: str) -> WorkerFailure:
     elif found["signal"]:  # SIGTERM and SIGPIPE come from outside, and say nothing about the worker
         evidence = Evidence.UNEXPLAINED
     else:
-        digits = found["status"][:9]  # no real status is longer, and int() raises for thousands of digits
+        digits = found["status"][:_LONGEST_STATUS]
         evidence = judge_status(int(digits))
     return WorkerFailure(text=text, evidence=evidence, symptom=text)
 
