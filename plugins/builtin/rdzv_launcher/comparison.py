@@ -109,7 +109,8 @@ def _find_differences(current: Samples, samples: Samples, round_number: int) -> 
 
         # Only a new value is a change. If a value has merely disappeared, somebody has repaired a stale copy.
         last_values = samples.get(LAST + topic, {})
-        has_new_value = bool(last_values) and any(value not in last_values for value in values)
+        new_values = [value for value in values if value not in last_values]
+        has_new_value = bool(last_values) and bool(new_values)  # without a last round, nothing has changed
         differs_between_nodes = len(values) > 1
         if not (has_new_value or differs_between_nodes):
             continue

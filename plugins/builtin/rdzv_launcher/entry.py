@@ -78,9 +78,8 @@ def _without_garbage_collection() -> Iterator[None]:
     was_enabled = gc.isenabled()
     gc.disable()
     try:
-        from rdzv_launcher.private_torch.agent import (
-            under_the_launcher,
-        )  # here, so that it too is imported in the pause
+        # This import is inside the pause too. The function says whether torchrun has called us.
+        from rdzv_launcher.private_torch.agent import under_the_launcher
 
         yield
         # Frozen objects are never freed. That is harmless in torchrun, but not in a user's own program.

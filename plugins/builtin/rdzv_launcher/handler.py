@@ -120,8 +120,8 @@ class TorchrunHandler(torch_api.RendezvousHandler):  # type: ignore[misc] # torc
         # A node that has outlived SIGTERM for its notice must leave now, and join no further round.
         if self._preemption.sigterm_at is not None:
             self._handler.leave(TERMINATED, kind="preempted")
-            raise terminated()
-        self._preemption.watch_command()
+            raise terminated()  # under torchrun, this exits with the status for SIGTERM
+        self._preemption.watch_command()  # starts to poll the option notice_command, if it is set
 
         info = self._join()
         bootstrap = info.bootstrap_store_info
@@ -170,7 +170,8 @@ class TorchrunHandler(torch_api.RendezvousHandler):  # type: ignore[misc] # torc
         error = sys.exc_info()[1]
         if error is self._callers_error:
             error = None
-        outcome, reason = ending(error, self._rounds.state_of_workers or agent.final_state())
+        state_of_workers = self._rounds.state_of_workers or agent.final_state()  # the first is None without an agent
+        outcome, reason = ending(error, state_of_workers)
 
         if outcome == "failed":
             return self._leave_after_failure(error, reason)
@@ -222,6 +223,7 @@ class TorchrunHandler(torch_api.RendezvousHandler):  # type: ignore[misc] # torc
         if supervision.end.status == 0:
             return
 
+        # Leave the run as the supervisor has ordered. That returns the error with which the launcher must end.
         error = self._leaving.as_ordered(supervision, supervision.end)
         if error is not None:  # None if the job has succeeded meanwhile
             log_last_line(error)
@@ -286,7 +288,9 @@ class TorchrunHandler(torch_api.RendezvousHandler):  # type: ignore[misc] # torc
         preemption = self._preemption  # so that the lambda does not refer to self
         rounds = rounds_class(self._handler, caller, self._watchers, lambda: preemption.sigterm_at)
         if isinstance(rounds, SteeredRounds):
-            agent.wrap_method(caller, "_monitor_workers", partial(rounds.check_workers, self._leaving.as_ordered))
+            leave_as_ordered = self._leaving.as_ordered  # for when the supervisor orders the launcher to exit
+            check_workers = partial(rounds.check_workers, leave_as_ordered)
+            agent.wrap_method(caller, "_monitor_workers", check_workers)
 
         self._wraps_start = is_torchs_agent and assumptions.START.holds
         if self._wraps_start:

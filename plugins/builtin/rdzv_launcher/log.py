@@ -66,7 +66,8 @@ class JobSummary:
     def observe(self, event: Event) -> None:
         """Update the counts and times for an event of this node."""
         now = self._clock()
-        self._job_rounds = max(self._job_rounds, getattr(event, "round", 0))  # not every event names a round
+        round_of_event = getattr(event, "round", 0)  # not every event names a round
+        self._job_rounds = max(self._job_rounds, round_of_event)
 
         # Both RoundDisturbed and NodeJoining show that the workers have stopped. The earlier event gives the time.
         is_stop_known = self._stopped_at is not None

@@ -75,7 +75,8 @@ class Joining:
                 deadline = self._clock() + join_timeout
 
             time_left = deadline - self._clock()
-            arrival_timeout = min(longest_arrival, max(LAST_ARRIVAL_SECONDS, time_left))
+            time_for_arrival = max(LAST_ARRIVAL_SECONDS, time_left)
+            arrival_timeout = min(longest_arrival, time_for_arrival)
             if info.world_size == 1:  # there is nobody to wait for
                 return info
             if all_arrive(info.store, info.world_size, lambda: handler.round_is_current, arrival_timeout, shared()):
@@ -83,8 +84,8 @@ class Joining:
 
             # The round was given up. The handler's "trouble" says why, if the handler knows.
             if not cause.is_unreachable and handler.trouble.text:
-                text, kind = handler.trouble
-                cause = _Cause(text, is_unreachable=kind is Restart.UNREACHABLE)
+                text, restart_cause = handler.trouble
+                cause = _Cause(text, is_unreachable=restart_cause is Restart.UNREACHABLE)
 
             time_left = deadline - self._clock()
             if time_left <= 0:

@@ -48,7 +48,8 @@ def _backend_of(endpoint: str) -> str | None:
     # No installed backend has this scheme, so look for a plugin that could be installed: its "extra" of pip has the
     # backend's name. The scheme may be that name followed by "+VARIANT", or by the "s" of TLS.
     installation = Installation.read()
-    plain_name = backend.partition("+")[0].removesuffix("s")
+    without_variant = backend.partition("+")[0]
+    plain_name = without_variant.removesuffix("s")
     return installation.extra_for(backend) or installation.extra_for(plain_name)
 
 

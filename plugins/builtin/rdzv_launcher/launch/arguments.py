@@ -24,6 +24,9 @@ DEFAULT_RUN_ID = "none"
 STORE = "RDZV_WORKER_STORE"
 """A variable that workers inherit: a checksum of their launcher's endpoint, which may hold a password."""
 
+_LOW_16_BITS = 0xFFFF
+"""The part of the endpoint's CRC-32 that ``STORE`` holds, as up to four hexadecimal digits."""
+
 _WORK_WITHOUT_AGENT = frozenset({"ready_file", "notice_command"})
 """These options need a launcher, but not torch's agent."""
 
@@ -41,11 +44,12 @@ def choose_run_id(params: Any) -> str:
     """
     run_id: str = params.run_id
     was_empty = agent.is_made_up(run_id)  # torch has put a random id in the place of an empty one
-    allow_default = params.config.get("allow_default_run_id", _read_variable("RDZV_ALLOW_DEFAULT_RUN_ID"))
-    wants_default = is_on(str(allow_default))
+    value_of_variable = _read_variable("RDZV_ALLOW_DEFAULT_RUN_ID")
+    setting = params.config.get("allow_default_run_id", value_of_variable)  # --rdzv-conf wins over the variable
+    is_default_allowed = is_on(str(setting))
 
     # The id "none" is what torchrun passes without --rdzv-id. It counts as missing, unless the user has allowed it.
-    is_missing = was_empty or (run_id == DEFAULT_RUN_ID and not wants_default)
+    is_missing = was_empty or (run_id == DEFAULT_RUN_ID and not is_default_allowed)
     if not is_missing:
         return run_id
     if was_empty and params.max_nodes == 1:  # one node need not meet another, so a random id is fine
@@ -113,23 +117,29 @@ def refuse_own_job(run_id: str, endpoint: str) -> None:
 
     Also set the variable ``STORE``, so that a launcher that one of our own workers starts can make the same check.
     """
-    checksum = zlib.crc32(endpoint.encode(errors="replace")) & 0xFFFF  # the endpoint itself may hold a password
-    store = f"{checksum:x}"
+    own_checksum = _checksum_of_endpoint(endpoint)
 
     is_private = endpoint.endswith(":0")  # a new store on a free port, where the outer job cannot be
     has_id_of_outer_job = os.environ.get("TORCHELASTIC_RUN_ID") == clean(run_id)
+    may_join_outer_job = has_id_of_outer_job and not is_private
     # find_board() finds the memory that a worker shares with its launcher. So it shows that the outer launcher is ours.
-    if has_id_of_outer_job and not is_private and find_board() is not None:
+    if may_join_outer_job and find_board() is not None:
         text = (
             f"A worker of run '{clean(run_id)}' has started this torchrun with the same run id. On the same backend, "
             "it would join the job that waits for it. Workers inherit variables such as PET_RDZV_ID and PET_NNODES. "
             "Start it with --standalone --nnodes=1, or with another --rdzv-id."
         )
-        if os.environ.get(STORE) == store:  # the outer launcher has the same endpoint
+        if os.environ.get(STORE) == own_checksum:  # the outer launcher has the same endpoint
             raise OptionError([text])
         logger.warning(text)  # the endpoints differ, but both may still lead to the same store
 
-    os.environ[STORE] = store
+    os.environ[STORE] = own_checksum
+
+
+def _checksum_of_endpoint(endpoint: str) -> str:
+    """Return what workers inherit in the place of the endpoint, which may hold a password."""
+    crc = zlib.crc32(endpoint.encode(errors="replace"))
+    return f"{crc & _LOW_16_BITS:x}"
 
 
 def refuse_default_run_id(handler: DynamicRendezvousHandler) -> None:

@@ -32,7 +32,8 @@ class GlooInterface:
 
         # While the job is on one machine, gloo works with any address. Decide nothing yet, because a later round may
         # have a second machine.
-        has_other_machine = any(address != own and not is_loopback(address) for address in members)
+        other_addresses = (address for address in members if address != own)
+        has_other_machine = any(not is_loopback(address) for address in other_addresses)
         if not has_other_machine:
             return
         if is_loopback(own):  # this address names no interface that other machines could reach

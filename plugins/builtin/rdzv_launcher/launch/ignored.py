@@ -30,7 +30,7 @@ def describe_ignored(backend: str, keys: Collection[str], environ: Mapping[str, 
     """Yield the warnings for a job on torch's ``backend``. torch does not read these ``keys`` of ``--rdzv-conf``."""
     variables = read_variables(environ)
     plugin_options = _read_options_of_plugins()
-    is_replaceable = backend in (DYNAMIC, STATIC)
+    is_replaceable = backend in (DYNAMIC, STATIC)  # torch's two built-in backends, which RDZV_OVERRIDE can replace
 
     ignored = _find_our_keys(keys, plugin_options)
     if OVERRIDE not in variables:  # otherwise it is turned off, or the log has said why it is not used
@@ -43,6 +43,7 @@ def describe_ignored(backend: str, keys: Collection[str], environ: Mapping[str, 
     if is_replaceable and OVERRIDE not in variables:
         remedy = f"Set {OVERRIDE}={DYNAMIC}"  # this also works with --standalone, which ignores --rdzv-backend
     else:
+        # IN_PLACE_OF gives the name of our backend for each name that torch has taken.
         our_backend = IN_PLACE_OF.get(backend, IN_PLACE_OF[DYNAMIC])
         remedy = f"Use --rdzv-backend={our_backend}"
     cause = f"no effect, because this job runs on torch's own backend '{backend}'"

@@ -22,9 +22,14 @@ from rdzv_launcher.launch.master import Master
 from rdzv_launcher.launch.script import is_interpreter
 
 _DATE_AND_TIME = r"20\d\d\D?[01]\d\D?[0-3]\d\D?[0-2]\d\D?[0-5]\d(\D?[0-5]\d)?"
+"""Such as ``2025-03-14_09-26`` or ``20250314092653``."""
 _UNIX_TIME = r"1[7-9]\d{8}"
+"""Such as ``1741944413``."""
 _TIME_STAMP = re.compile(rf"(?<![\d.])({_DATE_AND_TIME}|{_UNIX_TIME})(?!\d)")
 """A date with its time of day, or seconds since 1970: a replacement has a later one for the same work."""
+
+_NODE_ID_LENGTH = 12
+"""The characters of a random node id. Of a longer id, the tag has only the end."""
 
 DAY = 86_400
 
@@ -87,13 +92,13 @@ def _name_launch(handler: DynamicRendezvousHandler, master: str) -> str:
     if master:  # as with torch, nodes belong together if they have typed the same master
         return f"{_checksum(master)}/"
 
-    slurm_step, tasks = slurm.read_step(os.environ)
+    slurm_step, tasks = slurm.read_step(os.environ)  # the id of the srun that has started this node, and its size
     if tasks < handler.settings.min_nodes:
         return ""
-    if tasks > 1:
+    if tasks > 1:  # one srun has started enough nodes for a job
         return slurm_step
-    # A node that was started alone is a launch of its own. A random node id has 12 characters, and a longer one is cut.
-    return handler.node_id[-12:]
+    # A node that was started alone is a launch of its own.
+    return handler.node_id[-_NODE_ID_LENGTH:]
 
 
 def _name_program(entrypoint_name: str, arguments: Sequence[str]) -> str:

@@ -136,6 +136,7 @@ def _split_endpoint(endpoint: str) -> tuple[str, int]:
     host = endpoint
     port = 0
     if not _is_address(endpoint):  # the end of a bare IPv6 address would look like a port
+        # This matches "node-1:29500" and "[::1]:29500", and also a host without a port.
         found = re.fullmatch(r"(?P<host>.*?)(?::(?P<port>[0-9]{1,5}))?", endpoint)
         if found:
             host = found["host"]
@@ -216,7 +217,8 @@ def watching_for_callers(master: Master) -> Iterator[None]:
     """
     with ExitStack() as stack:
         selector = stack.enter_context(selectors.DefaultSelector())
-        addresses = {*master.addresses, *_resolve(master.typed or "localhost")}  # an empty host means localhost
+        host = master.typed or "localhost"  # an empty host means localhost
+        addresses = {*master.addresses, *_resolve(host)}
         for address in addresses:
             with suppress(OSError):  # the address is another machine's, or the port is in use
                 listener = stack.enter_context(socket.create_server((address, master.port), family=_family_of(address)))

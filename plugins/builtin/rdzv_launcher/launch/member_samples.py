@@ -35,7 +35,8 @@ def offer_samples(store: Any, own: Samples) -> None:
             return
 
         expected = stored
-        answer = store.compare_set(KEY, expected, msgspec.json.encode(wanted).decode())
+        encoded = msgspec.json.encode(wanted).decode()
+        answer = store.compare_set(KEY, expected, encoded)
         stored = bytes(answer).decode(errors="replace")
 
         # If the key still has the value that we expected, the store has refused the write. Another try would not help.

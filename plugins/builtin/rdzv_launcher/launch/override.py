@@ -166,7 +166,7 @@ def read_override(params: Any, environ: Mapping[str, str], *, is_torchs: bool = 
         OptionError: A variable cannot work.
     """
     variables = read_variables(environ)
-    if OVERRIDE not in variables or variables[OVERRIDE].lower() in OFF:
+    if OVERRIDE not in variables or variables[OVERRIDE].lower() in OFF:  # OFF has the words that turn it off
         return None
     for warning in describe_misspelt(variables):
         logger.warning("%s", warning)
@@ -218,7 +218,8 @@ def _for_several_nodes(params: Any, variables: Mapping[str, str]) -> Override:
     # network than the one between the nodes, so we take the address that leads to the typed master. That is needless
     # for an own store, which is at the master, and for a store on this machine, whose job stays on loopback.
     local_addr = params.local_addr
-    if not local_addr and not has_own_store and not _is_on_this_machine(endpoint):
+    may_choose_address = not local_addr and not has_own_store
+    if may_choose_address and not _is_on_this_machine(endpoint):
         local_addr = master.find_own_address()
     parameters = RendezvousParameters(backend, endpoint, run_id, min_nodes, max_nodes, local_addr, **config)
 
@@ -264,7 +265,8 @@ def _for_one_node(params: Any, variables: Mapping[str, str]) -> Override:
         backend, endpoint = _read_store(variables[OVERRIDE])
 
     plain_id = read_run_id(variables) or "one-node"
-    run_id = f"{plain_id}@{secrets.token_hex(4)}"
+    random_suffix = secrets.token_hex(nbytes=4)  # eight hexadecimal digits
+    run_id = f"{plain_id}@{random_suffix}"
     config = choose_config(params, variables, has_own_store=False)  # even a private store is not at the master
 
     master = Master.read(params.endpoint)
@@ -272,8 +274,9 @@ def _for_one_node(params: Any, variables: Mapping[str, str]) -> Override:
     takes_any_port = typed_endpoint.endswith(":0")  # as with --standalone: no script can expect a port there
 
     where = "on a free port" if is_private else f"at {mask_endpoint(endpoint)}, run id '{run_id}'"
+    min_nodes = max_nodes = 1
     return Override(
-        parameters=RendezvousParameters(backend, endpoint, run_id, 1, 1, params.local_addr, **config),
+        parameters=RendezvousParameters(backend, endpoint, run_id, min_nodes, max_nodes, params.local_addr, **config),
         run_id=params.run_id,  # the workers keep the id that they would get from torch
         run_ids=(run_id,),
         wanted_id="" if is_private else plain_id,  # nobody can look for a job in a private store
@@ -343,6 +346,7 @@ def _read_nnodes(variables: Mapping[str, str]) -> tuple[int, int] | None:
     if NNODES not in variables:
         return None
 
+    # This matches "4" and "2:4".
     found = re.fullmatch(r"(?P<min>[0-9]{1,9})(?::(?P<max>[0-9]{1,9}))?", variables[NNODES])
     if found is not None:
         min_nodes = int(found["min"])

@@ -77,14 +77,16 @@ def list_possible_ids(run_id: str, master: Master, scheduler_job: str) -> tuple[
     endpoints = [f"{host}:{port}" for host in (master.short_name, master.name) if host]
 
     suffixes = []
-    if scheduler_job:  # if the run id is the scheduler's job, only the port remains of this suffix
-        suffixes.append(f"{scheduler_job}:{port}".removeprefix(f"{run_id}:"))
+    if scheduler_job:
+        job_and_port = f"{scheduler_job}:{port}"
+        suffixes.append(job_and_port.removeprefix(f"{run_id}:"))  # only the port, if the run id is the scheduler's job
     if run_id not in endpoints:  # a run id that is the master's endpoint has the port already
         suffixes.append(port)
     suffixes += endpoints
 
-    unique_suffixes = [suffix for suffix in dict.fromkeys(suffixes) if suffix != run_id]
-    return (run_id, *(f"{run_id}@{suffix}" for suffix in unique_suffixes))
+    unique_suffixes = dict.fromkeys(suffixes)  # unlike a set, this keeps their order
+    further_ids = [f"{run_id}@{suffix}" for suffix in unique_suffixes if suffix != run_id]
+    return (run_id, *further_ids)
 
 
 def list_ids_by_spelling(run_id: str, master: Master) -> tuple[str, ...]:

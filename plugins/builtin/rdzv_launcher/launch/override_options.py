@@ -33,7 +33,8 @@ def choose_config(params: Any, variables: Mapping[str, str], *, has_own_store: b
     # Our placement "hint" does the same with rank_hint. So use that, unless the user has chosen another placement.
     is_static = params.backend == STATIC
     placement = variables.get("RDZV_PLACEMENT") or config.get("placement") or "hint"
-    if is_static and "rank" in params.config and placement == "hint":
+    has_static_rank = is_static and "rank" in params.config
+    if has_static_rank and placement == "hint":
         config = {"placement": placement, "rank_hint": params.config["rank"], **config}
 
     config |= _extend_timeouts(params.config, has_own_store=has_own_store)
@@ -82,7 +83,8 @@ def _extend_timeouts(typed: Mapping[str, Any], *, has_own_store: bool) -> dict[s
     # With an own store, node 0 hosts it. The other nodes then wait for a late node 0 while they try to connect, so
     # connect_timeout must be long enough too, unless the user has set it.
     longest = max(timeout, read_timeout, join_timeout)
-    if has_own_store and "connect_timeout" not in typed and longest > _DEFAULTS["connect_timeout"]:
+    may_extend_connect_timeout = has_own_store and "connect_timeout" not in typed
+    if may_extend_connect_timeout and longest > _DEFAULTS["connect_timeout"]:
         extended["connect_timeout"] = longest
     return extended
 

@@ -134,7 +134,8 @@ def choose_run(
     runs_with_own_job = [run_id for run_id in jobs if _includes_own_job(jobs[run_id], own)]
 
     # If several of its ids seem to have this job, the last one counts, because the later ids tell more jobs apart.
-    own_run = next((run_id for run_id in reversed(run_ids) if run_id in runs_with_own_job), None)
+    own_runs = [run_id for run_id in run_ids if run_id in runs_with_own_job]
+    own_run = own_runs[-1] if own_runs else None
     # If the id of that run does not depend on the spelling of the master, all nodes of the job come to this run.
     if own_run is not None and own_run not in same_runs:
         return own_run
@@ -142,7 +143,11 @@ def choose_run(
     # Look for live nodes under each spelling. Under this node's own spelling, which is among run_ids, they must be of
     # this job. Under another spelling, any job counts: a different job refuses this node, whereas a run of its own
     # might train the same job twice.
-    spellings = [run_id for run_id in same_runs if run_id in runs_with_own_job or run_id not in run_ids]
+    spellings = []
+    for run_id in same_runs:
+        is_other_spelling = run_id not in run_ids
+        if is_other_spelling or run_id in runs_with_own_job:
+            spellings.append(run_id)
     live_run = _find_run_with_live_nodes(jobs, spellings)
     if live_run is not None:
         return live_run

@@ -56,8 +56,9 @@ def find_script(spec: Any) -> str:
     if not is_interpreter(spec.get_entrypoint_name()):  # the entry point itself is the program, or a function
         return spec.entrypoint if isinstance(spec.entrypoint, str) else ""
 
-    # Read Python's command line, up to the first word that is no option. The "" stands before the first word.
-    for previous, word in pairwise(["", *map(str, spec.args)]):
+    # Read Python's command line, up to the first word that is no option.
+    words = ["", *map(str, spec.args)]  # the empty word gives the first argument a previous one
+    for previous, word in pairwise(words):
         if previous == "-c":  # the code is in the command, and in no file
             return ""
         if previous == "-m":

@@ -6,7 +6,6 @@ These objects are found among the local variables of our callers, by their publi
 from __future__ import annotations
 
 import os
-import re
 import sys
 import weakref
 from argparse import Namespace
@@ -58,7 +57,8 @@ def typed_node_rank() -> int | None:
     # The script may have a --node-rank of its own, so search only the words before the script's arguments.
     script_arguments = getattr(arguments, "training_script_args", ())
     torchrun_words = sys.argv[: len(sys.argv) - len(script_arguments)]
-    is_typed = "PET_NODE_RANK" in os.environ or any(re.match("--node[-_]rank", word) for word in torchrun_words)
+    is_in_environment = "PET_NODE_RANK" in os.environ  # torchrun reads its options from PET_* too
+    is_typed = is_in_environment or any(word.startswith(("--node-rank", "--node_rank")) for word in torchrun_words)
 
     # Any rank but 0 was given by the user. 0 is also the default, so it counts only if the user has typed it, or with
     # torch's static backend, which uses the default too.
@@ -94,9 +94,12 @@ def keep_methods(agent: Any) -> Callable[[], None]:
     """Return a function that undoes each later :func:`wrap_method`. It does nothing if ``agent`` is None."""
     attributes = vars(agent) if agent is not None else {}  # not a copy: a change here changes the agent
 
+    def is_method(name: str) -> bool:
+        return callable(getattr(type(agent), name, None))
+
     def find_wrappers() -> dict[str, Any]:
         """A wrapper is an attribute of the agent that hides a method of its class."""
-        return {name: value for name, value in attributes.items() if callable(getattr(type(agent), name, None))}
+        return {name: value for name, value in attributes.items() if is_method(name)}
 
     earlier_wrappers = find_wrappers()
 

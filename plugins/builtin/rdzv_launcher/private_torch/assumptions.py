@@ -47,6 +47,13 @@ MADE_UP_ID = "run_id"
 LAUNCHER = "torch.distributed.run"
 """The module whose frames show that torchrun calls us."""
 
+_STORE_SECONDS = 30
+"""Timeout for the TCPStore on loopback that a check opens. The exact value is only a margin."""
+_COUNT_SIZE = 8
+"""The bytes of the count with which a TCPStore without TLS answers a request for the number of its keys."""
+_LONGEST_ANSWER = 64
+"""So many bytes of that answer are read. The exact value is only a margin."""
+
 ADVICE = "Upgrade rdzv-core, or use another version of torch."
 
 
@@ -338,6 +345,7 @@ def _check_counters() -> bool:
     counts_begun = has_backends and hasattr(native.Backend, "_get_sequence_number_for_group")
 
     # DUMP and DUMP_NCCL name the functions that read a recorder. torch 2.6 has only that for NCCL, which needs a GPU.
+    # The device file of NVIDIA's driver shows that this host has one.
     has_nccl_recorder = hasattr(native, collectives.DUMP_NCCL) and os.path.exists("/dev/nvidiactl")
     has_recorder = hasattr(native, collectives.DUMP) or has_nccl_recorder
     return has_groups and counts_begun and has_recorder
@@ -356,7 +364,7 @@ def _check_tcp_store() -> bool:
     request shows whether it uses TLS.
     """
     listener = socket.create_server(("127.0.0.1", 0))
-    store = serve_tcp_store("127.0.0.1", listener, timeout=timedelta(seconds=30))
+    store = serve_tcp_store("127.0.0.1", listener, timeout=timedelta(seconds=_STORE_SECONDS))
 
     # The store is also its own client, so one socket of this process is connected to its port.
     peer_ports = []
@@ -366,11 +374,11 @@ def _check_tcp_store() -> bool:
             peer_ports.append(borrowed.getpeername()[1:2])
     is_client_listed = (store.port,) in peer_ports
 
-    with socket.create_connection(("127.0.0.1", store.port), timeout=30) as connection:
+    with socket.create_connection(("127.0.0.1", store.port), timeout=_STORE_SECONDS) as connection:
         connection.sendall(store_tls._COUNT_KEYS)  # a request for the number of keys, without TLS
-        answer = connection.recv(64)
-    # A store without TLS answers with a count of eight bytes, and one with TLS refuses.
-    is_answer_known = len(answer) == 8 or answer == store_tls._REFUSAL
+        answer = connection.recv(_LONGEST_ANSWER)
+    # A store without TLS answers with the count, and one with TLS refuses.
+    is_answer_known = len(answer) == _COUNT_SIZE or answer == store_tls._REFUSAL
     return is_client_listed and is_answer_known
 
 

@@ -72,7 +72,8 @@ def _create(kinds: tuple[type[RendezvousError], ...], args: tuple[object, ...]) 
 def _with_torchs(kinds: tuple[type[RendezvousError], ...]) -> type[Exception]:
     """Return a subclass of these classes and of torch's. Python prints it as torch's."""
     # Find torch's class with the name of the first kind. torch lacks some of our classes, so try its bases in turn.
-    name = next(kind.__name__ for kind in kinds[0].__mro__ if hasattr(torch_api, kind.__name__))
+    names_of_bases = [base.__name__ for base in kinds[0].__mro__]
+    name = next(name for name in names_of_bases if hasattr(torch_api, name))
     torchs_class = getattr(torch_api, name)
 
     def reduce(error: Exception) -> tuple[Any, ...]:
@@ -109,7 +110,7 @@ def torch_errors(handler: DynamicRendezvousHandler | None = None) -> Iterator[No
             outcome = handler.outcome
             # With this option, the user says that a scheduler replaces a node that exits with an error status.
             is_replaced = handler.options["fail_when_drained"]
-        result = result_after(error, outcome, is_replaced=is_replaced)
+        result = result_after(error, outcome, is_replaced=is_replaced)  # what has become of this launcher
 
         # STAYED means that the error comes from the end of the whole job. Only then may the last line say that the job
         # has failed. After any other error, just this node leaves.
@@ -126,7 +127,7 @@ def last_line(handler: DynamicRendezvousHandler, own_reason: str = "") -> str:
     """
     closed = handler.news.closed  # why the run was closed, if this node has learnt that
     reason = own_reason
-    if closed and handler.outcome in ("failed", "no progress"):
+    if closed and handler.outcome in ("failed", "no progress"):  # the reason of the whole job wins over this node's
         reason = closed.reason
     if not reason:
         return ""

@@ -231,17 +231,28 @@ def _add_up_uses(
         uses["wrote"][change.process] += change.wrote
 
         # A monitor makes many small reads of /proc, and uses little CPU time. Only its writes are counted.
-        has_small_reads = change.reads > MANY_READS * seconds and change.read < SMALL_READ * change.reads
-        is_monitor = has_small_reads and cpu < BUSY * seconds
+        has_small_reads = _makes_many_small_reads(change, seconds)
+        cpu_of_busy_thread = BUSY * seconds
+        is_monitor = has_small_reads and cpu < cpu_of_busy_thread
         if is_monitor:
             continue
-        if not has_small_reads:  # small reads do not count for a busy thread either
+        # A busy thread with many small reads is no monitor. Its faults and CPU time count, but its reads are left out.
+        if not has_small_reads:
             uses["read"][change.process] += change.read
 
         uses["faults"][change.process] += change.faults
         if not _may_spin(thread_id, change, situation):
             uses["cpu"][change.process] += cpu  # type: ignore[assignment] # a Counter adds up fractions too
     return uses
+
+
+def _makes_many_small_reads(change: Thread, seconds: float) -> bool:
+    """Whether a thread has read as a monitor of ``/proc`` does, in the last ``seconds``."""
+    read_calls = change.reads
+    bytes_read = change.read
+    are_many = read_calls > MANY_READS * seconds
+    are_small_on_average = bytes_read < SMALL_READ * read_calls
+    return are_many and are_small_on_average
 
 
 def _may_spin(thread_id: int, thread: Thread, situation: Situation) -> bool:
@@ -286,16 +297,16 @@ def _read_thread(pid: int, thread_id: int, uptime: float) -> Thread | None:
     if stat is None:
         return None
 
-    read, reads, wrote = processes.read_io(path, b"rchar", b"syscr", b"wchar")
+    bytes_read, read_calls, bytes_written = processes.read_io(path, b"rchar", b"syscr", b"wchar")
     return Thread(
         process=pid,
         name=stat.name,
         state=stat.state,
-        age=uptime - stat.started / processes.TICKS,
+        age=uptime - stat.started / processes.TICKS,  # the kernel counts in ticks, and a second has TICKS of them
         wakes=processes.count_waits(path) or 0,
         cpu=stat.ticks / processes.TICKS,
         faults=stat.faults,
-        read=read,
-        reads=reads,
-        wrote=wrote,
+        read=bytes_read,
+        reads=read_calls,
+        wrote=bytes_written,
     )

@@ -107,7 +107,8 @@ class Family:
         """Add to ``members`` the processes whose parent has ended. The launcher has become their parent."""
         seen: set[int] = set()
         while True:  # search again, because an orphan may end during the search, and leave its own children as orphans
-            orphans = set(filter(self._is_orphan, children(os.getpid())))
+            children_of_launcher = children(os.getpid())
+            orphans = {child for child in children_of_launcher if self._is_orphan(child)}
             new_orphans = orphans - seen - members.keys()
             if not new_orphans:
                 return

@@ -71,8 +71,10 @@ class Orphans:
 
             # Other code in this process may have started a child, and may still ask for its status. Such a child is in
             # our session or leads a new one, and does not come from a worker. Any other child is an orphan.
-            is_in_our_session_or_leads_one = found.session in (os.getsid(0), pid)
-            is_orphan = not is_in_our_session_or_leads_one or identity in descendants
+            is_in_our_session = found.session == os.getsid(0)
+            leads_session = found.session == pid
+            may_be_own_child = is_in_our_session or leads_session
+            is_orphan = identity in descendants or not may_be_own_child
             is_unclaimed = self._owns_process and now >= zombie_since + UNCLAIMED_SECONDS
             if is_orphan or is_unclaimed:
                 with suppress(ChildProcessError):

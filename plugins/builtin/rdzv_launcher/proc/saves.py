@@ -68,7 +68,8 @@ _STDERR = 2
 _NO_FILE = re.compile(r"[^/]|/(proc/|sys/|memfd:|dev/(?!shm/))|.* \(deleted\)$")
 """What cannot keep a save: a pipe or a socket, a file of the kernel, memory, a device, or a deleted file."""
 
-_POSITION_AND_FLAGS = re.compile(rb"pos:\s*(\d+)\s+flags:\s*([0-7]+)")
+_POSITION_AND_FLAGS = re.compile(rb"pos:\s*(?P<position>\d+)\s+flags:\s*(?P<flags>[0-7]+)")
+"""The first two lines of a file in ``fdinfo``, such as ``pos: 4096`` and ``flags: 0100001``. The flags are octal."""
 
 
 class _File(NamedTuple):
@@ -209,7 +210,7 @@ class Saves:
         """Bring :attr:`last` up to date."""
         is_first = self._looked_at == -math.inf
         self._looked_at = now
-        written = {pid: _Written(*processes.read_io(pid, b"write_bytes", b"wchar")) for pid in pids}
+        written = {pid: _read_written(pid) for pid in pids}
         self._update_processes(written, now, is_first=is_first)
         uses_files = self._look_at_files(written, now, is_first=is_first)
 
@@ -278,14 +279,16 @@ class Saves:
 
         for carried in self._traffic.look(written.keys(), connections).values():
             self._carried = self._carried.plus(carried)
-        has_uploaded = self._carried.sent >= max(UPLOAD, UPLOAD_RATIO * self._carried.received)
+        has_sent_enough = self._carried.sent >= UPLOAD
+        has_mostly_sent = self._carried.sent >= UPLOAD_RATIO * self._carried.received
+        has_uploaded = has_sent_enough and has_mostly_sent
 
         # Begin a new window after a save, so that its bytes do not count twice. Also begin one when the time is over,
         # so that the lines of a log do not add up to a save.
-        is_much = has_written or has_uploaded
-        if is_much or now >= self._window_began + WINDOW:
+        shows_save = has_written or has_uploaded
+        if shows_save or now >= self._window_began + WINDOW:
             self._begin_window(written, now)
-        return is_much
+        return shows_save
 
     def _is_any_waiting_for_file_system(self, now: float) -> bool:
         return any(process.waits_for_file_system(now) for process in self._processes.values())
@@ -294,6 +297,11 @@ class Saves:
         self._written = dict(written)
         self._carried = Bytes()
         self._window_began = now
+
+
+def _read_written(pid: int) -> _Written:
+    to_disk, anywhere = processes.read_io(pid, b"write_bytes", b"wchar")
+    return _Written(to_disk, anywhere)
 
 
 def _paths(files: Mapping[int, _File] | None) -> set[str]:
@@ -319,11 +327,11 @@ def _written_files(pid: int, links: Mapping[int, str]) -> dict[int, _File]:
         if info is None:  # closed meanwhile
             continue
 
-        flags = int(info[2], 8)
+        flags = int(info["flags"], base=8)
         is_writable = flags & (os.O_WRONLY | os.O_RDWR)
         is_log = flags & os.O_APPEND
         if is_writable and not is_log:
-            files[descriptor] = _File(path, position=int(info[1]))
+            files[descriptor] = _File(path, position=int(info["position"]))
     return files
 
 

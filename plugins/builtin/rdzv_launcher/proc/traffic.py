@@ -42,6 +42,13 @@ _RECEIVED_COLUMN = 0
 _SENT_COLUMN = 8
 """Where a row of ``/proc/net/dev`` has the bytes of its interface."""
 
+_ANSWER_SECONDS = 1.0
+"""Timeout for each answer of the kernel. The exact value is only a margin."""
+_BUFFER_SIZE = 64 * 1024
+"""Room for one datagram of that answer."""
+_STATUS_SIZE = 4
+"""The bytes of the status with which the last message of that answer begins."""
+
 WORTH_A_SEARCH = 4 * 1024
 """Bytes that connections must have carried together before their owners are looked for."""
 
@@ -194,14 +201,15 @@ def carried_by_host() -> int:
 def _list_connections(family: int) -> Iterator[tuple[str, Bytes]]:
     """Yield the name and the bytes of each TCP connection of this host in one address family."""
     with socket.socket(socket.AF_NETLINK, socket.SOCK_DGRAM, _NETLINK_SOCK_DIAG) as kernel:
-        kernel.settimeout(1.0)
+        kernel.settimeout(_ANSWER_SECONDS)
         kernel.send(_pack_request(family))
 
         while True:  # a long list comes in several datagrams
-            for kind, message in _split(kernel.recv(64 * 1024), _HEADER):
-                # A message that describes no connection ends the list. It begins with a status of four bytes.
+            datagram = kernel.recv(_BUFFER_SIZE)
+            for kind, message in _split(datagram, _HEADER):
+                # A message that describes no connection ends the list.
                 if kind != _SOCK_DIAG_BY_FAMILY:
-                    is_error = any(message[:4])  # the status is 0 for success
+                    is_error = any(message[:_STATUS_SIZE])  # the status is 0 for success
                     if is_error:
                         raise OSError("the kernel does not list its connections")
                     return

@@ -19,7 +19,7 @@ another has failed: it may be saving.
 The *outcome* says how the whole job has ended, such as ``success``. The *store* is the backend in which the nodes meet.
 A *member* is a node of the present round. It is *silent* if the others no longer hear from it. It is *done* if it has
 reported that its workers have finished. A restart is *planned* if the workers of all members still ran when it was
-ordered.
+ordered. The numbered rules are those of ``docs/internals/protocol.md``.
 """
 
 from __future__ import annotations
@@ -280,7 +280,8 @@ def _have_finished(facts: Facts) -> bool:
 
     # On a node that is being preempted, status 0 proves nothing. The script may have learnt of the preemption from the
     # cloud, and have saved and exited without ever seeing our notice.
-    is_preempted = facts.news.has_own_notice or facts.sigterm_at is not None or facts.died_of_sigterm
+    has_got_sigterm = facts.sigterm_at is not None or facts.died_of_sigterm  # the launcher, or one of the workers
+    is_preempted = facts.news.has_own_notice or has_got_sigterm
     if is_preempted:
         return False
 
@@ -443,7 +444,9 @@ def _stop(state: State, facts: Facts, limits: Limits) -> Step:
         return _terminate(state, facts, limits.kill_timeout)
 
     # "Ending" means that no next round is expected.
-    is_ending = news.outcome is not None or facts.store_error is not None or _awaits_verdict(state, facts)
+    has_job_ended = news.outcome is not None
+    is_store_lost = facts.store_error is not None
+    is_ending = has_job_ended or is_store_lost or _awaits_verdict(state, facts)
     if not is_ending:
         # In a planned restart, first wait until all members know of it. Otherwise a worker whose peer is stopped
         # earlier would fail, and that would cost one of --max-restarts.

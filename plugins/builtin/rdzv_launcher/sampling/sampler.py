@@ -45,6 +45,10 @@ ERROR_INTERVAL = 1.0
 MUTE_SECONDS = 3.0
 """A sample of this age says nothing about now: the worker is stopped, or in a call that holds the GIL."""
 
+_WINDOWS_IN_TIMEOUT = 4
+"""Slow work must add up over a window before it counts. So that window is well below ``hang_timeout``, by this factor.
+The exact value is only a margin."""
+
 BLOCKED_SECONDS = 1.0
 """A shorter wait for the peers may be a part of work that goes on."""
 
@@ -212,7 +216,8 @@ class WorkerSampler:
 
         # Signs of work are costly to measure. Only hang_timeout needs them, and only for a worker that has not moved
         # since the last look. A move shows only in the worker's next sample, so allow INTERVAL more for it.
-        has_moved = now - self.signs.last(MOVE) < self._interval + INTERVAL
+        seconds_since_move = now - self.signs.last(MOVE)
+        has_moved = seconds_since_move < self._interval + INTERVAL
         if not self._hang_timeout or has_moved:
             self._work_meters = None
             return
@@ -251,13 +256,15 @@ class WorkerSampler:
         awaited = _find_awaited(sample, is_fresh=is_fresh)
 
         # An old sample is no surprise after Python's exit. It also says nothing if it has no counts of collectives.
-        is_late = not is_fresh and sample.has_counts and sample.awaited != Awaited.EXIT
+        expects_new_sample = sample.has_counts and sample.awaited != Awaited.EXIT
+        is_late = expects_new_sample and not is_fresh
 
         # A sample is late because exec() has replaced the program, because the process cannot run, or because a call
         # holds the GIL. That call can be a collective only in a worker that has begun collectives.
         is_replaced = is_late and self._memory.was_dropped_by(sample.pid)
         can_run = not self.signs.state
-        is_mute = is_late and not is_replaced and can_run and bool(sample.begun)
+        is_gil_held = is_late and can_run and not is_replaced
+        is_mute = is_gil_held and bool(sample.begun)
 
         # In two cases the main thread has run until the time of the sample, although moved_at does not show it. A mute
         # worker has run to get to the call that holds the GIL. And a worker of an older release sets "polls" for a loop
@@ -266,7 +273,8 @@ class WorkerSampler:
         ran_at = sample.at if is_mute or is_polling else sample.moved_at
 
         seconds_in_place = sample.at - max(sample.counted_at, sample.moved_at)
-        is_blocked = is_fresh and sample.is_blocked and seconds_in_place >= BLOCKED_SECONDS
+        has_been_blocked_long = sample.is_blocked and seconds_in_place >= BLOCKED_SECONDS
+        is_blocked = is_fresh and has_been_blocked_long
         debugged_at = sample.at if sample.is_in_debugger else NEVER
 
         self._update(
@@ -297,7 +305,7 @@ class WorkerSampler:
             return
 
         # The worker can be judged only by a sample of the process that trains.
-        if sample is None or sample.pid != program or self._may_another_process_train(sample):
+        if not self._is_of_training_process(sample, program):
             self._update(blindness="no sample", is_mute=False)
 
         if not self.signs.blindness:
@@ -305,6 +313,11 @@ class WorkerSampler:
         elif self.signs.state != processes.STOPPED:
             # The worker cannot be judged, and may be working. Only one that a signal has stopped is certainly idle.
             self._assume_work(sample, now)
+
+    def _is_of_training_process(self, sample: Sample | None, program: int) -> bool:
+        if sample is None or sample.pid != program:
+            return False
+        return not self._may_another_process_train(sample)
 
     def _assume_work(self, sample: Sample | None, now: float) -> None:
         """Hold off ``hang_timeout``. Also hold off ``stall_timeout``, unless the worker's moves can be seen."""
@@ -325,7 +338,8 @@ class WorkerSampler:
             return False
 
         family = self.family
-        others = set(family.living) - {sample.pid, *family.ancestors(sample.pid)}
+        sampled_and_wrappers = {sample.pid, *family.ancestors(sample.pid)}
+        others = set(family.living) - sampled_and_wrappers
         if any(map(processes.trains, others)):  # another process has the threads that torch starts for training
             return True
 
@@ -351,8 +365,7 @@ class WorkerSampler:
     def _look_for_work(self, sample: Sample | None, now: float, connections: Connections) -> None:
         """Note the signs of work. Without a ``sample``, the program has ended, and a shell runs whatever follows it."""
         if self._work_meters is None:
-            # Slow work must add up over the window before it counts. So the window is well below the timeout.
-            self._work_meters = Activity(window=self._hang_timeout / 4), Traffic()
+            self._work_meters = Activity(window=self._hang_timeout / _WINDOWS_IN_TIMEOUT), Traffic()
         activity, traffic = self._work_meters
 
         situation = Situation(
@@ -388,7 +401,7 @@ class WorkerSampler:
         self._host_bytes = carried_by_host()
         if not before:
             return True  # this is the first look, or the host's traffic is unknown too
-        least_bytes_of_work = BYTES * self._interval
+        least_bytes_of_work = BYTES * self._interval  # BYTES is the lowest rate, per second, that counts as work
         return abs(self._host_bytes - before) >= least_bytes_of_work
 
     def _look_for_cpu_use(self, now: float) -> None:

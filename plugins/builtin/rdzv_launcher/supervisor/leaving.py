@@ -53,7 +53,8 @@ def ending(error: BaseException | None, workers: str | None = None) -> tuple[str
             return "ended", "shutdown() was called"
         return None, "its launcher has ended"  # the workers have neither failed nor finished, so the job goes on
 
-    # After any other error only this node leaves: one machine must not end the job of all others (rule 9).
+    # After any other error only this node leaves: one machine must not end the job of all others.
+    # See rule 9 in docs/internals/protocol.md.
     if isinstance(error, KeyboardInterrupt | SignalException):
         return None, "its launcher was interrupted"
     if isinstance(error, SystemExit):
@@ -82,7 +83,11 @@ class Leaving:
     def leave(
         self, outcome: str | None, reason: str, *, kind: LeaveKind = "other", timeout: float | None = SHUTDOWN_SECONDS
     ) -> bool:
-        """Leave, and with an ``outcome`` end the job. Return whether the backend has confirmed it. Never raises."""
+        """Leave, and with an ``outcome`` end the job. Return whether the backend has confirmed it. Never raises.
+
+        ``reason`` says why in a sentence, and ``kind`` in one word, such as ``preempted``. ``timeout`` limits only the
+        wait for ending the job; a node without an ``outcome`` always waits for up to :data:`SHUTDOWN_SECONDS`.
+        """
         self._before()
 
         try:
@@ -168,7 +173,8 @@ class Leaving:
         else:
             error = news.closed_error(run_id, self._handler.options["closed_ttl"])
 
-        # ending_with() may log why the launcher exits. It comes first, because leaving logs the last line.
+        # ending_with() makes the exception that gives this exit status, and may log why the launcher exits. It comes
+        # first, because leaving logs the last line.
         final_error = ending_with(order.status, error, last_line(self._handler))
         self.leave(None, order.ending.value)
         return final_error

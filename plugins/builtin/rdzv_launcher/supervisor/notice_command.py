@@ -59,7 +59,7 @@ def _run(command: str) -> int:
         except subprocess.TimeoutExpired:
             # Kill the shell's descendants, and then its process group. The group also has the processes whose parent
             # has ended, which the search for descendants may miss.
-            family = Family(shell.pid)
+            family = Family(shell.pid)  # the shell and its descendants, which look() finds
             family.look()
             family.kill()
             os.killpg(shell.pid, signal.SIGKILL)

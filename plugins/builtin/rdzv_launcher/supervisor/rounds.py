@@ -141,9 +141,12 @@ class Rounds:
             if waiting:  # the agent stops the workers next, so this is the last chance to report their stacks
                 self._monitor.explain(now)
 
+        if not waiting or self._store is None:  # no restart is due, or there is no round in which to wait
+            return waiting
+
         # In a planned restart, all members are healthy. They wait for each other, and then stop their workers together:
         # a worker whose peer is stopped first would fail, and that would cost one of --max-restarts.
-        if waiting and self._store is not None and self._handler.restart_is_planned:
+        if self._handler.restart_is_planned:
             await_all_notified(self._store, self._store.world, lambda: self._handler.restart_is_planned)
         return waiting
 
@@ -187,7 +190,9 @@ class Rounds:
         group = self.agent.get_worker_group()
         pids: dict[int, int] = {}
         for worker in group.workers:
-            worker_id = ids.get(worker.local_rank, worker.id) if ids else worker.id
+            worker_id = worker.id
+            if ids:
+                worker_id = ids.get(worker.local_rank, worker.id)
             # torch's own agent uses process ids. Another agent may use any object, and 0 then stands for "unknown".
             pids[worker.global_rank] = worker_id if isinstance(worker_id, int) else 0
 

@@ -91,7 +91,8 @@ class LeaveSignals:
             # The start may hang, so a second signal takes effect at once. A quick repetition of the first does not.
             seconds_since_first = held[-1].came_at - held[0].came_at
             if seconds_since_first >= ECHO_SECONDS:
-                self._leave_before(torch_handler)(number, frame)
+                leave_and_raise = self._leave_before(torch_handler)
+                leave_and_raise(number, frame)
 
         # torch looks its handler up under this name in its module, so it now installs hold() for each signal.
         setattr(module, name, hold)
@@ -194,7 +195,9 @@ def _keeping_nohup(module: Any) -> Iterator[None]:
 
     # Give torch's module a copy of the module `signal`, with install() in the place of signal.signal().
     # All other code keeps the real module.
-    module.signal = SimpleNamespace(**{**vars(signal), "signal": install})
+    copy_of_module = SimpleNamespace(**vars(signal))
+    copy_of_module.signal = install
+    module.signal = copy_of_module
     try:
         yield
     finally:

@@ -53,6 +53,11 @@ PAUSE = 0.02
 STOP_PAUSE = 0.005
 """Seconds between two looks while the workers are being stopped. It is short, because the next round waits for them."""
 
+_VERDICT_TTLS = 2
+"""The wait for the leader's decision lasts so many keep-alive TTLs. One is needed, and the second is a margin."""
+_VERDICT_SECONDS_ALONE = 1.0
+"""That wait in a job of one node, which has no other member to wait for."""
+
 FAILURE_PATIENCE = 3.0
 """With ``max_node_failures``: seconds after another node's failure in which these workers may still fail too."""
 
@@ -63,12 +68,13 @@ def limits_of(handler: DynamicRendezvousHandler, agent: Any) -> Limits:
 
     # torchrun's --shutdown-timeout replaces the default of kill_timeout, but not a value that the user has chosen.
     has_default_kill_timeout = options.sources["kill_timeout"] == "default"
-    follows_torch = agent is not None and has_default_kill_timeout and has_set_shutdown_timeout(agent)
+    may_follow_torch = agent is not None and has_default_kill_timeout
+    follows_torch = may_follow_torch and has_set_shutdown_timeout(agent)
 
     # A launcher with no restart left waits so long for the leader to decide whether the job fails. A dead member may
     # explain the failure, and counts as lost only after its keep-alive TTL, so the wait must be longer than that.
-    # A job of one node has no other member to wait for.
-    verdict_timeout = 2 * ttl_of(options) if handler.settings.max_nodes > 1 else 1.0
+    has_other_nodes = handler.settings.max_nodes > 1
+    verdict_timeout = _VERDICT_TTLS * ttl_of(options) if has_other_nodes else _VERDICT_SECONDS_ALONE
 
     return Limits(
         exit_timeout=options["exit_timeout"],
@@ -245,7 +251,8 @@ class Supervision:
             return self.state.work is not Work.RUNNING
 
         # The workers will be stopped if the round must restart, or if the backend has been away for too long.
-        return bool(news.waiting or self.store_error)
+        must_restart = bool(news.waiting)  # the number that num_nodes_waiting() would give to an agent
+        return must_restart or bool(self.store_error)
 
     def _decide(self, facts: Facts) -> Order:
         """Return the supervisor's next order, and log the reason for a new wait."""

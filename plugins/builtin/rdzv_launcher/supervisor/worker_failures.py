@@ -38,6 +38,7 @@ _LONGEST_ERROR = 200
 """Characters of an error's line that are kept."""
 
 _FRAME = re.compile(r'\s+File "(.*)", line \d')
+"""A frame of a traceback, such as ``  File "train.py", line 18, in main``. Its group is the file."""
 _IN_GROUP = re.compile(r"^ +\| ", re.MULTILINE)
 """The margin that Python prints before each line of an ``ExceptionGroup``."""
 
@@ -89,7 +90,9 @@ def describe_failure(
 
     # The kernel kills for memory with SIGKILL. If it hits a process of the DataLoader, the worker raises an error that
     # says so. If it hits the worker itself, there is no error line, and only the status shows the signal.
-    was_killed = (_LOADER_KILLED in line) if line else (status in _KILLED)
+    was_loader_killed = _LOADER_KILLED in line
+    was_worker_killed = not line and status in _KILLED
+    was_killed = was_loader_killed or was_worker_killed
     if lacked_memory and was_killed:
         evidence = Evidence.OUT_OF_MEMORY
 
@@ -195,7 +198,8 @@ def _parse_exception(text: str) -> Raised | None:
 
     # The exception was raised in the file of the last frame before the message.
     file = ""
-    for line in lines[: lines.index(message[0])]:
+    start_of_message = lines.index(message[0])
+    for line in lines[:start_of_message]:
         if frame := _FRAME.match(line):
             file = frame[1]
     return Raised(name=name, lines=message, file=file)

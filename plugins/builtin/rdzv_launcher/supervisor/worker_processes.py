@@ -129,7 +129,8 @@ class WorkerProcesses:
         # It does not for a function, which returns before its process ends. Nor does it in a program other than
         # torchrun, which may collect the exit statuses of its children itself.
         are_children = bool(self._workers) and all(map(_is_child, self._workers))
-        self._ends_leave_zombies = are_children and self._are_commands and under_the_launcher()
+        are_child_commands = are_children and self._are_commands
+        self._ends_leave_zombies = are_child_commands and under_the_launcher()  # that means: in torchrun
 
         self._is_asking_agent = False
         """True during the agent's own check of the workers."""
@@ -160,8 +161,8 @@ class WorkerProcesses:
         if self._orphans.is_due(now):
             self._reap_orphans(now)
 
-        is_end_known = self._is_stopping or self._failed or self._agent_result is not None
-        if is_end_known:  # the agent's check could add nothing
+        is_end_known = bool(self._failed) or self._agent_result is not None
+        if self._is_stopping or is_end_known:  # the agent's check could add nothing
             return
         if self._has_heirs:  # the agent would take the end of a wrapper for the end of its worker
             return
@@ -275,7 +276,8 @@ class WorkerProcesses:
 
         # Keep the agent's result only if we know no better. Our own failures say more than the agent's, and if a
         # worker has an heir, the agent has only seen a wrapper end.
-        if have_ended and not self._failed and not self._has_heirs:
+        do_we_know_better = bool(self._failed) or self._has_heirs
+        if have_ended and not do_we_know_better:
             self._agent_result = result
 
     def _poll(self, now: float, *, has_notice: bool) -> None:
@@ -390,7 +392,7 @@ class WorkerProcesses:
         """Find out which processes live, and whether they save. This costs more than :meth:`look`."""
         # During a stop, the next round waits for the last process. So look at once when all seem to have ended, even
         # if no look is due.
-        is_due = now >= self._looked_at + saves.INTERVAL
+        is_due = now >= self._looked_at + saves.INTERVAL  # as often as a look for saves can find something new
         may_all_have_ended = self._is_stopping and self._have_known_processes_ended()
         if not (is_due or may_all_have_ended):
             return
@@ -479,7 +481,7 @@ class WorkerProcesses:
 
     # --- torch stops them ----------------------------------------------------------------------------------
 
-    def _close(self, death_sig: signal.Signals, timeout: float = 30) -> None:
+    def _close(self, death_sig: signal.Signals, timeout: float = 30) -> None:  # the default is that of torch's method
         """Send ``death_sig`` to all processes of the workers, wait for them, and kill those that are left.
 
         This replaces torch's ``_close``, which signals and awaits only the processes that torch has started itself.
@@ -519,7 +521,8 @@ class WorkerProcesses:
         busy_at = time.monotonic()  # when a program last lived, or another process last saved
         while left:
             now = time.monotonic()
-            if now >= min(deadline, busy_at + LEFTOVER_SECONDS):
+            give_up_at = min(deadline, busy_at + LEFTOVER_SECONDS)
+            if now >= give_up_at:
                 return False
 
             self.look_at_processes(now)
@@ -580,7 +583,8 @@ def _find_heir(worker: _Worker, status: int, *, has_notice: bool) -> int | None:
         # A script that has succeeded may leave a helper running, which has imported our module and so looks like the
         # program. Nobody must wait for such a helper. It has neither joined a process group nor reported a step.
         has_trained = signs.has_joined or signs.stepped > NEVER
-        has_succeeded = status == 0 and not has_notice and not signs.got_sigterm
+        was_asked_to_end = has_notice or signs.got_sigterm
+        has_succeeded = status == 0 and not was_asked_to_end
         if has_succeeded and not has_trained:
             return None
     elif has_notice and status in _BY_SIGTERM:

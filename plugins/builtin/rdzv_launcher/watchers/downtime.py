@@ -1,7 +1,8 @@
 """Measures what a restart costs, on the clock of one node.
 
 The *signs* of a worker say when it last did each thing. A *call* is one of ``progress()``, and the *stride* is the
-number of steps between two calls.
+number of steps between two calls. A *scene* has the signs of all workers of this node at one moment. A watcher yields
+actions for the launcher: ``Emit`` reports an event.
 """
 
 from __future__ import annotations
@@ -102,6 +103,7 @@ class Downtime(Watcher):
         signs = _busiest(progressing)
         stride = self._stride or 1
         repeated = None  # unknown
+        # The repeated steps can be counted only if both rounds have reported steps, and these never start anew.
         if stop.step is not None and signs.first_step is not None and not self._recounts:
             # If the workers seem to have gone back, their first call may have come before they loaded a checkpoint.
             seems_to_repeat = signs.first_step < stop.step
@@ -117,7 +119,7 @@ class Downtime(Watcher):
         self._resumed_at = None
         if repeated:
             repeated_calls = repeated / stride
-            facts["repeated_seconds"] = round(repeated_calls * self._call_seconds, 3)
+            facts["repeated_seconds"] = round(repeated_calls * self._call_seconds, ndigits=3)  # to milliseconds
         yield Emit(ProgressResumed, {"rank": scene.round.node_rank, **facts})
 
     def _find_first_step(self, signs: Signs) -> int | None:
@@ -131,7 +133,8 @@ class Downtime(Watcher):
             return None
 
         stride = self._stride or 1
-        has_loaded_checkpoint = steps_advanced(signs) > stride * signs.calls  # more steps than its calls explain
+        steps_explained_by_calls = stride * signs.calls
+        has_loaded_checkpoint = steps_advanced(signs) > steps_explained_by_calls
         if not has_loaded_checkpoint:
             return signs.first_step
 

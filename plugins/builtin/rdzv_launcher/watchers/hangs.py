@@ -3,6 +3,8 @@
 The leader judges the reports of all nodes, in ``rdzv_engine/machine/hangs.py``.
 
 - The *signs* of a worker say when it last did each thing. A ``Proof`` selects those that answer one question.
+- A *scene* has the signs of all workers of this node at one moment. Its ``timers_reset`` is when the job last had a
+  notice or was suspended. A watcher yields actions: ``Say`` logs a line, and ``WorkersCounted`` goes to the leader.
 - A worker *moves* if it begins or ends a collective, reports a step, or exits. Its *counts* are those of collectives.
 - It *works* if it shows any sign of activity, such as running Python code or writing. That prevents a restart.
 - It is *at work* until its program ends, even if it is idle.
@@ -182,13 +184,14 @@ class Hangs(Watcher):
 
         is_overdue = self._is_overdue(scene)
         are_all_idle = not any(position.waits or position.works for position in positions)
-        if self._timeout and are_all_idle and not is_overdue:
+        is_idle_standstill = are_all_idle and not is_overdue
+        if self._timeout and is_idle_standstill:
             # Count only from the last sign of work. The time of a standstill is reported as lost, but the work after
             # the last collective was useful: it may be all that the job does.
             seconds = min(_quiet_seconds(signs, AGAINST_HANG, scene) for signs in scene.workers.values())
 
-        some_move = min(since_move.values()) < self._timeout
-        return Standstill(seconds=seconds, positions=positions, moves=some_move, overdue=is_overdue)
+        has_any_moved = min(since_move.values()) < self._timeout
+        return Standstill(seconds=seconds, positions=positions, moves=has_any_moved, overdue=is_overdue)
 
     def _position(self, rank: int, signs: Signs, scene: Scene) -> Position:
         """Describe one worker for the report."""
@@ -206,7 +209,8 @@ class Hangs(Watcher):
         if waits:
             # Give only the counts of the groups in which this worker has a pending collective. The leader suspects a
             # rank that is behind in one of those groups.
-            begun = {group: signs.begun[group] for group in signs.pending} | {FIRST_GROUP: 1}
+            begun = {group: signs.begun[group] for group in signs.pending}
+            begun[FIRST_GROUP] = 1  # this puts it ahead of a rank that has not joined a process group
         else:
             begun = _usable_counts(signs, scene)
         where = describe_place(signs.stack, loads=loads)
@@ -216,7 +220,8 @@ class Hangs(Watcher):
 
     def _warn_of_blind_spots(self, scene: Scene) -> Iterator[Action]:
         """Warn once of each thing that ``hang_timeout`` cannot see, or would take for a hang."""
-        had_time_to_start = scene.now - scene.round.began > max(self._timeout, START_SECONDS)
+        seconds_in_round = scene.now - scene.round.began
+        had_time_to_start = seconds_in_round > max(self._timeout, START_SECONDS)
         for rank, signs in scene.at_work.items():
             for gap in sorted(signs.gaps):
                 yield from self._say_once(gap, WARNING, f"is limited in this job: rank {rank} {_GAP_TEXTS[gap]}")

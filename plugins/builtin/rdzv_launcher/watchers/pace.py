@@ -1,7 +1,8 @@
 """Tells the leader how long this node's own work in a step takes, so that it can find a slow host.
 
 That time is the node's *pace*. The *signs* of a worker say when it last did each thing, and a *call* is one of
-``progress()``.
+``progress()``. A *scene* has the signs of all workers of this node at one moment. Its ``timers_reset`` is when the job
+last had a notice or was suspended.
 """
 
 from __future__ import annotations
@@ -44,16 +45,20 @@ class Pace(Watcher):
 
     def look(self, scene: Scene, /) -> Iterator[Action]:
         for rank, signs in scene.workers.items():
-            self._sample(rank, self._before.get(rank, NOT_STARTED), signs, scene.timers_reset)
+            signs_at_last_look = self._before.get(rank, NOT_STARTED)
+            self._sample(rank, signs_at_last_look, signs, scene.timers_reset)
         self._before = scene.workers
 
         if scene.now < self._next_report_at or not self._samples:
             return
 
         # The node is as slow as its slowest worker.
-        paces = [median(samples) for samples in self._samples.values() if len(samples) >= FEWEST_SAMPLES]
+        usable_samples = [samples for samples in self._samples.values() if len(samples) >= FEWEST_SAMPLES]
+        paces = [median(samples) for samples in usable_samples]
         pace = max(paces, default=0.0)
-        has_changed_much = abs(pace - self._reported_pace) > PACE_CHANGE * self._reported_pace
+        change = abs(pace - self._reported_pace)
+        tolerated_change = PACE_CHANGE * self._reported_pace
+        has_changed_much = change > tolerated_change
         if has_changed_much:
             self._reported_pace = pace
             self._next_report_at = scene.now + PACE_SECONDS

@@ -6,10 +6,14 @@ import re
 from typing import NamedTuple
 
 _FRAME = re.compile(r'^  File "(.*)", line (\d+) in (.*)$', re.MULTILINE)
+"""Such as ``  File "train.py", line 18 in main``."""
 _STANDARD_LIBRARY = re.compile(r"^<|/lib(64)?/python3[^/]*/(?!(site|dist)-packages/)")
+"""Files such as ``<frozen runpy>`` or ``/usr/lib/python3.12/queue.py``, but not the packages installed below that."""
 _PACKAGE = re.compile(r"/((site|dist)-packages|torch|rdzv_core|rdzv_engine|rdzv_launcher)/")
+"""The file of an installed package, or of torch or rdzv-core in any folder."""
 _OUR_THREAD = re.compile(r'/rdzv_launcher/worker/(watch|sigterm)\.py"')
 _PRIVATE_NAME = re.compile(r"_[^_]")
+"""Such as ``_call_impl``, but not ``__next__``."""
 
 # With NCCL a collective returns at once, and the worker waits where it next needs a result of the GPU.
 _WAITING_FILE = re.compile(r"/torch/(distributed/|nn/parallel/|autograd/|cuda/|accelerator/|_tensor|_ops\.py)")

@@ -2,6 +2,8 @@
 
 The *signs* of a worker say when it last did each thing. A *call* is one of ``progress()``, and the *stride* is the
 number of steps between two calls. A worker *recounts* if its steps go down within a round, as in each epoch.
+A *scene* has the signs of all workers of this node at one moment. A watcher yields actions for the launcher: ``Say``
+logs a line, ``Emit`` reports an event, and ``WorkersEnded`` goes to the leader.
 """
 
 from __future__ import annotations
@@ -115,9 +117,7 @@ class Resumes(Watcher):
     def _judge_start(self, scene: Scene) -> Iterator[Action]:
         """Warn if the workers have started over, although an earlier round had got far."""
         # The second step decides: a program may report step 0 before it loads its checkpoint.
-        past_first_step = [
-            signs for signs in scene.workers.values() if signs.recounts or signs.step != signs.first_step
-        ]
+        past_first_step = [signs for signs in scene.workers.values() if _has_second_step(signs)]
         if not past_first_step:
             return  # a later look will judge
         self._has_judged_start = True
@@ -130,7 +130,8 @@ class Resumes(Watcher):
 
         # If the step has grown by more than the calls explain, the worker has jumped to the step of a checkpoint.
         foremost = max(past_first_step, key=lambda signs: signs.step or 0)
-        has_loaded_checkpoint = steps_advanced(foremost) > furthest.stride * max(1, foremost.calls)
+        steps_explained_by_calls = furthest.stride * max(1, foremost.calls)
+        has_loaded_checkpoint = steps_advanced(foremost) > steps_explained_by_calls
         began_at_start = foremost.first_step in (0, 1)  # programs count from either number
         if began_at_start and not has_loaded_checkpoint:
             facts = {"step": foremost.first_step, "last_round": furthest.round, "reached": furthest.step}
@@ -146,6 +147,11 @@ class Resumes(Watcher):
             stride = min(stride, self.furthest.stride)
         reached = Furthest(recounts=int(signs.recounts), step=signs.step, round=round_number, stride=max(1, stride))
         self.furthest = max(self.furthest, reached)
+
+
+def _has_second_step(signs: Signs) -> bool:
+    """Whether the worker has reported a lower or a higher step than its first one."""
+    return signs.recounts or signs.step != signs.first_step
 
 
 def _parse_furthest(text: str) -> Furthest:

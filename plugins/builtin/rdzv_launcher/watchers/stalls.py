@@ -1,6 +1,8 @@
 """Applies ``stall_timeout`` to workers that report their steps. ``hangs.py`` does so for those that report none.
 
 - The *signs* of a worker say when it last did each thing. The launcher reads them in each *look*, its periodic check.
+- A *scene* has the signs of all workers of this node at one moment. A watcher yields actions for the launcher: ``Say``
+  logs a line, and ``WorkersStalled`` goes to the leader. Its first argument is the stall, or None without one.
 - A *call* is one of ``progress()``. ``Signs.stepped`` is the time of the last one, also if it only announced a pause.
 - A worker is *at work* until its program ends, even if it is idle.
 - A node is *silent* if its steps cannot show a stall. It then neither causes a restart nor prevents one.
@@ -71,7 +73,8 @@ class Stalls(Watcher):
             yield Say(INFO, "The workers of this node no longer count as stalled.")
 
         # If the node is still silent after its start, the program may never call progress().
-        if news.silent and scene.now - scene.round.began > START_SECONDS:
+        had_time_to_start = scene.now - scene.round.began > START_SECONDS
+        if news.silent and had_time_to_start:
             yield from self._warn_if_unused(scene)
 
     def needs_stacks(self, scene: Scene, /) -> bool:
@@ -113,11 +116,13 @@ class Stalls(Watcher):
         if not has_any_limit:
             # No worker can stall yet. For the allowed time after the start, the node counts as healthy. Then it becomes
             # silent, so that it does not prevent a restart for the stall of other nodes.
-            return WorkersStalled(None, silent=scene.now - scene.round.began > allowed)
+            seconds_in_round = scene.now - scene.round.began
+            return WorkersStalled(None, silent=seconds_in_round > allowed)
 
         for signs, pause in zip(at_work, pauses, strict=True):
             # A notice or a suspension of the job resets the timers, so count from its end at the earliest.
-            quiet_seconds = scene.now - max(signs.last(AGAINST_STALL), scene.timers_reset)
+            progressed_at = signs.last(AGAINST_STALL)  # its last call, or the end of its program
+            quiet_seconds = scene.now - max(progressed_at, scene.timers_reset)
             has_called = signs.stepped > NEVER
             if has_called and quiet_seconds <= max(allowed, pause):
                 return _HEALTHY
@@ -260,7 +265,8 @@ def _find_suspect(scene: Scene) -> Stall:
 
     # Prefer a process in an odd state. Among those that remain, take the lowest step, and then the oldest call.
     in_odd_state = [stall for stall in candidates if stall.state]
-    return min(in_odd_state or candidates, key=lambda stall: (stall.step, -stall.seconds))
+    suspects = in_odd_state if in_odd_state else candidates
+    return min(suspects, key=lambda stall: (stall.step, -stall.seconds))
 
 
 def _deciding_facts(news: WorkersStalled) -> object:

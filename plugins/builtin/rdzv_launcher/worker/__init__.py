@@ -64,7 +64,7 @@ def progress(step: int | None = None, *, pause: float = 0.0, work: float = 0.0) 
     # Write the time first. Otherwise the launcher could see that a long pause is over while the time is still that of
     # the pause's start, and would take that for a stall.
     slot[AT] = now
-    _note()[notes.PAUSED_UNTIL] = now + pause if pause else 0.0
+    _note()[notes.PAUSED_UNTIL] = now + pause if pause else 0.0  # 0 stands for no pause
     slot[PAUSE] = pause
 
     if step is not None:
@@ -101,7 +101,7 @@ def notice() -> Notice | None:
     """
     # Tell the launcher that this program asks for notices, so that it gets one before a planned restart.
     if _slot() is not None:
-        _note()[notes.ASKS] = 1.0
+        _note()[notes.ASKS] = 1.0  # a note holds only floats, so 1.0 stands for true
 
     board = _board()
     if board is None:
@@ -204,7 +204,7 @@ def _slot() -> memoryview[float] | None:
         may_be_helper = not _is_started_by(samples.request.launcher)
 
     # A child of the worker must not take the slot away, so claim it only if no living process has it.
-    if not may_be_helper and not os.path.exists(f"/proc/{slot[PID]:.0f}"):
+    if not may_be_helper and not _has_living_owner(slot):
         _claim(slot)
 
     if samples is not None:
@@ -214,6 +214,10 @@ def _slot() -> memoryview[float] | None:
             execs.follow_execs(slot)  # the Python after an os.exec*() must import this module too
         watch.start(samples, int(rank), partial(_claim, slot))  # the thread claims the slot at the join of a group
     return slot
+
+
+def _has_living_owner(slot: memoryview[float]) -> bool:
+    return os.path.exists(f"/proc/{slot[PID]:.0f}")  # the slot holds the process id as a float
 
 
 def _is_started_by(launcher: int) -> bool:

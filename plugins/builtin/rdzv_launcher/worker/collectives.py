@@ -129,7 +129,8 @@ def has_given_up() -> bool:
     for group in world.pg_names.copy():  # another thread may create or destroy a group meanwhile
         for device in group._device_types:
             with suppress(AttributeError, RuntimeError):  # get_error() fails for gloo, and in an older torch
-                if group._get_backend(device).get_error().name != "SUCCESS":
+                error = group._get_backend(device).get_error()
+                if error.name != "SUCCESS":
                     return True
     return False
 
@@ -139,10 +140,11 @@ def read_statuses(counters: Iterable[Counter]) -> list[Status] | None:
     dumps = {}
     for backend in sorted({counter.backend for counter in counters}):
         if dump_recorder := _find_recorder(backend):
-            dumps[backend] = json.loads(dump_recorder(False, False))  # without the entries
+            with_entries = only_active = False
+            dumps[backend] = json.loads(dump_recorder(with_entries, only_active))
 
     # A recorder that is switched off still answers, but knows no group.
-    is_recording = any(dump.get("pg_config") or dump.get("pg_status") for dump in dumps.values())
+    is_recording = any(_knows_a_group(dump) for dump in dumps.values())
     if not is_recording:
         return None
 
@@ -154,6 +156,10 @@ def read_statuses(counters: Iterable[Counter]) -> list[Status] | None:
             completed = int(status["last_completed_collective"])
             statuses.append(Status(backend, enqueued, completed))
     return statuses
+
+
+def _knows_a_group(dump: dict[str, Any]) -> bool:
+    return bool(dump.get("pg_config") or dump.get("pg_status"))
 
 
 def lacks_recorder(counters: Iterable[Counter]) -> bool:
@@ -181,7 +187,9 @@ def find_pending(counters: list[Counter], statuses: Iterable[Status], *, exactly
             numbers = {status.enqueued for status in incomplete if status.backend == backend}
             candidates = [counter for counter in candidates if counter.begun in numbers]
         elif exactly and (dump_recorder := _find_recorder(backend)):
-            entries = json.loads(dump_recorder(True, True)).get("entries", ())  # only the active ones
+            with_entries = only_active = True
+            dump = json.loads(dump_recorder(with_entries, only_active))
+            entries = dump.get("entries", ())
             unfinished = [entry for entry in entries if not entry["retired"]]
             groups = {entry["process_group"][0] for entry in unfinished}  # that field begins with the group's name
             candidates = [counter for counter in candidates if counter.group in groups]

@@ -50,7 +50,9 @@ def find_awaited(frames: Sequence[FrameType]) -> Awaited:
         return Awaited.LOADER
 
     # The method join() waits for a thread, a process or a queue.
-    if any(is_in(frame, _TASK_MODULES) or frame.f_code.co_name == "join" for frame in stdlib_frames):
+    is_in_join = any(frame.f_code.co_name == "join" for frame in stdlib_frames)
+    is_in_task_module = any(is_in(frame, _TASK_MODULES) for frame in stdlib_frames)
+    if is_in_join or is_in_task_module:
         return Awaited.TASK
     return Awaited.UNKNOWN
 

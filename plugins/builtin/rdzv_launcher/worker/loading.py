@@ -18,6 +18,8 @@ from typing import Any
 SAMPLES = 16
 """Times are means over so many steps: the processes of a loader may deliver their batches in bursts."""
 
+_MICROSECONDS_PER_SECOND = 1e6
+
 SLOW = 1.5
 """A loader is slow if it takes so many times as long as the others."""
 
@@ -59,12 +61,13 @@ class Loading:
 
         # Compare the time for making a batch with the mean of the other workers. add_up() takes whole numbers, so the
         # times are in microseconds. It is a collective, so each worker must call it, even if this step does not count.
-        own = round(1e6 * _mean(self._batches))
+        own = round(_MICROSECONDS_PER_SECOND * _mean(self._batches))
         sum_of_others = add_up(own) - own
         other_workers = workers - 1
 
         have_others_measured = sum_of_others > 0
-        is_slow = have_others_measured and own * other_workers >= SLOW * sum_of_others
+        sum_if_all_were_as_slow = own * other_workers  # so two sums are compared, which needs no division
+        is_slow = have_others_measured and sum_if_all_were_as_slow >= SLOW * sum_of_others
         self.delay = _mean(self._waits) if is_slow else 0.0
 
 

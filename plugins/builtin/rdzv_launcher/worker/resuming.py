@@ -43,8 +43,8 @@ class Feed:
         values = {}
         for known_field in fields(cls):
             name = known_field.name
-            has_expected_type = type(stored.get(name)) is type(getattr(defaults, name))
-            if has_expected_type:
+            expected_type = type(getattr(defaults, name))
+            if type(stored.get(name)) is expected_type:
                 values[name] = stored[name]
         return cls(**values)
 

@@ -100,7 +100,8 @@ def _protect_loaders_of(_pid: int) -> None:
     if set_handlers is None:
         return  # the function is private, so another version of torch may lack it
 
-    parent_exits = mmap.mmap(-1, 1)  # a flag that the forks share with this process
+    # One byte of anonymous memory, which the forks share with this process. It is 1 once this process exits.
+    parent_exits = mmap.mmap(-1, 1)
 
     def set_handlers_and_defer() -> None:
         # Remove an inherited handler first, because defer_sigterm() does nothing in a process that has one.
@@ -110,7 +111,8 @@ def _protect_loaders_of(_pid: int) -> None:
 
     # When this process exits, multiprocessing sends SIGTERM to its children and waits for them. They must not defer
     # that signal, so set the flag in a finalizer, which runs before.
-    sys.modules["multiprocessing.util"].Finalize(None, partial(parent_exits.write_byte, 1), exitpriority=0)
+    set_flag = partial(parent_exits.write_byte, 1)
+    sys.modules["multiprocessing.util"].Finalize(None, set_flag, exitpriority=0)
     handling._set_worker_signal_handlers = set_handlers_and_defer
 
 

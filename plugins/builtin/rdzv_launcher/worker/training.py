@@ -119,7 +119,7 @@ class Training:
 
         if store := _store():
             number = next(_trainings)
-            self._key = f"rdzv/callbacks/{number}/0.1.16"
+            self._key = f"rdzv/callbacks/{number}/0.1.16"  # all releases from 0.1.16 on count themselves here
             store.add(self._key, 1)
 
             # Callbacks of 0.1.15 or before count themselves under this second key. They wait while the count is below

@@ -126,14 +126,17 @@ class Sampler:
         # The launcher must know whether this worker's waits can be seen. Usually the statuses show them. Statuses may
         # also be missing for a harmless reason: NCCL connects during the first collective. And with NCCL's blocking
         # wait, the frames show a wait instead.
-        is_in_first_collective = sum(sample.begun.values()) <= 1
+        collectives_begun = sum(sample.begun.values())
+        is_in_first_collective = collectives_begun <= 1
         may_connect = is_in_first_collective and not collectives.lacks_recorder(counters)
         can_see_waits = recorded is not None or may_connect or Gap.BLOCKING_WAIT in self._gaps
 
         # A pipeline may train with transfers alone, and only statuses show those. Without statuses, count the calls.
         has_group = bool(counters)
-        if has_group and (not can_see_waits or collectives.has_statuses_off(counters)):
-            self._transfers.begin()
+        if has_group:
+            lacks_statuses = not can_see_waits or collectives.has_statuses_off(counters)
+            if lacks_statuses:
+                self._transfers.begin()
 
         sample = sample._replace(
             counted_at=self._counted_at,
@@ -184,6 +187,7 @@ class Sampler:
         # that has completed out of order looks like an incomplete one.
         is_wait_certain = awaited is Awaited.PEERS or (bool(pending) and is_exact)
         is_blocked = is_in_native_call and is_wait_certain
+        is_in_unexplained_call = is_in_native_call and awaited is Awaited.UNKNOWN
 
         if pending:
             awaited = Awaited.PEERS
@@ -191,7 +195,7 @@ class Sampler:
             # The frames show a wait that no recorder shows, such as recv() of gloo, or NCCL while it connects. Its
             # group is unknown, so name all groups.
             pending = list(sample.begun)
-        elif has_transfer and awaited is Awaited.UNKNOWN and is_in_native_call:
+        elif has_transfer and is_in_unexplained_call:
             # A transfer of NCCL returns at once. The worker then waits in whichever native call next needs the GPU.
             awaited = Awaited.PEERS
 
