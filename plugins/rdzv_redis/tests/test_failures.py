@@ -225,7 +225,7 @@ def test_an_answer_in_time_counts_although_the_thread_that_reads_is_late(connect
     LOOP.get().call_soon_threadsafe(lambda: busy.set() or free.wait(LONG))
     assert busy.wait(LONG)
     admin(own_server, "RPUSH", "list", "answer")
-    call = Waiting(lambda: stream._outcome(request, time.monotonic()))
+    call = Waiting(lambda: stream._send_and_wait(request, time.monotonic()))
     admin(own_server, "PING")
     has_waited = call.blocks()
     free.set()

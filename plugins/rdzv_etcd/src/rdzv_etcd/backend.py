@@ -8,6 +8,8 @@ compare-and-set; its *token* identifies one write. *Pages* list the members of a
 one round. A *record* is the value that a node writes about itself. It expires unless the node sends keep-alives, and
 a node that withdraws leaves a *tombstone* instead. The *roster* is the live records, and the *mirror* is our copy of
 it. The *status* is the keys that each keep-alive reads: who leads, and the register's token and lease.
+
+The *gateway* is the client of etcd. Its ``range`` reads keys; the first argument says what a call does, for errors.
 """
 
 from __future__ import annotations
@@ -81,7 +83,7 @@ class EtcdV3RendezvousBackend(CoordinationBackend, Unpicklable):
         watcher = Watcher(self._gateway)  # opens the watches of both the register and the roster
         self._register = Register(self._gateway, self._keys, watcher)
         self._nodes = Nodes(self._gateway, self._keys)
-        self._retention = Retention(self._gateway, self._keys)
+        self._retention = Retention(self._gateway, self._keys)  # decides how long the register and the pages stay
         self._history = History(self._gateway, self._keys)
         # A forked child gets its own mirror and its own watch.
         self._mirror = PerProcess(lambda: Mirror(self._keys))
@@ -149,7 +151,7 @@ class EtcdV3RendezvousBackend(CoordinationBackend, Unpicklable):
         self._gateway.patience.ttl = ttl
         with self._translating_errors():
             is_known, status = self._nodes.announce(node_id, seq, record, ttl, lead)
-        self._register.note_lease(status)
+        self._register.note_lease(status)  # the next write of the register uses the same lease
 
         # Warn once if this version of etcd lets clients without a password renew the leases of our nodes.
         if not self._has_examined_leases:
@@ -216,7 +218,8 @@ class EtcdV3RendezvousBackend(CoordinationBackend, Unpicklable):
         # Try to read only what was written since the last read.
         was_read_before = mirror.revision != 0
         if was_read_before and not whole:
-            found, revision = self._gateway.range(what, Range(*self._keys.roster, changed_from=mirror.revision + 1))
+            written_since = Range(*self._keys.roster, changed_from=mirror.revision + 1)
+            found, revision = self._gateway.range(what, written_since)
             is_complete = mirror.update(found, revision)  # False if keys were deleted: this read does not show which
             if is_complete:
                 return revision

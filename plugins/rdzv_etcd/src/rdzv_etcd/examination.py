@@ -1,4 +1,7 @@
-"""What ``rdzv doctor`` asks of an etcd cluster: protection, the rights of the user, version and members."""
+"""What ``rdzv doctor`` asks of an etcd cluster: protection, the rights of the user, version and members.
+
+The *gateway* is the client of etcd, and the *target* holds the endpoint, the login and the prefix of our keys.
+"""
 
 from __future__ import annotations
 
@@ -45,11 +48,14 @@ def examine_leases(target: Target, gateway: Gateway | None = None) -> Iterator[F
 
     Without ``gateway`` the version cannot be read, and is taken to have this fault.
     """
+    # If etcd asks for client certificates, strangers cannot connect. Without a user, nothing is protected anyway.
     relies_on_password = target.cluster.user is not None and target.cluster.cert is None
     if target.endpoint.is_loopback or not relies_on_password:
         return
-    if gateway is not None and not _has_fault(_read_version(gateway), _OPEN_LEASES_FIXES):
-        return
+    if gateway is not None:
+        version = _read_version(gateway)
+        if not _has_fault(version, _OPEN_LEASES_FIXES):
+            return
     yield Finding(
         level="warning",
         check="leases",
@@ -64,7 +70,7 @@ def _examine_rights(gateway: Gateway, target: Target) -> Finding:
     foreign_key = f"{target.key_prefix}-doctor-{secrets.token_hex(8)}"
     try:
         gateway.range("read another key", Range(foreign_key.encode()))
-    except Refusal:
+    except Refusal:  # etcd has denied the read, as it should
         return Finding(level="ok", check="rights", text=f"This user may not read keys outside '{target.key_prefix}/'.")
 
     if target.cluster.user is None:

@@ -1,7 +1,9 @@
 """Reads and writes the history of a run: the entries that say what has happened, which stay after the run has ended.
 
 Each entry is a key with a random name, and the revisions that created the keys give their order. The entries share a
-lease, so one renewal keeps them all.
+lease, so one renewal keeps them all. The id of a lease contains its length, which ``seconds_of`` returns.
+
+``Txn([], then=steps)`` is a transaction without a condition.
 """
 
 from __future__ import annotations
@@ -32,7 +34,8 @@ class History:
 
     def add(self, entry: bytes, keep: float) -> None:
         """Add an entry, and keep the history for ``keep`` more seconds. An empty entry is not stored."""
-        key = self._keys.history + secrets.token_hex(8).encode()
+        random_name = secrets.token_hex(8)
+        key = self._keys.history + random_name.encode()
         found, _ = self._gateway.range(_WRITE, Range.under(self._keys.history, keys_only=True))
         entries = _oldest_first(found)
 

@@ -57,7 +57,7 @@ class RunKeys:
         self.store = self.all + b"store/"
 
         # Each range is a first key, and an end that it does not include. etcd sorts keys alphabetically, so a range
-        # has the keys whose names lie between these two.
+        # has the keys whose names lie between these two. prefix_end() gives the first key after all with that prefix.
         self.watched = self.fence, prefix_end(self.all + b"run/")
         """The range that every node watches: fence, leader, register."""
         self.status = self.beat, self.register

@@ -2,6 +2,9 @@
 
 A random word precedes each stored value, so that a client whose answer was lost recognizes its own write. A *mark* is
 the store's revision at a read; a wait from that mark misses no later change. Each value of a queue is a key of its own.
+
+A key's *version* is the revision of its last write, which etcd calls "MOD"; it is 0 for a missing key. The *gateway* is
+the client of etcd, and the first argument of its calls says what they do, for errors.
 """
 
 from __future__ import annotations
@@ -26,6 +29,7 @@ _MOST_BYTES = 1_400_000  # per transaction; by default etcd allows 1.5 MiB
 # The key of a value in a queue is <queue's name>!<random word>. The "!" sorts before all characters of names.
 _QUEUED = b"!"
 _LONGEST_WAIT = 5.0  # seconds; then the caller reads again, since a watch does not notice that etcd has fallen silent
+_PAUSE = 0.05  # seconds after a watch has ended; any short pause avoids a busy loop
 _RENEWALS_PER_LEASE = 10  # a lease is renewed once a tenth of it has passed
 
 
@@ -139,8 +143,11 @@ class GatewayKeyspace:
             self._put_in_halves(items)
             return
 
+        def put_all(lease: int) -> Txn:
+            return Txn([], then=[Put(key, value, lease) for key, value in items])
+
         try:
-            self._with_lease("set a key", lambda lease: Txn([], then=[Put(key, value, lease) for key, value in items]))
+            self._with_lease("set a key", put_all)
             return
         except Refusal as refusal:
             can_splitting_help = can_split and refusal.is_too_large
@@ -165,7 +172,7 @@ class GatewayKeyspace:
         reply = self._with_lease("change a key", write_or_read)
         if reply.succeeded:
             return True
-        current = reply.range(0).only
+        current = reply.range(0).only  # the key as `otherwise` has read it; None if it is missing
         if not reply.unsure:  # no earlier try of this request can have been applied
             return False
 
@@ -228,7 +235,8 @@ class GatewayKeyspace:
         name = self._key(key)
         queue_prefix = name + _QUEUED
         first_key = queue_prefix if queue else name
-        watch = self._watcher.open("wait for a key", (first_key, prefix_end(queue_prefix)), revision=mark + 1)
+        key_range = (first_key, prefix_end(queue_prefix))
+        watch = self._watcher.open("wait for a key", key_range, revision=mark + 1)
         if watch is None:  # watches do not work, so the caller polls
             self._watcher.pause(timeout)
             return
@@ -237,7 +245,7 @@ class GatewayKeyspace:
             watch.next(min(timeout, _LONGEST_WAIT))
         except WatchEnded:
             # The caller reads again, and that read raises if etcd is down. The pause avoids a busy loop.
-            self._gateway.pause(0.05)
+            self._gateway.pause(_PAUSE)
         finally:
             self._gateway.unwatch(watch)
 

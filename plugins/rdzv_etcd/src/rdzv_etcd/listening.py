@@ -22,6 +22,8 @@ _SHORTEST_LIFE = 0.2
 
 _POLL_INTERVAL = 0.25
 _POLL_FOR = 60.0  # seconds until a watch is tried again
+_USUAL_OPENING_SHARE = 1 / 2  # of a call's timeout: the time that a watch gets to open on a fast server
+_BUSY_SHARE = 1 / 4  # of that time: a slower read means a busy server. Both shares are only margins.
 _WATCH_TO_READ_RATIO = 8  # on a busy server, a watch may take so many times as long as a read
 _FAILURES_BEFORE_POLLING = 2  # one watch may fail by chance
 
@@ -50,8 +52,9 @@ class Watcher:
             return None
 
         # Be patient with a slow server: a watch that is given up costs a new connection.
-        usual_limit = self._gateway.cluster.timeout / 2
-        within = usual_limit + _WATCH_TO_READ_RATIO * max(read_seconds, self._read_seconds)
+        usual_limit = self._gateway.cluster.timeout * _USUAL_OPENING_SHARE
+        slowest_read = max(read_seconds, self._read_seconds)
+        within = usual_limit + _WATCH_TO_READ_RATIO * slowest_read
         try:
             watch = self._gateway.watch(what, *keys, revision, within=within)
         except EtcdError as error:
@@ -62,7 +65,7 @@ class Watcher:
             self._read_seconds = monotonic() - failed_at
 
             # If even that read was slow, the server's load explains the failure, and polling would add to the load.
-            is_busy = self._read_seconds > usual_limit / 4
+            is_busy = self._read_seconds > usual_limit * _BUSY_SHARE
             # Watches that were opened at the same time fail together, and count as one failure.
             is_new_failure = began > self._counted_at
             if is_new_failure and not is_busy:

@@ -8,6 +8,10 @@ the leader's record. The argument ``lead`` says whether the node wants to lead.
 A keep-alive is two requests. One renews the lease, and the other reads the *status*, which is three keys: the leader;
 the *beat*, which the leader writes with each keep-alive; and the *fence*, which identifies the last write of the run's
 shared state. Only the leader's keep-alives write to etcd's log.
+
+``Txn(conditions, then, otherwise)`` is an atomic transaction, and may be a step of another one. In its reply,
+``range(n)`` and ``txn(n)`` are the results of step n. The id of a lease contains its length, which ``seconds_of``
+returns. The argument ``what`` says what a call does, for errors.
 """
 
 from __future__ import annotations
@@ -42,6 +46,7 @@ _TRIES = 5  # of a write, if its lease has expired each time before the write ar
 _NO_RECORD = -1  # in place of a seq
 _KEEP_ALIVE = "send a keep-alive"  # for errors
 _OVERDUE = 1.0  # seconds after its end by which a lease is surely gone; etcd needs half of that to remove it
+_SHORTEST_LEASE_LEFT = 0.01  # seconds; any small number will do, but 0 would mean that no node leads
 _WARNING_INTERVAL = 60.0  # seconds between two warnings of a full database
 
 
@@ -103,7 +108,7 @@ class Nodes:
             put_tombstone = Put(tombstone_key, tombstone_value(seq), lease)
             return [put_tombstone, Delete(record_key), self._lead_step(node_id, lease, lead=False)]
 
-        has_withdrawn = withdrew_after(tombstone_key, seq)
+        has_withdrawn = withdrew_after(tombstone_key, seq)  # the condition that there is a tombstone with a higher seq
         lease, status = self._write_unless_late("withdraw a node", node_id, seq, ttl, has_withdrawn, steps)
         if lease is None:
             return False, status
@@ -121,10 +126,12 @@ class Nodes:
         for tries_left in reversed(range(_TRIES)):
             lease = self._lease_for(what, node_id, seq, ttl)
             # etcd has no "or", so the two checks are nested. The steps run only if both conditions are false.
-            unless_overtaken = Txn([overtakes(self._keys.node(node_id), seq)], otherwise=steps(lease))
+            has_higher_seq = overtakes(self._keys.node(node_id), seq)
+            unless_overtaken = Txn([has_higher_seq], otherwise=steps(lease))
             unless_withdrawn = Txn([withdrawn], otherwise=[unless_overtaken])
+            read_status = Range(*self._keys.status)
             try:
-                reply = self._gateway.txn(what, Txn([], then=[unless_withdrawn, Range(*self._keys.status)]))
+                reply = self._gateway.txn(what, Txn([], then=[unless_withdrawn, read_status]))
                 break
             except Refusal as refusal:
                 may_retry = refusal.lease_not_found and tries_left > 0
@@ -181,7 +188,8 @@ class Nodes:
         held, is_lease_new = self._renew_lease(node_id, seq, ttl)
 
         # Updating the lead would make the request a write to etcd's log. So skip that if another node led last time.
-        updates_lead = held is not None and self._leader_seen in (None, own_name)
+        was_lead_vacant_or_ours = self._leader_seen in (None, own_name)
+        updates_lead = held is not None and was_lead_vacant_or_ours
         known, status = self._confirm_record(node_id, seq, held, is_lease_new, lead=lead if updates_lead else None)
         if held is None or not known:  # the record has gone, and the node must announce itself again
             return known, status
@@ -274,6 +282,7 @@ class Nodes:
 
         self._leader_seen = None if leader is None else leader.value
         is_named_leader = leader is not None and leader.value == node_id.encode()
+        # The token names the last write of the run's shared state, as "<revision>.<the fence's random word>".
         register_token = None if fence is None else f"{fence.mod_revision}.{fence.value.decode('ascii', 'replace')}"
         return KeepAliveAnswer(
             known=known,
@@ -285,6 +294,7 @@ class Nodes:
     def _lease_left(self, leader: KeyValue, beat: KeyValue | None) -> float:
         """Seconds until the leader's lease ends, at most. They count from when we first saw its last beat."""
         now = monotonic()
+        # A new revision of the beat shows a new keep-alive. Without a beat, the leader's own key stands in for it.
         revision = beat.mod_revision if beat is not None else leader.mod_revision
         if self._beat is None or self._beat.mod_revision != revision:
             self._beat = _Beat(mod_revision=revision, seen_at=now)
@@ -294,4 +304,4 @@ class Nodes:
         # elected a new leader of its own.
         if left < -_OVERDUE:
             left = seconds_of(leader.lease)
-        return max(0.01, left)  # 0 would mean that no node leads
+        return max(_SHORTEST_LEASE_LEFT, left)

@@ -9,6 +9,8 @@ The register is *lost* if a caller has a token, but the keys have gone: they hav
 
 The *watched* keys are the register, the fence, and the key that names the leader. So waiting nodes also learn at once
 when the leader has gone.
+
+The *gateway* is the client of etcd. ``Txn(conditions, then, otherwise)`` is an atomic transaction.
 """
 
 from __future__ import annotations
@@ -41,6 +43,7 @@ from .keys import RunKeys
 from .listening import Listener, Watcher
 
 _TOKEN = re.compile(r"(?P<revision>[0-9]{1,18})\.(?P<word>[A-Za-z0-9_-]{1,32})")
+_WORD_BYTES = 9  # random; enough that two writes never get the same word
 _MOST_BATCHES = 1000  # batches of changes that are taken at once; the next call takes the others
 _NOT_REPORTED: Any = object()  # differs from each token, also from None
 
@@ -83,12 +86,13 @@ class Register:
             EtcdError: With ``maybe_applied`` if the answer was lost and the outcome is unknown.
         """
         conditions = self._conditions_for(token)
-        word = secrets.token_urlsafe(9)
+        word = secrets.token_urlsafe(_WORD_BYTES)
         reply = self._send_write(bytes(state), conditions, word, seconds)
         if reply.succeeded:
             return bytes(state), f"{reply.revision}.{word}", True
 
-        found = {kv.key: kv for kv in reply.range(0).kvs}
+        watched_keys = reply.range(0).kvs  # a write that fails reads them instead
+        found = {kv.key: kv for kv in watched_keys}
         current = self._register_in(found)
         if not reply.unsure:  # no earlier try of this request can have been applied, so the token was simply wrong
             return None if current is None else (*current, False)
@@ -132,8 +136,9 @@ class Register:
                 lease = self._gateway.grant(what, seconds)
 
             puts = [Put(self._keys.register, state, lease), Put(self._keys.fence, word.encode(), lease)]
+            read_watched = Range(*self._keys.watched)
             try:
-                reply = self._gateway.txn(what, Txn(conditions, then=puts, otherwise=[Range(*self._keys.watched)]))
+                reply = self._gateway.txn(what, Txn(conditions, then=puts, otherwise=[read_watched]))
             except Refusal as refusal:
                 has_old_lease_expired = refusal.lease_not_found and not is_lease_new
                 if not has_old_lease_expired:
@@ -156,7 +161,7 @@ class Register:
             raise UnreadableRegister
         word = fence.value.decode("ascii", "replace")
         token = f"{register.mod_revision}.{word}"
-        if not _TOKEN.fullmatch(token):
+        if not _TOKEN.fullmatch(token):  # the fence does not hold a word of ours
             raise UnreadableRegister
 
         self._lease = fence.lease
@@ -182,7 +187,7 @@ class Register:
                 self._has_lost_leader |= self._apply_pending()
 
             current = self._register_in(self._cache)
-            current_token = None if current is None else current[1]
+            current_token = None if current is None else current[1]  # `current` is (bytes, token)
             if self._must_report(current_token, token):
                 is_cache_newer = _revision_of(current_token) > _revision_of(token)
                 if has_just_read or is_cache_newer:
@@ -238,7 +243,7 @@ class Register:
         listener = self._listener.get()
         has_lost_leader = False
         for _ in range(_MOST_BATCHES):
-            changes = listener.next(0)
+            changes = listener.next(timeout=0)
             if changes is None:  # the watch has ended; opening another reads the keys into the cache
                 listener.ensure_watch()
                 break

@@ -6,6 +6,9 @@ pages of one round. ``keep`` is the seconds for which keys must stay at least.
 
 The id of a lease contains its length. No read here that needs a key's lease asks for ``keys_only``: etcd 3.7 then
 leaves the lease out.
+
+``Txn(conditions, then, otherwise)`` is an atomic transaction. A ``Put`` without a value changes only a key's lease. In
+a condition, "CREATE" is the revision that created a key; it is 0 for a missing key.
 """
 
 from __future__ import annotations
@@ -88,12 +91,12 @@ class Retention:
         self.seconds = whole_seconds(keep * _MARGIN)
         fence = status.find(self._keys.fence)
         try:
-            if fence is not None:
+            if fence is not None:  # None while the run has no register
                 self._keep_register(fence, keep)
             if group:  # empty if the caller has no pages to keep
                 self._keep_pages(group, keep)
         except Refusal as refusal:
-            if not refusal.is_full:
+            if not refusal.is_full:  # "full": etcd's database has reached its quota
                 raise
             # A full database grants no new lease. It still renews the present ones, even if those are too short.
             self._renew_present_leases(fence, group)
@@ -149,7 +152,8 @@ class Retention:
 
         now = monotonic()
         renewed_at = self._renewed_at.get(lease)
-        if renewed_at is not None and now - renewed_at < spare_seconds:
+        is_recently_renewed = renewed_at is not None and now - renewed_at < spare_seconds
+        if is_recently_renewed:
             return True
 
         self._forget_expired_leases(now)

@@ -48,9 +48,11 @@ def agree_on_store(clients: Any, directory: str, info: RendezvousInfo) -> RoundS
     # the key's value. The last member to arrive writes "etcd"; a member whose wait is over writes "tcp".
     counter = EtcdStore(clients, f"{directory}/{name}-count", info.store.timeout)
     try:
-        if counter.add("members", 1) == info.world_size:
+        arrived = counter.add("members", 1)
+        if arrived == info.world_size:
             counter.compare_set("store", "", "etcd")
         with suppress(dist.DistStoreError):  # the wait has timed out
+            # Stay well within the store's timeout, even if that is short. The half is only a margin.
             longest_wait = min(_LONGEST_COUNT, info.store.timeout / 2)
             counter.wait(["store"], longest_wait)
         decision = counter.compare_set("store", "", "tcp")

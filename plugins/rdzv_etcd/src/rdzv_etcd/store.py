@@ -28,7 +28,7 @@ from .keys import RunKeys
 from .keyspace import GatewayKeyspace, Keyspace, Overtaken
 from .target import target_of
 
-_NUMBER = re.compile(rb"\s*([+-]?\d+)")  # at the beginning of a value, as torch's stores read it
+_NUMBER = re.compile(rb"\s*([+-]?\d+)")  # matches the beginning of a value, as torch's stores do: b" -12abc" is -12
 
 DEFAULT_TIMEOUT = timedelta(seconds=300)
 """As torch's."""
@@ -59,7 +59,8 @@ class EtcdStore(ServerStore):
     ) -> None:
         seconds = max(1, round(self._seconds(ttl)))  # etcd takes whole seconds
         if isinstance(etcd_client, Gateway):
-            keys: Keyspace = GatewayKeyspace(etcd_client, etcd_store_prefix.rstrip("/").encode() + b"/", seconds)
+            prefix = etcd_store_prefix.rstrip("/").encode() + b"/"
+            keys: Keyspace = GatewayKeyspace(etcd_client, prefix, seconds)
         else:
             from .v2.keyspace import V2Keyspace
 
@@ -130,7 +131,7 @@ class EtcdStore(ServerStore):
 
     def add(self, key: str, amount: int) -> int:
         """Add to the number under ``key``, or to 0 if the key is missing. Return the sum."""
-        increment = addend(amount)
+        increment = addend(amount)  # checks that it is an integer
 
         def sum_of(current: bytes | None) -> bytes:
             number = _NUMBER.match(b"0" if current is None else current)
@@ -281,7 +282,7 @@ class EtcdStore(ServerStore):
         began = monotonic()
         end = began + self.timeout.total_seconds()
         while True:
-            head = self._retry(partial(self._keys.head, key), end - monotonic())
+            head = self._retry(partial(self._keys.head, key), end - monotonic())  # the length, and the oldest value
             is_empty = head.length == 0
             if not is_empty:
                 is_ours = self._retry(partial(self._keys.take, head), end - monotonic())

@@ -21,7 +21,7 @@ _SCHEMES = ("http", "https", "etcd", "etcd-v2", "etcd-v3")
 _DEFAULT_PORT = 2379
 _FILE_OPTIONS = ("password_file", "ca_cert", "ssl_cert", "ssl_cert_key")
 _TLS_OPTIONS = ("ca_cert", "ssl_cert", "ssl_cert_key")
-_PREFIX = re.compile(r"/?[A-Za-z0-9_.:-]+(?:/[A-Za-z0-9_.:-]+)*/?")
+_PREFIX = re.compile(r"/?[A-Za-z0-9_.:-]+(?:/[A-Za-z0-9_.:-]+)*/?")  # such as "rdzv" or "/team/jobs/"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -258,13 +258,14 @@ def _parse_history(reply: Any) -> dict[bytes, bytes]:
 
 def _parse_keep_alive(reply: Any) -> tuple[KeepAliveAnswer, str, bytes | None]:
     """Return the answer, why the script could not send a message, and the register's bytes if they were asked for."""
+    # A script sends 0 for a field without a value, and `data_of_script` turns that into None.
     known, leads, lease_ms, token_field, *optional_fields = reply
     token = data_of_script(token_field)
     publish_error = data_of_script(optional_fields[0]) if optional_fields else None
     state = data_of_script(optional_fields[1]) if len(optional_fields) > 1 else None
 
     answer = KeepAliveAnswer(
-        known=bool(known),
+        known=bool(known),  # the server has this node's current record
         leads=bool(leads),
         lease_remaining=int(lease_ms) / 1000,
         token=None if token is None else token.decode("ascii", "replace"),

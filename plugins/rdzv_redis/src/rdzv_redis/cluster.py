@@ -26,6 +26,10 @@ from .witnesses import Shard, Witness, ask_all, no_agreement
 
 __all__ = ["Cluster"]
 
+# The head start of the first node that is asked, before the second is asked too. The exact values are only margins.
+_HEAD_START_SHARE = 1 / 8  # of read_timeout
+_LONGEST_HEAD_START = 1  # seconds
+
 
 @dataclass(slots=True)
 class _View:
@@ -79,7 +83,8 @@ class Cluster:
         with ExitStack() as close_on_failure:
             stream = close_on_failure.enter_context(closing(self._dialler.open_primary(target, primary, deadline)))
             with suppress(Refusal, TypeError, ValueError, LookupError):  # a server without a view is in no cluster
-                if view.is_same_cluster(self._ask_for_view(target, stream, primary, deadline)):
+                view_of_server = self._ask_for_view(target, stream, primary, deadline)
+                if view.is_same_cluster(view_of_server):
                     close_on_failure.pop_all()
                     return stream
         raise Obstacle(f"the server at {primary} does not belong to this cluster now.", Then.RECONNECT)
@@ -90,14 +95,17 @@ class Cluster:
         nodes = list({*seeds, *self._known.ids})
         SystemRandom().shuffle(nodes)  # so that not all clients ask the same one
 
+        witness_login = replace(target, mode="witness", protocol=2)  # with RESP2
+        # One answer is usually enough, so give each node a head start.
+        head_start = min(target.read_timeout * _HEAD_START_SHARE, _LONGEST_HEAD_START)
         answers = ask_all(
             self._dialler,
-            replace(target, mode="witness", protocol=2),
+            witness_login,
             nodes,
             partial(self._ask_for_view, target),
             deadline=deadline,
             is_enough=partial(self._choose_view, seeds),
-            pause=min(target.read_timeout / 8, 1),  # one answer is usually enough, so give each node a head start
+            pause=head_start,
         )
         view = self._choose_view(seeds, answers, is_final=True)
         if view is None:
@@ -128,11 +136,12 @@ class Cluster:
             members = [
                 node for node, answer in seed_answers.items() if view.is_same_cluster(answer) or view.lists(node)
             ]
-            if 2 * len(members) > len(seed_answers):
+            if len(members) > len(seed_answers) / 2:
                 return view
 
         # A client that has no cluster yet needs no majority, if all that have answered agree.
-        if is_final and not knows_cluster and views:
+        needs_no_majority = is_final and not knows_cluster
+        if needs_no_majority and views:
             first = views[0]
             if all(first.is_same_cluster(view) for view in views):
                 return first
@@ -143,7 +152,7 @@ class Cluster:
         for first_slot, last_slot, *nodes in stream.ask(deadline, "CLUSTER", "SLOTS"):
             # The primary comes first, and then its replicas.
             addresses = [self._add_node(view, node, target, asked) for node in nodes if _has_address(node)]
-            if _has_address(nodes[0]):
+            if _has_address(nodes[0]):  # otherwise these slots have no primary that a client could reach
                 shard = Shard(primary=addresses[0], replicas=tuple(addresses[1:]))
                 view.shards[range(first_slot, last_slot + 1)] = shard
 
@@ -156,11 +165,13 @@ class Cluster:
         host, port, node_id, *metadata = node
         if not host:  # in this reply, an empty host stands for the host that was asked
             host = asked.host.encode()
-        address = target.remap(address_in(host, port))
+        announced = address_in(host, port)
+        address = target.remap(announced)  # a user's redis-py client may translate addresses, as behind a NAT
         view.ids[address] = data_in(node_id)
 
         # The node's certificate may have this name instead of its IP address.
-        hostname = fields_in(metadata[0]).get(b"hostname") if metadata else None
+        details = fields_in(metadata[0]) if metadata else {}
+        hostname = details.get(b"hostname")
         if hostname:
             self._dialler.names[address] = address_in(hostname, port).host
         return address

@@ -1,4 +1,8 @@
-"""What ``rdzv doctor`` asks of a Redis server: protection, the rights of the user, version and settings."""
+"""What ``rdzv doctor`` asks of a Redis server: protection, the rights of the user, version and settings.
+
+A *link* makes the calls of one client, with retries. ``link.key`` is a key of the run, and ``link.target`` holds the
+server's address and the login. A *stream* is one connection, and a ``Refusal`` is an error reply.
+"""
 
 from __future__ import annotations
 
@@ -44,8 +48,9 @@ _STORE_COMMANDS = {"HEXISTS": ("field",), "HLEN": (), "HKEYS": (), "HINCRBY": ("
 
 def examine(link: Link, nodes: int) -> Iterator[Finding]:
     """See :meth:`rdzv_core.backend.CoordinationBackend.examine`."""
-    stream = link.call(Attempt(where=link, what="connect"), lambda stream, _: stream)
-    runs_scripts = _works(link, "EVAL", "return 1", 1, link.key)  # some services refuse a script without keys
+    stream = _connect(link)
+    # The script gets one key, because some services refuse a script without keys.
+    runs_scripts = _works(link, "EVAL", "return 1", 1, link.key)
     info = _read_info(link)
 
     yield from _examine_protection(link)
@@ -61,6 +66,11 @@ def examine(link: Link, nodes: int) -> Iterator[Finding]:
     yield from _examine_server(link, info, nodes, connections)
     yield from _examine_backlog(link, nodes, connections)
     yield from examine_failover(link, info, needs_functions=not runs_scripts)
+
+
+def _connect(link: Link, *, listens: bool = False) -> Stream:
+    """Return the link's connection for commands; with ``listens``, that for messages. Open it if necessary."""
+    return link.call(Attempt(where=link, what="connect"), lambda stream, _: stream, listens=listens)
 
 
 def _read_info(link: Link) -> dict[str, str]:
@@ -84,7 +94,7 @@ def _examine_protection(link: Link) -> Iterator[Finding]:
         yield warning("TLS", text, "Enable TLS on the server, and use rediss://.")
 
     # Try logins that should fail. First remove what would let them in all the same: a credential provider, and the
-    # certificate files of a user's redis-py client, which are among the settings that are passed on.
+    # certificate files of a user's redis-py client. Those are in `passed_on`, under names such as "ssl_certfile".
     without_files = {name: value for name, value in target.passed_on.items() if not name.endswith("file")}
     target = replace(target, credential_provider=None, passed_on=without_files)
     anonymous = replace(target, username=None, password=None, password_file=None, ssl_certfile=None, ssl_keyfile=None)
@@ -92,7 +102,7 @@ def _examine_protection(link: Link) -> Iterator[Finding]:
         text = "The server accepts clients without a password: anyone who can reach it can stop jobs."
         advice = "Create users as the README of rdzv-redis shows. Then run 'ACL SETUSER default off'."
         yield warning("password", text, advice)
-    elif target.username:
+    elif target.username:  # a user that was created with "nopass" accepts any password, so try a random one
         with_wrong_password = replace(target, password=secrets.token_hex(8))
         if _is_open(with_wrong_password, link.key):
             text = f"The server accepts the user '{target.username}' with any password."
@@ -121,7 +131,8 @@ def _examine_key_rights(link: Link) -> Iterator[Finding]:
 
     if too_many:
         text = f"This user may also use {' and '.join(too_many)} of other teams, which do not begin with '{prefix}:{{'."
-        yield warning("rights", text, _advise_rule(link.target, f"resetkeys resetchannels ~{prefix}:{{* &{prefix}:{{*"))
+        rule = f"resetkeys resetchannels ~{prefix}:{{* &{prefix}:{{*"  # in an ACL, ~ allows keys and & channels
+        yield warning("rights", text, _advise_rule(link.target, rule))
     else:
         text = f"This user may use only keys and channels that begin with '{prefix}:{{'."
         yield Finding(level="ok", check="rights", text=text)
@@ -175,8 +186,8 @@ def _examine_channels(link: Link, publish_command: str) -> Iterator[Finding]:
 
 def _try_message(link: Link, publish_command: str) -> str | None:
     """Send a message to this client itself. Return what has failed; None if it has arrived."""
-    inbox = Inbox([f"{link.key}:doctor"])
-    listener = link.call(Attempt(where=link, what="connect"), lambda stream, _: stream, listens=True)
+    inbox = Inbox([f"{link.key}:doctor"])  # collects the messages of this one channel
+    listener = _connect(link, listens=True)
     try:
         await_confirmation = listener.subscribe(inbox)
         await_confirmation(monotonic() + link.target.read_timeout)
@@ -184,7 +195,8 @@ def _try_message(link: Link, publish_command: str) -> str | None:
         answer = _ask(link, publish_command, *inbox.channels, "trial")
         if isinstance(answer, Exception):
             return f"cannot publish ({answer})"
-        if not listener.take(inbox, monotonic() + link.target.read_timeout):
+        messages = listener.take(inbox, monotonic() + link.target.read_timeout)
+        if not messages:
             return "can subscribe, but get no messages"
     except FAILURES as failure:
         return f"cannot subscribe ({failure})"
@@ -231,6 +243,7 @@ def _examine_eviction(info: Mapping[str, str]) -> Iterator[Finding]:
 
 
 def _examine_maxclients(info: Mapping[str, str], nodes: int, connections: int) -> Iterator[Finding]:
+    """Report if the server has no room for the ``connections`` that so many ``nodes`` need together."""
     limit = info.get("maxclients", "")
     used = info.get("connected_clients", "")
     if not limit.isdecimal() or not used.isdecimal():  # the server does not tell

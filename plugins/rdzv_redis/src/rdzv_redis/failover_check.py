@@ -1,4 +1,9 @@
-"""What ``rdzv doctor`` asks of the servers that a run may move to: replicas, and the other primaries of a cluster."""
+"""What ``rdzv doctor`` asks of the servers that a run may move to: replicas, and the other primaries of a cluster.
+
+A *link* makes the calls of one client, and ``link.key`` is a key of the run. A *shard* is a primary with its replicas,
+and a *view* is what one Sentinel says about them. A user who may not run scripts needs *the functions*: the same code,
+which an administrator installs on the server.
+"""
 
 from __future__ import annotations
 
@@ -23,6 +28,8 @@ from .target import Target
 from .witnesses import summary
 
 __all__ = ["examine_failover", "warning"]
+
+_FEWEST_SENTINELS = 3  # with fewer, the loss of one leaves no majority
 
 
 def warning(check: str, text: str, advice: str) -> Finding:
@@ -58,7 +65,8 @@ def examine_failover(link: Link, info: Mapping[str, str], *, needs_functions: bo
 
     are_replicas_known = bool(info or primaries)  # from INFO, or from the Sentinels or the cluster
     if are_replicas_known:
-        yield from _examine_replica_count(link, fewest=min(map(len, replicas_by_primary), default=0))
+        replica_counts = [len(replicas) for replicas in replicas_by_primary]
+        yield from _examine_replica_count(link, fewest=min(replica_counts, default=0))
     if info:
         yield from _examine_settings(target, info, has_replicas=any(replicas_by_primary))
 
@@ -85,17 +93,20 @@ def _examine_settings(target: Target, info: Mapping[str, str], *, has_replicas: 
 
 
 def _compare_sentinels(target: Target) -> Finding:
-    with closing(Dialler(Patience(target.read_timeout))) as dialler:
+    """Ask each listed Sentinel for the primary, and check that they agree."""
+    time_limits = Patience(target.read_timeout)
+    with closing(Dialler(time_limits)) as dialler:  # the dialler opens the connections, and closes them in the end
         answers = Sentinels(dialler).ask(target, monotonic() + target.read_timeout, everybody=True)
     views = [answer for answer in answers.values() if isinstance(answer, View)]
 
-    if len({view.primary for view in views}) > 1:
+    named_primaries = {view.primary for view in views}
+    if len(named_primaries) > 1:
         advice = "Unless a failover is under way, let all monitor the same primary (SENTINEL REMOVE, SENTINEL MONITOR)."
         text = f"The Sentinels disagree ({summary(answers)})."
         return Finding(level="failure", check="sentinels", text=text, advice=advice)
 
-    # All listed Sentinels must answer, and they must be at least three: with fewer, the loss of one leaves no majority.
-    have_enough_answered = len(views) >= max(len(answers), 3)
+    have_all_answered = len(views) == len(answers)
+    have_enough_answered = have_all_answered and len(views) >= _FEWEST_SENTINELS
     # The epoch numbers the failovers. A Sentinel does not tell it to a user who lacks the permission.
     is_epoch_missing = any(view.epoch is None for view in views)
     if not have_enough_answered or is_epoch_missing:
@@ -132,7 +143,7 @@ def _examine_server(link: Link, address: Address, *, is_primary: bool, needs_fun
             if refusal.code != "MOVED":
                 raise
         if needs_functions:
-            stream.ask(deadline, "FCALL", library().function("is_installed"), 0)
+            stream.ask(deadline, "FCALL", library().function("is_installed"), 0)  # 0 is the number of keys
 
     server = f"The {'primary' if is_primary else 'replica'} {address}"
     try:

@@ -35,7 +35,8 @@ def main(arguments: list[str] | None = None) -> int:
         return 0
 
     try:
-        with closing(Link(target_of(flags.endpoint, {}, os.environ))) as link:
+        target = target_of(flags.endpoint, options={}, environ=os.environ)  # the server's address, and the login
+        with closing(Link(target)) as link:
             link.on_each_primary(_install)
     except (RendezvousConnectionError, ValueError) as error:
         sys.stderr.write(f"{error}\n")

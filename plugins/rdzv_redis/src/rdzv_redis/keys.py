@@ -3,6 +3,10 @@
 The braces contain the run id, percent-encoded. They put all keys of a run into one slot of a Redis Cluster, so that one
 script can use them together. Two keys also name a channel: ``register`` (every write, with its bytes) and ``live`` (a
 node or a record has changed). Each node also has the channel ``register:ID``, for what only it needs.
+
+The *register* is the one value of a run that all nodes share. A *record* is the value that a node writes about itself,
+and the *roster* lists the live records. A *page* is the part of a round's result that some of its members need, and a
+*group* is all pages of one round.
 """
 
 from __future__ import annotations
@@ -39,7 +43,7 @@ class RunKeys:
         self.run_id = run_id
         self.prefix = prefix
 
-        stem = f"{prefix}:{{{escape(run_id)}}}:"
+        stem = f"{prefix}:{{{escape(run_id)}}}:"  # such as "rdzv:{job-7}:"
         self.live = stem + "live"  # sorted set: the live nodes, by the time at which they expire
         self.nodes = stem + "nodes"  # hash: the records, the roster's version, and the leader lease
         self.tombstones = stem + "gone"  # hash: nodes that withdrew

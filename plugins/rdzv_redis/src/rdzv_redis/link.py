@@ -45,9 +45,9 @@ __all__ = ["Link"]
 
 T = TypeVar("T")
 
-_FIRST_PAUSE = 0.02
+_FIRST_PAUSE = 0.02  # seconds between two tries; the pause grows up to the next value
 _LONGEST_PAUSE = 0.5
-_ASK = re.compile(r"ASK \d+ (?P<host>\S*):(?P<port>\d+)")
+_ASK = re.compile(r"ASK \d+ (?P<host>\S*):(?P<port>\d+)")  # such as "ASK 3999 10.0.0.2:6379", with the slot first
 
 
 class _Connections:
@@ -61,6 +61,7 @@ class _Connections:
         self.connecting = threading.Lock()  # guards what follows
         self.stream: Stream | None = None
         self.listener: Stream | None = None
+        # A connector makes a connection in the background. It closes one that no caller takes.
         self.new_stream = Connector(patience, Stream.close)
         self.new_listener: Connector[Stream] | None = None  # leads to the server of `stream`
 
@@ -97,7 +98,7 @@ class Link(Unpicklable):
         self.closed = False
         self._at = at
         self._listens_apart = listens_apart
-        self._caller = Caller()
+        self._caller = Caller()  # runs the Lua scripts
 
         patience = Patience(target.read_timeout)
         self.patience = patience
@@ -134,7 +135,8 @@ class Link(Unpicklable):
 
         def exchange(stream: Stream, deadline: float) -> Any:
             # A call that cannot be sent again insists: it waits for its reply even when the server seems dead.
-            with nullcontext() if repeatable else insisting():
+            waiting_rule = nullcontext() if repeatable else insisting()
+            with waiting_rule:
                 reply = self._caller.call(stream, deadline, name, (len(keys), *keys, *arguments))
 
             if replicas:
@@ -189,16 +191,13 @@ class Link(Unpicklable):
         """
         deadline = monotonic() + self.target.read_timeout
         pauses = Backoff(_FIRST_PAUSE, _LONGEST_PAUSE)
-        failure: Exception | None = None
+        failure: Exception | None = None  # the one that decides the next step, and that the error reports
         while not self.closed:
             try:
                 return self._try(attempt, exchange, deadline, listens)
             except FAILURES as latest:
                 is_retry = failure is not None
-                # A retry may have timed out only because it had little time. The earlier failure then says more.
-                has_timed_out = isinstance(latest.__cause__ or latest, TimeoutError)
-                if failure is None or not has_timed_out:
-                    failure = latest
+                failure = _most_telling(failure, latest)
                 then = self._next_step(failure, is_retry=is_retry)
 
             pause = pauses.next()
@@ -233,7 +232,8 @@ class Link(Unpicklable):
         # A slow server keeps its connection. If the server is dead, the stream retires itself.
         if isinstance(failure, TimeoutError):
             return
-        if next_step(failure) not in (Then.RECONNECT, Then.REPORT_AND_RECONNECT):
+        needs_new_connection = next_step(failure) in (Then.RECONNECT, Then.REPORT_AND_RECONNECT)
+        if not needs_new_connection:
             return
 
         stream.retire()
@@ -254,7 +254,8 @@ class Link(Unpicklable):
 
             host = redirect["host"] or stream.connection.host  # an empty host means the same one
             try:
-                address = self.target.remap(address_in(host.encode(), redirect["port"]))
+                announced = address_in(host.encode(), redirect["port"])
+                address = self.target.remap(announced)  # a user's redis-py client may translate addresses
                 new_server = self._connections.get().dialler.open(self.target, address, deadline)
             except (*FAILURES, ValueError) as failure:
                 # The new server was not reached. Raise ASK, so that the call is retried until the slot has moved.
@@ -264,7 +265,7 @@ class Link(Unpicklable):
             # A user who may not run ASKING cannot use the new server yet, and also retries until the slot has moved.
             if not new_server.ask_if_allowed(deadline, "ASKING"):
                 raise Refusal(redirect.group())
-            new_server.is_asking = True
+            new_server.is_asking = True  # ASKING counts for one command, so the stream repeats it before each
             return exchange(new_server, deadline)
 
     def _next_step(self, failure: Exception, *, is_retry: bool) -> Then:
@@ -287,7 +288,8 @@ class Link(Unpicklable):
             stream.await_late_replies(deadline)
 
         # Threads share a new connection: one makes it, and the others wait here.
-        if not connections.connecting.acquire(timeout=max(deadline - monotonic(), 0)):
+        seconds_left = max(deadline - monotonic(), 0)
+        if not connections.connecting.acquire(timeout=seconds_left):
             raise connections.new_stream.timeout_error()
         try:
             stream = connections.stream
@@ -349,6 +351,18 @@ class Link(Unpicklable):
         """Close all connections and wake the threads that wait on them. Idempotent."""
         self.closed = True
         self._connections.get().dialler.close()
+
+
+def _most_telling(earlier: Exception | None, latest: Exception) -> Exception:
+    """Return the failure that says more about a call. ``earlier`` is None after the first try."""
+    if earlier is None:
+        return latest
+
+    # A timeout while connecting may be wrapped in an `Obstacle`, which adds advice.
+    cause = latest.__cause__ or latest
+    if isinstance(cause, TimeoutError):  # the retry may have timed out only because it had little time left
+        return earlier
+    return latest
 
 
 def _may_have_run(failure: Exception) -> bool:

@@ -46,7 +46,7 @@ def find_runs(link: Link, endings: tuple[str, ...] = (":register", ":nodes")) ->
 
 def _scan(link: Link) -> set[str]:
     """Return the names of the keys of all runs on one server."""
-    pattern = f"{link.target.prefix}:{{*}}:*"
+    pattern = f"{link.target.prefix}:{{*}}:*"  # matches keys such as "rdzv:{job-7}:register"
     found: set[str] = set()
     end = monotonic() + _LONGEST_SCAN
     cursor = _START_AND_END

@@ -1,7 +1,10 @@
 """Opens connections of redis-py within one deadline, and explains why that failed.
 
 A *witness* is a Sentinel, or a node of a cluster, while it is asked for the primary. An *obstacle* is a failure whose
-cause we know; it carries advice, and what the client does next.
+cause we know; it carries advice, and what the client does next. A *refusal* is an error reply. A *stream* is one
+connection; its *tap* holds the socket, and later asyncio's transport. A *target* holds the endpoint and the login.
+
+``with awaiting(text)`` notes what a connection waits for. A caller that times out meanwhile gets that text.
 """
 
 from __future__ import annotations
@@ -31,6 +34,7 @@ _NAME_MISMATCH = (62, 64)  # X509_V_ERR_HOSTNAME_MISMATCH and X509_V_ERR_IP_ADDR
 _CLIENT_FILES = "the options ssl_certfile and ssl_keyfile"
 _NO_TLS = "timeout; if this port has no TLS, write redis://"
 _NO_LOGIN = "the credential provider has not answered yet"
+_LONGEST_QUOTE = 40  # characters of a strange answer that an error shows
 _LONGEST_TLS_PROBE = 2  # seconds to find out whether a port speaks TLS
 
 # These versions of Valkey (SINCE <= version < UNTIL) damage a message that a connection publishes to itself. That
@@ -91,7 +95,7 @@ class Dialler:
         """Try the IP addresses, the names for the certificate, and the versions of RESP, until a login works."""
         tls_names = self._tls_names(target, address, ips)
         protocol = target.protocol
-        has_answered = False
+        has_answered = False  # whether an earlier try has shown that the server speaks the protocol of Redis
         while True:
             where = {"host": ips[0], "port": address.port} if address else {"path": target.endpoint.path}
             connection = new_connection(target, protocol=protocol, socket_connect_timeout=None, **where, **login)
@@ -112,12 +116,15 @@ class Dialler:
                 was_connected = stream.tap.transport is not None
                 is_name_mismatch = getattr(failure, "verify_code", 0) in _NAME_MISMATCH
 
+                may_try_next_ip = not was_connected and len(ips) > 1
+                may_try_resp2 = was_connected and protocol == 3
+
                 if is_name_mismatch and len(tls_names) > 1:
                     del tls_names[0]
-                elif not was_connected and len(ips) > 1 and not _is_tls_failure(failure):
+                elif may_try_next_ip and not _is_tls_failure(failure):
                     # This IP address is unreachable, but the next one may work.
                     del ips[0]
-                elif was_connected and protocol == 3 and _lacks_resp3(failure, stream):
+                elif may_try_resp2 and _lacks_resp3(failure, stream):
                     protocol = 2
                     has_answered = isinstance(failure, Refusal)  # an error reply proves Redis, which saves a PING
                 else:
@@ -134,7 +141,8 @@ class Dialler:
         is_announced_by_ip = address.host in ips and address not in target.endpoint.addresses
         if is_announced_by_ip:
             endpoint_hosts = [listed.host for listed in target.endpoint.addresses]
-            names += [name for name in (self.names.get(address), *endpoint_hosts) if name]
+            name_in_cluster = self.names.get(address)
+            names += [name for name in (name_in_cluster, *endpoint_hosts) if name]
         return names
 
     def _track(self, stream: Stream) -> None:
@@ -174,7 +182,8 @@ def _greet(stream: Stream, target: Target, deadline: float) -> Stream:
         raise Obstacle(f"this is a Sentinel, which knows the server but stores nothing. {advice}", Then.GIVE_UP)
 
     # The version may be missing, or of any type. repr() gives a text to search in each case.
-    version = tuple(int(number) for number in re.findall(r"\d{1,9}", repr(hello.get(b"version"))))
+    version_text = repr(hello.get(b"version"))
+    version = tuple(int(number) for number in re.findall(r"\d{1,9}", version_text))  # b'7.2.4' gives (7, 2, 4)
     tears_messages = hello.get(b"server") == b"valkey" and _VALKEY_TEARS_SINCE <= version < _VALKEY_TEARS_UNTIL
     has_sharded_channels = version[:1] != (6,)  # they came with Redis 7
 
@@ -191,11 +200,12 @@ def _log_in_and_read_hello(stream: Stream, target: Target, deadline: float) -> d
     replies = connect_and_keep_replies(stream, deadline)
     hello = replies[0] if connection.protocol == 3 else {}
     if not isinstance(hello, dict):
-        raise NotRedis(repr(hello)[:40])
+        raise NotRedis(repr(hello)[:_LONGEST_QUOTE])
 
     # HELLO accepts any password if the server has none. Only AUTH without a user name reports that mistake.
-    if hello and connection.password and not connection.username:
-        stream.ask(deadline, "AUTH", connection.password)  # HELLO does not tell if the server has no password
+    has_only_password = connection.password and not connection.username
+    if hello and has_only_password:
+        stream.ask(deadline, "AUTH", connection.password)
 
     # The primary that Sentinels or a cluster have named may be a replica by now, so its role is worth a command.
     if not hello and target.mode in ("sentinel", "cluster"):
@@ -203,7 +213,8 @@ def _log_in_and_read_hello(stream: Stream, target: Target, deadline: float) -> d
 
     # Get a first answer now, so that a wrong port or a mistake with TLS is explained as a failure of the login. A
     # witness without TLS needs no PING: the question for the primary follows at once.
-    if not stream.has_answered and (target.mode == "single" or target.has_tls):
+    needs_first_answer = target.mode == "single" or target.has_tls
+    if needs_first_answer and not stream.has_answered:
         stream.ask_if_allowed(deadline, "PING")
     return hello
 
@@ -222,7 +233,7 @@ def _lacks_resp3(failure: Exception, stream: Stream) -> bool:
     match failure:
         case Refusal(code="NOAUTH"):  # some proxies want AUTH before HELLO
             return bool(stream.connection.password)
-        case Refusal():
+        case Refusal():  # RESP2 helps if the server does not know HELLO 3, or does not allow it
             return failure.code in NOT_OFFERED
         case ConnectionResetError():  # twemproxy closes the connection at a command that it does not know
             return True
@@ -238,6 +249,7 @@ def _probe_for_tls(address: Address, deadline: float) -> bool:
 
 def _explain(error: Exception, target: Target, address: Address | None, deadline: float) -> Obstacle | None:
     """Explain why a server took the connection, but did not answer as Redis does. Return None for other errors."""
+    # None unless TLS has failed. The three texts tell the user which settings to change.
     tls_problem = diagnose(
         error, ca="the options ssl_ca_certs and ssl_check_hostname", cert=_CLIENT_FILES, plain="redis://"
     )
@@ -253,6 +265,7 @@ def _explain(error: Exception, target: Target, address: Address | None, deadline
     if not tls_problem and not is_closed_or_garbled:  # such as a timeout or a refused connection
         return None
 
+    # A port with TLS closes on a client without TLS, or sends it garbage. So try a handshake, except on a Unix socket.
     if address and not target.has_tls and _probe_for_tls(address, deadline):
         return Obstacle("this port speaks TLS. Begin the endpoint with rediss:// instead of redis://.", Then.GIVE_UP)
     if isinstance(error, NotRedis):

@@ -26,6 +26,7 @@ __all__ = ["LOOP", "TAP", "Tap"]
 _THREAD = "redis.asyncio"
 _BUFFER = memoryview(bytearray(65536))  # otherwise asyncio allocates 256 kB for each read
 _LONGEST_CATCH_UP = 10.0  # seconds
+_LONGEST_QUOTE = 40  # bytes of a strange answer that an error shows
 _FIRST_BYTES_OF_RESP = b"+-:$*_,#!=(%~>|"
 
 
@@ -66,9 +67,9 @@ class Tap(asyncio.BufferedProtocol):
         if self.partial_size > LARGEST_ANSWER:
             self.failure = TooLarge(f"more than {LARGEST_ANSWER} bytes")
         elif is_first and data[:1] not in _FIRST_BYTES_OF_RESP:
-            self.failure = NotRedis(repr(data[:40]))
+            self.failure = NotRedis(repr(data[:_LONGEST_QUOTE]))
 
-        if self.failure and self.transport:
+        if self.failure and self.transport:  # the transport is None only before `connection_made`
             self.transport.abort()
         else:
             self._protocol.data_received(data)

@@ -2,6 +2,8 @@
 
 Lua in Redis has no ``include``. So ``prelude.lua`` is put before each script that a client sends, and at the top of the
 library of functions, which contains all scripts. Each script has a second form for the sharded channels of a cluster.
+
+A ``Refusal`` is an error reply of the server.
 """
 
 from __future__ import annotations
@@ -87,7 +89,8 @@ class Library:
 @cache
 def library() -> Library:
     """Build the library of functions."""
-    script_names = {path.name.removesuffix(".lua") for path in _FOLDER.iterdir()} - {"prelude"}
+    script_names = {path.name.removesuffix(".lua") for path in _FOLDER.iterdir()}
+    script_names.discard("prelude")  # it is no script of its own
 
     source = f"#!lua name={_LIBRARY_NAME}\n{_read('prelude')}{_REGISTER_SCRIPT}"
     for name in sorted(script_names):
@@ -153,7 +156,8 @@ def _call_function(stream: Stream, deadline: float, name: str, words: tuple[Word
             if refusal.code != "no function":
                 raise
 
-        # The oldest libraries cannot wake a single node. Use their plain write, which wakes all.
+        # set_state_for writes, and wakes a single node. The oldest libraries lack it, so use their plain write, which
+        # wakes all nodes. That takes no audience, which is the arguments that say whom to wake.
         if name == "set_state_for" and older_library in _WITHOUT_SET_STATE_FOR:
             name = "set_state"
             words = words[:-_AUDIENCE_WORDS]

@@ -7,6 +7,9 @@
 
 Check this module for each new version of redis-py. :mod:`rdzv_redis.loop` also expects that redis-py opens its sockets
 through the running event loop.
+
+A *target* holds the endpoint and the login. Its ``passed_on`` are settings for redis-py that are no options of ours. A
+``Refusal`` is an error reply, and ``NotRedis`` is an answer that is not in the protocol of Redis.
 """
 
 from __future__ import annotations
@@ -42,7 +45,11 @@ _CODE_OF_EXCEPTION = {  # redis-py takes these out of the text, and older versio
     "ClusterDownError": "CLUSTERDOWN",
     "MasterDownError": "MASTERDOWN",
 }
-_COPIED_FROM_CLIENT = re.compile("client_name|ssl_(?!.*ocsp).*")  # the connections of redis.asyncio have no OCSP
+# Matches "ssl_certfile", but not "ssl_validate_ocsp": the connections of redis.asyncio have no OCSP.
+_COPIED_FROM_CLIENT = re.compile("client_name|ssl_(?!.*ocsp).*")
+_NO_CERTIFICATE_CHECK = (None, "none", 0)  # the values of ssl_cert_reqs that turn the check off; 0 is ssl.CERT_NONE
+_LONGEST_QUOTE = 60  # characters of a parser's error that are shown
+_DEFAULT_PORT = 6379
 
 
 # -- connections
@@ -106,7 +113,7 @@ def failure_of(error: Exception, of_socket: Exception | None = None) -> Exceptio
     """
     text = str(error)
     code = _code_of(error, text)
-    if code:
+    if code:  # this is an error reply; put its first word back if redis-py has removed it
         return Refusal(text if text.startswith(code) else f"{code} {text}")
 
     # A server at maxclients also sends an error reply, but redis-py raises it as a ConnectionError.
@@ -115,26 +122,28 @@ def failure_of(error: Exception, of_socket: Exception | None = None) -> Exceptio
     if isinstance(error, exceptions.TimeoutError):
         return TimeoutError("timeout")
     if not isinstance(error, exceptions.ConnectionError | OSError):  # then the parser has failed
-        return NotRedis(text.removeprefix("Protocol Error: ")[:60])
+        reason = text.removeprefix("Protocol Error: ")
+        return NotRedis(reason[:_LONGEST_QUOTE])
 
     # The connection has failed. Return the most exact cause that is known.
     if of_socket is not None:
         return of_socket
     cause = error.__cause__ or error.__context__
-    if isinstance(cause, OSError) and str(cause):
+    if isinstance(cause, OSError) and str(cause):  # a cause without a text would say less than redis-py's error
         return cause
     return ConnectionResetError(text)
 
 
 def _code_of(error: Exception, text: str) -> str | None:
     """Return the first word of the error reply, if redis-py has taken it out of the text."""
-    code: str | None = getattr(error, "status_code", None) or _CODE_OF_EXCEPTION.get(type(error).__name__)
+    code_of_class = _CODE_OF_EXCEPTION.get(type(error).__name__)
+    code: str | None = getattr(error, "status_code", None) or code_of_class  # only newer versions have status_code
     if code or not isinstance(error, exceptions.AuthenticationError):
         return code
 
     # AuthenticationError stands for three codes: NOAUTH, WRONGPASS, and ERR with a text that `Refusal` recognizes, such
     # as "no password is set".
-    if "authenticat" in text.lower():
+    if "authenticat" in text.lower():  # "authentication" or "authenticated"
         return "NOAUTH"
     has_known_text = Refusal(text).code != "unknown"
     return "ERR" if has_known_text else "WRONGPASS"
@@ -182,12 +191,15 @@ def _with_pool(target: Target, pool: Any, addresses: tuple[Address, ...]) -> Tar
     if target.mode != "single":
         scheme += f"+{target.mode}"
     if not addresses:
-        addresses = (Address(host=settings.get("host", "localhost"), port=int(settings.get("port", 6379))),)
+        host = settings.get("host", "localhost")
+        port = int(settings.get("port", _DEFAULT_PORT))
+        addresses = (Address(host=host, port=port),)
 
     if "path" in settings:
         endpoint = Endpoint(scheme="unix", path=settings["path"])
     else:
-        endpoint = Endpoint(scheme=scheme, addresses=addresses, path=f"/{target.service}" if target.service else "")
+        path = f"/{target.service}" if target.service else ""  # the name under which Sentinels monitor the primary
+        endpoint = Endpoint(scheme=scheme, addresses=addresses, path=path)
 
     copied = {name: value for name, value in settings.items() if _COPIED_FROM_CLIENT.fullmatch(name)}
     return replace(
@@ -209,7 +221,8 @@ def _find_unsupported_setting(target: Target, pool: Any, *, has_tls: bool) -> st
         return "connection_class"  # the user's own subclass
     if settings.get("redis_connect_func") and target.mode != "cluster":  # a cluster sets its own
         return "redis_connect_func"
-    if has_tls and settings.get("ssl_cert_reqs", "required") in (None, "none", 0):  # we always check the certificate
+    certificate_check = settings.get("ssl_cert_reqs", "required")  # redis-py's default
+    if has_tls and certificate_check in _NO_CERTIFICATE_CHECK:  # we always check the certificate
         return "ssl_cert_reqs"
     if settings.get("ssl_validate_ocsp") or settings.get("ssl_validate_ocsp_stapled"):
         return "ssl_validate_ocsp"

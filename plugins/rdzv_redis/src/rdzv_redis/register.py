@@ -34,6 +34,8 @@ __all__ = ["Register"]
 _TOKEN = re.compile(r"(?P<count>[0-9]{1,15})\.[A-Za-z0-9_-]{1,32}")  # "<count>.<write id>"
 _LOSING_TOKEN = "?"  # noqa: S105 - matches no register
 _UNKNOWN: Any = object()  # None would mean an empty register
+_ANNOUNCE_SILENCES = 4  # one each for the login, the subscription and the command of an announce, and one as a margin
+_WRITE_ID_BYTES = 9  # random; enough that two writes never get the same id
 _ANNOUNCE_SECONDS = 0.05  # a node begins to wait and announces itself at the same time, in two threads
 
 Announce: TypeAlias = Callable[[bool], tuple[KeepAliveAnswer, bytes | None]]
@@ -98,15 +100,18 @@ class Register:
     def write(self, script: str, state: bytes, token: Token | None, *audience: str) -> tuple[bytes, Token, bool] | None:
         """Compare and set, with the script ``set_state``; or with ``set_state_for``, which also takes an audience.
 
+        The audience says which node the write wakes, and which nodes get which page.
+
         Returns:
             The register after the call, and whether this write has won. None if the register is empty.
         """
         state = bytes(state)
         # The write id becomes part of the new token. So the script recognizes the retry of a write that has won.
-        write_id = secrets.token_urlsafe(9)
+        write_id = secrets.token_urlsafe(_WRITE_ID_BYTES)
         arguments: tuple[Word, ...] = (state, _expected_token(token), write_id, *audience)
         keys = (self._keys.register, self._keys.pages)
-        run_script = partial(self._link.run, "write the register", script, keys, read=partial(_parse_write, state))
+        parse_reply = partial(_parse_write, state)
+        run_script = partial(self._link.run, "write the register", script, keys, read=parse_reply)
 
         # A failover can lose a write that no replica has. So with wait_replicas, the script writes without a message
         # ("quiet"), and the message follows below, when the replicas have the write.
@@ -159,7 +164,7 @@ class Register:
             return answer
 
         try:
-            with self._subscription.opening():
+            with self._subscription.opening():  # sends the subscription ahead of the announce
                 answer, state = announce(self._wait_wants_register)
 
             if answer.token is None:  # the register is empty
@@ -195,7 +200,7 @@ class Register:
             self._subscription.discard()  # the messages from the time before the first wait
             return None
 
-        self._seen_token = None if register is None else register[1]
+        self._seen_token = None if register is None else register[1]  # a register is (state, token)
         return register
 
     def _await_announce(self, token: Token | None, timeout: float) -> Any:
@@ -207,9 +212,8 @@ class Register:
         # If no announce has begun, this wait will subscribe itself, and need not wait for one.
         if self._right_to_subscribe.acquire(blocking=False):
             self._may_wait.set()
-        # Let an announce finish. Its login, its subscription and its command each give up after `silence` seconds
-        # without an answer, so four times that is enough.
-        self._may_wait.wait(4 * self._link.patience.silence)
+        # Let an announce finish. Each of its steps gives up after `silence` seconds without an answer.
+        self._may_wait.wait(_ANNOUNCE_SILENCES * self._link.patience.silence)
 
         register, self._from_announce = self._from_announce, _UNKNOWN
         return register
@@ -219,7 +223,7 @@ class Register:
         messages: list[bytes] = []
         while True:
             if not messages:  # this is the first pass, or the last pass has waited in vain
-                may_have_missed = self._subscription.open()
+                may_have_missed = self._subscription.open()  # subscribes, unless it is subscribed already
                 if may_have_missed:
                     self._seen_token = _UNKNOWN
                 # Take the messages that have come, without waiting, if this pass would otherwise read the register or
@@ -248,7 +252,7 @@ class Register:
             if self._is_lease_free or waited >= timeout:
                 self._is_lease_free = False
                 return None
-            messages = self._subscription.next(timeout - waited, waited)
+            messages = self._subscription.next(timeout - waited, waited)  # if it must poll, `waited` sets the pause
 
     def _note_messages(self, messages: list[bytes]) -> bytes:
         """Note a page (``@...``) and a free lease (an empty message). Return the last write, or empty bytes."""

@@ -1,7 +1,8 @@
 """Reads the roster of a run, and waits for its changes.
 
 A *record* is the value that a node writes about itself; it expires unless the node sends keep-alives. The *roster*
-lists the live records, and has a new version after each change.
+lists the live records, and has a new version after each change. The argument ``seen`` is the version that the caller
+has. A write that changes the roster publishes a message, and a *subscription* collects those messages.
 """
 
 from __future__ import annotations
@@ -49,8 +50,8 @@ class RosterReader:
         end = monotonic() + timeout
         # While many nodes join, the roster has probably changed already. So read it without a subscription, and
         # subscribe again only if it has not.
-        if self._is_storm and not self._link.closed:
-            self._subscription.release()
+        if self._is_storm and not self._link.closed:  # after close(), go on to open(), which raises `Closed`
+            self._subscription.release()  # unsubscribes
             roster, _ = self._read_roster(seen)
             if roster is not None:
                 return roster
@@ -59,7 +60,7 @@ class RosterReader:
             # Subscribe before the read, so that no change is missed. The messages that have come so far are only
             # counted: the read shows their changes.
             self._subscription.open()
-            messages = self._subscription.next()
+            messages = self._subscription.next()  # does not wait
             self._is_storm = len(messages) >= _STORM
 
             roster, next_expiry = self._read_roster(seen)
@@ -83,13 +84,14 @@ class RosterReader:
 def _parse_roster(seen: str, reply: Any) -> tuple[Roster | None, float | None]:
     """Parse the reply of ``roster.lua``: the version, the time to the next expiry, and four more fields if changed."""
     next_expiry_ms = int(reply[1])
-    next_expiry = None if next_expiry_ms < 0 else next_expiry_ms / 1000
+    next_expiry = None if next_expiry_ms < 0 else next_expiry_ms / 1000  # negative: no record is due to expire
     is_unchanged = len(reply) == 2
     if is_unchanged:
         return None, next_expiry
 
     version, _, base, ids_and_values, gone, withdrawn = reply
     # The reply has the changes since the version `base`, or the whole roster if `base` is empty.
+    # `gone` lists the nodes that have left the roster since then, and `withdrawn` those that have left on purpose.
     if base not in (b"", seen.encode()):
         raise ValueError("the changes are those since another version")
 

@@ -63,8 +63,9 @@ def elect(answers: Mapping[Witness, View | Exception]) -> list[View]:
     # the service does not.
     failures = [answer for answer in answers.values() if not isinstance(answer, View | _NoService)]
     voters = len(views) + len(failures)
-    [(primary, votes)] = Counter(_vote_of(view, views) for view in views).most_common(1)
-    has_majority = 2 * votes > voters
+    votes_by_primary = Counter(_vote_of(view, views) for view in views)
+    [(primary, votes)] = votes_by_primary.most_common(1)
+    has_majority = votes > voters / 2
     if not has_majority:
         return []
 
@@ -154,7 +155,8 @@ class Sentinels:
             return True
 
         # For another primary, half of the Sentinels are enough, if each of them reaches a majority of its peers.
-        return 2 * len(views) >= asked and all(view.has_quorum for view in views)
+        have_half_answered = len(views) >= asked / 2
+        return have_half_answered and all(view.has_quorum for view in views)
 
     def shards(self, target: Target, deadline: float) -> list[Shard]:
         """Return the primary with its replicas."""
@@ -164,11 +166,15 @@ class Sentinels:
         """Connect to the primary. Fail while a rival takes writes: other nodes of the run may still be using it."""
         views = self._majority(target, deadline)
         primary = views[0].primary
-        trials = {in_thread(self._try_write, target, rival, key): rival for rival in self._rivals_of(primary, views)}
+
+        # While this thread connects, other threads try a harmless write on each rival.
+        rivals = self._rivals_of(primary, views)
+        trials = {in_thread(self._try_write, target, rival, key): rival for rival in rivals}
 
         with ExitStack() as close_on_failure:
             stream = close_on_failure.enter_context(closing(self._dialler.open_primary(target, primary, deadline)))
-            if wait(trials, deadline - monotonic()).not_done:
+            unfinished_trials = wait(trials, deadline - monotonic()).not_done
+            if unfinished_trials:
                 raise TimeoutError("timeout")
 
             for trial, rival in trials.items():
@@ -193,8 +199,9 @@ class Sentinels:
 
     def _try_write(self, target: Target, server: Address, key: str) -> str:
         """Make a write that changes nothing. Return the IP address, since a server may be listed under two names."""
+        # A dead rival must not use up the time of the call. The exact shares, and the limit of 2 s, are only margins.
         ips = resolve(server.host, server.port, target.read_timeout / 2)
-        deadline = monotonic() + min(target.read_timeout / 6, 2)  # a dead rival must not use up the time of the call
+        deadline = monotonic() + min(target.read_timeout / 6, 2)
         # The name must match the user's ACL pattern, "<prefix>:{*". A link that belongs to no run has no key.
         stem = key or f"{target.prefix}:{{}}"
         with closing(self._dialler.open(target, server, deadline, ips)) as stream:
@@ -224,12 +231,13 @@ def _ask_for_view(service: str, stream: Stream, sentinel: Address, deadline: flo
     ask = partial(stream.ask_if_allowed, deadline, "SENTINEL")
     master = fields_in(ask("MASTER", service) or [])  # during a failover, this is still the old primary
     replicas = [fields_in(replica) for replica in ask("REPLICAS", service) or []]
+    # Leave out the servers without a port, such as the empty `master` of a user who may not ask.
     with_port = [server for server in (master, *replicas) if int(server.get(b"port", 0))]
     servers = {address_in(server[b"ip"], server[b"port"]): server for server in with_port}
 
     # A server is a rival unless it is a replica with a working link to its primary. This Sentinel's own primary is a
     # rival too, because the primary of other Sentinels may win the vote.
-    rivals = {primary: False}
+    rivals = {primary: False}  # for the values, see `View.rivals`; the loop corrects this one
     for address, server in servers.items():
         is_primary = _acts_as_primary(server)
         if is_primary or server.get(b"master-link-status") != b"ok":

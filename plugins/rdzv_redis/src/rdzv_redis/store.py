@@ -1,6 +1,9 @@
 """A torch ``Store`` on a Redis or Valkey server, which wakes the clients that wait for a key.
 
 All keys of a store are fields of one hash, and all queues are fields of another. So each has one expiry.
+
+A write of a value publishes its key on a channel of that key. ``_retry``, of the base class, repeats a call while the
+server is unreachable, for the given seconds or else for the store's timeout. ``key_list`` checks the type of keys.
 """
 
 from __future__ import annotations
@@ -84,7 +87,8 @@ class RedisStore(ServerStore):
         values: list[Any] = []
 
         def parse_values(reply: Any) -> list[bytes | None]:
-            return [data_of_script(value) for _, value in zip(names, reply, strict=True)]  # checks their number too
+            # zip() checks the number of values. The script sends 0 for a missing key, which becomes None.
+            return [data_of_script(value) for _, value in zip(names, reply, strict=True)]
 
         def read_and_find_missing() -> list[str]:
             nonlocal values
@@ -172,18 +176,19 @@ class RedisStore(ServerStore):
             if waited >= seconds:
                 break
 
-            may_have_missed = subscription.open()
+            may_have_missed = subscription.open()  # subscribes, unless it is subscribed already
             if may_have_missed:
                 break
 
-            written_keys = subscription.next(min(seconds - waited, _LONGEST_SILENCE), waited)
+            longest_wait = min(seconds - waited, _LONGEST_SILENCE)
+            written_keys = subscription.next(longest_wait, waited=waited)
             if not written_keys:  # no message for a while: let the caller ask the server
                 break
             awaited.difference_update(written_keys)
 
         # If this client gets no messages and must poll, the loop has ended at once. Pause until the next poll.
         if self._channels.polls:
-            subscription.next(began + seconds - monotonic(), monotonic() - began)
+            subscription.next(began + seconds - monotonic(), waited=monotonic() - began)
 
     # -- queues
 
@@ -199,7 +204,7 @@ class RedisStore(ServerStore):
             QueueEmptyError: The queue is empty, and ``block`` is False.
         """
         names = key_list([key])
-        popped: list[bytes] = []
+        popped: list[bytes] = []  # gets the value, since `_wait` wants its callback to return the missing keys
 
         def pop_or_report_missing() -> list[str]:
             # Pop only if the queue has a value. If an answer is lost, a read can be retried, but a pop cannot.

@@ -90,7 +90,7 @@ class Stream:
         self.tap = Tap(tls_name)
         self._patience = patience
         self._loop = LOOP.get()
-        self._has_work = asyncio.Event()
+        self._has_work = asyncio.Event()  # wakes the task that sends: commands are queued, or the stream has ended
 
         # What the login finds out about the server.
         self.takes_both = False  # it takes commands after it has subscribed, which needs RESP3
@@ -103,7 +103,7 @@ class Stream:
         self._unsent: list[_Request] = []
         self._sent: deque[_Request] = deque()
         self._late: list[_Request] = []
-        self._replied = threading.Condition(self._lock)  # to a late request, or the connection has ended
+        self._replied = threading.Condition(self._lock)  # notified when a late request gets its reply, or is given up
         self._replied_at = -math.inf
         self._inboxes: WeakSet[Inbox] = WeakSet()
         self._has_subscribed = False
@@ -123,7 +123,7 @@ class Stream:
             self._sent.append(login)
 
         self._loop.call_soon_threadsafe(self._start_serving)
-        self._outcome(login, deadline)
+        self._send_and_wait(login, deadline)
 
     def is_usable(self) -> bool:
         """Whether it takes commands."""
@@ -154,7 +154,8 @@ class Stream:
         if left > 0:
             with self._replied:
                 self._replied.wait_for(lambda: self._oldest_late_request() is not request, left)
-        elif monotonic() < due:  # this call has no time left, but the reply may still come
+        # This call has no time left, but the reply may still come. If it has just become overdue, the next turn acts.
+        elif monotonic() < due:
             text = f"it has not answered the last command for {monotonic() - request.asked_at:.1f} s."
             raise Obstacle(f"{text} This node waits for that before it sends more.", Then.RETRY)
 
@@ -162,7 +163,7 @@ class Stream:
         """Send a command, and return its reply."""
         if self.is_asking:
             self._queue(["ASKING"])
-        return self._outcome(self._queue(command), deadline)
+        return self._send_and_wait(self._queue(command), deadline)
 
     def ask_if_allowed(self, deadline: float, *command: Word) -> Any:
         """Like :meth:`ask`, but return None if the server does not know or allow the command."""
@@ -182,8 +183,8 @@ class Stream:
             self._has_subscribed = True
             self._inboxes.add(inbox)
             verb = b"SSUBSCRIBE" if self.is_sharded else b"SUBSCRIBE"
-            request = self._queue([verb, *inbox.channels], channels=len(inbox.channels), inbox=inbox)
-            return partial(self._outcome, request)
+            request = self._queue([verb, *inbox.channels], confirmations=len(inbox.channels), inbox=inbox)
+            return partial(self._send_and_wait, request)
 
     def unsubscribe(self, inbox: Inbox, deadline: float) -> None:
         """Stop filling ``inbox``, and leave the channels that no other one needs."""
@@ -195,8 +196,8 @@ class Stream:
                 return
 
             verb = b"SUNSUBSCRIBE" if self.is_sharded else b"UNSUBSCRIBE"
-            request = self._queue([verb, *unused], channels=len(unused))
-        self._outcome(request, deadline)
+            request = self._queue([verb, *unused], confirmations=len(unused))  # the server confirms each channel
+        self._send_and_wait(request, deadline)
 
     def take(self, inbox: Inbox, deadline: float) -> list[bytes]:
         """Take all messages. Wait for the first one until the deadline."""
@@ -239,24 +240,25 @@ class Stream:
             self._late.clear()
             self._replied.notify_all()
 
-    def _queue(self, command: Sequence[Word], channels: int = 0, inbox: Inbox | None = None) -> _Request:
-        """Add a command to the next packet. :meth:`_outcome` sends that."""
+    def _queue(self, command: Sequence[Word], confirmations: int = 0, inbox: Inbox | None = None) -> _Request:
+        """Add a command to the next packet. :meth:`_send_and_wait` sends that."""
         data = b"".join(self.connection.pack_command(*command))
-        request = _Request(data=data, verb=command[0], unconfirmed=channels, inbox=inbox)
+        request = _Request(data=data, verb=command[0], unconfirmed=confirmations, inbox=inbox)
         with self._lock:
             self._unsent.append(request)
             if self._failure is not None:
                 self.close()  # gives the request its error
         return request
 
-    def _outcome(self, request: _Request, deadline: float) -> Any:
+    def _send_and_wait(self, request: _Request, deadline: float) -> Any:
         """Send what is queued, and wait for the reply to ``request``."""
         if self._unsent:
             self._loop.call_soon_threadsafe(self._has_work.set)
 
         # Bytes that arrive extend the time limit. So an empty queue is not yet a timeout: the limit is computed again.
         while True:
-            due = self._patience.answer_due(deadline, request.asked_at, self._silent_at(request))
+            silent_at = self._silent_at(request)
+            due = self._patience.answer_due(deadline, request.asked_at, silent_at)  # the deadline, or later
             try:
                 outcome = request.outcome.get(timeout=max(due - monotonic(), 0))
                 break
@@ -276,7 +278,7 @@ class Stream:
             silent_at = self._silent_at(request)
             if not request.outcome.empty():  # the reply has come at the last moment
                 return
-            if now < self._patience.answer_due(deadline, request.asked_at, silent_at):
+            if now < self._patience.answer_due(deadline, request.asked_at, silent_at):  # the limit has moved meanwhile
                 return
 
             request.is_late = True
@@ -326,7 +328,7 @@ class Stream:
 
     async def _serve(self) -> None:
         """Send commands until the connection ends, and then clean up. A second task logs in, and reads."""
-        TAP.set(self.tap)
+        TAP.set(self.tap)  # a context variable: the event loop uses this tap when redis-py opens the socket
         reading = self._loop.create_task(self._read())
         try:
             while True:

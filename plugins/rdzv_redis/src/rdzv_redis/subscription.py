@@ -1,4 +1,8 @@
-"""Waits for the messages of channels. Where a server has none for this user, it tells the caller when to poll."""
+"""Waits for the messages of channels. Where a server has none for this user, it tells the caller when to poll.
+
+A *link* makes the calls of one client, with retries, and a *stream* is one of its connections. An *inbox* collects the
+messages of some channels. A ``Refusal`` is an error reply.
+"""
 
 from __future__ import annotations
 
@@ -25,7 +29,8 @@ logger = logging.getLogger("rdzv_core.redis")  # torchrun shows what is logged b
 _SUBSCRIBE = "subscribe to the run's channels"
 _POLLING_SECONDS = 60.0  # then a client tries to subscribe again
 _MOST_UNANSWERED = 3  # so many subscriptions in a row without an answer are no accident
-_SHORTEST_POLL = 0.02
+_POLL_SHARE = 1 / 4  # the pause between two polls, as a share of the time that the caller has waited
+_SHORTEST_POLL = 0.02  # seconds
 _LONGEST_POLL = 1.0
 
 
@@ -74,7 +79,7 @@ class Channels:
             await_confirmation = stream.subscribe(inbox)
             # Wait beyond the deadline, until the server counts as dead. If a slow server made its clients poll, it
             # would become slower still.
-            silent_at = self.link.patience.silent_at(heard_at=monotonic(), size=0)
+            silent_at = self.link.patience.silent_at(heard_at=monotonic(), size=0)  # no extra time for a large request
             await_confirmation(max(deadline, silent_at))
         except Refusal as refusal:
             if refusal.code not in NOT_OFFERED:
@@ -153,7 +158,9 @@ class Subscription:
     @contextmanager
     def opening(self) -> Iterator[None]:
         """Subscribe for the first time, before the command in this block; with RESP3, in the same packet."""
-        stream = self._link.call(Attempt(where=self._link, what=_SUBSCRIBE), lambda stream, _: stream, listens=True)
+        # This call sends nothing. It only returns the connection for messages, and opens that if necessary.
+        attempt = Attempt(where=self._link, what=_SUBSCRIBE)
+        stream = self._link.call(attempt, lambda stream, _: stream, listens=True)
         # If one connection cannot take both commands and messages, the command could overtake the subscription. So wait
         # for the confirmation first.
         if not stream.takes_both:
@@ -179,8 +186,9 @@ class Subscription:
             Closed: The link was closed.
         """
         stream = self._subscribed.get().stream
+        # A client may have to poll although it has subscribed: then the writers are not allowed to publish.
         if stream is None or self._channels.polls:
-            poll_pause = max(waited / 4, _SHORTEST_POLL)
+            poll_pause = max(waited * _POLL_SHARE, _SHORTEST_POLL)
             timeout = min(timeout, poll_pause, _LONGEST_POLL)
         if stream is None:  # there is no subscription, so no message can end the pause
             self._link.pause(timeout)

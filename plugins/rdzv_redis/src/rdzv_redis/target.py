@@ -84,6 +84,7 @@ class Target:
         """Return how to log in to a Sentinel. Sentinels have their own users, and no databases."""
         login = self.of_sentinels
         if login is None:  # the settings come from options, and not from a user's client
+            # Without sentinel_tls, only the servers have TLS, so the Sentinels get the scheme without it.
             login = replace(
                 self,
                 endpoint=self.endpoint if self.sentinel_tls else replace(self.endpoint, scheme="redis+sentinel"),
@@ -93,7 +94,7 @@ class Target:
                 credential_provider=None,
                 passed_on={key: value for key, value in self.passed_on.items() if key != "client_name"},
             )
-        # The mode "witness" marks a connection that only asks for the primary.
+        # The mode "witness" marks a connection that only asks for the primary. It speaks RESP2.
         return replace(login, mode="witness", database=0, protocol=2)
 
     def remap(self, address: Address) -> Address:
@@ -139,7 +140,7 @@ class Target:
             cert=self.ssl_certfile,
             key=self.ssl_keyfile,
             check_hostname=self.ssl_check_hostname,
-            options=_TLS_FILES,
+            options=_TLS_FILES,  # the names that an error gives for these three files
         )
 
         try:
@@ -159,7 +160,9 @@ def target_of(endpoint: Server | None, options: Mapping[str, Any], environ: Mapp
         return target_with(values, endpoint)
 
     # The endpoint is a client of redis-py, which has its own address, login and TLS settings.
-    if unusable := sorted(set(options) - {*_CALL_OPTIONS, "redis_protocol"}):
+    usable = {*_CALL_OPTIONS, "redis_protocol"}
+    unusable = sorted(name for name in options if name not in usable)
+    if unusable:
         raise ValueError(f"Option '{unusable[0]}' cannot be used with a client of redis-py. Set it on the client.")
     call_options = {name: values[name] for name in _CALL_OPTIONS}
     without_server = Target(endpoint=Endpoint(), protocol=values["redis_protocol"], **call_options)
@@ -177,8 +180,9 @@ def target_with(values: OptionValues, endpoint: str | None) -> Target:
         ValueError: Something is not understood, contradicts itself, or names a file that cannot be used. The error
             shows no password.
     """
-    url = read_url(clean(endpoint or "") or values["redis_url"] or "")
-    values = values.with_query(url.options, url.endpoint)
+    text = clean(endpoint or "")  # without blanks or quotes around it
+    url = read_url(text or values["redis_url"] or "")
+    values = values.with_query(url.options, url.endpoint)  # the URL may set options too, as in ?read_timeout=5
 
     # Make the paths absolute: the files are read again for each connection, perhaps after the program has changed its
     # directory.

@@ -42,11 +42,12 @@ _OTHER_KEYS = {  # the keys in the queries of other libraries, and ours for each
     "sentinelMasterId": "service",
 }
 _PASSED_ON = ("client_name", "ssl_ciphers", "ssl_min_version")  # settings of redis-py that are no options of ours
-_NEEDS_CLIENT = re.compile("ssl_(ca_path|ca_data|password|.*_flags)")
+_NEEDS_CLIENT = re.compile("ssl_(ca_path|ca_data|password|.*_flags)")  # such as "ssl_ca_path"
 _NOT_NEEDED = re.compile(  # redis-py's options for what rdzv-redis always does, or for replies that users never see
     "socket_(connect_timeout|keepalive|read_size)|timeout|retry_on_(timeout|error)|health_check_interval"
     "|(decode|legacy)_responses|encoding(_errors)?|lib_(name|version)"
 )
+_SENTINEL_PORT = 26379
 _LARGEST_DATABASE = 2**31 - 1
 
 
@@ -82,9 +83,11 @@ def read_url(text: str) -> Url:
     options, passed_on = _read_query(text, endpoint)
 
     service = ""
+    # The path of a Unix socket is its file. Any other path is /DB, or with Sentinels /SERVICE/DB.
     database_in_path = "" if endpoint.is_unix_socket else endpoint.path.strip("/")
     if mode == "sentinel":
-        service, database_in_path = _find_service(text, endpoint, database_in_path, options.pop("service", ""))
+        service_in_query = options.pop("service", "")
+        service, database_in_path = _find_service(text, endpoint, database_in_path, service_in_query)
         endpoint = _with_service_in_path(endpoint, service, database_in_path)
 
     database = _read_database(text, database_in_path, options.pop("db", ""))
@@ -114,12 +117,13 @@ def _parse_sentinels(written_scheme: str, scheme: str, after_scheme: str) -> End
     """Parse the URL of Sentinels. ``written_scheme`` is the user's, and ``scheme`` is our name for it."""
     # Spring names the service at the end: redis-sentinel://HOST,HOST/DB#SERVICE. Move that into the query.
     service_key = "&service=" if "?" in after_scheme else "?service="
-    after_scheme = re.sub(r"#(?=[\w.-]+$)", service_key, after_scheme)
+    with_query = re.sub(r"#(?=[\w.-]+$)", service_key, after_scheme)  # "a,b/2#jobs" becomes "a,b/2?service=jobs"
 
     # Celery has a whole URL for each Sentinel: sentinel://HOST/DB;sentinel://HOST/DB.
+    locations = with_query.removesuffix(";").split(f";{written_scheme}://")
     parts = [
-        parse_endpoint(f"{scheme}://{part}", default_port=26379, schemes=SCHEMES, allow_list=True)
-        for part in after_scheme.removesuffix(";").split(f";{written_scheme}://")
+        parse_endpoint(f"{scheme}://{location}", default_port=_SENTINEL_PORT, schemes=SCHEMES, allow_list=True)
+        for location in locations
     ]
 
     # Spring writes PASSWORD@HOST, without a colon, so the parser has taken the password for a user name.
@@ -132,7 +136,7 @@ def _parse_sentinels(written_scheme: str, scheme: str, after_scheme: str) -> End
     return replace(
         first,
         addresses=tuple(address for part in parts for address in part.addresses),
-        path=first.path or parts[-1].path,
+        path=first.path or parts[-1].path,  # the database may be written only after the last Sentinel
         parameters=tuple(parameters.items()),
     )
 
@@ -151,7 +155,8 @@ def _read_query(text: str, endpoint: Endpoint) -> tuple[dict[str, str], dict[str
         if _NEEDS_CLIENT.fullmatch(key):
             _refuse(text, f"has the option {key}, which needs a redis-py client. Pass such a client")
 
-    certificate_check = options.pop("ssl_cert_reqs", "required").lower().removeprefix("cert_")
+    written_check = options.pop("ssl_cert_reqs", "required")
+    certificate_check = written_check.lower().removeprefix("cert_")  # "CERT_REQUIRED" means "required"
     if certificate_check not in ("required", "optional"):  # for a client, these two mean the same
         _refuse(
             text,

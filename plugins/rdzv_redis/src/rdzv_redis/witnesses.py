@@ -1,6 +1,7 @@
 """Asks several Sentinels, or nodes of a cluster, at the same time. redis-py believes the first one that answers.
 
-A *witness* is such a server while it is asked for the primary.
+A *witness* is such a server while it is asked for the primary. The *dialler* opens connections, and ``login`` holds the
+user, the password and the timeout for them.
 """
 
 from __future__ import annotations
@@ -71,7 +72,7 @@ def ask_all(
     inquiry.resolve_names(addresses)
     while inquiry.is_pending() and not is_enough(inquiry.answers):
         now = monotonic()
-        if now >= inquiry.end:
+        if now >= inquiry.end:  # the servers have had their time; those that have not answered count as down
             break
         if now >= deadline:
             # The caller's time is up before that of the servers. Those that have not answered must not count as down.
@@ -135,7 +136,8 @@ class _Inquiry(Generic[T]):
             wake_at = min(wake_at, self._next_question_at)
         done = wait(self._running, wake_at - now, FIRST_COMPLETED).done
 
-        for future in [future for future in self._running if future in done]:  # in the order of their start
+        done_in_start_order = [future for future in self._running if future in done]
+        for future in done_in_start_order:
             witness = self._running.pop(future)
             outcome: Any = future.exception() or future.result()
             if witness.ips:  # this thread has asked a server; the others have looked up a name
@@ -166,7 +168,8 @@ class _Inquiry(Generic[T]):
         ipv4 = [ip for ip in new_ips if ":" not in ip]
         ipv6 = [ip for ip in new_ips if ":" in ip]
         for pair in zip_longest(ipv4, ipv6):
-            witness = Witness(address, tuple(ip for ip in pair if ip))
+            ips_of_server = tuple(ip for ip in pair if ip)  # zip_longest() fills the shorter list with None
+            witness = Witness(address, ips_of_server)
             self._unasked.append(witness)
             self.answers[witness] = TimeoutError("timeout")
 

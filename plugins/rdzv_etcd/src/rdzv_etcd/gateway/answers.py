@@ -13,7 +13,7 @@ from .messages import MALFORMED, Json
 from .refusals import Remedy
 
 _LONGEST_TEXT = 1000  # characters of an error of etcd that are shown
-_UNKNOWN = 2  # gRPC's code
+_UNKNOWN = 2  # gRPC's code for an unknown error
 _T = TypeVar("_T")
 
 
@@ -53,13 +53,20 @@ def _error_in(reply: Json, status: int) -> Refusal | Broken:
     """Return the error that etcd has sent; as ``Broken`` if a retry may succeed."""
     # Version 1 of grpc-gateway answers {error, message, code}, and in a stream {error: {grpc_code, message}}.
     # Version 2 answers {code, message}.
-    nested = reply.get("error")
-    error: Json = nested if isinstance(nested, dict) else reply
-    said = error.get("message") or error.get("error") or f"HTTP status {status}"
-    message = str(said)[:_LONGEST_TEXT]
-    code = error.get("code", error.get("grpc_code", _UNKNOWN))
+    is_of_stream = isinstance(reply.get("error"), dict)
+    fields: Json = reply["error"] if is_of_stream else reply
 
-    refusal = Refusal(int(code) if isinstance(code, int) else _UNKNOWN, message)
+    said = fields.get("message") or fields.get("error")  # outside of a stream, "error" is a text too
+    if not said:
+        said = f"HTTP status {status}"
+    message = str(said)[:_LONGEST_TEXT]
+
+    stream_code = fields.get("grpc_code", _UNKNOWN)
+    code = fields.get("code", stream_code)
+    if not isinstance(code, int):
+        code = _UNKNOWN
+
+    refusal = Refusal(int(code), message)  # JSON's true and false pass the test above, and int() makes numbers of them
     if not refusal.is_temporary:
         return refusal
 

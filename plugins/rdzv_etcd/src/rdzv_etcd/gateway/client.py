@@ -48,6 +48,10 @@ _LONGEST_PAUSE = 0.5
 _LOGIN_TIMEOUTS = 4  # a call that waits for a login may take so many times as long
 _SMALL_READ = b'{"key":"AA==","count_only":true,"serializable":true}'  # the member answers it alone
 _LOGIN_SPREAD = 8  # the pause before a login is at most so many times as long as a busy member needs for an answer
+# A member counts as busy if an answer takes more than this share of a call's time. The exact values are margins.
+_BUSY_SHARE = 1 / 2
+_LONGEST_DELAY_TIMEOUTS = 2  # a delay counts as at most so many times a call's time
+_SAME_DELAY_TOLERANCE = 0.05  # two delays that differ by less than this share count as equal
 _GRANT_TRIES = 5  # to find a free id for a lease
 _NO_EXTRA_TIME = -math.inf  # for waiting_until: the long timeout of a torch store does not apply
 _TOKEN = re.compile(r"[!-~]+")  # printable ASCII
@@ -130,11 +134,11 @@ class Gateway(Unpicklable):
             request = {"TTL": str(seconds), "ID": str(lease)}
             try:
                 self._call(what, "lease/grant", request, read=lambda _: None, writes=True)
-            except _RepeatedRefusal as repeated:
+            except _RepeatedRefusal as repeated:  # etcd has refused a retry, after the answer to a try was lost
                 if repeated.refusal.lease_exists:
                     return lease  # an earlier try of this call has created the lease, and its answer was lost
                 raise repeated.refusal from None
-            except Refusal as refusal:
+            except Refusal as refusal:  # no earlier try of this call can have created the lease
                 if refusal.lease_exists and tries_left:
                     continue  # another client has chosen the same id
                 raise
@@ -183,6 +187,7 @@ class Gateway(Unpicklable):
         Without ``within``, try one member after the other. With it, try only the member in use, once, for so many
         seconds; a failure then does not move the client to another member.
         """
+        # text() encodes a key in base64, as the gateway expects.
         body = {"create_request": {"key": text(key), "range_end": text(end), "start_revision": str(revision)}}
         open_watch = partial(self._open_watch, _encode(body))
         if within is None:
@@ -263,11 +268,12 @@ class Gateway(Unpicklable):
 
                 hopeless = have_all_failed and all(failure.permanent for failure in failures.values())
                 might_apply_twice = unsure and not repeatable
-                if hopeless or might_apply_twice or monotonic() + pause >= deadline:
+                may_retry = not (hopeless or might_apply_twice)
+                if not may_retry or monotonic() + pause >= deadline:
                     raise self._failure_error(what, failures, unsure=unsure, hopeless=hopeless) from broken
                 self.pause(pause)
             except Refusal as refusal:
-                if unsure:
+                if unsure:  # the refusal may be the effect of our own earlier try
                     raise _RepeatedRefusal(refusal) from refusal
                 raise self._add_context(what, refusal) from refusal
 
@@ -355,22 +361,23 @@ class Gateway(Unpicklable):
         Return at ``deadline`` even if the member is still busy.
         """
         delay = self._wait_for_connection(member, deadline)  # the seconds that the member has needed to answer
-        while delay > self.cluster.timeout / 2:  # a member counts as busy if it needs more than half of a call's time
+        while delay > _BUSY_SHARE * self.cluster.timeout:
             time_left = deadline - monotonic()
             if time_left <= 0:
                 return
 
+            # The delay is infinite after a read without an answer, so it needs a limit.
+            capped_delay = min(delay, _LONGEST_DELAY_TIMEOUTS * self.cluster.timeout)
             # The pause is random, so that the nodes do not come back together.
-            capped_delay = min(delay, 2 * self.cluster.timeout)  # the delay is infinite after a read without an answer
-            longest_pause = _LOGIN_SPREAD * capped_delay
-            self.pause(min(time_left, SystemRandom().uniform(0, longest_pause)))
+            pause = SystemRandom().uniform(0, _LOGIN_SPREAD * capped_delay)
+            self.pause(min(time_left, pause))
             self._pool.check_open()
 
             # If two delays are nearly equal, the member is far away rather than busy, and waiting would not help.
             previous_delay = delay
             delay = self._time_read(member, token=None)
             has_answered = delay < math.inf
-            if has_answered and math.isclose(delay, previous_delay, rel_tol=0.05):
+            if has_answered and math.isclose(delay, previous_delay, rel_tol=_SAME_DELAY_TOLERANCE):
                 return
 
     def _wait_for_connection(self, member: int, deadline: float) -> float:
@@ -389,7 +396,7 @@ class Gateway(Unpicklable):
             with suppress(Refusal), waiting_until(_NO_EXTRA_TIME):
                 self._request(member, "kv/range", _SMALL_READ, token, began + self.cluster.timeout)
         except Broken as broken:
-            if broken.is_busy:
+            if broken.is_busy:  # a timeout, or etcd says that it is overloaded
                 return math.inf
             # Only this read was sent. The call that waits for it was not, and must not become unsure.
             raise Broken(broken.reason, sent=False, is_from_etcd=broken.is_from_etcd) from broken
@@ -410,7 +417,7 @@ class Gateway(Unpicklable):
 
             reply = answer.json_or_raise()
             self._path = path
-            self._pool.note_answer(member)
+            self._pool.note_answer(member)  # lets the pool clean up after earlier failures
             return reply
 
         raise Broken(
@@ -422,6 +429,7 @@ class Gateway(Unpicklable):
 
     def _exchange(self, member: int, path: str, data: bytes, token: str | None, deadline: float) -> Answer:
         """Send one HTTP request, and read its answer."""
+        # Getting a connection may take only this member's share. The request itself may take until the deadline.
         with self._pool.borrow(member, self._end_of_share(deadline)) as connection:
             status = _send(connection, path, data, token, deadline)
             answer = Answer(status, connection.read_body(deadline))
@@ -454,7 +462,7 @@ class Gateway(Unpicklable):
         watch = self._call_with_token(member, deadline, open_with)
         self.usage.calls += 1
         self.usage.sent += len(data)
-        self._pool.add_watch(watch)
+        self._pool.add_watch(watch)  # the pool ends it when its member fails, or when the client is closed
         return watch
 
     def _request_watch(self, connection: Connection, data: bytes, token: str | None, deadline: float) -> None:

@@ -49,7 +49,8 @@ def check_cluster_id(cluster: Cluster, member: int, found: int) -> None:
         return
 
     sender = cluster.members[member]
-    ids = {sender: found} | _ask_others(cluster, sender)
+    ids = _ask_others(cluster, sender)  # by address
+    ids[sender] = found
     if all(other_id == found for other_id in ids.values()):
         _agreed[cluster.members] = found
         return

@@ -16,7 +16,8 @@ from .refusals import Remedy, look_up, remedy_by_code
 TEMPORARY_STATUSES = frozenset({408, 429, 502, 503, 504})
 """What a proxy answers while etcd is down or busy."""
 
-_HTTP2_SETTINGS = re.compile(rb"\0\0.\x04\0{5}", re.DOTALL)  # the frame with which a gRPC server begins
+# The head of the frame with which a gRPC server begins: a length below 256, type 4 (SETTINGS), no flags, and stream 0.
+_HTTP2_SETTINGS = re.compile(rb"\0\0.\x04\0{5}", re.DOTALL)
 _HTML_TAG = re.compile(r"<[^<>]*>")
 _LONGEST_PAGE = 4096  # characters that are looked at
 _LONGEST_QUOTE = 160
@@ -140,7 +141,7 @@ def broken_by_page(page: str, status: int | None = None) -> Broken:
     quote = f". It said: {excerpt}" if excerpt else ""
 
     # etcd's own HTTP server refuses some requests in plain text. REPAIR means that a person must change a setting.
-    known = look_up(words)
+    known = look_up(words)  # searches the table of etcd's refusals
     if known is not None and known.remedy is Remedy.REPAIR:
         return Broken(known.advice + quote, sent=False, permanent=True)
 
@@ -160,9 +161,11 @@ def broken_by_page(page: str, status: int | None = None) -> Broken:
 
 def broken_by(error: OSError, *, sent: bool, tls: bool) -> Broken:
     """Describe the error of a connection. ``sent``: the request may have gone out. ``tls``: this end uses TLS."""
-    if isinstance(error, ssl.SSLError) and (failure := diagnose(error)):
+    failure = diagnose(error) if isinstance(error, ssl.SSLError) else None  # explains a failure of TLS
+    if failure:
         # After a permanent failure of TLS, such as a refused certificate, etcd has not taken the request.
         return Broken(failure.reason, sent=sent and not failure.permanent, permanent=failure.permanent)
+    # `piece` is the bytes that came in place of an HTTP/1 answer. gRPC speaks HTTP/2.
     if isinstance(error, NotHttpError) and _HTTP2_SETTINGS.match(error.piece):
         reason = "this port speaks gRPC only. Use the port of etcd's --listen-client-http-urls"
         return Broken(reason, sent=False, permanent=True)

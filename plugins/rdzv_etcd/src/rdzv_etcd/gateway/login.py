@@ -135,14 +135,16 @@ class Login:
         with self._changed:
             attempt = self._attempts[member]
             now = monotonic()
-            next_check_at = attempt.checked_at + pause * 2**attempt.repeats
+            grown_pause = pause * 2**attempt.repeats
+            next_check_at = attempt.checked_at + grown_pause
             if not attempt.is_running or now < next_check_at:
                 return
             attempt.checked_at = now
 
         # If the member answers a read so much faster than the login, its load does not explain the wait.
         waited = now - attempt.began
-        is_lost = waited > _MOST_DELAY_RATIO * time_read()
+        read_seconds = time_read()
+        is_lost = waited > _MOST_DELAY_RATIO * read_seconds
         if not is_lost:
             return
 
@@ -197,10 +199,10 @@ class Login:
             token = self._token  # another login may have succeeded during the wait
             if token is None:
                 token = self._authenticate(member, password, monotonic() + seconds)
-        except Broken as broken:
+        except Broken as broken:  # this member has failed, and another may work
             has_reached_etcd = broken.sent  # whether the request had gone out before the member failed
             error = _as_unsent(broken)
-        except EtcdError as refusal:
+        except EtcdError as refusal:  # such as a wrong password
             error = refusal
         finally:
             with self._changed:

@@ -3,6 +3,8 @@
 A *member* is one server of the cluster, here its index in the endpoint. A watch is *suspect* after another connection
 to the only member has broken: a firewall may have cut the watch's connection too, and a watch would never notice. A
 suspect watch is ended as soon as the member answers again, and its reader then opens a new one.
+
+``Broken`` is the failure of one try on one member. ``Patience`` holds the time limits, which grow while etcd is slow.
 """
 
 from __future__ import annotations
@@ -32,6 +34,7 @@ class Pool:
         self.member = SystemRandom().randrange(len(cluster.members))  # the one in use; random, to spread the nodes
         self.is_closed = False
         self._changed = threading.Condition()
+        # Each member has its own pool of HTTP connections.
         self._connections = [http.Pool(partial(self._dial, member), patience) for member in range(len(cluster.members))]
         self._watches: set[Watch] = set()
         self._suspect_watches: set[Watch] = set()

@@ -13,7 +13,7 @@ from rdzv_core.kit.http import Connection
 from .errors import Broken, Refusal
 from .messages import MALFORMED, Change
 
-_CANCELLED = 1  # gRPC's code
+_CANCELLED = 1  # gRPC's code for a cancelled call
 
 
 class WatchEnded(Exception):
@@ -122,11 +122,12 @@ def _result_in(line: bytearray) -> dict[str, Any]:
 
     error = message.get("error")
     if error is not None:
+        # The error is an object with a message, or a plain text.
         said = error.get("message", "") if isinstance(error, dict) else str(error)
         raise WatchEnded(said or "the member ended the stream")
 
     result = message.get("result")
-    if not isinstance(result, dict):
+    if not isinstance(result, dict):  # neither an error nor a result, so the caller reads on
         return {}
 
     if result.get("canceled"):

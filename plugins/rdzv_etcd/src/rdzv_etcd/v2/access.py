@@ -54,7 +54,8 @@ class Access:
         self._own_clients = client if isinstance(client, ClusterClients) else None
 
         timeout = self._own_clients.cluster.timeout if self._own_clients else self._clients[0].read_timeout
-        self.timeout = min(timeout or LONGEST_CALL, LONGEST_CALL)  # a caller's client may have no timeout
+        # A caller's client may have no timeout. LONGEST_CALL ends a call before etcd itself gives up on it.
+        self.timeout = min(timeout or LONGEST_CALL, LONGEST_CALL)
         """Seconds for one call, with its retries."""
         self.where = ",".join(each.base_uri for each in self._clients)
         """The members' URLs, for errors."""
@@ -134,7 +135,8 @@ class Access:
 
                 hopeless = have_all_failed and broken.permanent
                 might_apply_twice = unsure and not repeatable
-                if hopeless or might_apply_twice or monotonic() + pause >= deadline:
+                may_retry = not (hopeless or might_apply_twice)
+                if not may_retry or monotonic() + pause >= deadline:
                     raise self._failure_error(what, broken, unsure=unsure) from error
                 sleep(pause)
 
@@ -151,8 +153,8 @@ class Access:
 
         # First wait for this member's late call. More requests would make an overloaded server worse.
         if member in late:
-            has_ended = bool(wait([late[member]], self.patience.timeout).done)
-            if not has_ended:
+            ended = wait([late[member]], self.patience.timeout).done
+            if not ended:
                 raise Broken(_NO_ANSWER, sent=False)
 
         # python-etcd gets the longer time after which a connection counts as dead, so it keeps waiting after we stop.

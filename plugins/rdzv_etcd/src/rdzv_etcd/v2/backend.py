@@ -15,6 +15,8 @@ The *roster* is the live records. A node is *known* if etcd has its record with 
 
 etcd's *index* counts all its writes. ``prevExist``, ``prevIndex`` and ``prevValue`` are conditions on a key's present
 state; a write raises ``Refused`` if one does not hold. ``refresh=True`` renews only the TTL of a key.
+
+``_access`` sends the requests, with retries. Their argument ``what`` says what a call does, for errors.
 """
 
 from __future__ import annotations
@@ -52,11 +54,13 @@ DEFAULT_TTL = 7200
 """Seconds that a register stays until a leader decides; torch's default."""
 
 _MARGIN = 1.25  # TTLs are this much longer than needed, so that not every keep-alive renews them
+_WORD_BYTES = 9  # random; enough that two writes never get the same word
+_SHORTEST_LEASE_LEFT = 0.01  # seconds; any small number will do, but 0 would mean that no node leads
 _WORD = re.compile(r"[A-Za-z0-9_-]{1,32}")
 # The value of a node's key: "+ <seq> <record in base64>", or "- <seq>" for a tombstone.
 _NODE = re.compile(r"(?P<sign>[+-]) (?P<seq>[0-9]{1,20}) ?(?P<record>.*)")
 _TRIES = 10  # of a write, if the key changes after each read
-_RENEWAL_TRIES = 3
+_RENEWAL_TRIES = 3  # the same for a keep-alive; after them the node counts as unknown, and announces itself again
 _NOT_REPORTED: Any = object()  # differs from each token, also from None
 
 
@@ -128,7 +132,7 @@ class EtcdRendezvousBackend(CoordinationBackend, Unpicklable):
         Return the register's bytes and token after the call, and whether that is our write; None if it is empty.
         """
         what = "write the register"
-        word = secrets.token_urlsafe(9)
+        word = secrets.token_urlsafe(_WORD_BYTES)
         value = f"{word} {b64encode(bytes(state)).decode()}"
 
         # The token is only a part of the value, which etcd cannot compare. So read the key, compare the token here, and
@@ -173,7 +177,7 @@ class EtcdRendezvousBackend(CoordinationBackend, Unpicklable):
         while not watch.is_closed:
             mark = watch.mark()  # the number of changes so far; taken before the read, so that the wait misses none
             current = self.get_state()
-            current_token = None if current is None else current[1]
+            current_token = None if current is None else current[1]  # `current` is (bytes, token)
 
             # If the register has gone, report that only once. The next call with this token waits for a write.
             is_reported_loss = current is None and self._token_reported_lost == token
@@ -204,7 +208,7 @@ class EtcdRendezvousBackend(CoordinationBackend, Unpicklable):
         # The client derives its timeouts from the TTL: it must give up a dead server before the record expires.
         self._access.patience.ttl = ttl
         key = self._names.node(node_id)
-        value = f"+ {seq} {b64encode(bytes(record)).decode()}"
+        value = f"+ {seq} {b64encode(bytes(record)).decode()}"  # "+" marks a live record; see _NODE
 
         for _ in range(_TRIES):
             stored = self._read_node(what, key)
@@ -268,7 +272,8 @@ class EtcdRendezvousBackend(CoordinationBackend, Unpicklable):
         """
         what = "see who leads"
         leader, register = self._read_leader_and_register(what)
-        if known and lead and leader is None:
+        is_candidate = known and lead
+        if is_candidate and leader is None:
             try:
                 leader = self._access.write(what, self._names.leader, node_id, _whole_seconds(ttl), prevExist=False)
             except Refused:  # another node was faster
@@ -278,12 +283,15 @@ class EtcdRendezvousBackend(CoordinationBackend, Unpicklable):
 
         lease_remaining = 0.0  # this means that no node leads
         if leader is not None:
-            lease_remaining = float(leader.ttl or 0.01)  # so it must not be 0 while the leader's key exists
+            lease_remaining = float(leader.ttl or _SHORTEST_LEASE_LEFT)
+        token = None
+        if register is not None:
+            _, token = self._register_in(register)
         return KeepAliveAnswer(
             known=known,
             leads=known and _is_led_by(leader, node_id),
             lease_remaining=lease_remaining,
-            token=None if register is None else self._register_in(register)[1],
+            token=token,
         )
 
     def _keep_or_resign(self, what: str, node_id: str, ttl: float, *, wanted: bool) -> Any:
@@ -384,13 +392,14 @@ class EtcdRendezvousBackend(CoordinationBackend, Unpicklable):
         # The version is a hash of the content, since etcd's indexes change with each keep-alive. Sorting only makes
         # the hash independent of the order in which etcd lists the keys.
         content = sorted((node.arrival, node_id, node.seq, node.record) for node_id, node in nodes.items())
+        content_hash = hashlib.blake2b(repr(content).encode(), digest_size=16)  # 128 bits rule out a chance collision
         entries = [
             RosterEntry(node_id=node_id, arrival=node.arrival, record=node.record)
             for node_id, node in nodes.items()
             if node.record is not None
         ]
         return Roster(
-            version=hashlib.blake2b(repr(content).encode(), digest_size=16).hexdigest(),
+            version=content_hash.hexdigest(),
             records=tuple(sorted(entries, key=lambda entry: entry.arrival)),
             withdrawn=frozenset(node_id for node_id, node in nodes.items() if node.is_tombstone),
         )

@@ -14,6 +14,8 @@ from rdzv_core.errors import RendezvousConnectionError
 from ..gateway.cluster import Cluster
 from ..gateway.errors import EtcdError
 
+_MOST_REDIRECTS = 2  # that one request follows
+
 
 def python_etcd() -> Any:
     """Return the module ``etcd`` of python-etcd.
@@ -88,13 +90,13 @@ def clients_of(cluster: Cluster) -> list[Any]:
         # Turn off all retries of urllib3, and only follow redirects. If it repeated a write whose answer was lost, we
         # would not learn that the first try may have been applied.
         options = client.http.connection_pool_kw
-        options["retries"] = Retry(total=None, connect=0, read=0, status=0, other=0, redirect=2)
+        options["retries"] = Retry(total=None, connect=0, read=0, status=0, other=0, redirect=_MOST_REDIRECTS)
         if cluster.tls:
             options["cert_reqs"] = "CERT_REQUIRED"
             options["assert_hostname"] = None if cluster.check_hostname else False  # None is urllib3's usual check
         clients.append(client)
 
-    clients.load_files()
+    clients.load_files()  # gives them the login and the certificates
     return clients
 
 

@@ -99,6 +99,7 @@ def _broken_by_connection(error: Exception, *, tls: bool) -> Broken:
     inner = reason if isinstance(reason, Exception) else error
     has_connected = not isinstance(inner, (SSLError, NewConnectionError, ConnectTimeoutError, NameResolutionError))
 
+    # An error of the system or of TLS gets the same advice as with the v3 API. Any other keeps urllib3's text.
     cause = _system_error(inner)
     if cause is None:
         return Broken(str(inner), sent=has_connected)

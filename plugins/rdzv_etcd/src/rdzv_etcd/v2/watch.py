@@ -2,6 +2,8 @@
 
 The v2 API returns one event per request, and python-etcd cannot interrupt a request. So one thread requests event after
 event, and the calls wait for that thread. etcd's *index* counts all its writes, and says where a watch continues.
+``index_in`` returns the index that comes with an error, and ``checked`` makes sure that the fields of an event have the
+right types.
 """
 
 from __future__ import annotations
@@ -83,7 +85,8 @@ class DirectoryWatch:
 
         while not self.is_closed:
             try:
-                event = self._access.call("listen to the run", partial(self._request_event, index + 1), blocks=True)
+                request_next = partial(self._request_event, index + 1)
+                event = self._access.call("listen to the run", request_next, blocks=True)  # None after a timeout
             except etcd.EtcdEventIndexCleared as cleared:
                 # etcd keeps only its latest events, and ours have gone. Go on from its present index.
                 index = index_in(cleared, default=index)
