@@ -82,7 +82,8 @@ class C10dRendezvousBackend(RendezvousBackend, Unpicklable):
             return None if current is None else (*current, False)
 
         word = secrets.token_hex(_WORD_LENGTH // 2).encode()  # each random byte gives two characters
-        value = check_size(_FORMAT_MARK + word + b" " + bytes(state), f"The register of run {self._run_id!r}")
+        value = _FORMAT_MARK + word + b" " + bytes(state)
+        check_size(value, f"The register of run {self._run_id!r}")
         try:
             stored, written = compare_and_set(self._store, self._key, cast("bytes | None", token), value)
         except (RuntimeError, ValueError, TimeoutError) as error:

@@ -62,6 +62,7 @@ def create_with_socket(create: Callable[[], Any]) -> tuple[Any, ClientSocket | N
             _creating.release()
 
     port = innermost_store(client).port
+    # Compare the inodes: a new socket may have got the descriptor of one that was closed meanwhile.
     new_descriptors = [descriptor for descriptor, inode in after.items() if before.get(descriptor) != inode]
     candidates = [descriptor for descriptor in new_descriptors if _peer_port(descriptor) == port]
     if len(candidates) != 1:  # do not guess: we might later shut down the connection of another client

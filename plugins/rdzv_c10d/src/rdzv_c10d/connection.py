@@ -3,6 +3,8 @@
 A *job* is a function that makes some calls of a torch client; it runs in that client's thread. A job is *late* if its
 caller has timed out while the job goes on. ``Patience`` holds the time limits, and makes them longer after a late job:
 its ``delay`` is the seconds that such a job took. A *waiter* blocks on a client of its own until a key appears.
+
+A connection error has the flag ``maybe_applied``: the store may have made the write, although the call has failed.
 """
 
 from __future__ import annotations
@@ -122,19 +124,21 @@ class StoreConnection:
         """Wait for the late jobs. Return whether the connection can take the next one."""
         for future, asked_at in self._late.items():
             dead_at = asked_at + self.patience.silence  # after so long without an answer, a connection counts as dead
-            has_ended = bool(futures.wait([future], min(deadline, dead_at) - monotonic()).done)
+            seconds = min(deadline, dead_at) - monotonic()
+            has_ended = bool(futures.wait([future], seconds).done)
             if not has_ended:
-                if dead_at <= deadline:
+                if dead_at <= deadline:  # the wait has lasted until ``dead_at``, so the connection is dead
                     return False
                 # Only this caller's time is over. The job may still end, so keep the connection for the next caller.
                 raise self._no_answer(what, maybe_applied=False)
 
             error = future.exception()
-            connection_broke = error is not None and not isinstance(error, RendezvousError)  # so torch has raised it
+            # A RendezvousError is about what is stored. Any other error comes from torch's client.
+            connection_broke = error is not None and not isinstance(error, RendezvousError)
             if connection_broke:
                 return False
 
-            with self._lock:
+            with self._lock:  # remove this job from a copy, since the loop iterates over the old dict
                 self._late = {other: since for other, since in self._late.items() if other is not future}
         return True
 
@@ -150,7 +154,7 @@ class StoreConnection:
         """Return when the thread has its client. Raise ``RendezvousConnectionError`` if that fails or is too slow."""
         try:
             thread.connected.result(deadline - monotonic())
-            self._connect_timeout = CONNECT_TIMEOUT
+            self._connect_timeout = CONNECT_TIMEOUT  # earlier failures may have doubled it
         except futures.TimeoutError:
             self._raise_still_connecting(thread, what)
         except RendezvousError as error:  # it already says why the store cannot be reached

@@ -16,7 +16,9 @@ until a key appears: the key of the next change of the state, or that of the nex
 
 Each method defines a function of a torch client, and the connection runs that in the client's thread. A value is
 changed by an ``edit`` function, which gets the present value, and returns the new one or None to write nothing. It is
-called again if another node has written first.
+called again if another node has written first. Values are immutable: ``with_*()`` and ``without_*()`` return copies.
+
+``client.add(self._keys.log, 1)`` reserves the next number of the log. An entry must then be written under that number.
 """
 
 from __future__ import annotations
@@ -82,7 +84,8 @@ class C10dCoordinationBackend(CoordinationBackend, Unpicklable):
         # For each node that this process has announced: its last known state, decoded and as stored.
         self._nodes: dict[str, tuple[NodeState, bytes]] = {}
         self._kept_alive_at: dict[str, float] = {}
-        self._leases_given_up: int | None = None  # the run's counter of that name, when wait_state() last saw it
+        # The run's state counts how often a leader has given up its lease. wait_state() last saw this count.
+        self._leases_given_up: int | None = None
         self._reader_lock = threading.Lock()
         self._reader = MembershipReader(self._keys)
 
@@ -127,9 +130,9 @@ class C10dCoordinationBackend(CoordinationBackend, Unpicklable):
 
             # If the last wake-up brought no new token, a node that left has woken all waiters to end its own wait.
             # More nodes may leave now. Poll for a while, so that this node can leave without waking all others again.
-            key = self._keys.change(run.changes + 1)
+            next_key = self._keys.change(run.changes + 1)
             try:
-                reading = self._state_waiter.wait(key, end - monotonic(), self._state.read, poll_first=was_woken)
+                reading = self._state_waiter.wait(next_key, end - monotonic(), self._state.read, poll_first=was_woken)
             except Closed:
                 return None
             if reading is None:  # timeout
@@ -158,9 +161,10 @@ class C10dCoordinationBackend(CoordinationBackend, Unpicklable):
                     arrival = entry_number
                 return _new_node("live", seq, arrival, ttl, previous=node)
 
-            node = self._update_node(client, node_id, edit)
-            self._write_entry(client, entry_number, node_id, node, record)
-            return self._update_lease(client, node_id, node, ttl, lead=lead)
+            # ``accepted`` is None if edit() has refused. The log then gets an empty entry, and the lease stays.
+            accepted = self._update_node(client, node_id, edit)
+            self._write_entry(client, entry_number, node_id, accepted, record)
+            return self._update_lease(client, node_id, accepted, ttl, lead=lead)
 
         return self._connection.call("announce a node", announce, writes=True)
 
@@ -178,13 +182,15 @@ class C10dCoordinationBackend(CoordinationBackend, Unpicklable):
 
         def edit(node: NodeState | None) -> NodeState | None:
             # Refuse if the stored record is missing, has another seq, or has expired. The node must announce itself.
-            if node is None or node.seq != seq or not self._is_alive(node_id, node):
+            if node is None or node.seq != seq:
+                return None
+            if not self._is_alive(node_id, node):
                 return None
             return node.kept_alive(ttl)
 
         def keep_alive(client: Any) -> KeepAliveAnswer:
-            node = self._update_node(client, node_id, edit)
-            return self._update_lease(client, node_id, node, ttl, lead=lead, keep=keep)
+            renewed = self._update_node(client, node_id, edit)  # None if edit() has refused; the lease then stays
+            return self._update_lease(client, node_id, renewed, ttl, lead=lead, keep=keep)
 
         return self._connection.call("send a keep-alive", keep_alive, writes=True)
 
@@ -203,11 +209,12 @@ class C10dCoordinationBackend(CoordinationBackend, Unpicklable):
                 arrival = entry_number if node is None else node.arrival
                 return _new_node("left", seq, arrival, ttl, previous=node)
 
-            node = self._update_node(client, node_id, edit_node)
-            self._write_entry(client, entry_number, node_id, node)
+            # ``withdrawn`` is None if edit_node() has refused. The log then gets an empty entry.
+            withdrawn = self._update_node(client, node_id, edit_node)
+            self._write_entry(client, entry_number, node_id, withdrawn)
 
             def edit_run(run: RunState) -> RunState | None:
-                if node is None:  # edit_node() has refused, so the lease must stay too
+                if withdrawn is None:  # the node stays, so its lease must stay too
                     return None
                 edited = run
                 if run.is_led_by(node_id):
@@ -215,7 +222,8 @@ class C10dCoordinationBackend(CoordinationBackend, Unpicklable):
                 has_register = run.token is not None
                 if keep is not None and has_register:
                     edited = edited.with_keep(keep)
-                return None if edited is run else edited
+                has_changed = edited is not run
+                return edited if has_changed else None
 
             self._state.update(client, edit_run)
 
@@ -245,6 +253,7 @@ class C10dCoordinationBackend(CoordinationBackend, Unpicklable):
             if run.lease is not None and not has_lease:  # another node leads
                 return None
 
+            # The node's stamp changes with each keep-alive. By that, the other nodes see that the lease was renewed.
             edited = run.with_lease(node_id, ttl, node.stamp)
 
             # The leader also extends the lifetime of register and pages, if less than ``keep`` is left of it.
@@ -254,9 +263,10 @@ class C10dCoordinationBackend(CoordinationBackend, Unpicklable):
             return edited
 
         run = self._state.update(client, edit)
+        has_record = node is not None
         return KeepAliveAnswer(
-            known=node is not None,
-            leads=node is not None and run.is_led_by(node_id),
+            known=has_record,
+            leads=has_record and run.is_led_by(node_id),
             lease_remaining=0.0 if run.lease is None else self._state.remaining("lease", run.lease.ttl),
             token=run.token,
         )
@@ -319,8 +329,9 @@ class C10dCoordinationBackend(CoordinationBackend, Unpicklable):
                     return None
 
                 # A node that dies writes no log entry. So wake up in time to read the keep-alives.
-                seconds = min(time_left, max(until_next_check, _SHORTEST_ROSTER_WAIT))
-                self._roster_waiter.wait(next_key, seconds, then=lambda _client: None)
+                until_check = max(until_next_check, _SHORTEST_ROSTER_WAIT)
+                seconds = min(time_left, until_check)
+                self._roster_waiter.wait(next_key, seconds, then=lambda _client: None)  # the next pass reads the log
         except Closed:
             return None
 
@@ -337,7 +348,8 @@ class C10dCoordinationBackend(CoordinationBackend, Unpicklable):
             def read(client: Any) -> Roster:
                 roster = reader.read(client, silent_leader=leader)
                 if sweep:
-                    reader.sweeper.sweep(client, self._state.last_read.full.changes)
+                    latest_change = self._state.last_read.full.changes  # the keys of old changes are deleted too
+                    reader.sweeper.sweep(client, latest_change)
                 return roster
 
             try:
@@ -360,8 +372,8 @@ class C10dCoordinationBackend(CoordinationBackend, Unpicklable):
 
             # Pages expire with the register. So if the register has a lifetime, at least ``keep`` must be left of it.
             if run.keep is not None and self._state.remaining_keep(run) < keep:
-                edited = edited.with_keep(keep)
-            return None if edited is run else edited
+                return edited.with_keep(keep)
+            return None if is_listed else edited
 
         def publish(client: Any) -> None:
             for index, page in enumerate(stored):
@@ -378,8 +390,10 @@ class C10dCoordinationBackend(CoordinationBackend, Unpicklable):
             # the state is read only if the cached state says that the lifetime is over.
             run = self._state.last_read.full
             may_be_expired = run.keep is not None and self._state.remaining_keep(run) <= 0
-            if may_be_expired and not self._state.read(client).valid.has_group(group):
-                return None
+            if may_be_expired:
+                current = self._state.read(client).valid
+                if not current.has_group(group):
+                    return None
             return peek(client, self._keys.page(group, index))
 
         stored = self._connection.call("read the members of a round", read)
@@ -443,8 +457,9 @@ class C10dCoordinationBackend(CoordinationBackend, Unpicklable):
         run = self._state.read(client).full
         reader.sweeper.delete_all(client, run.changes)
 
-        page_keys = [self._keys.page(group, index) for group, size in run.groups for index in range(size)]
-        for key in (*page_keys, *self._history_keys(client), self._keys.history, self._keys.state):
+        page_keys = [self._keys.page(group, index) for group, page_count in run.groups for index in range(page_count)]
+        history_keys = self._history_keys(client)
+        for key in (*page_keys, *history_keys, self._keys.history, self._keys.state):
             client.delete_key(key)
 
     def close(self) -> None:
@@ -456,7 +471,7 @@ class C10dCoordinationBackend(CoordinationBackend, Unpicklable):
 
         def edit(run: RunState) -> RunState | None:
             # Counting a change makes update() write the key of that change. But closing must not create a state.
-            is_stored = bool(run.write_id)
+            is_stored = bool(run.write_id)  # each write gives the state a random id
             if self._state_waiter.is_blocked and is_stored:
                 return replace(run, changes=run.changes + 1)
             return None

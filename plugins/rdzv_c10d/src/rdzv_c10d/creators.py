@@ -1,6 +1,7 @@
 """Creates the backend ``c10d`` and its handler from the parameters of a launcher.
 
 A *source* opens the clients of the store, and hosts the store if this node should. A *sink* receives the node's events.
+The source's *target* is the parsed endpoint. Its *stay* says how long a host that exits waits for the other nodes.
 """
 
 from __future__ import annotations
@@ -128,21 +129,24 @@ def _create_source(
     import torch.distributed  # noqa: F401 - takes seconds, which would count against the timeout of the first call
 
     target = target_of(params.endpoint, params.max_nodes, options, params.local_addr)
+    # "Translated" means that a NAT or a Service leads the endpoint to this node, whose machine lacks that address.
     target = replace(target, may_be_translated=may_be_translated)
 
     # If this node hosts the store and leaves early, its process waits for so long before it takes the store with it.
     expects_other_nodes = params.max_nodes > 1
     stay = Stay(
-        for_first_node=options["last_call_timeout"] if expects_other_nodes else 0.0,
-        for_silent_nodes=options["store_outage_timeout"],
+        for_first_node=options["last_call_timeout"] if expects_other_nodes else 0.0,  # if no other node has come yet
+        for_silent_nodes=options["store_outage_timeout"],  # if the other nodes have stopped sending keep-alives
     )
     tls = StoreTLS(run_key(options), options["store_tls"])
     return EndpointSource(target, params.run_id, tls=tls, stay=stay)
 
 
 def _warn_of_split_brain(params: RendezvousParameters, event: Event) -> None:
+    """Warn at the first join if two parts of the job could each form a round, at two stores of the endpoint's list."""
     is_first_join = isinstance(event, NodeJoining) and not event.last_round
-    half_is_enough = 2 * params.min_nodes <= params.max_nodes
+    majority = params.max_nodes // 2 + 1
+    half_is_enough = params.min_nodes < majority
     if is_first_join and half_is_enough:
         logger.warning(
             "run '%s': the endpoint lists several hosts, and --nnodes=%d:%d allows two halves. If the network splits, "
@@ -150,7 +154,7 @@ def _warn_of_split_brain(params: RendezvousParameters, event: Event) -> None:
             params.run_id,
             params.min_nodes,
             params.max_nodes,
-            params.max_nodes // 2 + 1,
+            majority,
         )
 
 

@@ -53,14 +53,15 @@ class Machine:
         # net.ipv4.ip_nonlocal_bind is on, so binding proves nothing. Accept only the addresses of this machine's name,
         # and loopback addresses.
         try:
-            return address in self.resolve(self.name()) or ipaddress.ip_address(address).is_loopback
+            own_addresses = self.resolve(self.name())
+            return address in own_addresses or ipaddress.ip_address(address).is_loopback
         except (OSError, ValueError):
             return False
 
 
 def check_host(host: str, machine: Machine) -> HostCheck:
     """Whether ``host``, a name or an address, is this machine."""
-    name = host.lower().rstrip(".")
+    name = host.lower().rstrip(".")  # a DNS name may end in a dot
     if name == "localhost":
         return HostCheck(may_host=True, reason=f"'{host}' is the loopback address")
 

@@ -17,7 +17,7 @@ def examine_store(source: Source, nodes: int) -> tuple[Finding, ...]:
         text = "Another process hosts the store."
     findings = [Finding(level="ok", check="server", text=text)]
 
-    limit = raise_file_limit()
+    limit = raise_file_limit()  # a host increases its limit of open files as far as it may; this is the result
     needed = files_of_host(nodes)
     if limit < needed:
         text = f"The host of a store for {nodes} nodes can need {needed} open files; this node's limit is {limit}."

@@ -68,7 +68,8 @@ class GuardedStore:
 
         def open_store() -> Any:
             store = FileStore(path)
-            never_destroy(store)  # its destructor could wait for the lock for ever. No open file leaks: it keeps none
+            # The destructor could wait for the lock for ever. Skipping it leaks no file: a FileStore keeps none open.
+            never_destroy(store)
             return store
 
         try:
@@ -104,8 +105,9 @@ class _File:
         """Check the file, and then run ``function``, which calls torch. ``writes`` says that it changes the store."""
         deadline = monotonic() + timeout
 
-        def job(_: None) -> T:
-            lock = _LOCKS_BY_FILE.get().setdefault(os.path.realpath(self._path), threading.Lock())
+        def job(_no_client: None) -> T:
+            locks = _LOCKS_BY_FILE.get()
+            lock = locks.setdefault(os.path.realpath(self._path), threading.Lock())
             with lock:
                 self._check()
                 if monotonic() > deadline:  # the caller has given up, so its write must not happen now
@@ -129,6 +131,7 @@ class _File:
                 backend="c10d",
             ) from None
         except (OSError, RuntimeError, ValueError) as error:
+            # Only an OSError has ``strerror``. Of torch's errors, take the first line.
             reason = getattr(error, "strerror", None) or str(error).partition("\n")[0]
             raise RendezvousConnectionError(
                 f"Cannot use the file {show(self._path)} as a store: {reason}. With store_type=file the endpoint is "

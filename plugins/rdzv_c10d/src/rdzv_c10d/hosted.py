@@ -144,7 +144,7 @@ class HostedStore:
             if others:
                 deadline = monotonic() + self._stay.for_silent_nodes
                 last_others = others
-            elif last_others & roster.withdrawn:
+            elif not last_others.isdisjoint(roster.withdrawn):
                 return  # one of the nodes that were here last has withdrawn, so no outage has emptied the roster
             elif monotonic() >= deadline:
                 return  # no node has come, or the last ones have stayed silent
@@ -201,7 +201,7 @@ def _listen(address: Address) -> socket.socket:
     try:
         return listen(host, address.port)
     except OSError as error:
-        if error.errno in PORT_TAKEN:
+        if error.errno in PORT_TAKEN:  # the port is the problem, and not the address
             raise
 
     # This node is to host at an address that its machine lacks. So a NAT or a Kubernetes Service must lead here, and we

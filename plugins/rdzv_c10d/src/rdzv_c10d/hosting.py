@@ -15,6 +15,10 @@ never gives way to a rival, as with ``rdzv serve``.
 A *probe* tests an address with a plain socket, and returns an error or None. It comes before torch's client, which may
 hang where no store is. The option ``is_host`` is True if this node must host, False if it must not, and None to decide
 by the address.
+
+The *run key* is a secret that all nodes of a run share. TLS is *offered* if this node can derive a TLS key from it, and
+*required* if the user insists on TLS. ``secured()`` and ``unsecured()`` return the arguments for a TCPStore with and
+without it.
 """
 
 from __future__ import annotations
@@ -106,6 +110,7 @@ class EndpointSource(Source):
         # Hosting it.
         self._checks: dict[Address, HostCheck] = {}
         self._hosted: HostedStore | None = None
+        # A trial is needed only if the user has not said whether this node hosts.
         self._may_begin_trial = target.may_be_translated and target.is_host is None
         self._on_trial: HostedStore | None = None
         self._is_port_taken = False
@@ -150,7 +155,7 @@ class EndpointSource(Source):
             client, client_socket = create_with_socket(lambda: self._connect_client(host, address.port))
             if len(self.target.addresses) > 1:
                 self._note_client(address, client, client_socket)
-            self._end_trial(client)
+            self._end_trial(client)  # does nothing unless a store is on trial
         except RuntimeError as error:
             self.report_failure()
             refusal = refusal_of_client(address, error)
@@ -165,6 +170,7 @@ class EndpointSource(Source):
             if self._closed:
                 raise RendezvousConnectionError(f"The connection to {self.where} was closed.", backend="c10d")
 
+            # A store needs no probe if this process hosts it, or if it has just answered one.
             must_probe = self._hosted is None and monotonic() - self._answered_at > PROBE_INTERVAL
             if must_probe:
                 if len(self.target.addresses) == 1:
@@ -192,10 +198,11 @@ class EndpointSource(Source):
         if check.may_host is False and self._may_begin_trial:
             self._begin_trial(address)
 
-        # If this node may host and has come here, another process has the port.
+        # If this node may host, _try_to_host() has failed above, because another process has the port.
         self._is_port_taken = bool(check.may_host)
 
-        # Waiting for a reset takes time, so do that only after a client has failed.
+        # The probe can also detect a program that accepts a connection and closes it at once. That takes time, so ask
+        # for it only after a client has failed.
         error = probe_port(address, detect_reset=self._had_failure)
         if error is not None:
             raise self._unreachable({address: error})
@@ -241,7 +248,8 @@ class EndpointSource(Source):
 
         if self._unreachable_since is None:
             self._unreachable_since = began
-        for address in self._due_to_host(monotonic() - self._unreachable_since):
+        lost_for = monotonic() - self._unreachable_since
+        for address in self._due_to_host(lost_for):
             if self._try_to_host(address):
                 if self._establish(address):
                     return
@@ -266,14 +274,15 @@ class EndpointSource(Source):
         first_turn = 0
         if self._had_store:
             # The store in use was lost. It gets turn 0 to answer again, and its address moves to the end of the list.
-            in_turn.sort(key=lambda address: address == self._address)
+            in_turn.sort(key=lambda address: address == self._address)  # False sorts before True
             first_turn = 1
 
-        return [
-            address
-            for turn, address in enumerate(in_turn, first_turn)
-            if self._checks[address].may_host and lost_for >= turn * self.target.failover_timeout
-        ]
+        due = []
+        for turn, address in enumerate(in_turn, first_turn):
+            turn_begins_after = turn * self.target.failover_timeout
+            if self._checks[address].may_host and lost_for >= turn_begins_after:
+                due.append(address)
+        return due
 
     def _is_established(self, address: Address) -> bool:
         try:
@@ -298,7 +307,8 @@ class EndpointSource(Source):
                 return False
 
         self._hosted.server.set(ESTABLISHED, b"yes")
-        self._hosted.server.set(self._keys.host, random_word())  # a store without this key counts as fixed
+        # This key tells the other nodes that the host gives way to a rival. A store without it counts as fixed.
+        self._hosted.server.set(self._keys.host, random_word())
         self._disconnect_clients()
         return True
 
@@ -345,7 +355,9 @@ class EndpointSource(Source):
                 # If a host gives way, its store stops and all its nodes move, so they need not look themselves. The
                 # host of a fixed store never gives way, so each of its nodes must look.
                 must_look = self.hosts or self._store_is_fixed
-                if must_look and not self._exiting.is_set() and rivals.wins(rival, own):
+                if not must_look or self._exiting.is_set():
+                    continue
+                if rivals.wins(rival, own):
                     self._move(own, rival)
         atexit.unregister(self._stop_lookout)
 
@@ -484,7 +496,8 @@ class EndpointSource(Source):
         self._checks[address] = check
 
         # Tell the user why this node does not host, but do not repeat the same reason at each attempt.
-        if check != known and not check.may_host:
+        is_news = check != known
+        if is_news and not check.may_host:
             yet = " yet" if check.may_host is None else ""
             logger.info(
                 "run '%s': this node does not%s host the store at %s: %s", self._run_id, yet, address, check.reason
@@ -519,7 +532,7 @@ def connect(source: EndpointSource, timeout: float) -> Any:
     while True:
         try:
             store, _socket = source.open(keeps_localhost=True)
-            store.set_timeout(timedelta(seconds=timeout))
+            store.set_timeout(timedelta(seconds=timeout))  # for the caller's own get() and wait()
             return store
         except (RendezvousConnectionError, RuntimeError) as error:
             if getattr(error, "permanent", False):  # a retry cannot help. torch's errors lack this attribute

@@ -40,7 +40,7 @@ class Membership:
         self._stamps: dict[str, tuple[str, float]] = {}  # by node: its stamp, and when that was first seen
         self._forgotten: set[str] = set()  # nodes that were dropped from _latest, until take_forgotten() is called
 
-        # These two are the roster's version. With the id, the versions of two readers are never equal.
+        # The roster's version is (_reader_id, _changes). With the id, the versions of two readers are never equal.
         self._reader_id = random_word()
         self._changes = 0
         self._roster: Roster | None = None
@@ -89,7 +89,7 @@ class Membership:
         known = self._latest.get(entry.node_id)
         if known is None or entry.node.version > known.node.version:
             self._latest[entry.node_id] = entry
-            self.saw(entry.node_id, entry.node.stamp, now)
+            self.saw(entry.node_id, entry.node.stamp, now)  # the node's silence counts from now
             self._changed()
 
     def note_missing(self, number: int, now: float) -> None:

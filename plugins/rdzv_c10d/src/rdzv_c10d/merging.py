@@ -90,7 +90,8 @@ class Rivals:
             theirs = self._take_census(rival)
             if not theirs.seqs:  # a store without live nodes cannot win, so the store at ``own`` need not be read
                 return False
-            return theirs.beats(self._take_census(own))
+            ours = self._take_census(own)
+            return theirs.beats(ours)
         except (RendezvousError, RuntimeError, ValueError, futures.TimeoutError):
             return False
 
@@ -99,7 +100,9 @@ class Rivals:
             reader = MembershipReader(self._keys)
             reader.read(client)
             seqs = {node_id: node.seq for node_id, node in reader.membership.live.items()}
-            return Census(place=self._addresses.index(address), host=peek(client, self._keys.host), seqs=seqs)
+            place = self._addresses.index(address)
+            host_word = peek(client, self._keys.host)  # None if the key is missing, as in a fixed store
+            return Census(place=place, host=host_word, seqs=seqs)
 
         # Read in a thread that can be disconnected: if the store hangs, a torch call never returns.
         connect = partial(self._connect, address.host, address.port)

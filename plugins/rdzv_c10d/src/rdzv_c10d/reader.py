@@ -90,7 +90,7 @@ class MembershipReader:
 
     def _read_log(self, client: Any) -> None:
         """Apply the entries that are new."""
-        length = int(peek(client, self._keys.log) or 0)
+        length = int(peek(client, self._keys.log) or 0)  # the counter is missing while the log is empty
         if length == self.membership.position and not self.membership.missing:  # nothing is left to read
             return
 
@@ -101,13 +101,16 @@ class MembershipReader:
 
         now = monotonic()
         new_numbers = range(self.membership.position + 1, length + 1)
-        for number in sorted(self.membership.missing.union(new_numbers)):
+        awaited_numbers = self.membership.missing.union(new_numbers)
+        for number in sorted(awaited_numbers):
             stored = found.get(number)
             if stored is None:
                 self.membership.note_missing(number, now)
                 continue
 
-            self.membership.apply(number, LogEntry.decode(stored, self._keys.log_entry(number)), now)
+            entry = LogEntry.decode(stored, self._keys.log_entry(number))
+            self.membership.apply(number, entry, now)
+
             # Tuples compare by their numbers first: an entry that was missing must not replace a higher last entry.
             if self._last_entry is None or (number, stored) > self._last_entry:
                 self._last_entry = number, stored
@@ -119,8 +122,10 @@ class MembershipReader:
 
         # Without a last entry, nothing can show that this is still the same log. So start over if there is any news.
         if self._last_entry is None:
-            is_unchanged = length == self.membership.position and not self._read_entries(client, length)
-            return {} if is_unchanged else None
+            if length != self.membership.position:  # there are new entries
+                return None
+            late_entries = self._read_entries(client, length)  # those that were missing, and have come since
+            return None if late_entries else {}
 
         # If the reader is far behind, a snapshot may have replaced its new entries, and looking for deleted entries is
         # slow. So it first checks that its last entry is still there.
@@ -182,7 +187,7 @@ class MembershipReader:
         self._check_took = now - began
 
         alive: dict[str, NodeState] = {}
-        for node_id, known in live.items():
+        for node_id, known in live.items():  # the log calls these nodes live, but their own keys may know better
             if node_id in stored:
                 node = NodeState.decode(stored[node_id], self._keys.node(node_id))
             else:  # the leader has deleted the key, which it does only after the node has left or died

@@ -49,7 +49,7 @@ def unreachable(
     failure = RendezvousConnectionError(
         f"Cannot reach the store of run '{run_id}' at {tried}.{why_not_here} {advice}", backend="c10d"
     )
-    failure.__cause__ = next(iter(errors.values()))
+    failure.__cause__ = next(iter(errors.values()))  # as if it were raised from the error of the first address
     return failure
 
 
@@ -73,6 +73,6 @@ def cannot_host(run_id: str, address: Address, error: OSError, *, must_host: boo
         advice = "Choose another port, or an address of this machine."
     return RendezvousConnectionError(
         f"This node cannot host the store of run '{run_id}' at {address}: {why}. {advice}",
-        permanent=must_host,
+        permanent=must_host,  # a permanent error is not retried. Without is_host, another node may yet host the store
         backend="c10d",
     )

@@ -67,7 +67,7 @@ class StateCache:
         with self._lock:
             reading = self.last_read
             now = monotonic()
-            valid = self._without_expired(reading.full, began=now, ended=now)
+            valid = self._without_expired(reading.full, began=now, ended=now)  # more may have expired since that read
 
         for attempt in self._connection.attempts():
             edited = edit(valid)
@@ -92,8 +92,8 @@ class StateCache:
         if not written:
             return self._note_state(stored, began, monotonic()), False
 
-        # Date the stamps of this write from before it was sent. The other nodes see them later, so a lease never ends
-        # for them while its owner still relies on it.
+        # A new lease or lifetime counts from ``ended``. For our own write, pass the time before it was sent. The other
+        # nodes see the write later, so a lease never ends for them while its owner still relies on it.
         after = self._note_state(stored, began, ended=began)
         self._wake_waiters(client, before.full, after.full)
         self._delete_unlisted_pages(client, before.full, after.full)
@@ -109,7 +109,7 @@ class StateCache:
         return 0.0 if run.keep is None else self.remaining("keep", run.keep)
 
     def _note_state(self, stored: bytes | None, began: float, ended: float) -> _Reading:
-        """Remember what a command between ``began`` and ``ended`` showed."""
+        """Remember what a command between ``began`` and ``ended`` showed. A new stamp is dated at ``ended``."""
         with self._lock:
             if stored is None:
                 full = RunState(write_id="")  # the empty state of a run that nobody has written yet
@@ -128,6 +128,7 @@ class StateCache:
         An expired lease is also noted for :meth:`take_silent_leader`.
         """
         if run.keep is not None:
+            # first_seen() returns since when this stamp is known. It notes a new stamp with the time ``ended``.
             kept_since = first_seen(self._stamps, "keep", run.keep_stamp, ended)
             if began - kept_since >= run.keep:
                 run = run.without_content()  # drops register and pages

@@ -19,6 +19,8 @@ from rdzv_core.options import read_options
 
 from .options import STATIC_OPTIONS
 
+_HIGHEST_PORT = 65535
+
 
 class StaticTCPRendezvous(RendezvousHandler):
     """One node of a static rendezvous.
@@ -40,7 +42,7 @@ class StaticTCPRendezvous(RendezvousHandler):
     ) -> None:
         if not 0 <= rank < world_size:
             raise ValueError(f"Rank {rank} is out of range: {world_size} nodes have the ranks 0 to {world_size - 1}.")
-        if not 0 < master_port < 65536:
+        if not 0 < master_port <= _HIGHEST_PORT:
             raise ValueError(f"Port {master_port} is out of range: give a port from 1 to 65535 that all nodes know.")
         self.master_addr = master_addr
         self.master_port = master_port
@@ -71,17 +73,18 @@ class StaticTCPRendezvous(RendezvousHandler):
         if self._store is None:
             self._store = self._open()
 
-        bootstrap = RendezvousStoreInfo(self.master_addr, self.master_port)
+        bootstrap = RendezvousStoreInfo(self.master_addr, self.master_port)  # the workers' MASTER_ADDR and MASTER_PORT
 
         # A forked child would crash or hang in the destructor of a store that this process hosts. keep_in_forks()
         # prevents that. The PrefixStore needs it too, because it holds the TCPStore.
-        store = keep_in_forks(PrefixStore(self.run_id, keep_in_forks(self._store)))
+        tcp_store = keep_in_forks(self._store)
+        store = keep_in_forks(PrefixStore(self.run_id, tcp_store))
         return RendezvousInfo(store, self.rank, self.world_size, bootstrap)
 
     def _open(self) -> Any:
         from torch.distributed import TCPStore
 
-        raise_file_limit()
+        raise_file_limit()  # the host needs an open file for each client
         is_host = self.rank == 0
         try:
             return TCPStore(
@@ -110,7 +113,7 @@ class StaticTCPRendezvous(RendezvousHandler):
                 permanent=True,
                 **about,
             )
-        if self.rank == 0:
+        if self.rank == 0:  # it has listened, and then waited in vain for the other nodes
             return RendezvousTimeoutError(
                 f"Not all {self.world_size} nodes connected to rank 0 at {where} within {seconds:g} s: {reason}. Check "
                 f"that every node has this endpoint, and its own rank from 0 to {self.world_size - 1}.",
@@ -155,7 +158,7 @@ def create_static_handler(params: RendezvousParameters) -> StaticTCPRendezvous:
     if options["rank"] is None:
         raise ValueError("The static rendezvous needs the rank of this node: give --node-rank, or the option rank.")
 
-    endpoint = parse_endpoint(params.endpoint, default_port=0)
+    endpoint = parse_endpoint(params.endpoint, default_port=0)  # 0 stands for a missing port
     if endpoint.port == 0:
         raise ValueError(
             f"The endpoint '{endpoint}' of the static rendezvous has no port. Give --master-addr and --master-port, or "

@@ -72,7 +72,8 @@ class Sweeper:
         """Store a snapshot if the log has grown enough. ``position`` is the number of the last entry that it covers."""
         membership = self._membership
         enough_entries = max(FEWEST_ENTRIES, ENTRIES_PER_NODE * len(membership.live))
-        if membership.position - self._snapshot_at < enough_entries:
+        new_entries = membership.position - self._snapshot_at
+        if new_entries < enough_entries:
             return
         if membership.missing:  # some numbers have no entry yet. If it came later, the snapshot would hide it
             return
@@ -80,13 +81,14 @@ class Sweeper:
         key = self._keys.log_snapshot
         stored = peek(client, key)
         # An earlier leader may have stored a snapshot that already covers as much.
-        is_outdated = stored is None or LogSnapshot.decode(stored, key).position < membership.position
+        previous = None if stored is None else LogSnapshot.decode(stored, key)
+        is_outdated = previous is None or previous.position < membership.position
         if is_outdated:
             snapshot = check_size(membership.snapshot().encode(), "The membership log")
             _, written = compare_and_set(client, key, stored, snapshot)
             if not written:  # another node has just written one
                 return
-            self._gone |= membership.take_forgotten()
+            self._gone |= membership.take_forgotten()  # the nodes that left or died at least a TTL ago
         self._snapshot_at = membership.position
 
 

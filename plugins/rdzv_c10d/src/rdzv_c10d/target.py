@@ -40,6 +40,7 @@ class Target:
 
 def without_scheme(text: str) -> str:
     """An endpoint or a path as it was meant: cleaned, and without the ``c10d://`` that the command ``rdzv`` takes."""
+    # Each address of a list may have the scheme: "c10d://a:1,rdzv-c10d://b:2" becomes "a:1,b:2".
     return re.sub(r"(?i)(^|,)\s*(rdzv-)?c10d://", r"\1", clean(text))
 
 
@@ -81,11 +82,12 @@ def target_of(text: str, max_nodes: int, options: Mapping[str, Any], local_addr:
         allows_other_machines = not is_loopback(local_addr)
     else:
         allows_other_machines = is_localhost(endpoint.host)
+    is_loopback_for_several = max_nodes > 1 and endpoint.is_loopback
     return Target(
         endpoint=endpoint,
         is_host=options["is_host"],
         failover_timeout=options["failover_timeout"],
         use_libuv=options["use_libuv"],
         max_nodes=max_nodes,
-        opens_localhost=max_nodes > 1 and endpoint.is_loopback and allows_other_machines,
+        opens_localhost=is_loopback_for_several and allows_other_machines,
     )

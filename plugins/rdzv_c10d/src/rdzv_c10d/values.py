@@ -25,7 +25,8 @@ GROUPS_KEPT = 16
 """Groups of pages that are kept: those of the last rounds."""
 
 _FIRST_FORMAT = re.compile(rb"(live|left|dead|void) \d+ \d+ \S+ \S+ \d+ \d+(\n|$)")
-"""How the first version stored a node, also at the start of a log entry. Such a node counts as gone."""
+"""How the first version stored a node, also at the start of a log entry: ``live 7 1 15.0 0123456789abcdef 1 0``.
+Such a node counts as gone."""
 
 _Value = TypeVar("_Value", bound="StoredValue")
 

@@ -88,6 +88,7 @@ class KeyWaiter:
         try:
             result: T = future.result(seconds)
         except futures.TimeoutError:
+            # Give up an attempt to connect only if it has had all its time, and not just the caller's shorter timeout.
             had_full_connect_timeout = seconds == WAITER_CONNECT_TIMEOUT
             if had_full_connect_timeout and not thread.connected.done():
                 self._drop(thread)
@@ -117,7 +118,8 @@ class KeyWaiter:
 
             # An earlier wait for another key may still run. That key should exist by now, so give the wait a moment to
             # end. If it does not end, it blocks the client, and a new client is needed.
-            waits_for_other_key = self._key not in ("", key) and not self._result.done()
+            has_other_key = self._key not in ("", key)  # "" means that no wait is under way
+            waits_for_other_key = has_other_key and not self._result.done()
             if self._thread is not None and waits_for_other_key:
                 futures.wait([self._result], OLD_WAIT_TIMEOUT)
                 if not self._result.done():
@@ -129,7 +131,8 @@ class KeyWaiter:
                 self._thread = ClientThread(self._connection.source.open)
                 self._key = ""
             if self._key != key:
-                self._result = self._thread.submit(self._wait_job(self._thread, key, then, poll_first))
+                job = self._wait_job(self._thread, key, then, poll_first)
+                self._result = self._thread.submit(job)
                 self._key = key
             return self._result, self._thread
 
@@ -152,7 +155,9 @@ class KeyWaiter:
         """Return the job that waits for ``key``. It blocks in torch if that call can be ended, and polls otherwise."""
 
         def wait(client: Any) -> Any:
-            poll_until = monotonic() + POLL_BEFORE_BLOCKING if poll_first else 0.0
+            poll_until = 0.0  # in the past, so the wait may block at once
+            if poll_first:
+                poll_until = monotonic() + POLL_BEFORE_BLOCKING
 
             def may_block() -> bool:
                 """A blocked call needs somebody who can end it: the socket is known, and close() is yet to come."""
@@ -169,7 +174,7 @@ class KeyWaiter:
                 if may_block():
                     found = thread.wait_for_key(client, key, WAIT_TIMEOUT, may_block)
                 else:
-                    found = await_keys(client, [key], pause_polling)
+                    found = await_keys(client, [key], pause_polling)  # polls
                 if found:
                     return then(client)
             return None

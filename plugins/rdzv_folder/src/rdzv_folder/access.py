@@ -135,8 +135,8 @@ class Access:
             cause = CAUSES.get(error.errno or 0)  # errors that we raise ourselves have no errno
             raise RendezvousConnectionError(
                 f"Cannot use the folder {self.cells.files.root}: {cause or error.strerror or error}.",
-                maybe_applied=writes,
-                permanent=bool(cause) or isinstance(error, UnfitFolderError),
+                maybe_applied=writes,  # a write may have taken effect in spite of the error, or may still do so
+                permanent=bool(cause) or isinstance(error, UnfitFolderError),  # a retry cures neither
                 run_id=self._run_id,
                 backend="folder",
             ) from error

@@ -9,6 +9,11 @@ sets the pauses between two listings of a group: they are short after ``hurry()`
 
 The *register* is the one value of a run that all nodes share. A *record* is the value that a node writes about itself.
 *Pages* hold the members of a round.
+
+A file operation may block for ever, so each goes through ``access``, which runs it in a thread. ``access.call()`` waits
+for the result, and raises after a timeout. With ``writes=True``, its error says that a key may have changed all the
+same. Storing a value changes no key; only the swap does. ``access.clean()`` deletes in the background, and ignores
+errors: a later sweep deletes what is left. ``access.cells`` has the operations on the keys of this run.
 """
 
 from __future__ import annotations
@@ -93,7 +98,7 @@ class FolderBackend(Unpicklable, KeyValueBackend):
 
         # Read the head only if the last sighting has another version than the caller expects. Trusting a sighting that
         # is out of date does no harm: the swap then fails.
-        seen = access.cells.seen.get(key)
+        seen = access.cells.seen.get(key)  # the last sighting
         cached_version = seen.head.version if seen else 0
         if version != cached_version:
             seen = access.call(partial(access.cells.look, key))
@@ -102,7 +107,8 @@ class FolderBackend(Unpicklable, KeyValueBackend):
                 return None
 
         # A keep-alive writes the same bytes again. The stored value can then stay, and one rename is enough.
-        if version != 0 and seen and self._is_stored(key, seen, value):
+        is_live = version != 0
+        if is_live and seen and self._is_stored(key, seen, value):
             new = access.call(partial(access.cells.swap, key, seen.head, seen.head.value, value, ttl), writes=True)
         else:
             new = self._store_and_swap(key, seen.head if seen else None, value, ttl)
@@ -164,7 +170,8 @@ class FolderBackend(Unpicklable, KeyValueBackend):
             # Look the mirror up in each pass: _begin_writing() in another thread may have dropped it.
             mirror = self._mirrors.setdefault(group, Mirror())
             names = access.call(partial(access.cells.names, group))
-            values = mirror.refresh(names, prefix, partial(access.map, access.cells.read))
+            read_keys = partial(access.map, access.cells.read)  # reads several keys at once
+            values = mirror.refresh(names, prefix, read_keys)
             if values != rejected and is_news(values):
                 if timeout:  # the caller follows changes, and one change is often followed by more
                     pace.hurry()
@@ -236,7 +243,7 @@ def _read_run_id(groups: Sequence[str], cells: Cells) -> str | None:
     ignored: one run or key that cannot be read must not hide the others.
     """
     with suppress(OSError):
-        cells.files.check_owner(cells.path)
+        cells.files.check_owner(cells.path)  # raises for a symbolic link, or a folder that a stranger has prepared
         for group in groups:
             for key in cells.keys(group)[:KEYS_TRIED]:
                 with suppress(OSError):

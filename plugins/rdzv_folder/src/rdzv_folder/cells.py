@@ -18,7 +18,8 @@ agrees. Clocks and time stamps may be wrong, so it leaves that head in place, un
 A client *is a writer* from its first write on. Before that it deletes nothing, and cannot read the file server's clock,
 since that takes touching a folder.
 
-``GONE``, ``NOT_EMPTY`` and ``READ_ONLY`` are sets of error numbers, and ``ignoring`` suppresses such errors.
+``GONE``, ``NOT_EMPTY`` and ``READ_ONLY`` are sets of error numbers, and ``ignoring`` suppresses such errors. A step
+that another node can spoil is tried ``ATTEMPTS`` times. A trail has at most ``TRAIL`` stamps.
 """
 
 from __future__ import annotations
@@ -46,6 +47,13 @@ from .names import ANY_HEAD, KEY, TRAIL, Head, group_of, is_first_value
 
 VERY_OLD = 86400.0
 """Seconds after its end from which a key is deleted without watching it. This is more than a wrong time zone."""
+
+_RENAME_PAUSE = 0.001
+"""Seconds by which the pause grows with each listing of a cell that may be in the middle of a rename."""
+_VERSION_JITTER = 1000
+"""Nanoseconds. A version gets a random part below this."""
+_STAMP_BYTES = 4
+"""The random bytes of a stamp. The stored format has eight hexadecimal digits for it."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -118,7 +126,10 @@ class Cells:
     def read(self, key: str) -> Sighting | None:
         """Like :meth:`look`, with the content of a live key."""
         seen = self.look(key)
-        while seen and seen.is_live and seen.content is None:
+        while seen and seen.is_live:
+            if seen.content is not None:  # an earlier call has read this value, and values never change
+                break
+
             value = seen.head.value
             stored = self.files.read(f"{self.path_of(key, value)}/value")
             if stored is not None:
@@ -143,8 +154,8 @@ class Cells:
             seen = self.look(key)
             if seen is None or not seen.is_live:
                 break
-            # If a writer has replaced the value meanwhile, the file is gone, and parsing b"" fails: try again.
-            # A damaged file can raise either error.
+            # The first line of the file is the run id in JSON. Try again if it cannot be parsed: the file is damaged,
+            # or a writer has replaced the value meanwhile, so that the file is gone and counts as empty.
             with suppress(ValueError, RecursionError):
                 stored = self.files.read(f"{self.path_of(key, seen.head.value)}/value") or b""
                 first_line = stored.partition(b"\n")[0]
@@ -180,15 +191,17 @@ class Cells:
         cell = self.path_of(key)
         for attempt in range(ATTEMPTS):  # during a rename, a listing may have both names, or none
             names = self.files.names(cell)
-            heads = [head for head in map(Head.parse, names) if head is not None]
+            parsed = [Head.parse(name) for name in names]
+            heads = [head for head in parsed if head is not None]
             if len(heads) == 1:
                 return heads[0]
 
             # ANY_HEAD also matches the head of a later format, which Head.parse() does not.
             has_any_head = any(ANY_HEAD.match(name) for name in names)
-            if not has_any_head and self._confirm_absence(cell, names, is_last_attempt=attempt == ATTEMPTS - 1):
+            is_last_attempt = attempt == ATTEMPTS - 1
+            if not has_any_head and self._confirm_absence(cell, names, is_last_attempt=is_last_attempt):
                 return None
-            time.sleep(0.001 * attempt)  # give the rename a little more time at each attempt
+            time.sleep(_RENAME_PAUSE * attempt)
 
         # No listing had exactly one head. A rename does not take so long, so something else is wrong with the cell.
         if heads:
@@ -231,7 +244,8 @@ class Cells:
         if last is not None and last.head.version == head.version:
             # The head is the same. If its age was estimated by this host's clock, which may be wrong, estimate it again
             # as soon as this client can read the clock of the file server.
-            relies_on_own_clock = not last.dated_as_writer and last.written_at < last.since
+            is_backdated = last.written_at < last.since  # the estimate has made the head older than is certain
+            relies_on_own_clock = is_backdated and not last.dated_as_writer
             if is_writer and relies_on_own_clock:
                 written_at = min(last.since, self._estimate_write_time(key, head))
                 last = replace(last, written_at=written_at, dated_as_writer=True)
@@ -257,7 +271,7 @@ class Cells:
         now = time.monotonic()
         latest_version, latest_since = self._writers.get(head.writer, (0, now))
         if head.version > latest_version:  # this is the latest write that is known of this writer
-            if len(self._writers) > MOST_REMEMBERED:
+            if len(self._writers) > MOST_REMEMBERED:  # this is only a cache, and must not grow for ever
                 self._writers.clear()
             self._writers[head.writer] = head.version, now
             return now
@@ -287,14 +301,15 @@ class Cells:
 
         Return its name, or None if a sweep has deleted its folder meanwhile.
         """
-        value = f"{base}-{secrets.token_hex(4)}"
+        value = f"{base}-{secrets.token_hex(_STAMP_BYTES)}"
         folder = self.path_of(key, value)
         self._make_with_parents(folder)
         try:
             # A first value needs a draft. Make that first: revoke() takes the file as proof that the draft was made.
             if base == 0:
                 self.files.make_folder(f"{folder}/cell")
-            self.files.write(f"{folder}/value", json.dumps(run_id).encode() + b"\n" + content)
+            first_line = json.dumps(run_id).encode() + b"\n"  # the name of a run's folder does not tell its id
+            self.files.write(f"{folder}/value", first_line + content)
         except OSError as error:
             if error.errno in GONE:
                 return None
@@ -321,7 +336,7 @@ class Cells:
                 self.files.check_owner(self.path)
                 self.files.make_folder(os.path.dirname(folder))
             self.files.names(os.path.dirname(folder))  # names() makes NFS forget that the folder was missing
-        return self.files.make_folder(folder)
+        return self.files.make_folder(folder)  # the last attempt raises its error
 
     def swap(self, key: str, old: Head | None, value: str, content: bytes, ttl: float) -> Head | None:
         """Make a stored value current, if the head is still ``old``. Return the new head, or None."""
@@ -341,9 +356,12 @@ class Cells:
         # The version must exceed this client's last one and the key's. It follows the time of day, which puts nodes in
         # their order of arrival, and tells new readers the age of the head. The random part, below a microsecond, makes
         # it unlikely that two writers choose the same version.
-        version = max(self._version, old_version, time.time_ns()) + 1 + secrets.randbelow(1000)
+        lowest_version = max(self._version, old_version, time.time_ns()) + 1
+        version = lowest_version + secrets.randbelow(_VERSION_JITTER)
         self._version = version
-        trail = (secrets.token_hex(4), *old_trail)[:TRAIL]
+
+        stamp = secrets.token_hex(_STAMP_BYTES)
+        trail = (stamp, *old_trail)[:TRAIL]
         return Head(version=version, ttl=ttl, writer=self.writer, value=value, trail=trail)
 
     def _rename(self, key: str, old: Head | None, new: Head) -> bool:
@@ -355,7 +373,7 @@ class Cells:
         with ignoring(*GONE, *NOT_EMPTY):
             if old:
                 os.rename(f"{cell}/{old}", f"{cell}/{new}")
-            else:
+            else:  # a first write: put the head into the draft, and make the draft the cell
                 draft = f"{self.path_of(key, new.value)}/cell"
                 self.files.make_folder(f"{draft}/{new}")
                 os.rename(draft, cell)

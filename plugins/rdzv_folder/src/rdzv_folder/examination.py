@@ -10,7 +10,8 @@ from rdzv_core import Finding
 from .files import Files
 from .mounts import Mount
 
-LITTLE_SPACE = 100 * 2**20
+_MIB = 2**20
+LITTLE_SPACE = 100 * _MIB
 """Bytes."""
 
 UNTESTED = (
@@ -40,8 +41,8 @@ def examine(files: Files, nodes: int) -> Iterator[Finding]:
     yield _check_kind(files.root, files.mount, nodes)
 
     disk = os.statvfs(files.root)
-    free = disk.f_bavail * disk.f_frsize
-    text = f"The file system has {free // 2**20:,} MiB free."
+    free = disk.f_bavail * disk.f_frsize  # the blocks that a user may fill, times their size
+    text = f"The file system has {free // _MIB:,} MiB free."
     if free < LITTLE_SPACE:
         yield Finding(level="warning", check="space", text=text, advice="No round can form while the disk is full.")
     else:

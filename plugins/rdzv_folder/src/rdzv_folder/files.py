@@ -144,7 +144,10 @@ class Files:
             # sticky, a stranger can prepare a run for us. Such a run lets more people write than our own folders do.
             write_bits = found.st_mode & (stat.S_IWGRP | stat.S_IWOTH)
             extra_write_bits = write_bits & ~self._folder_mode
-            if extra_write_bits and os.stat(self.root).st_mode & stat.S_ISVTX:
+            if not extra_write_bits:
+                return
+            is_root_sticky = os.stat(self.root).st_mode & stat.S_ISVTX
+            if is_root_sticky:
                 raise UnfitFolderError(f"{path} belongs to another user. Use another run id")
 
     def is_ours(self, path: str, own: str) -> bool:
@@ -172,8 +175,10 @@ class Files:
         for path in (self.root, run):
             with suppress(OSError):
                 owner = os.stat(path).st_uid
-                if owner == os.geteuid() or os.access(path, os.R_OK | os.W_OK | os.X_OK, effective_ids=True):
-                    continue  # no other user keeps us out of this folder
+                if owner == os.geteuid():  # the folder is our own
+                    continue
+                if os.access(path, os.R_OK | os.W_OK | os.X_OK, effective_ids=True):  # its owner lets us use it
+                    continue
 
                 if path == run:
                     advice = "Use another run id"
@@ -207,10 +212,11 @@ class Files:
             # The parent lists the folder, so "missing" was a cached answer. NFS keeps that answer until the parent has
             # a new time stamp, so touch the parent. A client that is no writer avoids changes: it touches the parent
             # only on NFS, and only after its second attempt has failed too.
-            if self.is_writer or (self.mount.is_nfs and attempt > 0):
+            has_failed_twice_on_nfs = self.mount.is_nfs and attempt > 0
+            if self.is_writer or has_failed_twice_on_nfs:
                 with suppress(OSError):
                     os.utime(parent)
-        return self._list(path)
+        return self._list(path)  # the last attempt raises its error
 
     def _list(self, path: str) -> list[str]:
         """List a folder. On NFS, bypass the cached listing if that may be out of date."""
@@ -233,7 +239,8 @@ class Files:
 
         if len(self._listed) > MOST_REMEMBERED:
             self._listed.clear()
-        self._listed[path] = _Listing(stamp, last.since, is_final=now - last.since > TICK)
+        is_tick_over = now - last.since > TICK
+        self._listed[path] = _Listing(stamp, last.since, is_final=is_tick_over)
         return names
 
     def watch(self, path: str) -> float:
@@ -265,7 +272,9 @@ class Files:
 
         Reading it means touching the folder ``probe``, which only a writer may do.
         """
-        if not (self.is_writer and self._stamps_by_one_clock):
+        if not self.is_writer:  # it deletes nothing, so a clock that is ahead misleads only this client
+            return time.time()
+        if not self._stamps_by_one_clock:  # there is no common clock. age() subtracts CLOCK_SKEW, as ``clock_margin``
             return time.time()
 
         try:
@@ -274,7 +283,8 @@ class Files:
                 os.utime(probe)  # the file server stamps it with its own time
                 self._clock = time.monotonic(), os.stat(probe).st_mtime
         except OSError:
-            # The folder cannot be touched. This host's clock may be ahead, so go back: nothing must look too old.
+            # The folder cannot be touched. This host's clock may be ahead, and ``clock_margin`` is only one tick here.
+            # A writer acts on what it takes for expired, so go back: nothing must look too old.
             return time.time() - CLOCK_SKEW
 
         _, server_time = self._clock
@@ -298,9 +308,12 @@ class Files:
             # access to it too, as far as the umask allows.
             parent_mode = os.stat(parent).st_mode
             is_sticky = bool(parent_mode & stat.S_ISVTX)
-            is_for_team = (parent_mode & TEAM) == TEAM and not is_sticky
+            has_team_bits = (parent_mode & TEAM) == TEAM
+            mode = stat.S_IRWXU
+            if has_team_bits and not is_sticky:
+                mode |= stat.S_IRWXG
             with suppress(FileExistsError):
-                os.mkdir(self.root, stat.S_IRWXU | (stat.S_IRWXG if is_for_team else 0))
+                os.mkdir(self.root, mode)
         except FileNotFoundError:
             raise UnfitFolderError(f"{parent} does not exist. Create it, or mount it on this node") from None
 

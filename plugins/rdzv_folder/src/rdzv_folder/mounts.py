@@ -84,6 +84,8 @@ def find_mount(folder: str) -> Mount:
         # The type does not name the FUSE program. The source mostly does, as PROGRAM or PROGRAM#SERVER. But for gcsfuse
         # the source may be the name of the bucket.
         kind = "gcsfuse" if _has_size_of_gcsfuse(mount.point) else mount.source.partition("#")[0]
+
+    # Other FUSE mounts have the program in their type, as in "fuse.sshfs".
     return Mount(kind=kind.removeprefix("fuse."), options=frozenset(mount.options.split(",")))
 
 
@@ -95,7 +97,9 @@ def _read_mounts() -> list[_MountLine]:
 
     mounts = []
     for line in lines:
-        fields = [_unescape(field) for field in line.split(b" ")[: len(_MountLine._fields)]]
+        # A line looks like "server:/export /shared nfs4 rw,hard 0 0". The numbers at its end are not needed.
+        escaped_fields = line.split(b" ")[: len(_MountLine._fields)]
+        fields = [_unescape(field) for field in escaped_fields]
         mounts.append(_MountLine(*fields))
     return mounts
 

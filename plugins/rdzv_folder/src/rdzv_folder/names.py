@@ -19,9 +19,11 @@ RUN = re.compile(r"[A-Za-z0-9_-]*\.[0-9a-f]{24}")
 GROUP = re.compile(r"[a-z]+")
 KEY = re.compile(r"[A-Za-z0-9][A-Za-z0-9.]*")
 _ENTRY = re.compile(rf"({KEY.pattern})(?:@([0-9]+-[0-9a-f]{{8}}))?")
+"""``KEY`` or ``KEY@BASE-STAMP``, such as ``run.lease@17-0a1b2c3d``. The groups are the key and the value's name."""
 ANY_HEAD = re.compile(r"v[0-9]+\.")
 """How a head begins, also in a later format."""
 _HEAD = re.compile(r"v1\.([0-9]{1,20})\.([0-9]{1,20})\.([0-9a-f]{8})\.([0-9]+-[0-9a-f]{8})\.([0-9a-f-]+)")
+"""``v1.VERSION.MILLISECONDS.WRITER.VALUE.TRAIL``, such as ``v1.18.15000.9f8e7d6c.17-0a1b2c3d.5e6f7a8b-1c2d3e4f``."""
 
 TRAIL = 16
 """How many writes a head remembers. A name has at most 255 bytes."""

@@ -32,12 +32,14 @@ def read_endpoint(endpoint: str) -> str:
     Raises:
         ValueError: The endpoint is no path.
     """
-    path = os.path.expanduser(re.sub(r"(?i)^(folder|file)://", "", clean(endpoint)))
-    if variable := unexpanded(path):
+    text = clean(endpoint)
+    without_scheme = re.sub(r"(?i)^(folder|file)://", "", text)  # folder:///shared/rdzv becomes /shared/rdzv
+    path = os.path.expanduser(without_scheme)
+    if variable := unexpanded(path):  # such as $(JOB_ID)
         raise ValueError(f"The endpoint {show(endpoint)} contains {variable}, which was not expanded.")
 
     # In folder://shared/rdzv, the word "shared" stands where a URL has its host.
-    lacks_third_slash = re.match(r"(?i)(folder|file)://\w", clean(endpoint))
+    lacks_third_slash = re.match(r"(?i)(folder|file)://\w", text)
     if lacks_third_slash:
         raise ValueError(f"The endpoint {show(endpoint)} needs a third slash, as in folder:///shared/rdzv.")
     if not path:

@@ -5,7 +5,11 @@ and then renames the head. A *first value* is one for a key that did not exist. 
 it leaves, and *pages* hold the members of a round. Keys with the same first word are a *group*, and share a folder.
 
 ``cells.look(key)`` returns a *sighting* with the key's head, or None if there is none. It also deletes a key that has
-certainly expired. ``cells.seen`` has the last sighting of each key.
+certainly expired. ``cells.seen`` has the last sighting of each key. A head also has the id of its ``writer``, and a
+``version`` that is new with each write.
+
+Here, ``value`` is the name of a stored value, and not its bytes. That name begins with the version of the head that its
+writer wants to replace; ``replaces(value, version)`` tests that. If the head has changed since, the writer cannot win.
 """
 
 from __future__ import annotations
@@ -84,7 +88,8 @@ def sweep_in_steps(cells: Cells, *, everything: bool) -> Iterator[bool]:
     groups = [name for name in cells.files.names(cells.path) if GROUP.fullmatch(name)]
     for group in groups:
         cells.files.check_owner(f"{cells.path}/{group}")  # raises rather than delete behind a symbolic link
-        for key, values in values_by_key(cells.names(group)).items():
+        listing = cells.names(group)
+        for key, values in values_by_key(listing).items():
             if everything:
                 seen = cells.look(key)
                 if seen is not None:
@@ -118,7 +123,9 @@ def _sweep_key(cells: Cells, key: str, values: set[str], grace_period: float) ->
 def _is_needed(cells: Cells, key: str, value: str, seen: Sighting | None, grace_period: float) -> bool:
     """Return whether a value is current, or its writer may be about to make it so."""
     if seen is not None:
-        return value == seen.head.value or replaces(value, seen.head.version)
+        is_current = value == seen.head.value
+        is_made_for_this_head = replaces(value, seen.head.version)  # its writer can still rename the head
+        return is_current or is_made_for_this_head
 
     # The key does not exist, so only an unfinished first write can still make its value current.
     if not is_first_value(value) or not cells.is_being_written(key, value):

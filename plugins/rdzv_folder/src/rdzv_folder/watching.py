@@ -3,6 +3,8 @@
 Keys with the same first word are a *group*, and share a folder. Each key has a *cell* there: a folder with one *head*,
 whose name says which stored value is current. A *sighting* is what this client last saw of a key (:mod:`.cells`): its
 head, its content, the time ``at`` which it looked, and whether the key was *live* then, which means not expired.
+
+A stored value has a name, which begins with the version of the head that it is to replace. ``replaces()`` tests that.
 """
 
 from __future__ import annotations
@@ -99,10 +101,13 @@ class Mirror:
         """
         listed = {name for name in names if name.startswith(prefix)}
         # A cell has the name of its key. A key whose cell is not listed does not exist, even if values of it are left.
-        values = {key: found for key, found in values_by_key(listed).items() if key in listed}
+        all_values = values_by_key(listed)
+        values = {key: value_names for key, value_names in all_values.items() if key in listed}
 
         now = time.monotonic()
-        shortest_interval = len(values) / LOOKS_PER_SECOND
+        shortest_interval = len(values) / LOOKS_PER_SECOND  # with many keys, each is read less often
+
+        # Keep the sightings that still hold, and read all other keys.
         known = {
             key: old
             for key, old in self._known.items()

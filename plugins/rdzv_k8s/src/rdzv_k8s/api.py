@@ -69,7 +69,7 @@ class Api:
 
     def __init__(self, target: Target, timeout: float) -> None:
         self.target = target
-        patience = Patience(timeout, is_balanced=True)
+        patience = Patience(timeout, is_balanced=True)  # "balanced": the address may lead to several servers
         self.patience = patience
         self.requests = 0
         self.closed = threading.Event()
@@ -77,8 +77,9 @@ class Api:
         address = target.endpoint.addresses[0]
         credentials = target.credentials
 
-        def connect(end: float) -> Connection:
-            return Connection(address, credentials.tls(), end, server_name=credentials.server_name, patience=patience)
+        def connect(deadline: float) -> Connection:
+            tls = credentials.tls()
+            return Connection(address, tls, deadline, server_name=credentials.server_name, patience=patience)
 
         self._pool = Pool(connect, patience)
         self._paused_until = 0.0
@@ -99,7 +100,7 @@ class Api:
         while answer.status == HTTPStatus.TOO_MANY_REQUESTS:  # `_send` pauses first, and raises at the deadline
             answer = self._send(verb, path, data, deadline)
 
-        is_success = answer.status < HTTPStatus.MULTIPLE_CHOICES
+        is_success = answer.status < HTTPStatus.MULTIPLE_CHOICES  # a status below 300
         if not is_success:
             self._raise_unless_expected(verb, answer)
         self._accepted.add(verb)  # an expected refusal also shows that the account has the right
@@ -136,7 +137,7 @@ class Api:
         if answer.status == HTTPStatus.UNAUTHORIZED:  # the token or the certificate may have been replaced
             self.target.credentials.forget()
             self._pool.close_idle()  # idle connections have logged in with the old certificate
-            self._token_read_due = 0.0
+            self._token_read_due = 0.0  # read the token again now
             answer = self._exchange(verb, path, body, deadline)
 
         # An overloaded server asks for a pause. All threads of this client observe it before their next request.
@@ -183,11 +184,11 @@ class Api:
         error = self.error(
             text,
             ForbiddenError if is_forbidden else RendezvousConnectionError,
-            maybe_applied=is_server_error and METHODS[verb] != "GET",
-            permanent=not is_server_error,
+            maybe_applied=is_server_error and METHODS[verb] != "GET",  # the server may have failed after the write
+            permanent=not is_server_error,  # the same request would be refused again
         )
-        # A final error makes a join fail at once, which is right if the Role is missing. If this verb has worked
-        # before, the refusal may come from a server that is starting, and is not final.
+        # A final error also ends a wait for the first round of the run, which is right if the Role is missing. If
+        # this verb has worked before, the refusal may come from a server that is starting, and is not final.
         error.is_final = lacks_verb and verb not in self._accepted
         return error
 

@@ -5,6 +5,9 @@ and a *token* identifies one write of it. A *record* is the value that a node wr
 own. It expires unless the node sends keep-alives, and a node that withdraws leaves a *tombstone*. The *roster* is the
 list of live records. A *page* is a part of the list of a round's members, and a *group* is all pages of one round.
 The leader's *term* ends unless it renews it. The ``notes`` of a Lease are its annotations.
+
+The *audience* of a write of the register names the round's ``group``, and the node of rank 0 as ``first``. A *keeper*
+owns the run's Leases, so that they are deleted with it: the Job, or else the service account.
 """
 
 from __future__ import annotations
@@ -37,6 +40,8 @@ from .run import Run, answer_for, register_of, term_left
 _PUBLISHED_COUNTS = range(8, 101)
 """While the number of nodes is in this range, the leader writes each new number into the run's Lease soon. Fewer nodes
 are cheap to list. A higher number is written only with the leader's next keep-alive."""
+_JUST_SET = 0.95
+"""An expiry counts as just set while this share of its time is left. The exact value is only a margin."""
 
 
 class K8sRendezvousBackend(Unpicklable, CoordinationBackend):
@@ -81,7 +86,7 @@ class K8sRendezvousBackend(Unpicklable, CoordinationBackend):
 
         _, _, has_succeeded = written
         if has_succeeded:
-            self._pages.mark_current(audience.group)
+            self._pages.mark_current(audience.group)  # the pages of earlier rounds may now be deleted
         return written
 
     def wait_state(self, token: Token | None, timeout: float) -> tuple[bytes, Token] | None:
@@ -91,15 +96,15 @@ class K8sRendezvousBackend(Unpicklable, CoordinationBackend):
     def announce(self, node_id: str, seq: int, record: bytes, ttl: float, *, lead: bool = True) -> KeepAliveAnswer:
         """Write the node's Lease, and say who leads."""
         self._announced.add(node_id)
-        self.api.patience.ttl = ttl
-        known = self._nodes.announce(node_id, seq, record, ttl)
+        self.api.patience.ttl = ttl  # the time limits of requests must fit into the TTL
+        known = self._nodes.announce(node_id, seq, record, ttl)  # False if the store has a newer write of this node
 
         # If the watch shows a leader, that saves a second request. A watch that has stopped delivering is found out by
         # the next keep-alive.
-        run = self._run.watched()
+        run = self._run.watched()  # None unless the watch shows a leader
         if run and not _must_write_leadership(run, node_id, ttl, lead=lead):
             return answer_for(node_id, run, known=known)
-        return self._answer(node_id, ttl, keep=0.0, known=known, lead=lead)
+        return self._answer(node_id, ttl, keep=0.0, known=known, lead=lead)  # 0.0 leaves the register's expiry as it is
 
     def keep_alive(
         self, node_id: str, seq: int, ttl: float, *, lead: bool = True, keep: float = 0.0, group: str = ""
@@ -121,11 +126,13 @@ class K8sRendezvousBackend(Unpicklable, CoordinationBackend):
             return
 
         # Each write of the run's Lease goes to all nodes, and all of them leave at the end of a run. So skip the write
-        # if another node has just set the same expiry: at most 5% of that time has passed.
-        was_just_set = run is not None and run.notes.ttl == keep and run.remaining >= 0.95 * keep
-        if not was_just_set:
-            self._run.keep(keep)
-            self._pages.expire(keep)
+        # if another node has just set the same expiry.
+        if run is not None and run.notes.ttl == keep:
+            was_just_set = run.remaining >= _JUST_SET * keep
+            if was_just_set:
+                return
+        self._run.keep(keep)
+        self._pages.expire(keep)
 
     def after_leaving(self) -> None:
         """Of an ended run, leave only register and history. A leader also deletes what has expired of all runs."""
@@ -203,8 +210,8 @@ class K8sRendezvousBackend(Unpicklable, CoordinationBackend):
 
     def forget(self) -> None:
         """Delete the Leases of the run, unless nodes are alive."""
-        for _ in self.api.attempts():
-            found, _version = self._leases.find(self._leases.by_kind())
+        for _ in self.api.attempts():  # raises after the last attempt
+            found, _version = self._leases.find(self._leases.by_kind())  # all kinds
             alive = [lease.holder for lease in found.values() if lease.notes.state == "live"]
             if alive:
                 raise live_run_error(alive, run_id=self._leases.run_id, backend=self.name)

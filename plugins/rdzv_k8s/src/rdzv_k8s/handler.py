@@ -23,10 +23,16 @@ from .options import K8S_OPTIONS
 from .pod import Identity, identify, rank_hint
 from .target import find_target
 
+_LARGE_JOB = 1000
+"""Nodes. Each keep-alive is a write to the cluster's etcd, so a job with more nodes sends fewer of them."""
+_KUBELET_INTERVAL = 10.0
+"""Seconds between two keep-alives of such a job: as often as a kubelet renews its own Lease."""
+
 
 def open_pod_handler(params: RendezvousParameters) -> PodHandler:
     """Create the handler. See :func:`rdzv_k8s.create_handler`."""
-    values = read_options(HANDLER_OPTIONS, K8S_OPTIONS, config=params.config, environ=os.environ).only(K8S_OPTIONS)
+    all_values = read_options(HANDLER_OPTIONS, K8S_OPTIONS, config=params.config, environ=os.environ)
+    values = all_values.only(K8S_OPTIONS)
 
     # A client that does not join, such as the command `rdzv`, follows KUBECONFIG even in a pod, as kubectl does. A node
     # uses the pod's service account.
@@ -34,13 +40,13 @@ def open_pod_handler(params: RendezvousParameters) -> PodHandler:
         params.endpoint, values["service_account"], os.environ, values["kube_context"], as_kubectl=not params.joins
     )
     api = Api(target, values["read_timeout"])
-    identity = identify(target, os.environ)
+    identity = identify(target, os.environ)  # this process's pod, Job and machine, as far as they are known
 
     handler = open_handler(
         params,
         lambda _: (K8sRendezvousBackend(api, params.run_id, identity), target.endpoint),
         options=K8S_OPTIONS,
-        kind=PodHandler,
+        kind=PodHandler,  # the class of the handler
         defaults=_defaults(params.max_nodes, identity, os.environ),
         node_id=_new_node_id(identity.pod.name) if identity.pod else None,
     )
@@ -58,9 +64,8 @@ def _defaults(max_nodes: int, identity: Identity, environ: Mapping[str, str]) ->
     if identity.pod:
         # A node that is taken out of the run must exit with a failure: a Job replaces no pod that has succeeded.
         defaults["fail_when_drained"] = True
-    if max_nodes > 1000:
-        # Each keep-alive is a write to the cluster's etcd, so a large job sends them only as often as kubelets do.
-        defaults["keep_alive_interval"] = 10.0
+    if max_nodes > _LARGE_JOB:
+        defaults["keep_alive_interval"] = _KUBELET_INTERVAL
 
     hint = rank_hint(environ)
     if hint is not None:  # in an Indexed Job, the ranks follow the indexes of the pods
@@ -82,10 +87,12 @@ class PodHandler(DynamicRendezvousHandler):
         self._unstarted_lookouts: list[Lookout] = []
         if identity.pod:
             pods = f"/api/v1/namespaces/{api.target.namespace}/pods"
-            self._unstarted_lookouts.append(Lookout(api, pods, identity.pod.name, _weakly(self._saw_pod)))
+            pod_lookout = Lookout(api, pods, identity.pod.name, _weakly(self._saw_pod))
+            self._unstarted_lookouts.append(pod_lookout)
         if identity.machine:
             self.observe(Observers(attributes={"k8s.node": identity.machine}))
-            self._unstarted_lookouts.append(Lookout(api, "/api/v1/nodes", identity.machine, _weakly(self._saw_machine)))
+            machine_lookout = Lookout(api, "/api/v1/nodes", identity.machine, _weakly(self._saw_machine))
+            self._unstarted_lookouts.append(machine_lookout)
 
     def next_rendezvous(self, timeout: float | None = None) -> RendezvousInfo:
         """Join a round. The first call reads pod and Node before that: they give the domain, or a reason to leave."""

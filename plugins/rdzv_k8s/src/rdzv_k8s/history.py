@@ -1,4 +1,7 @@
-"""The history of a run: one Lease with its last entries."""
+"""The history of a run: one Lease with its last entries.
+
+The ``notes`` of a Lease are its annotations. Their ``data`` has the entries, as one value that ``pack()`` makes.
+"""
 
 from __future__ import annotations
 
@@ -9,11 +12,15 @@ from .leases import Leases
 
 
 def remember(leases: Leases, entry: bytes, keep: float, *, replaces: bytes = b"") -> None:
-    """Add an entry, unless it is empty or too large for a Lease. Drop the oldest ones that no longer fit."""
+    """Add an entry, unless it is empty or too large for a Lease. Drop the oldest ones that no longer fit.
+
+    The history then lives for ``keep`` seconds. An entry that equals ``replaces`` is deleted.
+    """
     name = f"{leases.prefix}-history"
     can_be_added = bool(entry) and len(pack([entry])) <= LARGEST_DATA
 
-    for _ in leases.api.attempts():  # another node may write between our read and our write
+    # Another node may write between our read and our write. attempts() raises if that happens too often.
+    for _ in leases.api.attempts():
         stored = leases.get(name)
         old_entries = stored.unpack(stored.notes.data) if stored else []
         entries = [old for old in old_entries if old != replaces]

@@ -68,7 +68,7 @@ class Kubeconfig(Credentials):
         with self._loading() as library:
             files = library.KubeConfigMerger(self._paths)
             self._context = _choose_context(files, context)
-            chosen = _entry(files, "context", self._context)
+            chosen = _entry(files, "context", self._context)  # it names a cluster, and may name a user and a namespace
             cluster = _entry(files, "cluster", chosen.get("cluster"))
             user = _entry(files, "user", chosen["user"]) if chosen.get("user") else {}
             for key in _UNSUPPORTED:
@@ -132,7 +132,10 @@ class Kubeconfig(Credentials):
             )
             loader.load_and_set(login)
             # An exec plugin tells its own expiry. For other logins, the loader has `expiry` only if they expire.
-            expiry = library.parse_rfc3339(exec_expiry) if exec_expiry else getattr(loader, "expiry", None)
+            if exec_expiry:
+                expiry = library.parse_rfc3339(exec_expiry)
+            else:
+                expiry = getattr(loader, "expiry", None)
         return login, (expiry.timestamp() if expiry else inf)
 
     @contextmanager
@@ -159,7 +162,8 @@ def _explain(error: Exception, library: Any) -> str:
         return "a field whose name ends in '-data' is not base64, or was cut short"
 
     one_line = " ".join(str(error).split())
-    reason = re.sub(r"/\{.*", "", one_line)  # after "/{", the loader quotes a whole entry, with its secrets
+    # Cut the text at "/{": from there on, the loader quotes a whole entry, with its secrets.
+    reason = re.sub(r"/\{.*", "", one_line)
     if isinstance(error, library.yaml.YAMLError):
         return f"it is not valid YAML ({reason})"
     if isinstance(error, TypeError | AttributeError | KeyError):
@@ -197,7 +201,7 @@ def _replace_exec_by_credentials(files: Any, context: str) -> str:
         return ""
 
     user_entry = user_entries[chosen["user"]]
-    user = user_entry.value.get("user") or {}
+    user = user_entry.value.get("user") or {}  # the loader wraps each entry; ``value`` is the plain dict
     if not user.get("exec"):
         return ""
     if any(user.get(key) for key in ("token", "tokenFile", "auth-provider")):  # these win over a plugin
@@ -205,6 +209,7 @@ def _replace_exec_by_credentials(files: Any, context: str) -> str:
 
     folder = os.path.dirname(os.path.abspath(user_entry.path))  # of the file that defines this user
     plugin = user.pop("exec")  # so that the loader does not run it too
-    fields, expires = run_login(plugin, _entry(files, "cluster", chosen["cluster"]), folder)
+    cluster = _entry(files, "cluster", chosen["cluster"])
+    fields, expires = run_login(plugin, cluster, folder)
     user.update(fields)  # only in memory: the loader saves a file only for an auth-provider
     return expires

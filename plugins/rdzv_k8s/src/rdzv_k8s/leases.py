@@ -2,7 +2,8 @@
 
 A *record* is the value that a node writes about itself. It expires unless the node sends keep-alives, and a node that
 withdraws leaves a *tombstone*. A *page* is a part of the list of a round's members. The *census* lists the nodes whose
-pods owned a Lease when a round formed. ``Notes`` are the annotations of a Lease.
+pods owned a Lease when a round formed. ``Notes`` are the annotations of a Lease. A Lease's
+``remaining`` is the seconds until it expires. It ``is_of_live_pod`` if it holds a record, and a pod owns it.
 """
 
 from __future__ import annotations
@@ -29,6 +30,7 @@ _REMOVAL_SECONDS = 1.0
 _LIST_LIMIT = 500
 """The most objects in one answer, as with kubectl."""
 _SHORT_LIST_LIMIT = 16
+"""The objects in a first look for a live node. Any small number would do."""
 
 
 def digest(text: str) -> str:
@@ -77,7 +79,8 @@ class Leases:
         found = {}
         for part, _ in parts:
             for listed in part:
-                lease = self._apply_expiry(listed, remove=monotonic() < stop_removing_at)
+                has_time_to_remove = monotonic() < stop_removing_at
+                lease = self._apply_expiry(listed, remove=has_time_to_remove)
                 if lease:
                     found[lease.name] = lease
         return found, version
@@ -115,7 +118,8 @@ class Leases:
         # All nodes call this at the end of a run. Most of them find a live node among the first few, and so need no
         # full list.
         first_nodes, _ = next(self._list(self.by_kind("node"), _SHORT_LIST_LIMIT))
-        if any(lease.notes.state == "live" and lease.remaining > 0 for lease in first_nodes):
+        records = [lease for lease in first_nodes if lease.notes.state == "live"]
+        if any(lease.remaining > 0 for lease in records):  # unlike find(), _list() also returns expired records
             return
 
         found, _ = self.find(self.by_kind("node", "census", "pages"))
@@ -140,7 +144,7 @@ class Leases:
         try:
             notes = msgspec.convert(meta.annotations, Notes, strict=False)
         except msgspec.ValidationError as error:  # a damaged Lease can still be listed and deleted
-            notes = Notes(ttl=FIRST_KEEP)
+            notes = Notes(ttl=FIRST_KEEP)  # its own TTL is unknown, so it gets that of a new register
             damage = str(error)
 
         return Lease(
@@ -162,7 +166,8 @@ class Leases:
             answer = self.api.call("list", f"{path}&limit={limit}{continuation}")
             listed = self.api.decode(answer, ObjectList)
             server_time = answer.date if answer else None
-            yield [self.parse(each, server_time) for each in listed.items], listed.metadata.resource_version
+            part = [self.parse(each, server_time) for each in listed.items]
+            yield part, listed.metadata.resource_version
 
             if not listed.metadata.continue_token:
                 return
@@ -193,6 +198,7 @@ class Leases:
                 if not has_succeeded:  # the write is conditional: a late keep-alive or another reader came first
                     return self._read(lease.name)
 
+        # Whether or not the server was changed, the caller sees the Lease as if it had been.
         if lease.is_of_live_pod:
             return replace(lease, notes=silent, written_at=monotonic())
         return None

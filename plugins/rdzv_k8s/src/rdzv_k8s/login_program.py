@@ -18,6 +18,15 @@ _EXTENSION = "client.authentication.k8s.io/exec"
 _CERTIFICATE_FIELDS = {"clientCertificateData": "client-certificate-data", "clientKeyData": "client-key-data"}
 """Their names in the program's answer, and in a kubeconfig."""
 
+_STDIN = 0
+_STDERR = 2
+_CHUNKS_KEPT = 10
+_CHARACTERS_QUOTED = 500
+"""How much of the end of the program's stderr is kept, and how much of that an error quotes."""
+_RELAY_TIMEOUT = 0.5
+_RELAY_TIMEOUT_AFTER_FAILURE = 5.0
+"""Seconds to wait for the rest of stderr when the program has exited. The exact values are only margins."""
+
 
 def run_login(plugin: Mapping[str, Any], cluster: Mapping[str, Any], folder: str) -> tuple[dict[str, str], str]:
     """Run the program in ``folder``. As with kubectl, the user sees its stderr, and may type if stdin is a terminal.
@@ -32,7 +41,7 @@ def run_login(plugin: Mapping[str, Any], cluster: Mapping[str, Any], folder: str
         if not plugin.get(key):
             raise ValueError(f"the user's exec has no '{key}'")
 
-    is_interactive = plugin.get("interactiveMode") != "Never" and os.isatty(0)
+    is_interactive = plugin.get("interactiveMode") != "Never" and os.isatty(_STDIN)
     exec_info = _exec_info(plugin, cluster, is_interactive=is_interactive)
     variables = {each["name"]: str(each["value"]) for each in plugin.get("env") or ()}
     environment = {**os.environ, **variables, "KUBERNETES_EXEC_INFO": exec_info}
@@ -58,7 +67,7 @@ def _exec_info(plugin: Mapping[str, Any], cluster: Mapping[str, Any], *, is_inte
 
 def _run(command: list[str], environment: Mapping[str, str], folder: str, *, is_interactive: bool) -> bytes:
     """Run the program, and return its stdout. That goes to a file: a browser that it opens would keep a pipe open."""
-    stderr_tail: deque[bytes] = deque(maxlen=10)
+    stderr_tail: deque[bytes] = deque(maxlen=_CHUNKS_KEPT)
     with tempfile.TemporaryFile() as answer:
         try:
             process = subprocess.Popen(
@@ -66,7 +75,7 @@ def _run(command: list[str], environment: Mapping[str, str], folder: str, *, is_
                 stdin=None if is_interactive else subprocess.DEVNULL,
                 stdout=answer,
                 # The program writes to a terminal directly. Any other stderr goes through ``_relay``.
-                stderr=None if os.isatty(2) else subprocess.PIPE,
+                stderr=None if os.isatty(_STDERR) else subprocess.PIPE,
                 cwd=folder,
                 env=environment,
             )
@@ -83,10 +92,11 @@ def _run(command: list[str], environment: Mapping[str, str], folder: str, *, is_
         # A browser may keep stderr open, so wait only a short time for the relay to end. Wait longer after a failure,
         # because the error quotes the end of stderr.
         has_failed = status != 0
-        relay.join(5.0 if has_failed else 0.5)
+        relay.join(_RELAY_TIMEOUT_AFTER_FAILURE if has_failed else _RELAY_TIMEOUT)
         if has_failed:
             chunks = list(stderr_tail)  # a copy, since the relay may still append
-            text = b"".join(chunks).decode(errors="replace").strip()[-500:]
+            stderr = b"".join(chunks).decode(errors="replace").strip()
+            text = stderr[-_CHARACTERS_QUOTED:]
             raise ValueError(f"the login failed: {command[0]} exited with {status}. {text}".strip())
         answer.seek(0)
         return answer.read()

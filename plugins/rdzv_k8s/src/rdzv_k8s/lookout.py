@@ -23,6 +23,8 @@ _LONGEST_PAUSE = 60.0
 """Seconds between two watches."""
 _FORBIDDEN_SECONDS = 600.0
 """The longest pause before a forbidden watch is tried again."""
+_SHORTEST_SHARE = 0.2
+"""Each such pause is a random share of the longest, from this one up, so that the pods do not retry together."""
 
 
 class Lookout(threading.Thread):
@@ -53,10 +55,14 @@ class Lookout(threading.Thread):
                 # random time. But if a watch has worked before, the refusal may come from a server that is just
                 # starting.
                 lacks_right = isinstance(error, ForbiddenError) and not has_worked
-                pause = _FORBIDDEN_SECONDS * SystemRandom().uniform(0.2, 1) if lacks_right else backoff.next()
+                if lacks_right:
+                    pause = _FORBIDDEN_SECONDS * SystemRandom().uniform(_SHORTEST_SHARE, 1)
+                else:
+                    pause = backoff.next()
             else:
                 has_worked = True
-                # A watch that has lasted a while has not failed: a healthy server ends each after many minutes.
+                # A healthy server ends each watch after many minutes. Only one that broke soon after its start counts
+                # as failed, and makes the pauses grow.
                 if not ended_watch.has_failed:
                     backoff.reset()
                 pause = backoff.next()
@@ -64,8 +70,9 @@ class Lookout(threading.Thread):
 
     def _follow(self) -> Watch:
         """Read the object, and report its changes until the watch ends."""
-        listed = self._api.decode(self._api.call("list", self._path), ObjectList)
-        for found in listed.items:
+        answer = self._api.call("list", self._path)
+        listed = self._api.decode(answer, ObjectList)
+        for found in listed.items:  # at most one, since the path selects by name
             self._on_change(found)
         self.has_looked.set()
 

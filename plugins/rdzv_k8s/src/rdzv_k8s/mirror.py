@@ -30,6 +30,8 @@ _TICK = 0.5
 """Seconds between two checks for lag and expiry, and the least time between two lists of one wait."""
 _MANY_OBJECTS = 16
 """More objects change many times a second. A wait then pauses, so that it takes at most a tenth of a core."""
+_PAUSE_FACTOR = 10
+"""That pause is so many times as long as the check before it."""
 _LONGEST_PAUSE = 8.0
 """Seconds between two watches that fail."""
 _FORBIDDEN_SECONDS = 30.0
@@ -58,7 +60,7 @@ class Mirror:
         """Seconds from ``_opened_at`` until the next list and watch are allowed."""
         self._poll_until = 0.0
         """When a forbidden watch is tried again; 0.0 if none was ever forbidden."""
-        self._backoff = Backoff(2 * _TICK, _LONGEST_PAUSE)
+        self._backoff = Backoff(2 * _TICK, _LONGEST_PAUSE)  # without failures, the pause is one tick
         self._state: _State = "idle"
         """The copy stays up to date only in the state ``following``, in which a thread reads the watch."""
 
@@ -131,10 +133,10 @@ class Mirror:
                 break
             self._set_state("following" if self._watch and self._watch.is_open else "idle")
 
-            # Many objects change all the time. Pause ten times as long as the check took, to use a tenth of a core.
+            # Many objects change all the time. Pause after each check, or this loop would occupy a core.
             if cpu_time_before is not None:
                 cpu_seconds = thread_time() - cpu_time_before
-                self._closed.wait(min(_TICK, 10 * cpu_seconds))
+                self._closed.wait(min(_TICK, _PAUSE_FACTOR * cpu_seconds))
             read_timeout = min(_TICK, end - monotonic())
         return None
 
@@ -146,7 +148,8 @@ class Mirror:
 
         # If a Lease seems expired, its node may have stopped, or the watch may have lost its renewals. Only a new list
         # can tell.
-        if self._is_lagging(watch) or any(lease.remaining <= 0 for lease in items.values()):
+        is_lagging = self._is_lagging(watch)
+        if is_lagging or _has_expired_lease(items):
             watch.close()
 
         if not watch.is_open:
@@ -195,7 +198,7 @@ class Mirror:
         """List the objects, and watch them from that version on."""
         self._opened_at = monotonic()
         self._pause = self._backoff.next()
-        self._lag_check = (0, 0.0)
+        self._lag_check = (0, 0.0)  # the new watch has no version to reach yet
         with self._lock:
             # Forget the versions: a server that was restored from a backup counts from a lower one.
             self._version = self._newest_version = 0
@@ -217,3 +220,7 @@ class Mirror:
 
         if self._closed.is_set():  # another thread has closed the client, and may have missed the new watch
             self.close()
+
+
+def _has_expired_lease(items: Mapping[str, Lease]) -> bool:
+    return any(lease.remaining <= 0 for lease in items.values())

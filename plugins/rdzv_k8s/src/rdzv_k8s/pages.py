@@ -47,7 +47,7 @@ class Pages:
 
             # The pages of a small round also go into the run's Lease, so that no member has to ask for its page.
             is_small_round = len(pages) <= _PAGES_PER_LEASE and len(data) <= _LARGEST_COPY
-            if is_new and is_small_round:
+            if is_new and is_small_round:  # note() returns the steps of a patch, for the next write of the register
                 self._copy_steps = note(group=digest(group), pages=data)
 
     def mark_current(self, group: str) -> None:
@@ -87,7 +87,7 @@ class Pages:
 
     def _create_or_renew(self, name: str, data: bytes, keep: float) -> bool:
         """Return whether the Lease is new."""
-        for _ in self._leases.api.attempts():
+        for _ in self._leases.api.attempts():  # raises after the last attempt
             if self._leases.create(name, "pages", Notes(ttl=keep, data=data)):
                 return True
 

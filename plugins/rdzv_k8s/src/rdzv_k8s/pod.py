@@ -65,11 +65,12 @@ def identify(target: Target, environ: Mapping[str, str]) -> Identity:
     if account.namespace() != target.namespace:  # pod and Job cannot own Leases in another namespace
         return Identity()
 
-    claims = _claims_of(account.token())
+    claims = _claims_of(account.token())  # the token may name the pod, its Node and the service account
     pod = claims.pod or _from_variables("POD", environ)
     job = _from_variables("JOB", environ)
     index = _number("JOB_COMPLETION_INDEX", environ)
     # If the Leases named an owner that does not exist, the garbage collector would delete them at once.
+    # If the pod is unknown, the Job cannot be checked, and is believed.
     if job and pod and not _can_be_job_of_pod(job, pod, index):
         logger.warning(
             "JOB_NAME=%s and JOB_UID are not used: that is not the Job of the pod %s. Set them from the pod's labels "
@@ -124,12 +125,13 @@ def _claims_of(token: str) -> _Claims:
 
 
 def _from_variables(kind: str, environ: Mapping[str, str]) -> _Named | None:
+    """Read ``POD_NAME`` and ``POD_UID``, or ``JOB_NAME`` and ``JOB_UID``. Return None unless both are set."""
     name = clean(environ.get(f"{kind}_NAME", ""))
     uid = clean(environ.get(f"{kind}_UID", ""))
     if not name or not uid:
         return None
     try:
-        return _Named(name, str(UUID(uid)))
+        return _Named(name, str(UUID(uid)))  # UUID() checks the text, and gives it the usual spelling
     except ValueError:
         raise ValueError(
             f"{kind}_UID is {show(uid)}, which is not a UID. Set it with a fieldRef, or unset it."

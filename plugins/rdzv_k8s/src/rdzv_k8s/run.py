@@ -6,6 +6,9 @@ it. A *page* is a part of the list of a round's members. The *keepers* are the o
 else the service account. The ``notes`` of a Lease are its annotations, and ``note()`` returns the steps of a
 patch that set some. ``expect()`` and ``unchanged()`` make a patch conditional; it returns None if the condition fails.
 The *mirror* is a copy of the Lease that a watch keeps up to date, and ``saw()`` tells it of a newer version.
+
+The notes have two lifetimes: ``term`` is the leader's, and ``ttl`` is that of the whole Lease, with the register.
+``FIRST_KEEP`` is the ``ttl`` until a leader sets one. A loop over ``attempts()`` raises after its last attempt.
 """
 
 from __future__ import annotations
@@ -123,19 +126,23 @@ class Run:
     def write(
         self, state: bytes, token: Token | None, *more: Step, first: str = ""
     ) -> tuple[bytes, Token, bool] | None:
-        """Write the register if it still has this token. With ``first``, the write wakes only that node.
+        """Write the register if it still has this token. The same patch also makes the steps ``more``.
+
+        With ``first``, the write wakes only that node.
 
         Returns:
             The register, its token, and whether this call wrote it; None if it is empty.
         """
         new_token = secrets.token_hex(8)
         steps = [*note(token=new_token, data=state), *more]
-        if first:  # `quiet` holds the token, so that it applies to this write only
+        if first:  # the other nodes sleep on while the note `quiet` equals the token, so only for this write
             steps += note(quiet=new_token, first=first)
 
         # The usual case takes one request: the server compares the token.
-        if isinstance(token, str) and self._patch(expect("/metadata/annotations/token", token), *steps):
-            return state, new_token, True
+        if isinstance(token, str):
+            has_same_token = expect("/metadata/annotations/token", token)
+            if self._patch(has_same_token, *steps):
+                return state, new_token, True
 
         # The token did not match, or the caller expects an empty register. Read what is there.
         for _ in self._leases.api.attempts():
@@ -183,9 +190,11 @@ class Run:
         The term lasts ``ttl`` seconds. A leader also publishes the ``count`` of nodes, and keeps the register for
         ``keep`` more seconds, unless that is 0.
         """
-        renewal = [renew(), *_NO_PAGES, *note(term=ttl, count=count)]
+        renewal = [renew()]  # the term counts from now
+        renewal += _NO_PAGES
+        renewal += note(term=ttl, count=count)
         if keep > 0:
-            renewal += note(ttl=keep)
+            renewal += note(ttl=keep)  # the note ``ttl`` is the lifetime of the register, and not of the term
 
         if self._own_leader == node_id:  # it probably still leads, so try to renew without a read
             run = self._patch(expect(_HOLDER, node_id), *renewal)
@@ -193,7 +202,8 @@ class Run:
                 return run
 
         self._own_leader = None
-        for _ in self._leases.api.attempts():  # a write fails if another node has written since our read
+        # A write fails if another node has written since our read. attempts() raises if that happens too often.
+        for _ in self._leases.api.attempts():
             run = self.get()
             if run is None:
                 run = self._create_as_leader(node_id, ttl, keep)
@@ -238,7 +248,10 @@ class Run:
     def _hand_over(self, run: Lease, holder: str, pod: Owner | None, *steps: Step) -> Lease | None:
         """Make ``holder`` the leader, or nobody if it is empty. Return None if the object has changed meanwhile."""
         # A client that knows no keeper leaves those that others have set.
-        keepers = self._leases.keepers or tuple(owner for owner in run.owners if owner.kind != "Pod")
+        keepers: tuple[Owner, ...] = self._leases.keepers
+        if not keepers:
+            keepers = tuple(owner for owner in run.owners if owner.kind != "Pod")
+
         # The leader's pod is an owner. When it is deleted, the garbage collector changes the Lease, which wakes all.
         owners = (*keepers, pod) if pod else keepers
         return self._patch(
@@ -267,7 +280,8 @@ def _can_sleep_through(run: Lease | None, node_ids: Collection[str], end_of_wait
     """Whether the last write of the register is meant to wake only a node of another client."""
     if run is None or not run.notes.token:  # the register is lost, which all nodes must learn
         return False
-    if run.notes.quiet != run.notes.token:  # an ordinary write wakes all
+    is_quiet_write = run.notes.quiet == run.notes.token  # write() sets both if it is to wake only the node ``first``
+    if not is_quiet_write:  # an ordinary write wakes all
         return False
     if not node_ids:  # a client without nodes only observes, and sees each write
         return False

@@ -17,7 +17,9 @@ from .kubeconfig import find_kubeconfig
 logger = logging.getLogger("rdzv_core.k8s")
 
 _FIRST_WORKER = re.compile(r"[\w.-]+-worker-0(\.[\w.-]+)?:\d+")
-"""What the controller of PyTorchJob puts into ``PET_RDZV_ENDPOINT``, whatever the backend."""
+"""What the controller of PyTorchJob puts into ``PET_RDZV_ENDPOINT``, whatever the backend: ``train-worker-0:23456``."""
+_NAMESPACE = re.compile(r"[a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?")
+"""Such as ``team-7``: up to 63 lowercase letters, digits and hyphens, with no hyphen at either end."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -53,7 +55,7 @@ def find_target(
     namespace = given_namespace or credentials.namespace()
     if namespace is None:
         raise ValueError(f"The namespace is unknown. Add it to the endpoint: {str(server).rstrip('/')}/NAMESPACE.")
-    if not re.fullmatch(r"[a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?", namespace):
+    if not _NAMESPACE.fullmatch(namespace):
         raise ValueError(
             f"{show(namespace)} is not a valid namespace: use up to 63 lowercase letters, digits and hyphens."
         )
@@ -84,7 +86,10 @@ def _find_server(
     # In a pod the service account comes first, unless the user has asked for a kubeconfig.
     server = given or _server_of_pod(environ)
     if server and folder.is_dir():
-        wants_kubeconfig = bool(context) or (as_kubectl and _has_explicit_kubeconfig(given, environ))
+        if context:
+            wants_kubeconfig = True
+        else:
+            wants_kubeconfig = as_kubectl and _has_explicit_kubeconfig(given, environ)
         if not wants_kubeconfig:
             return server, ServiceAccount(folder)
 
@@ -92,13 +97,13 @@ def _find_server(
     if config is None:
         raise ValueError(_explain_missing_credentials(server, folder, context, environ))
 
-    server = _parse(config.server)
-    if given and given.addresses != server.addresses:  # the kubeconfig's login must not go to another server
+    configured = _parse(config.server)
+    if given and given.addresses != configured.addresses:  # the kubeconfig's login must not go to another server
         raise ValueError(
-            f"The kubeconfig's context is for {server.addresses[0]}, not for {given.addresses[0]}. Use the "
+            f"The kubeconfig's context is for {configured.addresses[0]}, not for {given.addresses[0]}. Use the "
             "endpoint k8s:///NAMESPACE, and choose the cluster with RDZV_KUBE_CONTEXT."
         )
-    return server, config
+    return configured, config
 
 
 def _explain_missing_credentials(
