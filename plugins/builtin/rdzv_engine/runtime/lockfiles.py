@@ -58,6 +58,10 @@ class LockFiles:
             if not _is_private_folder(self._folder):
                 return frozenset()  # another user could make a living node look dead
             self._lock_own_file()
+
+            # Another launcher has just checked. Otherwise N launchers that start together would make N * N checks.
+            if _age(self._last_check) < SHARED_SECONDS:
+                return frozenset()
             files = self._files_to_check()
         except OSError:
             return frozenset()
@@ -68,13 +72,7 @@ class LockFiles:
         return frozenset(path.name.removeprefix("node-") for path in dead_files)
 
     def _files_to_check(self) -> list[Path]:
-        """Return the files of the other nodes; none if another launcher of a crowded host has just checked them.
-
-        Otherwise N launchers that start together would make N * N checks.
-        """
-        if _age(self._last_check) < SHARED_SECONDS:
-            return []
-
+        """Return the files of the other nodes. On a crowded host, note for the others that they are being checked."""
         files = [path for path in self._path.parent.glob("node-*") if path != self._path]
         if len(files) >= CROWD:
             self._last_check.touch()

@@ -41,7 +41,7 @@ class Stopwatch:
 
     def start(self, device: Any) -> None:
         """Begin a measurement, unless the last one is still to be read."""
-        has_unread_measurement = len(self._marks) == 2
+        has_unread_measurement = len(self._marks) >= 2
         if device.type in ("cpu", "cuda") and not has_unread_measurement:
             self._device = device
             self._marks = [self._mark()]
