@@ -67,7 +67,8 @@ def _samples(run: Run) -> Iterator[_Sample]:
     overview, events, account = run
     yield "rdzv_run_state", {"state": overview.state, "outcome": overview.outcome}, 1
     if overview.state == "unreadable":
-        # The run may be healthy, and only use a key that the dashboard lacks. Zeros would raise a false alarm.
+        # The run may be healthy, and only use a secret run key that the dashboard was not given. Zeros in the other
+        # metrics would raise a false alarm.
         return
 
     completed = [event for event in events if isinstance(event, RoundCompleted)]
@@ -76,7 +77,7 @@ def _samples(run: Run) -> Iterator[_Sample]:
     yield "rdzv_lost_nodes", {}, _count_faults(account, "loss") if account else 0
     yield "rdzv_round_wait_seconds", {}, completed[-1].waited if completed else 0.0
 
-    ended_at = read_time(overview.since)
+    ended_at = read_time(overview.since)  # ``since`` is the time since which the run has been over
     if ended_at:  # a run that goes on, or whose end is unknown, has no such time
         yield "rdzv_run_end_timestamp_seconds", {}, ended_at
 

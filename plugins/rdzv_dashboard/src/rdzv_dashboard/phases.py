@@ -92,7 +92,8 @@ class _Replay:
         from rdzv_core.runs import JobStopped  # not at the top, where it would slow down `rdzv --help`
 
         # The clocks of two leaders may differ, but the time of the phases must never go back.
-        self._time = max(self._time, read_time(event.at) or 0.0)
+        happened_at = read_time(event.at) or 0.0  # 0 if the time cannot be read
+        self._time = max(self._time, happened_at)
         match event:
             case RoundDecided():
                 self._decide_round(event)
@@ -131,7 +132,7 @@ class _Replay:
         left = self._ensure_members(event.left)
         self._end_old_round(event)
 
-        are_all_new = len(event.joined) == event.world
+        are_all_new = len(event.joined) == event.world  # ``world`` is the number of members
         if are_all_new:
             stayed = Counter[str]()
         else:
@@ -141,7 +142,7 @@ class _Replay:
         self._hosts = stayed + Counter(event.joined)
         self._lost = Counter()
         self._round = None
-        self._hosts_of_leaders[event.node_id] = event.addr or event.node_id
+        self._hosts_of_leaders[event.node_id] = event.addr or event.node_id  # the leader has written this event
 
     def _end_old_round(self, decision: RoundDecided) -> None:
         """End the old round at the time when it stopped working. From then until the decision, its nodes waited."""
@@ -210,7 +211,8 @@ class _Replay:
         self._trouble = None
 
         kind = "failed" if isinstance(event, NodeFailed) else "hung"
-        for index, phase in reversed(list(enumerate(self._phases))):
+        for index in reversed(range(len(self._phases))):
+            phase = self._phases[index]
             if phase.round == event.round:
                 self._phases[index] = replace(phase, trouble=(event.host or NO_HOST, kind))
                 return

@@ -67,7 +67,8 @@ class _Request(BaseHTTPRequestHandler):
     def do_GET(self) -> None:
         """Answer a browser or Prometheus."""
         path, _, query = self.path.partition("?")
-        run = parse_qs(query).get("run", [""])[0]  # empty for the pages about all runs
+        run_ids = parse_qs(query).get("run")
+        run = run_ids[0] if run_ids else ""  # empty for the pages about all runs
         with suppress(ConnectionError, TimeoutError):  # the browser has left
             if not OWN_NAMES.fullmatch(self.headers.get("Host", "")):
                 self._answer(403, "text/plain", "Open the dashboard as localhost or 127.0.0.1.\n")
@@ -89,7 +90,7 @@ class _Request(BaseHTTPRequestHandler):
             found = store.run(run)
             return 200, SVG, draw(run, found.events, found.now, found.account)
         if path == "/metrics":
-            return 200, "text/plain; version=0.0.4", metrics(store.survey())
+            return 200, "text/plain; version=0.0.4", metrics(store.survey())  # the version of Prometheus' text format
         return 404, "text/plain", "There is no such page.\n"
 
     def _stream(self, run: str) -> None:

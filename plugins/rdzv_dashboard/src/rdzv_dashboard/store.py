@@ -98,7 +98,7 @@ class _Task:
         else:
             duration = monotonic() - began
             pause = self._pause_factor * duration
-            self._next_start = began + max(FRESH, duration + pause)
+            self._next_start = began + max(FRESH, duration + pause)  # even quick work is done only once in FRESH
             self.error = None
 
 
@@ -150,7 +150,7 @@ class Store:
 
     def survey(self) -> Survey:
         """All runs that are known within ``PATIENCE``. The reading goes on in the background."""
-        time_per_step = PATIENCE / 2
+        time_per_step = PATIENCE / 2  # for the listing, and again for the readers
         wait([self._listing.start()], time_per_step)
         if error := self._listing.error:
             raise error.with_traceback(None)
@@ -164,7 +164,8 @@ class Store:
 
         has_read_all = all(run in known for run in listed)
         has_reader_failed = any(reader.error for reader in self._readers)
-        is_complete = is_recent and has_read_all and not has_reader_failed and not unfinished_readers
+        have_readers_succeeded = not has_reader_failed and not unfinished_readers
+        is_complete = is_recent and has_read_all and have_readers_succeeded
         return Survey(_runs_to_show(listed, known), is_complete)
 
     def _is_listing_recent(self) -> bool:
@@ -250,7 +251,8 @@ def _runs_to_show(listed: dict[str, bool], known: dict[str, Run]) -> dict[str, R
         if run not in known:
             continue
         if has_ended and known[run].overview.state == "unknown":
-            # This history is of no job. It only has notes from jobs that found the id taken, and ran under another.
+            # No job has run under this id. Its history only has notes from jobs that found the id taken, and so ran
+            # under another id.
             continue
         shown.append(run)
     shown.sort(key=lambda run: known[run].recency, reverse=True)

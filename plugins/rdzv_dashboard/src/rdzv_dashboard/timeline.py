@@ -58,6 +58,17 @@ CHARACTER_WIDTH = 8
 """The room for each character in the name of a round."""
 GAP = 8
 """Between two rows."""
+AXIS_HEIGHT = 28
+"""The room below the rows, for the times of the axis."""
+
+TITLE_Y = 28
+SUMMARY_Y = 50
+PERIOD_Y = 70
+"""The baselines of the three lines of the heading."""
+
+LONGEST_TITLE = 70
+"""So many characters of the run id are shown."""
+
 MARGIN = 16
 """Where the heading and the names of the hosts begin."""
 
@@ -82,13 +93,14 @@ def draw(run: str, events: Sequence[Event], now: float | None = None, account: A
     end = all_phases[-1].end if all_phases else 0.0
 
     def x(at: float) -> float:
+        """Return the horizontal place of a time."""
         duration = max(end - begin, 1.0)  # never zero, even if all events have the same time
         return LEFT + (at - begin) * (RIGHT - LEFT) / duration
 
     rows = _group_hosts(all_phases)
     heights = [_row_height(len(hosts)) for hosts in rows.values()]
     bottom = TOP + sum(heights) + GAP * len(heights)
-    picture_height = bottom + 28  # the times of the axis stand below the rows
+    picture_height = bottom + AXIS_HEIGHT
 
     svg = Element("svg", xmlns="http://www.w3.org/2000/svg", viewBox=f"0 0 {WIDTH} {picture_height}")
     _add(svg, "style", text=STYLE)
@@ -157,20 +169,20 @@ def _fate(phase: Phase, host: str, node: int) -> _Fate:
 
 def _add_heading(svg: Element, run: str, all_phases: Sequence[Phase], account: Account | None) -> None:
     """Add up to three lines: the run id, the summary of the job, and the period that the picture shows."""
-    _add(svg, "text", "title", _shorten(run, most=70), x=MARGIN, y=28)
+    _add(svg, "text", "title", _shorten(run, most=LONGEST_TITLE), x=MARGIN, y=TITLE_Y)
 
     summary = "" if all_phases else "No round has completed."
     if account:
         summary = account.sentence
-    _add(svg, "text", text=summary, x=MARGIN, y=50)
+    _add(svg, "text", text=summary, x=MARGIN, y=SUMMARY_Y)
 
     if all_phases:
         form = "%Y-%m-%d %H:%M:%S"
         period = f"{_clock(all_phases[0].begin, form)} to {_clock(all_phases[-1].end, form)} UTC."
-        # `dropped` is None if the history has lost an unknown number of entries, which needs the remark too.
+        # `dropped` counts the entries that the history has lost. None means that it has lost an unknown number.
         if account is not None and account.dropped != 0:
             period += " The backend has dropped older entries."
-        _add(svg, "text", "soft", period, x=MARGIN, y=70)
+        _add(svg, "text", "soft", period, x=MARGIN, y=PERIOD_Y)
 
 
 def _add_legend(svg: Element) -> None:
@@ -229,6 +241,7 @@ def _add_row(
     # The marks come last, so that no bar covers them.
     for phase, (_, fault) in fates:
         if fault:
+            # The path moves ("M") to the end of the phase, and draws the shape there.
             _add(svg, "path", fault, d=f"M{x(phase.end):.1f} {middle}{MARKS[fault]}")
 
 

@@ -50,7 +50,8 @@ def drill_command(parser: ArgumentParser) -> Action:
 
     def run(given: Namespace) -> int:
         if not os.path.exists("/proc/self/stat"):  # the drill finds the job's processes there
-            parser.exit(2, "The drill needs Linux: this system has no /proc.\n")
+            cannot_tell = 2  # the exit status
+            parser.exit(cannot_tell, "The drill needs Linux: this system has no /proc.\n")
         from rdzv_drill.drill import drill
         from rdzv_drill.judging.trials import Options
 

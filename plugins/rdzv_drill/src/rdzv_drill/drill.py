@@ -1,4 +1,7 @@
-"""Runs a drill from the command line to its exit status."""
+"""Runs a drill from the command line to its exit status.
+
+A *start* is one run of the job's command. Its *journal* is the file in which the job records its steps.
+"""
 
 from __future__ import annotations
 
@@ -24,7 +27,7 @@ def drill(command: Sequence[str], options: Options, *, as_json: bool) -> int:
         _say("Older checkpoints are protected from Python code, but not from shell commands, native code or uploads.")
     _exit_cleanly_on_signals()
 
-    folder = None
+    folder = None  # for the logs; None while it does not exist
     try:
         folder = Path(tempfile.mkdtemp(prefix="rdzv-drill-"))
         _say(f"The output of the job goes to {folder}.")

@@ -27,7 +27,8 @@ def as_text(verdict: Verdict, logs: Path | None) -> str:
         _listing("The drill left these checkpoints, and the real job would find them:", _files(verdict.checkpoints)),
         _conclusion(verdict, logs),
     ]
-    return "".join("\n" + "\n".join(lines) + "\n" for lines in sections if lines).rstrip()
+    paragraphs = ["\n".join(lines) for lines in sections if lines]
+    return "".join(f"\n{paragraph}\n" for paragraph in paragraphs).rstrip()
 
 
 def as_json(verdict: Verdict, logs: Path | None) -> str:

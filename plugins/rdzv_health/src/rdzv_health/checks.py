@@ -66,7 +66,8 @@ def _commands(values: OptionValues) -> Iterator[tuple[str, list[str]]]:
     if values["health_command"]:
         yield "command", ["/bin/sh", "-c", values["health_command"]]
     if values["health_memory"]:
-        yield "memory", _own_program("host", "memory", size_of(values, "health_memory"))
+        needed = size_of(values, "health_memory")  # in bytes
+        yield "memory", _own_program("host", "memory", needed)
     if values["health_shm"]:
         needed = size_of(values, "health_shm")
         yield "shm", _own_program("host", "space", needed, "/dev/shm")  # noqa: S108 - not written to
@@ -76,7 +77,7 @@ def _commands(values: OptionValues) -> Iterator[tuple[str, list[str]]]:
 
     folders = values["health_folders"] or ""
     for part in folders.split(":"):
-        if folder := clean(part):
+        if folder := clean(part):  # trims the text; an empty part names no folder
             yield f"folder {folder}", _own_program("host", "folder", folder)
 
     if values["health_gpus"]:
@@ -105,14 +106,15 @@ def _run(
         is_first_try = not findings
         checks = {name: _Check(name, command, timeout) for name, command in commands.items()}
         try:
-            findings |= {name: check.finding() for name, check in checks.items()}
+            findings |= {name: check.finding() for name, check in checks.items()}  # waits for each check
         finally:
             for check in checks.values():
                 check.kill()
 
         failed = [name for name in commands if findings[name].level == "failure"]
         # A retry is useful only if all faults may go away, since a single one keeps the node out.
-        can_recover = all(checks[name].may_be_temporary or name in always_retried for name in failed)
+        lasting = [name for name in failed if not checks[name].may_be_temporary]
+        can_recover = all(name in always_retried for name in lasting)
         time_left = deadline - time.monotonic()
         should_retry = bool(failed) and can_recover and time_left > 0
         if not should_retry:

@@ -122,7 +122,7 @@ def _permanent_faults(gpu: Any) -> Iterator[str]:
     remapped_rows = _query(nvml.nvmlDeviceGetRemappedRows, gpu)
     if not remapped_rows:  # this card cannot replace bad rows of its memory
         return
-    *_, is_pending, has_failed = remapped_rows
+    *_, is_pending, has_failed = remapped_rows  # the first two values count the rows
     if has_failed:
         yield "has failed to remap a row of its memory"
     elif is_pending:

@@ -43,6 +43,7 @@ def rdzv_node_attributes(options: OptionValues) -> dict[str, str]:
 @hookimpl
 def rdzv_before_join(options: OptionValues) -> str | None:
     """Run the checks that need no other node. Return why this node must stay out; None if it may join."""
+    # ``sources`` says for each option where its value comes from.
     is_any_option_set = any(options.sources[option.name] != "default" for option in OPTIONS)
     if not is_any_option_set:
         return None

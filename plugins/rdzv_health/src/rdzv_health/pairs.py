@@ -141,7 +141,7 @@ class _Member:
         keys = [f"result/{rank}" for rank in range(world)]
         results = [json.loads(data) for data in self._store.multi_get(keys)]
         hosts = [host for host, _ in results]
-        next_hosts = hosts[1:] + hosts[:1]
+        next_hosts = hosts[1:] + hosts[:1]  # the last rank is followed by rank 0
 
         links = []
         for (host, fields), next_host in zip(results, next_hosts, strict=True):
@@ -150,7 +150,7 @@ class _Member:
 
         reasons = {}
         for rank in bad_ranks(links, self._values["health_pair_factor"]):
-            with_previous = f"{hosts[rank - 1]} ({links[rank - 1]})"
+            with_previous = f"{hosts[rank - 1]} ({links[rank - 1]})"  # for rank 0, the index -1 closes the ring
             with_next = f"{next_hosts[rank]} ({links[rank]})"
             reasons[rank] = f"the network of {hosts[rank]} is bad, with {with_previous} and with {with_next}"
         return str(typical_link(links)), reasons

@@ -9,6 +9,10 @@ import time
 from collections.abc import Callable
 from typing import Any
 
+_TRIES = 5
+_RENEWALS_PER_TTL = 6
+"""Both are only margins for a slow machine."""
+
 _EXPIRY = "test_a_silent_node_is_gone_after_its_ttl_and_not_before"
 _RENEWAL = "test_a_leader_that_is_alive_keeps_all_that_it_has"
 _WITHDRAWAL = "test_what_a_withdrawal_leaves_behind_stays_for_as_long_as_it_says"
@@ -47,7 +51,7 @@ def holds_for(suite: Any, seconds: float, look: Callable[[], None], *, begin: Ca
         begin: Creates the value.
         lasts: Seconds for which the value lasts without a renewal.
     """
-    for tries_left in reversed(range(5)):
+    for tries_left in reversed(range(_TRIES)):
         last_success = time.monotonic()
         begin()
         end = time.monotonic() + seconds
@@ -55,7 +59,7 @@ def holds_for(suite: Any, seconds: float, look: Callable[[], None], *, begin: Ca
             while (began := time.monotonic()) < end:
                 look()
                 last_success = began
-                time.sleep(suite.ttl / 6)  # several renewals in each TTL
+                time.sleep(suite.ttl / _RENEWALS_PER_TTL)
             return
         except AssertionError:
             if not tries_left:

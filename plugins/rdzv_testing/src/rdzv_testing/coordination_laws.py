@@ -22,6 +22,9 @@ a time that does not end during a test. ``Waiting(call)`` makes a call in a thre
 of an answer of ``set_state()``. After ``self.limit`` seconds, a test fails because it hangs.
 
 The laws use the real clock. A value must not expire before its TTL, and must be gone ``soon`` after it.
+
+``self.deadline`` is the time in which a call must notice an outage, and ``self.slack`` an allowance for a busy machine.
+``eventually(what, look)`` polls until ``look`` succeeds. ``token_of(backend)`` reads the register's present token.
 """
 
 from __future__ import annotations
@@ -52,6 +55,15 @@ from rdzv_testing.suite import (
 )
 
 __all__ = ["CoordinationConformance"]
+
+_ATTEMPTS = 6
+"""How often a law about renewals is tried on a slow machine, each time with twice the TTL."""
+
+_RENEWALS_PER_TTL = 6
+"""Several renewals fall into each half of a TTL. The exact number is only a margin."""
+
+_POLL_INTERVAL = 0.01
+"""Seconds between two looks at whether something has expired."""
 
 BRIEF = 0.2
 """The timeout of a wait that ends without a change, in seconds."""
@@ -98,7 +110,7 @@ class CoordinationConformance(RegisterConformance):
         # The names are shuffled, the seqs fall, and the clients alternate. So a backend that sorts by these fails.
         for n, name in enumerate(names):
             client = other if n % 2 else backend
-            falling_seq = 20 - n
+            falling_seq = 20 - n  # any start above the number of names would do
             client.announce(name, falling_seq, b"", LONG)
 
         for client in (backend, other):
@@ -256,7 +268,7 @@ class CoordinationConformance(RegisterConformance):
         for number in range(1, max(late_rounds) + 1):
             # One round: each node announces itself, and the leader reads the roster and writes the register.
             for name in names:
-                leader.announce(name, number, b"round %02d" % number, self.limit)
+                leader.announce(name, number, b"round %02d" % number, self.limit)  # this TTL outlasts the test
             leader.roster(None, BRIEF)
             token = written(leader.set_state(b"round %02d" % number, token)).token
             if number in early_rounds or number in late_rounds:
@@ -456,7 +468,7 @@ class CoordinationConformance(RegisterConformance):
         rng = random.Random(seed)
         model = _RosterModel()
         kept: Roster | None = None  # the reader's copy, to which it applies the changes
-        for step in range(80):
+        for step in range(80):  # the numbers in this loop only shape the random mix; no exact value matters
             client = rng.choice([backend, other])
             node_id = f"n{rng.randrange(6)}"
             seq = rng.randrange(step // 4 + 3)  # grows slowly, so that some requests are new and some are late
@@ -568,7 +580,8 @@ class CoordinationConformance(RegisterConformance):
         ]
         seqs = itertools.count(1)
         for give_up in ways_to_give_up:
-            # A lease that was given up in the pass before could end the next wait at once. Let it end this one instead.
+            # The previous pass of this loop has given up the lease, which may still end one wait. This call uses that
+            # up, so that the thread below really blocks.
             other.wait_state(token, 0.0)
             waiting = Waiting(lambda: other.wait_state(token, LONG))
             assert waiting.blocks()
@@ -788,7 +801,8 @@ class CoordinationConformance(RegisterConformance):
             pytest.skip("this backend keeps no history()")
 
         def begin(ttl: float) -> Callable[[], None]:
-            backend = open_backend(f"{run_id}-{round(1000 * ttl)}")  # a new run for each attempt
+            milliseconds = round(1000 * ttl)  # each attempt has another TTL, and so gets a new run
+            backend = open_backend(f"{run_id}-{milliseconds}")
             backend.remember(b"first", ttl)
 
             def renew_and_check() -> None:
@@ -931,7 +945,7 @@ class CoordinationConformance(RegisterConformance):
         assert all(was_known)
         # The backend must not open a new connection after each timeout.
         new_connections = back_door.connections_made() - connections_before
-        assert new_connections <= self.connections
+        assert new_connections <= self.connections  # what the suite allows a node to have open at once
 
     def test_a_forgotten_connection_is_replaced_and_hides_no_node(
         self, open_backend: MakeBackend, back_door: Any, run_id: str
@@ -947,7 +961,8 @@ class CoordinationConformance(RegisterConformance):
             run = f"{run_id}-{attempt}"
             reader = open_backend(run)
             reader.announce("reader", 1, b"", endless_ttl)
-            open_backend(run).announce("alive", 1, b"", self.ttl * 2**attempt)
+            short_ttl = self.ttl * 2**attempt
+            open_backend(run).announce("alive", 1, b"", short_ttl)
             seen = read(reader)
             # Wait once in both ways, since a backend may open connections for its waits, and keep them.
             reader.roster(seen.version, BRIEF)
@@ -1098,7 +1113,7 @@ class CoordinationConformance(RegisterConformance):
         Args:
             begin: Creates the things with the given TTL. Returns a function that renews them, and asserts they exist.
         """
-        for attempt in range(6):
+        for attempt in range(_ATTEMPTS):
             ttl = self.ttl * 2**attempt
             renewed_at = time.monotonic()
             renew_and_check = begin(ttl)
@@ -1107,7 +1122,7 @@ class CoordinationConformance(RegisterConformance):
                 while (began := time.monotonic()) < end:
                     renew_and_check()
                     renewed_at = began
-                    time.sleep(ttl / 6)  # several renewals in each half of the TTL
+                    time.sleep(ttl / _RENEWALS_PER_TTL)
             except AssertionError:
                 # A backend may skip a renewal while half of the TTL is left, as KeyValueBackend does. So the backend is
                 # surely at fault only if the last renewal was less than half a TTL ago.
@@ -1142,7 +1157,7 @@ class CoordinationConformance(RegisterConformance):
                 else:
                     assert look_ended >= earliest, f"{what} ended {earliest - look_ended:.2f} s before its time"
                     del remaining[what]
-            time.sleep(0.01)
+            time.sleep(_POLL_INTERVAL)
 
 
 class _RosterModel:

@@ -259,7 +259,7 @@ class _Client(Unpicklable):
     def set_state(self, state: bytes, token: Token | None = None) -> tuple[bytes, Token, bool] | None:
         """Write the register if its token is still ``token``. It expires when the old one would have."""
         with self._writing() as run:
-            if not _has_token(run.register, token):
+            if not _has_token(run.register, token):  # the write loses: return what the register holds instead
                 if run.register is None:
                     return None
                 return run.register.state, run.register.token, False

@@ -221,7 +221,8 @@ class RegisterConformance(ConformanceSuite):
 
         content = backend.get_state()
         assert content is not None
-        assert sorted(content[0]) == sorted(b"".join(marks) * writes_per_thread)
+        expected = b"".join(marks) * writes_per_thread
+        assert sorted(content[0]) == sorted(expected)  # the threads may have written in any order
 
     # --- tokens
 
@@ -291,6 +292,7 @@ class RegisterConformance(ConformanceSuite):
         names += [f"{run_id}{nasty}" for nasty in NASTY_RUN_IDS]
         clients = {name: open_backend(name) for name in names}
 
+        # If two ids shared a register, the second would find the write of the first.
         for name, client in clients.items():
             assert client.get_state() is None, f"run {name!r} is not empty at first"
             assert written(client.set_state(name.encode())).did_set, f"run {name!r} is not empty at first"

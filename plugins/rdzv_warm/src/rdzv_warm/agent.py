@@ -71,7 +71,8 @@ def _subprocess_handler() -> Any:
         popen = handler._popen.__code__
     except (ImportError, AttributeError):
         return None
-    parameters = popen.co_varnames[: popen.co_argcount + popen.co_kwonlyargcount]
+    parameter_count = popen.co_argcount + popen.co_kwonlyargcount
+    parameters = popen.co_varnames[:parameter_count]
     is_known = _PRIVATE_NAMES.issubset(used_names) and parameters == ("self", "args", "env")
     return handler if is_known else None
 
@@ -79,11 +80,13 @@ def _subprocess_handler() -> Any:
 def predict_round(options: Mapping[str, Any]) -> set[str]:
     """Return the names of the variables that a round will add. They matter only if an import lists the environment."""
     names = {*channel.IN_EACH_ROUND, "RDZV_WORKER_BOARD", "RDZV_WORKER_REMARK"}
+    # The other variables are set only if their feature is on.
     if options["hang_timeout"] or options["stall_timeout"]:
         names.add("RDZV_WORKER_SAMPLES")
     if os.environ.get("TORCHELASTIC_ENABLE_FILE_TIMER") == "1":
         names.add(channel.TIMER_FILE)
-    if StoreTLS(run_key(options), options["store_tls"]).is_offered:
+    may_encrypt_store = StoreTLS(run_key(options), options["store_tls"]).is_offered
+    if may_encrypt_store:
         names.add("TORCH_TCPSTORE_TLS_PSK")
     return names
 
@@ -109,7 +112,8 @@ def _predict_command(spec: Any, local_rank: int, round_variables: set[str]) -> C
 
     macros = import_module("torch.distributed.elastic.utils").macros
     arguments = macros.substitute(list(spec.args), str(local_rank))  # fills in ${local_rank}
-    return Command((spec.entrypoint, *map(str, arguments)), environment, (os.isatty(1), os.isatty(2)))
+    terminals = os.isatty(1), os.isatty(2)  # our stdout and stderr, which the worker is expected to inherit
+    return Command((spec.entrypoint, *map(str, arguments)), environment, terminals)
 
 
 def _device_of(local_rank: int) -> str:

@@ -134,12 +134,14 @@ class Pool:
         """Log it if a standby has become ready. If it has ended, replace or drop it."""
         standby = self._standbys[rank]
         try:
-            if where := standby.news():
-                _log_ready(rank, where, standby.missing)
+            waits_at = standby.news()  # a line of the program; empty unless the standby has just become ready
+            if waits_at:
+                _log_ready(rank, waits_at, standby.missing)  # ``missing`` has the packages that it has not imported
         except Unusable as error:
-            # Also retry if the standby was itself a replacement: it may have started while an edit or an install was
-            # half done.
-            is_worth_a_retry = error.is_transient or rank in self._replacement_pauses
+            # An error may be neither transient nor permanent. Then retry only if the standby was itself a replacement:
+            # it may have started while an edit or an install was half done.
+            is_replacement = rank in self._replacement_pauses
+            is_worth_a_retry = error.is_transient or is_replacement
             if is_worth_a_retry and not error.is_permanent:
                 self._replace(rank, error)
             else:
@@ -169,8 +171,10 @@ class Pool:
         # The first replacement starts at once. If replacements keep ending early, double the pause each time, so that
         # their imports do not slow the workers down.
         was_steady = standby.ready_at is not None and monotonic() >= standby.ready_at + STEADY
-        if rank in self._replacement_pauses and not was_steady:
-            pause = min(max(FIRST_PAUSE, 2 * self._replacement_pauses[rank]), LONGEST_PAUSE)
+        is_replacement = rank in self._replacement_pauses
+        if is_replacement and not was_steady:
+            doubled = max(FIRST_PAUSE, 2 * self._replacement_pauses[rank])  # the last pause may have been 0
+            pause = min(doubled, LONGEST_PAUSE)
         else:
             pause = 0
         self._replacement_pauses[rank] = pause

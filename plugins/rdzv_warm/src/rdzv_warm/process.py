@@ -29,6 +29,9 @@ SITE = Path(__file__).parent / "standby" / "site"
 ANSWER_SECONDS = 5.0
 """How long a standby may need to answer. It looks for a message between any two imports."""
 
+_LONGEST_QUOTE = 200
+"""So many characters of a standby's last line go into the log."""
+
 EXIT_SECONDS = 1.0
 """How long to wait for a process that ends. It may be stuck in the kernel."""
 
@@ -219,7 +222,7 @@ class StandbyProcess:
 
         if message is None:  # it has ended without a message
             text = self._describe_exit()
-            was_killed = (self._process.returncode or 0) < 0
+            was_killed = (self._process.returncode or 0) < 0  # a negative status means a signal
             raise Unusable(mask_secrets(text), is_transient=self.is_ready or was_killed)
 
         kind, text, missing = message
@@ -247,7 +250,7 @@ class StandbyProcess:
             _, stderr = self._printed
             lines = os.read(stderr, channel.MOST_PRINTED).decode(errors="replace").splitlines()
             if lines:
-                text += f" ({mask_secrets(lines[-1])[:200]})"
+                text += f" ({mask_secrets(lines[-1])[:_LONGEST_QUOTE]})"
         return text
 
 

@@ -4,6 +4,9 @@
 its *parts* are its tensors. *Noise* is any random change to the samples, such as augmentation. ``was`` is the first run
 of a step, and ``now`` is its repetition. An input *is computed* if a module has made it. A *fingerprint* is a short
 text that is equal for equal tensors.
+
+A *replay* has one rank's optimizer updates before the kill (``history``), and ``pairs`` each repeated update with its
+first run. A finding's ``remedy`` is the advice for the user.
 """
 
 from __future__ import annotations
@@ -70,7 +73,7 @@ class _FirstRuns:
 def compare_data(replay: Replay) -> Iterator[Finding]:
     """Yield a finding for each repeated step."""
     steps = _pairs_by_step(replay)
-    steps_with_data = [pairs for pairs in steps if _fingerprints(_join([was for was, _ in pairs]))]
+    steps_with_data = [pairs for pairs in steps if _had_data(pairs)]
     if not steps_with_data:
         detail = "the drill saw no batch enter a torch.nn.Module, and none leave a DataLoader"
         yield Finding(part=PART, result=Result.UNKNOWN, detail=detail)
@@ -82,7 +85,8 @@ def compare_data(replay: Replay) -> Iterator[Finding]:
     for pairs in steps_with_data:
         first_update, _ = pairs[0]
         number = first_update.step
-        step = _describe_step(pairs, first_runs.of_neighbours(number), is_first=pairs is steps[0])
+        in_neighbouring_steps = first_runs.of_neighbours(number)
+        step = _describe_step(pairs, in_neighbouring_steps, is_first=pairs is steps[0])
 
         # A new order of the samples is harmless if it begins with an epoch, because each sample then still comes once.
         # Remember such a loader for the further steps of that epoch.
@@ -94,7 +98,14 @@ def compare_data(replay: Replay) -> Iterator[Finding]:
             match = Match.RESHUFFLED
         else:
             match = _match(step)
-        yield _finding(match, number, first_runs.find_source(step.now, number))
+        source = first_runs.find_source(step.now, number)
+        yield _finding(match, number, source)
+
+
+def _had_data(pairs: Sequence[Pair]) -> bool:
+    """Whether the drill has seen any batch in the first run of a step."""
+    first_run = _join([was for was, _ in pairs])
+    return bool(_fingerprints(first_run))
 
 
 def _pairs_by_step(replay: Replay) -> list[list[Pair]]:
@@ -170,11 +181,13 @@ def _match(step: _Step) -> Match:
     # An unchanged input proves that the samples are the same, unless a module has made it or other steps have it too.
     inputs = list(zip(was.inputs, now.inputs, strict=True))
     unchanged = [old for old, new in inputs if old == new]
-    has_proof = any(not old.is_computed and old.fingerprint not in step.common for old in unchanged)
+    unchanged_data = [old for old in unchanged if not old.is_computed]
+    has_proof = any(old.fingerprint not in step.common for old in unchanged_data)
 
-    # If only computed inputs have changed, that is no sign of other samples: rounding or dropout may be the cause.
+    # A computed input may change by rounding or dropout, so its change is no sign of other samples.
     changed = [old for old, new in inputs if old.fingerprint != new.fingerprint]
-    if all(old.is_computed for old in changed):
+    is_data_unchanged = all(old.is_computed for old in changed)  # also true if nothing has changed
+    if is_data_unchanged:
         if has_proof:
             return Match.SAME
         if by_loaders:
@@ -214,10 +227,11 @@ def _match_delivery(was: Delivery, now: Delivery, step: _Step) -> Match:
     if telling_parts:
         return Match.NOISY if has_same_indices else Match.UNCLEAR
 
-    # No tensor proves that the samples are the same. Nor do equal indices, because the dataset may be split anew. So
-    # the match is at best unclear: if noise can explain the difference, or there are no tensors to compare.
+    # No tensor proves that the samples are the same. Equal indices do not prove it either, because the dataset may be
+    # split anew. They only leave it open, if noise can explain the difference or there are no tensors to compare.
     is_noise_possible = was.has_workers or step.has_other_noise  # a loader's workers have their own generators
-    may_be_same_samples = has_same_indices and (is_noise_possible or not was.parts)
+    are_tensors_inconclusive = is_noise_possible or not was.parts
+    may_be_same_samples = has_same_indices and are_tensors_inconclusive
     return Match.UNCLEAR if may_be_same_samples else Match.OTHER
 
 

@@ -2,6 +2,10 @@
 
 A *delivery* describes the last batch that a ``DataLoader`` has delivered before an update. Its field ``left`` counts
 the batches that remain in the epoch, and ``is_new_epoch`` says that the loader has begun a pass since the last update.
+Its ``indices`` stand for the positions of the batch's samples in the dataset.
+
+An *update* is one call of an optimizer's ``step()``. A *replay* has one rank's updates before the kill (``history``)
+and after the restart (``resumed``), and ``pairs`` each repeated update with its first run.
 """
 
 from __future__ import annotations
@@ -56,17 +60,18 @@ def compare_epochs(replay: Replay) -> Iterator[Finding]:
     was, now = replay.pairs[0]  # the first step after the checkpoint: its first run, and its repetition
 
     for loader, update in epoch_starts(replay.resumed):
-        first = replay.history[0].batch.deliveries.get(loader)
-        interrupted = was.batch.deliveries.get(loader)
-        resumed = now.batch.deliveries.get(loader)
-        new = update.batch.deliveries.get(loader)
+        first = replay.history[0].batch.deliveries.get(loader)  # in the first step of the training
+        interrupted = was.batch.deliveries.get(loader)  # in the step after the checkpoint, before the kill
+        resumed = now.batch.deliveries.get(loader)  # in that same step, after the restart
+        new = update.batch.deliveries.get(loader)  # in the first step of the new epoch
         if not (first and interrupted and resumed and new):  # this loader has not served all four updates
             continue
 
-        epoch = f"the epoch that begins at step {was.step + update.step - 1}"
+        checkpoint_step = was.step - 1  # the resumed job counts its steps from here
+        epoch = f"the epoch that begins at step {checkpoint_step + update.step}"
 
         # A script that resumes within an epoch skips the batches that it has had. It must not do so in later epochs.
-        skipped = (first.left or 0) - (new.left or 0)
+        skipped = (first.left or 0) - (new.left or 0)  # ``left`` is None if the loader has no length
         begins_at_resumed_position = new.left == resumed.left and not interrupted.is_new_epoch
         if skipped > 0 and begins_at_resumed_position:
             detail = f"{epoch} skips {skipped} batches, as the resumed epoch did"

@@ -60,6 +60,7 @@ class Progress:
     seconds: float = 0.0
     """Since the first step."""
     loaded_after: int | None = None
+    """The steps that it had made when it loaded its checkpoint; None until a load is seen."""
     epoch_ended_after: int | None = None
     last_steps: Mapping[int, int] = field(default_factory=dict)
     """Of each optimizer."""
@@ -69,7 +70,7 @@ class Progress:
     def after(self, update: Update, goal: Goal) -> Progress:
         """Return the progress with the next update."""
         step = update.step
-        began = self.began or update.at
+        began = self.began or update.at  # ``at`` is the time of the update
         served = self.served
         if update.batch.deliveries:  # it has got a batch from a data loader
             served = (*served[-2:], update)  # epoch_starts() needs the last three
@@ -114,12 +115,14 @@ def repeating(history: Start) -> Goal:
 def is_reached(goal: Goal, progress: Progress, saves: Sequence[int], *, is_in_background: bool = False) -> bool:
     """Whether to kill the job now. ``saves`` has the steps of the saves that count, in order."""
     step = progress.step
-    if step < (progress.loaded_after or 0) + goal.steps:
+    steps_since_load = step - (progress.loaded_after or 0)  # without a load, all steps count
+    if steps_since_load < goal.steps:
         return False
 
     # A restarted job that has loaded no checkpoint may still be warming up, so give it some time. If it saves, it is
     # training, and has started over.
-    if goal.saved_weights and progress.loaded_after is None:
+    is_restart = bool(goal.saved_weights)
+    if is_restart and progress.loaded_after is None:
         return bool(saves) or step > LONGEST_DELAY
 
     if not goal.awaits_save:
@@ -136,7 +139,7 @@ def is_reached(goal: Goal, progress: Progress, saves: Sequence[int], *, is_in_ba
         return False
 
     # Kill the job a few steps after its latest save. A job that saves after each step never gets that far, so also
-    # count from its earliest save.
+    # count from its earliest save. That count allows one step more, so with a single save the first test decides.
     is_past_latest = step >= wanted[-1] + FEW_STEPS
     is_past_earliest = step > wanted[0] + FEW_STEPS
     return is_past_latest or is_past_earliest

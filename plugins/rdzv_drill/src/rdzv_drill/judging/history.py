@@ -2,6 +2,9 @@
 
 A *start* is one run of the job's command, and counts its steps from 1. An update shows the state *before* its step, so
 the update of step 11 shows what a save after step 10 holds. *Moments* are the state of an optimizer.
+
+A start's ``saves`` are the steps after which it has saved. Its ``full_saves`` are those with an optimizer's state, and
+its ``checkpoints`` are those to resume from. ``weights`` and ``moments`` are short texts, equal for equal values.
 """
 
 from __future__ import annotations
@@ -31,19 +34,20 @@ def _steps_before_load(old: Sequence[Update], saves: set[int], new: Sequence[Upd
     saved: dict[str, State] = {}
     before_saved: dict[str, State] = {}
     for previous, update in pairwise(_of_first_optimizer(old)):
-        if update.step - 1 in saves:
+        follows_save = update.step - 1 in saves
+        if follows_save:
             saved[update.state.weights] = update.state
             before_saved[update.state.weights] = previous.state
 
     # A load shows as a jump to saved weights. A job that starts over may reach the same weights by training, but it
     # then comes from the same state as the history did.
     jumps = []
-    new = _of_first_optimizer(new)
-    for index, update in enumerate(new):
+    new_steps = _of_first_optimizer(new)  # one update for each step
+    for index, update in enumerate(new_steps):
         weights = update.state.weights
         if weights not in saved:
             continue
-        is_reached_by_training = index > 0 and _has_same_values(new[index - 1].state, before_saved[weights])
+        is_reached_by_training = index > 0 and _has_same_values(new_steps[index - 1].state, before_saved[weights])
         if not is_reached_by_training:
             jumps.append(update)
     if not jumps:
@@ -66,13 +70,15 @@ def is_beyond(history: Start, start: Start) -> bool:
     first = updates[0]
     old = _of_first_optimizer(history.of_one_rank())
 
-    if any(update.state.weights == first.state.weights for update in old):
+    has_known_weights = any(update.state.weights == first.state.weights for update in old)
+    if has_known_weights:
         return False
 
     # Moments from the history show that the start has loaded an older save. That holds only if they change during the
     # training, which those of plain SGD do not.
     old_moments = {update.state.moments for update in old}
-    if len(old_moments) > 1 and first.state.moments in old_moments:
+    do_moments_change = len(old_moments) > 1
+    if do_moments_change and first.state.moments in old_moments:
         return False
 
     steps_with_same_batch = [update.step for update in old if update.batch.inputs == first.batch.inputs]
@@ -83,7 +89,7 @@ def is_beyond(history: Start, start: Start) -> bool:
 
 def joined(history: Start, start: Start, resumed_after: int) -> Start:
     """Return the history up to the checkpoint, continued by the start that has loaded it."""
-    start = _shifted(start, resumed_after)
+    start = _shifted(start, resumed_after)  # number its steps as the history does
 
     # For the first step after the checkpoint, keep the history's update. The new start's update for that step also
     # shows the set-up of a new process, such as a new data loader.

@@ -3,6 +3,9 @@
 A *start* is one run of the job's command. An *update* is one call of an optimizer's ``step()``, with the state before
 it. A *survey* lists all tensors of the process before an update. In a pair, ``was`` is the first run, and ``now`` is
 the repetition.
+
+``weights`` and ``moments`` (the optimizer's state) are short texts that are equal for equal values. ``rates`` are the
+learning rates, and ``scale`` is that of the gradient scaler.
 """
 
 from __future__ import annotations
@@ -82,14 +85,16 @@ def find_replays(old: Mapping[int, Sequence[Update]], new: Mapping[int, Sequence
     """
     candidates: dict[int, dict[int, _Candidate]] = {}  # by step and rank
     for rank, history in old.items():
-        for step, candidate in _best_of_each_step(history, new[rank][:HEAD]).items():
+        first_new_updates = new[rank][:HEAD]
+        for step, candidate in _best_of_each_step(history, first_new_updates).items():
             candidates.setdefault(step, {})[rank] = candidate
 
     totals = {step: _total_score(by_rank) for step, by_rank in candidates.items()}
     best_step = max(totals, key=lambda step: (totals[step], step))  # of equally good steps, the latest
     if not totals[best_step].trained_values:
         return None
-    return {rank: _replay(old[rank], found.position, new[rank]) for rank, found in candidates[best_step].items()}
+    best_by_rank = candidates[best_step]
+    return {rank: _replay(old[rank], best.position, new[rank]) for rank, best in best_by_rank.items()}
 
 
 def _best_of_each_step(history: Sequence[Update], new: Sequence[Update]) -> dict[int, _Candidate]:
@@ -128,9 +133,11 @@ def _score(replay: Replay, first_updates: Mapping[int, Update]) -> _Score:
     trained_values = 0
     for was, now in replay.loaded:
         initial = first_updates[was.optimizer].state
-        if now.state.weights == was.state.weights and was.state.weights != initial.weights:
+        were_weights_trained = was.state.weights != initial.weights
+        if were_weights_trained and now.state.weights == was.state.weights:
             trained_values += 2
-        if now.state.moments == was.state.moments and was.state.moments != initial.moments:
+        were_moments_trained = was.state.moments != initial.moments
+        if were_moments_trained and now.state.moments == was.state.moments:
             trained_values += 1
 
     was, now = replay.pairs[0]

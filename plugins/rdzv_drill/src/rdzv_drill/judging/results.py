@@ -4,6 +4,10 @@ A *survey* lists all tensors of the process before a step, with a few numbers of
 optimizer trains, such as a moving average. In a pair of updates, ``was`` is the first run, and ``now`` the repetition.
 A *replay* has one rank's updates in the earlier starts (``history``) and in the new start (``resumed``), and their
 ``pairs``. Its ``surveys`` are a pair from before the first repeated step and a pair from after it, if both were made.
+
+An update's ``batch`` has the tensors that entered the model (``inputs``), and what each data loader delivered. Its
+``random`` has the state of each random generator, by name. ``drawn`` names the generators that were used outside the
+model, and ``spent`` those that were used from the forward pass on. ``guesses`` holds the drill's thresholds.
 """
 
 from __future__ import annotations
@@ -35,14 +39,17 @@ _FULL_PRECISION = 1e-6
 def compare_movement(replay: Replay) -> Iterator[Finding]:
     """A weight that has moved in each of the last steps must move again, whatever the inputs are."""
     for was, now in replay.loaded:  # the first pair of each optimizer
-        old_masks = _masks_of_moved_weights(replay.history, was.optimizer)[-guesses.STEADY_STEPS :]
+        all_old_masks = _masks_of_moved_weights(replay.history, was.optimizer)
+        old_masks = all_old_masks[-guesses.STEADY_STEPS :]
         new_masks = _masks_of_moved_weights(replay.resumed, now.optimizer)
         if not old_masks or not new_masks:  # too few updates to see any weight move
             continue
 
-        always_moved = reduce(and_, old_masks)
-        moved_again = reduce(or_, new_masks)
-        if stuck := always_moved & ~moved_again:
+        # A mask has one bit for each weight tensor, which is set if the update has changed that tensor.
+        always_moved = reduce(and_, old_masks)  # in each of the last updates before the kill
+        moved_again = reduce(or_, new_masks)  # in any update after the restart
+        stuck = always_moved & ~moved_again
+        if stuck:
             detail = f"{stuck.bit_count()} of the weight tensors of {was.kind} no longer change"
             yield Finding(part="learning", result=Result.NOT_RESTORED, detail=detail, remedy=findings.LEARNING)
 
@@ -90,7 +97,7 @@ def _share_moved(before: Survey, after: Survey) -> float | None:
     # The copies are an average only if more than half of their numbers have moved by the same share.
     usual = median(shares)
     agreeing = [share for share in shares if math.isclose(share, usual, rel_tol=guesses.EXACT_TOLERANCE)]
-    return usual if 2 * len(agreeing) > len(shares) else None
+    return usual if len(agreeing) > len(shares) / 2 else None
 
 
 def is_repeatable(replay: Replay) -> bool:
@@ -132,38 +139,41 @@ def _has_same_conditions(was: Update, now: Update, generators: set[str]) -> bool
     old, new = was.batch, now.batch
 
     # Compare the inputs from the end, because a script may first warm up with a batch of its own. Ignore an input that
-    # another module has computed: it may differ by rounding.
+    # is the output of an earlier torch.nn.Module (``is_computed``): it may differ by rounding.
     for old_input, new_input in zip(reversed(old.inputs), reversed(new.inputs), strict=False):
         if old_input != new_input and not old_input.is_computed:
             return False
 
-    # Each data loader that has served both updates must have delivered the same tensors.
+    # Each data loader that has served both updates must have delivered the same tensors (``parts``).
     for loader, delivery in old.deliveries.items():
-        if loader in new.deliveries and new.deliveries[loader].parts != delivery.parts:
+        repeated = new.deliveries.get(loader)
+        if repeated is not None and repeated.parts != delivery.parts:
             return False
 
-    # Only generators that the step uses must agree. ``spent`` names those that the model itself has used.
-    return all(old.random.get(name) == new.random.get(name) for name in (*old.spent, *generators))
+    # Only the generators that the step uses, inside or outside the model, must have the same state.
+    used_generators = {*old.spent, *generators}
+    return all(old.random.get(name) == new.random.get(name) for name in used_generators)
 
 
 def compare_result(replay: Replay, tolerance: float = guesses.EXACT_TOLERANCE) -> Iterator[Finding]:
     """Compare how the first repeated step changes the weights and their averages."""
-    if len(replay.surveys) < 2:
+    if len(replay.surveys) < 2:  # it takes the surveys from before and after the step
         return
     (before, _), (after, after_repetition) = replay.surveys
     changed_before = _only_in(before, after)
     changed_after = _only_in(after, before)
 
     for role, what in ((Role.TRAINED, "the weights"), (Role.COPY, "an average of the weights")):
-        votes: list[bool] = []
+        votes: list[bool] = []  # for each number: whether the repetition has changed it as the first run did
         for tensor in _sample(role, changed_after):
             votes += _votes(tensor, changed_before, after_repetition, tolerance)
         if votes:
             # Half of the numbers are enough. Some differ even after a correct resume, because Adam turns the rounding
             # error of a zero gradient into a full step.
             is_same = votes.count(True) >= votes.count(False)
-            detail = f"step {replay.pairs[0][0].step} changes {what} differently, although its inputs are the same"
-            yield check(PART, is_same, detail, findings.RESULT)
+            first_run, _ = replay.pairs[0]
+            detail = f"step {first_run.step} changes {what} differently, although its inputs are the same"
+            yield check(PART, is_same, detail, findings.RESULT)  # a pass, or else a fault with this text and advice
 
 
 def _votes(result: TensorInfo, before: Survey, after_repetition: Survey, tolerance: float) -> Iterator[bool]:
@@ -176,7 +186,7 @@ def _votes(result: TensorInfo, before: Survey, after_repetition: Survey, toleran
     if result.is_used and is_rounded(result, before):
         return
 
-    is_exact = result.is_on_cpu and result.epsilon < _FULL_PRECISION
+    is_exact = result.is_on_cpu and result.epsilon < _FULL_PRECISION  # epsilon is the rounding error of its dtype
     if not is_exact:  # rounding has a larger effect on a GPU and in half precision
         tolerance = guesses.ROUGH_TOLERANCE
 
@@ -185,7 +195,8 @@ def _votes(result: TensorInfo, before: Survey, after_repetition: Survey, toleran
     for old, new, repeated in zip(old_numbers, result.numbers, repeated_numbers, strict=False):
         if old != new:
             rounding = result.epsilon * abs(new)
-            yield abs(repeated - new) <= tolerance * abs(new - old) + rounding
+            allowed_difference = tolerance * abs(new - old) + rounding
+            yield abs(repeated - new) <= allowed_difference
 
 
 def _only_in(survey: Survey, other: Survey) -> list[TensorInfo]:

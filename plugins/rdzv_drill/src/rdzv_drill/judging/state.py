@@ -3,6 +3,9 @@
 In a pair of updates, ``was`` is the first run, and ``now`` is the repetition. Each shows the state before its step.
 A *replay* has these ``pairs`` for one rank, and in ``loaded`` the first pair of each optimizer, which shows what the
 script has loaded. *Moments* are the state of an optimizer.
+
+``check(part, is_same, detail, remedy)`` makes a finding: a pass, or else a fault with that text and that advice.
+An update's ``batch.random`` has the state of each random generator, by name.
 """
 
 from __future__ import annotations
@@ -20,7 +23,7 @@ from rdzv_drill.probe.records import Update
 
 def compare_state(replay: Replay) -> Iterator[Finding]:
     """Yield findings. A part, such as "weights", may get several, of which the report shows the worst."""
-    kinds = {update.optimizer: update.kind for update in replay.history}
+    kinds = {update.optimizer: update.kind for update in replay.history}  # for each optimizer's number, its class
 
     # The texts say which optimizer they mean only if there are several.
     if len(kinds) > 1:
@@ -43,7 +46,7 @@ def compare_random(replay: Replay) -> Iterator[Finding]:
         return
     was, now = replay.pairs[0]
     changing = _names_that_change(replay.history, lambda update: update.batch.random)
-    used = [name for name in was.batch.random if name in changing]
+    used = [name for name in was.batch.random if name in changing]  # an unused generator keeps its state
     different = [name for name in used if was.batch.random[name] != now.batch.random.get(name)]
 
     part = "random numbers"
@@ -58,7 +61,7 @@ def _compare_optimizers(replay: Replay, names: Mapping[int, str]) -> Iterator[Fi
     """Compare the weights and the state of each optimizer. ``names`` has their names for the report, by number."""
     for was, now in replay.loaded:
         name = names[was.optimizer]
-        weights = f"the weights of {name}" if len(names) > 1 else "they"
+        weights = f"the weights of {name}" if len(names) > 1 else "they"  # the report puts "weights" before this text
         detail = f"{weights} are not those after step {was.step - 1}"
         yield check("weights", was.state.weights == now.state.weights, detail, findings.WEIGHTS)
         detail = f"the state of {name} is not that after step {was.step - 1}"

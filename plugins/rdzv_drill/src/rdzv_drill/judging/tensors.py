@@ -3,6 +3,10 @@
 A *survey* lists all tensors of the process before a step. ``was`` is the survey of the step's first run, and ``now``
 that of its repetition. A *copy* is a weight that no optimizer trains, and a *snapshot* is a copy with a value that the
 optimizer has had. A tensor *is used* if its module was called in the step. Names of tensors are not unique.
+
+A tensor's ``value`` is a short text that is equal for equal contents, and ``has_changed`` says that an earlier survey
+saw another one. ``epsilon`` is the rounding error of its dtype. ``check(part, is_same, detail, remedy)`` makes a
+finding: a pass, or else a fault with that text and that advice.
 """
 
 from __future__ import annotations
@@ -54,7 +58,8 @@ def _compare_buffers(was: Survey, now: Survey, has_effect: bool | None) -> Itera
     used_now = {tensor.name for tensor in now if tensor.is_used}
 
     for buffer in was:
-        if buffer.role not in (Role.STATISTICS, Role.BUFFER, Role.CACHE):
+        is_buffer = buffer.role in (Role.STATISTICS, Role.BUFFER, Role.CACHE)  # a survey also lists weights
+        if not is_buffer:
             continue
 
         # Skip a buffer that neither changes in training nor enters a step, such as one of a checkpoint that the script
@@ -66,7 +71,8 @@ def _compare_buffers(was: Survey, now: Survey, has_effect: bool | None) -> Itera
 
         is_same = any((buffer.name, value) in values_now for value in _values_of(buffer))
         if not is_same:
-            yield _judge_difference("buffers", buffer, _effect_of_buffer(buffer, now, has_effect), findings.BUFFERS)
+            effect = _effect_of_buffer(buffer, now, has_effect)
+            yield _judge_difference("buffers", buffer, effect, findings.BUFFERS)
         elif buffer.role is not Role.CACHE:  # a cache is not in state_dict(), so the report must not call it restored
             yield Finding(part="buffers", result=Result.RESTORED)
 
@@ -117,7 +123,8 @@ def _compare_frozen_weights(was: Survey, was_next: Survey, now: Survey, has_effe
         # The weight differs. If it is unused, report it only if it belongs to a module and has never changed.
         # Otherwise it may be a moving average, which _compare_averages() judges.
         is_in_module = "." in weight.name  # such names have the form "Linear.weight"
-        if weight.is_used or (is_in_module and not weight.has_changed):
+        is_surely_no_average = is_in_module and not weight.has_changed
+        if weight.is_used or is_surely_no_average:
             effect = _effect_of_frozen_weight(weight, counterparts, has_effect)
             yield _judge_difference("frozen weights", weight, effect, findings.FROZEN)
 
@@ -129,7 +136,8 @@ def _effect_of_frozen_weight(weight: TensorInfo, counterparts: Survey, has_effec
 
     # If the weight now has a value of the trained model, the script has copied its reference model after the load.
     # That is a fault, unless the result of the step is known to be the same.
-    has_trained_value_now = any(other.is_snapshot and other.full_name == weight.full_name for other in counterparts)
+    at_same_place = [other for other in counterparts if other.full_name == weight.full_name]
+    has_trained_value_now = any(other.is_snapshot for other in at_same_place)
     if has_trained_value_now:
         return True if has_effect is None else has_effect
 
@@ -138,8 +146,8 @@ def _effect_of_frozen_weight(weight: TensorInfo, counterparts: Survey, has_effec
 
 def _compare_averages(was: Survey, was_next: Survey, now: Survey, now_next: Survey) -> Iterator[Finding]:
     """Yield a finding for each copy that changes during the training, such as a moving average."""
-    replaced = _replaced_values(was, was_next)
-    replaced_again = _replaced_values(now, now_next)
+    replaced_in_first_run = _replaced_values(was, was_next)
+    replaced_in_repetition = _replaced_values(now, now_next)
     values_now = _count_values(now)
     trained_epsilon = max((tensor.epsilon for tensor in was if tensor.role is Role.TRAINED), default=0)
 
@@ -148,7 +156,7 @@ def _compare_averages(was: Survey, was_next: Survey, now: Survey, now_next: Surv
             continue
         detail = f"weights that change without an optimizer, such as a moving average, differ: {copy.full_name}"
         has_same_value_now = copy.value in values_now
-        is_replaced_by_step = copy.value in replaced
+        is_replaced_by_step = copy.value in replaced_in_first_run
 
         # A frozen weight also changes a little if an adapter is merged into it and taken out again. It then differs in
         # the repetition only by rounding, which is no fault.
@@ -156,12 +164,13 @@ def _compare_averages(was: Survey, was_next: Survey, now: Survey, now_next: Surv
             may_be_merged = copy.is_used
         else:
             may_be_merged = copy.has_changed  # in an earlier step
-        if may_be_merged and not has_same_value_now and is_rounded(copy, now):
+        may_differ_by_merge = may_be_merged and not has_same_value_now
+        if may_differ_by_merge and is_rounded(copy, now):
             yield _judge_difference("model copies", copy, has_effect=False, remedy=findings.COPIES)
         elif is_replaced_by_step:
             # The step has updated this average, so the repetition must update the same values. Otherwise they only lie
             # in memory, and were not loaded. One updated tensor is enough: rounding may keep others from moving.
-            is_updated_again = not replaced.isdisjoint(replaced_again)
+            is_updated_again = bool(replaced_in_first_run & replaced_in_repetition)
             yield check("model copies", has_same_value_now and is_updated_again, detail, findings.COPIES)
         elif copy.has_changed and copy.epsilon <= trained_epsilon:
             # This average has changed in an earlier step, but not in this one. A copy with less precision than the

@@ -4,6 +4,10 @@ A *start* is one run of the job's command, and its *goal* says when it is killed
 starts so far. A *trial* is a harder case that follows the first resume. A *row* is a finding in the report.
 A start has an ``interruption`` if the drill has killed it in the middle of a save. An *export* is a save that the
 script never loads, such as the weights alone.
+
+A start's ``full_saves`` have the optimizer's state, and its ``status`` is the command's exit status. A verdict's
+``cost`` says what the restart has cost, and after which step it resumed. ``repeating(history)`` is the goal of only
+repeating the steps since the last checkpoint.
 """
 
 from __future__ import annotations
@@ -68,6 +72,7 @@ class _Trials:
         self._options = options
         self._first = first
         self._last = first
+        """The latest start."""
         self._history = first
         self._most_steps = 2 * first.last_step + EXTRA_STEPS
         self._epoch_length = epoch_length(first.of_one_rank())
@@ -86,7 +91,8 @@ class _Trials:
 
         # A job may start over because its first save was only an export. If the last start has written a real
         # checkpoint, begin the drill again with that start as the first.
-        if self._has_started_over() and _is_resumable(self._last) and not _is_resumable(self._first):
+        can_begin_again = self._has_started_over() and _is_resumable(self._last)
+        if can_begin_again and not _is_resumable(self._first):
             return _Trials(self._run, self._options, self._last).carry_out()
         return self._sum_up()
 
@@ -131,7 +137,8 @@ class _Trials:
 
         # Restart once more only if the newest checkpoint tests an epoch change better than the earlier resumes did.
         best_tried = max(map(self._epoch_of, self._resumed_after))
-        if self._epoch_of(self._history.checkpoints[-1]) > best_tried:
+        newest_checkpoint = self._history.checkpoints[-1]
+        if self._epoch_of(newest_checkpoint) > best_tried:
             yield repeating(self._history), None
 
     def _until_save(self) -> Goal:
@@ -144,7 +151,7 @@ class _Trials:
         ``trial`` names what the resume of this start tests.
         """
         before = self._last
-        start = without_warm_up(self._history, self._run(goal))
+        start = without_warm_up(self._history, self._run(goal))  # drops the steps before it loaded its checkpoint
         # The history may lack the steps of a start that was killed during a save, but they are known to work.
         proven_steps = before.steps if before.interruption else 0
         verdict = judge(self._history, start, proven_steps=proven_steps)
@@ -152,7 +159,8 @@ class _Trials:
         # The interrupted save may have been usable. A job that has loaded it is beyond the history and repeats no step.
         # That looks like a fault but is none, so end the trials without this verdict.
         is_wrong_without_crash = verdict.outcome is Outcome.WRONG and not start.status
-        if before.interruption and is_wrong_without_crash and is_beyond(self._history, start):
+        may_have_loaded_interrupted_save = before.interruption and is_wrong_without_crash
+        if may_have_loaded_interrupted_save and is_beyond(self._history, start):
             return False
 
         if trial and verdict.outcome is not Outcome.RIGHT:
@@ -167,7 +175,8 @@ class _Trials:
         has_saved = bool(start.full_saves if goal.needs_optimizer else start.saves)
         if has_saved:  # otherwise the next start repeats the same steps
             self._history = joined(self._history, start, verdict.cost.resumed_after)
-        return start.ending is Ending.KILLED and (has_saved or start.interruption is not None)
+        has_left_something_new = has_saved or start.interruption is not None
+        return start.ending is Ending.KILLED and has_left_something_new
 
     def _note_pass(self, trial: str | None, resumed_after: int) -> None:
         """What was tried depends on the checkpoint that the job has chosen."""
@@ -204,11 +213,13 @@ class _Trials:
 
         # Buffers and averages are compared by a survey: the list of all tensors that rank 0 makes in the step after a
         # save. It makes none if the drill has not seen that save on rank 0.
-        first_repeated = [update for update in self._first.updates if update.step == self._resumed_after[0] + 1]
+        step_after_save = self._resumed_after[0] + 1
+        first_repeated = [update for update in self._first.updates if update.step == step_after_save]
         survey = [tensor for update in first_repeated for tensor in update.survey]
         if not survey:
             untried.append(findings.OTHER_TENSORS)
-        if names := [tensor.full_name for tensor in survey if tensor.role is Role.UNREADABLE]:
+        names = [tensor.full_name for tensor in survey if tensor.role is Role.UNREADABLE]
+        if names:
             untried.append(Untried(what="unreadable tensors", how=f"Compare them by hand. One is {min(names)}."))
         if self._first.has_graph:  # it has captured a CUDA graph
             untried.append(findings.GRAPHS)

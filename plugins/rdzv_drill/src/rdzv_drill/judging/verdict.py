@@ -48,7 +48,8 @@ def judge(first: Start, second: Start, proven_steps: int = 0) -> Verdict:
     """
     old, new = first.by_rank(), second.by_rank()
     is_comparable = second.ending in (Ending.KILLED, Ending.EXITED) and not _has_restarted(second)
-    if not is_comparable or old.keys() != new.keys():
+    has_same_ranks = old.keys() == new.keys()
+    if not is_comparable or not has_same_ranks:
         return _judge_end(first, second, rows=())
 
     replays = find_replays(old, new)
@@ -57,12 +58,14 @@ def judge(first: Start, second: Start, proven_steps: int = 0) -> Verdict:
 
     rows = _compare(replays)
     cost = _cost(first, second, _first_repeated(replays))
-    if any(save > cost.resumed_after for save in first.completed):
+    has_ignored_newer_save = any(save > cost.resumed_after for save in first.completed)
+    if has_ignored_newer_save:
         detail = f"it loads that of step {cost.resumed_after}, although it has saved after step {first.completed[-1]}"
         rows.append(Finding(part="checkpoint", result=Result.REMARK, detail=detail, ranks=tuple(old)))
 
     # A difference is a fault, however the start has ended.
-    if wrong := [row.part for row in rows if row.result is Result.NOT_RESTORED]:
+    wrong = [row.part for row in rows if row.result is Result.NOT_RESTORED]
+    if wrong:
         reason = f"Not restored: {', '.join(wrong)}."
         return Verdict(outcome=Outcome.WRONG, reason=reason, findings=tuple(rows), cost=cost)
 
@@ -75,16 +78,19 @@ def judge(first: Start, second: Start, proven_steps: int = 0) -> Verdict:
         if second.status or second.steps < cost.steps:
             return _judge_end(first, second, rows)
 
-    if unknown := [f"{row.part.capitalize()}: {row.detail}." for row in rows if row.result is Result.UNKNOWN]:
+    unknown = [f"{row.part.capitalize()}: {row.detail}." for row in rows if row.result is Result.UNKNOWN]
+    if unknown:
         return Verdict(outcome=Outcome.UNKNOWN, reason=" ".join(unknown), findings=tuple(rows), cost=cost)
     return Verdict(outcome=Outcome.RIGHT, findings=tuple(rows), cost=cost)
 
 
 def _compare(replays: Mapping[int, Replay]) -> list[Finding]:
     """Compare the state, and then the result of a step. That result shows whether a tensor that differs matters."""
-    # First look for faults that are certain: with has_effect=False, a tensor that differs is only a remark. Such a
-    # fault changes the result of the step too, so that result could then say nothing about the other tensors.
-    if _has_fault(_compare_all_state(replays, has_effect=False)):
+    # First look for faults that are certain. With has_effect=False, a buffer or frozen weight that merely may matter
+    # gives only a remark.
+    certain_rows = _compare_all_state(replays, has_effect=False)
+    if _has_fault(certain_rows):
+        # That fault changes the result of the step, so the result cannot show whether other differences matter.
         return _compare_all_state(replays, has_effect=None)
 
     # Whether weights still move, and how fast averages follow them, can be compared with any data. The result of a step
@@ -125,6 +131,7 @@ def _judge_fresh_start(first: Start, second: Start) -> Verdict:
         return _unknown(_no_checkpoint(first))
 
     old, new = first.by_rank(), second.by_rank()
+    # Whether each rank begins with the same weights as it did in the first start.
     is_initial = all(new[rank][0].state.weights == old[rank][0].state.weights for rank in old)
     if is_initial and not _has_trained(first):
         return _unknown(
@@ -271,7 +278,7 @@ def _cost(first: Start, second: Start, first_repeated: int) -> Cost:
     return Cost(
         resumed_after=first_repeated - 1,
         steps=first.last_step - first_repeated + 1,
-        seconds=round(waited + end_of(first, first.last_step) - end_of(first, first_repeated), 3),
+        seconds=round(waited + end_of(first, first.last_step) - end_of(first, first_repeated), 3),  # to the millisecond
         seconds_to_first_step=round(waited, 3),
     )
 
@@ -279,8 +286,11 @@ def _cost(first: Start, second: Start, first_repeated: int) -> Cost:
 def _merge(by_rank: Mapping[int, Sequence[Finding]]) -> list[Finding]:
     """Return one row for each part, with its worst finding. If only some ranks have that result, the row names them."""
     rows = []
-    for worst in worst_of_each_part(finding for found in by_rank.values() for finding in found):
-        results = {rank: [row.result for row in found if row.part == worst.part] for rank, found in by_rank.items()}
+    all_findings = [finding for found in by_rank.values() for finding in found]
+    for worst in worst_of_each_part(all_findings):
+        results = {}  # what each rank has found for this part
+        for rank, found in by_rank.items():
+            results[rank] = [row.result for row in found if row.part == worst.part]
         compared_ranks = [rank for rank in results if results[rank]]
         worst_ranks = tuple(rank for rank in results if worst.result in results[rank])
 

@@ -58,6 +58,7 @@ class Batches:
         # A generator whose state has changed since the last call or update was used outside the model.
         self._drawn |= {name for name, state in self._random.items() if random.get(name) != state}
 
+        # ``data_in()`` finds the tensors, arrays and lists. ``DATA_RUNS`` sets how much of each the fingerprint reads.
         inputs = tuple(
             Input(fingerprint=of_value(leaf, DATA_RUNS), is_computed=self._is_computed(leaf))
             for leaf in data_in(arguments)
@@ -84,13 +85,14 @@ class Batches:
     def take(self) -> Batch:
         """Return the data since the last update, and begin to collect for the next one."""
         # Keep the calls that had a backward pass: the others were evaluations. If no call had one, keep them all.
-        calls = [call for call in self._calls if call.has_backward] or list(self._calls)
+        training_calls = [call for call in self._calls if call.has_backward]
+        calls = training_calls or list(self._calls)
         # A line search calls the model with the same batch any number of times. Count that batch once.
         distinct_inputs = dict.fromkeys(call.inputs for call in calls)
 
         self._random = random_states()
         if calls:
-            before = calls[0].random
+            before = calls[0].random  # the states of the generators before the forward pass
             used_by_step = [name for name, state in self._random.items() if before.get(name) != state]
         else:  # the forward pass was not seen, so it may have used any generator
             before = self._random

@@ -1,4 +1,8 @@
-"""Tells a checkpoint from a log or a cache, by its name and its first bytes."""
+"""Tells a checkpoint from a log or a cache, by its name and its first bytes.
+
+The drill asks this before the job overwrites or deletes a file, so that no older checkpoint is destroyed.
+``guesses`` holds the patterns of names.
+"""
 
 from __future__ import annotations
 
@@ -33,6 +37,7 @@ def is_checkpoint(path: str, before: float, project: str = "") -> bool:
     """
     if os.path.isdir(path) and not os.path.islink(path):  # the files in it are checked one by one
         return False
+    # A link and its target may have different names, and either name may show that these are weights.
     if _has_weights(path, before) or _has_weights(os.path.realpath(path), before):
         return True
 
@@ -65,7 +70,8 @@ def _has_weights(path: str, before: float) -> bool:
 
 def _is_state(path: str) -> bool:
     """Whether a file holds a model's or an optimizer's state, and not other tensors such as a dataset."""
-    folder, name = path.lower().split(os.sep)[-2:]
+    path_parts = path.lower().split(os.sep)
+    parent_name, name = path_parts[-2:]
     with open(path, "rb") as file:
         head = file.read(guesses.HEAD_BYTES)
 
@@ -75,13 +81,13 @@ def _is_state(path: str) -> bool:
     if re.search(guesses.STATE_KEY, head):  # such as "state_dict" or "param_groups"
         return True
 
-    if not head:  # an empty file holds nothing to protect
+    if not head:  # nothing is lost if the job destroys an empty file
         return False
 
     # The content does not tell, so the names decide. A cache, such as cache/model_inputs.pkl, is no checkpoint.
-    if guesses.CACHE_WORD in folder + name:
+    if guesses.CACHE_WORD in parent_name + name:  # in either of the two
         return False
-    return bool(re.search(guesses.CHECKPOINT_FILE, name) or re.search(guesses.CHECKPOINT_FOLDER, folder))
+    return bool(re.search(guesses.CHECKPOINT_FILE, name) or re.search(guesses.CHECKPOINT_FOLDER, parent_name))
 
 
 def path_of(file: object, folder: int | None = None) -> str:

@@ -41,7 +41,9 @@ def of_value(value: Any, runs: int = WEIGHT_RUNS) -> str:
         is_scalar = type(value) is torch.Tensor and not value.ndim
         sample = value if is_scalar else sample_of(value, runs)
         if sample.numel() != 1:
-            return _digest(ctypes.string_at(sample.data_ptr(), sample.numel() * sample.element_size()))
+            size_in_bytes = sample.numel() * sample.element_size()
+            raw_bytes = ctypes.string_at(sample.data_ptr(), size_in_bytes)
+            return _digest(raw_bytes)
         value = sample.item()  # a single number is treated like a Python number, below
 
     if _is_array(value):
@@ -56,7 +58,8 @@ def of_value(value: Any, runs: int = WEIGHT_RUNS) -> str:
 def sample_of(tensor: Any, runs: int = WEIGHT_RUNS) -> Any:
     """Return some numbers of this process's part of a tensor, side by side on the CPU."""
     tensor = tensor.detach()
-    if type(tensor) is not torch.Tensor or tensor.is_nested or tensor.layout != torch.strided:
+    is_plain_and_dense = type(tensor) is torch.Tensor and not tensor.is_nested and tensor.layout == torch.strided
+    if not is_plain_and_dense:
         tensor = _values_of(tensor)
     # A meta tensor has no values. Nor has one whose memory FSDP has freed.
     if tensor.is_meta or not tensor.untyped_storage().nbytes():
@@ -66,6 +69,7 @@ def sample_of(tensor: Any, runs: int = WEIGHT_RUNS) -> Any:
     size = tensor.numel()
     if size > runs * RUN:
         distance = (size - RUN) // (runs - 1)  # the first run is at the start, and the last one near the end
+        # One row for each run. The rows begin ``distance`` numbers apart.
         tensor = tensor.as_strided((runs, RUN), (distance, 1)).contiguous()
     return tensor if tensor.is_cpu else tensor.cpu()
 

@@ -32,10 +32,10 @@ class Guard:
     def audit(self, event: str, arguments: tuple[Any, ...]) -> None:
         """Check each file that an audit event is about to destroy. The job stops here if that is an old checkpoint."""
         if event == "open":
-            self._check_open(arguments[0], flags=arguments[2])
+            self._check_open(arguments[0], flags=arguments[2])  # the arguments are file, mode and flags
         elif event == "os.truncate":
             self.check(path_of(arguments[0]))
-        elif event == "os.remove":
+        elif event == "os.remove":  # the arguments are the path and its dir_fd, as for shutil.rmtree
             self.check(path_of(*arguments))
         elif event == "os.rename":  # it destroys the file that has the new name
             _, target, _, target_folder = arguments

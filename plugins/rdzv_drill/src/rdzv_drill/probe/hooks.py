@@ -97,7 +97,8 @@ def _make_observer(batches: Batches, surveys: Surveys) -> Function:
                 return False, None
             surveys.note_call()
             # A compiled function or a module with parameters is a model. A loss or a transform has no parameters.
-            if module is None or next(module.parameters(), None) is not None:
+            is_model = module is None or next(module.parameters(), None) is not None
+            if is_model:
                 return True, batches.enter(arguments)
         return False, None
 
@@ -167,6 +168,7 @@ def _watch_loaders(batches: Batches) -> None:
     key = "_rdzv_drill_epoch"  # our attribute of each iterator
 
     def epoch_of(loader: Any) -> Epoch:
+        """Return the object that follows this iterator's pass over its dataset. The first call creates it."""
         epoch: Epoch = vars(loader).get(key) or vars(loader).setdefault(key, Epoch(loader))
         return epoch
 
@@ -194,6 +196,7 @@ def _watch_loaders(batches: Batches) -> None:
 
 def _watch_optimizers(updates: Updates) -> None:
     """Record each ``step()`` of an optimizer, and each one that a gradient scaler skips."""
+    # _disable_dynamo() keeps torch.compile from tracing the hooks.
     register_optimizer_step_pre_hook(torch._disable_dynamo(lambda *arguments: updates.begin(*arguments)))
     register_optimizer_step_post_hook(torch._disable_dynamo(lambda *arguments: updates.end(*arguments)))
 

@@ -33,7 +33,7 @@ class _Finder:
         try:
             finders = (finder for finder in sys.meta_path if hasattr(finder, "find_spec"))
             specs = (finder.find_spec(name, path, target) for finder in finders)
-            spec = next(filter(None, specs), None)
+            spec = next(filter(None, specs), None)  # that of the first finder that knows the module
         finally:
             self._is_off = False
         if spec and spec.loader:

@@ -1,4 +1,8 @@
-"""Follows one pass of a ``DataLoader`` over its dataset."""
+"""Follows one pass of a ``DataLoader`` over its dataset.
+
+``of_text()`` and ``of_value()`` return a *fingerprint*: a short text that is equal for equal values. ``leaves()`` and
+``data_in()`` yield the values inside nested containers. A ``Delivery`` describes one batch.
+"""
 
 from __future__ import annotations
 
@@ -52,7 +56,8 @@ class Epoch:
             self._first_update = update
 
         # A stream has no indices, and a sampler may yield other keys than numbers.
-        asked = self.asked.popleft() if self.asked and not self._is_stream else None
+        has_indices = self.asked and not self._is_stream
+        asked = self.asked.popleft() if has_indices else None
         are_numbers = isinstance(asked, list) and all(hasattr(index, "__index__") for index in asked)
         indices = self._resolve(asked) if are_numbers else asked
         return Delivery(
@@ -61,7 +66,7 @@ class Epoch:
             has_workers=self._has_workers,
             samples=self._samples,
             left=None if self._batches is None else self._batches - self._delivered,
-            is_new_epoch=update == self._first_update,
+            is_new_epoch=update == self._first_update,  # no optimizer has stepped since this pass began
             is_shuffled=are_numbers and asked != sorted(asked or ()),
         )
 

@@ -112,9 +112,10 @@ class Saves:
         elif event == "open":
             with suppress(OSError, ValueError):
                 file, _, flags = arguments
-                if flags & (os.O_TRUNC | os.O_CREAT):
+                empties_or_creates = flags & (os.O_TRUNC | os.O_CREAT)
+                if empties_or_creates:
                     self._before_write(path_of(file), truncates=bool(flags & os.O_TRUNC))
-                elif not flags & os.O_WRONLY:
+                elif not flags & os.O_WRONLY:  # the file is opened for reading
                     self.note_read(file)
 
     def _file_awaiting_data(self) -> str:
@@ -144,7 +145,8 @@ class Saves:
 
         # If this step has already serialized its state, perhaps into a buffer, any file but a log may get those bytes.
         is_serialized = self._current is not None and self._unwritten is None
-        has_tensors = (is_serialized and not is_log(path)) or is_named_for_tensors(path)
+        may_get_serialized_state = is_serialized and not is_log(path)
+        has_tensors = may_get_serialized_state or is_named_for_tensors(path)
         if self._should_interrupt(path, has_tensors=has_tensors):
             self._interrupt_and_await_kill(path, keep=0)
         if has_tensors:
@@ -159,11 +161,16 @@ class Saves:
             return self._written
         return None
 
+    def _may_be_part_of_checkpoint(self, path: str) -> bool:
+        if self._unwritten:  # after state_dict(), any write of tensors may be
+            return True
+        if not path:  # a buffer
+            return False
+        return bool(self._current) or not is_log(path)  # a file with the name of a log counts only during a save
+
     def _note_write(self, path: str) -> None:
         """The script writes tensors. The path is empty for a buffer."""
-        # Report the write if it may be part of a checkpoint. After state_dict(), any write may be. Otherwise it must go
-        # to a file, and a file with the name of a log counts only during a save.
-        if self._unwritten or (path and (self._current or not is_log(path))):
+        if self._may_be_part_of_checkpoint(path):
             self._last_file = path or self._last_file
             self._journal.write("write", (path, threading.get_native_id()))
 
@@ -194,7 +201,7 @@ class Saves:
         if has_tensors and save and self._is_wanted(save, path):
             self._interruptible_steps.add(save.step)
             has_missed_a_save = len(self._interruptible_steps) > 1
-            if has_missed_a_save or not self._targets.pending:
+            if has_missed_a_save or not self._targets.pending:  # ``pending`` has the targets that are still to come
                 return True
 
         overwrites_tensors_in_place = has_tensors and not is_atomic

@@ -49,12 +49,14 @@ def outlook(scheduler: Any) -> str | None:
     """
     known = torch.optim.lr_scheduler
     kind = type(scheduler)  # a subclass may compute its rates in another way
-    position = getattr(scheduler, "last_epoch", 0)
+    position = getattr(scheduler, "last_epoch", 0)  # torch's name for the number of the scheduler's steps
 
     if kind is known.StepLR:  # only the place within a period matters
-        return str(position % scheduler.step_size) if scheduler.gamma != 1 else ""
+        is_constant = scheduler.gamma == 1
+        return "" if is_constant else str(position % scheduler.step_size)
     if kind is known.MultiStepLR:
-        return " ".join(str(milestone - position) for milestone in sorted(scheduler.milestones) if milestone > position)
+        coming = [milestone for milestone in sorted(scheduler.milestones) if milestone > position]
+        return " ".join(str(milestone - position) for milestone in coming)
     if kind in (known.ConstantLR, known.LinearLR, known.PolynomialLR):
         return str(scheduler.total_iters - position) if position < scheduler.total_iters else ""
     if kind is known.CosineAnnealingLR:

@@ -81,17 +81,17 @@ class States:
         self._weights[number] = weights
         self._moments = set(moments)
 
-        known_schedulers = (reference() for reference in self._schedulers)
+        known_schedulers = (reference() for reference in self._schedulers)  # these are weak references
         schedulers = [scheduler for scheduler in known_schedulers if drives(scheduler, optimizer)]
         return State(
-            weights=of_text(weights),
+            weights=of_text(weights),  # one fingerprint of all
             moments=of_text(moments),
             rates=tuple(float(group["lr"]) for group in optimizer.param_groups if group.get("lr") is not None),
             # Describe each scheduler by its future rates if those are known, and otherwise by its counters.
             schedules=tuple(sorted((type(scheduler).__name__, outlook(scheduler) or "") for scheduler in schedulers)),
             scale=None if scaler is None else float(scaler.get_scale()),
             counters=dict(sorted(item for scheduler in schedulers for item in counters(scheduler).items())),
-            moved=f"{moved:x}",
+            moved=f"{moved:x}",  # in hexadecimal: a bit for each weight that the previous update has changed
         )
 
 

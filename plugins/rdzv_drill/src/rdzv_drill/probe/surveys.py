@@ -82,7 +82,7 @@ class Surveys:
         """Make a survey before an update, if one is due. :meth:`take` returns it after the update."""
         if not self._steps_left:
             return
-        objects = instances(_is_module_or_tensor)
+        objects = instances(_is_module_or_tensor)  # searches the whole heap
         modules = [found for found in objects if _is_module(type(found))]
         paths = _paths(modules)
 
@@ -145,7 +145,8 @@ class Surveys:
                     yield module, name, parameter, Role.COPY
 
         # Rule out gradients and the optimizer's state, which have the shapes of the weights as an average does.
-        for leaf in leaves([[weight.grad, optimizer.state.get(weight)] for weight in weights]):
+        gradients_and_states = [[weight.grad, optimizer.state.get(weight)] for weight in weights]
+        for leaf in leaves(gradients_and_states):  # the values inside these nested containers
             unexplained.pop(id(leaf), None)
 
         candidates = [tensor for tensor in unexplained.values() if _address(tensor) not in explained_memory]
@@ -156,7 +157,8 @@ class Surveys:
         """Return ``info`` with the tensor's role, its fingerprint and a few of its numbers."""
         value = of_value(tensor)
         is_float = tensor.is_floating_point()
-        first_value = self._first_values.setdefault(owner, {}).setdefault(name, value)
+        first_values_of_owner = self._first_values.setdefault(owner, {})
+        first_value = first_values_of_owner.setdefault(name, value)
         return replace(
             info,
             role=role,
@@ -231,10 +233,11 @@ def _averages_among(tensors: list[Any], weights: list[Any]) -> list[Any]:
                 continue
             if shape not in samples:
                 samples[shape] = torch.stack([numbers_of(weight) for weight in weights_by_shape[shape]])
-            similarities = torch.cosine_similarity(samples[shape], numbers_of(tensor)[None])
+            as_one_row = numbers_of(tensor)[None]  # it is compared with each row of the weights' samples
+            similarities = torch.cosine_similarity(samples[shape], as_one_row)
             if similarities.max() > guesses.AVERAGE_SIMILARITY:
                 similar.append(tensor)
 
     # A batch or a gradient may be similar by chance. So accept the tensors only if they cover most of the shapes.
     similar_shapes = {tensor.shape for tensor in similar}
-    return similar if 2 * len(similar_shapes) > len(weights_by_shape) else []
+    return similar if len(similar_shapes) > len(weights_by_shape) / 2 else []

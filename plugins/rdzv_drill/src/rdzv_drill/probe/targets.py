@@ -49,7 +49,7 @@ class Targets:
         pending = self.pending
         follows_replaced_file = self._has_replaced
 
-        reached = [target for target in pending if is_within(target, path)]
+        reached = [target for target in pending if is_within(target, path)]  # a renamed folder may replace several
         if reached:
             self._has_replaced = True
         else:

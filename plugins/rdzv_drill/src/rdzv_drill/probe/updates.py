@@ -101,9 +101,9 @@ class Updates:
                 step=self.step,
                 optimizer=number,
                 kind=type(optimizer).__name__,
-                shapes=of_text([tuple(parameter.shape) for parameter in parameters_of(optimizer)]),
+                shapes=of_text([tuple(parameter.shape) for parameter in parameters_of(optimizer)]),  # a short hash
                 state=state,
-                batch=self._batches.take(),
+                batch=self._batches.take(),  # the data since the previous update
                 at=time.monotonic(),
                 turn=self._turn,
                 thread=threading.get_native_id(),

@@ -21,13 +21,18 @@ from rdzv_drill.running.processes import descendants
 _SET_CHILD_SUBREAPER = 36
 """The option of ``prctl()`` that makes this process the parent of all orphans below it."""
 
+_EXIT_POLL_INTERVAL = 0.05
+_KILL_POLL_INTERVAL = 0.01
+"""Seconds between two looks at whether the command has exited, and at whether the killed processes have ended."""
+
 PATIENCE = 60.0
 """Seconds for killed processes to end. One that waits in a driver may never do so."""
 
 
 def keep(command: list[str], variables: dict[str, str]) -> None:
     """Run the command with these further variables. Its output goes to our standard error."""
-    ctypes.CDLL(None).prctl(_SET_CHILD_SUBREAPER, 1, 0, 0, 0)
+    libc = ctypes.CDLL(None)
+    libc.prctl(_SET_CHILD_SUBREAPER, 1, 0, 0, 0)  # 1 turns it on; the other arguments are unused
     signal.signal(signal.SIGCHLD, signal.SIG_DFL)  # if we have inherited SIG_IGN, the kernel discards exit statuses
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(1))  # an exception, so that the job is killed below
 
@@ -41,7 +46,7 @@ def keep(command: list[str], variables: dict[str, str]) -> None:
 
     try:
         # Go on after the command has exited: it may have left the job running in the background.
-        while not _is_input_closed(timeout=0.05):
+        while not _is_input_closed(timeout=_EXIT_POLL_INTERVAL):
             statuses = _reap()
             if job.pid in statuses:
                 _report(statuses[job.pid])
@@ -67,7 +72,7 @@ def _kill_all() -> None:
             for pid in pids:
                 with suppress(OSError):  # it has ended meanwhile
                     os.kill(pid, number)
-        time.sleep(0.01)
+        time.sleep(_KILL_POLL_INTERVAL)
     _reap()
 
 

@@ -15,8 +15,11 @@ def descendants(ancestor: int) -> list[int]:
     """Return the living children of a process, their children and so on, parents first."""
     children = defaultdict(list)
     zombies = set()
-    for pid in map(int, filter(str.isdigit, os.listdir("/proc"))):
-        fields = _read(pid, "stat").rpartition(b")")[2].split()  # after the name, which may hold any character
+    all_pids = [int(name) for name in os.listdir("/proc") if name.isdigit()]
+    for pid in all_pids:
+        # The file begins like "123 (python) S 1 ...", and the name may hold any character.
+        _, _, after_name = _read(pid, "stat").rpartition(b")")
+        fields = after_name.split()
         if not fields:  # the process has ended since the listing
             continue
         state, parent, threads = fields[0], int(fields[1]), fields[17]  # see proc_pid_stat(5)

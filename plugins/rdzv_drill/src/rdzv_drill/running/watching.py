@@ -55,7 +55,7 @@ class Runner:
         # The probe protects checkpoints that are older than this time. It is read from a file, because the times of
         # files come from a coarser clock than time.time().
         folder.touch()
-        self._guard_before = 0 if options.may_overwrite else folder.stat().st_mtime_ns
+        self._guard_before = 0 if options.may_overwrite else folder.stat().st_mtime_ns  # no file is older than 0
         self._last_training: tuple[float, float] | None = None
         """From when to when the last start has trained."""
         self.leftovers = Leftovers()
@@ -81,7 +81,8 @@ class Runner:
         journal.read_on()
 
         # The next start recognizes this start's checkpoints by their times. Updates have monotonic times, so convert.
-        trained_for = time.monotonic() - min((update.at for update in journal.updates), default=began)
+        first_update_at = min((update.at for update in journal.updates), default=began)
+        trained_for = time.monotonic() - first_update_at
         self._last_training = time.time() - trained_for - _FILE_CLOCK_LAG, time.time()
 
         problems = journal.guarded + journal.troubles
@@ -90,7 +91,7 @@ class Runner:
             name=name,
             ending=Ending.GUARDED if journal.guarded else ending,
             last_step=max(last_step, goal.steps),  # if it has ended early, the step that it should have reached
-            is_step_chosen=bool(goal.steps),
+            is_step_chosen=bool(goal.steps),  # the goal names a step, and does not only wait for a save
             began=began,
             updates=tuple(journal.updates),
             saves=journal.saves(),
@@ -113,9 +114,10 @@ class Runner:
         pacer = _Pacer(journal, goal, self._say)
         updates_taken = 0
         has_unseen_process = False
+        # When the job last made a step, when we last looked for a process without the probe, and when there was none.
         stepped_at = looked_at = all_seen_at = time.monotonic()
         while True:
-            end = job.end()
+            end = job.end()  # the command's exit status, or why it did not start; None while it runs
             now = time.monotonic()
             has_processes = end is None or bool(job.processes())
 
@@ -131,7 +133,8 @@ class Runner:
                 has_unseen_process = False
             elif now - looked_at > LOOK_EVERY:
                 looked_at = now
-                has_unseen_process = any(pid not in journal.probed and has_torch(pid) for pid in job.processes())
+                without_probe = [pid for pid in job.processes() if pid not in journal.probed]
+                has_unseen_process = any(map(has_torch, without_probe))
             if not has_unseen_process:
                 all_seen_at = now
 

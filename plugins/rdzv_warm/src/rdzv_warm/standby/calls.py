@@ -16,6 +16,9 @@ from types import BuiltinFunctionType, FrameType, FunctionType, MethodDescriptor
 from rdzv_warm import guesses
 from rdzv_warm.standby.sources import is_own
 
+_LONGEST_CALLEE = 80
+"""So many characters of a call go into the log."""
+
 _UNKNOWN = object()
 
 
@@ -38,7 +41,8 @@ class Calls:
         """The first lines of the classes that are in no function."""
         for node in ast.walk(tree):
             if isinstance(node, ast.ClassDef) and node not in self._in_functions:
-                self._top_classes.add(min([node.lineno, *(decorator.lineno for decorator in node.decorator_list)]))
+                decorator_lines = [decorator.lineno for decorator in node.decorator_list]
+                self._top_classes.add(min([node.lineno, *decorator_lines]))
 
     def find_unsafe_call(self, frame: FrameType) -> str | None:
         """If the line that ``frame`` is about to run has a call that must wait, return the callee's text."""
@@ -47,12 +51,13 @@ class Calls:
         callees = self._callees.get((frame.f_lineno, is_lambda), ())
 
         # A module or a class that runs the line "def f(): g()" does not call g.
-        if code.co_name == "<module>" or code.co_firstlineno in self._top_classes:
+        is_module_or_class_body = code.co_name == "<module>" or code.co_firstlineno in self._top_classes
+        if is_module_or_class_body:
             callees = [callee for callee in callees if callee not in self._in_functions]
 
         for callee in callees:
             if not _may_call(callee, frame):
-                return ast.unparse(callee)[-80:]  # short enough for the log; the end has the function's name
+                return ast.unparse(callee)[-_LONGEST_CALLEE:]  # the end has the function's name
         return None
 
     def _collect(self, node: ast.AST, *, is_lambda: bool) -> None:
@@ -116,7 +121,9 @@ def _is_harmless(callee: object) -> bool:
         return _is_listed(owner.__name__) if type(owner) is ModuleType else _is_harmless(type(owner))
 
     # A class is harmless if all its bases are, because its call may run their code. Other callable objects must wait.
-    return issubclass(kind, type) and all(map(_is_harmless_class, getattr(callee, "__mro__", ())))
+    if not issubclass(kind, type):
+        return False
+    return all(map(_is_harmless_class, getattr(callee, "__mro__", ())))
 
 
 def _is_harmless_class(kind: type) -> bool:

@@ -90,13 +90,14 @@ def may_run_ahead(
     ``actor`` is the frame of the module that is being imported. ``caller`` is the frame that makes the call.
     """
     is_users_module = is_own(module_of(actor), actor.f_code.co_filename)
-    path = _path(arguments[0] if arguments else None)
+    path = _path(arguments[0] if arguments else None)  # empty unless the first argument names an ordinary file
 
     # Any module may resolve links and read source code. Only libraries may read other files.
     opens_for_reading = event == "open" and not arguments[2] & _WRITES  # the arguments are file, mode and flags
     is_read = opens_for_reading or event in ("os.stat", "os.access")
     may_read = path.endswith(guesses.SOURCE_SUFFIX) or not is_users_module
-    if event in _FOLLOWS_LINKS or (is_read and may_read):
+    is_allowed_read = is_read and may_read
+    if event in _FOLLOWS_LINKS or is_allowed_read:
         if path:
             sources.note_file(path)
         return True
@@ -113,7 +114,7 @@ def may_run_ahead(
     if event == "socket.bind":
         # Allow only port 0, for which the kernel picks a free port. The running worker may need any fixed port.
         address = arguments[1]
-        return isinstance(address, tuple) and address[1] == 0
+        return isinstance(address, tuple) and address[1] == 0  # an IP address is (host, port, ...)
     if event in _LISTS and path:
         sources.note_listing(path)
     return True
@@ -144,7 +145,8 @@ def _may_change(
         return True
 
     # With exist_ok=True, the library does not learn whether the folder was there. So it does no harm to ask early.
-    if event == "os.mkdir" and package_of(caller) in ("os", "pathlib") and caller.f_locals.get("exist_ok"):
+    is_mkdir_of_python = event == "os.mkdir" and package_of(caller) in ("os", "pathlib")  # makedirs() or Path.mkdir()
+    if is_mkdir_of_python and caller.f_locals.get("exist_ok"):
         if os.path.isdir(paths[0]):  # nothing changes
             return True
         # Only torch may really create a folder: its compiler's empty cache. Another library may take the existence of

@@ -4,6 +4,9 @@ A *standby* runs the program's imports before its round. It knows the names of t
 values. Each ``_judge`` method returns where the program is if it must wait for the round, and otherwise None.
 Code that lists the environment gets the expected names. ``note_listing()`` remembers that, so that the standby is not
 used if the real round has other names.
+
+``find_caller()`` returns the frame that uses the environment, and ``find_actor()`` that of the module whose import has
+led there. ``place_of()`` gives a frame's file and line.
 """
 
 from __future__ import annotations
@@ -40,6 +43,7 @@ class EnvironGuard:
         self._guard = guard
         self._unwatched = unwatched
         self._plain: Any = type(os.environ)
+        """The original class of the environment, whose methods are not watched."""
 
     def install(self) -> None:
         """Change the class of both objects, so that code which already holds them is watched too."""
@@ -49,11 +53,11 @@ class EnvironGuard:
         methods["__len__"] = lambda environ: len(self._list_names(environ))
         methods["keys"] = lambda environ: self._keys(environ)
         methods["items"] = lambda environ: self._items(environ)
-        guarded = type(self._plain.__name__, (self._plain,), methods)
+        guarded = type(self._plain.__name__, (self._plain,), methods)  # a subclass with the same name
 
         for environ in (os.environ, os.environb):
             environ.__class__ = guarded
-            self._standby.undo.callback(setattr, environ, "__class__", self._plain)
+            self._standby.undo.callback(setattr, environ, "__class__", self._plain)  # runs when it becomes the worker
 
     def _watched_method(self, method: str) -> Callable[..., Any]:
         def call(environ: object, *arguments: Any) -> Any:
@@ -97,7 +101,7 @@ class EnvironGuard:
             return list(self._plain.__iter__(environ))
 
         # A function that only looks up names in its copy need not wait until it looks up one of the round.
-        if environ is os.environ:
+        if environ is os.environ:  # and not os.environb
             names = self._unwatched(self._list_for_private_copy, frame)
             if names:
                 return names

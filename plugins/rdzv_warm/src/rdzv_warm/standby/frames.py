@@ -45,7 +45,8 @@ def find_actor() -> FrameType | None:
         code = frame.f_code
         if code.co_filename.startswith("<frozen importlib"):
             return None
-        if code.co_name == "<module>" and not code.co_filename.startswith("<"):  # not the text of an exec()
+        is_from_file = not code.co_filename.startswith("<")  # the text of an exec() has a name such as "<string>"
+        if code.co_name == "<module>" and is_from_file:
             return frame
         if module_of(frame) != "threading":  # in a thread, the last such frame is the function that the thread runs
             outermost = frame

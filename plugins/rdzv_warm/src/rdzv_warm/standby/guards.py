@@ -102,7 +102,8 @@ class Guards:
 
         # Use the wait to import torch's compiler. That needs a torch whose own import is complete.
         is_main_thread = threading.current_thread() is threading.main_thread()
-        if compiler.is_wanted() and is_main_thread and not is_importing_torch():
+        may_preload = compiler.is_wanted() and is_main_thread
+        if may_preload and not is_importing_torch():
             # The compiler reads its variables when it is imported. So leave it out if the program may set one later.
             if setting := self._unwatched(compiler.find_setting, own_files()):
                 where += f", without torch._dynamo, since the program may set {setting}"
@@ -167,7 +168,8 @@ class Guards:
             tree = ast.parse(Path(file).read_bytes())
         except (OSError, SyntaxError, ValueError):
             return f"{origin}, whose source cannot be read"  # so its lines cannot be judged, and it must wait
-        self._sources.note_own(file, imported_packages(tree, in_functions=False))
+        packages = imported_packages(tree, in_functions=False)
+        self._sources.note_own(file, packages)  # this second call only adds what the file imports
         self._own_calls[file] = Calls(tree)
         return None
 
@@ -263,11 +265,10 @@ class Guards:
         # If that module reads through importlib.metadata or dotenv, apply the milder rules for libraries.
         actor = _reader_for_the_user(frame) or frame
 
-        # Watch a .env file for edits, like the user's code. And dotenv expands it without the round's variables, so
-        # wait if the file names one of them.
-        if event == "open" and module_of(caller) == guesses.DOTENV:
+        if event == "open" and module_of(caller) == guesses.DOTENV:  # the library dotenv opens a .env file
             dotenv = arguments[0]
-            self._sources.note_own(dotenv)
+            self._sources.note_own(dotenv)  # watch it for edits, like the user's code
+            # The library would expand the file without the round's variables. So wait if the file names one of them.
             if _may_need_round(dotenv):
                 return f"{place_of(frame)}, which loads {dotenv}: it may use a variable of the round"
 

@@ -29,7 +29,8 @@ def imported_packages(node: ast.AST, *, in_functions: bool) -> Iterator[str]:
         if package not in sys.stdlib_module_names:
             yield package
 
-    if isinstance(node, ast.If) and ast.unparse(node.test).endswith(guesses.TYPE_CHECKING_FLAG):
+    is_for_type_checkers = isinstance(node, ast.If) and ast.unparse(node.test).endswith(guesses.TYPE_CHECKING_FLAG)
+    if is_for_type_checkers:
         return
     if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef) and not in_functions:
         return

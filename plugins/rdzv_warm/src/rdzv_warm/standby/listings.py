@@ -47,16 +47,13 @@ class NameTest(NamedTuple):
         code = compile(ast.fix_missing_locations(ast.Expression(self.test)), "<test of a name>", "eval")
 
         # The item's value stays undefined, so a test that reads it fails.
-        found = {
-            node.id: _resolve(node, frame)
-            for node in ast.walk(self.test)
-            if isinstance(node, ast.Name) and node.id != self.value
-        }
+        variables = [node for node in ast.walk(self.test) if isinstance(node, ast.Name)]
+        found = {node.id: _resolve(node, frame) for node in variables if node.id != self.value}
         # Copy the data, because the test may run again when the program has changed it.
         known = {name: copy(value) for name, value in found.items() if _is_plain(value)}
-        known |= {
-            name: value for name, value in found.items() if any(value is function for function in _TEST_FUNCTIONS)
-        }
+        for variable, value in found.items():
+            if any(value is function for function in _TEST_FUNCTIONS):
+                known[variable] = value
 
         def may_use(name: object) -> bool:
             try:
@@ -93,7 +90,7 @@ def find_private_copy(frame: FrameType, environ: object) -> str | None:
     code = frame.f_code
     nodes = _nodes_at(code.co_filename, frame.f_lineno)
     functions = [node for node in nodes if isinstance(node, ast.FunctionDef) and node.name == code.co_name]
-    is_function = bool(code.co_flags & CO_OPTIMIZED)
+    is_function = bool(code.co_flags & CO_OPTIMIZED)  # the code of a module or a class body lacks this flag
     if not functions or not is_function:  # other code can see the variables of a module or a class
         return None
 
@@ -102,7 +99,8 @@ def find_private_copy(frame: FrameType, environ: object) -> str | None:
         case [ast.Assign(targets=[ast.Name(id=variable)], value=value)]:  # the line is only "variable = value"
             is_private = variable in code.co_varnames and variable not in code.co_cellvars  # no closure has it
             function = functions[-1]  # the innermost one with this name
-            if is_private and _is_copy(value, frame, environ) and _only_looks_up(function, variable, value):
+            is_private_copy = is_private and _is_copy(value, frame, environ)
+            if is_private_copy and _only_looks_up(function, variable, value):
                 return variable
     return None
 

@@ -32,6 +32,7 @@ class LowPriority:
     def next_pause(self) -> float:
         """Return how many seconds to pause, because this process has kept others from a core since the last call."""
         try:
+            # The first two numbers are the nanoseconds on a core, and in the queue for one.
             ran, waited, _ = map(int, (_PROCESS / "schedstat").read_bytes().split())
         except OSError:
             return 0.0
@@ -41,7 +42,7 @@ class LowPriority:
         shared = min(ran - self._ran, waited - self._waited)
         self._ran = ran
         self._waited = waited
-        return PAUSE_FACTOR * shared / 1e9
+        return PAUSE_FACTOR * shared / 1e9  # from nanoseconds to seconds
 
     def restore(self) -> None:
         """Undo it, also for the threads that imports have started."""

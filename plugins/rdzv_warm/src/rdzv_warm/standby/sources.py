@@ -117,7 +117,8 @@ class Sources:
                 return folder
 
         for folder, names in self._distributions.items():
-            if added_or_removed := _distributions(folder) ^ names:
+            added_or_removed = _distributions(folder) ^ names
+            if added_or_removed:
                 return os.path.join(folder, next(iter(added_or_removed)))
 
         for folder, search in list(self._searches.items()):
@@ -126,7 +127,8 @@ class Sources:
 
         # Python remembers which entries of sys.path did not exist, and never looks at them again. If one exists now,
         # only a new process would search it.
-        missing = (folder for folder, finder in list(sys.path_importer_cache.items()) if finder is None)
+        finders = list(sys.path_importer_cache.items())
+        missing = (folder for folder, finder in finders if finder is None)
         return next(filter(os.path.isdir, missing), None)
 
     def _has_changed(self, path: str) -> bool:
@@ -197,8 +199,10 @@ def is_own(module: str, file: str) -> bool:
     if package == "__main__":
         return True
     # What "python -u -m MODULE" runs is the program, even if it is installed.
-    if sys.orig_argv[2] == "-m" and package == sys.orig_argv[3].partition(".")[0]:
-        return True
+    if sys.orig_argv[2] == "-m":
+        main_package = sys.orig_argv[3].partition(".")[0]
+        if package == main_package:
+            return True
     if package in sys.stdlib_module_names or package in guesses.OUR_PACKAGES:  # rdzv's own, even if editable
         return False
 

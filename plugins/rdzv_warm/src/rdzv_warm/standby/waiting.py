@@ -61,7 +61,7 @@ class Standby:
         self._lifeline = lifeline
         for descriptor in (launcher, lifeline):  # the processes that imports start must not get them
             os.set_inheritable(descriptor, False)
-        self._priority = LowPriority()
+        self._priority = LowPriority()  # lowers the priority of this process at once
         self._paused_at = monotonic()
         self._terminals = terminals
         self._guessed: set[int] = set()
@@ -130,7 +130,8 @@ class Standby:
         for pipe, output in zip(printed, outputs, strict=True):
             _redirect(pipe, output)
         api = sys.modules.get(WORKER_API)
-        if api and hasattr(api, "progress"):  # without this name, its import is still running, and needs no reload
+        # Until the module has defined ``progress``, its import is still running, and it needs no reload.
+        if api and hasattr(api, "progress"):
             importlib.reload(api)
 
         # Disarm the lifeline by clearing O_ASYNC. The launcher closes its end next, which must not kill the worker.

@@ -1,4 +1,7 @@
-"""Python imports this module before it runs the program of a standby."""
+"""Python imports this module before it runs the program of a standby.
+
+A *standby* is a process that runs the program's imports before the round has formed, and then becomes the worker.
+"""
 
 import json
 import os
