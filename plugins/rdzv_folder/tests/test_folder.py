@@ -865,3 +865,10 @@ def test_the_last_node_of_a_job_leaves_the_next_job_alone(client):
     old.count = count_before_the_next_job_comes
     sweep_after_end(old._access.get().cells, lambda: old.count())
     assert (client().page("round", 0), client().announce("third", 1, b"", LONG).leads) == (b"page", False)
+
+
+def test_an_odd_path_of_another_mount_does_no_harm(folder, mount):
+    mount("nfs4")
+    with mounts.MOUNTS.open("ab") as table:
+        table.write(b"tmpfs /mnt/data\r tmpfs rw 0 0\n")
+    assert mounts.find_mount(str(folder)).kind == "nfs4"

@@ -99,6 +99,8 @@ def _read_mounts() -> list[_MountLine]:
     for line in lines:
         # A line looks like "server:/export /shared nfs4 rw,hard 0 0". The numbers at its end are not needed.
         escaped_fields = line.split(b" ")[: len(_MountLine._fields)]
+        if len(escaped_fields) < len(_MountLine._fields):
+            continue  # a carriage return in the path of some mount has split its line
         fields = [_unescape(field) for field in escaped_fields]
         mounts.append(_MountLine(*fields))
     return mounts
