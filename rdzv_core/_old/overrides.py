@@ -39,7 +39,8 @@ def gained(*names: str) -> Callable[[Method], Method]:
             keywords = missing | kwargs
             return method(*args, **keywords)
 
-        vars(with_withheld)["gained"] = names  # Extensible finds the method by this attribute
+        # Extensible finds the method by this attribute. Type checkers refuse a plain assignment to a function.
+        vars(with_withheld)["gained"] = names
         return cast("Method", with_withheld)
 
     return decorate
@@ -72,7 +73,7 @@ def _adapt(kind: type, name: str, original: Any) -> None:
     override = _function(member)
     if not inspect.isfunction(override):  # the subclass uses the name for something other than a method
         return
-    if hasattr(override, "withholds"):  # the mark from below: the override is wrapped already
+    if hasattr(override, "withholds"):  # an earlier call of this function has wrapped it already
         return
 
     parameters = inspect.signature(override).parameters
@@ -81,8 +82,13 @@ def _adapt(kind: type, name: str, original: Any) -> None:
         return
 
     wrapper = _wrap_override(name, override, lacking, _positions(original))
+    # Mark the wrapper, so that it is not wrapped again. Type checkers refuse ``wrapper.withholds = ...`` on a function.
     vars(wrapper)["withholds"] = lacking
-    setattr(kind, name, classmethod(wrapper) if isinstance(member, classmethod) else wrapper)
+
+    if isinstance(member, classmethod):  # _function() has taken the decorator off, so put it on again
+        setattr(kind, name, classmethod(wrapper))
+    else:
+        setattr(kind, name, wrapper)
 
 
 def _wrap_override(name: str, override: Any, lacking: list[str], positions: list[str]) -> Callable[..., Any]:

@@ -74,12 +74,14 @@ class Stream:
     def read(self, deadline: float) -> bytes:
         """Return the next piece; an empty one when the server has closed the connection.
 
-        After the deadline, one more call returns what has arrived. So a loop of reads ends even if the data does not.
+        Once the deadline has passed, the socket is read one last time, for data that has arrived already. Further calls
+        with that deadline raise. So a caller that reads in a loop stops even if the server never stops sending.
 
         Raises:
             TimeoutError: Nothing came in time. Nothing is lost: a call with a later deadline continues.
         """
-        # A deadline is spent when one read has begun after it. The loop ends then, and so does each later call with it.
+        # A deadline is *spent* once its last read has begun. The clock cannot tell whether an earlier call has made
+        # that read, so the stream remembers the spent deadline. Try until this deadline is spent.
         while deadline > self._spent_deadline:
             if monotonic() >= deadline:
                 self._spent_deadline = deadline  # so this pass is the last one

@@ -149,8 +149,9 @@ def compare(own: Job, job: Job, *, has_begun: bool = True) -> Relation:
     if relation is not Relation.SAME:
         return relation
 
-    # A node with another command may still join, because some jobs give each node its own arguments. It is doubtful
-    # only if it comes late: the nodes of a first round may differ freely.
+    # Origins or tags show no difference, so only the checksum ``command`` is left. It is weaker evidence than those,
+    # because some jobs give each node its own arguments. So it never keeps a node out, and only makes a late node
+    # doubtful. The nodes of a first round may differ freely.
     if has_begun and _differ(own.command, job.command):
         return Relation.DOUBTFUL
     return Relation.SAME

@@ -137,19 +137,21 @@ def find_intervention(view: View, groups: NodeGroups, policy: Policy) -> Interve
     if register is None or register.must_restart or not members:
         return None
 
-    # A member that has left restarts the round anyway. But during a notice that restart is put off, and the code below
-    # must still end the notice.
-    if groups.back_at_barrier and not has_time_to_save(view, groups):
-        return None
+    # If a member has left, the round restarts without an intervention. The exception is a running notice, which puts
+    # that restart off: the code below must then end the notice.
+    if groups.back_at_barrier:
+        is_notice_running = has_time_to_save(view, groups)
+        if not is_notice_running:
+            return None
 
     # The usual case: there is no notice to end, and no member has reported anything about this round.
     if register.notice is None and not _has_any_report(members, register.round):
         return None
 
-    # It takes more evidence to call a round hung if a member's report is missing. ``members`` lacks the reports of
-    # those that have no record, and of those that have left the round.
-    has_all_reports = view.has_all_reports and not groups.back_at_barrier
-    if cause := stall_cause(members, register.round, has_all_reports=has_all_reports):
+    # It takes more evidence to call a round hung if a member's report is missing. ``view.has_all_reports`` says only
+    # that no unfinished member has lost its record. A member that is back at the barrier is missing in ``members`` too.
+    is_no_report_missing = view.has_all_reports and not groups.back_at_barrier
+    if cause := stall_cause(members, register.round, has_all_reports=is_no_report_missing):
         reason = f"no worker progresses: {cause.reason}"
         return Intervention(register=_with_restart(register, members, reason, Restart.STALL))
 
@@ -193,17 +195,22 @@ def _end_notice(register: Register, notice: Notice, view: View, groups: NodeGrou
 
     # Workers that have ``stopped`` without a save will not save any more, so nobody waits for them.
     unsaved = [report for report in reports if not report.saved and not report.stopped]
-    restarted = _with_restart_after_notice(register, notice, len(unsaved), view, groups, policy)
 
+    # With a ``delay``, the leader writes this register only when the time is over. It calls this function again at each
+    # decision until then, so the written reason counts only the members that have still not saved.
+    restarted = _with_restart_after_notice(register, notice, len(unsaved), view, groups, policy)
     if not unsaved:
         return Intervention(register=restarted)
     if not notice.soft:
         return Intervention(register=restarted, delay=notice.seconds, about="hard notice")
 
     # Only a member can see whether its workers are still saving. So each counts the time of a soft notice itself, and
-    # reports ``out_of_time`` when that is over and no worker saves. The leader's delay is only an upper limit.
+    # reports ``out_of_time`` when that is over and no worker saves. Members that have saved or stopped report that too,
+    # and count here: when their save ends, the workers of another node may only begin theirs.
     if all(report.out_of_time for report in reports):
         return Intervention(register=restarted)
+
+    # This delay is only an upper limit, in case some member is never out of time.
     return Intervention(register=restarted, delay=max(notice.seconds, LONGEST_SOFT_NOTICE), about="soft notice")
 
 

@@ -445,19 +445,24 @@ class Follower:
         times: list[float | None] = []
         assignment = self.stage.assignment
         if assignment is None:
-            times.append(self._steady_at())
-        # A spare has no join timeout. Nor has a node with a rank, unless it has failed to connect before.
+            times.append(self._steady_at())  # when it has waited long enough to ask a running round to admit it
+
+        # The join timeout pauses while this node is a spare. ``is_join_timed`` is false once the node has a rank,
+        # unless it has failed to connect to rank 0 before.
         if joining.spare_since is None and self.stage.is_join_timed:
             times.append(joining.deadline)
 
-        check_at = self.newcomer.wake_at  # when a new node checks again whether the register's job lives
+        # A new node checks from time to time whether the register's job lives, but only while it waits without a rank.
+        # Otherwise nothing moves this time on. Leave it out once it has passed, or the loop would never sleep.
+        check_at = self.newcomer.wake_at
         if check_at is not None and check_at > self._clock.monotonic():
             times.append(check_at)
 
         # In a new round, this node may wait for its page or for rank 0's address. Neither wait is endless (rule 6).
         stored = self._replica.stored
         page = self._page
-        if stored is not None and stored.closed is None and stored.round > self.stage.last_round:
+        has_new_round = stored is not None and stored.closed is None and stored.round > self.stage.last_round
+        if has_new_round:
             if page.state is PageState.MISSING:
                 times.append(page.retry_at)
             elif assignment is not None and self.stage.address is None:  # ``page.since``: when it first saw the round

@@ -2,6 +2,7 @@
 
 * The *register* is the one value of a run that all nodes share. It holds the leader's latest decision.
 * A *record* is the value that a node writes about itself. A *view* has the register and the records of all live nodes.
+* A *fault* is what ends a round early: a member is lost, its workers fail or hang, or it must leave.
 * A *delay* is a time in which ranks wait or the job does not move, but which is no reason for a restart.
 * A *life* is one job under a run id. A *drained* host must stay out of the next rounds.
 
@@ -66,7 +67,8 @@ class LeaderEvents:
         if register is None:
             return  # no round has formed yet
 
-        self._faults_of(register).saw(register, view, now)
+        faults = self._switch_to_faults_of(register)
+        faults.saw(register, view, now)
         if not register.must_restart:  # when the workers are being stopped anyway, their speed does not matter
             self._warn_of_stragglers(register.round, view)
             self._warn_of_delay(register.round, view)
@@ -112,7 +114,7 @@ class LeaderEvents:
         if before is None or before.closed is not None:
             faults = RoundFaults(0, self._reporter)  # a new job has no earlier round
         else:
-            faults = self._faults_of(before)
+            faults = self._switch_to_faults_of(before)
             is_closed = register.closed is not None
             has_round_ended = is_closed or register.round != before.round
             if has_round_ended:
@@ -171,7 +173,8 @@ class LeaderEvents:
             short=round(last.short_seconds, 3),  # the part of that time with too few nodes
         )
 
-    def _faults_of(self, register: Register) -> RoundFaults:
+    def _switch_to_faults_of(self, register: Register) -> RoundFaults:
+        """Return the tracker of the faults in the register's round. In a new round, a new tracker replaces the old."""
         if register.round_id != self._faults_round_id:
             self._faults_round_id = register.round_id
             self._faults = RoundFaults(register.round, self._reporter)

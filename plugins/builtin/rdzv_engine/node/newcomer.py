@@ -54,7 +54,10 @@ class Newcomer:
         """How this node's command compares with that job's."""
 
         self._first_round_id: str | None = None
-        """The open round that the register named when this node came; empty if there was none, None before a look."""
+        """The id of the round that was running when this node came. A later round proves that the job lives.
+
+        None: this node has not looked at the run yet. Empty: it has found the run without a round, or closed.
+        """
         self._job_node_ids: frozenset[str] = frozenset()
         """The nodes of the job that had a record at the last check."""
         self._check_at: float | None = None
@@ -67,12 +70,17 @@ class Newcomer:
         self.may_be_next_job = False
         """This node has another command than the job, and has not seen the job live."""
         self.seen_job: Rules | None = None
-        """The rules of the last register that this node has seen, if that was open. If the register then goes missing,
-        this node as leader gives that job time to write it again."""
+        """The rules of the job that this node has last seen in the register; None if it saw none, or a closed one.
+
+        The leader needs them if the store loses the register: it then gives that job time to write it again.
+        """
         self.is_stranger = False
         """This node may not join the job, as long as that has nodes."""
         self.has_run: bool | None = None
-        """False if each round that this node has seen ran another command; None until it has seen a round."""
+        """Whether a round has run this node's command, with or without this node.
+
+        True: at least one has. False: each round that this node has seen ran another command. None: it has seen none.
+        """
 
     def note_start_in_outage(self) -> None:
         """The store may come back empty, while a job with another run key still reconnects. Assume such a job."""

@@ -223,8 +223,11 @@ class Replica:
     def remember(self, *, own: bool = False) -> None:
         """Set ``known`` to the register as last read, if that belongs to this node's job.
 
-        A node belongs to the first job that it finds open, and to no later one. With ``own``, a closed register counts
-        too: the caller knows that it is the end of this node's job.
+        A new node belongs to the first job that it finds open. It changes to another job only if the store has lost its
+        own. After its own job has ended, it belongs to no later one.
+
+        ``own`` matters only for a new node. It makes a closed register count too: the caller knows that this is the end
+        of the node's own job.
         """
         stored = self.stored
         known = self.known
@@ -236,7 +239,8 @@ class Replica:
         elif stored.life == known.life:
             belongs = True
         else:
-            # Another job has the run. If this node's job has not ended, the store has lost it: go on in the other.
+            # Another job has the run. This node's own job has ended if the node has seen it closed, or if the other job
+            # names it as the one before. Otherwise the store has lost it, and this node goes on in the other job.
             has_own_life_ended = known.closed is not None or stored.after == known.life
             belongs = not has_own_life_ended
 

@@ -15,6 +15,9 @@ state. Nothing here blocks, sleeps, or knows a thread.
 * A *tenure* is what a node knows and does while it holds the leader's lease. ``lease.tenure`` is None on other nodes.
 * The *stage* says where this node is. ``stage.join`` is set while a user waits for a round, ``stage.assignment`` once a
   round gives this node a rank, and ``stage.member_of`` once the node has entered that round.
+* An *outage* begins with a failed call, and lasts until the store answers any call. A *trouble* begins with an outage,
+  but lasts until the failed call works again. The two differ on a full store, which answers reads and refuses writes.
+* A node *lags* if its keep-alives are slow or often fail.
 * A *run key* signs what a job stores. A node cannot use a register that has another key.
 * An *order* is what the loop yields to the *driver* that runs it, such as a call of the backend (the *store*), or a
   sleep. ``Steps[T]`` is a generator that yields orders, is sent their answers, and returns a ``T``.
@@ -188,10 +191,11 @@ class Session:
         store refuses it later, as while a password is changed, that counts only as an outage."""
         self._failed_call = ""
         """The name of the last call that has raised an error."""
-        self._refused_record: RendezvousConnectionError | None = None
+        self._announce_error: RendezvousConnectionError | None = None
         """The error with which the store has refused this member's new record in this turn. The old record stays."""
         self._unreported_since: float | None = None
-        """Since when the store refuses a record that the leader needs."""
+        """Since when the store refuses a record that reports something on which the leader must decide, such as the end
+        of the workers or a hang. None if no such report is held up."""
         self._is_over = False
         self._faulty_since: float | None = None
         """Since when each turn has ended with an internal error."""
@@ -206,7 +210,7 @@ class Session:
                 self._act_on_news_from_peers()
                 if self._clock.monotonic() >= self.contact.retry_at:  # the pause after a failed call is over
                     yield from self._probe()
-                    self._refused_record = None
+                    self._announce_error = None
                     yield from self._track_calls(self._turn())
                     self._end_turn()
             except RendezvousConnectionError as error:
@@ -292,21 +296,23 @@ class Session:
             self.presence.keep_alive_soon()
 
     def _end_turn(self) -> None:
-        """After a turn without an exception: raise a refusal of the record, or report that the store is back."""
+        """After a turn without an exception: raise a deferred error, or report that the store is back."""
         self._faulty_since = None
-        if self._refused_record is not None:
-            self._failed_call = "announce"
-            raise self._refused_record
+
+        # _try_to_announce() has held this error back, so that the turn could still renew the old record.
+        if self._announce_error is not None:
+            self._failed_call = "announce"  # tells _handle_store_error() which call this error is from
+            raise self._announce_error
 
         if self.presence.is_announced:
             self._was_accepted = True
 
         self._forget_unreported()  # the store has not refused this node's record in this turn
 
-        seconds = self.contact.end_trouble(self._clock.monotonic())
-        if seconds is not None:
-            self.reporter.note(f"the backend answers again after {seconds:.1f} s")
-            self.reporter.emit(StoreBack, outage=seconds)
+        trouble_seconds = self.contact.end_trouble(self._clock.monotonic())  # None unless a trouble ends now
+        if trouble_seconds is not None:
+            self.reporter.note(f"the backend answers again after {trouble_seconds:.1f} s")
+            self.reporter.emit(StoreBack, outage=trouble_seconds)  # for users, the whole trouble is one outage
 
     def _track_calls(self, steps: Steps[None]) -> Steps[None]:
         """Like ``yield from steps``, but note which calls the store has answered, and which have failed.
@@ -480,14 +486,20 @@ class Session:
             else:
                 yield from self._try_to_announce()
 
-        # A keep-alive is also how a leader gives its lease up.
-        is_keep_alive_due = self._clock.monotonic() >= self._keep_alive_at or self._must_give_up_lease
-        if not self.presence.is_announced or not is_keep_alive_due:
+        is_interval_over = self._clock.monotonic() >= self._keep_alive_at
+        needs_keep_alive = is_interval_over or self._must_give_up_lease  # a leader gives its lease up in a keep-alive
+        if not self.presence.is_announced:
+            return  # there is no record to renew
+        if not needs_keep_alive:
             return
+
+        # A leader that lags may decide here to leave the lease to a faster node. The keep-alive then gives it up.
         self.lease.give_way_if_slow(self.presence.identity.addr, self.contact)
 
-        # The record says whether this node's calls are slow, so that a slow leader can find a faster node (rule 11).
-        has_speed_changed = self.contact.lags != self.presence.identity.lags
+        # The record says whether this node lags, so that a slow leader can find a faster node (rule 11).
+        is_lagging = self.contact.lags
+        is_lagging_in_record = self.presence.identity.lags
+        has_speed_changed = is_lagging != is_lagging_in_record
         if has_speed_changed:
             self.follower.claim()  # each record that a member writes during a round names that round
             is_written = yield from self._try_to_announce()
@@ -501,7 +513,7 @@ class Session:
         A full store refuses new records, but still renews old ones. If the store refuses that keep-alive too, the turn
         ends with an error, and the node is in an ordinary outage.
         """
-        if self._refused_record is not None:
+        if self._announce_error is not None:
             return False  # it was refused earlier in this turn, and the next turn tries again
 
         try:
@@ -511,7 +523,7 @@ class Session:
             # there is nothing to renew. In both cases the turn fails.
             if self.follower.stage.member_of is None or not self.presence.can_keep_old_record:
                 raise
-            self._refused_record = error
+            self._announce_error = error
             self.replica.read_soon()  # shows whether the store answers at all
             return False
         return True
@@ -743,7 +755,7 @@ class Session:
 
         # The store may refuse only one kind of call: a full store reads, but does not write. That shows when the same
         # call fails again although another call was answered in between, which has reset ``outage_since``.
-        is_repeated = self._failed_call == contact.failed_call or error is self._refused_record
+        is_repeated = self._failed_call == contact.failed_call or error is self._announce_error
         was_last_call_answered = contact.outage_since is None and contact.has_succeeded
         answers_other_calls = is_repeated and was_last_call_answered
 

@@ -94,7 +94,7 @@ class WaitReports:
             yield from self._report_round(time_left=stage.join.due(now) - now)
 
     def _note_changes(self, now: float) -> bool:
-        """Return whether the next report must come sooner: a member was just lost, or the last call has just begun."""
+        """Note a new loss of a member, or a new last call. Return whether to report ``FIRST_REPORT`` from now."""
         has_loss = self._has_loss
         is_new_loss = has_loss and not self._had_loss
         self._had_loss = has_loss
@@ -103,9 +103,13 @@ class WaitReports:
         is_new_last_call = is_last_call and not self._was_last_call
         self._was_last_call = is_last_call
 
-        # News moves the report to FIRST_REPORT from now. A last call does so only if that makes the report earlier.
+        # A loss starts the report's timer anew, as a new wait does, even if a report is nearly due.
+        if is_new_loss:
+            return True
+
+        # A last call never puts a report off: a report that is nearly due tells of the last call anyway.
         is_report_far_off = self.report_at is not None and self.report_at > now + FIRST_REPORT
-        return is_new_loss or (is_new_last_call and is_report_far_off)
+        return is_new_last_call and is_report_far_off
 
     @property
     def _is_waiting(self) -> bool:

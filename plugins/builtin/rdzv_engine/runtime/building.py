@@ -144,8 +144,10 @@ def _build_peers(node_id: str, max_nodes: int, values: OptionValues) -> Peers | 
 
     # Rank 0 needs one more port for these connections. If the stores of the rounds need all ports, the stores win.
     ports = values["bootstrap_ports"]
-    if ports is not None and len(ports) <= ports_of_stores():
-        return None
+    if ports is not None:  # otherwise any free port may be used
+        port_count_for_stores = ports_of_stores()  # for the stores of two rounds, and perhaps one of the workers
+        if len(ports) <= port_count_for_stores:
+            return None
 
     # The connections run an asyncio loop in a thread. Under gevent, all threads share one thread of the system, and
     # asyncio allows only one loop in it.

@@ -66,7 +66,7 @@ class History:
             that a later job can tell whose run this is.
     """
 
-    def __init__(self, backend: CoordinationBackend, ttl: float, origin: Callable[[], str] = str) -> None:
+    def __init__(self, backend: CoordinationBackend, ttl: float, origin: Callable[[], str] = lambda: "") -> None:
         self._origin = origin
         self._backend = backend
         self._ttl = ttl
@@ -81,7 +81,8 @@ class History:
 
         # None in the queue ends the writer. This is no SimpleQueue, whose get() can block past its timeout in CPython.
         self._events: Queue[Event | None] = Queue()
-        self._writer_started = threading.Lock()  # a flag that only one thread can set: it is never released
+        self._right_to_start_writer = threading.Lock()
+        """The first thread that queues an event takes this lock and keeps it. So the writer is started only once."""
         self._closing = threading.Event()
         self._writer = threading.Thread(target=self._write_events, name="rdzv-history", daemon=True)
 
@@ -103,7 +104,7 @@ class History:
         belongs_in_history = type(event) in KINDS
         if belongs_in_history and _is_author(event, has_led=self._has_led):
             self._events.put(event)
-            is_first_entry = self._writer_started.acquire(blocking=False)  # events come from several threads
+            is_first_entry = self._right_to_start_writer.acquire(blocking=False)  # events come from several threads
             if is_first_entry:
                 self._writer.start()
 

@@ -70,7 +70,7 @@ class Override:
     wanted_id: str
     """The id under which the owner looks for the job in the store; empty if there is none."""
     max_restarts: int | None
-    """None keeps the launcher's number."""
+    """The value of ``RDZV_MAX_RESTARTS``; None if that is not set, so that the typed ``--max-restarts`` applies."""
     typed_endpoint: str
     master: Master
     may_take_master_port: bool
@@ -105,8 +105,8 @@ class Override:
         if not has_fixed_size:
             return f"To end the job instead, set {MAX_RESTARTS}=0, and {NNODES} to one number."
 
-        # Only RDZV_MAX_RESTARTS=0 makes the job end at the loss of a node. A typed 0 does not: it is the default of
-        # launchers that offer no choice.
+        # Only RDZV_MAX_RESTARTS=0 makes the job end at the loss of a node, so the typed ``restarts`` do not count here.
+        # A typed 0 need not be the user's wish: it is torchrun's default, and most tools that call torchrun keep it.
         if self.max_restarts == 0:
             return ""
         return f"To end the job instead, set {MAX_RESTARTS}=0."

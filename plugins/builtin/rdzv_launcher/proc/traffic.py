@@ -106,11 +106,12 @@ class Traffic:
         uncounted = _find_uncounted(totals, self._counted)
         self._forget_ended(totals, pids)
 
-        # The search for owners costs much. So wait until enough bytes have added up, or each heartbeat would start one.
-        ownerless = [name for name in uncounted if name not in self._owners]
-        ownerless_bytes = sum(uncounted[name].sent + uncounted[name].received for name in ownerless)
-        if ownerless_bytes >= WORTH_A_SEARCH:
-            self._find_owners(ownerless, pids)
+        # A search for owners costs much, and the few bytes of a heartbeat are not worth one. So search only when the
+        # connections that were not searched for yet have carried enough bytes.
+        unsearched = [name for name in uncounted if name not in self._owners]
+        unsearched_bytes = sum(uncounted[name].sent + uncounted[name].received for name in unsearched)
+        if unsearched_bytes >= WORTH_A_SEARCH:
+            self._find_owners(unsearched, pids)
 
         # Count the connections whose owner was searched for. The bytes of the others stay uncounted for a later look.
         carried: dict[int, Bytes] = {}

@@ -6,9 +6,11 @@
   is the one that trains. A *wrapper*, such as a shell, may be above it.
 - The program writes its steps to a *slot* and a *note* in shared memory, if it has imported ``rdzv_core.worker``.
 - A *sample* is what our thread in the program has last seen of its collectives and its main thread.
-- A worker is *mute* if a call holds the GIL, so that this thread cannot run. *Blindness* is the reason why the launcher
-  cannot judge a worker at all: it has ``no sample`` of the program, or torch has ``no counters`` that show which
-  collectives are complete.
+- A worker is *mute* if a call that may be a collective holds the GIL, so that this thread cannot run. The launcher then
+  cannot tell whether the worker waits for its peers, or has begun more collectives.
+- *Blindness* is the reason why the launcher cannot judge a worker at all: it has ``no sample`` of the program, or torch
+  has ``no counters`` that show which collectives are complete.
+- A *gap* is something that a program does and that torch's counters do not show, such as replaying CUDA graphs.
 - A sample says whom the main thread *awaits*: its ``PEERS``, a ``LOADER`` of data, or a ``TASK``, which is a thread, a
   pool or a child process of its own. ``EXIT`` marks the last sample, at Python's exit.
 - The *stage* of a sampled Python is ``STARTED`` until it imports torch, and ``JOINED`` once it has a process group.
@@ -255,27 +257,35 @@ class WorkerSampler:
         is_fresh = now - sample.at < MUTE_SECONDS
         awaited = _find_awaited(sample, is_fresh=is_fresh)
 
-        # An old sample is no surprise after Python's exit. It also says nothing if it has no counts of collectives.
+        # An old sample is late only if a newer one is expected. None follows the sample at Python's exit. And a sample
+        # without counts of collectives is never called late.
         expects_new_sample = sample.has_counts and sample.awaited != Awaited.EXIT
         is_late = expects_new_sample and not is_fresh
 
-        # A sample is late because exec() has replaced the program, because the process cannot run, or because a call
-        # holds the GIL. That call can be a collective only in a worker that has begun collectives.
+        # A sample is late for one of three reasons: exec() has replaced the program, which closes the shared memory;
+        # the process cannot run; or a call holds the GIL.
         is_replaced = is_late and self._memory.was_dropped_by(sample.pid)
         can_run = not self.signs.state
         is_gil_held = is_late and can_run and not is_replaced
-        is_mute = is_gil_held and bool(sample.begun)
+        has_begun_collectives = bool(sample.begun)  # otherwise the call that holds the GIL is not taken for one
+        is_mute = is_gil_held and has_begun_collectives
 
-        # In two cases the main thread has run until the time of the sample, although moved_at does not show it. A mute
-        # worker has run to get to the call that holds the GIL. And a worker of an older release sets "polls" for a loop
-        # that sleeps; that loop counts as running, unless it is a DataLoader's wait for a batch.
+        # Only a worker of an older release sets ``polls``: its main thread is in a loop that sleeps. Such a loop counts
+        # as running, unless it is a DataLoader's wait for a batch.
         is_polling = sample.polls and sample.awaited != Awaited.LOADER
-        ran_at = sample.at if is_mute or is_polling else sample.moved_at
+        if is_mute or is_polling:  # a mute worker has run since its last sample, to get to the call that holds the GIL
+            ran_at = sample.at
+        else:
+            ran_at = sample.moved_at  # when the main thread last got to another place in the program
 
         seconds_in_place = sample.at - max(sample.counted_at, sample.moved_at)
         has_been_blocked_long = sample.is_blocked and seconds_in_place >= BLOCKED_SECONDS
         is_blocked = is_fresh and has_been_blocked_long
+
         debugged_at = sample.at if sample.is_in_debugger else NEVER
+        stack = sample.stack if is_fresh else ""
+        known_gaps = frozenset(gap for gap in Gap if gap in sample.gaps)  # a later release may know more kinds
+        doers = {**self.signs.doers, "ran": self._describe_process(sample.pid)}  # which process has shown each sign
 
         self._update(
             counted=_time_or_never(sample.counted_at),
@@ -283,16 +293,16 @@ class WorkerSampler:
             debugged=max(self.signs.debugged, debugged_at),
             is_mute=is_mute,
             is_blocked=is_blocked,
-            raised_timeout=sample.raised_timeout,
+            raised_timeout=sample.raised_timeout,  # of the process group, if the script has increased torch's default
             has_joined=sample.stage == Stage.JOINED,
             begun=sample.begun,
             pending=tuple(sample.pending),
             awaited=awaited,
-            stack=sample.stack if is_fresh else "",
+            stack=stack,
             blindness=_find_blindness(sample, is_replaced=is_replaced),
             sampling_error=sample.error,
-            gaps=frozenset(gap for gap in Gap if gap in sample.gaps),  # a later release may know more kinds
-            doers={**self.signs.doers, "ran": self._describe_process(sample.pid)},  # which process has shown each sign
+            gaps=known_gaps,
+            doers=doers,
         )
 
     # --- what its processes do -------------------------------------------------------------------------------
@@ -347,20 +357,23 @@ class WorkerSampler:
         in_session = others.intersection(family.attached)
         other_programs = [pid for pid in in_session if not family.members[pid].is_fork]
 
-        # A Python without torch may be a wrapper, such as conda run. It is taken for one if it waits for a task while
-        # any other program runs, or if another Python runs.
+        # A Python that has not imported torch may be a wrapper, such as conda run.
         if sample.stage == Stage.STARTED:
-            if self.signs.awaited is Awaited.TASK:
+            if self.signs.awaited is Awaited.TASK:  # it waits as a wrapper does, so any other program may train
                 return bool(other_programs)
-            return any(map(processes.is_python, other_programs))
+            return any(map(processes.is_python, other_programs))  # without that sign, only another Python counts
 
         # The sampled Python has imported torch. If the agent has started it directly, it is the program.
         if sample.pid == family.first:
             return False
 
-        # Otherwise a shell may have started it as a helper. The program is then a Python that is not its descendant.
-        non_descendants = (pid for pid in other_programs if sample.pid not in family.ancestors(pid))
-        return any(map(processes.is_python, non_descendants))
+        # Otherwise a shell may have started it as a helper, beside another Python that trains. A Python that the
+        # sampled one has started itself does not count.
+        for pid in other_programs:
+            is_started_by_sampled = sample.pid in family.ancestors(pid)
+            if not is_started_by_sampled and processes.is_python(pid):
+                return True
+        return False
 
     def _look_for_work(self, sample: Sample | None, now: float, connections: Connections) -> None:
         """Note the signs of work. Without a ``sample``, the program has ended, and a shell runs whatever follows it."""

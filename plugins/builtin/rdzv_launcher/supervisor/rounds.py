@@ -125,7 +125,7 @@ class Rounds:
 
     def count_waiting(self) -> int:
         """Return the answer to ``num_nodes_waiting()``. If it is above 0, torch's agent stops its workers."""
-        with torch_errors(self._handler):
+        with torch_errors(self._handler):  # raises our errors with torch's classes too, which the agent catches
             waiting = self._handler.num_nodes_waiting()
 
         # Workers with ranks that are only assumed must restart, even if the leader has not noticed anything yet.
@@ -147,7 +147,8 @@ class Rounds:
         # In a planned restart, all members are healthy. They wait for each other, and then stop their workers together:
         # a worker whose peer is stopped first would fail, and that would cost one of --max-restarts.
         if self._handler.restart_is_planned:
-            await_all_notified(self._store, self._store.world, lambda: self._handler.restart_is_planned)
+            # The wait asks ``planned`` again and again, and ends early if the restart is no longer a planned one.
+            await_all_notified(self._store, self._store.world, planned=lambda: self._handler.restart_is_planned)
         return waiting
 
     def explain_sigterm(self, *, is_notice: bool) -> None:

@@ -245,10 +245,11 @@ class Supervision:
         if self.state.terminated_at is not None:
             return True
 
-        # The supervisor's state still says RUNNING if the failure is new. It must then be reported without this delay,
-        # because the other nodes wait for the report.
+        # The other nodes wait for the report of a failure, and reading the processes would delay it. So read them only
+        # from the next look on. ``self.state`` is from the last look, while ``workers`` is up to date.
         if workers.work is Work.FAILED:
-            return self.state.work is not Work.RUNNING
+            is_failure_new = self.state.work is Work.RUNNING
+            return not is_failure_new
 
         # The workers will be stopped if the round must restart, or if the backend has been away for too long.
         must_restart = bool(news.waiting)  # the number that num_nodes_waiting() would give to an agent

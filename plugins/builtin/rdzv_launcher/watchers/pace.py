@@ -20,6 +20,9 @@ from rdzv_launcher.watchers.steps import NOT_STARTED, SAMPLES, time_between
 FEWEST_SAMPLES = 10
 """A worker with fewer samples has no pace yet."""
 
+NO_PACE = 0.0
+"""The pace of a node whose workers all have too few samples. The leader leaves such a node out of its comparison."""
+
 LEAST_WORK = 0.1
 """Less work counts as this part of its step: it delays nobody, and its differences are noise."""
 
@@ -39,7 +42,7 @@ class Pace(Watcher):
         """By rank: the seconds of its last steps."""
         self._has_work_times = False
         """A worker has called ``progress(work=...)``. Until then, the samples are the times of whole steps."""
-        self._reported_pace = 0.0
+        self._reported_pace = NO_PACE
         self._next_report_at = 0.0
         return ()
 
@@ -55,7 +58,10 @@ class Pace(Watcher):
         # The node is as slow as its slowest worker.
         usable_samples = [samples for samples in self._samples.values() if len(samples) >= FEWEST_SAMPLES]
         paces = [median(samples) for samples in usable_samples]
-        pace = max(paces, default=0.0)
+        pace = max(paces, default=NO_PACE)
+
+        # NO_PACE is reported too if it follows a real pace, and so takes that back. This can happen when a worker first
+        # gives the time of its own work, because all samples of whole steps are then dropped.
         change = abs(pace - self._reported_pace)
         tolerated_change = PACE_CHANGE * self._reported_pace
         has_changed_much = change > tolerated_change
