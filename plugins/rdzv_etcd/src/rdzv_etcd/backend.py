@@ -10,6 +10,7 @@ a node that withdraws leaves a *tombstone* instead. The *roster* is the live rec
 it. The *status* is the keys that each keep-alive reads: who leads, and the register's token and lease.
 
 The *gateway* is the client of etcd. Its ``range`` reads keys; the first argument says what a call does, for errors.
+A *listener* keeps one watch open from call to call. ``PerProcess`` holds one value for each process.
 """
 
 from __future__ import annotations
@@ -88,7 +89,7 @@ class EtcdV3RendezvousBackend(CoordinationBackend, Unpicklable):
         # A forked child gets its own mirror and its own watch.
         self._mirror = PerProcess(lambda: Mirror(self._keys))
         self._roster_listener = PerProcess(
-            lambda: Listener(self._gateway, "the roster", self._keys.roster, self._refresh_mirror, watcher)
+            lambda: Listener(self._gateway, "the roster", self._keys.roster, read=self._refresh_mirror, watcher=watcher)
         )
 
     @classmethod
@@ -202,6 +203,7 @@ class EtcdV3RendezvousBackend(CoordinationBackend, Unpicklable):
                 return mirror.roster()
 
             changes = listener.next(deadline - monotonic())
+            # There are three outcomes: None, some changes, or an empty tuple.
             if changes is None:  # the watch has ended; if there is time left, the next turn opens another
                 if monotonic() >= deadline:
                     return None
@@ -289,14 +291,15 @@ class EtcdV3RendezvousBackend(CoordinationBackend, Unpicklable):
     def forget(self) -> None:
         """Delete all keys of the run, unless nodes are alive. One request."""
         # etcd takes 0 as the revision that created a missing key.
-        no_node_lives = Compare(self._keys.nodes, "CREATE", "EQUAL", 0, prefix_end(self._keys.nodes))
-        delete_all = Delete(self._keys.all, prefix_end(self._keys.all))
+        no_node_lives = Compare(self._keys.nodes, "CREATE", "EQUAL", 0, end=prefix_end(self._keys.nodes))
+        delete_all = Delete(self._keys.all, end=prefix_end(self._keys.all))
         list_nodes = Range.under(self._keys.nodes, keys_only=True)
         with self._translating_errors():
             reply = self._gateway.txn("forget the run", Txn([no_node_lives], then=[delete_all], otherwise=[list_nodes]))
 
         if not reply.succeeded:
-            alive = [self._keys.node_id_of(kv.key) for kv in reply.range(0).kvs]
+            records = reply.range(0).kvs  # what `list_nodes` has found
+            alive = [self._keys.node_id_of(kv.key) for kv in records]
             raise live_run_error(alive, run_id=self._run_id, backend=self.name)
 
     def close(self) -> None:

@@ -3,6 +3,7 @@
 Each entry is a key with a random name, and the revisions that created the keys give their order. The entries share a
 lease, so one renewal keeps them all. The id of a lease contains its length, which ``seconds_of`` returns.
 
+The *gateway* is the client of etcd. Its ``range`` reads keys, ``grant`` creates a lease, and ``keep_alive`` renews one.
 ``Txn([], then=steps)`` is a transaction without a condition.
 """
 

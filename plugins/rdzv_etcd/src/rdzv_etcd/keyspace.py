@@ -4,7 +4,8 @@ A random word precedes each stored value, so that a client whose answer was lost
 the store's revision at a read; a wait from that mark misses no later change. Each value of a queue is a key of its own.
 
 A key's *version* is the revision of its last write, which etcd calls "MOD"; it is 0 for a missing key. The *gateway* is
-the client of etcd, and the first argument of its calls says what they do, for errors.
+the client of etcd, and the first argument of its calls says what they do, for errors. ``Txn(conditions, then,
+otherwise)`` is an atomic transaction, and a ``Refusal`` is an error that etcd has sent.
 """
 
 from __future__ import annotations
@@ -94,11 +95,11 @@ class GatewayKeyspace:
 
     def __init__(self, gateway: Gateway, prefix: bytes, seconds: int) -> None:
         self._gateway = gateway
-        self._watcher = Watcher(gateway)
+        self._watcher = Watcher(gateway)  # opens watches, and notices if they do not work
         self._prefix = prefix
         self._seconds = seconds
         self._lock = PerProcess(threading.Lock)
-        self._lease = 0
+        self._lease = 0  # the id of the lease for our writes; 0 for none
         self._renewed_at = 0.0  # when the lease was granted or last renewed
 
     @property
@@ -213,15 +214,19 @@ class GatewayKeyspace:
     def push(self, queue: str, value: bytes) -> None:
         """See :class:`Keyspace`."""
         name = self._key(queue) + _QUEUED + secrets.token_hex(WORD_BYTES).encode()
-        self._with_lease("push to a queue", lambda lease: Txn([], then=[Put(name, value, lease)]), repeatable=False)
+
+        def put(lease: int) -> Txn:
+            return Txn([], then=[Put(name, value, lease)])
+
+        self._with_lease("push to a queue", put, repeatable=False)
 
     def head(self, queue: str) -> QueueHead:
         """See :class:`Keyspace`."""
         first = self._key(queue) + _QUEUED
         found, revision = self._gateway.range("read a queue", Range.under(first, limit=1, oldest_first=True))
         if found.only is None:
-            return QueueHead(0, revision)
-        return QueueHead(found.count, revision, found.only.key.decode(), found.only.value)
+            return QueueHead(length=0, mark=revision)
+        return QueueHead(length=found.count, mark=revision, name=found.only.key.decode(), value=found.only.value)
 
     def take(self, head: QueueHead) -> bool:
         """See :class:`Keyspace`."""
@@ -242,7 +247,7 @@ class GatewayKeyspace:
             return
 
         try:
-            watch.next(min(timeout, _LONGEST_WAIT))
+            watch.next(min(timeout, _LONGEST_WAIT))  # sleeps until a change; the caller reads what has changed
         except WatchEnded:
             # The caller reads again, and that read raises if etcd is down. The pause avoids a busy loop.
             self._gateway.pause(_PAUSE)

@@ -1,7 +1,8 @@
 """A watch that stays open from call to call, and restarts when it has ended.
 
 Where reads work and watches do not, as behind a proxy that buffers answers, it polls: it tries no watch for a while,
-and its callers read again and again. The argument ``what`` says what a call does, for errors.
+and its callers read again and again. The *gateway* is the client of etcd, and the argument ``what`` says what a call
+does, for errors.
 """
 
 from __future__ import annotations
@@ -37,7 +38,7 @@ class Watcher:
         self._polls_until = 0.0  # no watch is tried before this time
         self._counted_at = 0.0  # when the last failure was counted
         self._read_seconds = 0.0  # how long the read after the last failed watch took
-        self._warned = threading.Lock()  # never released: only the thread that gets it warns
+        self._right_to_warn = threading.Lock()  # never released, so only the first thread that gets it warns
 
     def open(self, what: str, keys: tuple[bytes, bytes], revision: int, read_seconds: float = 0.0) -> Watch | None:
         """Watch a range from ``revision`` on. If this returns None, the caller must :meth:`pause`, and read again.
@@ -87,7 +88,8 @@ class Watcher:
             return
 
         self._polls_until = monotonic() + _POLL_FOR
-        if self._warned.acquire(blocking=False):
+        is_first_time = self._right_to_warn.acquire(blocking=False)
+        if is_first_time:
             logger.warning(
                 "This node polls etcd at %s every %g s, because reads work but watches do not (%s). If a proxy is in "
                 "front of etcd, let it pass streams on at once (nginx: 'proxy_buffering off'), or name the members.",
@@ -119,7 +121,7 @@ class Listener:
         self._keys = keys
         self._read = read
         self._watch: Watch | None = None
-        self._begun_at = -_SHORTEST_LIFE
+        self._begun_at = -_SHORTEST_LIFE  # when the last watch began; so long ago that the first one gets no pause
 
     def ensure_watch(self) -> bool:
         """Unless a watch is open, read the range and try to open one. Return whether this call has read."""
@@ -135,7 +137,12 @@ class Listener:
         return True
 
     def next(self, timeout: float) -> tuple[Change, ...] | None:
-        """Return the next changes; empty after ``timeout`` seconds, None if the watch has ended."""
+        """Wait for changes.
+
+        Returns:
+            The next changes. An empty tuple if none has come in ``timeout`` seconds. None if there is no open watch any
+            more; the caller must then call :meth:`ensure_watch`.
+        """
         if self._watch is None:  # no watch could be opened, so the caller polls: it reads again after this pause
             self._watcher.pause(timeout)
             return None

@@ -1,7 +1,8 @@
 """A leader's copy of the roster, updated by small reads and a watch.
 
 A *record* is the value that a node writes about itself, and the *roster* is the live records. A node that withdraws
-leaves a *tombstone* instead.
+leaves a *tombstone* instead. A read returns a ``RangeReply``, with the keys and their values in ``kvs``. A key's
+``mod_revision`` is the revision of its last write.
 
 etcd can return only the keys written since a revision, together with the number of all keys. If the copy then has that
 number, it is complete; otherwise the leader reads all keys. Events that are older than the last read are skipped.
@@ -101,7 +102,8 @@ class Mirror:
                     self._copies[kv.key] = self._parse(kv)
                 self._change_count += 1
                 last_revision = kv.mod_revision
-            # A watch delivers all changes in order, so the copy is now complete up to the last of them.
+            # A watch delivers all changes in order, so the copy is now complete up to the last of them. Advance only
+            # after the loop: the changes of one transaction share a revision, and all but the first would be skipped.
             self.revision = max(self.revision, last_revision)
 
     def _parse(self, kv: KeyValue) -> _Copy:

@@ -12,6 +12,9 @@ shared state. Only the leader's keep-alives write to etcd's log.
 ``Txn(conditions, then, otherwise)`` is an atomic transaction, and may be a step of another one. In its reply,
 ``range(n)`` and ``txn(n)`` are the results of step n. The id of a lease contains its length, which ``seconds_of``
 returns. The argument ``what`` says what a call does, for errors.
+
+The *gateway* is the client of etcd. Its ``grant`` creates a lease, and its ``keep_alive`` renews one. A ``Refusal`` is
+an error that etcd has sent.
 """
 
 from __future__ import annotations
@@ -155,7 +158,8 @@ class Nodes:
         if held is not None and seconds_of(held.lease) == whole_seconds(ttl):
             if held.seq > seq:  # a late call must change nothing, so it does not renew the lease
                 return held.lease
-            if self._gateway.keep_alive(what, held.lease):
+            is_renewed = self._gateway.keep_alive(what, held.lease)
+            if is_renewed:
                 return held.lease
             self._record_leases.pop(node_id, None)
         return self._gateway.grant(what, whole_seconds(ttl))
@@ -174,7 +178,7 @@ class Nodes:
 
         is_vacant = Compare(leader, "CREATE", "EQUAL", 0)  # a missing key has 0 as the revision that created it
         has_this_lease = Compare(leader, "LEASE", "EQUAL", lease)
-        write_beat = Put(beat, b"", lease)
+        write_beat = Put(beat, value=b"", lease=lease)  # only the revision of this write matters
         take: list[Op] = [Put(leader, node_id.encode(), lease), write_beat]
 
         # Each write of the leader's key wakes all nodes. So a leader writes only the beat, unless its lease is new.
@@ -190,7 +194,8 @@ class Nodes:
         # Updating the lead would make the request a write to etcd's log. So skip that if another node led last time.
         was_lead_vacant_or_ours = self._leader_seen in (None, own_name)
         updates_lead = held is not None and was_lead_vacant_or_ours
-        known, status = self._confirm_record(node_id, seq, held, is_lease_new, lead=lead if updates_lead else None)
+        lead_update = lead if updates_lead else None  # True: take or keep the lead; False: give it up; None: no write
+        known, status = self._confirm_record(node_id, seq, held, is_lease_new, lead=lead_update)
         if held is None or not known:  # the record has gone, and the node must announce itself again
             return known, status
         self._record_leases[node_id] = held
@@ -221,7 +226,8 @@ class Nodes:
             new_lease = self._gateway.grant(_KEEP_ALIVE, whole_seconds(ttl))
             return replace(held, lease=new_lease), True
 
-        if self._gateway.keep_alive(_KEEP_ALIVE, held.lease):
+        is_renewed = self._gateway.keep_alive(_KEEP_ALIVE, held.lease)
+        if is_renewed:
             return held, False
         self._record_leases.pop(node_id, None)  # the lease has expired, and the record with it
         return None, False
@@ -230,7 +236,8 @@ class Nodes:
         """Read the lease of the node's record; None if there is no record with this seq."""
         found, _ = self._gateway.range(_KEEP_ALIVE, Range(self._keys.node(node_id)))
         record = found.only
-        if record is None or not record.value.startswith(node_value(seq, b"")):
+        seq_prefix = node_value(seq, record=b"")  # the value of each record with this seq begins so
+        if record is None or not record.value.startswith(seq_prefix):
             return None
         return _RecordLease(lease=record.lease, seq=seq)
 
@@ -240,7 +247,10 @@ class Nodes:
         """Return whether the record exists with this seq, and the status.
 
         If the record exists and we hold a lease for it, the same transaction also writes. With ``is_lease_new``, it
-        binds the record to that lease. Unless ``lead`` is None, it takes, keeps or gives up the lead.
+        binds the record to that lease.
+
+        If ``lead`` is True, it takes or keeps the lead. If False, it gives the lead up. If None, it leaves the leader's
+        key alone.
         """
         record_key = self._keys.node(node_id)
         writes: list[Op] = []

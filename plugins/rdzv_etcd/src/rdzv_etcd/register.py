@@ -10,7 +10,9 @@ The register is *lost* if a caller has a token, but the keys have gone: they hav
 The *watched* keys are the register, the fence, and the key that names the leader. So waiting nodes also learn at once
 when the leader has gone.
 
-The *gateway* is the client of etcd. ``Txn(conditions, then, otherwise)`` is an atomic transaction.
+The *gateway* is the client of etcd. ``Txn(conditions, then, otherwise)`` is an atomic transaction, and a ``Refusal`` is
+an error that etcd has sent. The *listener* keeps one watch open from call to call. Its ``next`` returns the changes, an
+empty tuple after a timeout, or None if the watch has ended.
 """
 
 from __future__ import annotations
@@ -63,7 +65,8 @@ class Register:
         # Only wait() uses the attributes below.
         self._cache: dict[bytes, KeyValue] = {}  # the watched keys
         self._cache_revision = 0  # the store's revision when the cache was last read
-        self._token_reported_lost: Any = _NOT_REPORTED  # the caller's token when a wait reported the register as lost
+        # The caller's token when a wait reported the register as lost; _NOT_REPORTED if the last report was no loss.
+        self._token_reported_lost: Any = _NOT_REPORTED
         self._has_lost_leader = False  # a leader has gone, and no wait has reported that yet
         self._listener = PerProcess(lambda: Listener(gateway, "the register", keys.watched, self._refresh, watcher))
 
@@ -131,7 +134,7 @@ class Register:
         what = "write the register"
         while True:
             lease = self._lease
-            is_lease_new = not lease
+            is_lease_new = not lease  # 0: we know no lease of the register, so we must get one
             if is_lease_new:
                 lease = self._gateway.grant(what, seconds)
 

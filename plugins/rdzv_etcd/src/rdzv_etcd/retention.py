@@ -4,8 +4,9 @@ The *register* is the one value of a run that all nodes share. The *fence* is a 
 part of the *status*, the keys that each keep-alive reads. *Pages* list the members of a round, and a *group* is the
 pages of one round. ``keep`` is the seconds for which keys must stay at least.
 
-The id of a lease contains its length. No read here that needs a key's lease asks for ``keys_only``: etcd 3.7 then
-leaves the lease out.
+The id of a lease contains its length, which ``seconds_of`` returns. No read here that needs a key's lease asks for
+``keys_only``: etcd 3.7 then leaves the lease out. The *gateway* is the client of etcd; its ``grant`` creates a lease,
+and its ``keep_alive`` renews one, or returns False if that has expired.
 
 ``Txn(conditions, then, otherwise)`` is an atomic transaction. A ``Put`` without a value changes only a key's lease. In
 a condition, "CREATE" is the revision that created a key; it is 0 for a missing key.
@@ -46,7 +47,7 @@ class Retention:
         self._gateway = gateway
         self._keys = keys
         self.seconds = _KEEP_AT_FIRST
-        """The length of a new lease."""
+        """The length of a new lease. The backend also uses it when it writes a new register."""
         self._renewed_at: dict[int, float] = {}  # by lease
         self._group_leases: dict[str, int] = {}  # the lease of only the latest group; saves reading its pages
 
@@ -105,7 +106,8 @@ class Retention:
         # If we do not know the register's lease, another client has set it, and may have changed that of the pages too.
         if fence.lease not in self._renewed_at:
             self._group_leases = {}
-        if self._renew_if_due(fence.lease, keep):
+        will_stay = self._renew_if_due(fence.lease, keep)
+        if will_stay:
             return
 
         lease = self._gateway.grant("keep the register", self.seconds)
@@ -198,4 +200,4 @@ class Retention:
 def _rebind_if_present(key: bytes, lease: int) -> Txn:
     """Return a step that changes only a key's lease. etcd would refuse the whole transaction for a missing key."""
     exists = Compare(key, "CREATE", "GREATER", 0)
-    return Txn([exists], then=[Put(key, None, lease)])
+    return Txn([exists], then=[Put(key, value=None, lease=lease)])

@@ -20,6 +20,7 @@ from rdzv_core.kit.server_store import dist
 from .store import EtcdStore
 
 _LONGEST_COUNT = timedelta(seconds=10)
+_IF_MISSING = ""  # with this expected value, compare_set() writes only a missing key; it returns the key's value
 
 
 class RoundStore(EtcdStore):
@@ -40,22 +41,23 @@ def agree_on_store(clients: Any, directory: str, info: RendezvousInfo) -> RoundS
     """Return a new store below ``directory``, the same on all members; None if a member does not ask for it in time."""
     try:
         # Each member proposes a random name in rank 0's store, and all get the first one.
-        name = info.store.compare_set("rdzv-etcd/store", "", secrets.token_hex(8)).decode()
+        proposal = secrets.token_hex(8)
+        name = info.store.compare_set("rdzv-etcd/store", _IF_MISSING, proposal).decode()
     except RuntimeError:  # rank 0 has gone
         return None
 
-    # The first write of the key "store" decides for all: compare_set() with "" writes only a missing key, and returns
-    # the key's value. The last member to arrive writes "etcd"; a member whose wait is over writes "tcp".
+    # The first write of the key "store" decides for all. The last member to arrive writes "etcd"; a member whose wait
+    # is over writes "tcp".
     counter = EtcdStore(clients, f"{directory}/{name}-count", info.store.timeout)
     try:
         arrived = counter.add("members", 1)
         if arrived == info.world_size:
-            counter.compare_set("store", "", "etcd")
+            counter.compare_set("store", _IF_MISSING, "etcd")
         with suppress(dist.DistStoreError):  # the wait has timed out
             # Stay well within the store's timeout, even if that is short. The half is only a margin.
             longest_wait = min(_LONGEST_COUNT, info.store.timeout / 2)
             counter.wait(["store"], longest_wait)
-        decision = counter.compare_set("store", "", "tcp")
+        decision = counter.compare_set("store", _IF_MISSING, "tcp")
     except (dist.DistNetworkError, dist.DistStoreError) as error:
         raise RendezvousConnectionError(str(error), backend="etcd") from error
     return RoundStore(clients, f"{directory}/{name}", info.store) if decision == b"etcd" else None

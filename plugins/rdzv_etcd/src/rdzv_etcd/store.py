@@ -126,7 +126,7 @@ class EtcdStore(ServerStore):
     def multi_get(self, keys: Sequence[str]) -> list[bytes]:
         """Read several values; wait for all of them up to the store's timeout."""
         names = key_list(keys)
-        found = self._wait(names, self._seconds(None))
+        found = self._wait(names, self._seconds(timeout=None))  # None stands for the store's timeout
         return [found[key] for key in names]
 
     def add(self, key: str, amount: int) -> int:
@@ -227,7 +227,7 @@ class EtcdStore(ServerStore):
         """
         value, _, mark = self._keys.read(key)
         if value is None and or_queue and self._keys.head(key).length:
-            return b"", mark
+            return b"", mark  # the empty value stands for a queue
         return value, mark
 
     def wait(self, keys: Sequence[str], timeout: timedelta | float | None = None) -> None:
@@ -252,7 +252,7 @@ class EtcdStore(ServerStore):
                     # The error names all missing keys. This one is missing; the later ones have not been read yet.
                     not_found = [name for name in keys if name not in found]
                     missing = [name for name in not_found if name == key or not self._check_once(name)]
-                    raise self._timed_out(missing, len(keys), monotonic() - began)
+                    raise self._timed_out(missing, of=len(keys), seconds=monotonic() - began)
                 else:
                     self._await_change(key, mark, end)
         return found
@@ -293,7 +293,7 @@ class EtcdStore(ServerStore):
                 raise QueueEmptyError(f"The queue {key!r} is empty ({self!r}).")
 
             if monotonic() >= end:
-                raise self._timed_out([key], 1, monotonic() - began)
+                raise self._timed_out([key], of=1, seconds=monotonic() - began)
             if is_empty:
                 self._await_change(key, head.mark, end, queue=True)
 

@@ -7,6 +7,9 @@ The *register* is the one value of a run that all nodes share; it is written by 
 that a node writes about itself; it expires unless the node sends keep-alives. The *roster* lists the live records. A
 *page* is the part of a round's result that some of its members need, and a *group* is all pages of one round. The
 leader is the node that holds the *lease*.
+
+The *link* sends commands and runs scripts, with retries. Its first argument says what a call does, for errors, and
+``read`` parses the reply.
 """
 
 from __future__ import annotations
@@ -212,7 +215,8 @@ class RedisRendezvousBackend(Unpicklable, CoordinationBackend):
 
     def _read_history(self, start: int = 0) -> dict[bytes, bytes]:
         """Return the entries from ``start`` on, each under its name in the sorted set: its time, and the entry."""
-        return self._link.command("read the history", "ZRANGE", self._keys.history, start, -1, read=_parse_history)
+        last = -1  # ZRANGE counts from the end, as Python does
+        return self._link.command("read the history", "ZRANGE", self._keys.history, start, last, read=_parse_history)
 
     def runs(self) -> tuple[str, ...]:
         """The runs in this database. Scans its keys, without blocking other clients; a user needs ``+scan``."""

@@ -2,6 +2,10 @@
 
 An address may pass to a server of another cluster. A *view* is what one node says about its cluster, and a *witness* is
 a node while it is asked for that. The *seeds* are the addresses in the endpoint.
+
+A ``Refusal`` is an error reply of a server. An ``Obstacle`` is a failure that this client has diagnosed itself; with
+``Then.RECONNECT``, the caller tries again on a new connection. The *dialler* opens a *stream*, which is one connection.
+The *target* holds the endpoint and the login.
 """
 
 from __future__ import annotations
@@ -81,12 +85,16 @@ class Cluster:
         # The view may be old, and a server of another cluster may have the address now. So ask the server for its own
         # view, and compare the two.
         with ExitStack() as close_on_failure:
-            stream = close_on_failure.enter_context(closing(self._dialler.open_primary(target, primary, deadline)))
-            with suppress(Refusal, TypeError, ValueError, LookupError):  # a server without a view is in no cluster
+            stream = self._dialler.open_primary(target, primary, deadline)
+            close_on_failure.enter_context(closing(stream))
+            # These errors mean that the server refuses the question, or that its reply is not a view.
+            with suppress(Refusal, TypeError, ValueError, LookupError):
                 view_of_server = self._ask_for_view(target, stream, primary, deadline)
                 if view.is_same_cluster(view_of_server):
-                    close_on_failure.pop_all()
+                    close_on_failure.pop_all()  # keeps the stream open
                     return stream
+
+        # The server has given no view, or the view of another cluster. The stream is closed by now.
         raise Obstacle(f"the server at {primary} does not belong to this cluster now.", Then.RECONNECT)
 
     def _find_view(self, target: Target, deadline: float) -> _View:
@@ -124,7 +132,7 @@ class Cluster:
                 return answer
 
         # Do not move to another cluster while a node of the known one may still answer.
-        knows_cluster = bool(self._known.ids)
+        knows_cluster = bool(self._known.ids)  # the known view is empty until one has been trusted
         if knows_cluster and not is_final:
             return None
 
@@ -169,7 +177,7 @@ class Cluster:
         address = target.remap(announced)  # a user's redis-py client may translate addresses, as behind a NAT
         view.ids[address] = data_in(node_id)
 
-        # The node's certificate may have this name instead of its IP address.
+        # The node's certificate may have this name instead of its IP address. The dialler tries it when it connects.
         details = fields_in(metadata[0]) if metadata else {}
         hostname = details.get(b"hostname")
         if hostname:

@@ -1,7 +1,8 @@
 """What ``rdzv doctor`` asks of a Redis server: protection, the rights of the user, version and settings.
 
 A *link* makes the calls of one client, with retries. ``link.key`` is a key of the run, and ``link.target`` holds the
-server's address and the login. A *stream* is one connection, and a ``Refusal`` is an error reply.
+server's address and the login. A *stream* is one connection, and a ``Refusal`` is an error reply. An ``Attempt`` names
+the server and the purpose of a call, for its error.
 """
 
 from __future__ import annotations
@@ -70,7 +71,8 @@ def examine(link: Link, nodes: int) -> Iterator[Finding]:
 
 def _connect(link: Link, *, listens: bool = False) -> Stream:
     """Return the link's connection for commands; with ``listens``, that for messages. Open it if necessary."""
-    return link.call(Attempt(where=link, what="connect"), lambda stream, _: stream, listens=listens)
+    attempt = Attempt(where=link, what="connect")
+    return link.call(attempt, exchange=lambda stream, _deadline: stream, listens=listens)
 
 
 def _read_info(link: Link) -> dict[str, str]:
@@ -112,7 +114,7 @@ def _examine_protection(link: Link) -> Iterator[Finding]:
 def _is_open(target: Target, key: str) -> bool:
     """Whether this login, which should not work, gives access to runs."""
     with closing(Link(target, key)) as link, suppress(RendezvousConnectionError):
-        link.command("enter without a password", "EXISTS", key)
+        link.command("enter without a password", "EXISTS", key)  # raises if the server refuses the login
         return True
     return False
 
@@ -126,7 +128,8 @@ def _examine_key_rights(link: Link) -> Iterator[Finding]:
     too_many = []
     if _works(link, "EXISTS", foreign_name):
         too_many.append("keys")
-    if _works(link, "PUBLISH", foreign_name, ""):
+    empty_message = ""
+    if _works(link, "PUBLISH", foreign_name, empty_message):
         too_many.append("channels")
 
     if too_many:

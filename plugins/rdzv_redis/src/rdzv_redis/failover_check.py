@@ -3,6 +3,9 @@
 A *link* makes the calls of one client, and ``link.key`` is a key of the run. A *shard* is a primary with its replicas,
 and a *view* is what one Sentinel says about them. A user who may not run scripts needs *the functions*: the same code,
 which an administrator installs on the server.
+
+A ``Refusal`` is an error reply. ``link.call(attempt, exchange)`` runs ``exchange`` on a connection, with retries; the
+``Attempt`` names the server and the purpose for the error.
 """
 
 from __future__ import annotations
@@ -63,7 +66,8 @@ def examine_failover(link: Link, info: Mapping[str, str], *, needs_functions: bo
 
     yield from _examine_servers(link, primaries, replicas_by_primary, needs_functions=needs_functions)
 
-    are_replicas_known = bool(info or primaries)  # from INFO, or from the Sentinels or the cluster
+    # The replicas are known from INFO, or if the Sentinels or the cluster have named the primaries.
+    are_replicas_known = bool(info or primaries)
     if are_replicas_known:
         replica_counts = [len(replicas) for replicas in replicas_by_primary]
         yield from _examine_replica_count(link, fewest=min(replica_counts, default=0))
@@ -148,7 +152,8 @@ def _examine_server(link: Link, address: Address, *, is_primary: bool, needs_fun
     server = f"The {'primary' if is_primary else 'replica'} {address}"
     try:
         with closing(Link(link.target, at=address)) as other:
-            other.call(Attempt(where=address, what="serve a run"), use)
+            attempt = Attempt(where=address, what="serve a run")
+            other.call(attempt, exchange=use)
     except RendezvousConnectionError as error:
         if is_primary:
             yield Finding(level="failure", check="failover", text=f"{server} cannot serve runs. {error}")

@@ -7,7 +7,8 @@ connection is made in the background, and outlives a call that is late. A forked
 A *stream* is one connection. The *listener* is a second one, only for messages. An *attempt* is a call with all its
 tries; it is *unsure* once a try that failed may have run on the server. A *retired* stream takes no new calls, and
 closes after its last reply. A *refusal* is an error reply, and ``Then`` says what a client does after a failure.
-``Patience`` holds the time limits, which grow while the server is slow.
+``Patience`` holds the time limits, which grow while the server is slow. An ``Obstacle`` is a failure that this client
+has diagnosed itself.
 """
 
 from __future__ import annotations
@@ -213,12 +214,16 @@ class Link(Unpicklable):
 
     def _try(self, attempt: Attempt, exchange: Callable[[Stream, float], T], deadline: float, listens: bool) -> T:
         """Make one try of a call."""
-        attempt.stream = None  # if no connection can be made, the stream of the last try must not stay there
+        # `attempt.stream` is the connection of the latest try, or None if that try got none. `Attempt.parse` closes it
+        # after a reply of the wrong form.
+        attempt.stream = None
         stream = self._connected(deadline, listens)
         attempt.stream = stream
 
         try:
-            if listens:  # a subscription needs a lasting connection, and following ASK opens one for a single call
+            # With the refusal ASK, a cluster sends one call to another server, on a connection that closes afterwards.
+            # A subscription needs a lasting connection, so only other calls follow ASK.
+            if listens:
                 return exchange(stream, deadline)
             return self._follow_ask(exchange, stream, deadline)
         except FAILURES as failure:
@@ -263,7 +268,8 @@ class Link(Unpicklable):
 
         with closing(new_server):
             # A user who may not run ASKING cannot use the new server yet, and also retries until the slot has moved.
-            if not new_server.ask_if_allowed(deadline, "ASKING"):
+            has_accepted = new_server.ask_if_allowed(deadline, "ASKING")
+            if not has_accepted:
                 raise Refusal(redirect.group())
             new_server.is_asking = True  # ASKING counts for one command, so the stream repeats it before each
             return exchange(new_server, deadline)
@@ -289,7 +295,8 @@ class Link(Unpicklable):
 
         # Threads share a new connection: one makes it, and the others wait here.
         seconds_left = max(deadline - monotonic(), 0)
-        if not connections.connecting.acquire(timeout=seconds_left):
+        has_lock = connections.connecting.acquire(timeout=seconds_left)
+        if not has_lock:
             raise connections.new_stream.timeout_error()
         try:
             stream = connections.stream
@@ -315,6 +322,7 @@ class Link(Unpicklable):
             connections.new_listener.close()
         connections.new_listener = Connector(self.patience, Stream.close)
 
+        # This connects in the background and waits. It may return a connection that an earlier, late call has begun.
         stream = connections.new_stream.take(self._open, deadline, is_open=Stream.is_usable)
         connections.stream = stream
         # Remember the primary: to reconnect to the same one, the word of a single Sentinel is enough.

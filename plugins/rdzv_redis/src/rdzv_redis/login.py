@@ -100,7 +100,7 @@ class Dialler:
             where = {"host": ips[0], "port": address.port} if address else {"path": target.endpoint.path}
             connection = new_connection(target, protocol=protocol, socket_connect_timeout=None, **where, **login)
             stream = Stream(connection, address, tls_names[0], self._patience)
-            stream.has_answered = has_answered
+            stream.has_answered = has_answered  # the first reply during this login sets it too
             self._track(stream)
 
             try:
@@ -113,7 +113,7 @@ class Dialler:
                     return _greet(stream, target, deadline)
             except FAILURES as failure:
                 stream.close()
-                was_connected = stream.tap.transport is not None
+                was_connected = stream.tap.transport is not None  # asyncio makes it after the handshake of TLS, if any
                 is_name_mismatch = getattr(failure, "verify_code", 0) in _NAME_MISMATCH
 
                 may_try_next_ip = not was_connected and len(ips) > 1
@@ -166,7 +166,7 @@ def _is_tls_failure(failure: Exception) -> bool:
 
 def _read_login(target: Target, deadline: float) -> dict[str, Any]:
     """Return user and password. A credential provider runs in a thread: if it hangs, it must not hold up the call."""
-    login = in_thread(target.read_login) if target.credential_provider else None
+    login = in_thread(target.read_login) if target.credential_provider else None  # a future, if there is a provider
     with awaiting(_NO_LOGIN):
         if login is not None and not wait([login], time_left(deadline)).done:
             raise TimeoutError(_NO_LOGIN)
@@ -187,8 +187,10 @@ def _greet(stream: Stream, target: Target, deadline: float) -> Stream:
     tears_messages = hello.get(b"server") == b"valkey" and _VALKEY_TEARS_SINCE <= version < _VALKEY_TEARS_UNTIL
     has_sharded_channels = version[:1] != (6,)  # they came with Redis 7
 
-    # Commands and messages can share one connection with RESP3, unless that would damage the messages.
+    # Commands and messages can share one connection with RESP3, unless that would damage the messages. Otherwise the
+    # client opens a second connection for messages.
     stream.takes_both = hello.get(b"proto") == 3 and not tears_messages
+    # With sharded channels, the client uses SSUBSCRIBE, and its scripts use SPUBLISH.
     stream.is_sharded = target.mode == "cluster" and has_sharded_channels
     stream.is_replica = hello.get(b"role") in (b"replica", b"slave")
     return stream

@@ -37,9 +37,9 @@ class Tap(asyncio.BufferedProtocol):
         self.tls_name = tls_name
         self.partial_size = 0  # bytes since the last whole answer; the reader of the answers resets it
         self.has_received = False
-        self.received_at = 0.0
+        self.received_at = 0.0  # of the last bytes; while an answer is incomplete, they show that the server is alive
         self.socket: socket.socket | None = None  # connected, for redis-py to take
-        self.failure: Exception | None = None
+        self.failure: Exception | None = None  # why the connection has ended; reported instead of redis-py's error
         self.transport: asyncio.Transport | None = None
 
     def before(self, protocol: asyncio.Protocol) -> Any:
@@ -95,7 +95,8 @@ class _Loop(asyncio.SelectorEventLoop):
     def __init__(self) -> None:
         super().__init__()
         # This set keeps a forked child from freeing the connections that it has inherited. Their destructors would
-        # unregister the sockets from the selector, which the child shares with its parent.
+        # unregister the sockets from the selector, which the child shares with its parent. Each connection adds its own
+        # task, and removes it at its end.
         self.tasks: set[asyncio.Task[None]] = set()
 
         logger = logging.getLogger("rdzv_core.redis")

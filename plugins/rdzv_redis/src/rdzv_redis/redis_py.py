@@ -70,7 +70,8 @@ def new_connection(target: Target, **settings: Any) -> Any:
     else:  # a URL's other settings for redis-py are about TLS, and `read_certificates` applies them
         settings["client_name"] = target.passed_on.get("client_name")
     # Versions of redis-py that have DriverInfo would parse their package's metadata for each connection.
-    if hasattr(redis, "DriverInfo"):
+    has_driver_info = hasattr(redis, "DriverInfo")
+    if has_driver_info:
         settings["driver_info"] = None
 
     connection: Any = connection_class(db=target.database, socket_timeout=None, **settings)
@@ -92,12 +93,12 @@ def connect_and_keep_replies(stream: Stream, deadline: float) -> list[Any]:
     async def read_and_keep(*arguments: Any, **keywords: Any) -> Any:
         reply = await read_response(*arguments, **keywords)
         replies.append(reply)
-        stream.has_answered = True
+        stream.has_answered = True  # tells the login that this server speaks the protocol of Redis
         return reply
 
     connection.read_response = read_and_keep
     stream.connect(deadline)
-    del connection.read_response
+    del connection.read_response  # the method of the class applies again
     return replies
 
 
@@ -162,7 +163,7 @@ def with_client(target: Target, client: Any) -> Target:
     pool = client.connection_pool
     if isinstance(pool, redis.SentinelConnectionPool):
         return _with_sentinels(target, pool)
-    return _with_pool(target, pool, ())
+    return _with_pool(target, pool, addresses=())
 
 
 def _with_cluster(target: Target, client: Any) -> Target:
@@ -174,7 +175,7 @@ def _with_cluster(target: Target, client: Any) -> Target:
 
 
 def _with_sentinels(target: Target, pool: Any) -> Target:
-    sentinels = [_with_pool(target, client.connection_pool, ()) for client in pool.sentinel_manager.sentinels]
+    sentinels = [_with_pool(target, client.connection_pool, addresses=()) for client in pool.sentinel_manager.sentinels]
     target = replace(target, mode="sentinel", service=pool.service_name, of_sentinels=sentinels[0])
     addresses = tuple(sentinel.endpoint.addresses[0] for sentinel in sentinels)
     return _with_pool(target, pool, addresses)

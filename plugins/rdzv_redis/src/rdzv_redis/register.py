@@ -8,6 +8,9 @@ Each write sends the register to all nodes. A message can be lost, so a client r
 can also be late, so a client takes it only if its token is newer than the caller's; otherwise it reads again.
 
 A node also has a channel of its own. On it, rank 0 gets a new round before the others, and each member gets its page.
+
+The *link* sends commands and runs scripts, with retries; its first argument says what a call does, for errors. The
+*subscription* collects the messages of the channels.
 """
 
 from __future__ import annotations
@@ -51,16 +54,18 @@ class Register:
         self._subscription = Subscription(channels, keys.register)
 
         # The first announce and the first wait share one subscription and one read.
-        self._right_to_subscribe = threading.Lock()  # never released: the announce or the wait gets it
-        self._may_wait = threading.Event()  # set when no announce uses the subscription any more
+        self._right_to_subscribe = threading.Lock()  # see _claim_first_subscription()
+        self._subscription_is_free = threading.Event()  # set when no announce uses the subscription, now or later
         self._has_node_channel = False
         self._wait_wants_register = False  # a wait expects the register in the answer to the first announce
-        self._from_announce: Any = _UNKNOWN  # the register in that answer
+        # The register in that answer: (state, token), or None if it is empty. _UNKNOWN if no answer has brought it.
+        self._from_announce: Any = _UNKNOWN
 
         # What the waits have learned.
         self._page_message = b""
         self._is_lease_free = False  # a leader has given it up, and no wait has reported that yet
-        self._seen_token: Any = _UNKNOWN  # the newest that a wait has seen; unknown if messages may be lost
+        # The newest token that a wait has seen, or None for an empty register. _UNKNOWN if messages may have been lost.
+        self._seen_token: Any = _UNKNOWN
         self._token_at_loss: Token | None = None  # the caller's token when a wait found the register empty
 
     # -- get_state
@@ -78,6 +83,7 @@ class Register:
         state, token_of_message = _parse_write_message(self._subscription.newest)
         if token_of_message == token and _is_token(token):
             return state, token
+        # Either the message is outdated, or another program has written the token. For the latter, this read raises.
         return self._read_whole()
 
     def _read_whole(self) -> tuple[bytes, Token] | None:
@@ -158,9 +164,9 @@ class Register:
             self._has_node_channel = True
             self._subscription.add(self._keys.channel_of(node_id))
 
-        is_first = self._right_to_subscribe.acquire(blocking=False)
+        is_first = self._claim_first_subscription()
         if not is_first:  # an earlier announce or a wait has subscribed
-            answer, _ = announce(False)
+            answer, _ = announce(False)  # False: do not ask for the register's bytes
             return answer
 
         try:
@@ -173,7 +179,11 @@ class Register:
                 self._from_announce = state, answer.token
             return answer
         finally:
-            self._may_wait.set()
+            self._subscription_is_free.set()
+
+    def _claim_first_subscription(self) -> bool:
+        """Return True to the first caller only, be it an announce or a wait. So the lock is never released."""
+        return self._right_to_subscribe.acquire(blocking=False)
 
     # -- wait_state
 
@@ -204,17 +214,23 @@ class Register:
         return register
 
     def _await_announce(self, token: Token | None, timeout: float) -> Any:
-        """Give a first announce the time to subscribe. Return the register in its answer, or ``_UNKNOWN``."""
-        if token is None:  # the caller does not know the register yet
+        """Give a first announce, which runs in another thread, the time to subscribe and to bring the register.
+
+        Returns:
+            The register as (state, token); None if it is empty; ``_UNKNOWN`` if no announce has brought it.
+        """
+        # A caller without a token needs the register. Ask the announce to bring it, and give that a moment to begin.
+        if token is None:
             self._wait_wants_register = True
-            self._may_wait.wait(min(timeout, _ANNOUNCE_SECONDS))
+            self._subscription_is_free.wait(min(timeout, _ANNOUNCE_SECONDS))
 
-        # If no announce has begun, this wait will subscribe itself, and need not wait for one.
-        if self._right_to_subscribe.acquire(blocking=False):
-            self._may_wait.set()
-        # Let an announce finish. Each of its steps gives up after `silence` seconds without an answer.
-        self._may_wait.wait(_ANNOUNCE_SILENCES * self._link.patience.silence)
+        # If no announce has begun by now, the waits subscribe themselves, and no announce will use the subscription.
+        if self._claim_first_subscription():
+            self._subscription_is_free.set()
+        # This blocks only while an announce runs. Each of its steps gives up after `silence` seconds without an answer.
+        self._subscription_is_free.wait(_ANNOUNCE_SILENCES * self._link.patience.silence)
 
+        # Take the announce's register only once: for a later wait it would be outdated.
         register, self._from_announce = self._from_announce, _UNKNOWN
         return register
 
@@ -252,7 +268,8 @@ class Register:
             if self._is_lease_free or waited >= timeout:
                 self._is_lease_free = False
                 return None
-            messages = self._subscription.next(timeout - waited, waited)  # if it must poll, `waited` sets the pause
+            # Block until a message comes. If the client must poll instead, `waited` sets the length of the pause.
+            messages = self._subscription.next(timeout - waited, waited=waited)
 
     def _note_messages(self, messages: list[bytes]) -> bytes:
         """Note a page (``@...``) and a free lease (an empty message). Return the last write, or empty bytes."""

@@ -70,6 +70,7 @@ class RosterReader:
 
             # No message comes when a record expires, so read again at that time.
             longest_wait = left if next_expiry is None else min(left, next_expiry + _EXPIRY_MARGIN)
+            # This only sleeps until a message comes. The next read shows what has changed.
             self._subscription.next(longest_wait, waited=timeout - left)
 
     def _read_roster(self, seen: Hashable | None) -> tuple[Roster | None, float | None]:

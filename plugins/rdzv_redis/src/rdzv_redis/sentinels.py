@@ -3,6 +3,10 @@
 A *view* is what one Sentinel says, and a *witness* is a Sentinel while it is asked. Each failover has a higher *epoch*.
 A *rival* is a server that may still act as a primary. A *stranger* is a Sentinel of another group of servers, which has
 taken over the address of one of ours.
+
+A ``Refusal`` is an error reply. An ``Obstacle`` is a failure that this client has diagnosed itself, and its ``Then``
+says what the caller does next. The *dialler* opens a *stream*, which is one connection. The *target* holds the endpoint
+and the login.
 """
 
 from __future__ import annotations
@@ -100,7 +104,7 @@ class Sentinels:
 
     def __init__(self, dialler: Dialler) -> None:
         self._dialler = dialler
-        self.primary: Address | None = None  # of the client's last connection
+        self.primary: Address | None = None  # of the client's last connection; `Link` sets it when it has connected
 
     def ask(self, target: Target, deadline: float, *, everybody: bool = False) -> dict[Witness, View | Exception]:
         """Return the answers as soon as they have a majority, or those of ``everybody``."""
@@ -172,7 +176,8 @@ class Sentinels:
         trials = {in_thread(self._try_write, target, rival, key): rival for rival in rivals}
 
         with ExitStack() as close_on_failure:
-            stream = close_on_failure.enter_context(closing(self._dialler.open_primary(target, primary, deadline)))
+            stream = self._dialler.open_primary(target, primary, deadline)
+            close_on_failure.enter_context(closing(stream))
             unfinished_trials = wait(trials, deadline - monotonic()).not_done
             if unfinished_trials:
                 raise TimeoutError("timeout")
@@ -184,7 +189,7 @@ class Sentinels:
                         "a failover this takes seconds. If it lasts, stop that server, and set min-replicas-to-write.",
                         Then.RECONNECT,
                     )
-            close_on_failure.pop_all()
+            close_on_failure.pop_all()  # keeps the stream open
         return stream
 
     def _rivals_of(self, primary: Address, views: list[View]) -> set[Address]:
@@ -217,7 +222,7 @@ def _is_second_primary(rival: Address, trial: Future[str], views: list[View], pr
 
     # A rival that has timed out counts as a primary only if a Sentinel sees it in that role: then it is slow, and not
     # dead. After any other failure, it is down or refuses writes.
-    return isinstance(failure, TimeoutError) and any(view.rivals.get(rival) for view in views)
+    return isinstance(failure, TimeoutError) and any(view.rivals.get(rival, False) for view in views)
 
 
 def _ask_for_view(service: str, stream: Stream, sentinel: Address, deadline: float) -> View:
@@ -237,7 +242,8 @@ def _ask_for_view(service: str, stream: Stream, sentinel: Address, deadline: flo
 
     # A server is a rival unless it is a replica with a working link to its primary. This Sentinel's own primary is a
     # rival too, because the primary of other Sentinels may win the vote.
-    rivals = {primary: False}  # for the values, see `View.rivals`; the loop corrects this one
+    # Each value says whether this Sentinel reaches the rival, and sees it act as a primary.
+    rivals = {primary: False}  # the loop makes this True if that is so
     for address, server in servers.items():
         is_primary = _acts_as_primary(server)
         if is_primary or server.get(b"master-link-status") != b"ok":

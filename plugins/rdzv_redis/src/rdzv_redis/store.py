@@ -4,6 +4,7 @@ All keys of a store are fields of one hash, and all queues are fields of another
 
 A write of a value publishes its key on a channel of that key. ``_retry``, of the base class, repeats a call while the
 server is unreachable, for the given seconds or else for the store's timeout. ``key_list`` checks the type of keys.
+The *link* sends commands and runs scripts, and a *subscription* collects the messages of some channels.
 """
 
 from __future__ import annotations
@@ -158,7 +159,7 @@ class RedisStore(ServerStore):
         def wait_for_all() -> None:
             while missing := find_missing():
                 if monotonic() - began >= seconds:
-                    raise self._timed_out(missing, len(keys), monotonic() - began)
+                    raise self._timed_out(missing, of=len(keys), seconds=monotonic() - began)
                 self._await_messages(subscription, missing, began, seconds)
 
         try:
@@ -186,7 +187,8 @@ class RedisStore(ServerStore):
                 break
             awaited.difference_update(written_keys)
 
-        # If this client gets no messages and must poll, the loop has ended at once. Pause until the next poll.
+        # If this client gets no messages and must poll, the loop has ended at once. For such a client, next() sleeps
+        # until the next poll.
         if self._channels.polls:
             subscription.next(began + seconds - monotonic(), waited=monotonic() - began)
 
@@ -208,7 +210,8 @@ class RedisStore(ServerStore):
 
         def pop_or_report_missing() -> list[str]:
             # Pop only if the queue has a value. If an answer is lost, a read can be retried, but a pop cannot.
-            if self._length(names[0]):
+            has_values = self._length(names[0]) != 0
+            if has_values:
                 value = self._run("pop from a queue", "store_pop", names, data_of_script)
                 if value is not None:  # None: another client has emptied the queue since the read
                     popped.append(value)

@@ -7,6 +7,9 @@ A *retired* stream takes no new calls, and closes when no caller waits for a rep
 arrive, and why the socket has ended. Its *patience* holds the time limits, which grow while the server is slow. A
 request is *late* when its caller has timed out. The server is *silent* when it has sent nothing for so long that it
 counts as dead. A *push* is what the server sends outside of a reply: a message, or a confirmation of a subscription.
+
+The socket is served by an event loop in another thread. The loop's ``catch_up`` waits until it has read all that has
+arrived. ``failure_of`` turns an exception of redis-py into ours, such as a ``Refusal``, which is an error reply.
 """
 
 from __future__ import annotations
@@ -92,11 +95,11 @@ class Stream:
         self._loop = LOOP.get()
         self._has_work = asyncio.Event()  # wakes the task that sends: commands are queued, or the stream has ended
 
-        # What the login finds out about the server.
+        # What is known of the server. Other modules set these, mostly during the login.
         self.takes_both = False  # it takes commands after it has subscribed, which needs RESP3
         self.is_sharded = False  # channels belong to one shard of a cluster
-        self.is_replica = False
-        self.has_answered = False
+        self.is_replica = False  # if so, the login does not accept it as the primary
+        self.has_answered = False  # it has replied during the login, so no PING is needed to prove that it is Redis
         self.is_asking = False  # the server is importing the slot, so ASKING goes before each command
 
         self._lock = threading.RLock()  # guards what follows
@@ -163,7 +166,8 @@ class Stream:
         """Send a command, and return its reply."""
         if self.is_asking:
             self._queue(["ASKING"])
-        return self._send_and_wait(self._queue(command), deadline)
+        request = self._queue(command)
+        return self._send_and_wait(request, deadline)
 
     def ask_if_allowed(self, deadline: float, *command: Word) -> Any:
         """Like :meth:`ask`, but return None if the server does not know or allow the command."""
@@ -205,7 +209,7 @@ class Stream:
             left = deadline - monotonic()
             if left <= 0:
                 break
-            with suppress(Empty):
+            with suppress(Empty):  # sleep until a message comes, the connection ends, or the time is up
                 inbox.wake_ups.get(timeout=min(left, _LONGEST_QUEUE_WAIT))
 
         if not inbox.messages:
@@ -422,7 +426,7 @@ class Stream:
         request = self._sent[0]
         request.unconfirmed -= 1
         if not request.unconfirmed:
-            self._answer_oldest(None)
+            self._answer_oldest(reply=None)  # all channels are confirmed, and the command has no other reply
 
     def _deliver_reply(self, reply: Any) -> None:
         if not self._sent:  # no command waits for this reply, so the order of replies is lost

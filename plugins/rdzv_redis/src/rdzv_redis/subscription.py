@@ -1,7 +1,8 @@
 """Waits for the messages of channels. Where a server has none for this user, it tells the caller when to poll.
 
 A *link* makes the calls of one client, with retries, and a *stream* is one of its connections. An *inbox* collects the
-messages of some channels. A ``Refusal`` is an error reply.
+messages of some channels. A ``Refusal`` is an error reply. An ``Attempt`` names the server and the purpose of a call,
+and makes its error. ``PerProcess`` holds one value for each process, so a forked child subscribes by itself.
 """
 
 from __future__ import annotations
@@ -43,9 +44,9 @@ class Channels:
 
     def __init__(self, link: Link) -> None:
         self.link = link
-        self._has_warned = threading.Lock()  # taken once
+        self._right_to_warn = threading.Lock()  # never released, so only the first thread that gets it warns
         self._polls_until = 0.0
-        self._unanswered = 0
+        self._unanswered = 0  # subscriptions in a row that got no answer
 
     @property
     def polls(self) -> bool:
@@ -60,7 +61,8 @@ class Channels:
 
     def _start_polling(self, why: str, seconds: float = _POLLING_SECONDS) -> None:
         self._polls_until = max(self._polls_until, monotonic() + seconds)
-        if self._has_warned.acquire(blocking=False):
+        is_first_time = self._right_to_warn.acquire(blocking=False)
+        if is_first_time:
             logger.warning(
                 "This node polls Redis at %s, because it cannot %s. Rounds take longer and cost the server more. "
                 "Allow SUBSCRIBE and PUBLISH on the channels '%s:{*', as the README of rdzv-redis shows.",
@@ -208,7 +210,7 @@ class Subscription:
         """Drop the messages that have arrived, and a connection that has broken meanwhile."""
         if self._subscribed.peek():  # None if this process has never used the subscription
             with suppress(RendezvousConnectionError):
-                self.next()
+                self.next()  # takes the messages without waiting; its result is not needed
 
     def release(self) -> None:
         """Unsubscribe."""

@@ -213,11 +213,11 @@ def target_with(values: OptionValues, endpoint: str | None) -> Target:
 
 def _check_passwords(target: Target) -> None:
     """Read the files of the passwords now, so that a mistake shows at the start."""
-    password = target.read_password()
+    password = target.read_password()  # raises if the file cannot be read
     if password and target.credential_provider:
         raise ValueError("Both a password and the option 'credential_provider' are given. Remove one of them.")
     if target.mode == "sentinel":
-        target.sentinel_login().read_password()
+        target.sentinel_login().read_password()  # only to check the Sentinels' file
 
 
 def _check_tls(target: Target, option: str) -> None:

@@ -60,13 +60,19 @@ def ask_all(
     is_enough: Callable[[dict[Witness, T | Exception]], object],
     pause: float = 0.0,
 ) -> dict[Witness, T | Exception]:
-    """Ask the servers behind these addresses until ``is_enough`` accepts the answers, or their time is up.
+    """Ask the servers behind these addresses until ``is_enough`` accepts the answers, or the servers' time is up.
 
-    With ``pause``, the second server is asked so many seconds after the first, and so on; by default all at once. When
-    one server has answered, the others get twice the time that it took, but at least their share of ``read_timeout``.
+    By default all are asked at once. With ``pause``, the second is asked so many seconds after the first, and each
+    further pause is half as long as the one before.
+
+    The servers always get 60% of ``login.read_timeout``, and more if ``deadline`` is far. Once one has answered, the
+    others get that extra time only up to twice the time of this answer.
 
     Returns:
         The answer or the failure of each server. One that has not answered has a ``TimeoutError``.
+
+    Raises:
+        TimeoutError: The caller's ``deadline`` has come before the servers' time was up.
     """
     inquiry = _Inquiry(dialler, login, question, deadline, pause)
     inquiry.resolve_names(addresses)
@@ -108,7 +114,7 @@ class _Inquiry(Generic[T]):
         self.end = self._latest_end  # when to stop waiting; the first answer makes it earlier
 
         self._pause = pause
-        self._next_question_at = 0.0
+        self._next_question_at = 0.0  # in the past: the first server is asked at once
 
         self.answers: dict[Witness, T | Exception] = {}  # a timeout for each that has not answered yet
         self._running: dict[Future[Any], Witness] = {}
@@ -140,7 +146,8 @@ class _Inquiry(Generic[T]):
         for future in done_in_start_order:
             witness = self._running.pop(future)
             outcome: Any = future.exception() or future.result()
-            if witness.ips:  # this thread has asked a server; the others have looked up a name
+            has_asked_server = bool(witness.ips)  # for a witness without IP addresses, the thread has looked up a name
+            if has_asked_server:
                 self._note_answer(witness, outcome)
             elif future.exception():  # the name was not resolved
                 self.answers[witness] = outcome

@@ -11,7 +11,8 @@ is due and no byte arrives. The *token* is what a login returns, and goes with e
 what a call does, for errors.
 
 A torch store makes its calls within ``waiting_until(end)``, which lets them wait until the store's own, longer timeout.
-``patience.end`` is that time; for all other callers it is in the past.
+``patience.end`` is that time; for all other callers it is in the past. ``Patience`` also holds the other time limits,
+which grow while etcd is slow. The *pool* has the connections and the watches, and knows which member is in use.
 """
 
 from __future__ import annotations
@@ -163,11 +164,12 @@ class Gateway(Unpicklable):
         """Return the version of the member in use."""
 
         def ask_without_login(member: int, deadline: float) -> str:
-            reply = self._exchange(member, "/version", b"", None, deadline).json_or_raise()
+            answer = self._exchange(member, "/version", data=b"", token=None, deadline=deadline)  # no data: a GET
+            reply = answer.json_or_raise()
             return parse_reply(lambda json: str(json["etcdserver"]), reply)
 
         try:
-            return self._call(what, "maintenance/status", {}, lambda json: str(json["version"]), writes=False)
+            return self._call(what, "maintenance/status", body={}, read=lambda json: str(json["version"]), writes=False)
         except Refusal:  # some versions give their status to root only
             version, _ = self._try_members(what, ask_without_login, writes=False)
             return version
@@ -179,7 +181,7 @@ class Gateway(Unpicklable):
             learners = [member for member in json["members"] if member.get("isLearner")]
             return len(json["members"]) - len(learners), len(learners)
 
-        return self._call(what, "cluster/member/list", {}, read, writes=False)
+        return self._call(what, "cluster/member/list", body={}, read=read, writes=False)
 
     def watch(self, what: str, key: bytes, end: bytes, revision: int, *, within: float | None = None) -> Watch:
         """Watch the keys from ``key`` up to ``end``, starting at ``revision``.
@@ -243,7 +245,7 @@ class Gateway(Unpicklable):
         unsure = False
         backoff = Backoff(_FIRST_PAUSE, _LONGEST_PAUSE)
         while True:
-            self._pool.check_open()
+            self._pool.check_open()  # raises after close()
             member = self._pool.member
             try:
                 if self._login.is_needed(self.cluster):
@@ -338,15 +340,15 @@ class Gateway(Unpicklable):
         else:
             # Connect first, so that an unreachable member fails here, and does not get the extra time of a login.
             self._wait_for_connection(member, deadline)
-        self._login.token(self.cluster, member, deadline)
+        self._login.token(self.cluster, member, deadline)  # starts a login unless one runs, and waits for it
 
     def _check_token(self, member: int, deadline: float) -> None:
         """If the member is silent, check whether our token is the cause, and drop the token if so.
 
         An etcd that was restored from a snapshot does not answer a request whose token is newer than the snapshot.
         """
-        token = self._login.token(self.cluster, member, deadline)
-        if token is None:
+        token = self._login.token(self.cluster, member, deadline)  # logs in if necessary
+        if token is None:  # there is no user
             return
 
         self._wait_for_connection(member, deadline)
@@ -404,7 +406,8 @@ class Gateway(Unpicklable):
 
     def _authenticate(self, member: int, password: str, deadline: float) -> str:
         data = json.dumps({"name": self.cluster.user, "password": password}).encode()
-        return parse_reply(_token_in, self._request(member, "auth/authenticate", data, None, deadline))
+        reply = self._request(member, "auth/authenticate", data, token=None, deadline=deadline)
+        return parse_reply(_token_in, reply)
 
     def _request(self, member: int, method: str, data: bytes, token: str | None, deadline: float) -> Any:
         """Send a request to the API, and return its JSON. Until a request has succeeded, try each of ``_PATHS``."""
@@ -446,7 +449,7 @@ class Gateway(Unpicklable):
         """Send the request ``data`` for a watch to one member, and wait until etcd has created the watch."""
         # The answer to a watch does not show which of _PATHS this etcd serves, so find that out with a read.
         if not self._path:
-            self._ask(member, "kv/range", _SMALL_READ, deadline)
+            self._ask(member, "kv/range", _SMALL_READ, deadline)  # sets self._path
 
         def open_with(token: str | None) -> Watch:
             connection = self._pool.connect(member, deadline)
@@ -470,7 +473,8 @@ class Gateway(Unpicklable):
         try:
             status = _send(connection, f"{self._path}/watch", data, token, deadline)
             if status != 200:
-                Answer(status, connection.read_body(deadline)).json_or_raise()
+                answer = Answer(status, connection.read_body(deadline))
+                answer.json_or_raise()  # always raises with this status
         except OSError as error:
             raise broken_by(error, sent=True, tls=self.cluster.tls) from error
 

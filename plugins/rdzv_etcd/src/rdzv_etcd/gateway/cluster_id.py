@@ -1,7 +1,8 @@
 """Makes sure that the members of an endpoint are one cluster. In two clusters, a run would become two jobs.
 
 A cluster that was restored has a new id. So a new id is refused only if another member still has a different one.
-A *member* is one server of the cluster, here its index in the endpoint.
+A *member* is one server of the cluster, here its index in the endpoint. After ``Broken``, a call tries the next member;
+an ``EtcdError`` ends the call.
 """
 
 from __future__ import annotations
@@ -79,6 +80,7 @@ def _ask(cluster: Cluster, address: tuple[str, int], deadline: float) -> int:
     """Return a member's cluster id. A watch needs no login for this: the answer has the id even if it is a refusal."""
     host, port = address
     with closing(Connection(Address(host=host, port=port), cluster.ssl_context(), deadline)) as connection:
-        connection.request("POST", "/v3beta/watch", {}, _WATCH, deadline)  # all versions have this path
+        no_headers: dict[str, str] = {}
+        connection.request("POST", "/v3beta/watch", no_headers, _WATCH, deadline)  # all versions have this path
         first_line = connection.read_lines(deadline)[0]
         return cluster_id_in(json.loads(first_line))

@@ -5,7 +5,8 @@ and asked again, none would get in. So a login runs in a thread of its own, and 
 It is repeated only if the member answers other requests much faster: then it was lost.
 
 etcd also fails a login after the check if it is too busy to record it. So a node first waits until the member is
-*calm*, that is, answers fast. A *member* is one server of the cluster, here its index in the endpoint.
+*calm*, that is, answers fast. A *member* is one server of the cluster, here its index in the endpoint. After
+``Broken``, a call tries the next member; an ``EtcdError`` ends the call.
 """
 
 from __future__ import annotations
@@ -168,8 +169,9 @@ class Login:
         since = self._silent_since or now - silence
         self._silent_since = since
 
-        is_fast_without_token = now - since > _MOST_DELAY_RATIO * time_read(None)
-        if is_fast_without_token and time_read(token) == math.inf:
+        seconds_without_token = time_read(None)
+        is_fast_without_token = now - since > _MOST_DELAY_RATIO * seconds_without_token
+        if is_fast_without_token and time_read(token) == math.inf:  # infinite: this read got no answer in time
             self.forget(token)
 
     def note_answer(self, *, has_worked: bool) -> None:

@@ -69,7 +69,8 @@ class Pool:
             with self._connections[member].borrow(deadline) as connection:
                 yield connection
         except OSError as error:
-            raise broken_by(error, sent=connection is not None, tls=self._cluster.tls) from error
+            may_have_sent = connection is not None  # the caller has got the connection, and the error is from its block
+            raise broken_by(error, sent=may_have_sent, tls=self._cluster.tls) from error
         if member != self.member:  # the client has switched to another member meanwhile
             self._connections[member].close_idle()
 

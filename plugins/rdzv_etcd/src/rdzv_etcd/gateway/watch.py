@@ -1,4 +1,7 @@
-"""A watch: one request whose answer stays open, with one line of JSON per batch of changes."""
+"""A watch: one request whose answer stays open, with one line of JSON per batch of changes.
+
+A ``Refusal`` is an error that etcd has sent. ``Broken`` is the failure of one member, after which another is tried.
+"""
 
 from __future__ import annotations
 
@@ -24,7 +27,7 @@ class Watch:
     """Receives the changes of some keys. For one thread at a time; any thread may call :meth:`end`."""
 
     def __init__(self, connection: Connection, member: int) -> None:
-        self.member = member
+        self.member = member  # the server's index in the endpoint; the pool ends this watch when that server fails
         self.connection = connection
         self._lines: deque[bytearray] = deque()
         self._reading = threading.Lock()
@@ -80,7 +83,8 @@ class Watch:
         """End the watch. A thread in :meth:`next` gets :class:`WatchEnded`, and closes the connection."""
         self._ended = True
         self.connection.interrupt()
-        if self._reading.acquire(blocking=False):
+        has_no_reader = self._reading.acquire(blocking=False)
+        if has_no_reader:
             self.connection.close()
             self._reading.release()
 

@@ -48,9 +48,10 @@ class Access:
     """
 
     def __init__(self, client: Any) -> None:
-        self._closes_clients = isinstance(client, list)
+        self._closes_clients = isinstance(client, list)  # a list has one client per member, and we close those
         self._clients = list(client) if self._closes_clients else [client]
         self._member = SystemRandom().randrange(len(self._clients))  # spreads nodes over members
+        # Our own clients also know the cluster's settings and files. None if the caller has made the clients.
         self._own_clients = client if isinstance(client, ClusterClients) else None
 
         timeout = self._own_clients.cluster.timeout if self._own_clients else self._clients[0].read_timeout
@@ -161,7 +162,8 @@ class Access:
         set_timeout(client, self.patience.silence)
         errors: list[Exception] = []  # _run_call() puts the call's error here
         answer: Future[_T] = in_thread(_run_call, call, client, errors)
-        if not self.patience.wait_for(answer, deadline):
+        has_ended = self.patience.wait_for(answer, deadline)  # waits beyond the deadline if etcd has been slow
+        if not has_ended:
             late[member] = answer
             raise Broken(_NO_ANSWER, sent=True)
 

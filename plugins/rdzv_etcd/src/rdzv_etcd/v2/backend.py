@@ -16,7 +16,8 @@ The *roster* is the live records. A node is *known* if etcd has its record with 
 etcd's *index* counts all its writes. ``prevExist``, ``prevIndex`` and ``prevValue`` are conditions on a key's present
 state; a write raises ``Refused`` if one does not hold. ``refresh=True`` renews only the TTL of a key.
 
-``_access`` sends the requests, with retries. Their argument ``what`` says what a call does, for errors.
+``_access`` sends the requests, with retries. Their argument ``what`` says what a call does, for errors. A
+``DirectoryWatch`` counts the changes in one directory, and wakes the calls that wait for one.
 """
 
 from __future__ import annotations
@@ -186,7 +187,8 @@ class EtcdRendezvousBackend(CoordinationBackend, Unpicklable):
                 return current
 
             # If the leader has gone, return early: the caller then sends a keep-alive, which may make it the leader.
-            if watch.take_lost_leader():
+            has_lost_leader = watch.take_lost_leader()  # also resets the flag, so each loss is reported once
+            if has_lost_leader:
                 return None
             has_changed = watch.wait(mark, deadline - monotonic())
             if not has_changed:
@@ -257,7 +259,9 @@ class EtcdRendezvousBackend(CoordinationBackend, Unpicklable):
                 return False
 
             try:
-                written = self._access.write(what, key, None, _whole_seconds(ttl), refresh=True, prevIndex=node.index)
+                written = self._access.write(
+                    what, key, value=None, seconds=_whole_seconds(ttl), refresh=True, prevIndex=node.index
+                )
             except Refused:  # the key has changed, perhaps by our own renewal whose answer was lost: read it again
                 node = None
                 continue
@@ -299,7 +303,7 @@ class EtcdRendezvousBackend(CoordinationBackend, Unpicklable):
         try:
             if wanted:
                 return self._access.write(
-                    what, self._names.leader, None, _whole_seconds(ttl), refresh=True, prevValue=node_id
+                    what, self._names.leader, value=None, seconds=_whole_seconds(ttl), refresh=True, prevValue=node_id
                 )
             self._access.delete(what, self._names.leader, prevValue=node_id)
         except Refused:  # our lead has expired since the read
@@ -359,7 +363,7 @@ class EtcdRendezvousBackend(CoordinationBackend, Unpicklable):
         pages = [page.key for page in self._access.read_all(what, directory)]
         for key in (self._names.register, *pages):
             with suppress(Refused):  # it does not exist
-                self._access.write(what, key, None, seconds, refresh=True, prevExist=True)
+                self._access.write(what, key, value=None, seconds=seconds, refresh=True, prevExist=True)
 
     # -- level 2: the roster
 

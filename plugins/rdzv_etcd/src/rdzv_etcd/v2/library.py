@@ -93,7 +93,8 @@ def clients_of(cluster: Cluster) -> list[Any]:
         options["retries"] = Retry(total=None, connect=0, read=0, status=0, other=0, redirect=_MOST_REDIRECTS)
         if cluster.tls:
             options["cert_reqs"] = "CERT_REQUIRED"
-            options["assert_hostname"] = None if cluster.check_hostname else False  # None is urllib3's usual check
+            # For urllib3, None means the usual check of the host name, and False means no check.
+            options["assert_hostname"] = None if cluster.check_hostname else False
         clients.append(client)
 
     clients.load_files()  # gives them the login and the certificates

@@ -3,7 +3,7 @@
 The v2 API returns one event per request, and python-etcd cannot interrupt a request. So one thread requests event after
 event, and the calls wait for that thread. etcd's *index* counts all its writes, and says where a watch continues.
 ``index_in`` returns the index that comes with an error, and ``checked`` makes sure that the fields of an event have the
-right types.
+right types. ``Access.call`` passes a client of python-etcd to a function, and repeats that after a failure.
 """
 
 from __future__ import annotations
@@ -94,7 +94,7 @@ class DirectoryWatch:
             except RendezvousConnectionError:
                 # Pause, and go on from etcd's present index. If that cannot be read either, keep the old one.
                 with self._changed:
-                    self._changed.wait_for(lambda: self.is_closed, _PAUSE)
+                    self._changed.wait_for(lambda: self.is_closed, _PAUSE)  # a sleep that close() can end
                 with suppress(RendezvousConnectionError):
                     index = self._read_index()
                 self._count_event()
