@@ -5,6 +5,9 @@ that write the same bytes would both be told that they won. So each stored value
 with each write, and the whole value is the token.
 
 The *register* is the one value of a run that all nodes share. Its *token* tells one write of it from all others.
+``peek()`` reads a key without waiting. ``compare_and_set()`` returns what the key then holds, and whether this call
+wrote it. For both, None stands for a missing key.
+
 The backend over a TCPStore is in :mod:`.coordination`.
 """
 
@@ -84,8 +87,9 @@ class C10dRendezvousBackend(RendezvousBackend, Unpicklable):
         word = secrets.token_hex(_WORD_LENGTH // 2).encode()  # each random byte gives two characters
         value = _FORMAT_MARK + word + b" " + bytes(state)
         check_size(value, f"The register of run {self._run_id!r}")
+        expected = cast("bytes | None", token)  # the token is the whole stored value
         try:
-            stored, written = compare_and_set(self._store, self._key, cast("bytes | None", token), value)
+            stored, written = compare_and_set(self._store, self._key, expected, value)
         except (RuntimeError, ValueError, TimeoutError) as error:
             raise self._connection_error("write the register", error, maybe_applied=True) from error
         if stored is None:

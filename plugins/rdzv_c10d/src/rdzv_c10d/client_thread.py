@@ -140,7 +140,7 @@ class ClientThread:
             return
         self.connected.set_result(None)
 
-        while (item := self._jobs.get()) is not None:
+        while (item := self._jobs.get()) is not None:  # stop() puts None
             future, job = item
             if self.is_stopping:  # _run() refuses the rest of the queue
                 _fail(future, NotStarted())

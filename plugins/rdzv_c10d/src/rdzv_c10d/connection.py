@@ -4,6 +4,9 @@ A *job* is a function that makes some calls of a torch client; it runs in that c
 caller has timed out while the job goes on. ``Patience`` holds the time limits, and makes them longer after a late job:
 its ``delay`` is the seconds that such a job took. A *waiter* blocks on a client of its own until a key appears.
 
+A ``ClientThread`` owns one client, and runs jobs in order. Its future ``connected`` is done when the attempt to connect
+has ended. Its ``stop()`` lets the present job finish, and ``disconnect()`` makes a blocked torch call fail.
+
 A connection error has the flag ``maybe_applied``: the store may have made the write, although the call has failed.
 """
 
@@ -51,7 +54,7 @@ class StoreConnection:
         self.source = source
         self.patience = Patience(call_timeout)
         self._lock = threading.Lock()
-        self.is_closed = False
+        self.is_closed = False  # the waiters read this too: once it is set, they no longer block
         self._thread: ClientThread | None = None
         self._thread_started_at = 0.0
         self._connect_timeout = CONNECT_TIMEOUT
@@ -125,8 +128,8 @@ class StoreConnection:
         for future, asked_at in self._late.items():
             dead_at = asked_at + self.patience.silence  # after so long without an answer, a connection counts as dead
             seconds = min(deadline, dead_at) - monotonic()
-            has_ended = bool(futures.wait([future], seconds).done)
-            if not has_ended:
+            ended, _ = futures.wait([future], timeout=seconds)
+            if future not in ended:
                 if dead_at <= deadline:  # the wait has lasted until ``dead_at``, so the connection is dead
                     return False
                 # Only this caller's time is over. The job may still end, so keep the connection for the next caller.
@@ -153,7 +156,7 @@ class StoreConnection:
     def _await_connected(self, thread: ClientThread, what: str, deadline: float) -> None:
         """Return when the thread has its client. Raise ``RendezvousConnectionError`` if that fails or is too slow."""
         try:
-            thread.connected.result(deadline - monotonic())
+            thread.connected.result(timeout=deadline - monotonic())  # waits, and raises the error of the attempt
             self._connect_timeout = CONNECT_TIMEOUT  # earlier failures may have doubled it
         except futures.TimeoutError:
             self._raise_still_connecting(thread, what)
@@ -250,8 +253,9 @@ class StoreConnection:
         # A wait that is ended by a disconnect makes torch print to stderr. So try to wake the waiters first.
         if call_thread is not None and any(waiter.is_blocked for waiter in self._waiters):
             with suppress(Exception):
-                call_thread.submit(wake).result(STOP_TIMEOUT)
+                call_thread.submit(wake).result(timeout=STOP_TIMEOUT)
 
+        # stop() ends a waiter's wait, and hands over its thread, or None if it has none.
         waiter_threads = [waiter.stop() for waiter in self._waiters]
         _end_threads([thread for thread in (call_thread, *waiter_threads) if thread is not None])
         self.source.close()

@@ -19,6 +19,7 @@ changed by an ``edit`` function, which gets the present value, and returns the n
 called again if another node has written first. Values are immutable: ``with_*()`` and ``without_*()`` return copies.
 
 ``client.add(self._keys.log, 1)`` reserves the next number of the log. An entry must then be written under that number.
+A call with ``writes=True`` is never retried, and its error says that the write may have been applied.
 """
 
 from __future__ import annotations
@@ -80,14 +81,15 @@ class C10dCoordinationBackend(CoordinationBackend, Unpicklable):
         self._connection = StoreConnection(source, call_timeout)
         self._state_waiter = self._connection.key_waiter()
         self._roster_waiter = self._connection.key_waiter()
-        self._state = StateCache(run_id, self._connection)
+        self._state = StateCache(run_id, self._connection)  # reads and updates the run's state, and keeps the last one
         # For each node that this process has announced: its last known state, decoded and as stored.
         self._nodes: dict[str, tuple[NodeState, bytes]] = {}
         self._kept_alive_at: dict[str, float] = {}
-        # The run's state counts how often a leader has given up its lease. wait_state() last saw this count.
+        # The run's state counts how often a leader has given up its lease. wait_state() last saw this count; it is
+        # None before the first wait.
         self._leases_given_up: int | None = None
         self._reader_lock = threading.Lock()
-        self._reader = MembershipReader(self._keys)
+        self._reader = MembershipReader(self._keys)  # builds the roster from the log and the keep-alives
 
     def __repr__(self) -> str:
         return f"<C10dCoordinationBackend run {self._run_id!r} in {self._source.where}>"
@@ -108,7 +110,11 @@ class C10dCoordinationBackend(CoordinationBackend, Unpicklable):
                 return None
             return run.with_register(bytes(state), new_token)
 
-        run = self._connection.call("write the register", lambda client: self._state.update(client, edit), writes=True)
+        def write(client: Any) -> RunState:
+            """Return the state that is stored now: the edited one, or the one that edit() has refused to change."""
+            return self._state.update(client, edit)
+
+        run = self._connection.call("write the register", write, writes=True)
         if run.token is None:  # the register is empty
             return None
         written = run.token == new_token
@@ -132,8 +138,10 @@ class C10dCoordinationBackend(CoordinationBackend, Unpicklable):
             # More nodes may leave now. Poll for a while, so that this node can leave without waking all others again.
             next_key = self._keys.change(run.changes + 1)
             try:
-                reading = self._state_waiter.wait(next_key, end - monotonic(), self._state.read, poll_first=was_woken)
-            except Closed:
+                reading = self._state_waiter.wait(
+                    next_key, end - monotonic(), then=self._state.read, poll_first=was_woken
+                )
+            except Closed:  # another thread has called close()
                 return None
             if reading is None:  # timeout
                 return None
@@ -377,7 +385,8 @@ class C10dCoordinationBackend(CoordinationBackend, Unpicklable):
 
         def publish(client: Any) -> None:
             for index, page in enumerate(stored):
-                compare_and_set(client, self._keys.page(group, index), None, page)  # a page that exists stays
+                key = self._keys.page(group, index)
+                compare_and_set(client, key, expected=None, new=page)  # writes only if the page is missing
             self._state.update(client, edit)
 
         self._connection.call("publish the members of a round", publish, writes=True)
@@ -450,12 +459,12 @@ class C10dCoordinationBackend(CoordinationBackend, Unpicklable):
     def _delete_keys(self, client: Any) -> None:
         """Delete all keys of the run, or raise if it has live nodes."""
         reader = MembershipReader(self._keys)
-        reader.read(client)
+        reader.read(client)  # fills reader.membership with the nodes of the run
         if live := reader.membership.live:
             raise live_run_error(sorted(live), run_id=self._run_id, backend=self.name)
 
         run = self._state.read(client).full
-        reader.sweeper.delete_all(client, run.changes)
+        reader.sweeper.delete_all(client, run.changes)  # the log, the nodes, and the keys of all changes
 
         page_keys = [self._keys.page(group, index) for group, page_count in run.groups for index in range(page_count)]
         history_keys = self._history_keys(client)

@@ -138,12 +138,14 @@ def _create_source(
         for_first_node=options["last_call_timeout"] if expects_other_nodes else 0.0,  # if no other node has come yet
         for_silent_nodes=options["store_outage_timeout"],  # if the other nodes have stopped sending keep-alives
     )
-    tls = StoreTLS(run_key(options), options["store_tls"])
+    secret = run_key(options)  # all nodes of a run share it, and derive the store's TLS key from it
+    tls = StoreTLS(secret, options["store_tls"])
     return EndpointSource(target, params.run_id, tls=tls, stay=stay)
 
 
 def _warn_of_split_brain(params: RendezvousParameters, event: Event) -> None:
     """Warn at the first join if two parts of the job could each form a round, at two stores of the endpoint's list."""
+    # ``last_round`` is the round that this node was in before, if there is one.
     is_first_join = isinstance(event, NodeJoining) and not event.last_round
     majority = params.max_nodes // 2 + 1
     half_is_enough = params.min_nodes < majority

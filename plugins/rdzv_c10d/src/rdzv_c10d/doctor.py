@@ -38,7 +38,7 @@ def examine(endpoint: str, *, machine: object = None, patience: float = 0.0) -> 
     with open_run(endpoint, run_id, "c10d", nodes=2, hosts=True) as handler:
         return tuple(
             Finding(what=found.check, well=found.level == "ok", seen=found.text, advice=found.advice)
-            for found in diagnose(handler, 1)
+            for found in diagnose(handler, nodes=1)
             if found.level == "failure" or found.check in _ALWAYS_SHOWN
         )
 

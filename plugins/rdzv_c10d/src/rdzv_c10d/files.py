@@ -107,7 +107,8 @@ class _File:
 
         def job(_no_client: None) -> T:
             locks = _LOCKS_BY_FILE.get()
-            lock = locks.setdefault(os.path.realpath(self._path), threading.Lock())
+            real_path = os.path.realpath(self._path)
+            lock = locks.setdefault(real_path, threading.Lock())  # the first call for this file adds the lock
             with lock:
                 self._check()
                 if monotonic() > deadline:  # the caller has given up, so its write must not happen now
@@ -115,7 +116,8 @@ class _File:
                 return function()
 
         try:
-            return self._thread.get().submit(job).result(timeout)
+            thread = self._thread.get()  # a forked child gets a thread of its own
+            return thread.submit(job).result(timeout)
         except futures.TimeoutError:
             raise RendezvousConnectionError(
                 f"The file {show(self._path)} did not answer within {timeout:g} s. A node hangs while it has the lock "

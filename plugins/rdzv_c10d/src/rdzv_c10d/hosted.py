@@ -50,7 +50,7 @@ class Stay:
     """What a process that exits owes the nodes that use its store. Times are seconds."""
 
     after_end: float = 0.0
-    """How long to wait for the other nodes to leave, once the run has ended. 0 until then."""
+    """How long to wait for the other nodes to leave. It is 0 until the run has ended; the backend then sets it."""
     left_early: bool = False
     """This process's node has left a run that goes on, and no signal has told the process to end."""
     for_first_node: float = 0.0
@@ -139,7 +139,7 @@ class HostedStore:
         """Wait until the nodes of other processes have left. With ``explain``, tell the user why this process stays."""
         deadline = monotonic() + self._stay.for_first_node
         last_others: set[str] = set()
-        for roster in self._rosters():
+        for roster in self._rosters():  # pauses between two rosters
             others = {entry.node_id for entry in roster.records} - _own_nodes
             if others:
                 deadline = monotonic() + self._stay.for_silent_nodes
@@ -158,7 +158,7 @@ class HostedStore:
                 )
 
     def _rosters(self) -> Iterator[Roster]:
-        """The roster, again and again, until the store stops."""
+        """The roster, again and again with a pause between, until the store stops."""
         reader = MembershipReader(RunKeys(self._run_id))
         with suppress(RuntimeError, RendezvousError):  # if the roster cannot be read, the caller stops waiting
             while (server := self.server) is not None:  # another thread may drop it

@@ -18,7 +18,7 @@ by the address.
 
 The *run key* is a secret that all nodes of a run share. TLS is *offered* if this node can derive a TLS key from it, and
 *required* if the user insists on TLS. ``secured()`` and ``unsecured()`` return the arguments for a TCPStore with and
-without it.
+without it. ``peek()`` reads a key without waiting, and returns None if it is missing.
 """
 
 from __future__ import annotations
@@ -32,6 +32,7 @@ import threading
 import time
 from contextlib import suppress
 from datetime import timedelta
+from functools import partial
 from time import monotonic
 from typing import Any
 from weakref import WeakSet
@@ -151,8 +152,10 @@ class EndpointSource(Source):
         if hosted is not None and not uses_endpoint_name:
             host = hosted.own_host
 
+        connect_client = partial(self._connect_client, host, address.port)
         try:
-            client, client_socket = create_with_socket(lambda: self._connect_client(host, address.port))
+            # Also find the socket that torch opens for the client. Shutting it down ends a blocked torch call.
+            client, client_socket = create_with_socket(connect_client)
             if len(self.target.addresses) > 1:
                 self._note_client(address, client, client_socket)
             self._end_trial(client)  # does nothing unless a store is on trial
@@ -190,16 +193,20 @@ class EndpointSource(Source):
         """Host the store at the only address, or make sure that something listens there. Raise if nothing does."""
         check = self._check_may_host(address)
         self._address = address
-        if check.may_host and self._try_to_host(address):
+        # ``may_host`` is None while DNS does not know the endpoint's name. Then neither of these is true.
+        is_own_address = check.may_host is True
+        is_foreign_address = check.may_host is False
+
+        is_hosting = is_own_address and self._try_to_host(address)  # that fails if another process has the port
+        if is_hosting:
             return
 
-        # This machine lacks the address, but the address may be translated to it. No trial begins while DNS does not
-        # know the name (None): the name may yet turn out to be this machine's.
-        if check.may_host is False and self._may_begin_trial:
+        # A foreign address may be translated to this machine. A name that DNS does not know gets no trial: it may yet
+        # turn out to be this machine's own.
+        if is_foreign_address and self._may_begin_trial:
             self._begin_trial(address)
 
-        # If this node may host, _try_to_host() has failed above, because another process has the port.
-        self._is_port_taken = bool(check.may_host)
+        self._is_port_taken = is_own_address and not is_hosting
 
         # The probe can also detect a program that accepts a connection and closes it at once. That takes time, so ask
         # for it only after a client has failed.
@@ -298,7 +305,8 @@ class EndpointSource(Source):
             if address == own:
                 is_earlier = False
                 continue
-            if probe_store(address) is not None:  # no store answers there
+            probe_error = probe_store(address)
+            if probe_error is not None:  # no store answers there
                 continue
             if is_earlier or self._is_established(address):
                 logger.info("run '%s': stops hosting, since there is a store at %s", self._run_id, address)
@@ -306,7 +314,7 @@ class EndpointSource(Source):
                 self._hosted = None
                 return False
 
-        self._hosted.server.set(ESTABLISHED, b"yes")
+        self._hosted.server.set(ESTABLISHED, b"yes")  # any value will do: readers only check that the key exists
         # This key tells the other nodes that the host gives way to a rival. A store without it counts as fixed.
         self._hosted.server.set(self._keys.host, random_word())
         self._disconnect_clients()
@@ -435,7 +443,7 @@ class EndpointSource(Source):
             )
 
         nodes = self.target.max_nodes
-        limit = raise_file_limit()
+        limit = raise_file_limit()  # increases the limit of open files as far as it may, and returns the result
         needed = files_of_host(nodes)
         if limit < needed:
             text = "run '%s': the host of the store is limited to %d open files, but %d nodes can need %d. %s"
@@ -486,19 +494,21 @@ class EndpointSource(Source):
         if known is not None and known.may_host is not None:
             return known
 
-        is_host = self.target.is_host
-        if is_host is False:
+        must_host = bool(self.target.is_host)
+        must_not_host = self.target.is_host is False
+        if must_not_host:
             check = HostCheck(may_host=False, reason="is_host=false")
-        elif is_host and len(self.target.addresses) == 1:  # with a list, is_host does not say which address is ours
+        elif must_host and len(self.target.addresses) == 1:  # with a list, is_host does not say which address is ours
             check = HostCheck(may_host=True, reason="is_host=true")
         else:
-            check = check_host(address.host, self._machine)
+            check = check_host(address.host, self._machine)  # finds out whether this machine has the address
         self._checks[address] = check
 
         # Tell the user why this node does not host, but do not repeat the same reason at each attempt.
         is_news = check != known
         if is_news and not check.may_host:
-            yet = " yet" if check.may_host is None else ""
+            waits_for_dns = check.may_host is None
+            yet = " yet" if waits_for_dns else ""
             logger.info(
                 "run '%s': this node does not%s host the store at %s: %s", self._run_id, yet, address, check.reason
             )

@@ -29,7 +29,7 @@ class Membership:
 
     Attributes:
         position: The highest entry number that was looked at.
-        missing: Numbers up to ``position`` whose entries were not there yet.
+        missing: Numbers up to ``position`` whose entries were not there yet. The reader looks for them again.
     """
 
     def __init__(self) -> None:
@@ -95,7 +95,7 @@ class Membership:
     def note_missing(self, number: int, now: float) -> None:
         """An entry is not there: its writer is about to write it, or has died."""
         self.position = max(self.position, number)
-        missing_since = self._missing_since.setdefault(number, now)
+        missing_since = self._missing_since.setdefault(number, now)  # the first call for this entry stores the time
         if now - missing_since < MISSING_ENTRY_TIMEOUT:
             self.missing.add(number)
         else:  # the writer has probably died, so stop looking for the entry
@@ -115,7 +115,7 @@ class Membership:
 
     def saw(self, node_id: str, stamp: str, now: float) -> None:
         """A live node has this stamp now."""
-        first_seen(self._stamps, node_id, stamp, now)
+        first_seen(self._stamps, node_id, stamp, now)  # stores stamp and time, unless the stamp is the same as before
 
     def saw_earlier(self, node_id: str, stamp: str, since: float) -> None:
         """Backdate a node's last keep-alive: the lease shows that the node has had this stamp since ``since``."""

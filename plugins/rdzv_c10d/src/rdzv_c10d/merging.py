@@ -20,7 +20,7 @@ from typing import Any
 from rdzv_core.endpoint import Address
 from rdzv_core.errors import RendezvousError
 
-from .client_socket import create_with_socket
+from .client_socket import ClientSocket, create_with_socket
 from .client_thread import ClientThread
 from .commands import peek
 from .connection import DISCONNECT_TIMEOUT
@@ -98,18 +98,21 @@ class Rivals:
     def _take_census(self, address: Address) -> Census:
         def read(client: Any) -> Census:
             reader = MembershipReader(self._keys)
-            reader.read(client)
+            reader.read(client)  # fills reader.membership with the nodes of the run
             seqs = {node_id: node.seq for node_id, node in reader.membership.live.items()}
             place = self._addresses.index(address)
             host_word = peek(client, self._keys.host)  # None if the key is missing, as in a fixed store
             return Census(place=place, host=host_word, seqs=seqs)
 
-        # Read in a thread that can be disconnected: if the store hangs, a torch call never returns.
-        connect = partial(self._connect, address.host, address.port)
-        thread = ClientThread(lambda: create_with_socket(connect))
+        def open_client() -> tuple[Any, ClientSocket | None]:
+            """Connect a torch client, and find the socket that torch has opened for it."""
+            return create_with_socket(partial(self._connect, address.host, address.port))
+
+        # If the store hangs, a torch call never returns. So a thread opens the client, and runs read() with it.
+        thread = ClientThread(open_client)
         try:
             return thread.submit(read).result(CENSUS_TIMEOUT)
         finally:
             thread.stop()
-            thread.disconnect()
+            thread.disconnect()  # shuts down the client's socket, which makes a blocked torch call fail
             thread.join(DISCONNECT_TIMEOUT)

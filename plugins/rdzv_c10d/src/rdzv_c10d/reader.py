@@ -7,6 +7,8 @@ the live nodes, and a node's *stamp* changes with each of its keep-alives. :mod:
 The *length* of the log is the value of its counter. The reader's *position* is the highest number that it has looked
 at. The log may be shortened or replaced between two reads. A reader notices that by reading its *last entry* again:
 the highest one that it has found so far.
+
+``peek()`` reads a key without waiting, and returns None if it is missing.
 """
 
 from __future__ import annotations
@@ -55,7 +57,7 @@ class MembershipReader:
 
     def _start_over(self) -> None:
         self.membership = Membership()
-        self.sweeper = Sweeper(self._keys, self.membership)
+        self.sweeper = Sweeper(self._keys, self.membership)  # the backend deletes old keys with it
         self._last_entry: tuple[int, bytes] | None = None  # its number, and its stored bytes
         self._checked_at = -math.inf
         self._check_took = 0.0
@@ -125,7 +127,7 @@ class MembershipReader:
             if length != self.membership.position:  # there are new entries
                 return None
             late_entries = self._read_entries(client, length)  # those that were missing, and have come since
-            return None if late_entries else {}
+            return None if late_entries else {}  # None starts over; {} says that nothing is new
 
         # If the reader is far behind, a snapshot may have replaced its new entries, and looking for deleted entries is
         # slow. So it first checks that its last entry is still there.
@@ -157,7 +159,8 @@ class MembershipReader:
                 self._last_entry = position, entry
 
         found = self._read_entries(client, length)
-        is_complete = len(found) == length - position
+        entries_after_snapshot = length - position
+        is_complete = len(found) == entries_after_snapshot
         if is_complete:
             return found
 
@@ -195,7 +198,7 @@ class MembershipReader:
 
             if node.status == "live":
                 alive[node_id] = node
-                self.membership.saw(node_id, node.stamp, now)
+                self.membership.saw(node_id, node.stamp, now)  # a new stamp ends the node's silence
             else:
                 self.membership.remove(node_id, node, now)
 

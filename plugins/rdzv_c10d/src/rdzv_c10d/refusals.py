@@ -35,8 +35,10 @@ def unreachable(
     """Return the error for addresses that do not answer. The ``checks`` say why this node does not host the store."""
     tried = "; ".join(f"{address}: {_explain_probe(address, error)}" for address, error in errors.items())
 
-    # ``may_host`` is None if DNS does not know the name. ``tried`` says that already.
-    distinct_reasons = dict.fromkeys(check.reason for check in checks if check.may_host is False)
+    # ``may_host`` is False if this node must not host, and None if DNS does not know the name. Leave out the latter,
+    # since ``tried`` says that already.
+    reasons = [check.reason for check in checks if check.may_host is False]
+    distinct_reasons = dict.fromkeys(reasons)  # each once, in the same order
     why_not_here = f" This node does not host it: {'; '.join(distinct_reasons)}." if distinct_reasons else ""
     if had_store:
         advice = "It was there before: the process that hosted it has ended, or its machine is down."

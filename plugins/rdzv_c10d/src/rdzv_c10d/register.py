@@ -6,6 +6,8 @@ the list of *pages*, which hold the members of the rounds. Nothing expires in a 
 lifetime of register and pages, in seconds. The pages of one round are a *group*.
 
 The state counts the *changes* that other nodes wait for. Each change creates a key with its number, which wakes them.
+
+A loop over ``attempts()`` raises when the time for the call is over.
 """
 
 from __future__ import annotations
@@ -43,7 +45,8 @@ class StateCache:
         self._keys = RunKeys(run_id)
         self._connection = connection
         self._lock = threading.Lock()
-        self.last_read = _Reading(stored=None, full=RunState(write_id=""), valid=RunState(write_id=""))
+        unwritten = RunState(write_id="")  # the empty state of a run that nobody has written yet
+        self.last_read = _Reading(stored=None, full=unwritten, valid=unwritten)
         self._stamps: dict[str, tuple[str, float]] = {}  # of "lease" and "keep", and when each was first seen
         self._silent_leader: SilentLeader | None = None
 
@@ -87,8 +90,8 @@ class StateCache:
         # With a new id, no other node writes the same bytes. So the stored bytes show who has won.
         value = replace(edited, write_id=random_word()).encode()
         began = monotonic()
-        check_size(value, f"The state of run {self._run_id!r}")
-        stored, written = compare_and_set(client, self._keys.state, before.stored, value)
+        check_size(value, f"The state of run {self._run_id!r}")  # raises if a TCPStore would not accept it
+        stored, written = compare_and_set(client, self._keys.state, expected=before.stored, new=value)
         if not written:
             return self._note_state(stored, began, monotonic()), False
 

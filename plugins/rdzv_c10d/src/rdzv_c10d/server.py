@@ -86,7 +86,7 @@ def _serve(address: Address) -> NoReturn:
     sys.stdout.write(f"{_READY}{address}\n")
     sys.stdout.flush()
     while True:
-        signal.pause()
+        signal.pause()  # sleeps until a signal comes; SIGINT and SIGTERM raise KeyboardInterrupt here
 
 
 def _parse_arguments(arguments: list[str] | None) -> str:

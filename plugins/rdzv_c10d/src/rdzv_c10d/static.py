@@ -90,7 +90,7 @@ class StaticTCPRendezvous(RendezvousHandler):
             return TCPStore(
                 self.master_addr,
                 self.master_port,
-                self.world_size,
+                self.world_size,  # the host's constructor waits until so many nodes have connected
                 is_host,
                 self.timeout,
                 multi_tenant=True,  # lets another TCPStore of this process share the server at this port

@@ -2,6 +2,7 @@
 
 The *log* has a numbered entry for each node that joins, leaves or dies; a *snapshot* replaces its old entries. The
 *register* is the one value of a run that all nodes share. Each *change* of it creates a numbered key to wake waiters.
+The *membership* is what this node has read of the log. ``peek()`` reads a key, and returns None if it is missing.
 """
 
 from __future__ import annotations
@@ -85,7 +86,7 @@ class Sweeper:
         is_outdated = previous is None or previous.position < membership.position
         if is_outdated:
             snapshot = check_size(membership.snapshot().encode(), "The membership log")
-            _, written = compare_and_set(client, key, stored, snapshot)
+            _, written = compare_and_set(client, key, expected=stored, new=snapshot)
             if not written:  # another node has just written one
                 return
             self._gone |= membership.take_forgotten()  # the nodes that left or died at least a TTL ago

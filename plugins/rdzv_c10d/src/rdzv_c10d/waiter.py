@@ -1,6 +1,8 @@
 """Waits for a key to appear in a store, in a way that another thread can end.
 
 A torch client that waits for a key blocks all its other calls. So each waiter has a client and a thread of its own.
+That ``ClientThread`` runs *jobs*, which are functions of the client. Its future ``connected`` is done when the attempt
+to connect has ended. Its ``stop()`` lets the present job finish, and ``disconnect()`` makes a blocked torch call fail.
 """
 
 from __future__ import annotations
@@ -98,14 +100,14 @@ class KeyWaiter:
         except Exception as error:
             # torch's own wait has reached WAIT_TIMEOUT. The connection is still good.
             if type(error).__name__ == "DistStoreError":
-                self._key = ""
+                self._key = ""  # this wait is over, so the next call begins a new one
                 return None
             self._drop(thread)
             if isinstance(error, RendezvousError):  # it already says what is wrong
                 raise error.with_traceback(None) from error.__cause__
             raise self._connection.broken("wait for a change", error, maybe_applied=False) from error
 
-        self._key = ""
+        self._key = ""  # the result is used up
         return result
 
     def _start(self, key: str, then: Job, poll_first: bool) -> tuple[futures.Future[Any], ClientThread]:
@@ -121,7 +123,7 @@ class KeyWaiter:
             has_other_key = self._key not in ("", key)  # "" means that no wait is under way
             waits_for_other_key = has_other_key and not self._result.done()
             if self._thread is not None and waits_for_other_key:
-                futures.wait([self._result], OLD_WAIT_TIMEOUT)
+                futures.wait([self._result], timeout=OLD_WAIT_TIMEOUT)
                 if not self._result.done():
                     self._thread.stop()
                     self._thread.disconnect()
@@ -174,7 +176,7 @@ class KeyWaiter:
                 if may_block():
                     found = thread.wait_for_key(client, key, WAIT_TIMEOUT, may_block)
                 else:
-                    found = await_keys(client, [key], pause_polling)  # polls
+                    found = await_keys(client, [key], stopped=pause_polling)  # polls
                 if found:
                     return then(client)
             return None

@@ -2,6 +2,9 @@
 
 A file operation may block for ever, so each runs in a thread while its caller waits. ``Patience`` holds the timeout,
 and waits longer after a call has succeeded late. A *sweep* is the leader's periodic deletion of unused files.
+
+``cells`` has the operations on the keys of the run, and ``cells.path`` is the run's folder. ``cells.files`` has those
+on the user's folder, which is its ``root``. An ``UnfitFolderError`` says that nodes cannot meet there.
 """
 
 from __future__ import annotations
@@ -148,4 +151,5 @@ class Access:
 
         # The first call runs _check(), which may have increased the timeout meanwhile. Wait for the difference.
         extra_time = self.timeout - timeout_at_start
-        return bool(wait([future], extra_time).done)
+        ended = wait([future], extra_time).done  # the set of the futures that have ended
+        return bool(ended)

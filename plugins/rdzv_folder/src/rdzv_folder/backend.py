@@ -73,7 +73,7 @@ class FolderBackend(Unpicklable, KeyValueBackend):
         self._mirrors: dict[str, Mirror] = {}
         self._sweep_at = -math.inf
         self.has_ended = False
-        """This node has seen the end of its job. A job that was only stopped may go on, and needs its pages."""
+        """The handler sets this when the job has ended. A job that was only stopped may go on, and needs its pages."""
 
     @property
     def mount(self) -> Mount:
@@ -109,7 +109,8 @@ class FolderBackend(Unpicklable, KeyValueBackend):
         # A keep-alive writes the same bytes again. The stored value can then stay, and one rename is enough.
         is_live = version != 0
         if is_live and seen and self._is_stored(key, seen, value):
-            new = access.call(partial(access.cells.swap, key, seen.head, seen.head.value, value, ttl), writes=True)
+            swap = partial(access.cells.swap, key, old=seen.head, value=seen.head.value, content=value, ttl=ttl)
+            new = access.call(swap, writes=True)
         else:
             new = self._store_and_swap(key, seen.head if seen else None, value, ttl)
         if new is None:
@@ -128,7 +129,7 @@ class FolderBackend(Unpicklable, KeyValueBackend):
         """Write new content, if the head is still ``old``. Return the new head, or None."""
         access = self._access.get()
         cells = access.cells
-        base_version = old.version if old else 0
+        base_version = old.version if old else 0  # the version to replace; 0 stands for a missing key
         value_name = access.call(partial(cells.store, key, base_version, self.run_id, content))
         if value_name is None:  # a sweep has deleted the value while it was being stored: count that as a lost race
             return None
@@ -152,7 +153,7 @@ class FolderBackend(Unpicklable, KeyValueBackend):
     def _begin_writing(self) -> None:
         files = self._access.get().cells.files
         if not files.is_writer:
-            files.is_writer = True
+            files.is_writer = True  # from now on, reads may also delete what has expired
             # So far, expiry was judged by this host's clock. A writer can read the file server's, so read all anew.
             self._mirrors.clear()
 
@@ -167,13 +168,14 @@ class FolderBackend(Unpicklable, KeyValueBackend):
 
         rejected = None  # is_news() is not asked twice about the same values
         while True:
-            # Look the mirror up in each pass: _begin_writing() in another thread may have dropped it.
+            # Add a mirror if the group has none. Do so in each pass: _begin_writing() in another thread may drop it.
             mirror = self._mirrors.setdefault(group, Mirror())
             names = access.call(partial(access.cells.names, group))
             read_keys = partial(access.map, access.cells.read)  # reads several keys at once
             values = mirror.refresh(names, prefix, read_keys)
             if values != rejected and is_news(values):
-                if timeout:  # the caller follows changes, and one change is often followed by more
+                follows_changes = timeout != 0  # without a timeout, the caller only takes a look
+                if follows_changes:  # one change is often followed by more
                     pace.hurry()
                 return values
             if time.monotonic() >= deadline:
@@ -195,7 +197,12 @@ class FolderBackend(Unpicklable, KeyValueBackend):
 
         # Each step deletes one key, and is a call with its own timeout. One timeout would not do for a large run.
         steps = sweep_in_steps(access.cells, everything=True)
-        while access.call(lambda: next(steps, False), writes=True):  # each step yields True
+
+        def make_step() -> bool:
+            """Delete one key. Return False if none was left."""
+            return next(steps, False)
+
+        while access.call(make_step, writes=True):
             pass
 
     def count(self) -> int:

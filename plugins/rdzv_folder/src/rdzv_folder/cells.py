@@ -95,8 +95,9 @@ class Cells:
         self.files = files
         self.path = os.path.join(files.root, name)
         self.seen: dict[str, Sighting] = {}
-        """The last look at each key."""
+        """The last look at each key. The backend uses it to save a read before a write."""
         self.writer = secrets.token_hex(4)
+        """The id of this client in the heads that it writes."""
         self._version = 0
         self._has_checked_user = False
         self._writers: dict[str, tuple[int, float]] = {}
@@ -157,7 +158,8 @@ class Cells:
             # The first line of the file is the run id in JSON. Try again if it cannot be parsed: the file is damaged,
             # or a writer has replaced the value meanwhile, so that the file is gone and counts as empty.
             with suppress(ValueError, RecursionError):
-                stored = self.files.read(f"{self.path_of(key, seen.head.value)}/value") or b""
+                path = f"{self.path_of(key, seen.head.value)}/value"
+                stored = self.files.read(path) or b""
                 first_line = stored.partition(b"\n")[0]
                 return str(json.loads(first_line))
         return None
@@ -214,7 +216,10 @@ class Cells:
         raise OSError(f"{cell} looks empty, but cannot be deleted. If this stays so, run `rm -r {quote(cell)}`")
 
     def _confirm_absence(self, cell: str, names: list[str], *, is_last_attempt: bool) -> bool:
-        """Return whether a cell has really no head. Its listing had none, but may have missed one in a rename."""
+        """Return whether a cell has really no head. Its listing had none, but may have missed one in a rename.
+
+        A writer finds that out by deleting the cell.
+        """
         if not self.files.is_writer:
             # This client may delete nothing. It believes the listing if the cell is gone, or no attempt is left.
             return is_last_attempt or not os.path.isdir(cell)
@@ -224,7 +229,7 @@ class Cells:
         if names:
             with ignoring(*GONE, *READ_ONLY):
                 self.files.delete_files(cell)
-        return remove_if_empty(cell)
+        return remove_if_empty(cell)  # False if the cell has entries
 
     def _keep_newest(self, cell: str, heads: list[Head]) -> Head:
         """Return the newest of several heads. A cell has several if a run's folder was copied twice to one place."""
@@ -269,7 +274,8 @@ class Cells:
         ``is_watched`` says that this client saw the key's previous head a short time ago.
         """
         now = time.monotonic()
-        latest_version, latest_since = self._writers.get(head.writer, (0, now))
+        unknown_writer = 0, now  # each version is higher than 0
+        latest_version, latest_since = self._writers.get(head.writer, unknown_writer)
         if head.version > latest_version:  # this is the latest write that is known of this writer
             if len(self._writers) > MOST_REMEMBERED:  # this is only a cache, and must not grow for ever
                 self._writers.clear()
@@ -333,7 +339,7 @@ class Cells:
             self.files.make_root(again=True)
             with ignoring(*GONE):
                 self.files.make_folder(self.path)
-                self.files.check_owner(self.path)
+                self.files.check_owner(self.path)  # raises if another user has put something in its place
                 self.files.make_folder(os.path.dirname(folder))
             self.files.names(os.path.dirname(folder))  # names() makes NFS forget that the folder was missing
         return self.files.make_folder(folder)  # the last attempt raises its error
@@ -342,7 +348,8 @@ class Cells:
         """Make a stored value current, if the head is still ``old``. Return the new head, or None."""
         new = self._next_head(old, value, ttl)
         began = time.monotonic()
-        if not self._rename(key, old, new):
+        was_renamed = self._rename(key, old, new)
+        if not was_renamed:
             return new if self._was_renamed_anyway(key, old, new) else None
 
         now = time.monotonic()

@@ -87,9 +87,9 @@ class Files:
     def __init__(self, root: str) -> None:
         self.root = root
         self.mount = Mount()
-        """Known after :meth:`check`."""
+        """The file system of the user's folder: its type and options. Known after :meth:`check`."""
         self.is_writer = False
-        """Until this is set, reads change nothing in the folder."""
+        """The backend sets this before its first write. Until then, reads change nothing in the folder."""
         self._device: int | None = None
         """The device of the user's folder, once that was seen."""
         self._folder_mode = stat.S_IRWXU
@@ -98,7 +98,7 @@ class Files:
         self._watched: dict[str, float] = {}
         """By path: when :meth:`watch` was first called."""
         self._clock = -math.inf, 0.0
-        """A time of the monotonic clock, and the file system's time then."""
+        """When the file system's clock was last read, by the monotonic clock (-inf if never), and what it showed."""
 
     def check(self) -> None:
         """Look at the user's folder, before any other call."""
@@ -244,7 +244,7 @@ class Files:
         return names
 
     def watch(self, path: str) -> float:
-        """Return the seconds since the first call with this path."""
+        """Return the seconds since the first call with this path, which notes the time."""
         if len(self._watched) > MOST_REMEMBERED:
             self._watched.clear()
         now = time.monotonic()

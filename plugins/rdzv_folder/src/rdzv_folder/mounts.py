@@ -115,4 +115,8 @@ def _has_size_of_gcsfuse(point: str) -> bool:
 
 def _unescape(field: bytes) -> str:
     """The kernel writes a space, and some other characters, as a backslash and three octal digits."""
-    return os.fsdecode(re.sub(rb"\\([0-3][0-7]{2})", lambda code: bytes([int(code[1], 8)]), field))
+
+    def byte_of(escape: re.Match[bytes]) -> bytes:
+        return bytes([int(escape[1], base=8)])
+
+    return os.fsdecode(re.sub(rb"\\([0-3][0-7]{2})", byte_of, field))

@@ -49,7 +49,7 @@ def values_by_key(names: Iterable[str]) -> dict[str, set[str]]:
         if entry is None:
             continue
         key, value = entry.groups()
-        values = found.setdefault(key, set())
+        values = found.setdefault(key, set())  # adds the key, even if it turns out to have no value
         if value:  # a name without "@" is the key's cell, and not a value
             values.add(value)
     return found

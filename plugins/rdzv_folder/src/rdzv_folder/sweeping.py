@@ -4,6 +4,7 @@ Each key has a *head*, whose name says which stored value is current (:mod:`.cel
 and then renames the head. A *first value* is one for a key that did not exist. A *tombstone* is what a node writes when
 it leaves, and *pages* hold the members of a round. Keys with the same first word are a *group*, and share a folder.
 
+A ``Cells`` object stands for one run: it has the operations on the run's keys, and ``cells.path`` is the run's folder.
 ``cells.look(key)`` returns a *sighting* with the key's head, or None if there is none. It also deletes a key that has
 certainly expired. ``cells.seen`` has the last sighting of each key. A head also has the id of its ``writer``, and a
 ``version`` that is new with each write.
@@ -83,7 +84,11 @@ def sweep(cells: Cells) -> None:
 
 
 def sweep_in_steps(cells: Cells, *, everything: bool) -> Iterator[bool]:
-    """Like :func:`sweep`, but yield True after each key. With ``everything``, also delete keys that are live."""
+    """Like :func:`sweep`, but one key at a time. With ``everything``, also delete keys that are live.
+
+    It yields after each key, so that the backend can give each step a timeout of its own. The value is always True:
+    ``next(steps, False)`` then tells whether a step was made, or the sweep is over.
+    """
     grace_period = 0.0 if everything else ABANDONED
     groups = [name for name in cells.files.names(cells.path) if GROUP.fullmatch(name)]
     for group in groups:
@@ -101,7 +106,7 @@ def sweep_in_steps(cells: Cells, *, everything: bool) -> Iterator[bool]:
                 # A caller that deletes the whole run must learn of a failure. A routine sweep takes the next key.
                 if everything:
                     raise
-            yield True
+            yield True  # one step is done
         remove_if_empty(f"{cells.path}/{group}")
     remove_if_empty(cells.path)
 
@@ -132,5 +137,6 @@ def _is_needed(cells: Cells, key: str, value: str, seen: Sighting | None, grace_
         return False
 
     # The writer of that value may be dead, so wait for it only for a limited time.
-    seconds_unfinished = cells.files.watch(cells.path_of(key, value))  # since a sweep first came here
+    # The first watch() of a path starts a timer for it, and each call returns the seconds on that timer.
+    seconds_unfinished = cells.files.watch(cells.path_of(key, value))
     return seconds_unfinished < grace_period

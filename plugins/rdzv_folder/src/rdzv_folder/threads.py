@@ -43,7 +43,9 @@ class Threads:
     def _work(self) -> None:
         while task := self._calls.get():  # close() puts None
             call, future = task
-            if future.set_running_or_notify_cancel():  # False if the caller has timed out
+            # This marks the future as running, unless the caller has timed out and cancelled it.
+            is_wanted = future.set_running_or_notify_cancel()
+            if is_wanted:
                 try:
                     future.set_result(call())
                 except Exception as error:

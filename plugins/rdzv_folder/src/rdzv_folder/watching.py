@@ -90,7 +90,7 @@ class Mirror:
     def __init__(self) -> None:
         self._known: dict[str, _Known] = {}
         self.expires_at = math.inf
-        """When the first of the values expires."""
+        """When the first of the values expires. The backend ends its pause then, to look again."""
 
     def refresh(
         self, names: Iterable[str], prefix: str, read: Callable[[Sequence[str]], Iterable[Sighting | None]]

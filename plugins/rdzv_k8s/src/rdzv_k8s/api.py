@@ -63,8 +63,8 @@ class Api:
 
     Attributes:
         patience: The time limits. Its ``timeout`` is that of one request.
-        requests: How many it has sent.
-        closed: Set by :meth:`close`.
+        requests: How many it has sent. Only tests read this.
+        closed: Set by :meth:`close`. Threads pause by waiting for it, so that closing ends their pauses.
     """
 
     def __init__(self, target: Target, timeout: float) -> None:
@@ -81,7 +81,7 @@ class Api:
             tls = credentials.tls()
             return Connection(address, tls, deadline, server_name=credentials.server_name, patience=patience)
 
-        self._pool = Pool(connect, patience)
+        self._pool = Pool(connect, patience)  # keeps idle connections for later requests
         self._paused_until = 0.0
         self._token: str | None = None
         self._token_read_due = 0.0
@@ -135,7 +135,7 @@ class Api:
         answer = self._exchange(verb, path, body, deadline)
 
         if answer.status == HTTPStatus.UNAUTHORIZED:  # the token or the certificate may have been replaced
-            self.target.credentials.forget()
+            self.target.credentials.forget()  # drops a cached login, so that the next request logs in again
             self._pool.close_idle()  # idle connections have logged in with the old certificate
             self._token_read_due = 0.0  # read the token again now
             answer = self._exchange(verb, path, body, deadline)
@@ -150,7 +150,7 @@ class Api:
         if self._paused_until >= deadline:
             raise self.error(f"is overloaded, and asks to wait for {self._paused_until - monotonic():.0f} s.")
         if self._paused_until > monotonic():
-            self.closed.wait(self._paused_until - monotonic())
+            self.closed.wait(self._paused_until - monotonic())  # a sleep that close() ends
         if self.closed.is_set():
             raise self.error("cannot be asked: this client is closed.")
 
@@ -187,8 +187,8 @@ class Api:
             maybe_applied=is_server_error and METHODS[verb] != "GET",  # the server may have failed after the write
             permanent=not is_server_error,  # the same request would be refused again
         )
-        # A final error also ends a wait for the first round of the run, which is right if the Role is missing. If
-        # this verb has worked before, the refusal may come from a server that is starting, and is not final.
+        # rdzv_core reads ``is_final``: such an error also ends a wait for the first round of the run. That is right if
+        # the Role is missing. If this verb has worked before, the refusal may come from a server that is starting.
         error.is_final = lacks_verb and verb not in self._accepted
         return error
 

@@ -52,9 +52,9 @@ class K8sRendezvousBackend(Unpicklable, CoordinationBackend):
     def __init__(self, api: Api, run_id: str, identity: Identity) -> None:
         self.api = api
         self._identity = identity
-        self._leases = Leases(api, run_id, identity.keeper)
-        self._run = Run(self._leases, identity.pod)
-        self._nodes = Nodes(self._leases, identity)
+        self._leases = Leases(api, run_id, identity.keeper)  # reads and writes any Lease
+        self._run = Run(self._leases, identity.pod)  # the run's Lease: register and leader
+        self._nodes = Nodes(self._leases, identity)  # the Leases of the nodes: records and tombstones
         self._pages = Pages(self._leases)
         self._announced: set[str] = set()
         self._has_led = False
@@ -78,8 +78,8 @@ class K8sRendezvousBackend(Unpicklable, CoordinationBackend):
         """Write the register. If the pages come with it, only rank 0 has something to do."""
         # The pages of a small round are copied into this write. Then only rank 0 must wake: the other members can do
         # nothing until it has written the register once more. Without a copy, all wake, to read their pages.
-        copy_of_pages = self._pages.take_copy()
-        only_node_to_wake = audience.first if copy_of_pages else ""
+        copy_of_pages = self._pages.take_copy()  # steps for the patch; none for a large round
+        only_node_to_wake = audience.first if copy_of_pages else ""  # "" wakes all nodes
         written = self._run.write(state, token, *copy_of_pages, first=only_node_to_wake)
         if written is None:
             return None
@@ -118,9 +118,10 @@ class K8sRendezvousBackend(Unpicklable, CoordinationBackend):
 
     def withdraw(self, node_id: str, seq: int, ttl: float, *, keep: float | None = None) -> None:
         """Leave a tombstone. ``keep`` is given if the run has ended: its data expires after so many seconds."""
-        if not self._nodes.withdraw(node_id, seq, ttl):
+        has_withdrawn = self._nodes.withdraw(node_id, seq, ttl)
+        if not has_withdrawn:
             return  # the node has written a newer record since
-        run = self._run.resign(node_id)
+        run = self._run.resign(node_id)  # ends this node's term if it leads, and returns the run's Lease
         self._has_ended = keep is not None
         if keep is None:
             return

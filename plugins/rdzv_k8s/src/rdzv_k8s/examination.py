@@ -31,7 +31,7 @@ def examine(api: Api, identity: Identity) -> Iterator[Finding]:
 
 def _check_rights_for_leases(api: Api) -> Finding:
     namespace = api.target.namespace
-    missing = [verb for verb in METHODS if not _may(api, verb, "leases", namespace, "coordination.k8s.io")]
+    missing = [verb for verb in METHODS if not _may(api, verb, "leases", namespace, group="coordination.k8s.io")]
     if not missing:
         return Finding(level="ok", check="rights", text=f"This account may use Leases in the namespace {namespace}.")
     return Finding(

@@ -13,6 +13,7 @@ from collections.abc import Callable, Mapping
 
 from rdzv_core import DynamicRendezvousHandler, open_handler
 from rdzv_core.api import Observers, RendezvousInfo, RendezvousParameters
+from rdzv_core.endpoint import Endpoint
 from rdzv_core.options import HANDLER_OPTIONS, OptionValues, read_options
 
 from .api import Api
@@ -39,12 +40,15 @@ def open_pod_handler(params: RendezvousParameters) -> PodHandler:
     target = find_target(
         params.endpoint, values["service_account"], os.environ, values["kube_context"], as_kubectl=not params.joins
     )
-    api = Api(target, values["read_timeout"])
+    api = Api(target, timeout=values["read_timeout"])  # the client of the API server
     identity = identify(target, os.environ)  # this process's pod, Job and machine, as far as they are known
+
+    def open_backend(_: OptionValues) -> tuple[K8sRendezvousBackend, Endpoint]:
+        return K8sRendezvousBackend(api, params.run_id, identity), target.endpoint
 
     handler = open_handler(
         params,
-        lambda _: (K8sRendezvousBackend(api, params.run_id, identity), target.endpoint),
+        open_backend,
         options=K8S_OPTIONS,
         kind=PodHandler,  # the class of the handler
         defaults=_defaults(params.max_nodes, identity, os.environ),
@@ -90,7 +94,7 @@ class PodHandler(DynamicRendezvousHandler):
             pod_lookout = Lookout(api, pods, identity.pod.name, _weakly(self._saw_pod))
             self._unstarted_lookouts.append(pod_lookout)
         if identity.machine:
-            self.observe(Observers(attributes={"k8s.node": identity.machine}))
+            self.observe(Observers(attributes={"k8s.node": identity.machine}))  # adds an attribute to this node
             machine_lookout = Lookout(api, "/api/v1/nodes", identity.machine, _weakly(self._saw_machine))
             self._unstarted_lookouts.append(machine_lookout)
 

@@ -30,8 +30,8 @@ def remember(leases: Leases, entry: bytes, keep: float, *, replaces: bytes = b""
             return
 
         notes = Notes(ttl=keep, run=leases.run_id, data=_pack_newest(entries))
-        written = leases.rewrite(stored, notes) if stored else leases.create(name, "history", notes)
-        if written:
+        written = leases.rewrite(stored, notes) if stored else leases.create(name, kind="history", notes=notes)
+        if written:  # None if another node has written first
             return
 
 

@@ -78,7 +78,7 @@ class Kubeconfig(Credentials):
                 raise ValueError(f"the cluster '{chosen['cluster']}' has no server")
 
         self.server = str(cluster["server"])
-        self.server_name = cluster.get("tls-server-name")
+        self.server_name = cluster.get("tls-server-name")  # the client expects this name in the server's certificate
         self._namespace = str(chosen.get("namespace") or "default")
         self._is_plain_http = self.server.lower().startswith("http://")
 
@@ -101,7 +101,7 @@ class Kubeconfig(Credentials):
             cert=login.cert_file,
             key=login.key_file,
             check_hostname=login.verify_ssl,
-            options=("certificate-authority", "client-certificate", "client-key"),
+            options=("certificate-authority", "client-certificate", "client-key"),  # what errors call the three files
         )
         if not login.verify_ssl:  # the file has insecure-skip-tls-verify
             context.verify_mode = ssl.CERT_NONE
@@ -130,7 +130,7 @@ class Kubeconfig(Credentials):
             loader = library.KubeConfigLoader(
                 files.config, self._context, config_base_path=None, config_persister=files.save_changes
             )
-            loader.load_and_set(login)
+            loader.load_and_set(login)  # fills in the fields of ``login``
             # An exec plugin tells its own expiry. For other logins, the loader has `expiry` only if they expire.
             if exec_expiry:
                 expiry = library.parse_rfc3339(exec_expiry)

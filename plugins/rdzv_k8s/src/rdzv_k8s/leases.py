@@ -43,7 +43,7 @@ class Leases:
 
     Attributes:
         prefix: The name of the run's own Lease, and the start of all other names.
-        keepers: The owner of all objects but those of pods, if there is one.
+        keepers: The owner of all objects but those of pods, if there is one: the Job, or else the service account.
     """
 
     def __init__(self, api: Api, run_id: str, keeper: Owner | None) -> None:
@@ -52,6 +52,7 @@ class Leases:
         self.prefix = f"rdzv-{digest(run_id)}"
         self.keepers = (keeper,) if keeper else ()
         self._path = f"/apis/coordination.k8s.io/v1/namespaces/{api.target.namespace}/leases"
+        # These remember since when each Lease has had its version, and its ``renewTime``.
         self._writes = Sightings()
         self._renewals = Sightings()
 
@@ -137,7 +138,7 @@ class Leases:
     def parse(self, found: Object, server_time: datetime | None = None) -> Lease:
         """Read an object that has just arrived. Without ``server_time``, it counts as written just now."""
         meta = found.metadata
-        age = least_age(found, server_time, time()) if server_time else 0.0
+        age = least_age(found, server_time, own_time=time()) if server_time else 0.0  # seconds since its last write
         now = monotonic()
 
         damage = ""
@@ -154,7 +155,7 @@ class Leases:
             owners=meta.owner_references,
             notes=notes,
             damage=damage,
-            # A version that this client has seen before keeps the time that it got then.
+            # written_at() notes a new version with its time. A version that was seen before keeps the time it got then.
             written_at=self._writes.written_at(meta.name, meta.resource_version, age, now),
             renewed_at=self._renewals.written_at(meta.name, found.spec.renew_time, age, now),
         )

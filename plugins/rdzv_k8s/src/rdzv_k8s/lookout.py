@@ -31,7 +31,7 @@ class Lookout(threading.Thread):
     """Calls ``on_change`` with each version of the object ``name`` in ``collection``, if the account may watch it.
 
     Attributes:
-        has_looked: Set when the first read has ended, well or not.
+        has_looked: Set when the first read has ended, well or not. The handler waits for it before its first join.
     """
 
     def __init__(self, api: Api, collection: str, name: str, on_change: Callable[[Object], None]) -> None:
@@ -46,7 +46,7 @@ class Lookout(threading.Thread):
         backoff = Backoff(_FIRST_PAUSE, _LONGEST_PAUSE)
         pause = 0.0
         has_worked = False
-        while not self._api.closed.wait(pause):
+        while not self._api.closed.wait(pause):  # sleeps for ``pause``; closing the client ends sleep and loop
             try:
                 ended_watch = self._follow()
             except RendezvousConnectionError as error:

@@ -45,6 +45,7 @@ class Mirror:
         self._leases = leases
         self._path = path
         self._closed = leases.api.closed
+        """Set when the client is closed. ``_closed.wait()`` serves as a sleep that ends then."""
         self._lock = threading.Lock()
         self._changed = threading.Condition(self._lock)
         self._items: dict[str, Lease] = {}
@@ -121,7 +122,8 @@ class Mirror:
                 self._open_after_pause(end)
 
             # With many objects, measure what the check below costs, to pause accordingly.
-            cpu_time_before = thread_time() if len(self._items) > _MANY_OBJECTS else None
+            has_many_objects = len(self._items) > _MANY_OBJECTS
+            cpu_time_before = thread_time() if has_many_objects else 0.0
             with self._lock:
                 items = dict(self._items)
                 is_up_to_date = self._version >= self._newest_version
@@ -134,7 +136,7 @@ class Mirror:
             self._set_state("following" if self._watch and self._watch.is_open else "idle")
 
             # Many objects change all the time. Pause after each check, or this loop would occupy a core.
-            if cpu_time_before is not None:
+            if has_many_objects:
                 cpu_seconds = thread_time() - cpu_time_before
                 self._closed.wait(min(_TICK, _PAUSE_FACTOR * cpu_seconds))
             read_timeout = min(_TICK, end - monotonic())
@@ -148,7 +150,7 @@ class Mirror:
 
         # If a Lease seems expired, its node may have stopped, or the watch may have lost its renewals. Only a new list
         # can tell.
-        is_lagging = self._is_lagging(watch)
+        is_lagging = self._check_lag(watch)
         if is_lagging or _has_expired_lease(items):
             watch.close()
 
@@ -182,7 +184,7 @@ class Mirror:
         if not is_closed:
             self._open()
 
-    def _is_lagging(self, watch: Watch) -> bool:
+    def _check_lag(self, watch: Watch) -> bool:
         """Whether the watch has not delivered a known version in time. If it has, begin the check of the newest one."""
         version, deadline = self._lag_check
         if watch.version < version:
@@ -204,7 +206,7 @@ class Mirror:
             self._version = self._newest_version = 0
 
         self._set_state("listing")
-        self.read()
+        self.read()  # lists the objects into the copy, and sets ``_version``
         # A watch was forbidden a short while ago. Poll instead: the next list follows after one tick.
         if monotonic() < self._poll_until:
             self._end_backoff()
@@ -213,7 +215,7 @@ class Mirror:
         try:
             self._watch = Watch(self._leases.api, self._path, self._version)
         except ForbiddenError as error:
-            is_first_refusal = not self._poll_until
+            is_first_refusal = self._poll_until == 0.0  # only a refusal sets it
             if is_first_refusal:
                 logger.warning("run '%s': polls, which is slow and loads the server. %s", self._leases.run_id, error)
             self._poll_until = monotonic() + _FORBIDDEN_SECONDS

@@ -83,18 +83,20 @@ class Pages:
 
     def expire(self, keep: float) -> None:
         """Let all groups expire in ``keep`` seconds."""
-        self._keep(self._find(), "", keep)
+        self._keep(self._find(), prefix="", seconds=keep)  # each name begins with ""
 
     def _create_or_renew(self, name: str, data: bytes, keep: float) -> bool:
         """Return whether the Lease is new."""
         for _ in self._leases.api.attempts():  # raises after the last attempt
-            if self._leases.create(name, "pages", Notes(ttl=keep, data=data)):
+            created = self._leases.create(name, kind="pages", notes=Notes(ttl=keep, data=data))
+            if created:
                 return True
 
             # The server has answered with a conflict. Usually the Lease exists. But two writers may also have collided
             # on the counter of a resource quota; then the Lease is missing, and the next pass creates it.
             existing = self._leases.get(name)
-            if existing and self._renew(existing, keep):
+            renewed = self._renew(existing, keep) if existing else None
+            if renewed:
                 break
         return False
 

@@ -139,4 +139,5 @@ def _from_variables(kind: str, environ: Mapping[str, str]) -> _Named | None:
 
 
 def _owner(api_version: str, kind: str, named: _Named | None) -> Owner | None:
+    """Return an owner reference. Kubernetes deletes a Lease when all its owners are gone."""
     return Owner(api_version, kind, named.name, named.uid) if named else None

@@ -30,6 +30,7 @@ from .objects import Owner
 
 _HOLDER = "/spec/holderIdentity"
 _NOBODY = ""
+_NO_POD = None
 _NO_PAGES = note(group="", pages=b"")
 """Drops the copy of the pages. Each later change of the object would send it to all nodes again."""
 _COUNT_SECONDS = 0.5
@@ -96,11 +97,15 @@ class Run:
         self._own_leader: str | None = None
         """The node of this client that led at its last call."""
         self._departure: _Departure | None = None
-        """How the last leader went, as the last wait saw it."""
+        """How the last leader went, as the last wait saw it; None before the first wait."""
         self._election_delay = SystemRandom().uniform(0, _ELECTION_SECONDS)
         self._published_count = (0, 0.0)
         """The number of nodes that this client last published, and when."""
-        self._mirror = PerProcess(lambda: Mirror(leases, leases.by_name(self._name)))
+
+        def new_mirror() -> Mirror:
+            return Mirror(leases, leases.by_name(self._name))
+
+        self._mirror = PerProcess(new_mirror)  # a forked child gets its own
 
     @property
     def mirror(self) -> Mirror:
@@ -141,7 +146,8 @@ class Run:
         # The usual case takes one request: the server compares the token.
         if isinstance(token, str):
             has_same_token = expect("/metadata/annotations/token", token)
-            if self._patch(has_same_token, *steps):
+            written = self._patch(has_same_token, *steps)
+            if written:
                 return state, new_token, True
 
         # The token did not match, or the caller expects an empty register. Read what is there.
@@ -165,6 +171,7 @@ class Run:
         end = monotonic() + timeout
 
         def is_news(found: Mapping[str, Lease]) -> bool:
+            """Return whether the wait ends. Also note a leader's departure, so that it is reported only once."""
             run = found.get(self._name)
             has_changed = _token_of(run) != token
             departure = _departure_of(run)
@@ -207,7 +214,7 @@ class Run:
             run = self.get()
             if run is None:
                 run = self._create_as_leader(node_id, ttl, keep)
-            elif run.holder != node_id and term_left(run):
+            elif run.holder != node_id and term_left(run) > 0:
                 break  # another node leads
             else:  # the last term has ended, or this node is the holder
                 run = self._hand_over(run, node_id, self._pod, *renewal)
@@ -236,7 +243,7 @@ class Run:
             run = self.get()
             if run is None or run.holder != node_id:
                 break
-            run = self._hand_over(run, _NOBODY, None, *note(resigned=timestamp()))
+            run = self._hand_over(run, _NOBODY, _NO_POD, *note(resigned=timestamp()))
             if run:  # None means that another node has written since our read
                 break
         return run
@@ -270,7 +277,7 @@ class Run:
         pod = self._pod
         notes = Notes(ttl=keep or FIRST_KEEP, run=self._leases.run_id, term=ttl, pod=pod.uid if pod else "")
         owners = (*self._leases.keepers, pod) if pod else ()
-        return self.mirror.saw(self._leases.create(self._name, "run", notes, node_id, owners))
+        return self.mirror.saw(self._leases.create(self._name, "run", notes, holder=node_id, owners=owners))
 
     def _patch(self, *steps: Step) -> Lease | None:
         return self.mirror.saw(self._leases.patch(self._name, *steps))
