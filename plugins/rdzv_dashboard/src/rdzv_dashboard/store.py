@@ -151,11 +151,12 @@ class Store:
     def survey(self) -> Survey:
         """All runs that are known within ``PATIENCE``. The reading goes on in the background."""
         time_per_step = PATIENCE / 2  # for the listing, and again for the readers
-        wait([self._listing.start()], time_per_step)
+        listing = self._listing.start()  # a future
+        wait([listing], timeout=time_per_step)
         if error := self._listing.error:
             raise error.with_traceback(None)
         readings = [reader.start() for reader in self._readers]
-        unfinished_readers = wait(readings, time_per_step).not_done
+        unfinished_readers = wait(readings, timeout=time_per_step).not_done
 
         # The background threads go on changing these attributes, so read each only once.
         is_recent = self._is_listing_recent()

@@ -104,7 +104,7 @@ def draw(run: str, events: Sequence[Event], now: float | None = None, account: A
 
     svg = Element("svg", xmlns="http://www.w3.org/2000/svg", viewBox=f"0 0 {WIDTH} {picture_height}")
     _add(svg, "style", text=STYLE)
-    _add(svg, "rect", "paper", width=WIDTH, height=picture_height)
+    _add(svg, "rect", css_class="paper", width=WIDTH, height=picture_height)
     _add_heading(svg, run, all_phases, account)
     _add_legend(svg)
     _add_axis(svg, begin, end, x, bottom)
@@ -169,7 +169,7 @@ def _fate(phase: Phase, host: str, node: int) -> _Fate:
 
 def _add_heading(svg: Element, run: str, all_phases: Sequence[Phase], account: Account | None) -> None:
     """Add up to three lines: the run id, the summary of the job, and the period that the picture shows."""
-    _add(svg, "text", "title", _shorten(run, most=LONGEST_TITLE), x=MARGIN, y=TITLE_Y)
+    _add(svg, "text", css_class="title", text=_shorten(run, most=LONGEST_TITLE), x=MARGIN, y=TITLE_Y)
 
     summary = "" if all_phases else "No round has completed."
     if account:
@@ -180,9 +180,10 @@ def _add_heading(svg: Element, run: str, all_phases: Sequence[Phase], account: A
         form = "%Y-%m-%d %H:%M:%S"
         period = f"{_clock(all_phases[0].begin, form)} to {_clock(all_phases[-1].end, form)} UTC."
         # `dropped` counts the entries that the history has lost. None means that it has lost an unknown number.
-        if account is not None and account.dropped != 0:
+        has_lost_entries = account is not None and account.dropped != 0
+        if has_lost_entries:
             period += " The backend has dropped older entries."
-        _add(svg, "text", "soft", period, x=MARGIN, y=PERIOD_Y)
+        _add(svg, "text", css_class="soft", text=period, x=MARGIN, y=PERIOD_Y)
 
 
 def _add_legend(svg: Element) -> None:
@@ -191,7 +192,7 @@ def _add_legend(svg: Element) -> None:
     _add(svg, "rect", "waits", x=610, y=64, width=12, height=4, rx=2)
     _add(svg, "text", "soft", "waits", x=627, y=70)
     for index, (fault, shape) in enumerate(MARKS.items()):
-        _add(svg, "path", fault, d=f"M{680 + 62 * index} 66{shape}")
+        _add(svg, "path", css_class=fault, d=f"M{680 + 62 * index} 66{shape}")
         _add(svg, "text", "soft", fault, x=691 + 62 * index, y=70)
 
 
@@ -242,7 +243,7 @@ def _add_row(
     for phase, (_, fault) in fates:
         if fault:
             # The path moves ("M") to the end of the phase, and draws the shape there.
-            _add(svg, "path", fault, d=f"M{x(phase.end):.1f} {middle}{MARKS[fault]}")
+            _add(svg, "path", css_class=fault, d=f"M{x(phase.end):.1f} {middle}{MARKS[fault]}")
 
 
 def _row_name(hosts: Sequence[str]) -> str:
@@ -269,12 +270,12 @@ def _add_rounds(svg: Element, all_phases: Sequence[Phase], x: _Scale, bottom: in
         name = f"Round {phase.round}" if is_round else "Waiting"
         has_room = end_of_last_name <= left < LAST_ROUND_NAME
         if is_round and has_room:
-            _add(svg, "text", "soft", name, x=left, y=ROUND_NAMES_Y)
+            _add(svg, "text", css_class="soft", text=name, x=left, y=ROUND_NAMES_Y)
             end_of_last_name = left + CHARACTER_WIDTH * len(name)
 
         # A transparent rectangle over all rows carries the tooltip.
         nodes = sum(phase.hosts.values())
-        area = _add(svg, "rect", "phase", x=left, y=TOP, width=x(phase.end) - left, height=bottom - TOP)
+        area = _add(svg, "rect", css_class="phase", x=left, y=TOP, width=x(phase.end) - left, height=bottom - TOP)
         _add(area, "title", text=f"{name}: {nodes} nodes, {_clock(phase.begin)} to {_clock(phase.end)}")
 
 

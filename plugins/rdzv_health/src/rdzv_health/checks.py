@@ -137,6 +137,7 @@ class _Check:
         self._name = name
         self._timeout = timeout
         self.may_be_temporary = False
+        """Whether a failure of this check is worth a retry. It is known once :meth:`finding` has returned."""
         self._deadline = time.monotonic() + timeout
         self._last_line = b""
 

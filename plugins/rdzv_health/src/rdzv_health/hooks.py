@@ -21,7 +21,10 @@ FABRIC_DEVICES = "/dev/nvidia-caps-imex-channels"
 """Exists where NVLink connects several nodes."""
 
 _was_fit = threading.Event()
-"""Set once this node has passed its checks."""
+"""Set once this node has passed its checks.
+
+From then on, any failure of the user's ``health_command`` counts as temporary and is retried, whatever its exit status.
+"""
 
 
 @hookimpl
@@ -53,7 +56,8 @@ def rdzv_before_join(options: OptionValues) -> str | None:
         return f"it is unhealthy ({faults})"
 
     _was_fit.set()
-    if findings:  # one for each check that has run; none has if only the network check `health_pairs` is on
+    # Each check that has run gives a finding. There is none if only `health_pairs` is on, which runs after the join.
+    if findings:
         logger.info("This node is healthy: checked %s.", ", ".join(finding.check for finding in findings))
     return None
 

@@ -3,6 +3,9 @@
 The members form a ring: *link* ``i`` connects rank ``i`` with the next one. In one *turn*, links that share no member
 are measured at the same time. The members coordinate through the round's store: they *vote* whether to measure at all,
 take the turns, and read the *verdict*, in which rank 0 says which members have a bad network.
+
+``await_keys()`` and ``poll()`` wait until keys exist in the store, or a condition holds. They sleep by calling
+``stop.wait``, and so give up when the event ``stop`` is set.
 """
 
 from __future__ import annotations
@@ -48,11 +51,12 @@ def check_pairs(joined: JoinedRound, values: OptionValues) -> str | None:
 
     try:
         # call_store() runs take_part() in a thread, and sets its event `stop` when may_go_on() returns False.
+        # The result is a reason to leave, or _MAY_STAY, or None if the check did not complete.
         reason = call_store(_Member(joined, values).take_part, may_go_on)
     except dist.DistError:  # rank 0, which hosts the store, has ended
         reason = None
 
-    if reason is None:  # the check did not complete
+    if reason is None:
         logger.warning("Not all nodes have measured their network. One was lost, or lacks RDZV_HEALTH_PAIRS.")
         return None
     return None if reason == _MAY_STAY else reason
@@ -127,8 +131,8 @@ class _Member:
             store = dist.PrefixStore(f"link/{link}", self._store)
             group_size = 2
             group = dist.ProcessGroupGloo(store, side, group_size, timedelta(seconds=timeout))
-            latency = min(_all_reduce(group, 1, deadline) for _ in range(REPEATS))  # the time for a single byte
-            transfer_seconds = min(_all_reduce(group, BYTES, deadline) for _ in range(REPEATS))
+            latency = min(_all_reduce(group, size=1, deadline=deadline) for _ in range(REPEATS))  # a single byte
+            transfer_seconds = min(_all_reduce(group, size=BYTES, deadline=deadline) for _ in range(REPEATS))
         except RuntimeError as error:  # gloo cannot connect, or times out
             one_line = " ".join(str(error).split())
             return Link(error=f"failed: {one_line[-_ERROR_LENGTH:]}")

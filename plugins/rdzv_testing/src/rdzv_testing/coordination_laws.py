@@ -25,6 +25,9 @@ The laws use the real clock. A value must not expire before its TTL, and must be
 
 ``self.deadline`` is the time in which a call must notice an outage, and ``self.slack`` an allowance for a busy machine.
 ``eventually(what, look)`` polls until ``look`` succeeds. ``token_of(backend)`` reads the register's present token.
+
+``waiting.blocks()`` and ``all_block(waits)`` pause briefly, and return whether the calls in those threads still run.
+``read(backend)`` returns the whole roster, and ``ids(roster)`` its node ids.
 """
 
 from __future__ import annotations
@@ -64,6 +67,9 @@ _RENEWALS_PER_TTL = 6
 
 _POLL_INTERVAL = 0.01
 """Seconds between two looks at whether something has expired."""
+
+_EMPTY_RECORD = b""
+"""What a node announces in a law for which the content of its record does not matter."""
 
 BRIEF = 0.2
 """The timeout of a wait that ends without a change, in seconds."""
@@ -111,7 +117,7 @@ class CoordinationConformance(RegisterConformance):
         for n, name in enumerate(names):
             client = other if n % 2 else backend
             falling_seq = 20 - n  # any start above the number of names would do
-            client.announce(name, falling_seq, b"", LONG)
+            client.announce(name, falling_seq, _EMPTY_RECORD, LONG)
 
         for client in (backend, other):
             roster = read(client)
@@ -134,9 +140,9 @@ class CoordinationConformance(RegisterConformance):
     def test_who_comes_back_arrives_last(self, backend: CoordinationBackend) -> None:
         """A node that withdrew and announces again comes last."""
         for name in ("first", "second"):
-            backend.announce(name, 1, b"", LONG)
+            backend.announce(name, 1, _EMPTY_RECORD, LONG)
         backend.withdraw("first", 2, LONG)
-        backend.announce("first", 3, b"", LONG)
+        backend.announce("first", 3, _EMPTY_RECORD, LONG)
         assert ids(read(backend)) == ["second", "first"]
 
     def test_a_lower_seq_is_refused(self, backend: CoordinationBackend) -> None:
@@ -156,7 +162,7 @@ class CoordinationConformance(RegisterConformance):
 
     def test_an_announce_that_comes_after_its_withdrawal_is_refused(self, backend: CoordinationBackend) -> None:
         """An announce is ignored unless its ``seq`` is higher than that of the withdrawal."""
-        backend.announce("n1", 1, b"", LONG)
+        backend.announce("n1", 1, _EMPTY_RECORD, LONG)
         backend.withdraw("n1", 3, LONG)
         for late in (1, 2, 3):
             answer = backend.announce("n1", late, b"late", LONG)
@@ -183,9 +189,9 @@ class CoordinationConformance(RegisterConformance):
 
     def test_who_comes_back_is_no_longer_withdrawn(self, backend: CoordinationBackend) -> None:
         """The next announce removes the tombstone."""
-        backend.announce("n1", 1, b"", LONG)
+        backend.announce("n1", 1, _EMPTY_RECORD, LONG)
         backend.withdraw("n1", 2, LONG)
-        backend.announce("n1", 3, b"", LONG)
+        backend.announce("n1", 3, _EMPTY_RECORD, LONG)
         assert read(backend).withdrawn == frozenset()
 
     # --- life and death
@@ -199,10 +205,10 @@ class CoordinationConformance(RegisterConformance):
         """
         # The leader "silent" sends nothing more, "mistaken" sends only wrong keep-alives, and "heir" waits to lead.
         began = time.monotonic()
-        assert backend.announce("silent", 5, b"", self.ttl).leads
-        backend.announce("mistaken", 5, b"", self.ttl, lead=False)
+        assert backend.announce("silent", 5, _EMPTY_RECORD, self.ttl).leads
+        backend.announce("mistaken", 5, _EMPTY_RECORD, self.ttl, lead=False)
         done = time.monotonic()
-        other.announce("heir", 1, b"", LONG, lead=False)
+        other.announce("heir", 1, _EMPTY_RECORD, LONG, lead=False)
 
         def listed_in_spite_of_false_keep_alives() -> bool:
             for seq in (4, 6):  # just below and just above the record's seq
@@ -225,7 +231,7 @@ class CoordinationConformance(RegisterConformance):
         assert (late.known, late.leads) == (False, False)
         assert ids(read(other)) == ["heir"]
 
-        assert backend.announce("silent", 6, b"", LONG).known
+        assert backend.announce("silent", 6, _EMPTY_RECORD, LONG).known
         assert ids(read(other)) == ["heir", "silent"]
 
     def test_a_late_reader_does_not_see_the_dead(
@@ -234,11 +240,13 @@ class CoordinationConformance(RegisterConformance):
         """A client that opens after a record and a lease have expired does not wait for another TTL."""
         if self.late_notice is None:
             pytest.skip(f"{type(self).__name__} declares no late_notice")
-        assert backend.announce("dead", 1, b"", self.ttl).leads
+        assert backend.announce("dead", 1, _EMPTY_RECORD, self.ttl).leads
         backend.close()
         time.sleep(self.ttl + self.late_notice)  # nobody may look meanwhile
         assert ids(read(open_backend(run_id))) == [], "a new client takes an expired record for a live one"
-        assert open_backend(run_id).announce("heir", 1, b"", LONG).leads, "a new client waits for an expired lease"
+        assert open_backend(run_id).announce("heir", 1, _EMPTY_RECORD, LONG).leads, (
+            "a new client waits for an expired lease"
+        )
 
     def test_a_new_reader_costs_no_more_in_an_old_run(
         self, open_backend: MakeBackend, back_door: Any, run_id: str
@@ -283,7 +291,7 @@ class CoordinationConformance(RegisterConformance):
         self, backend: CoordinationBackend, other: CoordinationBackend
     ) -> None:
         """A leader's keep-alives renew record, lease, register and pages, even if another node set their expiry."""
-        other.announce("follower", 1, b"", LONG, lead=False)
+        other.announce("follower", 1, _EMPTY_RECORD, LONG, lead=False)
         seqs = itertools.count(1)
 
         def begin(ttl: float) -> Callable[[], None]:
@@ -291,7 +299,7 @@ class CoordinationConformance(RegisterConformance):
             seq = next(seqs)
             is_retry = seq > 1
             other.keep_alive("follower", 1, LONG, lead=False)
-            assert backend.announce("leader", seq, b"", ttl).leads
+            assert backend.announce("leader", seq, _EMPTY_RECORD, ttl).leads
             if is_retry:  # the register is left from the attempt before, and must not expire during this setup
                 backend.keep_alive("leader", seq, ttl, keep=LONG)
             written(backend.set_state(b"state"))
@@ -299,7 +307,7 @@ class CoordinationConformance(RegisterConformance):
 
             # Another node withdraws with `keep`. Now register and pages expire after one TTL, unless they are renewed.
             leaver_seq = 2 * seq  # this node uses two seqs in each attempt
-            other.announce("leaves", leaver_seq, b"", LONG, lead=False)
+            other.announce("leaves", leaver_seq, _EMPTY_RECORD, LONG, lead=False)
             other.withdraw("leaves", leaver_seq + 1, ttl, keep=ttl)
 
             def renew_and_check() -> None:
@@ -318,27 +326,28 @@ class CoordinationConformance(RegisterConformance):
     def test_a_wiped_store_knows_nobody(self, backend: CoordinationBackend, back_door: BackDoor, run_id: str) -> None:
         """After data loss, a keep-alive is not ``known``."""
         written(backend.set_state(b"state"))
-        assert backend.announce("n1", 1, b"", LONG).leads
+        assert backend.announce("n1", 1, _EMPTY_RECORD, LONG).leads
         back_door.wipe(run_id)
         answer = backend.keep_alive("n1", 1, LONG)
         assert (answer.known, answer.leads, answer.token) == (False, False, None)
         assert ids(read(backend)) == []
-        assert backend.announce("n1", 2, b"", LONG).known
+        assert backend.announce("n1", 2, _EMPTY_RECORD, LONG).known
 
     # --- the lease
 
     def test_a_vacant_lease_is_taken_by_whoever_asks(self, backend: CoordinationBackend) -> None:
         """An announce or a keep-alive takes a free lease, unless ``lead`` is False."""
-        assert not backend.announce("n1", 1, b"", LONG, lead=False).leads
+        assert not backend.announce("n1", 1, _EMPTY_RECORD, LONG, lead=False).leads
         assert not backend.keep_alive("n1", 1, LONG, lead=False).leads
-        assert backend.announce("n2", 1, b"", LONG).leads
+        assert backend.announce("n2", 1, _EMPTY_RECORD, LONG).leads
         backend.withdraw("n2", 2, LONG)
         assert backend.keep_alive("n1", 1, LONG).leads
 
     def test_the_lease_is_held_by_one(self, open_backend: MakeBackend, run_id: str) -> None:
         """If several nodes ask at once, one gets the lease, and keeps it."""
         clients = {f"n{n}": open_backend(run_id) for n in range(6)}
-        answers = together([functools.partial(client.announce, name, 1, b"", LONG) for name, client in clients.items()])
+        calls = [functools.partial(client.announce, name, 1, _EMPTY_RECORD, LONG) for name, client in clients.items()]
+        answers = together(calls)
         leaders = [name for name, answer in zip(clients, answers, strict=True) if answer.leads]
         assert len(leaders) == 1
 
@@ -348,8 +357,8 @@ class CoordinationConformance(RegisterConformance):
 
     def test_a_withdrawal_gives_the_lease_up(self, backend: CoordinationBackend, other: CoordinationBackend) -> None:
         """When the leader withdraws, another node can take the lease at once."""
-        assert backend.announce("leader", 1, b"", LONG).leads
-        assert not other.announce("heir", 1, b"", LONG).leads
+        assert backend.announce("leader", 1, _EMPTY_RECORD, LONG).leads
+        assert not other.announce("heir", 1, _EMPTY_RECORD, LONG).leads
         other.withdraw("leader", 2, LONG)  # any client may, if the node has died
         assert other.keep_alive("heir", 1, LONG).leads
 
@@ -357,8 +366,8 @@ class CoordinationConformance(RegisterConformance):
         self, backend: CoordinationBackend, other: CoordinationBackend
     ) -> None:
         """A leader can give up the lease and keep its record."""
-        assert backend.announce("leader", 1, b"", LONG).leads
-        other.announce("heir", 1, b"", LONG)
+        assert backend.announce("leader", 1, _EMPTY_RECORD, LONG).leads
+        other.announce("heir", 1, _EMPTY_RECORD, LONG)
         answer = backend.keep_alive("leader", 1, LONG, lead=False)
         assert (answer.known, answer.leads, answer.lease_remaining) == (True, False, 0.0)
         assert other.keep_alive("heir", 1, LONG).leads
@@ -366,11 +375,11 @@ class CoordinationConformance(RegisterConformance):
 
     def test_lease_left_says_how_long(self, backend: CoordinationBackend, other: CoordinationBackend) -> None:
         """Answers contain the remaining time of the lease; 0 if there is no leader."""
-        assert backend.announce("n1", 1, b"", LONG, lead=False).lease_remaining == 0.0
+        assert backend.announce("n1", 1, _EMPTY_RECORD, LONG, lead=False).lease_remaining == 0.0
 
         began = time.monotonic()
         most = LONG + 0.001  # in floating point, (now + LONG) - now can be a little more than LONG
-        assert 0 < backend.announce("leader", 1, b"", LONG).lease_remaining <= most
+        assert 0 < backend.announce("leader", 1, _EMPTY_RECORD, LONG).lease_remaining <= most
 
         first = other.keep_alive("n1", 1, LONG)
         assert not first.leads
@@ -389,19 +398,19 @@ class CoordinationConformance(RegisterConformance):
         """A keep-alive without a record does not take a free lease."""
         stranger = backend.keep_alive("stranger", 1, LONG)
         assert (stranger.known, stranger.leads, stranger.lease_remaining) == (False, False, 0.0)
-        assert backend.announce("n1", 1, b"", LONG).leads
+        assert backend.announce("n1", 1, _EMPTY_RECORD, LONG).leads
 
     def test_a_keep_alive_shows_the_present_register(
         self, backend: CoordinationBackend, other: CoordinationBackend
     ) -> None:
         """Each answer contains the register's token, or None if it is empty."""
-        assert backend.announce("n1", 1, b"", LONG).token is None
+        assert backend.announce("n1", 1, _EMPTY_RECORD, LONG).token is None
         assert backend.keep_alive("n1", 1, LONG).token is None
         token = None
         for seq, state in enumerate((b"one", b"two"), start=1):
             token = written(other.set_state(state, token)).token
             assert backend.keep_alive("n1", seq, LONG).token == token_of(backend)
-            assert backend.announce("n1", seq + 1, b"", LONG).token == token_of(backend)
+            assert backend.announce("n1", seq + 1, _EMPTY_RECORD, LONG).token == token_of(backend)
             assert backend.keep_alive("n1", 99, LONG).token == token_of(backend), "an unknown node is not told"
 
     # --- waiting for the roster
@@ -411,7 +420,7 @@ class CoordinationConformance(RegisterConformance):
     ) -> None:
         """A reader with an old or foreign version gets the roster at once."""
         seen = read(backend)
-        other.announce("n1", 1, b"", LONG)
+        other.announce("n1", 1, _EMPTY_RECORD, LONG)
         for version in (seen.version, "no version of this store", ("x", 1), 0):
             began = time.monotonic()
             roster = backend.roster(version, LONG)
@@ -421,7 +430,7 @@ class CoordinationConformance(RegisterConformance):
 
     def test_a_roster_that_is_the_same_blocks_until_the_timeout(self, backend: CoordinationBackend) -> None:
         """Without a change, the call returns None after ``timeout``."""
-        backend.announce("n1", 1, b"", LONG)
+        backend.announce("n1", 1, _EMPTY_RECORD, LONG)
         version = read(backend).version
         assert backend.roster(version) is None
         began = time.monotonic()
@@ -430,7 +439,7 @@ class CoordinationConformance(RegisterConformance):
 
     def test_an_announce_wakes_the_roster(self, backend: CoordinationBackend, other: CoordinationBackend) -> None:
         """A new node wakes a blocked reader within a second."""
-        self.wakes_the_roster(backend, lambda: other.announce("n2", 1, b"", LONG), ["n1", "n2"])
+        self.wakes_the_roster(backend, lambda: other.announce("n2", 1, _EMPTY_RECORD, LONG), ["n1", "n2"])
 
     def test_a_new_announce_wakes_the_roster(self, backend: CoordinationBackend, other: CoordinationBackend) -> None:
         """A changed record wakes a blocked reader within a second."""
@@ -446,7 +455,7 @@ class CoordinationConformance(RegisterConformance):
         """An expired record wakes a blocked reader within a second, without any other call."""
 
         def announce_and_read() -> Roster:
-            other.announce("silent", 1, b"", self.ttl)
+            other.announce("silent", 1, _EMPTY_RECORD, self.ttl)
             return read(backend)
 
         # On a busy machine, the record may expire before it is read. So announce it until a read has seen it.
@@ -546,8 +555,8 @@ class CoordinationConformance(RegisterConformance):
     def test_a_new_round_wakes_rank_0_and_its_write_wakes_all(self, open_backend: MakeBackend, run_id: str) -> None:
         """``set_state_for`` writes as ``set_state`` does, and wakes rank 0. Its write then wakes the other members."""
         leader, first, second = (open_backend(run_id) for _ in range(3))
-        first.announce("first", 1, b"", LONG, lead=False)
-        second.announce("second", 1, b"", LONG, lead=False)
+        first.announce("first", 1, _EMPTY_RECORD, LONG, lead=False)
+        second.announce("second", 1, _EMPTY_RECORD, LONG, lead=False)
         waiting = Waiting(lambda: first.wait_state(None, LONG))
         assert waiting.blocks(), "the call did not wait"
 
@@ -573,7 +582,7 @@ class CoordinationConformance(RegisterConformance):
     ) -> None:
         """When a leader gives up its lease, blocked readers wake within a second, so that one takes over."""
         token = written(backend.set_state(b"state")).token
-        other.announce("waits", 1, b"", LONG, lead=False)
+        other.announce("waits", 1, _EMPTY_RECORD, LONG, lead=False)
         ways_to_give_up: list[Callable[[int], object]] = [
             lambda seq: backend.keep_alive("leader", seq, LONG, lead=False),
             lambda seq: backend.withdraw("leader", seq, LONG),
@@ -591,13 +600,13 @@ class CoordinationConformance(RegisterConformance):
             latest = time.monotonic() + self.soon
             while waiting.blocks() and time.monotonic() < latest:
                 seq = next(seqs)
-                assert backend.announce("leader", seq, b"", LONG).leads
+                assert backend.announce("leader", seq, _EMPTY_RECORD, LONG).leads
                 give_up(seq)
             waiting.result(within=0)  # fails if the thread still waits
 
     def test_a_wait_blocks_nobody_else(self, backend: CoordinationBackend) -> None:
         """While one thread waits for the register and one for the roster, all other calls work."""
-        backend.announce("n1", 1, b"", LONG)
+        backend.announce("n1", 1, _EMPTY_RECORD, LONG)
         token = written(backend.set_state(b"state")).token
         version = read(backend).version
         for_register = Waiting(lambda: backend.wait_state(token, LONG))
@@ -611,7 +620,7 @@ class CoordinationConformance(RegisterConformance):
             lambda: backend.page("none", 0),
             lambda: backend.publish("some", [b"page"], LONG),
             lambda: backend.set_state(b"new", token),
-            lambda: backend.announce("n2", 1, b"", LONG),
+            lambda: backend.announce("n2", 1, _EMPTY_RECORD, LONG),
         ]
         for call in calls:
             Waiting(call).result(within=self.soon)
@@ -622,7 +631,7 @@ class CoordinationConformance(RegisterConformance):
 
     def test_close_wakes_the_waiters(self, backend: CoordinationBackend) -> None:
         """Closing wakes blocked calls: they return None or raise one of our errors."""
-        backend.announce("n1", 1, b"", LONG)
+        backend.announce("n1", 1, _EMPTY_RECORD, LONG)
         token = written(backend.set_state(b"state")).token
         version = read(backend).version
         waiting: list[Waiting[Any]] = [
@@ -702,7 +711,7 @@ class CoordinationConformance(RegisterConformance):
         other = open_backend(run_id)
         without_keep = open_backend(f"{run_id}-without-keep")
         for client in (backend, without_keep):
-            client.announce("last", 1, b"", LONG)
+            client.announce("last", 1, _EMPTY_RECORD, LONG)
             written(client.set_state(b"state"))
             client.publish("g", [b"page"], LONG)
 
@@ -732,7 +741,7 @@ class CoordinationConformance(RegisterConformance):
     def test_forget_is_refused_while_nodes_live(self, backend: CoordinationBackend) -> None:
         """A run with live nodes is not deleted, and the error names them."""
         for name in ("alice", "bob"):
-            backend.announce(name, 1, b"", LONG)
+            backend.announce(name, 1, _EMPTY_RECORD, LONG)
         written(backend.set_state(b"state"))
         backend.publish("g", [b"page"], LONG)
 
@@ -750,10 +759,10 @@ class CoordinationConformance(RegisterConformance):
     ) -> None:
         """``forget()`` deletes everything of the run, and nothing of other runs."""
         neighbour = open_backend(f"{run_id}-neighbour")
-        neighbour.announce("neighbour", 1, b"", LONG)
+        neighbour.announce("neighbour", 1, _EMPTY_RECORD, LONG)
         written(neighbour.set_state(b"neighbour"))
 
-        backend.announce("n1", 7, b"", LONG)
+        backend.announce("n1", 7, _EMPTY_RECORD, LONG)
         written(backend.set_state(b"state"))
         backend.publish("g", [b"page"], LONG)
         backend.withdraw("n1", 8, LONG)
@@ -764,7 +773,8 @@ class CoordinationConformance(RegisterConformance):
         assert backend.page("g", 0) is None
         roster = read(backend)
         assert (roster.records, roster.withdrawn) == ((), frozenset())
-        assert backend.announce("n1", 1, b"", LONG).leads  # a low seq is accepted again: the tombstone's seq is gone
+        # A low seq is accepted again: the tombstone's seq is gone.
+        assert backend.announce("n1", 1, _EMPTY_RECORD, LONG).leads
 
         assert token_of(neighbour) is not None
         assert ids(read(neighbour)) == ["neighbour"]
@@ -779,7 +789,7 @@ class CoordinationConformance(RegisterConformance):
         """``history()`` returns what ``remember()`` was given, also after the last node has left; or always nothing."""
         backend = open_backend(run_id)
         open_backend(f"{run_id}2").remember(b"elsewhere", LONG)  # another run's entry must not show up
-        backend.announce("n1", 1, b"", LONG)
+        backend.announce("n1", 1, _EMPTY_RECORD, LONG)
         # More than ten entries, so that a backend fails which sorts their numbers as text.
         entries = tuple(f"entry {number}".encode() for number in range(12))
         for entry in (*entries, b""):  # an empty one only renews the history
@@ -816,10 +826,10 @@ class CoordinationConformance(RegisterConformance):
     def test_the_live_nodes_are_counted(self, open_backend: MakeBackend, run_id: str) -> None:
         """``count()`` counts the nodes of this run that were announced and have not withdrawn."""
         backend = open_backend(run_id)
-        open_backend(f"{run_id}2").announce("n9", 1, b"", LONG)
+        open_backend(f"{run_id}2").announce("n9", 1, _EMPTY_RECORD, LONG)
         assert backend.count() == 0
         for node_id in ("n1", "n2", "n3"):
-            backend.announce(node_id, 1, b"", LONG)
+            backend.announce(node_id, 1, _EMPTY_RECORD, LONG)
         backend.announce("n2", 2, b"again", LONG)
         backend.withdraw("n1", 2, LONG)
         assert open_backend(run_id).count() == 2
@@ -827,7 +837,7 @@ class CoordinationConformance(RegisterConformance):
     def test_the_runs_of_a_store_are_listed_or_none(self, open_backend: MakeBackend, run_id: str) -> None:
         """Each run with a node or a register is listed, or ``runs()`` returns None."""
         other_run_id = f"{run_id}/2"  # the slash must come back as it is, even if the backend's keys escape it
-        open_backend(run_id).announce("n1", 1, b"", LONG)
+        open_backend(run_id).announce("n1", 1, _EMPTY_RECORD, LONG)
         open_backend(other_run_id).set_state(b"state")
 
         backend = open_backend(run_id)
@@ -873,8 +883,8 @@ class CoordinationConformance(RegisterConformance):
         first = open_backend(run_id)
         last = open_backend(run_id)
         _skip_if_inherited(first, "after_leaving")
-        first.announce("n1", 1, b"", LONG)
-        last.announce("n2", 1, b"", LONG)
+        first.announce("n1", 1, _EMPTY_RECORD, LONG)
+        last.announce("n2", 1, _EMPTY_RECORD, LONG)
         token = written(first.set_state(b"state")).token
         first.remember(b"entry", LONG)
         history = first.history()
@@ -927,7 +937,7 @@ class CoordinationConformance(RegisterConformance):
         if not self.is_patient:
             pytest.skip(f"{type(self).__name__} does not set 'is_patient'")
         endless_ttl = 2 * self.limit  # longer than any test
-        backend.announce("n1", 1, b"", endless_ttl)
+        backend.announce("n1", 1, _EMPTY_RECORD, endless_ttl)
         connections_before = back_door.connections_made()
         was_known: list[bool] = []
 
@@ -960,9 +970,9 @@ class CoordinationConformance(RegisterConformance):
         for attempt in itertools.count():
             run = f"{run_id}-{attempt}"
             reader = open_backend(run)
-            reader.announce("reader", 1, b"", endless_ttl)
+            reader.announce("reader", 1, _EMPTY_RECORD, endless_ttl)
             short_ttl = self.ttl * 2**attempt
-            open_backend(run).announce("alive", 1, b"", short_ttl)
+            open_backend(run).announce("alive", 1, _EMPTY_RECORD, short_ttl)
             seen = read(reader)
             # Wait once in both ways, since a backend may open connections for its waits, and keep them.
             reader.roster(seen.version, BRIEF)
@@ -974,7 +984,7 @@ class CoordinationConformance(RegisterConformance):
             if was_renewed:
                 break
 
-        writer.announce("new", 1, b"", endless_ttl)
+        writer.announce("new", 1, _EMPTY_RECORD, endless_ttl)
         written(writer.set_state(b"state"))
 
         def has_caught_up() -> bool:
@@ -1017,7 +1027,7 @@ class CoordinationConformance(RegisterConformance):
 
     def test_a_forked_child_has_its_own_waits(self, backend: CoordinationBackend) -> None:
         """Changes wake a child of ``fork()`` and its parent. When the child closes, the parent's node still leads."""
-        assert backend.announce("parent", 1, b"", LONG).leads
+        assert backend.announce("parent", 1, _EMPTY_RECORD, LONG).leads
         token = written(backend.set_state(b"parent")).token
 
         # Wait once in both ways, since a backend may keep the connections of its waits, which the child then inherits.
@@ -1027,10 +1037,11 @@ class CoordinationConformance(RegisterConformance):
         def check_that_changes_wake(node_id: str) -> None:
             state = Waiting(functools.partial(backend.wait_state, token_of(backend), LONG))
             roster = Waiting(functools.partial(backend.roster, read(backend).version, LONG))
-            all_block([state, roster])  # called only for its short pause, in which the waits can begin
+            # Pause briefly, so that both threads can begin to wait. A wait that ends early is no failure here.
+            all_block([state, roster])
 
             written(backend.set_state(node_id.encode(), token_of(backend)))
-            backend.announce(node_id, 1, b"", LONG, lead=False)
+            backend.announce(node_id, 1, _EMPTY_RECORD, LONG, lead=False)
             state.result(within=self.soon)
             roster.result(within=self.soon)
 
@@ -1052,14 +1063,14 @@ class CoordinationConformance(RegisterConformance):
 
     def each_call_fails(self, backend: CoordinationBackend, cut: Callable[[], None], mend: Callable[[], None]) -> None:
         """Check that all calls fail in time between ``cut()`` and ``mend()``, and work again afterwards."""
-        backend.announce("n1", 1, b"", LONG)
+        backend.announce("n1", 1, _EMPTY_RECORD, LONG)
         token = written(backend.set_state(b"state")).token
         version = read(backend).version
 
         cut()
         try:
             calls: dict[str, Callable[[], object]] = {
-                "announce()": lambda: backend.announce("n1", 2, b"", LONG),
+                "announce()": lambda: backend.announce("n1", 2, _EMPTY_RECORD, LONG),
                 "keep_alive()": lambda: backend.keep_alive("n1", 1, LONG),
                 # With an old seq, the node stays in the roster even if this request arrives after mend().
                 "withdraw() with an old seq": lambda: backend.withdraw("n1", 0, LONG),
@@ -1080,7 +1091,7 @@ class CoordinationConformance(RegisterConformance):
             mend()
 
         eventually("the roster is back", lambda: ids(read(backend)) == ["n1"], within=self.soon)
-        assert backend.announce("n1", 3, b"", LONG).known  # the failed announce with seq 2 may have arrived
+        assert backend.announce("n1", 3, _EMPTY_RECORD, LONG).known  # the failed announce with seq 2 may have arrived
 
     def wakes_the_roster(
         self, backend: CoordinationBackend, change: Callable[[], KeepAliveAnswer | None], expected: list[str]

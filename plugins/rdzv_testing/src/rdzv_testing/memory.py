@@ -409,6 +409,7 @@ class MemoryBackend(_Client, CoordinationBackend):
                 run = self._enter()
                 if seen is None or run.version != seen:
                     return run.roster(seen)
+                # Sleep until the roster changes or a record expires. Then look again.
                 has_waited = self._wait(Change.ROSTER, deadline, run.next_expiry())
                 if not has_waited:  # the time is up
                     return None
@@ -431,6 +432,7 @@ class MemoryBackend(_Client, CoordinationBackend):
                 if run.leases_given_up != self._leases_given_up:  # wake the caller, so that it can take the free lease
                     self._leases_given_up = run.leases_given_up
                     return None
+                # Sleep until the register changes or expires. Then look again.
                 has_waited = self._wait(Change.REGISTER, deadline, _expiry_of(run.register))
                 if not has_waited:  # the time is up
                     return None

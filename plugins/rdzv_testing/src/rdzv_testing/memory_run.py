@@ -294,6 +294,7 @@ class Run:
     def sweep(self, now: float) -> set[Change]:
         """Drop what has expired. Return the changes for which waiting clients must be woken."""
         changes: set[Change] = set()
+        # next_expiry() also brings the entry of that record to the top of the heap.
         while self.next_expiry() <= now:
             _, node_id = heapq.heappop(self.record_expiries)
             self.remove(node_id)

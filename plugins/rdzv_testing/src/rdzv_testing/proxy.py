@@ -280,6 +280,7 @@ class FaultProxy:
         pipe = _Pipe(client, server)
         if self._tls:
             serving_context, connecting_context = self._tls
+            # A TlsEnd decrypts what comes from its socket, and encrypts what goes to it.
             pipe.tls[client] = TlsEnd(client, serving_context)
             server_name, _ = self._target
             pipe.tls[server] = TlsEnd(server, connecting_context, server_name)

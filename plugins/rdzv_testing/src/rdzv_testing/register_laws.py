@@ -7,6 +7,8 @@ write of it, and a write with an old token fails. The *back door* reads and writ
 The fixtures are in ``suite``: ``backend`` and ``other`` are two clients of one run, and ``open_backend(run_id)`` opens
 more. ``Waiting(call)`` makes a call in a thread, and ``together(calls)`` makes several at the same time. A limit of
 ``self.deadline + self.slack`` is the time in which a call must notice an outage, plus an allowance for a busy machine.
+
+``written(answer)`` checks the form of an answer of ``set_state()``, and names its fields.
 """
 
 from __future__ import annotations
@@ -361,7 +363,7 @@ class RegisterConformance(ConformanceSuite):
         """A node has at most ``connections`` open at once, also while it leads, waits and writes the history."""
         # A node needs the calls of a CoordinationBackend. For a backend that has only a register, an adapter adds them.
         node = backend if isinstance(backend, CoordinationBackend) else RegisterCoordination(backend, run_id=run_id)
-        back_door.most_connections()  # resets the maximum
+        back_door.most_connections()  # each call also resets the maximum, so this one makes the count begin here
         for seq in (1, 2):  # connections that the first round leaves open add to those of the second
             _lead_one_round(node, seq)
 
@@ -492,7 +494,9 @@ def _lead_one_round(node: CoordinationBackend, seq: int) -> None:
     One thread waits for the register, one waits for the *roster* (the list of live nodes), one renews the leader's
     lease, and one adds to the run's history. ``seq`` numbers the node's announcements, and must grow with each round.
     """
-    token = node.announce("leader", seq, b"", LONG).token  # enters the roster, and learns the register's token
+    # The announcement enters the roster, and its answer has the register's token. Nobody reads the node's record.
+    empty_record = b""
+    token = node.announce("leader", seq, empty_record, LONG).token
     roster = node.roster()
     assert roster is not None
 
@@ -505,13 +509,20 @@ def _lead_one_round(node: CoordinationBackend, seq: int) -> None:
         functools.partial(node.remember, b"entry", LONG),
     ]
     together(calls)
-    all_block(waits)  # called only for its short pause, in which the waits can connect
+    _give_time_to_begin(waits)
 
     # The write ends the wait for the register, and the announcement ends the wait for the roster.
-    written(node.set_state(b"round %d" % seq, token))
-    node.announce("other", seq, b"%d" % seq, LONG)
+    new_state = b"round %d" % seq
+    written(node.set_state(new_state, token))
+    changed_record = b"%d" % seq  # differs from that of the round before, so this is a change of the roster
+    node.announce("other", seq, changed_record, LONG)
     for wait in waits:
         wait.result()
+
+
+def _give_time_to_begin(waits: list[Waiting[object]]) -> None:
+    """Pause briefly, so that the threads can connect and begin to wait. A wait that ends early is no failure here."""
+    all_block(waits)
 
 
 def lost_answer(back_door: object) -> str:

@@ -312,6 +312,7 @@ class Waiting(Generic[T]):
         self._value: T | None = None
         self._error: BaseException | None = None
         self.began = time.monotonic()
+        """With ``ended``, it lets a law check for how long the call has waited."""
         self.ended = 0.0
         """When the call returned, on ``time.monotonic``; 0.0 until then."""
         self._done = threading.Event()

@@ -2,6 +2,9 @@
 
 A *standby* is a process that runs the program's imports in advance, and then becomes the worker.
 A worker that starts without one starts *cold*.
+
+A ``Command`` says how torch starts a worker. The ``Pool`` keeps one standby for each local rank: its ``take()`` turns
+that standby into the worker, or returns None if the worker must start cold.
 """
 
 from __future__ import annotations
@@ -33,7 +36,7 @@ def warm_workers(spec: Any, options: Mapping[str, Any]) -> Iterator[None]:
         obstacle = "this torch starts them in an unknown way"
     if obstacle:
         logger.warning("The workers of this node start cold: %s.", obstacle)
-        yield
+        yield  # the caller's ``with`` block runs with torch unpatched
         return
 
     agent_thread = threading.get_ident()
@@ -48,7 +51,7 @@ def warm_workers(spec: Any, options: Mapping[str, Any]) -> Iterator[None]:
         stdout = self._stdout.fileno() if self._stdout else 1
         stderr = self._stderr.fileno() if self._stderr else 2
         command = Command(tuple(args), env, terminals=(os.isatty(stdout), os.isatty(stderr)))
-        warm = pool.take(self.local_rank_id, command, (stdout, stderr))
+        warm = pool.take(self.local_rank_id, command, outputs=(stdout, stderr))
         return warm or start_cold(self, args, env)
 
     names = predict_round(options)

@@ -65,7 +65,7 @@ class _Hint:
     def _watch(self, round_number: int, old_children: set[str]) -> None:
         """Wait for the first connection of a new worker, and give the hint if that took much CPU time."""
         began = monotonic()
-        while not self.is_over.wait(INTERVAL):
+        while not self.is_over.wait(INTERVAL):  # sleeps between two looks, and ends early if the event is set
             has_next_round_begun = round_number != self._rounds
             if has_next_round_begun or monotonic() >= began + PATIENCE:
                 return

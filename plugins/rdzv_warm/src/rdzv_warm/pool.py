@@ -46,7 +46,7 @@ class Pool:
     """Keeps a standby for each of ``commands``, which are in the order of the local ranks."""
 
     def __init__(self, commands: Sequence[Command]) -> None:
-        self._workers = len(commands)
+        self._workers = len(commands)  # there is one command for each local worker
         self._size = SMALLEST_SIZE
         """The bytes of the largest standby so far."""
         self._interval = CHECK_INTERVAL
@@ -78,7 +78,8 @@ class Pool:
 
             # Plan the standby for the next round, whether or not this worker starts warm.
             was_planned = rank in self._planned
-            was_replaced = self._replacement_pauses.pop(rank, None) is not None
+            last_pause = self._replacement_pauses.pop(rank, None)  # the new round begins without replacements
+            was_replaced = last_pause is not None
             self._planned[rank] = monotonic() + DELAY, command
 
             if rank not in self._standbys:
@@ -87,7 +88,7 @@ class Pool:
                     logger.info("Local rank %d starts cold: %s.", rank, why)
                 return None
             try:
-                worker = self._standbys[rank].become(command, outputs, partial(self._log_start, rank))
+                worker = self._standbys[rank].become(command, outputs, announce=partial(self._log_start, rank))
             except Unusable as error:
                 self._drop(rank, error)
                 return None

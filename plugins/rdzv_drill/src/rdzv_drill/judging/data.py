@@ -1,5 +1,7 @@
 """Compares the batches of one rank. Other samples are a fault, but the same samples with other noise are none.
 
+The drill kills a job and starts it again, so that the job repeats the steps since its last checkpoint.
+
 *Inputs* are the tensors that enter the model. A *delivery* is the last batch that a ``DataLoader`` has delivered, and
 its *parts* are its tensors. *Noise* is any random change to the samples, such as augmentation. ``was`` is the first run
 of a step, and ``now`` is its repetition. An input *is computed* if a module has made it. A *fingerprint* is a short
@@ -72,34 +74,37 @@ class _FirstRuns:
 
 def compare_data(replay: Replay) -> Iterator[Finding]:
     """Yield a finding for each repeated step."""
-    steps = _pairs_by_step(replay)
-    steps_with_data = [pairs for pairs in steps if _had_data(pairs)]
+    pairs_of_each_step = _pairs_by_step(replay)
+    steps_with_data = [pairs for pairs in pairs_of_each_step if _had_data(pairs)]
     if not steps_with_data:
         detail = "the drill saw no batch enter a torch.nn.Module, and none leave a DataLoader"
         yield Finding(part=PART, result=Result.UNKNOWN, detail=detail)
         return
 
     first_runs = _FirstRuns(replay.history)
-    loader_by_epoch_start = {update.step: loader for loader, update in epoch_starts(replay.history)}
+    new_epochs = epoch_starts(replay.history)  # for each epoch after the first: its loader, and its first update
+    loader_by_epoch_start = {update.step: loader for loader, update in new_epochs}
+    first_repeated_update, _ = replay.pairs[0]
     reshuffled_loader = None
     for pairs in steps_with_data:
         first_update, _ = pairs[0]
-        number = first_update.step
-        in_neighbouring_steps = first_runs.of_neighbours(number)
-        step = _describe_step(pairs, in_neighbouring_steps, is_first=pairs is steps[0])
+        step_number = first_update.step
+        is_first_after_restart = first_update is first_repeated_update
+        neighbours_fingerprints = first_runs.of_neighbours(step_number)
+        step = _describe_step(pairs, neighbours_fingerprints, is_first=is_first_after_restart)
 
         # A new order of the samples is harmless if it begins with an epoch, because each sample then still comes once.
         # Remember such a loader for the further steps of that epoch.
-        if number in loader_by_epoch_start:
-            loader = loader_by_epoch_start[number]
+        if step_number in loader_by_epoch_start:
+            loader = loader_by_epoch_start[step_number]
             reshuffled_loader = loader if _has_new_order(step, loader) else None
 
         if reshuffled_loader and _is_at_same_position(step, reshuffled_loader):
             match = Match.RESHUFFLED
         else:
             match = _match(step)
-        source = first_runs.find_source(step.now, number)
-        yield _finding(match, number, source)
+        other_step_with_this_batch = first_runs.find_source(step.now, step_number)  # None if there is none
+        yield _finding(match, step_number, other_step_with_this_batch)
 
 
 def _had_data(pairs: Sequence[Pair]) -> bool:

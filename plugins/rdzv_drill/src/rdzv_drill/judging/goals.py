@@ -121,7 +121,7 @@ def is_reached(goal: Goal, progress: Progress, saves: Sequence[int], *, is_in_ba
 
     # A restarted job that has loaded no checkpoint may still be warming up, so give it some time. If it saves, it is
     # training, and has started over.
-    is_restart = bool(goal.saved_weights)
+    is_restart = bool(goal.saved_weights)  # only a restart has the weights of earlier saves to look for
     if is_restart and progress.loaded_after is None:
         return bool(saves) or step > LONGEST_DELAY
 

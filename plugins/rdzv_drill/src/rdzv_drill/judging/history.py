@@ -5,6 +5,8 @@ the update of step 11 shows what a save after step 10 holds. *Moments* are the s
 
 A start's ``saves`` are the steps after which it has saved. Its ``full_saves`` are those with an optimizer's state, and
 its ``checkpoints`` are those to resume from. ``weights`` and ``moments`` are short texts, equal for equal values.
+
+``of_one_rank()`` returns the updates of a start's lowest rank.
 """
 
 from __future__ import annotations

@@ -1,9 +1,12 @@
 """Compares what a repeated step produces. That finds lost state of any kind, if it enters the step.
 
+The drill kills a job and starts it again, so that the job repeats the steps since its last checkpoint.
+
 A *survey* lists all tensors of the process before a step, with a few numbers of each. A *copy* is a weight that no
 optimizer trains, such as a moving average. In a pair of updates, ``was`` is the first run, and ``now`` the repetition.
 A *replay* has one rank's updates in the earlier starts (``history``) and in the new start (``resumed``), and their
 ``pairs``. Its ``surveys`` are a pair from before the first repeated step and a pair from after it, if both were made.
+Its ``loaded`` has the first pair of each optimizer, which shows what the new start has loaded.
 
 An update's ``batch`` has the tensors that entered the model (``inputs``), and what each data loader delivered. Its
 ``random`` has the state of each random generator, by name. ``drawn`` names the generators that were used outside the
@@ -13,7 +16,7 @@ model, and ``spent`` those that were used from the forward pass on. ``guesses`` 
 from __future__ import annotations
 
 import math
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Iterator, Sequence
 from functools import reduce
 from itertools import pairwise
@@ -38,7 +41,7 @@ _FULL_PRECISION = 1e-6
 
 def compare_movement(replay: Replay) -> Iterator[Finding]:
     """A weight that has moved in each of the last steps must move again, whatever the inputs are."""
-    for was, now in replay.loaded:  # the first pair of each optimizer
+    for was, now in replay.loaded:
         all_old_masks = _masks_of_moved_weights(replay.history, was.optimizer)
         old_masks = all_old_masks[-guesses.STEADY_STEPS :]
         new_masks = _masks_of_moved_weights(replay.resumed, now.optimizer)
@@ -119,16 +122,17 @@ def _drawn_in_each_step_after(first_step: int, replay: Replay) -> set[str]:
 
     # If the kill came before the last optimizer's update, the last step shows only some of its generators. Leave that
     # step out, unless it is the only one. Optimizers are numbered from 1.
-    optimizer_count = len(replay.loaded)
+    first_pair_of_each_optimizer = replay.loaded
+    optimizer_count = len(first_pair_of_each_optimizer)
     is_last_step_incomplete = first_runs[-1].optimizer < optimizer_count
     if is_last_step_incomplete and len(steps) > 1:
         steps.remove(max(steps))
 
-    steps_by_generator: dict[str, set[int]] = {}
+    steps_by_generator: dict[str, set[int]] = defaultdict(set)
     for update in first_runs:
         if update.step in steps:
             for generator in update.batch.drawn:
-                steps_by_generator.setdefault(generator, set()).add(update.step)
+                steps_by_generator[generator].add(update.step)
     return {generator for generator, drawn_in in steps_by_generator.items() if drawn_in == steps}
 
 

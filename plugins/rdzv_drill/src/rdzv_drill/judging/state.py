@@ -71,7 +71,7 @@ def _compare_optimizers(replay: Replay, names: Mapping[int, str]) -> Iterator[Fi
     # take turns by the number of the step, and the script has not restored that number.
     if stray := replay.stray:
         detail = f"step {stray.step} does not update the parameters of {names[stray.optimizer]} in its turn"
-        yield check("optimizer", False, detail, findings.COUNTER)
+        yield check("optimizer", is_same=False, detail=detail, remedy=findings.COUNTER)
 
     # The drill reads an optimizer only during an update. So it knows nothing of one that has made no update again.
     repeated = {was.optimizer for was, _ in replay.pairs}

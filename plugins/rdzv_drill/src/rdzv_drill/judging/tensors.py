@@ -7,6 +7,9 @@ optimizer has had. A tensor *is used* if its module was called in the step. Name
 A tensor's ``value`` is a short text that is equal for equal contents, and ``has_changed`` says that an earlier survey
 saw another one. ``epsilon`` is the rounding error of its dtype. ``check(part, is_same, detail, remedy)`` makes a
 finding: a pass, or else a fault with that text and that advice.
+
+``has_effect`` has three values. True: the repeated step has another result, so a tensor that differs is a fault.
+False: no effect was seen, so the difference is only a remark. None: the results cannot tell, so it stays open.
 """
 
 from __future__ import annotations
@@ -44,7 +47,7 @@ def is_rounded(tensor: TensorInfo, survey: Survey) -> bool:
 def _judge_difference(part: str, tensor: TensorInfo, has_effect: bool | None, remedy: Remedy) -> Finding:
     """A tensor that differs is a fault only if that has an effect."""
     if has_effect:
-        return check(part, False, f"{tensor.full_name} differs", remedy)
+        return check(part, is_same=False, detail=f"{tensor.full_name} differs", remedy=remedy)
     if has_effect is None:
         detail = f"{tensor.full_name} differs, and the step result could not show whether that matters"
         return Finding(part=part, result=Result.UNKNOWN, detail=detail, remedy=findings.RANDOM)

@@ -74,11 +74,14 @@ class _Trials:
         self._last = first
         """The latest start."""
         self._history = first
+        """One made-up ``Start`` that joins the steps of all starts so far. At first, those are the first start's."""
         self._most_steps = 2 * first.last_step + EXTRA_STEPS
-        self._epoch_length = epoch_length(first.of_one_rank())
+        updates_of_lowest_rank = first.of_one_rank()
+        self._epoch_length = epoch_length(updates_of_lowest_rank)
+        """In steps; None if no data loader shows it."""
         self._verdicts: list[Verdict] = []
         self._resumed_after: list[int] = []
-        """The checkpoint of each resume that has passed."""
+        """For each resume that has passed, the step after which its checkpoint was saved."""
         self._rows: list[Finding] = []
 
     def carry_out(self) -> Verdict:
@@ -208,7 +211,9 @@ class _Trials:
         parts = [row.part for row in self._rows]
         untried = [Untried(what=trial, how=self._how_to_try(trial)) for trial in TRIALS if trial not in parts]
         # Each resume that could compare the result of a step has left one row for that.
-        if parts.count(results.PART) < len(self._resumed_after):
+        compared_results = parts.count(results.PART)
+        passed_resumes = len(self._resumed_after)
+        if compared_results < passed_resumes:
             untried.append(Untried(what=results.PART, how=findings.HOW_TO_REPEAT))
 
         # Buffers and averages are compared by a survey: the list of all tensors that rank 0 makes in the step after a

@@ -87,7 +87,7 @@ def judge(first: Start, second: Start, proven_steps: int = 0) -> Verdict:
 def _compare(replays: Mapping[int, Replay]) -> list[Finding]:
     """Compare the state, and then the result of a step. That result shows whether a tensor that differs matters."""
     # First look for faults that are certain. With has_effect=False, a buffer or frozen weight that merely may matter
-    # gives only a remark.
+    # gives only a remark. With True it would be a fault, and with None the drill says that it cannot tell.
     certain_rows = _compare_all_state(replays, has_effect=False)
     if _has_fault(certain_rows):
         # That fault changes the result of the step, so the result cannot show whether other differences matter.
@@ -102,7 +102,7 @@ def _compare(replays: Mapping[int, Replay]) -> list[Finding]:
     # Decide with a strict tolerance whether a tensor that differs has an effect: that of a reference model is small.
     # The row for the result itself uses the usual tolerance.
     strict_results = _compare_each_rank(replays, partial(compare_result, tolerance=guesses.EFFECT_TOLERANCE))
-    has_effect = _has_fault(strict_results) if strict_results else None
+    has_effect = _has_fault(strict_results) if strict_results else None  # None: there was no result to compare
     return _compare_all_state(replays, has_effect=has_effect) + _compare_each_rank(replays, compare_result)
 
 

@@ -1,4 +1,7 @@
-"""Stops the job before it overwrites or deletes a checkpoint that is older than the drill."""
+"""Stops the job before it overwrites or deletes a checkpoint that is older than the drill.
+
+``path_of(name, dir_fd)`` returns an absolute path; an empty one if the first argument is a descriptor and no name.
+"""
 
 from __future__ import annotations
 

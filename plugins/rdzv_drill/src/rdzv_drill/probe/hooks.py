@@ -42,7 +42,9 @@ def hook_into_torch(journal: Journal, guard: Guard) -> None:
     # kill. The files of that time are the checkpoint that this process resumes from.
     earliest_save, previous_training = json.loads(os.environ[INTERRUPT])
     to_interrupt = Save(**earliest_save) if earliest_save else None
-    saves = Saves(journal, guard, updates, to_interrupt, Targets(*previous_training))
+    since, until = previous_training
+    targets = Targets(since, until)  # chooses among those files the one at which a save is interrupted
+    saves = Saves(journal, guard, updates, to_interrupt, targets)
 
     observe = _make_observer(batches, updates.surveys)
     _watch_modules(observe)
@@ -151,7 +153,7 @@ def _watch_compiled_functions(observe: Function) -> None:
         def call_compiled(*arguments: Any, **keywords: Any) -> Any:
             if torch.compiler.is_compiling():
                 return compiled(*arguments, **keywords)
-            return observe(compiled, None, arguments, keywords)
+            return observe(compiled, module=None, arguments=arguments, keywords=keywords)
 
         return call_compiled
 
@@ -169,6 +171,7 @@ def _watch_loaders(batches: Batches) -> None:
 
     def epoch_of(loader: Any) -> Epoch:
         """Return the object that follows this iterator's pass over its dataset. The first call creates it."""
+        # setdefault() stores the new object. The get() before it avoids building an Epoch for each batch.
         epoch: Epoch = vars(loader).get(key) or vars(loader).setdefault(key, Epoch(loader))
         return epoch
 
@@ -181,7 +184,7 @@ def _watch_loaders(batches: Batches) -> None:
     def _next_index(old: Function, loader: Any) -> Any:
         epoch = epoch_of(loader)
         indices = old(loader)
-        epoch.asked.append(indices)
+        epoch.asked.append(indices)  # the Epoch takes them out again when their batch is delivered
         return indices
 
     @_wrap(iterator, "__next__")
@@ -206,8 +209,9 @@ def _watch_optimizers(updates: Updates) -> None:
         if not scaler.is_enabled() or is_capturing():
             return old(scaler, optimizer, *arguments, **keywords)
 
-        updates.scaler = scaler  # so that the record of the update gets its scale
-        count_before = updates.count
+        # While this attribute is set, ``updates`` reads the scaler's scale into the record of each update.
+        updates.scaler = scaler
+        count_before = updates.count  # how many updates were recorded so far
         try:
             result = old(scaler, optimizer, *arguments, **keywords)
             if updates.count == count_before:  # after an overflow, the scaler does not call the optimizer

@@ -28,7 +28,10 @@ class Epoch:
 
     def __init__(self, iterator: Any) -> None:
         self.asked: deque[Any] = deque(maxlen=10_000)
-        """The indices of the batches that are still to come. The limit bounds the memory if nothing takes them out."""
+        """The indices of the batches that are still to come. The limit bounds the memory if nothing takes them out.
+
+        The probe's wrapper of the loader's ``_next_index()`` appends to it, in ``hooks``.
+        """
         self._dataset = iterator._dataset
         self._sampler = iterator._index_sampler
         self._has_workers = iterator._num_workers > 0

@@ -200,11 +200,12 @@ class Saves:
         save = self._current
         if has_tensors and save and self._is_wanted(save, path):
             self._interruptible_steps.add(save.step)
-            has_missed_a_save = len(self._interruptible_steps) > 1
+            has_missed_a_save = len(self._interruptible_steps) > 1  # the set has an earlier save besides this one
             if has_missed_a_save or not self._targets.pending:  # ``pending`` has the targets that are still to come
                 return True
 
         overwrites_tensors_in_place = has_tensors and not is_atomic
+        # is_hit() also strikes this file off the pending targets.
         return self._targets.is_hit(path, tears_tensors=overwrites_tensors_in_place)
 
     def _is_wanted(self, save: Save, path: str) -> bool:

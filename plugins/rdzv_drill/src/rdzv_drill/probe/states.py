@@ -70,7 +70,7 @@ class States:
         for parameter in parameters:
             # A shared parameter counts only for its first optimizer. The second one sees it after the first has updated
             # it, and so not as it was loaded.
-            owner = self._owners.setdefault(id(parameter), number)
+            owner = self._owners.setdefault(id(parameter), number)  # records this optimizer if it is the first
             if owner == number:
                 weights.append(of_value(parameter))
         self._trained.update(weights)

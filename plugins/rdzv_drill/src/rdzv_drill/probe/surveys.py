@@ -2,7 +2,9 @@
 
 Such a list is a *survey*. It shows what no optimizer holds: buffers, frozen weights and moving averages. The last two
 have the role ``COPY``. An *update* is one call of an optimizer's ``step()``, and a *fingerprint* is a short text that
-is equal for equal values.
+is equal for equal values. ``of_value()`` makes one, and a ``TensorInfo`` keeps it in its field ``value``.
+
+``States`` reads the optimizers. It knows which tensors they train, and which fingerprints those tensors have had.
 """
 
 from __future__ import annotations
@@ -46,7 +48,7 @@ class Surveys:
         self._grad_modes: set[bool] = set()
         """The values of ``is_grad_enabled()`` with which the buffers were read since the previous update."""
         self._first_values: Any = WeakIdKeyDictionary()
-        """By owner and name, the value that a tensor had in its first survey."""
+        """By owner and name, the fingerprint that a tensor had in its first survey."""
 
     @property
     def is_beginning(self) -> bool:
@@ -155,20 +157,33 @@ class Surveys:
 
     def _describe(self, info: TensorInfo, owner: Any, name: str, tensor: Any, role: Role) -> TensorInfo:
         """Return ``info`` with the tensor's role, its fingerprint and a few of its numbers."""
-        value = of_value(tensor)
+        fingerprint = of_value(tensor)
         is_float = tensor.is_floating_point()
-        first_values_of_owner = self._first_values.setdefault(owner, {})
-        first_value = first_values_of_owner.setdefault(name, value)
+        first_fingerprint = self._remember_first(owner, name, fingerprint)
+
+        # A snapshot is a plain clone of a trained weight, or of the optimizer's state.
+        is_snapshot = role is Role.COPY and self._states.has_seen(fingerprint)
         return replace(
             info,
             role=role,
-            value=value,
-            has_changed=value != first_value,
-            is_snapshot=role is Role.COPY and self._states.has_seen(value),  # a plain clone of a trained value
-            numbers=tuple(numbers_of(tensor).nan_to_num().tolist()) if is_float else (),
+            value=fingerprint,
+            has_changed=fingerprint != first_fingerprint,
+            is_snapshot=is_snapshot,
+            numbers=_finite_numbers(tensor) if is_float else (),
             epsilon=torch.finfo(tensor.dtype).eps if is_float else 0.0,
             is_on_cpu=tensor.is_cpu,
         )
+
+    def _remember_first(self, owner: Any, name: str, fingerprint: str) -> str:
+        """Store a tensor's fingerprint if this is its first survey. Return the fingerprint of that first survey."""
+        of_owner: dict[str, str] = self._first_values.setdefault(owner, {})
+        return of_owner.setdefault(name, fingerprint)
+
+
+def _finite_numbers(tensor: Any) -> tuple[float, ...]:
+    """Return a few numbers of a tensor, all finite: the drill later compares them by their distances."""
+    finite = numbers_of(tensor).nan_to_num()
+    return tuple(finite.tolist())
 
 
 def _has_memory(tensor: Any) -> bool:

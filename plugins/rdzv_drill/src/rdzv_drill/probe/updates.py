@@ -111,6 +111,7 @@ class Updates:
                 survey=self.surveys.take() if number == 1 else (),  # only the first optimizer makes surveys
             )
             self._journal.write("update", update)
+            # The *gate* is the last turn after which the drill lets the job go on.
             self._journal.await_gate(self._turn)
 
 

@@ -5,6 +5,9 @@ update of an optimizer into the *journal*, and then waits at the *gate* until th
 *turn* is a number that grows with each update. The probe also holds the job for good in two cases: in a save that the
 drill wants to interrupt (``interruption``), and before it destroys a checkpoint that is older than the drill
 (``guarded``). ``troubles`` are errors of the probe itself.
+
+``Leftovers`` collects the checkpoint files that the starts leave behind, for the report. ``Watch`` is one look at a
+running start, and ``ending_of()`` says from it why the start is over, or None if it goes on.
 """
 
 from __future__ import annotations
@@ -83,6 +86,7 @@ class Runner:
         # The next start recognizes this start's checkpoints by their times. Updates have monotonic times, so convert.
         first_update_at = min((update.at for update in journal.updates), default=began)
         trained_for = time.monotonic() - first_update_at
+        # The pair is the beginning and the end of its training, on the wall clock.
         self._last_training = time.time() - trained_for - _FILE_CLOCK_LAG, time.time()
 
         problems = journal.guarded + journal.troubles

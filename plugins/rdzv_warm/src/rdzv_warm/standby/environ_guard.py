@@ -38,6 +38,7 @@ class EnvironGuard:
 
     def __init__(self, standby: Standby, guard: Callable[..., None], unwatched: Callable[..., Any]) -> None:
         self.variables_read: set[str] = set()
+        """The names that were looked up. ``guards`` uses it to learn which variables torch's compiler reads."""
         self._standby = standby
         self._round = standby.round
         self._guard = guard

@@ -56,6 +56,7 @@ class Guards:
     def __init__(self, standby: Standby) -> None:
         self._standby = standby
         self._sources = standby.sources
+        # It watches ``os.environ``, and waits for the round through these two methods.
         self._environ = EnvironGuard(standby, self._guard, self._unwatched)
         self._lock = threading.RLock()
         self._is_judging = False
@@ -170,7 +171,7 @@ class Guards:
             return f"{origin}, whose source cannot be read"  # so its lines cannot be judged, and it must wait
         packages = imported_packages(tree, in_functions=False)
         self._sources.note_own(file, packages)  # this second call only adds what the file imports
-        self._own_calls[file] = Calls(tree)
+        self._own_calls[file] = Calls(tree)  # finds, for a line that is about to run, a call that must wait
         return None
 
     def _trace_module(self, frame: FrameType, event: str, _argument: object) -> Any:

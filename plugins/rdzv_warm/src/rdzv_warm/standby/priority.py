@@ -1,5 +1,6 @@
 """Lets the running workers have CPU and memory first.
 
+This process is a *standby*: it runs the program's imports in advance, while the workers of the present round train.
 It does not use ``nice``: without privileges, a process cannot take that back.
 """
 
@@ -13,7 +14,11 @@ NAME = b"rdzv-standby\n"
 """What ``ps`` and ``top`` call a standby."""
 
 PAUSE_FACTOR = 4
-"""A standby that had to share its core pauses so many times as long. Beside one worker, it takes a sixth of it."""
+"""For each second in which a standby has kept another process from its core, it pauses this many seconds.
+
+Beside one busy worker, it then runs for 1 part of the time, is queued for 1, and pauses for 4. So it takes a sixth of
+the core.
+"""
 
 _PROCESS = Path("/proc/self")
 
@@ -27,7 +32,7 @@ class LowPriority:
         """Nanoseconds on a core and in the queue for one, until the last pause."""
         self._name = _exchange(_PROCESS / "comm", NAME)
         self._oom_score = _exchange(_PROCESS / "oom_score_adj", b"1000")  # out of memory, the kernel kills it first
-        self._is_batch = _change_policy(0, os.SCHED_OTHER, os.SCHED_BATCH)
+        self._is_batch = _change_policy(thread=0, old=os.SCHED_OTHER, new=os.SCHED_BATCH)  # 0 is the calling thread
 
     def next_pause(self) -> float:
         """Return how many seconds to pause, because this process has kept others from a core since the last call."""

@@ -38,7 +38,7 @@ class Sources:
         self._libraries_changed_at: list[int | None] = []
         """The ctime of each folder of libraries at the last look. An install changes it."""
         self._wanted: dict[str, None] = {}
-        """The packages that the user's files import, in order."""
+        """The packages that the user's files import. Only the keys count: it serves as a set that keeps its order."""
         self._tried: set[str] = set()
         """The modules whose import has begun, whether or not it has succeeded."""
 

@@ -81,7 +81,8 @@ class Standby:
         """Leave the core to the workers if they need it. If the round is there, become the worker."""
         if monotonic() < self._paused_at + SLICE:
             return
-        if channel.has_message(self._launcher, self._priority.next_pause()):
+        # The wait for a message is the pause.
+        if channel.has_message(self._launcher, timeout=self._priority.next_pause()):
             self._become_worker()
         else:
             self._decline_if_holding_resources()
@@ -89,7 +90,7 @@ class Standby:
 
     def wait(self, where: str) -> None:
         """Wait for the round, and become the worker."""
-        if not channel.has_message(self._launcher, 0):
+        if not channel.has_message(self._launcher, timeout=0):
             self._decline_if_holding_resources()
             self._say(channel.WAITS, where, self.sources.missing_packages()[:MOST_NAMED])
             self._watch_for_edits()
@@ -130,18 +131,28 @@ class Standby:
         for pipe, output in zip(printed, outputs, strict=True):
             _redirect(pipe, output)
         api = sys.modules.get(WORKER_API)
-        # Until the module has defined ``progress``, its import is still running, and it needs no reload.
-        if api and hasattr(api, "progress"):
+        if api and _has_reached_its_variables(api):
             importlib.reload(api)
 
-        # Disarm the lifeline by clearing O_ASYNC. The launcher closes its end next, which must not kill the worker.
-        fcntl.fcntl(self._lifeline, fcntl.F_SETFL, 0)
+        self._disarm_lifeline()
         self._say(channel.STARTS)
-        channel.has_message(self._launcher, LOG_SECONDS)  # the launcher closes its end when it has logged our start
+        self._wait_until_start_is_logged()
         self._launcher.close()
         for descriptor in (*files, self._lifeline):
             os.close(descriptor)
         self.is_worker = True
+
+    def _disarm_lifeline(self) -> None:
+        """Let this process survive when the launcher closes the lifeline, as it does for each new worker.
+
+        The launcher has set the flag O_ASYNC on the pipe, so that the kernel sends SIGKILL when the other end closes.
+        """
+        no_flags = 0
+        fcntl.fcntl(self._lifeline, fcntl.F_SETFL, no_flags)
+
+    def _wait_until_start_is_logged(self) -> None:
+        """Wait until the launcher closes its socket, which it does after its log line. Go on anyway at the timeout."""
+        channel.has_message(self._launcher, timeout=LOG_SECONDS)  # a closed socket ends this wait as a message does
 
     def _decline_if_round_differs(self, variables: Mapping[str, str], outputs: Sequence[int]) -> None:
         """Exit if the imports would have had another result in this round."""
@@ -177,6 +188,15 @@ class Standby:
                 self.decline(f"an import locks {file}", channel.NEVER)
         if _has_cuda_context():
             self.decline("an import initialises CUDA", channel.NEVER)
+
+
+def _has_reached_its_variables(worker_api: object) -> bool:
+    """Whether the import of ``WORKER_API`` has come far enough to read the round's variables, and so needs a reload.
+
+    The module first imports its functions, such as ``progress``, and then reads the variables. Without that function,
+    its import is still running, and will find the real values.
+    """
+    return hasattr(worker_api, "progress")
 
 
 def _has_cuda_context() -> bool:
