@@ -281,7 +281,7 @@ def test_a_key_that_was_there_and_went_is_waited_for_again(store, make_store):
 
 
 def test_a_key_that_came_unheard_is_found_when_the_time_is_up(store, raw, run_id, monkeypatch):
-    def hear_nothing(news, *_):
+    def hear_nothing(news, *_, **__):
         raw.hset(f"rdzv:{{{run_id}}}:store", "a", "there")
 
     monkeypatch.setattr(Subscription, "next", hear_nothing)
