@@ -60,7 +60,22 @@ def test_importing_the_core_loads_almost_nothing():
 def test_the_registry_is_small():
     brought = brought_by("from rdzv_core import RendezvousHandlerRegistry")
     assert "rdzv_core.registry" in brought
-    assert sum(len(FILES[name].read_text().splitlines()) for name in brought if name in FILES) <= 4000
+
+    modules = {name for name in brought if name in FILES}
+    parts = {name.split(".")[1] for name in modules - {"rdzv_core"}}
+    assert parts <= {
+        "_like_torch",
+        "_old",
+        "api",
+        "discovery",
+        "errors",
+        "hooks",
+        "options",
+        "registry",
+        "text",
+        "tokens",
+    }
+    assert len(modules) <= 25
 
 
 def test_the_registry_creates_a_strangers_handler_with_the_other_parts_blocked(tmp_path):

@@ -2,7 +2,7 @@
 
 Starting torchrun takes seconds. So if it belongs to this Python, we look into the registry of our own torch instead.
 
-``see()`` returns a sentence that refers to an entry of the troubleshooting page.
+``see`` returns a sentence that refers to an entry of the troubleshooting page.
 """
 
 from __future__ import annotations
