@@ -54,7 +54,7 @@ from .source import GivenStore, Source, is_cloneable
 from .values import LogEntry, NodeState, RunState, random_word
 from .waiter import Closed
 
-_PAGE = b"page "  # before each page, since no value may be empty
+_PAGE = b"page "  # each stored page begins with this, since no value may be empty
 _SHORTEST_ROSTER_WAIT = 0.01  # seconds; a check of the keep-alives may be due already
 
 
@@ -82,7 +82,7 @@ class C10dCoordinationBackend(CoordinationBackend, Unpicklable):
         self._state_waiter = self._connection.key_waiter()
         self._roster_waiter = self._connection.key_waiter()
         self._state = StateCache(run_id, self._connection)  # reads and updates the run's state, and keeps the last one
-        # For each node that this process has announced: its last known state, decoded and as stored.
+        # This is the last known state of each node that this process has announced, as (decoded state, stored bytes).
         self._nodes: dict[str, tuple[NodeState, bytes]] = {}
         self._kept_alive_at: dict[str, float] = {}
         # The run's state counts how often a leader has given up its lease. wait_state() last saw this count; it is
@@ -356,7 +356,9 @@ class C10dCoordinationBackend(CoordinationBackend, Unpicklable):
             def read(client: Any) -> Roster:
                 roster = reader.read(client, silent_leader=leader)
                 if sweep:
-                    latest_change = self._state.last_read.full.changes  # the keys of old changes are deleted too
+                    # Each change of the state creates a numbered key. So the count of changes is the latest number.
+                    latest_change = self._state.last_read.full.changes
+                    # The sweeper needs that number to tell which of those keys are old enough to delete.
                     reader.sweeper.sweep(client, latest_change)
                 return roster
 
@@ -467,7 +469,8 @@ class C10dCoordinationBackend(CoordinationBackend, Unpicklable):
         reader.sweeper.delete_all(client, run.changes)  # the log, the nodes, and the keys of all changes
 
         page_keys = [self._keys.page(group, index) for group, page_count in run.groups for index in range(page_count)]
-        history_keys = self._history_keys(client)
+        history_keys = self._history_keys(client)  # these keys hold the entries of the history
+        # ``self._keys.history`` holds the counter that numbers those entries.
         for key in (*page_keys, *history_keys, self._keys.history, self._keys.state):
             client.delete_key(key)
 

@@ -47,7 +47,8 @@ class StateCache:
         self._lock = threading.Lock()
         unwritten = RunState(write_id="")  # the empty state of a run that nobody has written yet
         self.last_read = _Reading(stored=None, full=unwritten, valid=unwritten)
-        self._stamps: dict[str, tuple[str, float]] = {}  # of "lease" and "keep", and when each was first seen
+        # The keys are "lease" and "keep". Each value is (the latest stamp, the time when it was first seen).
+        self._stamps: dict[str, tuple[str, float]] = {}
         self._silent_leader: SilentLeader | None = None
 
     def take_silent_leader(self) -> SilentLeader | None:
@@ -70,7 +71,8 @@ class StateCache:
         with self._lock:
             reading = self.last_read
             now = monotonic()
-            valid = self._without_expired(reading.full, began=now, ended=now)  # more may have expired since that read
+            # More may have expired since the last read. So judge the cached state as if it had been read just now.
+            valid = self._without_expired(reading.full, began=now, ended=now)
 
         for attempt in self._connection.attempts():
             edited = edit(valid)
@@ -78,9 +80,9 @@ class StateCache:
                 reading, written = self._try_write(client, reading, edited)
                 if written:
                     return reading.valid
-            elif attempt == 0:  # edit() would leave the cached state as it is, but that may be stale
+            elif attempt == 0:  # edit() wants no change, but it has seen only the cached state, which may be stale
                 reading = self.read(client)
-            else:  # edit() leaves a state as it is that was just read
+            else:  # edit() wants no change, and the state that it has seen is fresh from the store
                 break
             valid = reading.valid
         return valid

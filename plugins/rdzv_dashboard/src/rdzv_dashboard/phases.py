@@ -72,13 +72,16 @@ class _Replay:
         self._time = -math.inf
         """The time of the latest event."""
         self._hosts_of_leaders: dict[str, str] = {}
-        """By node id. A leader that is lost may be named by its id, since its successor may not know its host."""
+        """The host of each leader so far, by node id. It serves to turn an id in an event back into a host.
+
+        A new leader may not know the host of the leader that was lost. Its event then names that node by id.
+        """
 
         # The phase that is under way.
         self._begin: float | None = None
-        """None before the first round, and while the run has no nodes."""
+        """When the phase began. It is None before the first round, and while the run has no nodes."""
         self._round: int | None = None
-        """None while the nodes wait for a round."""
+        """The number of the round that runs. It is None while the nodes wait for a round."""
         self._hosts = Counter[str]()
         self._preempted = Counter[str]()
 

@@ -290,7 +290,9 @@ class EtcdV3RendezvousBackend(CoordinationBackend, Unpicklable):
 
     def forget(self) -> None:
         """Delete all keys of the run, unless nodes are alive. One request."""
-        # etcd takes 0 as the revision that created a missing key.
+        # This condition holds only if no key begins with the prefix of the nodes. "CREATE" compares the revision at
+        # which each key in that range was created. For an existing key, that revision is above 0.
+        # If the range has no key, etcd takes 0 as the revision.
         no_node_lives = Compare(self._keys.nodes, "CREATE", "EQUAL", 0, end=prefix_end(self._keys.nodes))
         delete_all = Delete(self._keys.all, end=prefix_end(self._keys.all))
         list_nodes = Range.under(self._keys.nodes, keys_only=True)

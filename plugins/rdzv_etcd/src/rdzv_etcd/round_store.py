@@ -38,16 +38,23 @@ class RoundStore(EtcdStore):
 
 
 def agree_on_store(clients: Any, directory: str, info: RendezvousInfo) -> RoundStore | None:
-    """Return a new store below ``directory``, the same on all members; None if a member does not ask for it in time."""
+    """Return a new store in etcd that all members share. Return None if a member does not ask for it in time.
+
+    Args:
+        clients: The backend's clients of etcd. Each ``EtcdStore`` sends its requests through them.
+        directory: The path in etcd below which the new store lies.
+        info: The round. ``info.store`` is rank 0's TCPStore.
+    """
     try:
-        # Each member proposes a random name in rank 0's store, and all get the first one.
+        # Each member proposes a random name for the new store in rank 0's TCPStore. All get the first proposal back.
         proposal = secrets.token_hex(8)
         name = info.store.compare_set("rdzv-etcd/store", _IF_MISSING, proposal).decode()
     except RuntimeError:  # rank 0 has gone
         return None
 
-    # The first write of the key "store" decides for all. The last member to arrive writes "etcd"; a member whose wait
-    # is over writes "tcp".
+    # ``counter`` is a separate store in etcd, which serves only this agreement. Its key "members" counts the arrivals.
+    # Its key "store" holds the decision, "etcd" or "tcp". The first write of that key decides for all.
+    # The last member to arrive proposes "etcd".
     counter = EtcdStore(clients, f"{directory}/{name}-count", info.store.timeout)
     try:
         arrived = counter.add("members", 1)
@@ -57,6 +64,7 @@ def agree_on_store(clients: Any, directory: str, info: RendezvousInfo) -> RoundS
             # Stay well within the store's timeout, even if that is short. The half is only a margin.
             longest_wait = min(_LONGEST_COUNT, info.store.timeout / 2)
             counter.wait(["store"], longest_wait)
+        # If there is a decision already, this call only reads it. Otherwise the wait has timed out, and "tcp" wins.
         decision = counter.compare_set("store", _IF_MISSING, "tcp")
     except (dist.DistNetworkError, dist.DistStoreError) as error:
         raise RendezvousConnectionError(str(error), backend="etcd") from error

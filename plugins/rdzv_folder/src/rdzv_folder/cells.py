@@ -97,11 +97,19 @@ class Cells:
         self.seen: dict[str, Sighting] = {}
         """The last look at each key. The backend uses it to save a read before a write."""
         self.writer = secrets.token_hex(4)
-        """The id of this client in the heads that it writes."""
+        """The id of this client in the heads that it writes.
+
+        The stored format has eight hexadecimal digits for it. That field is separate from the stamps.
+        """
+        # This is the version of the last head that this client has made, for any key.
         self._version = 0
+        # This says whether the client has checked that it is not the superuser writing into a user's run.
         self._has_checked_user = False
         self._writers: dict[str, tuple[int, float]] = {}
-        """By the id of a writer: the highest version that was seen of it, on any key, and when that was first seen."""
+        """The latest known write of each writer, on any key, as ``{writer's id: (version, time when first seen)}``.
+
+        The earlier heads of that writer must have existed by that time. This helps to tell when they expire.
+        """
 
     def path_of(self, key: str, value: str = "") -> str:
         """Return the folder of a cell, or of one of its values."""
@@ -155,8 +163,8 @@ class Cells:
             seen = self.look(key)
             if seen is None or not seen.is_live:
                 break
-            # The first line of the file is the run id in JSON. Try again if it cannot be parsed: the file is damaged,
-            # or a writer has replaced the value meanwhile, so that the file is gone and counts as empty.
+            # The first line of the file is the run id in JSON. Try again if it cannot be parsed. The file may be
+            # damaged. It may also be gone, because a writer has replaced the value. A missing file counts as empty.
             with suppress(ValueError, RecursionError):
                 path = f"{self.path_of(key, seen.head.value)}/value"
                 stored = self.files.read(path) or b""
@@ -311,7 +319,8 @@ class Cells:
         folder = self.path_of(key, value)
         self._make_with_parents(folder)
         try:
-            # A first value needs a draft. Make that first: revoke() takes the file as proof that the draft was made.
+            # A first value needs a draft, which is the folder "cell". The draft must be made before the file "value".
+            # When revoke() sees that file, it relies on no draft being made afterwards.
             if base == 0:
                 self.files.make_folder(f"{folder}/cell")
             first_line = json.dumps(run_id).encode() + b"\n"  # the name of a run's folder does not tell its id
@@ -360,9 +369,9 @@ class Cells:
         old_version = old.version if old else 0
         old_trail = old.trail if old else ()
 
-        # The version must exceed this client's last one and the key's. It follows the time of day, which puts nodes in
-        # their order of arrival, and tells new readers the age of the head. The random part, below a microsecond, makes
-        # it unlikely that two writers choose the same version.
+        # The version must exceed this client's last one and the key's. It also follows the time of day. That time puts
+        # nodes in their order of arrival. It also tells new readers the age of the head.
+        # The random part makes it unlikely that two writers choose the same version.
         lowest_version = max(self._version, old_version, time.time_ns()) + 1
         version = lowest_version + secrets.randbelow(_VERSION_JITTER)
         self._version = version

@@ -17,7 +17,10 @@ CEPH = frozenset({"ceph", "ceph-fuse"})
 TESTED = LOCAL | NFS | CEPH | {"cifs", "glusterfs", "juicefs", "mfs", "moosefs", "seaweedfs", "smb3"}
 
 GCSFUSE_SIZE = 2**33, 2**50
-"""The blocks and inodes that gcsfuse reports for each bucket. GKE mounts it under the bucket's name, not its own."""
+"""The numbers of blocks and of inodes that gcsfuse reports for every bucket.
+
+They identify gcsfuse on GKE, where the table of mounts has the name of the bucket instead of the program's.
+"""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -81,8 +84,9 @@ def find_mount(folder: str) -> Mount:
     mount = max(reversed(enclosing), key=lambda line: len(line.point))
     kind = mount.kind
     if kind == "fuse":
-        # The type does not name the FUSE program. The source mostly does, as PROGRAM or PROGRAM#SERVER. But for gcsfuse
-        # the source may be the name of the bucket.
+        # The type does not name the FUSE program. The source mostly does, as PROGRAM or PROGRAM#SERVER.
+        # But for gcsfuse the source may be the name of the bucket. So gcsfuse is recognized by its size instead:
+        # it reports the same fixed size for every bucket.
         kind = "gcsfuse" if _has_size_of_gcsfuse(mount.point) else mount.source.partition("#")[0]
 
     # Other FUSE mounts have the program in their type, as in "fuse.sshfs".

@@ -187,7 +187,7 @@ class Api:
             maybe_applied=is_server_error and METHODS[verb] != "GET",  # the server may have failed after the write
             permanent=not is_server_error,  # the same request would be refused again
         )
-        # rdzv_core reads ``is_final``: such an error also ends a wait for the first round of the run. That is right if
+        # An error with ``is_final`` makes rdzv_core end even a wait for the first round of the run. That is right if
         # the Role is missing. If this verb has worked before, the refusal may come from a server that is starting.
         error.is_final = lacks_verb and verb not in self._accepted
         return error
@@ -204,15 +204,16 @@ class Api:
                 else:
                     connection = stack.enter_context(self._pool.borrow(deadline))
 
-                is_sent = True
+                is_sent = True  # from here on the request may have reached the server, even if request() raises
                 head = connection.request(METHODS[verb], self.target.prefix + path, headers, body, deadline)
                 if verb == "watch" and head.status == HTTPStatus.OK:
                     stack.pop_all()  # the caller reads the changes, and closes the connection
+                    # The caller of a watch uses only the stream, and needs no headers.
                     return Answer(status=head.status, headers={}, stream=connection)
                 answer = Answer(status=head.status, headers=head.headers, body=connection.read_body(deadline))
         except (OSError, ValueError) as error:  # a ValueError comes from wrong credentials
-            # If this connection has broken, the idle ones may be dead too. After a timeout the server may only be slow,
-            # and the pool itself finds out whether it is.
+            # A timeout may only mean that the server is slow. The pool handles that case itself.
+            # After any other error this connection may have broken, so the idle ones may be dead too.
             if not isinstance(error, TimeoutError):
                 self._pool.close_idle()
             raise self._connection_error(verb, error, is_sent=is_sent) from error

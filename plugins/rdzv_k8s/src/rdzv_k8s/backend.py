@@ -8,6 +8,9 @@ The leader's *term* ends unless it renews it. The ``notes`` of a Lease are its a
 
 The *audience* of a write of the register names the round's ``group``, and the node of rank 0 as ``first``. A *keeper*
 owns the run's Leases, so that they are deleted with it: the Job, or else the service account.
+
+The *kind* of a Lease is our label for what it holds: ``run``, ``node``, ``census``, ``pages`` or ``history``. It is not
+the ``kind`` of a Kubernetes object.
 """
 
 from __future__ import annotations
@@ -212,7 +215,8 @@ class K8sRendezvousBackend(Unpicklable, CoordinationBackend):
     def forget(self) -> None:
         """Delete the Leases of the run, unless nodes are alive."""
         for _ in self.api.attempts():  # raises after the last attempt
-            found, _version = self._leases.find(self._leases.by_kind())  # all kinds
+            # Without arguments, by_kind() selects all Leases of this run. It selects none of another run.
+            found, _version = self._leases.find(self._leases.by_kind())
             alive = [lease.holder for lease in found.values() if lease.notes.state == "live"]
             if alive:
                 raise live_run_error(alive, run_id=self._leases.run_id, backend=self.name)

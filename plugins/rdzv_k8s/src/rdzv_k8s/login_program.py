@@ -20,9 +20,10 @@ _CERTIFICATE_FIELDS = {"clientCertificateData": "client-certificate-data", "clie
 
 _STDIN = 0
 _STDERR = 2
+# So many of the last chunks of the program's stderr are kept.
 _CHUNKS_KEPT = 10
 _CHARACTERS_QUOTED = 500
-"""How much of the end of the program's stderr is kept, and how much of that an error quotes."""
+"""How many of the last characters of the program's stderr an error quotes."""
 _RELAY_TIMEOUT = 0.5
 _RELAY_TIMEOUT_AFTER_FAILURE = 5.0
 """Seconds to wait for the rest of stderr when the program has exited. The exact values are only margins."""
@@ -66,7 +67,11 @@ def _exec_info(plugin: Mapping[str, Any], cluster: Mapping[str, Any], *, is_inte
 
 
 def _run(command: list[str], environment: Mapping[str, str], folder: str, *, is_interactive: bool) -> bytes:
-    """Run the program, and return its stdout. That goes to a file: a browser that it opens would keep a pipe open."""
+    """Run the program, and return its stdout.
+
+    The program may open a browser for the login. The browser inherits stdout, and may outlive the program. Reading a
+    pipe to its end would then block until the browser exits. So stdout goes to a file.
+    """
     stderr_tail: deque[bytes] = deque(maxlen=_CHUNKS_KEPT)
     with tempfile.TemporaryFile() as answer:
         try:
@@ -82,6 +87,7 @@ def _run(command: list[str], environment: Mapping[str, str], folder: str, *, is_
         except OSError as error:
             raise ValueError(f"the login failed: {error}") from error
 
+        # If stderr is a terminal, ``process.stderr`` is None. The relay then ends at once.
         relay = threading.Thread(target=_relay, args=(process.stderr, stderr_tail), name="rdzv-login", daemon=True)
         relay.start()
         try:

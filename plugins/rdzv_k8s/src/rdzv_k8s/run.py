@@ -90,14 +90,20 @@ class Run:
 
     def __init__(self, leases: Leases, pod: Owner | None) -> None:
         self._leases = leases
+        # ``prefix`` is the whole name of the run's Lease. The names of the run's other Leases begin with it.
         self._name = leases.prefix
         # The leader's pod may own the Lease only beside a keeper. If it were the only owner, the register would be
         # deleted with the pod.
         self._pod = pod if leases.keepers else None
         self._own_leader: str | None = None
-        """The node of this client that led at its last call."""
+        """The node for which the last call of :meth:`lead` took or renewed the term. None if that call did neither.
+
+        One client may serve several nodes.
+        """
         self._departure: _Departure | None = None
         """How the last leader went, as the last wait saw it; None before the first wait."""
+        # The delay is random, so that nodes that start together do not all try to create the Lease.
+        # The global generator of ``random`` is not used, because it belongs to the job, which may seed it.
         self._election_delay = SystemRandom().uniform(0, _ELECTION_SECONDS)
         self._published_count = (0, 0.0)
         """The number of nodes that this client last published, and when."""
@@ -254,7 +260,7 @@ class Run:
 
     def _hand_over(self, run: Lease, holder: str, pod: Owner | None, *steps: Step) -> Lease | None:
         """Make ``holder`` the leader, or nobody if it is empty. Return None if the object has changed meanwhile."""
-        # A client that knows no keeper leaves those that others have set.
+        # The patch replaces all owners. If this client knows no keeper, it takes the keepers that the Lease has now.
         keepers: tuple[Owner, ...] = self._leases.keepers
         if not keepers:
             keepers = tuple(owner for owner in run.owners if owner.kind != "Pod")
@@ -265,7 +271,9 @@ class Run:
             unchanged(run),
             put(_HOLDER, holder),
             put("/metadata/ownerReferences", owners),
-            # The TTL counts from each write. Store what is left of it, so that this write does not extend it.
+            # The note ``pod`` names the leader's pod. Readers take that pod for deleted once it is no longer an owner.
+            # The note ``ttl`` counts from each write. Store what is left of it, so that this write does not extend it.
+            # ``remaining`` is negative if the Lease has just expired, but a stored TTL must not be.
             *note(pod=pod.uid if pod else "", ttl=max(0.0, run.remaining)),
             *steps,
         )

@@ -48,7 +48,10 @@ _STORE_COMMANDS = {"HEXISTS": ("field",), "HLEN": (), "HKEYS": (), "HINCRBY": ("
 
 
 def examine(link: Link, nodes: int) -> Iterator[Finding]:
-    """See :meth:`rdzv_core.backend.CoordinationBackend.examine`."""
+    """Yield the findings on the server's protection, the user's rights, messages, limits and failover.
+
+    ``nodes`` is the number of nodes in the job.
+    """
     stream = _connect(link)
     # The script gets one key, because some services refuse a script without keys.
     runs_scripts = _works(link, "EVAL", "return 1", 1, link.key)
@@ -60,6 +63,9 @@ def examine(link: Link, nodes: int) -> Iterator[Finding]:
     yield from _examine_script_rights(link, runs_scripts)
     yield from _examine_commands(link, _JOB_COMMANDS, "A job needs them.")
     yield from _examine_commands(link, _STORE_COMMANDS, "A job needs none of them, but a RedisStore does.")
+
+    # In a cluster of Redis 7 or later, a job uses *sharded* channels, which belong to one shard. It sends to those
+    # with SPUBLISH. Try the command that a job would use.
     yield from _examine_channels(link, "SPUBLISH" if stream.is_sharded else "PUBLISH")
 
     # A node needs a second connection if one cannot take both commands and messages, as with RESP2.

@@ -36,7 +36,7 @@ __all__ = ["Register"]
 
 _TOKEN = re.compile(r"(?P<count>[0-9]{1,15})\.[A-Za-z0-9_-]{1,32}")  # "<count>.<write id>"
 _LOSING_TOKEN = "?"  # noqa: S105 - matches no register
-_UNKNOWN: Any = object()  # None would mean an empty register
+_UNKNOWN: Any = object()  # stands for a register or token that is not known; None would mean an empty register
 _ANNOUNCE_SILENCES = 4  # one each for the login, the subscription and the command of an announce, and one as a margin
 _WRITE_ID_BYTES = 9  # random; enough that two writes never get the same id
 _ANNOUNCE_SECONDS = 0.05  # a node begins to wait and announces itself at the same time, in two threads
@@ -54,17 +54,22 @@ class Register:
         self._subscription = Subscription(channels, keys.register)
 
         # The first announce and the first wait share one subscription and one read.
-        self._right_to_subscribe = threading.Lock()  # see _claim_first_subscription()
-        self._subscription_is_free = threading.Event()  # set when no announce uses the subscription, now or later
+        # Whichever of them acquires this lock subscribes. The lock is never released, so only one can succeed.
+        self._right_to_subscribe = threading.Lock()
+        # The waits may use the subscription once this is set. An announce that got the lock sets it when it ends.
+        # A wait that got the lock sets it at once.
+        self._subscription_is_free = threading.Event()
         self._has_node_channel = False
         self._wait_wants_register = False  # a wait expects the register in the answer to the first announce
-        # The register in that answer: (state, token), or None if it is empty. _UNKNOWN if no answer has brought it.
+        # This is the register from that answer, as (state, token). None means that the register is empty.
+        # _UNKNOWN means that no answer has brought the register, or that a wait has taken it already.
         self._from_announce: Any = _UNKNOWN
 
         # What the waits have learned.
         self._page_message = b""
         self._is_lease_free = False  # a leader has given it up, and no wait has reported that yet
-        # The newest token that a wait has seen, or None for an empty register. _UNKNOWN if messages may have been lost.
+        # This is the newest token that a wait has seen. None means that the register is empty.
+        # The token is _UNKNOWN at first. It becomes _UNKNOWN again whenever messages may have been lost.
         self._seen_token: Any = _UNKNOWN
         self._token_at_loss: Token | None = None  # the caller's token when a wait found the register empty
 

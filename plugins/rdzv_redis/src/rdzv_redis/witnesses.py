@@ -2,6 +2,8 @@
 
 A *witness* is such a server while it is asked for the primary. The *dialler* opens connections, and ``login`` holds the
 user, the password and the timeout for them.
+
+The caller connects to the primary after the witnesses have named it. Some of the caller's time must be left for that.
 """
 
 from __future__ import annotations
@@ -26,7 +28,7 @@ __all__ = ["Shard", "Witness", "ask_all", "no_agreement", "summary"]
 
 T = TypeVar("T")
 
-_WITNESS_SHARE = 0.6  # of read_timeout; the rest is left for the login on the primary
+_WITNESS_SHARE = 0.6  # the witnesses get this share of read_timeout; the rest is for connecting to the primary
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -103,20 +105,23 @@ class _Inquiry(Generic[T]):
         self._dialler = dialler
         self._login = login
         self._question = question
-        self._deadline = deadline
+        self._deadline = deadline  # the caller's own time is up then
 
         self._began = monotonic()
-        # The servers always get their share of read_timeout. If the deadline is far, they may get all the time that the
-        # login on the primary does not need.
+        # The witnesses get at least their share of read_timeout.
         self._earliest_end = self._began + _WITNESS_SHARE * login.read_timeout
+
+        # If the deadline is far, they may get more. The caller must still have time to connect to the primary.
         time_for_primary = (1 - _WITNESS_SHARE) * login.read_timeout
         self._latest_end = max(self._earliest_end, deadline - time_for_primary)
-        self.end = self._latest_end  # when to stop waiting; the first answer makes it earlier
+
+        # The wait for the witnesses ends at this time. The first answer may move it towards ``_earliest_end``.
+        self.end = self._latest_end
 
         self._pause = pause
         self._next_question_at = 0.0  # in the past: the first server is asked at once
 
-        self.answers: dict[Witness, T | Exception] = {}  # a timeout for each that has not answered yet
+        self.answers: dict[Witness, T | Exception] = {}  # a witness that has not answered yet has a TimeoutError
         self._running: dict[Future[Any], Witness] = {}
         self._unasked: list[Witness] = []
 

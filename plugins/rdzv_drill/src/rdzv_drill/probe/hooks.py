@@ -1,8 +1,13 @@
 """Connects the probe to torch. Optimizers have public hooks; the other functions are wrapped.
 
-The *probe* is the drill's code inside the job, and the *journal* is the file in which it reports. ``batches`` collects
-the data of each step, ``updates`` records each ``step()`` of an optimizer, ``surveys`` lists the tensors of the
-process, and ``saves`` notices checkpoints. The *guard* protects checkpoints that are older than the drill.
+The *drill* is the command ``rdzv drill``. It kills a job, starts it again, and compares the repeated steps with their
+first run. It may also *interrupt* a save, which means that it kills the job during that save.
+
+The *probe* is the drill's code inside the job. The *journal* is the file in which the probe reports. The *guard*
+protects checkpoints that are older than the drill.
+
+``batches`` collects the data of each step. ``updates`` records each ``step()`` of an optimizer. ``surveys`` lists the
+tensors of the process. ``saves`` notices checkpoints.
 """
 
 from __future__ import annotations
@@ -38,12 +43,15 @@ def hook_into_torch(journal: Journal, guard: Guard) -> None:
     batches = Batches()
     updates = Updates(journal, batches)
 
-    # The drill says from which save on to interrupt, if at all, and from when to when the job trained before its last
-    # kill. The files of that time are the checkpoint that this process resumes from.
+    # The drill passes a JSON pair. Its first item is the earliest save to interrupt, or null to interrupt none.
+    # Its second item holds the times at which the job's previous training began and ended.
     earliest_save, previous_training = json.loads(os.environ[INTERRUPT])
     to_interrupt = Save(**earliest_save) if earliest_save else None
+
+    # This process resumes from files that were written during the previous training. ``targets`` interrupts a save
+    # where it replaces one of them. A resume needs these files, so a kill there shows whether the save is atomic.
     since, until = previous_training
-    targets = Targets(since, until)  # chooses among those files the one at which a save is interrupted
+    targets = Targets(since, until)
     saves = Saves(journal, guard, updates, to_interrupt, targets)
 
     observe = _make_observer(batches, updates.surveys)
@@ -126,7 +134,10 @@ def _make_observer(batches: Batches, surveys: Surveys) -> Function:
 
 
 def _watch_modules(observe: Function) -> None:
-    """Wrap ``Module.__call__``. The global hooks get no keywords before a call, and ``torch.compile`` traces them."""
+    """Wrap ``Module.__call__``.
+
+    Torch's global hooks would not do. They get no keywords before a call. Also, ``torch.compile`` traces them.
+    """
     call_module = torch.nn.Module.__call__
 
     @functools.wraps(call_module)

@@ -42,13 +42,16 @@ class Surveys:
         self._found: dict[Slot, TensorInfo] = {}
         """The survey of the update that runs now."""
         self._buffers: dict[Slot, set[str]] = defaultdict(set)
-        """The values that each buffer has had since the previous update."""
+        """The fingerprints that each buffer has had since the previous update."""
         self._called: set[int] = set()
-        """The ids of the modules that were called since then."""
+        """The ids of the modules that were called since the previous update."""
         self._grad_modes: set[bool] = set()
         """The values of ``is_grad_enabled()`` with which the buffers were read since the previous update."""
         self._first_values: Any = WeakIdKeyDictionary()
-        """By owner and name, the fingerprint that a tensor had in its first survey."""
+        """The fingerprint that each tensor had in its first survey, as ``{owner: {name: fingerprint}}``.
+
+        The owner is the tensor's module, or the tensor itself. This dict holds only a weak reference to it.
+        """
 
     @property
     def is_beginning(self) -> bool:
@@ -75,7 +78,7 @@ class Surveys:
 
     def note_call(self) -> None:
         """Call this before a forward pass, which may change buffers."""
-        # Once with gradients and once without, because an evaluation may come before the step's own pass.
+        # An evaluation may come before the step's own pass. So read the buffers once with gradients and once without.
         if self.is_beginning and torch.is_grad_enabled() not in self._grad_modes:
             self._grad_modes.add(torch.is_grad_enabled())
             self._read_buffers()

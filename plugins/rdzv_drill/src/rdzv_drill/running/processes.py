@@ -22,14 +22,18 @@ def descendants(ancestor: int) -> list[int]:
         fields = after_name.split()
         if not fields:  # the process has ended since the listing
             continue
-        state, parent, threads = fields[0], int(fields[1]), fields[17]  # see proc_pid_stat(5)
+        # In proc_pid_stat(5), these are the fields 3 (state), 4 (ppid) and 20 (num_threads).
+        # ``fields[0]`` is field 3, because the pid and the name were cut off.
+        state, parent, threads = fields[0], int(fields[1]), fields[17]
         children[parent].append(pid)
         # A process also shows as a zombie if only its main thread has ended. It is dead only if it has no other thread.
         if state == b"Z" and threads in (b"0", b"1"):
             zombies.add(pid)
 
+    # Walk the tree breadth first, with ``found`` as the queue. Each pass appends the children of one process.
+    # The loop later reaches those children too.
     found = children.pop(ancestor, [])
-    for pid in found:  # the list grows while the loop runs
+    for pid in found:
         found += children.pop(pid, [])
     return [pid for pid in found if pid not in zombies]
 
