@@ -77,6 +77,7 @@ def test_a_look_reads_nothing_of_other_processes(puppet, monkeypatch):
         pytest.skip("this kernel has no lists of children")
     worker, read, paths = puppet(), processes.read, []
     puppet().fork()
+    monkeypatch.setattr(processes, "count_threads", lambda pid: 1)  # earlier tests may have left many in this process
     monkeypatch.setattr(processes, "read", lambda path: paths.append(path) or read(path))
     found(worker.pid)
     assert {int(path.partition("/")[0]) for path in paths} == {os.getpid(), worker.pid}

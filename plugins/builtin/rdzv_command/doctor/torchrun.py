@@ -68,8 +68,8 @@ def check_torchrun(backend: str) -> Iterator[Finding]:
     # have an entry point with a prefix.
     entry_points = Discovery().names(TORCHRUN)
     name = f"rdzv-{backend}" if f"rdzv-{backend}" in entry_points else backend
-    # If there is no such entry point, the name may still be one of torch's. That happens with etcd, where ours is
-    # called etcd-v3. IN_PLACE_OF maps each name of torch's to that of our backend.
+    # If there is no such entry point, the name may still be one of torch's. Our backend then has
+    # another name. IN_PLACE_OF maps each name of torch's to that of our backend.
     if name in IN_PLACE_OF:
         text = f"With --rdzv-backend={name}, torchrun uses torch's own backend and not this one."
         yield Finding(level="warning", check=CHECK, text=text, advice=f"Use --rdzv-backend={IN_PLACE_OF[name]}.")
