@@ -100,6 +100,10 @@ class Laws:
         """By life."""
         self._ends: set[Closed] = set()
         self._closed_at = 0.0
+        self._was_restored = False
+        """A node has written a round into an empty register again, after a loss of data or after it had expired."""
+        self._loss_written_at: dict[tuple[str, int, str], float] = {}
+        """When the store first took a register that names a loss, by its round's id, its loss and its reason."""
         self._seats: dict[str, dict[str, int]] = {}
         self._records: dict[str, Record] = {}
         """By id, the last record that made a node a candidate."""
@@ -132,7 +136,8 @@ class Laws:
             # Every node says that it goes, so nothing waits for a TTL.
             late = plan.scale_up_delay if plan.min_nodes < len(plan.nodes) else 0.0
             return plan.last_call + 5.0 + plan.again_after + plan.slow_stop + late
-        hold = HOLD_INTERVALS * plan.interval if self.world.data_lost_at is not None else 0.0
+        has_lost_data = self.world.data_lost_at is not None or self._was_restored
+        hold = HOLD_INTERVALS * plan.interval if has_lost_data else 0.0
         stay = plan.leave_timeout if any(isinstance(f, Deaf) for f in plan.faults) else plan.slow_stop
         if any(isinstance(f, Weather) and f.lose_push for f in plan.faults):
             stay += plan.interval  # a leader that hears nothing of the roster reads it at every other keep-alive
@@ -175,6 +180,9 @@ class Laws:
     def applied(self, node: Node, call: Call, asked: Any, before: Register | None, answer: Any) -> None:
         """The store did what a node asked for."""
         args: Any = call.args
+        if call.name in ("announce", "keep_alive") and answer.known:
+            self.world.second_job.record_renewed(node)
+
         match call.name:
             case "set_state" | "set_state_for" if answer is not None and answer[2]:
                 self._wrote(node, decode_register(args[0]), before, asked)
@@ -238,6 +246,11 @@ class Laws:
             raise Broken("I7", f"{node} left at {at:.3f}, and {AT_ONCE} s later nobody has told the others")
 
     def _wrote(self, node: Node, after: Register, before: Register | None, asked: _Asked) -> None:
+        if before is None and after.round_id in self.rounds:
+            self._was_restored = True
+        if after.lost:
+            self._loss_written_at.setdefault((after.round_id, after.lost, after.reason), self.world.agenda.now)
+
         if before is not None and self.world.key != node.key:
             self._replaces_other_key(node, after, before)
             if not after.round_id:
@@ -511,6 +524,11 @@ class Laws:
     def _told_of_lost(self, node: Node, after: Register) -> None:
         """Calm: no member is called lost that lives, and that nothing but the store itself kept away."""
         now, plan = self.world.agenda.now, self.plan
+        written_at = self._loss_written_at[after.round_id, after.lost, after.reason]
+        data_lost_at = self.world.data_lost_at
+        if data_lost_at is not None and written_at < data_lost_at:
+            return  # this is no new decision: a node restores what the store has lost (rule 13)
+
         for fault in plan.faults:
             if (
                 isinstance(fault, Rollback)

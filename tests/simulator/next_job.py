@@ -30,6 +30,7 @@ class SecondJob:
         self._nodes: set[str] = set()
         self._frozen: list[Node] = []
         self._has_met = False
+        self._has_late_sign_of_life = False
         self._found: Register | None = None
         if self._plan is not None:
             world.agenda.at(self._plan.at, self._end_first)
@@ -112,8 +113,16 @@ class SecondJob:
     def _has_one_set_of_rules(self) -> bool:
         return all(place.min_nodes is None for place in self._world.plan.nodes)
 
+    def record_renewed(self, node: Node) -> None:
+        """The store has renewed a record. The network may have delayed that request until after its node's death."""
+        has_begun = self._plan is not None and not self.is_awaited
+        if has_begun and node.node_id not in self._nodes and not node.alive:
+            self._has_late_sign_of_life = True
+
     def join_failed(self, node: Node, error: BaseException) -> None:
         """A node's join has raised."""
+        if self._has_late_sign_of_life:
+            return  # nobody can tell that from a node that lives
         is_refused = isinstance(error, RendezvousStateError) and self._has_one_set_of_rules
         if is_refused and node.node_id in self._nodes and self._must_begin_cleanly:
             raise Broken("I11", f"{node} is kept out, and no node of the first job lives: {error}")

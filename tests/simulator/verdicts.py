@@ -191,6 +191,9 @@ class Verdicts:
 
     @property
     def _are_all_equally_slow(self) -> bool:
+        next_job = self.world.plan.next_job
+        if next_job is not None and next_job.frozen_for:
+            return False  # that pauses nodes too
         kinds = SlowStore | Partition | Weather | Pause | PauseDecider
         uneven = [fault for fault in self.world.plan.faults if isinstance(fault, kinds)]
         return len(uneven) == 1 and isinstance(uneven[0], SlowStore) and uneven[0].node is None
