@@ -405,9 +405,10 @@ def test_a_job_under_the_variable_takes_replacements_of_the_other_release(start,
     ("begins", "nnodes"), [(LATEST, "1:2"), before_release(TODAY, "1:2"), before_release(TODAY, "2")]
 )
 def test_a_master_by_address_is_one_job_although_the_last_release_looks_its_name_up(
-    start, job, tmp_path, begins, nnodes
+    start, release, job, tmp_path, begins, nnodes
 ):
     """The job of the last release trains already. That of today still waits for its first round."""
+    release(LATEST)  # install it now, and not during the last call
     follows = TODAY if begins == LATEST else LATEST
     with Lan(tmp_path, "gpu-a", "gpu-b") as lan:
         lan.name(*lan.hosts, as_debian=False)
