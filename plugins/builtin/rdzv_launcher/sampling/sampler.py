@@ -179,14 +179,21 @@ class WorkerSampler:
         any_pause_end = slot.at + slot.pause if slot.pause > 0 else NEVER
         own_pause_end = _time_or_never(note.paused_until) if note.is_written else any_pause_end
 
-        has_step = _is_step(slot.step)
+        step = None
+        first_step = None
+        recounts = False
+        if _is_step(slot.step):
+            step = int(slot.step)
+            first_step = int(slot.first) if _is_step(slot.first) else None
+            recounts = slot.first == RECOUNTED  # its steps have gone down, as in each epoch
+
         self._update(
             stepped=_time_or_never(slot.at),
             step_paused_until=any_pause_end,
             paused_until=own_pause_end,
-            step=int(slot.step) if has_step else None,
-            first_step=int(slot.first) if has_step and _is_step(slot.first) else None,
-            recounts=has_step and slot.first == RECOUNTED,  # its steps have gone down, as in each epoch
+            step=step,
+            first_step=first_step,
+            recounts=recounts,
             calls=int(slot.calls),
             work=slot.work,
             saved=_time_or_never(slot.saved),

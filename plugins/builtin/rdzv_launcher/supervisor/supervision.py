@@ -69,7 +69,10 @@ def limits_of(handler: DynamicRendezvousHandler, agent: Any) -> Limits:
     # torchrun's --shutdown-timeout replaces the default of kill_timeout, but not a value that the user has chosen.
     has_default_kill_timeout = options.sources["kill_timeout"] == "default"
     may_follow_torch = agent is not None and has_default_kill_timeout
-    follows_torch = may_follow_torch and has_set_shutdown_timeout(agent)
+    if may_follow_torch and has_set_shutdown_timeout(agent):
+        kill_timeout = shutdown_timeout(agent)
+    else:
+        kill_timeout = options["kill_timeout"]
 
     # A launcher with no restart left waits so long for the leader to decide whether the job fails. A dead member may
     # explain the failure, and counts as lost only after its keep-alive TTL, so the wait must be longer than that.
@@ -78,7 +81,7 @@ def limits_of(handler: DynamicRendezvousHandler, agent: Any) -> Limits:
 
     return Limits(
         exit_timeout=options["exit_timeout"],
-        kill_timeout=shutdown_timeout(agent) if follows_torch else options["kill_timeout"],
+        kill_timeout=kill_timeout,
         shutdown_timeout=shutdown_timeout(agent),
         evidence_timeout=FAILURE_PATIENCE if options["max_node_failures"] else 0.0,
         verdict_timeout=verdict_timeout,

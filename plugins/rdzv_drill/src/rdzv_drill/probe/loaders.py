@@ -63,8 +63,13 @@ class Epoch:
         asked = self.asked.popleft() if has_indices else None
         are_numbers = isinstance(asked, list) and all(hasattr(index, "__index__") for index in asked)
         indices = self._resolve(asked) if are_numbers else asked
+
+        fingerprint_of_indices = None
+        if asked is not None:
+            fingerprint_of_indices = of_text([of_value(leaf) for leaf in leaves(indices)])
+
         return Delivery(
-            indices=None if asked is None else of_text([of_value(leaf) for leaf in leaves(indices)]),
+            indices=fingerprint_of_indices,
             parts=tuple(of_value(leaf, DATA_RUNS) for leaf in data_in(batch)),  # a fingerprint of each tensor
             has_workers=self._has_workers,
             samples=self._samples,

@@ -86,8 +86,9 @@ class Runner:
         # The next start recognizes this start's checkpoints by their times. Updates have monotonic times, so convert.
         first_update_at = min((update.at for update in journal.updates), default=began)
         trained_for = time.monotonic() - first_update_at
-        # The pair is the beginning and the end of its training, on the wall clock.
-        self._last_training = time.time() - trained_for - _FILE_CLOCK_LAG, time.time()
+        training_began = time.time() - trained_for - _FILE_CLOCK_LAG
+        training_ended = time.time()
+        self._last_training = (training_began, training_ended)
 
         problems = journal.guarded + journal.troubles
         first_problem = problems[0] if problems else ""
