@@ -399,27 +399,31 @@ def test_a_job_under_the_variable_takes_replacements_of_the_other_release(start,
     assert all("RDZV_OVERRIDE replaces" in node.log() for node in job.nodes.values())
 
 
+LOOKS_UP = "e4cf1cd4"
+"""The last release that names a run after the name of a typed address."""
+
+
 @pytest.mark.needs_namespaces
 @pytest.mark.parametrize("store", ["redis"])
 @pytest.mark.parametrize(
-    ("begins", "nnodes"), [(LATEST, "1:2"), before_release(TODAY, "1:2"), before_release(TODAY, "2")]
+    ("begins", "nnodes"), [(LOOKS_UP, "1:2"), before_release(TODAY, "1:2"), before_release(TODAY, "2")]
 )
-def test_a_master_by_address_is_one_job_although_the_last_release_looks_its_name_up(
+def test_a_master_by_address_is_one_job_although_an_older_release_looks_its_name_up(
     start, release, job, tmp_path, begins, nnodes
 ):
-    """The job of the last release trains already. That of today still waits for its first round."""
-    release(LATEST)  # install it now, and not during the last call
-    follows = TODAY if begins == LATEST else LATEST
+    """The job of the older release trains already. That of today still waits for its first round."""
+    release(LOOKS_UP)  # install it now, and not during the last call
+    follows = TODAY if begins == LOOKS_UP else LOOKS_UP
     with Lan(tmp_path, "gpu-a", "gpu-b") as lan:
         lan.name(*lan.hosts, as_debian=False)
         master, other = lan.hosts.values()
         job.environment = {"RDZV_OVERRIDE": str(tmp_path / "rdzv"), MARK: job.run_id}
         job.backend, job.endpoint, job.nnodes = "c10d", f"{master.address}:29500", nnodes
         job.run_id, job.local_addr = "none", None
-        job.conf = {**job.conf, "last_call_timeout": 0.2 if begins == LATEST else 50}
+        job.conf = {**job.conf, "last_call_timeout": 0.2 if begins == LOOKS_UP else 50}
 
         first = start(job, begins, **master.environment)
-        job.wait(first.lives if begins == LATEST else lambda: re.search("waits (for|up to)", first.log()), "its start")
+        job.wait(first.lives if begins == LOOKS_UP else lambda: re.search("waits (for|up to)", first.log()), "its start")
         second = start(job, follows, **other.environment)
         train_together(job, first, second)
         end_well(job, first, second)

@@ -35,7 +35,7 @@ __all__ = [
     "create_static_handler",
 ]
 
-__version__ = "0.1.16"
+__version__ = "0.1.17"
 
 _HOMES = {
     "C10D_OPTIONS": "options",

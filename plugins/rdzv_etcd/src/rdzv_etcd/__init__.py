@@ -39,7 +39,7 @@ __all__ = [
     "create_v2_handler",
 ]
 
-__version__ = "0.1.16"
+__version__ = "0.1.17"
 
 
 _HOMES = {

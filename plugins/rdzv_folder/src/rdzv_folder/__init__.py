@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 
 __all__ = ["create_handler"]
 
-__version__ = "0.1.16"
+__version__ = "0.1.17"
 
 
 def create_handler(params: RendezvousParameters) -> RendezvousHandler:

@@ -39,7 +39,7 @@ __all__ = [
     "runs",
 ]
 
-__version__ = "0.1.16"
+__version__ = "0.1.17"
 
 
 _HOMES = {
