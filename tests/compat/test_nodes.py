@@ -423,7 +423,10 @@ def test_a_master_by_address_is_one_job_although_an_older_release_looks_its_name
         job.conf = {**job.conf, "last_call_timeout": 0.2 if begins == LOOKS_UP else 50}
 
         first = start(job, begins, **master.environment)
-        job.wait(first.lives if begins == LOOKS_UP else lambda: re.search("waits (for|up to)", first.log()), "its start")
+        if begins == LOOKS_UP:
+            job.wait(first.lives, "its workers")
+        else:
+            job.wait(lambda: re.search("waits (for|up to)", first.log()), "its wait")
         second = start(job, follows, **other.environment)
         train_together(job, first, second)
         end_well(job, first, second)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import subprocess
 import sys
 from collections.abc import Iterator
@@ -41,6 +42,27 @@ def test_a_failed_job_ends_on_all_nodes_with_the_cause(make, endpoint):
     assert job.statuses() == {"a": 1, "b": 1}
     assert outcomes(endpoint, job.run_id) == {"failed"}
     assert "exited with status 1" in other.log()
+
+
+@pytest.mark.parametrize(
+    ("flags", "stderr"),
+    [
+        ({"PET_LOCAL_RANKS_FILTER": "0", "PET_TEE": "3"}, "in a file"),
+        ({"PET_REDIRECTS": "2"}, "in a file"),
+        ({"PET_LOCAL_RANKS_FILTER": "0"}, "discarded"),
+        ({"PET_LOCAL_RANKS_FILTER": "1", "PET_TEE": "3"}, "printed"),
+    ],
+)
+def test_the_last_line_says_where_a_hidden_traceback_is(make, flags, stderr):
+    program = "import os; assert os.environ['LOCAL_RANK'] == '0', 'sample 17 has no label'"
+    job = make("1", worker="snippet", arguments=[program], workers_per_node=2)
+    node = job.start("a", **flags)
+    assert job.statuses() == {"a": 1}
+
+    [last_line] = re.findall("ERROR Failed: .*", node.log())
+    files = re.findall(r"See (.*) for the stderr of rank 1", last_line)
+    assert ["sample 17 has no label" in Path(file).read_text() for file in files] == [True] * (stderr == "in a file")
+    assert ("add --tee=2" in last_line) == (stderr == "discarded")
 
 
 def test_a_worker_that_is_stuck_in_the_kernel_fails_the_job(make, endpoint):

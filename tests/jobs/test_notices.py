@@ -59,3 +59,31 @@ def test_a_save_outlasts_the_host_that_gave_notice_and_a_sibling_that_fails(make
     job.start("replacement")
     job.expect_to_end_well("b", "replacement")
     assert "has saved its model" in staying.log(), job.story()
+
+
+SAVE_RAISES = """
+import atexit, os, signal, time
+from rdzv_core import worker
+
+while not worker.notice():
+    time.sleep(0.02)
+if os.environ["LOCAL_RANK"] == "0":
+    atexit.register(signal.pause)  # a real worker needs seconds to exit
+    with open("/dev/full", "w") as checkpoint:
+        checkpoint.write("the model")
+worker.saved(wait=True)
+"""
+
+
+def test_a_save_that_raises_is_named_and_not_claimed(make_job: MakeJob, tmp_path):
+    job = make_job("1", backend="folder", endpoint=f"{tmp_path}/rdzv", worker="snippet", arguments=[SAVE_RAISES])
+    job.workers_per_node = 2
+    job.conf = {**CONF, "leave_notice": 600}
+    node = job.start("a")
+    job.wait(lambda: "SIGTERM gives the workers" in node.log() and node.lives() == 2, "the workers")
+    node.signal(signal.SIGTERM)
+
+    assert job.statuses() == {"a": 143}
+    assert node.log().count("rank 0 raised an exception (OSError: [Errno 28] No space left on device)") == 1
+    assert "all workers have saved or ended" in node.log()
+    assert "have saved their work" not in node.log()

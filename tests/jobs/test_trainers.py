@@ -112,7 +112,8 @@ def test_a_drain_waits_for_an_evaluation_that_outlasts_the_notice(train, package
     wait_for_world(job, 1, "a")
 
     assert_no_step_is_lost(staying)
-    assert "all workers have saved)" in staying.log()
+    assert "all workers have saved or ended)" in staying.log()
+    assert "have saved their work" in staying.log()
     assert staying.log().count("must finish its evaluation before it can save") == 1
 
 
@@ -120,8 +121,10 @@ def test_a_drain_waits_for_an_evaluation_that_outlasts_the_notice(train, package
 @pytest.mark.parametrize(
     ("package", "release"),
     [
-        ("lightning", "0.1.15"),
-        ("transformers", "0.1.15"),
+        ("lightning", "0.1.16"),
+        ("transformers", "0.1.16"),
+        pytest.param("lightning", "0.1.15", marks=pytest.mark.before_release),
+        pytest.param("transformers", "0.1.15", marks=pytest.mark.before_release),
         pytest.param("lightning", "0.1.14", marks=pytest.mark.exhaustive),
         pytest.param("transformers", "0.1.14", marks=pytest.mark.exhaustive),
     ],
@@ -172,7 +175,8 @@ def test_sigterm_to_all_processes_of_a_node_leads_to_a_checkpoint(train, package
     steps = [line["step"] for line in staying.progress("step")]
     assert steps == list(range(1, len(steps) + 1))
     assert job.statuses("b") == {"b": 143}
-    assert "all workers have saved" in staying.log()
+    assert "all workers have saved or ended)" in staying.log()
+    assert "have saved their work" in leaving.log()
 
 
 @pytest.mark.before_release

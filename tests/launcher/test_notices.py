@@ -33,6 +33,23 @@ def test_the_workers_get_the_notice_and_the_leader_hears_when_they_have_saved(wo
     assert unsaid(look(notices, 105, *workers, notice=NOTICE)) == [NOTICE, *[WorkersSaved()] * have_saved]
 
 
+@pytest.mark.parametrize(
+    ("rank_0", "claims_save"),
+    [
+        pytest.param(Signs(saved=101), True, id="has saved"),
+        pytest.param(Signs(saved=101, ended=102, has_exited=True), True, id="has saved and exited"),
+        pytest.param(Signs(ended=101, raised=101), False, id="has raised"),
+        pytest.param(Signs(ended=101, has_exited=True), False, id="has exited"),
+        pytest.param(Signs(saved=50, ended=101, raised=101), False, id="has saved only before the notice"),
+    ],
+)
+def test_the_log_claims_a_save_only_if_each_worker_has_reported_one(rank_0: Signs, claims_save: bool):
+    notices = begun(Notices)
+    look(notices, 100, Signs(), Signs())
+    text = said(look(notices, 105, rank_0, Signs(saved=101), notice=NOTICE))
+    assert ("have saved" in text, "without reporting a save: 0." in text) == (claims_save, not claims_save)
+
+
 def test_the_leader_hears_it_once_in_each_round():
     notices = begun(Notices)
     for _ in range(2):

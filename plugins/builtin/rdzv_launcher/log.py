@@ -156,6 +156,8 @@ class NodeLog:
         """Whether to log the first join. It is turned off if the launcher has logged a line of its own for that."""
         self.is_interrupted = False
         """Ctrl-C has come before the end of the job. If the run is closed now, that is no failure."""
+        self.hidden_stderr = ""
+        """For the last line: where the stderr of this round's failed worker is, if torchrun has not printed it."""
         self._logged_cause = ""
         """The text with which the log has said why the round ends."""
         self._is_leaving_explained = False
@@ -226,6 +228,7 @@ class NodeLog:
             case RoundDisturbed() | NodeFailed() | RoundStalled():
                 self._logged_cause = event.reason
             case RoundCompleted():  # a new round begins, so what was said of the last one no longer counts
+                self.hidden_stderr = ""
                 self._logged_cause = ""
                 self._is_leaving_explained = False
                 self._has_left = False

@@ -226,10 +226,8 @@ def _with_restart_after_notice(
         parts.append(describe_loss(view, groups))
     if unsaved:
         parts.append(f"nodes that have not saved in time: {unsaved}")
-    elif groups.has_dropouts:
+    else:  # a member reports ``saved`` also if a worker has raised an exception in its save
         parts.append("all workers have saved or ended")
-    else:
-        parts.append("all workers have saved")
 
     restarted = _with_restart(register, groups.in_round, "; ".join(parts))
     is_planned = restarted.planned and not groups.has_dropouts

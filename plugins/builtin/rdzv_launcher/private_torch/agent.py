@@ -134,17 +134,27 @@ def first_error_file(agent: Any) -> str:
     return str(error_files.get(0, ""))
 
 
+def teed_logs(agent: Any) -> list[str]:
+    """Return the logs of the agent's workers that ``--tee`` prints; none if that is unknown."""
+    with suppress(AttributeError):
+        return [path for tail in _find_tails(agent) for path in tail._log_files.values()]
+    return []
+
+
 def printed_logs(agent: Any) -> list[str]:
     """Return the logs of the agent's last workers that ``--tee`` has printed to their end; none if that is unknown."""
     with suppress(AttributeError, futures.TimeoutError, futures.CancelledError):
-        context = agent._pcontext
-        tails = getattr(context, "_tail_logs", None)
-        if not tails:  # older versions of torch have one attribute for each stream
-            tails = (context._stdout_tail, context._stderr_tail)
-
-        complete_tails = [tail for tail in tails if _has_printed_all(tail)]
+        complete_tails = [tail for tail in _find_tails(agent) if _has_printed_all(tail)]
         return [path for tail in complete_tails for path in tail._log_files.values()]
     return []
+
+
+def _find_tails(agent: Any) -> Any:
+    """Return torch's ``TailLog`` objects, which print the logs."""
+    context = agent._pcontext
+    if tails := getattr(context, "_tail_logs", None):
+        return tails
+    return context._stdout_tail, context._stderr_tail  # older versions of torch have one attribute for each stream
 
 
 def _has_printed_all(tail: Any) -> bool:

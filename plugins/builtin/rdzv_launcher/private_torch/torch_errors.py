@@ -132,11 +132,18 @@ def last_line(handler: DynamicRendezvousHandler, own_reason: str = "") -> str:
     if not reason:
         return ""
 
-    # "no progress" means that the job has restarted too often without progress. The manual has a section on that.
-    link = f" {see('It restarts again and again')}" if handler.outcome == "no progress" else ""
+    log = log_of(handler)
+    sentences = [f"Failed: {reason.rstrip('.')}."]
+    if log.hidden_stderr:
+        sentences.append(log.hidden_stderr)
+
     # The summary is empty if this node knows of no round.
-    summary = log_of(handler).summary.describe("The job has had") or "The job has ended."
-    return f"Failed: {reason.rstrip('.')}. {summary}{link}"
+    sentences.append(log.summary.describe("The job has had") or "The job has ended.")
+
+    # "no progress" means that the job has restarted too often without progress. The manual has a section on that.
+    if handler.outcome == "no progress":
+        sentences.append(see("It restarts again and again"))
+    return " ".join(sentences)
 
 
 def ending_with(status: int, error: RendezvousError, line: str = "") -> BaseException:

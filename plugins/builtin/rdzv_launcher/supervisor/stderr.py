@@ -8,7 +8,7 @@ from __future__ import annotations
 import os
 import re
 import stat
-from collections.abc import Iterable, Iterator
+from collections.abc import Collection, Iterable, Iterator
 from contextlib import suppress
 from itertools import takewhile
 
@@ -29,11 +29,15 @@ _RANK = re.compile(r"\[rank(\d+)\]:|^\s*what\(\): +\[(?:PG [^\]]*\(default_pg\) 
 
 
 class Stderr:
-    """The stderr of the worker with this ``rank``. ``path`` is the file that torchrun has made for it, or empty."""
+    """The stderr of the worker with this ``rank``. ``path`` is the file that torchrun has made for it, or empty.
 
-    def __init__(self, rank: int, path: str) -> None:
+    ``printed_files`` are those that torchrun's ``--tee`` prints.
+    """
+
+    def __init__(self, rank: int, path: str, printed_files: Collection[str] = ()) -> None:
         self._rank = rank
         self._is_shared = not path
+        self._is_printed = self._is_shared or path in printed_files
         self._path = path or INHERITED
         self._start = 0
         """In a shared file, what comes before this offset is from earlier rounds."""
@@ -44,6 +48,14 @@ class Stderr:
     def is_readable(self) -> bool:
         """Whether it is a regular file."""
         return _size(self._path) is not None
+
+    def describe_if_hidden(self) -> str:
+        """Say where it is, if ``--redirects`` or ``--local-ranks-filter`` keeps it out of the log; otherwise empty."""
+        if self._is_printed:
+            return ""
+        if self._path == os.devnull:
+            return f"--local-ranks-filter has discarded the stderr of rank {self._rank}. To keep it, add --tee=2."
+        return f"See {self._path} for the stderr of rank {self._rank}."
 
     def last_error(self) -> str:
         """Return the error that has ended the worker; empty if there is none, or if it may be another worker's."""

@@ -23,6 +23,7 @@ from rdzv_engine.for_launcher import DynamicRendezvousHandler, News, Restart, Wo
 from rdzv_launcher.barriers.departure import await_all_notified
 from rdzv_launcher.barriers.exit_barrier import ExitBarrier
 from rdzv_launcher.barriers.store import AgentStore
+from rdzv_launcher.log import log_of
 from rdzv_launcher.private_torch.agent import has_set_shutdown_timeout, shutdown_timeout
 from rdzv_launcher.rules.signs import furthest_step
 from rdzv_launcher.rules.supervise import (
@@ -345,6 +346,9 @@ class Supervision:
         )
         self._handler.report_workers(ended)
 
+        if self.workers is not None:
+            log_of(self._handler).hidden_stderr = self.workers.describe_hidden_stderr()
+
     def _report_stacks(self) -> None:
         if self._monitor is not None:
             self._monitor.explain(time.monotonic())
@@ -354,6 +358,10 @@ class Supervision:
         # After the failure of another node, an exception of these workers may be the true cause.
         self._report_stronger_failure(also_recorded=self._handler.news.restart is Restart.FAILURE)
         self._report_stacks()
+
+        # A notice does not wait for a worker whose save has raised, and after our SIGTERM its end is no failure.
+        if workers is not None and self._handler.notice is not None:
+            workers.log_exceptions()
 
         if self._monitor is not None:
             self._monitor.memory.explain_sigterm(is_notice=False)  # they must not take our SIGTERM for a notice

@@ -30,7 +30,7 @@ from torch.distributed.elastic.multiprocessing.errors import ProcessFailure
 
 from rdzv_engine.for_launcher import Evidence, WorkerFailure
 from rdzv_launcher.private_torch import assumptions
-from rdzv_launcher.private_torch.agent import under_the_launcher
+from rdzv_launcher.private_torch.agent import teed_logs, under_the_launcher
 from rdzv_launcher.proc import processes, saves
 from rdzv_launcher.proc.daemons import Daemons
 from rdzv_launcher.proc.family import Family
@@ -231,21 +231,40 @@ class WorkerProcesses:
             failures += failures_in(self._agent_result)
         return max(failures, key=lambda failure: failure.evidence, default=None)
 
+    def log_exceptions(self) -> None:
+        """Name each worker that has raised an exception, and does not count as failed: it may still be exiting."""
+        for worker in self._workers:
+            signs = worker.sampler.signs
+            if worker.failure is not None or signs.is_at_work:
+                continue
+
+            # If a wrapper has outlived the program, or hides its status, only the error file shows the exception.
+            if signs.raised > NEVER or recorded_exceptions(worker.error_file):
+                failure = describe_failure(worker.sampler.rank, None, worker.error_file)
+                self._log_worker(worker, "has failed", failure)
+
+    def describe_hidden_stderr(self) -> str:
+        """Say where the stderr of the likeliest cause of a failure is; empty if torchrun has printed it."""
+        failed = self._order_failed()
+        return failed[0].stderr.describe_if_hidden() if failed else ""
+
     def result(self) -> Any:
         """Return torch's ``RunResult`` for workers that have finished or failed. It lists none that we have stopped."""
         if not self._failed:  # we have seen no failure, so the agent's own result is right
             return self._agent_result
 
-        # The workers with the strongest evidence come first, because they are the likeliest cause. Within each of the
-        # two groups, the order stays that of the failures: the sort is stable, and False comes before True.
-        strongest = max(worker.failure.evidence for worker in self._failed if worker.failure)
+        failures = {worker.sampler.rank: _make_process_failure(worker) for worker in self._order_failed()}
+        return RunResult(state=WorkerState.FAILED, failures=failures)
+
+    def _order_failed(self) -> list[_Worker]:
+        """Return the failed workers. Those with the strongest evidence come first, as they are the likeliest cause."""
+        strongest = max((worker.failure.evidence for worker in self._failed if worker.failure), default=None)
 
         def is_weaker(worker: _Worker) -> bool:
-            return not worker.failure or worker.failure.evidence < strongest
+            return not worker.failure or worker.failure.evidence != strongest
 
-        ordered = sorted(self._failed, key=is_weaker)
-        failures = {worker.sampler.rank: _make_process_failure(worker) for worker in ordered}
-        return RunResult(state=WorkerState.FAILED, failures=failures)
+        # In each of the two groups, the order stays that of the failures: the sort is stable, and False comes first.
+        return sorted(self._failed, key=is_weaker)
 
     @property
     def _has_heirs(self) -> bool:
@@ -356,13 +375,20 @@ class WorkerProcesses:
         self._failed.append(worker)
         self._log_failure(worker, worker.failure)
 
-    def _log_failure(self, worker: _Worker, failure: WorkerFailure) -> None:
+    def _log_worker(self, worker: _Worker, how: str, failure: WorkerFailure) -> None:
+        text = f"The worker of local rank {worker.local_rank} (process {worker.family.first}) {how}: {failure.text}."
+        if hidden_stderr := worker.stderr.describe_if_hidden():
+            text += f" {hidden_stderr}"
+
         # A command prints its own traceback. That of a function is only in its error file.
         traceback = "" if self._are_commands else read_error_file(worker.error_file).traceback.rstrip()
-        details = f"\n{traceback}" if traceback else ""
+        if traceback:
+            text += f"\n{traceback}"
+        logger.warning("%s", text)
+
+    def _log_failure(self, worker: _Worker, failure: WorkerFailure) -> None:
         how = "has failed, and does not end" if worker.status is None else "has failed"
-        text = "The worker of local rank %d (process %d) %s: %s.%s"
-        logger.warning(text, worker.local_rank, worker.family.first, how, failure.text, details)
+        self._log_worker(worker, how, failure)
 
         # A full log folder may be the cause. All workers share that folder, so only the first failure checks it.
         is_first_failure = len(self._failed) == 1
@@ -637,13 +663,14 @@ def _find_workers(agent: Any, context: Any, samplers: Mapping[int, WorkerSampler
     polls = _find_polls(context)
     error_files = getattr(context, "error_files", {})
     stderr_files = getattr(context, "stderrs", {})
+    printed_files = teed_logs(agent)
     return [
         _Worker(
             sampler=samplers[worker.global_rank],
             local_rank=worker.local_rank,
             poll=polls[worker.local_rank],
             error_file=error_files.get(worker.local_rank, ""),
-            stderr=Stderr(worker.global_rank, stderr_files.get(worker.local_rank, "")),
+            stderr=Stderr(worker.global_rank, stderr_files.get(worker.local_rank, ""), printed_files),
             daemons=Daemons(samplers[worker.global_rank].family),
         )
         for worker in agent.get_worker_group().workers

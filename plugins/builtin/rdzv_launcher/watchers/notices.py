@@ -81,9 +81,15 @@ class Notices(Watcher):
         may_save = [signs for signs in living if signs.raised == NEVER]
         if all(signs.saved > self._saves_count_from for signs in may_save):
             self._has_saved = True
-            if may_save:  # if all workers have raised, nothing was saved
-                yield Say(INFO, "The workers of this node have saved their work.")
+            yield Say(INFO, self._describe_saves(scene))
             yield WorkersSaved()
+
+    def _describe_saves(self, scene: Scene) -> str:
+        """Claim a save only if each worker has reported one. Often one rank writes, and the others only report."""
+        unsaved = [str(rank) for rank, signs in scene.workers.items() if signs.saved <= self._saves_count_from]
+        if unsaved:
+            return f"These ranks of this node have ended without reporting a save: {', '.join(unsaved)}."
+        return "The workers of this node have saved their work."
 
     def _report_out_of_time(self, scene: Scene, notice: Notice) -> Iterator[Action]:
         """Tell the leader whether this node is out of time: the deadline has passed, and no worker is saving.
