@@ -160,7 +160,7 @@ test-oldest-trainers: trainers ## The callbacks with the oldest trainers that we
 		$(RUN) -m pip install -q --no-deps --target build/trainers-oldest -r requirements/trainers-oldest.txt && \
 		cp requirements/trainers-oldest.txt build/trainers-oldest/; }
 	RDZV_TEST_TRAINERS=trainers-oldest $(PYTEST) $(SPREAD) -m 'not before_release and not exhaustive' \
-		tests/launcher/worker/test_phases.py tests/jobs/test_recipes.py -k 'phases or with_lightning' $(ARGS)
+		tests/launcher/worker tests/jobs/test_recipes.py -k 'phases or shards or with_lightning' $(ARGS)
 
 test-trainers: trainers programs test-oldest-trainers ## All jobs with these and with TorchX; CI has a part of them
 	test -d build/torchx || $(RUN) -m pip install -q --no-compile --target build/torchx \

@@ -2,7 +2,10 @@
 
 A *notice* is the warning that workers get before a planned restart or a preemption, so that they can save. The
 callbacks follow one rule: at a notice, the trainer finishes what is due, saves, and waits before its next step. So they
-ask for a notice only where a checkpoint holds all that the next step needs, and never inside an evaluation.
+save only where a checkpoint holds all that the next step needs, and never inside an evaluation.
+
+A worker is *busy* if something is due before its next step, such as the end of its epoch. With shards of different
+lengths, only some workers are. So that fact travels in a collective, and must never decide whether one is made.
 
 A *pause* tells the launcher that the next step may take longer than ``stall_timeout``.
 """
@@ -12,6 +15,7 @@ from __future__ import annotations
 import itertools
 import math
 import sys
+from enum import Enum
 from time import monotonic
 from types import ModuleType
 from typing import Any
@@ -26,8 +30,21 @@ from rdzv_launcher.worker.resuming import warn
 PAUSE = 1800.0
 """The default seconds for a checkpoint, a batch of an evaluation, the start of an epoch, or the first steps."""
 
+MOST_POSTPONEMENTS = 2
+"""Busy workers put off a save in at most so many steps in a row. Otherwise a job in which some worker is always busy
+would never save."""
+
 _trainings = itertools.count()
 """Numbers the training loops of this process, so that each has its own keys in the store."""
+
+
+class Answer(Enum):
+    """The result of a check for a notice. All workers get the same."""
+
+    GO_ON = "no worker has seen a notice, or no check was due"
+    SAVE = "there is a notice, and no worker is busy"
+    SOME_ARE_BUSY = "the check is put off for some of the workers"
+    ALL_ARE_BUSY = "the check is put off for all of them"
 
 
 class Stopwatch:
@@ -76,7 +93,7 @@ class Stopwatch:
 class Training:
     """Tells the launcher about a training loop. The time before and after the loop has no limit.
 
-    It makes two all-reduces in a step of the optimizer: :meth:`begin_forward` before it, and :meth:`must_save` after.
+    It makes two all-reduces in a step of the optimizer: :meth:`begin_forward` before it, and :meth:`check` after.
     """
 
     # Defaults of the class, because a pickle of an earlier release lacks them.
@@ -85,6 +102,12 @@ class Training:
 
     An older callback checks for a notice right after a step. It then saves and waits at once, without an evaluation.
     This worker must do the same, or their collectives would not match.
+    """
+    assumes_even_shards = False
+    """Another worker has a callback of 0.1.16 or before, or none.
+
+    A callback of 0.1.16 omits its check while it is busy, and reads any positive sum as a notice. This worker must
+    make the same calls with the same values.
     """
     _checked_step = 0
     """The step of the last check for a notice."""
@@ -102,7 +125,7 @@ class Training:
         self._is_running = False
         """The loop has finished its first batch, and has not ended."""
         self._key = ""
-        """The key in the workers' store that counts how many of them have this callback."""
+        """The start of the keys in the workers' store that count their callbacks."""
         self._loading = Loading()
         self.forward = Stopwatch()
         """Times the forward pass. Whole steps are equally long on all nodes, since each waits for the slowest."""
@@ -118,22 +141,18 @@ class Training:
             time_loaders(torch.utils.data)
 
         if store := _store():
-            number = next(_trainings)
-            self._key = f"rdzv/callbacks/{number}/0.1.16"  # all releases from 0.1.16 on count themselves here
-            store.add(self._key, 1)
+            self._key = f"rdzv/callbacks/{next(_trainings)}"
+            for release in ("0.1.17", "0.1.16"):  # each key counts the callbacks of that release or a later one
+                store.add(f"{self._key}/{release}", 1)
 
-            # Callbacks of 0.1.15 or before count themselves under this second key. They wait while the count is below
+            # Callbacks of 0.1.15 or before count themselves under the bare key. They wait while the count is below
             # the world size, and make further all-reduces if it is equal. Push it above, so that they do neither.
-            store.add(f"rdzv/callbacks/{number}", dist.get_world_size() + 1)
+            store.add(self._key, dist.get_world_size() + 1)
 
     def look_for_older_peers(self) -> None:
-        """Set :attr:`has_older_peers`. A collective must have followed :meth:`prepare`, so that all are counted."""
-        store = _store()
-        if store is None:
-            self.has_older_peers = False
-            return
-        workers_with_callback = store.add(self._key, 0)  # adding 0 reads the count
-        self.has_older_peers = workers_with_callback != dist.get_world_size()
+        """Learn the releases of the others. A collective must have followed :meth:`prepare`, so all are counted."""
+        self.has_older_peers = not self._all_have_at_least("0.1.16")
+        self.assumes_even_shards = not self._all_have_at_least("0.1.17")
 
     def begin_forward(self, step: int, device: Any) -> None:
         """Start the first forward pass of a step together with all workers, and time it.
@@ -151,8 +170,7 @@ class Training:
 
         # Time only every notice_every steps. The all-reduce that compares the loaders is also the common start.
         if self._is_due(step):
-            workers = dist.get_world_size() if _has_peers() else 1
-            self._loading.end(workers, lambda number: _sum_of_all(number, device))
+            self._loading.end(_count_workers(), lambda number: _sums_of_all([number], device)[0])
             self.forward.start(device)
 
     def step(self, step: int | None) -> None:
@@ -198,18 +216,46 @@ class Training:
         self._is_running = False
         worker._pause_steps(math.inf)
 
-    def must_save(self, step: int, device: Any) -> bool:
-        """Return whether any worker has seen a notice. All workers must call it, and all get the same answer."""
+    def check(self, step: int, device: Any, *, is_busy: bool = False) -> Answer:
+        """Find out whether the workers must save now. All must call it at the same place, also those that are busy."""
+        if is_busy and self.assumes_even_shards:
+            return Answer.ALL_ARE_BUSY
         if not self._is_running or not self._owes_check(step):
-            return False
+            return Answer.GO_ON
+
+        # A busy worker does not ask, because its training may be ending. The launcher would restart a finished job
+        # whose workers have seen a notice.
+        has_notice = not is_busy and _public().notice() is not None
+        if self.assumes_even_shards:
+            [notices] = _sums_of_all([has_notice], device)
+        else:
+            notices, busy_workers = _sums_of_all([has_notice, is_busy], device)
+            if busy_workers:
+                return _answer_for(busy_workers)
 
         self._checked_step = step
-        has_notice = _public().notice() is not None
-        return _sum_of_all(int(has_notice), device) > 0
+        return Answer.SAVE if notices else Answer.GO_ON
+
+    def confirm_save(self, device: Any, *, was_busy: bool) -> Answer:
+        """Return ``SAVE`` if the checkpoint for a notice is still good. All workers call it before their next step.
+
+        ``was_busy`` means that something unforeseen has followed the save, which a resume would omit.
+        """
+        if self.assumes_even_shards:
+            return Answer.ALL_ARE_BUSY if was_busy else Answer.SAVE
+        [busy_workers] = _sums_of_all([was_busy], device)
+        return _answer_for(busy_workers) if busy_workers else Answer.SAVE
 
     def await_restart(self) -> None:
         """Report that the checkpoint for a notice is complete, and take no further step."""
         _public().saved(wait=True)
+
+    def _all_have_at_least(self, release: str) -> bool:
+        store = _store()
+        if store is None:
+            return True
+        callbacks = store.add(f"{self._key}/{release}", 0)  # adding 0 reads the count
+        return bool(callbacks == dist.get_world_size())
 
     def _is_due(self, step: int) -> bool:
         return self._notice_every > 0 and step % self._notice_every == 0
@@ -221,8 +267,8 @@ class Training:
         if self.has_older_peers:
             return self._is_due(step)  # they check in exactly these steps
 
-        # A callback skips the check after a step at which it cannot save. So the check is due whenever a multiple of
-        # notice_every has been reached since the last one.
+        # A check that was put off is still owed. So one is due whenever a multiple of notice_every has been reached
+        # since the last one.
         return step // self._notice_every > self._checked_step // self._notice_every
 
 
@@ -247,6 +293,10 @@ def _has_peers() -> bool:
     return bool(dist.is_available() and dist.is_initialized())
 
 
+def _count_workers() -> int:
+    return int(dist.get_world_size()) if _has_peers() else 1
+
+
 def _store() -> Any:
     """The store of the workers; None without one. Not every version of torch has a public way to it."""
     if not _has_peers():
@@ -255,9 +305,13 @@ def _store() -> Any:
     return None if get_store is None else get_store()
 
 
-def _sum_of_all(number: int, device: Any) -> int:
-    """Add up a number over all workers. That waits for the GPU."""
-    total = torch.tensor([number], dtype=torch.int64).to(device, non_blocking=True)
+def _answer_for(busy_workers: int) -> Answer:
+    return Answer.ALL_ARE_BUSY if busy_workers == _count_workers() else Answer.SOME_ARE_BUSY
+
+
+def _sums_of_all(numbers: list[int], device: Any) -> list[int]:
+    """Add up each number over all workers, in one all-reduce. That waits for the GPU."""
+    totals = torch.tensor(numbers, dtype=torch.int64).to(device, non_blocking=True)
     if _has_peers():
-        dist.all_reduce(total)
-    return int(total.item())
+        dist.all_reduce(totals)
+    return list(totals.tolist())

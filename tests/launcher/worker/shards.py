@@ -1,0 +1,152 @@
+"""Trains with real trainers on two workers, each with a shard of its own. Each worker writes down what it has done."""
+
+import gc
+import json
+import multiprocessing
+import os
+import sys
+from contextlib import suppress
+from datetime import timedelta
+from pathlib import Path
+from unittest import mock
+
+import lightning
+import torch
+import torch.distributed as dist
+from torch.utils.data import DataLoader, IterableDataset
+from transformers import Trainer, TrainerCallback, TrainingArguments
+
+from rdzv_core import worker
+
+sys.path.append(str(Path(__file__).parents[2] / "jobs" / "workers"))
+from old_callbacks import callback_class
+
+STEPS = 8
+ROW = {"labels": torch.ones(1)}
+
+
+class Restart(BaseException):
+    pass
+
+
+class Stream(IterableDataset):
+    def __init__(self, rows):
+        self.rows = rows
+
+    def __iter__(self):
+        return iter(self.rows)
+
+
+def with_lightning(folder, loader, release, seen, *, notice_every=1, validates_after=None, **arguments):
+    class Module(lightning.LightningModule):
+        def __init__(self):
+            super().__init__()
+            self.layer = torch.nn.Linear(1, 1)
+
+        def training_step(self, batch):
+            seen["steps"] += 1
+            return self.layer(batch["labels"]).sum()
+
+        def validation_step(self, _batch):
+            pass
+
+        def on_train_batch_end(self, *_):
+            # As with an interval of time, which each rank measures on its own clock.
+            if validates_after and self.global_rank == 0:
+                self.trainer.val_check_batch = 1 if self.global_step == validates_after else 100
+
+        def on_validation_end(self):
+            if validates_after:
+                self.trainer.val_check_batch = 100
+
+        def on_save_checkpoint(self, _checkpoint):
+            seen["saves"].append(self.global_step)
+
+        def configure_optimizers(self):
+            return torch.optim.SGD(self.parameters())
+
+    ours = callback_class("lightning", release)(folder / "notice.ckpt", notice_every=notice_every)
+    defaults = {"check_val_every_n_epoch": None, "val_check_interval": 100}
+    trainer = lightning.Trainer(
+        accelerator="cpu",
+        devices=2,
+        strategy="ddp",
+        max_steps=STEPS,
+        callbacks=[ours],
+        use_distributed_sampler=False,
+        logger=False,
+        enable_checkpointing=False,
+        enable_progress_bar=False,
+        enable_model_summary=False,
+        **(defaults | arguments),
+    )
+    trainer.fit(Module(), loader, DataLoader([ROW]))
+
+
+def with_transformers(folder, loader, release, seen, *, notice_every=1, **arguments):
+    class Model(torch.nn.Linear):
+        def forward(self, labels):
+            if self.training:
+                seen["steps"] += 1
+            return {"loss": super().forward(labels).sum()}
+
+    class ShardedTrainer(Trainer):
+        def get_train_dataloader(self):
+            return loader
+
+    class Saves(TrainerCallback):
+        def on_save(self, _args, state, *_, **__):
+            seen["saves"].append(state.global_step)
+
+    settings = TrainingArguments(
+        str(folder), max_steps=STEPS, save_strategy="no", use_cpu=True, report_to=[], disable_tqdm=True, **arguments
+    )
+    ours = callback_class("huggingface", release)(notice_every=notice_every)
+    ShardedTrainer(Model(1, 1), settings, None, loader.dataset, [ROW] * 2, callbacks=[Saves(), ours]).train()
+
+
+def play(folder, trainer, lengths, notice_in, settings):
+    """Only rank 1 gets the notice, in the step ``notice_in``."""
+    rank = dist.get_rank()
+    seen = {"steps": 0, "saves": [], "waits": False, "asked_in": 0}
+
+    def notice():
+        seen["asked_in"] = seen["steps"]
+        has_come = notice_in is not None and seen["steps"] >= notice_in
+        return "a notice" if has_come and rank == 1 else None
+
+    def saved(*, wait):
+        seen["waits"] = wait
+        raise Restart
+
+    rows = [ROW] * lengths[rank]
+    loader = DataLoader(Stream(rows) if settings.pop("stream", False) else rows)
+    release = settings.pop("releases", ["today", "today"])[rank]
+    train = with_lightning if trainer == "lightning" else with_transformers
+    with mock.patch.multiple(worker, notice=notice, saved=saved), suppress(Restart):
+        train(folder, loader, release, seen, **settings)
+    return seen
+
+
+def work(rank, scenes, folder):
+    os.environ.update(RANK=str(rank), LOCAL_RANK=str(rank), WORLD_SIZE="2", LOCAL_WORLD_SIZE="2", GROUP_RANK="0")
+    os.environ.update(TORCHELASTIC_RUN_ID="shards", MASTER_ADDR="127.0.0.1", MASTER_PORT="0")
+    store = dist.FileStore(str(folder / "store"), 2)
+    dist.init_process_group("gloo", store=store, rank=rank, world_size=2, timeout=timedelta(seconds=60))
+
+    results = []
+    for number, scene in enumerate(scenes):
+        print("scene", scene, file=sys.stderr, flush=True)
+        results.append(play(folder / str(number), *scene))
+        dist.barrier()
+    (folder / f"rank-{rank}.json").write_text(json.dumps(results))
+
+
+gc.freeze()  # Transformers collects all garbage before each training
+fork = multiprocessing.get_context("fork").Process  # so the trainers are imported once
+processes = [fork(target=work, args=(rank, json.loads(sys.argv[1]), Path.cwd())) for rank in range(2)]
+for process in processes:
+    process.start()
+for process in processes:
+    process.join()
+sys.exit(any(process.exitcode for process in processes))

@@ -1,0 +1,107 @@
+"""Workers whose shards differ in length make the same collectives, and save together. A training has eight steps."""
+
+from __future__ import annotations
+
+import json
+import os
+import subprocess
+import sys
+from itertools import product
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from tests.jobs.launcher import TRAINERS, python_path
+
+pytestmark = [
+    pytest.mark.needs_torch,
+    pytest.mark.needs_trainers,
+    pytest.mark.slow,
+    pytest.mark.timeout(600),
+    pytest.mark.xdist_group("shards"),
+]
+
+STREAM = {"stream": True}
+VALIDATES = {"val_check_interval": 3}
+EVALUATES = {"eval_strategy": "steps", "eval_steps": 3}
+
+# The trainer, the batches of each shard, the step of the notice, settings, and the steps after which the workers save.
+SCENES = [
+    ("lightning", [3, 5], None, {}, []),
+    ("lightning", [3, 5], None, STREAM, []),
+    ("lightning", [4, 5], None, VALIDATES, []),
+    ("lightning", [3, 5], 2, {}, [2]),
+    ("lightning", [3, 5], 3, {}, [4]),
+    ("lightning", [5, 3], 3, STREAM, [4]),
+    ("lightning", [3, 4], 3, {}, [5]),
+    ("lightning", [4, 5], 3, VALIDATES, [5]),  # the limit of two postponements
+    ("lightning", [1, 5], 1, {}, [3]),  # the same
+    ("lightning", [3, 5], 1, {"notice_every": 3}, [4]),
+    ("lightning", [9, 9], 2, {"validates_after": 2}, [2, 3]),
+    ("lightning", [3, 5], 8, {}, []),
+    ("transformers", [3, 5], None, {}, []),
+    ("transformers", [3, 5], None, STREAM, []),
+    ("transformers", [3, 5], None, EVALUATES, []),
+    ("transformers", [3, 5], None, {"logging_steps": 1}, []),
+    ("transformers", [3, 5], 2, {}, [2]),
+    ("transformers", [3, 5], 3, {}, [4]),
+    ("transformers", [5, 3], 3, EVALUATES, [4]),
+    ("transformers", [3, 6], 6, {}, [6]),  # both epochs end there
+    ("transformers", [1, 5], 1, {}, [3]),  # the limit of two postponements
+    ("transformers", [3, 5], 1, {"notice_every": 3}, [4]),
+    ("transformers", [3, 5], 3, STREAM, [3, 4]),  # the end of a stream is not foreseen
+    ("transformers", [1, 5], 1, STREAM, [1, 2, 3]),
+    ("transformers", [3, 5], 8, {}, []),
+]
+
+
+def play(scenes: list[tuple], folder: Path) -> list[tuple[dict[str, Any], ...]]:
+    """Return what both ranks have done in each scene."""
+    folder.mkdir(exist_ok=True)
+    command = [sys.executable, Path(__file__).with_name("shards.py"), json.dumps([scene[:4] for scene in scenes])]
+    variables = {**os.environ, "PYTHONPATH": python_path(TRAINERS), "OMP_NUM_THREADS": "1", "GLOO_SOCKET_IFNAME": "lo"}
+    ended = subprocess.run(command, env=variables, cwd=folder, capture_output=True, text=True, check=False)
+    assert ended.returncode == 0, ended.stderr[-9000:]
+    by_rank = [json.loads((folder / f"rank-{rank}.json").read_text()) for rank in range(2)]
+    return list(zip(*by_rank, strict=True))
+
+
+@pytest.fixture(scope="module")
+def results(tmp_path_factory: pytest.TempPathFactory) -> list[tuple[dict[str, Any], ...]]:
+    return play(SCENES, tmp_path_factory.mktemp("shards"))
+
+
+@pytest.mark.parametrize("number", range(len(SCENES)))
+def test_both_workers_train_to_the_end_or_wait_after_the_same_save(results, number):
+    saves = SCENES[number][-1]
+    last_step = saves[-1] if saves else 8
+    for seen in results[number]:
+        assert (seen["saves"], seen["steps"], seen["waits"]) == (saves, last_step, bool(saves)), SCENES[number]
+
+
+def test_no_worker_asks_for_a_notice_after_its_last_step(results):
+    """The launcher would restart the finished job."""
+    at_the_end = [both for scene, both in zip(SCENES, results, strict=True) if scene[2] == 8]
+    assert [seen["asked_in"] for both in at_the_end for seen in both] == [7] * 4
+
+
+@pytest.mark.before_release
+@pytest.mark.needs_history
+def test_even_shards_save_where_0_1_16_does_also_beside_it(tmp_path):
+    trainings = [
+        *product(["lightning"], [{}, STREAM, VALIDATES, {"val_check_interval": 1}, {"notice_every": 2}]),
+        *product(["transformers"], [{}, STREAM, EVALUATES, {"eval_strategy": "epoch"}, {"notice_every": 2}]),
+    ]
+
+    def play_with(*releases: str) -> list[tuple[dict[str, Any], ...]]:
+        scenes = [
+            (trainer, [length, length], notice_in, {**settings, "releases": releases})
+            for (trainer, settings), length, notice_in in product(trainings, [3, 4], [None, 2, 3, 4])
+        ]
+        return play(scenes, tmp_path / "-".join(releases))
+
+    expected = play_with("0.1.16", "0.1.16")
+    assert play_with("0.1.16", "today") == expected
+    assert play_with("today", "0.1.16") == expected
+    assert play_with("today", "today") == expected
