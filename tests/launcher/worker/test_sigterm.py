@@ -94,3 +94,70 @@ for batches in zip(*loaders):
 """
     worker = start(program)
     assert (worker.communicate(timeout=100)[0], worker.returncode) == ("", 0)
+
+
+WITH_A_FORK_SERVER = """
+import multiprocessing
+from multiprocessing import forkserver
+os.setsid()
+os.dup2(1, 2)
+multiprocessing.set_start_method("forkserver")
+worker.notice()
+terminate_all = lambda: os.system(f"trap '' TERM; kill -TERM -{os.getpid()}")
+"""
+"""The server and its forks inherit the pipe of the output. So that pipe closes only when all of them have ended."""
+
+
+@pytest.mark.slow
+@pytest.mark.needs_torch
+@pytest.mark.parametrize(
+    ("preloaded", "end", "status"),
+    [
+        pytest.param(["torch"], "", 0, id="the server has torch, as from Python 3.14 on"),
+        pytest.param([], "os.kill(os.getpid(), signal.SIGKILL)", -9, id="only the loader has it; the worker is killed"),
+    ],
+)
+def test_a_loader_of_a_fork_server_outlives_it_and_ends_with_its_worker(board, start, preloaded, end, status):
+    program = f"""
+from torch.utils.data import DataLoader
+multiprocessing.set_forkserver_preload({preloaded})
+loader = DataLoader(range(20), num_workers=1, persistent_workers=True)
+for batch in loader:
+    terminate_all()
+print("saved", flush=True)
+{end}
+"""
+    worker = start(WITH_A_FORK_SERVER + program)
+    output = worker.communicate(timeout=100)[0]
+    assert (output.splitlines()[0], worker.returncode) == ("saved", status), output
+
+
+def test_a_fork_server_serves_during_a_notice_and_its_other_forks_can_be_terminated_at_once(board, start):
+    program = """
+statuses = set()
+for _ in range(30):
+    process = multiprocessing.Process(target=time.sleep, args=(100,))
+    process.start()
+    process.terminate()
+    process.join()
+    statuses.add((process.exitcode, forkserver._forkserver._forkserver_pid))
+    terminate_all()
+print([status for status, _server in statuses])
+"""
+    assert start(WITH_A_FORK_SERVER + program).communicate(timeout=60)[0] == "[-15]\n"
+
+
+def test_a_fork_server_ends_when_the_launcher_stops_the_workers(board, start):
+    program = """
+process = multiprocessing.Process(target=time.sleep, args=(100,))
+process.start()
+server = forkserver._forkserver._forkserver_pid
+os.kill(server, signal.SIGTERM)
+print("signalled", flush=True)
+print(os.waitstatus_to_exitcode(os.waitpid(server, 0)[1]))
+os.kill(process.pid, signal.SIGKILL)
+"""
+    worker = start(WITH_A_FORK_SERVER + program)
+    assert worker.stdout.readline() == "signalled\n"
+    board.sigterm = Sigterm.ENDS
+    assert worker.stdout.readline() == "-15\n"

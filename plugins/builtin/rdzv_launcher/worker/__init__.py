@@ -32,10 +32,12 @@ from rdzv_launcher.worker.board import (
     WORK,
     Board,
     Notice,
+    Sigterm,
     find_board,
 )
+from rdzv_launcher.worker.loader_processes import protect_fork_server, protect_forks
 from rdzv_launcher.worker.samples import find_samples
-from rdzv_launcher.worker.sigterm import defer_sigterm, protect_loaders
+from rdzv_launcher.worker.sigterm import defer_sigterm
 
 __all__ = ["Notice", "notice", "progress", "saved"]
 
@@ -195,6 +197,8 @@ def _slot() -> memoryview[float] | None:
     slot = board.slot(int(rank))
     samples = find_samples()  # None unless the launcher watches for hangs
     evidence.record_sigterm(partial(_note_sigterm, slot, _note()))
+    if board.sigterm != Sigterm.ENDS:  # with leave_notice
+        protect_fork_server()
 
     # The process that trains *claims* the slot, by writing its process id there. With hang_timeout, the launcher makes
     # each Python import this module, and a shell wrapper may start some that only help. So a Python that the launcher
@@ -256,5 +260,5 @@ def _forget_launcher() -> None:
 
 
 if hasattr(os, "register_at_fork"):
-    os.register_at_fork(before=protect_loaders)
+    os.register_at_fork(before=protect_forks)
     os.register_at_fork(after_in_child=_forget_launcher)  # a worker may be a fork of its launcher

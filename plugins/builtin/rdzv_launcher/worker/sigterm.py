@@ -11,16 +11,13 @@ from __future__ import annotations
 
 import atexit
 import faulthandler
-import mmap
 import os
 import signal
-import sys
 import threading
 from collections.abc import Callable
-from functools import cache, partial
+from functools import cache
 from time import monotonic, sleep
 from types import FrameType
-from typing import Any
 
 from rdzv_launcher.worker.board import Board, Sigterm, find_board
 
@@ -77,43 +74,14 @@ def withhold_from_handler() -> None:
         signal.signal(signal.SIGTERM, unless_notice)
 
 
-def protect_loaders() -> None:
-    """Before a fork: if the child is a process of a DataLoader, let it outlive the signal too.
+def defer_anew(board: Board, set_handlers: Callable[[], None], is_released: Callable[[], bool]) -> None:
+    """Call ``set_handlers``, and then defer SIGTERM, whatever handler this process has inherited or set before."""
+    faulthandler.unregister(signal.SIGTERM)  # otherwise faulthandler believes that its handler is still in place
+    signal.signal(signal.SIGTERM, signal.SIG_DFL)
+    _deferring.discard(os.getpid())
 
-    torch gives these a handler of its own, whatever they inherit, and has no hook for that.
-    """
-    if "multiprocessing.util" in sys.modules and "torch.utils.data._utils.signal_handling" in sys.modules:
-        _protect_loaders_of(os.getpid())
-
-
-@cache  # once for each process
-def _protect_loaders_of(_pid: int) -> None:
-    """Wrap the function with which each process of a DataLoader sets its signal handlers, so that it defers SIGTERM.
-
-    ``_pid`` only serves as the key of the cache.
-    """
-    board = find_board()
-    handling: Any = sys.modules["torch.utils.data._utils.signal_handling"]
-    set_handlers = getattr(handling, "_set_worker_signal_handlers", None)
-    if board is None or board.sigterm == Sigterm.ENDS:
-        return  # there is no launcher, or it takes no signal as a notice
-    if set_handlers is None:
-        return  # the function is private, so another version of torch may lack it
-
-    # One byte of anonymous memory, which the forks share with this process. It is 1 once this process exits.
-    parent_exits = mmap.mmap(-1, 1)
-
-    def set_handlers_and_defer() -> None:
-        # Remove an inherited handler first, because defer_sigterm() does nothing in a process that has one.
-        signal.signal(signal.SIGTERM, signal.SIG_DFL)
-        set_handlers()
-        defer_sigterm(board, lambda: bool(parent_exits[0]))
-
-    # When this process exits, multiprocessing sends SIGTERM to its children and waits for them. They must not defer
-    # that signal, so set the flag in a finalizer, which runs before.
-    set_flag = partial(parent_exits.write_byte, 1)
-    sys.modules["multiprocessing.util"].Finalize(None, set_flag, exitpriority=0)
-    handling._set_worker_signal_handlers = set_handlers_and_defer
+    set_handlers()
+    defer_sigterm(board, is_released)
 
 
 def _is_notice(board: Board, is_released: Callable[[], bool] = lambda: False) -> bool:

@@ -1,0 +1,130 @@
+"""Lets the processes of a DataLoader outlive a SIGTERM that is a notice, as their worker does.
+
+They are forks of the worker, or of its *fork server*: a new Python that multiprocessing starts, by default from
+Python 3.14 on. If that server dies, the worker takes all its processes for dead. So it must outlive the signal too.
+
+When a worker exits, multiprocessing sends SIGTERM to its processes and waits for them. They must not defer that signal.
+So the worker first sets its *exit flag*, one byte of shared memory.
+"""
+
+from __future__ import annotations
+
+import mmap
+import os
+import signal
+import sys
+from collections.abc import Callable
+from contextlib import suppress
+from functools import cache, partial
+from typing import Any
+
+from rdzv_launcher.worker.board import Board, Sigterm, find_board, find_memory, share_memory
+from rdzv_launcher.worker.sigterm import defer_anew, defer_sigterm
+
+_TORCHS_MODULE = "torch.utils.data._utils.signal_handling"
+
+_SERVERS_MODULE = "rdzv_launcher.worker.in_fork_server"
+
+_EXIT_FLAG = "RDZV_WORKER_EXIT_FLAG"
+"""The variable that leads the processes of a fork server to the exit flag."""
+
+
+# --- in the worker -------------------------------------------------------------------------------------------
+
+
+def protect_forks() -> None:
+    """Before a fork: if the child is a process of a DataLoader, let it outlive the signal."""
+    if "multiprocessing.util" in sys.modules and _TORCHS_MODULE in sys.modules:
+        _protect_forks_of(os.getpid())
+
+
+@cache  # once for each process
+def _protect_forks_of(_pid: int) -> None:
+    board = find_board()
+    if board is None or board.sigterm == Sigterm.ENDS:
+        return  # there is no launcher, or it takes no signal as a notice
+
+    exit_flag = mmap.mmap(-1, 1)
+    _call_at_exit(partial(exit_flag.write_byte, 1))
+    _wrap_torchs_handlers(board, lambda: bool(exit_flag[0]))
+
+
+@cache  # once is enough, and a fork inherits the wrapper
+def protect_fork_server() -> None:
+    """Let each fork server that this process starts call :func:`enter_fork_server`."""
+    from multiprocessing import forkserver
+
+    server: Any = getattr(forkserver, "_forkserver", None)
+    if not hasattr(server, "_preload_modules"):
+        return  # both names are private, so another version of Python may lack them
+    ensure_running = server.ensure_running
+
+    # Our module is added only at the start of the server, because the program may set a list of its own until then.
+    def ensure_running_with_our_module() -> None:
+        _share_exit_flag(os.getpid())
+        if _SERVERS_MODULE not in server._preload_modules:
+            server._preload_modules = [*server._preload_modules, _SERVERS_MODULE]
+        ensure_running()
+
+    server.ensure_running = ensure_running_with_our_module
+    forkserver.ensure_running = ensure_running_with_our_module
+
+
+@cache  # once for each process
+def _share_exit_flag(_pid: int) -> None:
+    with suppress(OSError):  # a lack of shared memory must not keep a loader from starting
+        descriptor = share_memory(_EXIT_FLAG, os.environ.get("TORCHELASTIC_RUN_ID", ""), size=1)
+        exit_flag = mmap.mmap(descriptor, 0)
+        _call_at_exit(partial(exit_flag.write_byte, 1))
+
+
+def _call_at_exit(function: Callable[[], None]) -> None:
+    """A finalizer with a priority runs before multiprocessing ends the processes that it has started."""
+    sys.modules["multiprocessing.util"].Finalize(None, function, exitpriority=0)
+
+
+# --- in the fork server --------------------------------------------------------------------------------------
+
+
+def enter_fork_server() -> None:
+    """Let this server and its loaders outlive the signal. It ends by itself when the worker and all its forks have."""
+    board = find_board()
+    if board is None:
+        return
+    defer_sigterm(board)
+
+    # A pool may terminate a fork before that has removed the server's handler. The signal would then end the server,
+    # and not the fork. So it is blocked until then.
+    block = partial(signal.pthread_sigmask, signal.SIG_BLOCK, [signal.SIGTERM])
+    unblock = partial(signal.pthread_sigmask, signal.SIG_UNBLOCK, [signal.SIGTERM])
+    os.register_at_fork(before=block, after_in_parent=unblock, after_in_child=unblock)
+
+    # A fork may import torch only when it unpickles its task. multiprocessing's own hook runs after that. It lasts as
+    # long as the board, which defer_sigterm() keeps.
+    sys.modules["multiprocessing.util"].register_after_fork(board, partial(_protect_fork_of_server, os.getpid()))
+
+
+def _protect_fork_of_server(server_pid: int, board: Board) -> None:
+    if os.getppid() == server_pid:  # the forks of a fork inherit the hook, but have the exit flag of their parent
+        _wrap_torchs_handlers(board, _has_worker_exited)
+
+
+def _has_worker_exited() -> bool:
+    exit_flag = find_memory(_EXIT_FLAG)  # None if the worker was killed
+    return exit_flag is None or bool(exit_flag[0])
+
+
+# --- in a process of a DataLoader ----------------------------------------------------------------------------
+
+
+def _wrap_torchs_handlers(board: Board, is_released: Callable[[], bool]) -> None:
+    """torch gives such a process a handler of its own, and has no hook for that. So wrap the function that sets it."""
+    handling: Any = sys.modules.get(_TORCHS_MODULE)
+    set_handlers = getattr(handling, "_set_worker_signal_handlers", None)
+    if set_handlers is None:
+        return  # torch is not imported, or its version lacks this private function
+
+    if getattr(set_handlers, "func", None) is defer_anew:  # an inherited wrapper has the exit flag of another process
+        set_handlers = set_handlers.keywords["set_handlers"]
+    wrapper = partial(defer_anew, board, set_handlers=set_handlers, is_released=is_released)
+    handling._set_worker_signal_handlers = wrapper
