@@ -25,6 +25,10 @@ def ip(*arguments: str, within: str = "") -> None:
     subprocess.run(["ip", *(["-n", within] if within else []), *arguments], check=True, timeout=30)
 
 
+def _with_prefix(address: str) -> list[str]:
+    return [f"{address}/64", "nodad"] if ":" in address else [f"{address}/24"]
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Host:
     """One host, whose network card is called eth0."""
@@ -58,6 +62,14 @@ class Host:
                 yield process.stdout.readline().removeprefix("ready at ").strip()
             finally:
                 process.terminate()
+
+    def add_own_address(self, address: str, card: str = "eth0") -> None:
+        """Add an address to which this host's name leads too, but only here. A new card leads to no other host."""
+        if card != "eth0":
+            ip("link", "add", card, "up", "type", "bridge", within=self.namespace)
+        ip("address", "add", "dev", card, *_with_prefix(address), within=self.namespace)
+        with self.names.open("a") as names:
+            names.write(f"{address} {self.name}\n")
 
     def let_through(self, *ports: str) -> None:
         """A firewall: TCP reaches only these ports of other hosts, and their answers come back."""
@@ -116,8 +128,7 @@ class Lan:
                 cable = ("link", "add", host.name, "type", "veth", "peer", "name", "eth0", "netns", host.namespace)
                 ip(*cable, within=self._switch)
                 ip("link", "set", host.name, "master", "bridge", "up", within=self._switch)
-                address = [f"{host.address}/64", "nodad"] if ":" in host.address else [f"{host.address}/24"]
-                ip("address", "add", "dev", "eth0", *address, within=host.namespace)
+                ip("address", "add", "dev", "eth0", *_with_prefix(host.address), within=host.namespace)
                 ip("link", "set", "eth0", "up", within=host.namespace)
                 ip("link", "set", "lo", "up", within=host.namespace)
             self.name(*self.hosts)

@@ -84,12 +84,16 @@ LAYOUTS = [
     Layout("one network", "127.0.1.1", "by name"),
     Layout("IPv6", "127.0.1.1", "by name"),
     Layout("two networks", "127.0.1.1", "by name", remedy="--local-addr"),  # node 0 cannot know what the name means
+    Layout("one network", "own name with all addresses", "by name"),
+    Layout("two networks", "own name with both families", "by name"),
+    Layout("one network", "names sort unlike addresses", "by name"),
     Layout("one network", "all names", "in two spellings"),
     Layout("one network", "own name only", "in two spellings"),
     Layout("one network", "all names", "behind a Service"),
     Layout("one open port", remedy="bootstrap_ports"),
 ]
 IN_CI = {
+    (Layout("one network", "own name with all addresses", "by name"), "redis"),
     (Layout("two networks", "127.0.1.1"), "redis"),
     (Layout("one network", "own name only"), "redis"),
     (Layout("one network", "all names", "behind a Service"), "c10d"),
@@ -99,10 +103,16 @@ IN_CI = {
 @contextmanager
 def build(layout: Layout, folder: Path) -> Iterator[Lan]:
     prefix = "fd77::" if layout.network == "IPv6" else "10.77.0."
-    with Lan(folder, "gpu-a", "gpu-b", "store", prefix=prefix) as lan, ExitStack() as stack:
+    names = ["gpu-b", "gpu-a"] if layout.names == "names sort unlike addresses" else ["gpu-a", "gpu-b"]
+    with Lan(folder, *names, "store", prefix=prefix) as lan, ExitStack() as stack:
         first, second, server = lan.hosts.values()
         known = [] if layout.names == "own name only" else [first.name, second.name]
         lan.name(*known, as_debian=layout.names == "127.0.1.1")
+        for number, host in enumerate([first, second], start=1):
+            if layout.names == "own name with all addresses":
+                host.add_own_address("10.1.0.1", "containers")  # it sorts first, and no list of bridges has its name
+            if layout.names == "own name with both families":
+                host.add_own_address(f"fd77::{number}")
         if layout.network == "two networks":
             lan.add_management_network(server)
         if layout.network == "one open port":
@@ -179,6 +189,33 @@ def test_what_trains_with_torch_trains_with_the_variable(job, tmp_path, layout, 
             assert not UNEXPECTED_WARNING.search(node.log())
             assert node.log().count("WARNING The password") <= 1 + (layout.master == "in two spellings"), "one a run"
             assert node.log().count(f"The workers get {GLOO}=eth0") == (layout.names == "127.0.1.1")
+
+
+@pytest.mark.parametrize(
+    ("variables", "ranks", "warnings"),
+    [
+        pytest.param({}, [0, 1], [0, 0], id="torch", marks=pytest.mark.before_release),
+        pytest.param({"RDZV_OVERRIDE": "c10d"}, [1, 0], [0, 1], id="by address"),
+        pytest.param({"RDZV_OVERRIDE": "c10d", "RDZV_PLACEMENT": "hint"}, [0, 1], [0, 0], id="the remedy"),
+    ],
+)
+def test_rank_0_of_a_c10d_command_moves_only_with_a_warning(job, tmp_path, variables, ranks, warnings):
+    program = "import os; print('my rank is', os.environ['RANK'], flush=True)"
+    options = "--rdzv-backend=c10d", f"--rdzv-endpoint=gpu-a:{PORT}"
+    with build(Layout(names="names sort unlike addresses"), tmp_path) as lan:
+        for rank, name in enumerate(["gpu-a", "gpu-b"]):
+            launch(job, lan.hosts[name], rank, "gpu-a", program, *options, **variables)
+        job.expect_to_end_well()
+
+    logs = [node.log() for node in job.nodes.values()]
+    assert [int(re.search(r"my rank is (\d)", log)[1]) for log in logs] == ranks
+    assert [log.count("set RDZV_PLACEMENT=hint") for log in logs] == warnings
+
+
+def test_the_port_of_a_master_opens_before_dns_knows_its_name(job, lan, tmp_path):
+    first = lan.hosts["gpu-a"]
+    launch(job, first, 0, "not-known-yet", WAITS, RDZV_OVERRIDE=str(tmp_path / "rdzv"))
+    job.wait(lambda: f"*:{PORT}" in first.listeners(), "its port")
 
 
 @pytest.mark.before_release

@@ -3,18 +3,22 @@
 from __future__ import annotations
 
 import logging
+import socket
 from types import SimpleNamespace
 from unittest.mock import Mock
 
 import pytest
 
 from rdzv_core import rendezvous_handler_registry
-from rdzv_core.options import OptionError
+from rdzv_core.events import RoundCompleted
+from rdzv_core.kit.servers import free_port
+from rdzv_core.options import HANDLER_OPTIONS, OptionError, read_options
 from rdzv_engine.machine.jobs import Job, compare
 from rdzv_launcher.launch import master, schedulers
 from rdzv_launcher.launch.job_identity import with_arguments
-from rdzv_launcher.launch.master import Master
+from rdzv_launcher.launch.master import Master, watching_for_callers
 from rdzv_launcher.launch.override import read_override
+from rdzv_launcher.launch.preparation import warn_of_moved_rank_0
 from rdzv_launcher.launch.run_search import choose_run
 from rdzv_launcher.rules.signs import Signs
 from rdzv_launcher.watchers.interface import Round
@@ -328,7 +332,7 @@ RUNS = {"empty": {}, "stranger": {STRANGER: "settled"}} | {
         ("waiting", "settled", BY_NAME, BY_NAME),
         ("settled", "settled", BY_ADDRESS, BY_ADDRESS),
         pytest.param("silent", "empty", BY_ADDRESS, BY_NAME, id="a killed job draws no name away"),
-        pytest.param("empty", "silent", BY_NAME, BY_NAME, id="an older job may be suspended"),
+        pytest.param("empty", "silent", BY_ADDRESS, BY_NAME, id="a killed job draws no address away"),
         pytest.param("empty", "stranger", BY_NAME, BY_NAME, id="rather refused than twice"),
     ],
 )
@@ -362,3 +366,99 @@ def test_a_node_uses_the_interface_that_leads_to_the_master(monkeypatch, store, 
     params = typed(endpoint=BY_NAME)
     params.local_addr = local_addr
     assert read_override(params, {"RDZV_OVERRIDE": store}).parameters.local_addr == chosen
+
+
+BRIDGE, FAST, MANAGEMENT, IPV6 = "172.17.0.1", "192.168.7.1", "192.168.9.1", "fd77::1"
+
+
+@pytest.mark.parametrize(
+    ("of_name", "to_store", "chosen"),
+    [
+        pytest.param([BRIDGE, FAST], FAST, None, id="all addresses of the host"),
+        pytest.param([BRIDGE, FAST, IPV6], IPV6, None, id="the same, and a store with IPv6"),
+        pytest.param(["fd00::1", IPV6], IPV6, None, id="several of IPv6"),
+        pytest.param([BRIDGE, FAST], OSError("not in DNS yet"), None, id="the way to the store is unknown"),
+        pytest.param([FAST, "192.168.8.1"], MANAGEMENT, FAST, id="two fast networks beside a management network"),
+        pytest.param([FAST, IPV6], MANAGEMENT, FAST, id="dual stack beside a management network"),
+        pytest.param([FAST, IPV6], IPV6, FAST, id="dual stack"),
+    ],
+)
+def test_a_name_with_several_addresses_keeps_the_network_of_the_store(monkeypatch, of_name, to_store, chosen):
+    monkeypatch.setattr(master, "_resolve", lambda _: tuple(of_name))
+    monkeypatch.setattr(master, "source_address", lambda address: address.host)
+    monkeypatch.setattr("rdzv_core.kit.interfaces.source_address", Mock(side_effect=[to_store]))
+    assert read_override(typed(endpoint=BY_NAME), {"RDZV_OVERRIDE": "redis://store"}).parameters.local_addr == chosen
+
+
+def is_open(port: int) -> bool:
+    with socket.socket() as probe:
+        return probe.connect_ex(("127.0.0.2", port)) == 0
+
+
+@pytest.mark.parametrize(
+    ("backend", "rank", "host", "listens_everywhere"),
+    [
+        ("static", 0, "not-known-yet", True),
+        ("static", 1, "not-known-yet", False),
+        ("c10d", 0, "not-known-yet", False),
+        ("static", 0, "me", False),
+        ("static", 0, "node1", False),
+    ],
+)
+def test_only_a_static_node_0_with_a_late_name_opens_its_port_everywhere(backend, rank, host, listens_everywhere):
+    port = free_port()
+    override = read_override(typed(backend, endpoint=f"{host}:{port}", rank=rank), STORE)
+    with watching_for_callers(override.master, is_static_node_0=override.is_static_node_0):
+        assert is_open(port) == listens_everywhere
+    assert not is_open(port)
+
+
+def test_a_busy_port_of_a_master_with_a_late_name_is_no_error(caplog):
+    with socket.create_server(("127.0.0.1", 0)) as other:
+        port = other.getsockname()[1]
+        with watching_for_callers(Master.read(f"not-known-yet:{port}"), is_static_node_0=True):
+            assert not is_open(port)
+    assert not caplog.messages
+
+
+# --- the ranks of a c10d command -----------------------------------------------------------------------------
+
+HINT = {"RDZV_PLACEMENT": "hint"}
+
+
+@pytest.mark.parametrize(
+    ("typed_rank", "host", "variables", "hint"),
+    [
+        pytest.param(2, "elsewhere", {}, None, id="the default order stays"),
+        pytest.param(2, "elsewhere", HINT, 2, id="typed"),
+        pytest.param(0, "elsewhere", HINT, 0, id="typed 0"),
+        pytest.param(None, "me", HINT, 0, id="the master has the default"),
+        pytest.param(None, "elsewhere", HINT, None, id="a spare without a rank comes last"),
+        pytest.param(2, "elsewhere", {**HINT, "SLURM_NODEID": "3"}, 2, id="typed under Slurm"),
+        pytest.param(0, "elsewhere", {**HINT, "SLURM_NODEID": "3"}, 3, id="all nodes type 0 under Slurm"),
+        pytest.param(2, "elsewhere", {**HINT, "RDZV_RANK_HINT": "5"}, 5, id="the option wins"),
+    ],
+)
+def test_the_placement_hint_takes_the_node_rank_of_a_c10d_command(monkeypatch, typed_rank, host, variables, hint):
+    monkeypatch.setattr("rdzv_launcher.private_torch.agent.typed_node_rank", lambda: typed_rank)
+    config = read_override(typed(endpoint=f"{host}:29500"), {**NAMED, **variables}).parameters.config
+    assert read_options(HANDLER_OPTIONS, config=config, environ=variables)["rank_hint"] == hint
+
+
+@pytest.mark.parametrize(
+    ("typed_rank", "variables", "round_number", "rank", "warns"),
+    [
+        pytest.param(1, {}, 1, 0, True, id="typed"),
+        pytest.param(None, {"SLURM_NODEID": "1"}, 1, 0, True, id="Slurm's"),
+        pytest.param(0, {"SLURM_NODEID": "1"}, 1, 0, True, id="all nodes type 0 under Slurm"),
+        pytest.param(0, {"SLURM_NODEID": "0"}, 1, 0, False, id="node 0"),
+        pytest.param(None, {}, 1, 0, False, id="no number"),
+        pytest.param(2, {}, 1, 1, False, id="another rank"),
+        pytest.param(1, {}, 2, 0, False, id="node 0 was lost"),
+        pytest.param(1, {"RDZV_PLACEMENT": "natural"}, 1, 0, False, id="the user has chosen the order"),
+    ],
+)
+def test_a_later_node_that_begins_as_rank_0_warns(typed_rank, variables, round_number, rank, warns, caplog):
+    options = read_options(HANDLER_OPTIONS, config={}, environ=variables)
+    warn_of_moved_rank_0(options, typed_rank, Mock(RoundCompleted, round=round_number, rank=rank))
+    assert ["RDZV_PLACEMENT=hint" in message for message in caplog.messages] == [True] * warns

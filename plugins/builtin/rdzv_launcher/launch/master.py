@@ -11,7 +11,7 @@ import re
 import selectors
 import socket
 import threading
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass
 from ipaddress import ip_address
@@ -25,6 +25,7 @@ from rdzv_core.kit.interfaces import (
     outer_address,
     source_address,
 )
+from rdzv_core.kit.tcp_store import listen_everywhere
 from rdzv_core.text import clean
 
 logger = logging.getLogger("rdzv_core.torchrun")
@@ -105,15 +106,32 @@ class Master:
             return [name]
         return [self.short_name, name]
 
-    def find_own_address(self) -> str | None:
-        """Return the address of the interface that leads to the typed host; None if others cannot use that."""
-        ipv4_first = sorted(_resolve(self.typed), key=_is_ipv6)
-        for master_address in ipv4_first:
+    def find_own_address(self, find_usual_address: Callable[[], str | None]) -> str | None:
+        """Return the address of the interface that leads to the typed host; None to keep the usual address.
+
+        The *usual* address is the one that leads to the backend. ``find_usual_address`` returns None if it is unknown.
+        """
+        candidates = self._list_own_addresses()
+
+        # A name may lead to all addresses of its host, also to that of Docker's bridge. It then does not tell which
+        # network the job uses. One address of each family, as a dual-stack name has, does tell.
+        families = {_family_of(address) for address in candidates}
+        is_ambiguous = len(candidates) > len(families)
+        if is_ambiguous:
+            usual_address = find_usual_address()
+            if usual_address is None or usual_address in candidates:
+                return None
+        return candidates[0] if candidates else None
+
+    def _list_own_addresses(self) -> list[str]:
+        """Return this machine's addresses that lead to the typed host, and that others can use. IPv4 comes first."""
+        found = []
+        for master_address in sorted(_resolve(self.typed), key=_is_ipv6):
             with suppress(OSError):  # no route
                 own_address = source_address(Address(host=master_address, port=self.port))
-                if _can_others_use(own_address, master_address):
-                    return own_address
-        return None
+                if own_address not in found and _can_others_use(own_address, master_address):
+                    found.append(own_address)
+        return found
 
     @property
     def is_this_machine(self) -> bool:
@@ -210,25 +228,35 @@ def _addresses_without_bridges() -> list[str]:
 
 
 @contextmanager
-def watching_for_callers(master: Master) -> Iterator[None]:
+def watching_for_callers(master: Master, *, is_static_node_0: bool = False) -> Iterator[None]:
     """If the master is this machine, listen at its port, and warn of a program that connects to it.
 
     Such a *caller* expects torch's TCPStore there, which ``RDZV_OVERRIDE`` has replaced.
     """
     with ExitStack() as stack:
         selector = stack.enter_context(selectors.DefaultSelector())
-        host = master.typed or "localhost"  # an empty host means localhost
-        addresses = {*master.addresses, *_resolve(host)}
-        for address in addresses:
-            with suppress(OSError):  # the address is another machine's, or the port is in use
-                listener = stack.enter_context(socket.create_server((address, master.port), family=_family_of(address)))
-                listener.setblocking(False)
-                selector.register(listener, selectors.EVENT_READ, data=listener)
+        for listener in _open_listeners(master, is_static_node_0=is_static_node_0):
+            stack.enter_context(listener)
+            listener.setblocking(False)
+            selector.register(listener, selectors.EVENT_READ, data=listener)
 
         has_listeners = bool(selector.get_map())
         if has_listeners:
             _start_turning_away(selector, master, stack)
         yield
+
+
+def _open_listeners(master: Master, *, is_static_node_0: bool) -> Iterator[socket.socket]:
+    host = master.typed or "localhost"  # an empty host means localhost
+    addresses = {*master.addresses, *_resolve(host)}
+    for address in addresses:
+        with suppress(OSError):  # the address is another machine's, or the port is in use
+            yield socket.create_server((address, master.port), family=_family_of(address))
+
+    # DNS may learn a pod's name only after its start, and the other pods may wait for this port before they start.
+    if not addresses and is_static_node_0:
+        with suppress(OSError):  # the port is in use
+            yield listen_everywhere(master.port)
 
 
 def _start_turning_away(selector: selectors.BaseSelector, master: Master, stack: ExitStack) -> None:

@@ -19,6 +19,7 @@ import secrets
 from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import dataclass, replace
+from functools import partial
 from typing import Any
 
 from rdzv_core.api import RendezvousParameters
@@ -30,7 +31,8 @@ from rdzv_engine.for_launcher import Job, find_backend
 from rdzv_launcher.launch.job_identity import typed_job
 from rdzv_launcher.launch.master import Master, means_this_machine
 from rdzv_launcher.launch.override_ids import choose_run_id, list_ids_by_spelling, list_possible_ids, read_run_id
-from rdzv_launcher.launch.override_options import choose_config
+from rdzv_launcher.launch.override_options import choose_config, is_static_node_0
+from rdzv_launcher.launch.run_search import find_address_to_store
 from rdzv_launcher.launch.schedulers import qualified, read_job_id
 from rdzv_launcher.launch.variables import (
     DYNAMIC,
@@ -75,6 +77,8 @@ class Override:
     master: Master
     may_take_master_port: bool
     """With torch, this launcher might have listened at the typed master. Now no store does, so the port is free."""
+    is_static_node_0: bool = False
+    """With torch, this launcher would be the master, wherever the typed name leads."""
     job: Job
     may_share_id: bool
     """Another job on the store may have the same run id."""
@@ -212,16 +216,15 @@ def _for_several_nodes(params: Any, variables: Mapping[str, str]) -> Override:
 
     run_id, origin_of_id = choose_run_id(params, variables, master, has_own_store=has_own_store)
     min_nodes, max_nodes = _read_nnodes(variables) or (params.min_nodes, params.max_nodes)
-    config = choose_config(params, variables, has_own_store=has_own_store)
+    config = choose_config(params, variables, master, has_own_store=has_own_store)
+    parameters = RendezvousParameters(backend, endpoint, run_id, min_nodes, max_nodes, params.local_addr, **config)
 
     # By default, a node announces the address from which it reaches the store. But a shared store may be on another
     # network than the one between the nodes, so we take the address that leads to the typed master. That is needless
     # for an own store, which is at the master, and for a store on this machine, whose job stays on loopback.
-    local_addr = params.local_addr
-    may_choose_address = not local_addr and not has_own_store
+    may_choose_address = not params.local_addr and not has_own_store
     if may_choose_address and not _is_on_this_machine(endpoint):
-        local_addr = master.find_own_address()
-    parameters = RendezvousParameters(backend, endpoint, run_id, min_nodes, max_nodes, local_addr, **config)
+        parameters.local_addr = master.find_own_address(partial(find_address_to_store, parameters))
 
     # On a shared store, another job may have the same id, unless the user has chosen it with RDZV_RUN_ID. The job then
     # needs further ids to fall back on, and must find those of its nodes that spell the master differently.
@@ -244,6 +247,7 @@ def _for_several_nodes(params: Any, variables: Mapping[str, str]) -> Override:
         typed_endpoint=clean(params.endpoint),
         master=master,
         may_take_master_port=not has_own_store and _may_be_master(params, master),
+        is_static_node_0=is_static_node_0(params),
         job=job,
         may_share_id=may_share_id,
         summary=f"{_begin_summary(params)} {backend} at {mask_endpoint(endpoint)}: {', '.join(changes)}.",
@@ -267,9 +271,9 @@ def _for_one_node(params: Any, variables: Mapping[str, str]) -> Override:
     plain_id = read_run_id(variables) or "one-node"
     random_suffix = secrets.token_hex(nbytes=4)  # eight hexadecimal digits
     run_id = f"{plain_id}@{random_suffix}"
-    config = choose_config(params, variables, has_own_store=False)  # even a private store is not at the master
 
     master = Master.read(params.endpoint)
+    config = choose_config(params, variables, master, has_own_store=False)  # even a private store is not at the master
     typed_endpoint = clean(params.endpoint)
     takes_any_port = typed_endpoint.endswith(":0")  # as with --standalone: no script can expect a port there
 

@@ -15,7 +15,9 @@ from rdzv_core.options import HANDLER_OPTIONS, environment_name
 from rdzv_core.options.plugins import describe_missing_plugins
 from rdzv_core.options.reading import OF_TORCHS_BACKENDS
 from rdzv_core.text import read_duration
+from rdzv_launcher.launch.master import Master
 from rdzv_launcher.launch.variables import STATIC, all_options, names_of
+from rdzv_launcher.private_torch import agent
 
 logger = logging.getLogger("rdzv_core.torchrun")
 
@@ -25,18 +27,10 @@ _OF_TORCHS_STORE = frozenset({"is_host", "read_timeout", "store_type", "use_libu
 _DEFAULTS = {option.name: option.default for option in HANDLER_OPTIONS}
 
 
-def choose_config(params: Any, variables: Mapping[str, str], *, has_own_store: bool) -> dict[str, Any]:
+def choose_config(params: Any, variables: Mapping[str, str], master: Master, *, has_own_store: bool) -> dict[str, Any]:
     """Keep the typed options that still mean something, and add those that make the job behave as with torch."""
     config = _keep_known_options(params.config, has_own_store=has_own_store)
-
-    # With torch's static backend, each node gets the rank that it has typed, which torch passes as the option "rank".
-    # Our placement "hint" does the same with rank_hint. So use that, unless the user has chosen another placement.
-    is_static = params.backend == STATIC
-    placement = variables.get("RDZV_PLACEMENT") or config.get("placement") or "hint"
-    has_static_rank = is_static and "rank" in params.config
-    if has_static_rank and placement == "hint":
-        config = {"placement": placement, "rank_hint": params.config["rank"], **config}
-
+    config = _choose_placement(params, variables, master) | config
     config |= _extend_timeouts(params.config, has_own_store=has_own_store)
 
     # The user may be unable to edit the command. So drop each option that is also set by a variable, which then wins.
@@ -44,9 +38,40 @@ def choose_config(params: Any, variables: Mapping[str, str], *, has_own_store: b
 
     if has_own_store:
         config["allow_default_run_id"] = True  # no other job comes to this store
-        if is_static and str(params.config.get("rank")) == "0":
+        if is_static_node_0(params):
             config["rank"] = 0  # this makes the node host the store, as node 0 does with torch's static backend
     return config
+
+
+def is_static_node_0(params: Any) -> bool:
+    """Whether the command asks for torch's static backend, with the node rank 0."""
+    return params.backend == STATIC and str(params.config.get("rank")) == "0"
+
+
+def _choose_placement(params: Any, variables: Mapping[str, str], master: Master) -> dict[str, Any]:
+    """Return the options that give each node the rank that it has typed; none if the job has another placement."""
+    placement = str(variables.get("RDZV_PLACEMENT") or params.config.get("placement") or "").lower()
+
+    # With torch's static backend, each node gets the rank that it has typed, which torch passes as the option "rank".
+    has_static_rank = params.backend == STATIC and "rank" in params.config
+    if has_static_rank and placement in ("", "hint"):
+        return {"placement": "hint", "rank_hint": params.config["rank"]}
+
+    # torch's other backend ignores the typed rank, so it counts only if the user asks for that.
+    if placement != "hint":
+        return {}
+    typed_rank = agent.typed_node_rank()
+    if typed_rank:
+        return {"rank_hint": typed_rank}
+
+    # Many batch scripts type 0 on all nodes by mistake. So Slurm's number wins over 0; the option reads it by itself.
+    if "SLURM_NODEID" in variables:
+        return {}
+
+    # A node without a hint comes last. The master must not, if its rank 0 is only torchrun's default.
+    if typed_rank == 0 or master.is_this_machine:
+        return {"rank_hint": 0}
+    return {}
 
 
 def _keep_known_options(typed: Mapping[str, Any], *, has_own_store: bool) -> dict[str, Any]:

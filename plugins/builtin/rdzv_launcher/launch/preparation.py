@@ -11,11 +11,13 @@ from __future__ import annotations
 import logging
 import os
 from contextlib import ExitStack
+from functools import partial
 from typing import Any
 
 from rdzv_core.api import Observers
-from rdzv_core.events import Event, EventSink, RoundAwaited
+from rdzv_core.events import Event, EventSink, RoundAwaited, RoundCompleted
 from rdzv_core.kit.tcp_store import listen_everywhere
+from rdzv_core.options import OptionValues
 from rdzv_engine.for_launcher import DynamicRendezvousHandler, Job, Relay
 from rdzv_launcher.launch.arguments import warn_of_idle_spare
 from rdzv_launcher.launch.environment import entering_workers
@@ -42,6 +44,8 @@ def prepare_launch(
     relay = None
     if override is not None:
         handler.observe(Observers(events=_hint_when_alone()))
+        if not override.is_single_node:
+            handler.observe(Observers(events=partial(warn_of_moved_rank_0, handler.options, typed_node_rank())))
         relay = _listen_at_master(handler, override, stack)
         override.apply_to(agent, keeps_port=relay is not None)
 
@@ -80,7 +84,7 @@ def _listen_at_master(handler: DynamicRendezvousHandler, override: Override, sta
     # With several nodes, the TCPStore of a round may be on any of them, so there is no relay. We only log a warning
     # if a program connects to the typed port.
     if handler.settings.max_nodes > 1:
-        stack.enter_context(watching_for_callers(override.master))
+        stack.enter_context(watching_for_callers(override.master, is_static_node_0=override.is_static_node_0))
         return None
 
     # If the workers do not use the agent's TCPStore, one of them opens its own, and may want the typed port for it.
@@ -128,6 +132,28 @@ def _keep_port(port: int, stack: ExitStack) -> Relay | None:
         return None
     stack.callback(relay.close)
     return relay
+
+
+def warn_of_moved_rank_0(options: OptionValues, typed_rank: int | None, event: Event) -> None:
+    """Observe a job under ``RDZV_OVERRIDE``. Warn if it begins with this node as rank 0, which the user may not expect.
+
+    torch orders the nodes by host name, and we order them by address.
+    """
+    begins_as_rank_0 = isinstance(event, RoundCompleted) and event.round == 1 and event.rank == 0
+    if not begins_as_rank_0:
+        return
+    if options.sources["placement"] != "default" or options["placement"] == "hint":
+        return  # the user or a scheduler has chosen the order
+
+    node_rank = typed_rank or options["rank_hint"]  # the option has Slurm's number
+    if node_rank:
+        logger.warning(
+            "This node was started as node %d, but has rank 0: %s orders the nodes by address, and torch by host name. "
+            "Rank 0 will not find a checkpoint on another node's disk. To keep your order, set RDZV_PLACEMENT=hint on "
+            "all nodes.",
+            node_rank,
+            OVERRIDE,
+        )
 
 
 def _hint_when_alone() -> EventSink:

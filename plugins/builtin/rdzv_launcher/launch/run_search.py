@@ -22,6 +22,7 @@ from copy import copy
 from rdzv_core.api import RendezvousParameters
 from rdzv_core.errors import RendezvousConnectionError, RendezvousError
 from rdzv_core.events import Event, RoundCompleted
+from rdzv_core.kit.interfaces import own_address
 from rdzv_core.options import OptionError
 from rdzv_core.registry import rendezvous_handler_registry
 from rdzv_core.runs import note_namesake
@@ -155,9 +156,6 @@ def choose_run(
     # The job has no live nodes. It keeps the run that it had, because it may only be suspended.
     if own_run is not None:
         return own_run
-    # Releases before 0.1.16 always put the master's name into the id. The name is the last of the spellings.
-    if same_runs and same_runs[-1] in runs_with_own_job:
-        return same_runs[-1]
 
     # The job is new. If other jobs have all its ids, the last run refuses this node, and says why.
     free_runs = (run_id for run_id in run_ids if not jobs[run_id])
@@ -187,6 +185,15 @@ def note_actual_run(wanted_id: str, own: RendezvousParameters, ttl: float, event
 
     if isinstance(event, RoundCompleted) and event.rank == 0:
         threading.Thread(target=note, name="rdzv-namesake", daemon=True).start()
+
+
+def find_address_to_store(parameters: RendezvousParameters) -> str | None:
+    """Return the address that a node takes without ``--local-addr``; None if that is not known yet."""
+    with suppress(RendezvousError, ValueError):  # the handler that joins waits for DNS, or says what is wrong
+        handler = _open_run(parameters, parameters.run_id)  # only the backend knows which server its endpoint means
+        handler.backend.close()
+        return own_address(handler.endpoint, shared=True)
+    return None
 
 
 def _open_run(own: RendezvousParameters, run_id: str) -> DynamicRendezvousHandler:
