@@ -11,6 +11,7 @@ import re
 import selectors
 import socket
 import threading
+from collections import Counter
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass
@@ -115,9 +116,8 @@ class Master:
 
         # A name may lead to all addresses of its host, also to that of Docker's bridge. It then does not tell which
         # network the job uses. One address of each family, as a dual-stack name has, does tell.
-        families = {_family_of(address) for address in candidates}
-        is_ambiguous = len(candidates) > len(families)
-        if is_ambiguous:
+        addresses_per_family = Counter(map(_family_of, candidates))
+        if any(count > 1 for count in addresses_per_family.values()):
             usual_address = find_usual_address()
             if usual_address is None or usual_address in candidates:
                 return None

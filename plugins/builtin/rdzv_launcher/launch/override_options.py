@@ -61,10 +61,10 @@ def _choose_placement(params: Any, variables: Mapping[str, str], master: Master)
     if placement != "hint":
         return {}
     typed_rank = agent.typed_node_rank()
-    if typed_rank:
+    if typed_rank is not None and typed_rank > 0:
         return {"rank_hint": typed_rank}
 
-    # Many batch scripts type 0 on all nodes by mistake. So Slurm's number wins over 0; the option reads it by itself.
+    # Many batch scripts type 0 on all nodes by mistake. So Slurm's number wins over 0; rank_hint defaults to it.
     if "SLURM_NODEID" in variables:
         return {}
 

@@ -149,8 +149,8 @@ def warn_of_moved_rank_0(options: OptionValues, typed_rank: int | None, event: E
     if node_rank:
         logger.warning(
             "This node was started as node %d, but has rank 0: %s orders the nodes by address, and torch by host name. "
-            "Rank 0 will not find a checkpoint on another node's disk. To keep your order, set RDZV_PLACEMENT=hint on "
-            "all nodes.",
+            "If the checkpoint is on the local disk of node 0, set RDZV_PLACEMENT=hint on all nodes, which orders them "
+            "by their numbers.",
             node_rank,
             OVERRIDE,
         )

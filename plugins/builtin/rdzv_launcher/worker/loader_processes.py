@@ -99,9 +99,11 @@ def enter_fork_server() -> None:
     unblock = partial(signal.pthread_sigmask, signal.SIG_UNBLOCK, [signal.SIGTERM])
     os.register_at_fork(before=block, after_in_parent=unblock, after_in_child=unblock)
 
-    # A fork may import torch only when it unpickles its task. multiprocessing's own hook runs after that. It lasts as
-    # long as the board, which defer_sigterm() keeps.
-    sys.modules["multiprocessing.util"].register_after_fork(board, partial(_protect_fork_of_server, os.getpid()))
+    # A fork may import torch only when it unpickles its task. multiprocessing's own hook runs after that.
+    # The hook lasts as long as the object in its first argument, and a module stays.
+    server_pid = os.getpid()
+    util = sys.modules["multiprocessing.util"]
+    util.register_after_fork(util, lambda _: _protect_fork_of_server(server_pid, board))
 
 
 def _protect_fork_of_server(server_pid: int, board: Board) -> None:

@@ -219,7 +219,7 @@ class Training:
     def check(self, step: int, device: Any, *, is_busy: bool = False) -> Answer:
         """Find out whether the workers must save now. All must call it at the same place, also those that are busy."""
         if is_busy and self.assumes_even_shards:
-            return Answer.ALL_ARE_BUSY
+            return Answer.ALL_ARE_BUSY  # as the older workers assume, without asking
         if not self._is_running or not self._owes_check(step):
             return Answer.GO_ON
 
