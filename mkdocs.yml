@@ -67,6 +67,7 @@ nav:
       - docs/kubernetes.md
       - docs/fault-tolerance.md
       - docs/hangs.md
+      - docs/guarantees.md
       - docs/clusters.md
       - docs/command.md
       - docs/options.md
