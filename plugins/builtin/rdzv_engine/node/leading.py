@@ -123,6 +123,8 @@ class Tenure:
         self._pages_retry_at = 0.0
         self._pages: list[Page] = []
         """The first pages of that round, while the others are still to be read."""
+        self._restored_for = -math.inf
+        """``Replica.lost_at`` when this leader last published the pages again."""
 
         self._round = 0
         """The register's round when this leader last decided."""
@@ -223,6 +225,7 @@ class Tenure:
         if not has_read_pages:
             self._continue_in_next_turn()
             return ()
+        yield from self._restore_pages(replica)
 
         for _ in range(MOST_DECISIONS):  # it decides again whenever a new read shows that the roster has changed
             now = self._clock.monotonic()
@@ -343,6 +346,23 @@ class Tenure:
             self.members = Page(round_id=register.round_id, ranks=ranks)
             yield from self._find_hosts(ranks)
         return True
+
+    def _restore_pages(self, replica: Replica) -> Steps[None]:
+        """Publish the pages again, once after each loss of data (rule 13).
+
+        The node that has restored the register may not have had them. This leader would never miss them, because it
+        knows the members. But ``rdzv drain`` needs them to give a notice.
+        """
+        if replica.lost_at == self._restored_for:
+            return
+        register = replica.stored
+        if register is None or register.closed is not None:
+            return  # no round runs
+        if self.members is None or self.members.round_id != register.round_id:
+            return  # this leader misses them too, and starts a roll call
+
+        yield from publish(self.members, self._settings.keep)
+        self._restored_for = replica.lost_at
 
     def _find_hosts(self, ranks: Mapping[str, int]) -> Steps[None]:
         """Look in the history for members that had gone before this node led, such as the last leader."""
