@@ -8,6 +8,7 @@ import signal
 from base64 import b64decode, b64encode
 from contextlib import suppress
 from dataclasses import replace
+from functools import partial
 from types import SimpleNamespace
 from urllib.parse import quote
 
@@ -15,6 +16,8 @@ import etcd
 import pytest
 from rdzv_etcd import EtcdRendezvousBackend, EtcdV3RendezvousBackend
 from rdzv_etcd.gateway.client import Gateway
+from rdzv_etcd.gateway.errors import EtcdError
+from rdzv_etcd.gateway.messages import Range
 from rdzv_etcd.target import target_of
 from rdzv_etcd.v2.keys import RunNames
 from rdzv_etcd.v2.library import clients_of
@@ -76,6 +79,23 @@ class EtcdBackDoor(ProxyBackDoor):
         for backend in self.backends:
             backend._gateway.cluster = replace(backend._gateway.cluster, timeout=seconds)
             backend._gateway.patience.timeout = seconds
+
+
+class PasswordBackDoor(EtcdBackDoor):
+    def roll_back(self):
+        """A restored etcd does not answer a token that is newer than its data. Wait until the backends log in again."""
+        super().roll_back()
+        for backend in self.backends:
+            eventually("the backend has logged in again", partial(self._is_logged_in, backend))
+
+    @staticmethod
+    def _is_logged_in(backend):
+        # Not the register: the test must be the first to read that.
+        try:
+            backend._gateway.range("read another key", Range(key=b"rdzv/another-key"))
+        except EtcdError:
+            return False
+        return True
 
 
 class EtcdLaws(BetweenWaits, CoordinationConformance):
@@ -148,7 +168,7 @@ class TestAsInTheReadme(EtcdLaws):
 
     @pytest.fixture
     def back_door(self, server, proxy, make_raw, backends, readme_certificates):
-        return EtcdBackDoor(make_raw(server, context=readme_certificates.context, password="root"), proxy, backends)
+        return PasswordBackDoor(make_raw(server, context=readme_certificates.context, password="root"), proxy, backends)
 
     @pytest.fixture
     def endpoint(self, proxy, trainer):
@@ -167,7 +187,7 @@ class TestBehindAPassword(EtcdLaws):
 
     @pytest.fixture
     def back_door(self, server, proxy, make_raw, backends):
-        return EtcdBackDoor(make_raw(server, password="root"), proxy, backends)
+        return PasswordBackDoor(make_raw(server, password="root"), proxy, backends)
 
     @pytest.fixture
     def endpoint(self, proxy, trainer):
