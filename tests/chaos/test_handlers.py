@@ -1,0 +1,159 @@
+"""Overlapping faults on five handlers and a real store. The checker sees only what the handlers return."""
+
+from __future__ import annotations
+
+import os
+import random
+import time
+from collections import Counter
+from contextlib import ExitStack
+
+import pytest
+
+from tests.chaos import faults
+from tests.chaos.checker import violations
+from tests.chaos.cluster import HandlerCluster
+from tests.chaos.schedule import BURSTS_FOR_ALL_KINDS, Schedule, during, wait_for_store
+from tests.jobs.launcher import FEWER_AT_FIRST, TTL
+
+pytestmark = [pytest.mark.needs_torch, pytest.mark.needs_namespaces, pytest.mark.timeout(600)]
+
+on_each_store = pytest.mark.parametrize("store", ["redis", "sentinel", "etcd", "c10d", "folder"], indirect=True)
+
+FIRST_SEED = int(os.environ.get("RDZV_TEST_SEED", "0"))
+SIZES = ("3:4", "1:5", "2:2", "4:4", "2:4")
+CONF = {**FEWER_AT_FIRST, "bootstrap_timeout": 4 * TTL}
+
+
+@pytest.fixture
+def start(store, make_job):
+    """Start a cluster, and wait for its first full round."""
+    with ExitStack() as ends:
+
+        def start(nnodes: str, seed: object = 0, bug: str = "", **conf: object) -> HandlerCluster:
+            job = make_job(nnodes, backend=store.backend, endpoint="", conf=CONF | conf)
+            cluster = HandlerCluster(job, store, random.Random(f"{type(store).__name__} {seed}"), bug)
+            ends.enter_context(cluster.noting_stalls())
+            cluster.fill()
+            cluster.wait_until_whole()
+            return cluster
+
+        yield start
+
+
+def disturb_and_judge(cluster: HandlerCluster, seconds: float) -> None:
+    schedule = Schedule(cluster)
+    waits = []
+    deadline = time.monotonic() + seconds
+    while time.monotonic() < deadline or len(waits) < BURSTS_FOR_ALL_KINDS:
+        schedule.burst()
+        waits.append(cluster.wait_until_whole())
+        judge(cluster)
+
+    seen = cluster.observations()
+    undisturbed = [
+        result for result in seen.results if not seen.is_disturbed({result.place}, result.ended, result.ended)
+    ]
+    summary = {
+        "store": type(cluster.store).__name__,
+        "faults": dict(Counter(fault.name.split()[0] for fault in seen.disturbances)),
+        "bursts": len(waits),
+        "longest recovery": round(max(waits), 1),
+        "rounds": len(seen.rounds),
+        "results": len(seen.results),
+        "results that ended undisturbed": len(undisturbed),
+        "two complete rounds at once": len(list(seen.complete_rounds_at_once())),
+    }
+    print(summary)
+
+
+def judge(cluster: HandlerCluster) -> None:
+    found = violations(cluster.observations())
+    assert not found, "\n".join(f"{rule}: {text}" for rule, text in found.items())
+
+
+def wait_for_rounds(cluster: HandlerCluster, sizes: list[int]) -> None:
+    """Wait until rounds with these numbers of nodes have been at work at the same time."""
+    for _ in range(2):  # the second time, each node has made a step after all had begun
+        now = time.monotonic()
+        cluster.job.wait(lambda now=now: cluster.rounds_at_work(now) == sizes, f"rounds of {sizes} nodes")
+
+
+@pytest.mark.before_release
+@on_each_store
+def test_the_promises_hold_for_a_minute(start):
+    disturb_and_judge(start("3:4", "release"), 60)
+
+
+@pytest.mark.chaos
+@pytest.mark.parametrize("seed", range(FIRST_SEED, FIRST_SEED + len(SIZES)))
+@on_each_store
+def test_the_promises_hold_for_each_size(start, seed):
+    disturb_and_judge(start(SIZES[seed % len(SIZES)], seed, peer_connections=seed % 2 == 0), 120)
+
+
+@pytest.mark.before_release
+class TestTwoRanks0:
+    """The limit that docs/guarantees.md begins with. The checker must accept it."""
+
+    @pytest.mark.parametrize("store", ["etcd"], indirect=True)
+    def test_a_member_that_is_cut_off_works_beside_its_replacement(self, start):
+        cluster = start("1:1")
+        member = max(cluster.observations().results, key=lambda result: result.ended)
+        with during(cluster, faults.isolate(cluster, member.place)):
+            wait_for_rounds(cluster, [1, 1])
+        cluster.wait_until_whole()
+
+        assert any(cluster.observations().complete_rounds_at_once())
+        judge(cluster)
+
+    @pytest.mark.parametrize("store", ["sentinel", "c10d"], indirect=True)
+    def test_both_sides_of_a_partition_form_a_round(self, start):
+        cluster = start("2:5")
+        split_in_two(cluster)
+        cluster.wait_until_whole()
+        judge(cluster)
+
+
+def split_in_two(cluster: HandlerCluster) -> None:
+    """Cut off two nodes with the store's first host, until both sides have a complete round."""
+    began = time.monotonic()
+    with during(cluster, faults.separate(cluster.store, [0, 2], server=0)):
+        cluster.job.wait(lambda: any(cluster.observations().complete_rounds_at_once()), "two complete rounds")
+    wait_for_store(cluster, faults_since=began)
+
+
+@pytest.mark.before_release
+class TestPlantedBugs:
+    @pytest.mark.parametrize("store", ["redis"], indirect=True)
+    def test_a_double_rank(self, start):
+        cluster = start("3:4", bug="double rank")
+        with pytest.raises(AssertionError, match="ranks: "):
+            disturb_and_judge(cluster, 60)
+
+    @pytest.mark.parametrize("store", ["c10d"], indirect=True)
+    def test_a_split_although_the_minimum_is_above_half_of_all_nodes(self, start):
+        cluster = start("3:5", bug="ignores the minimum")
+        split_in_two(cluster)
+        with pytest.raises(AssertionError, match="split: "):
+            judge(cluster)
+
+    @pytest.mark.parametrize("store", ["folder"], indirect=True)
+    def test_a_node_that_stays_in_its_old_round(self, start):
+        cluster = start("1:1", bug="ignores restarts")
+        (member,) = cluster.observations().results
+        with during(cluster, faults.isolate(cluster, member.place)):
+            wait_for_rounds(cluster, [1, 1])
+        cluster.job.wait(lambda: "overlap" in violations(cluster.observations()), "the checker's alarm")
+
+        cluster.job.patience = TTL
+        with pytest.raises(AssertionError, match="progress: "):
+            cluster.wait_until_whole()
+
+    @pytest.mark.parametrize("store", ["redis"], indirect=True)
+    def test_a_node_that_gives_up(self, start):
+        cluster = start("5:5", store_outage_timeout=2 * TTL)
+        with during(cluster, faults.isolate(cluster, 0)):
+            cluster.job.statuses(cluster.nodes[0].name)
+        with pytest.raises(AssertionError, match="survival: "):
+            cluster.wait_until_whole()
