@@ -253,6 +253,20 @@ class RunsMeet(MemoryBackend):
         super().__init__(store, run_id.replace("/", ":"))
 
 
+@breaks("test_the_longest_run_id_works_or_is_refused_with_a_sentence")
+class CutsLongRunIds(MemoryBackend):
+    def __init__(self, store, run_id):
+        super().__init__(store, run_id[:2048])
+
+
+@breaks("test_the_longest_run_id_works_or_is_refused_with_a_sentence")
+class RefusesLongRunIdsWithACode(MemoryBackend):
+    def __init__(self, store, run_id):
+        if len(run_id) > 2048:
+            raise RendezvousError("ValidationException")
+        super().__init__(store, run_id)
+
+
 @breaks("test_close_is_idempotent_and_leaves_the_store_alone")
 class CloseTakesAllAlong(MemoryBackend):
     def close(self):

@@ -48,6 +48,9 @@ LONG = 60.0
 RIVALS = 8
 """How many clients write at the same time in a race."""
 
+_LONGEST_RUN_ID = 4096
+_FEWEST_WORDS = 4  # a bare "Connection refused" is too short to help the user
+
 NASTY_RUN_IDS = (
     "a",
     "A",
@@ -304,6 +307,26 @@ class RegisterConformance(ConformanceSuite):
             assert content is not None
             assert content[0] == name.encode(), f"run {name!r} met another"
 
+    def test_the_longest_run_id_works_or_is_refused_with_a_sentence(
+        self, open_backend: MakeBackend, run_id: str
+    ) -> None:
+        """A run id of 4,096 characters has its own register, or gives a ``RendezvousError`` that explains itself."""
+        # Some stores compress their keys, so the id is random. The two differ only at their end.
+        filler = random.Random(0).randbytes(_LONGEST_RUN_ID).hex()
+        shared_start = (run_id + filler)[: _LONGEST_RUN_ID - 1]
+
+        try:
+            first = open_backend(shared_start + "a")
+            second = open_backend(shared_start + "b")
+            token = written(first.set_state(b"first")).token
+            assert first.get_state() == (b"first", token)
+            assert second.get_state() is None, "two long run ids that differ at their end share one register"
+        except RendezvousError as error:
+            refusal = str(error)
+        else:
+            return
+        assert len(refusal.split()) >= _FEWEST_WORDS, f"the error for a long run id is no sentence: {refusal!r}"
+
     def test_close_is_idempotent_and_leaves_the_store_alone(
         self, open_backend: MakeBackend, back_door: BackDoor, run_id: str
     ) -> None:
@@ -468,8 +491,7 @@ class RegisterConformance(ConformanceSuite):
         took = time.monotonic() - began
 
         assert took <= self.deadline + self.slack, f"{name} took {took:.1f} s to notice a lost connection"
-        fewest_words = 4  # a bare "Connection refused" is too short to help the user
-        assert len(text.split()) >= fewest_words, f"the error of {name} is no sentence: {text!r}"
+        assert len(text.split()) >= _FEWEST_WORDS, f"the error of {name} is no sentence: {text!r}"
 
 
 class WriteAnswer(NamedTuple):
