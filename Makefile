@@ -21,6 +21,8 @@ SPREAD := -n 4 --dist loadgroup
 NO_LONG_RUNS := not exhaustive and not chaos
 QUICK := -m "not slow and not alone and not before_release and $(NO_LONG_RUNS)"
 PURE := tests/repo tests/engine/machine tests/engine/node tests/engine/wire tests/launcher
+# What an author of a backend needs on macOS.
+PORTABLE := rdzv_core plugins/builtin/rdzv_engine $(patsubst %,plugins/rdzv_%/src,c10d etcd redis testing)
 VERSION := 2.6.0
 RUNS := 10
 EXAMPLES := 1000000
@@ -72,6 +74,7 @@ lint: venv
 	$(VENV)/bin/ruff check
 	$(VENV)/bin/ruff format --check
 	$(VENV)/bin/mypy
+	$(VENV)/bin/mypy --platform darwin --cache-dir .mypy_cache/darwin --follow-imports silent $(PORTABLE)
 
 check: lint ## Lint, format, types, layers, texts, and the tests that need no server: before each commit
 	$(PYTEST) -q $(SPREAD) $(QUICK) $(PURE) $(ARGS)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 from typing import Any
 
 __all__ = [
@@ -21,6 +22,15 @@ __all__ = [
 def see(symptom: str) -> str:
     """Return the sentence that ends an error or a warning, and names its entry on the troubleshooting page."""
     return f'See "{symptom}" in docs/troubleshooting.md.'
+
+
+def refuse_windows() -> None:
+    """Raise on Windows. Call it before a backend or the handler is imported: they import modules of Unix."""
+    if sys.platform == "win32":
+        raise RendezvousError(
+            "The backends of rdzv-core do not run on Windows. Use Linux, for example in WSL, or one of torch's own "
+            "backends without RDZV_OVERRIDE."
+        )
 
 
 def visible(text: str) -> str:

@@ -87,3 +87,21 @@ jobs:
         with:
           python-version: "3.12"
       - run: make test-nccl PYTHON=python TORCH=no
+
+  # What an author of a backend needs there.
+  macos:
+    name: the rendezvous on macOS
+    if: github.event_name == 'schedule' || github.event_name == 'workflow_dispatch'
+    runs-on: macos-latest
+    timeout-minutes: 45
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          persist-credentials: false
+      - uses: actions/setup-python@v6
+        with:
+          python-version: "3.12"
+      - run: make venv PYTHON=python TORCH=yes
+      - run: >-
+          .venv/bin/python -m pytest -m "not before_release and not exhaustive"
+          tests/library tests/testing/test_proxy.py tests/testing/conformance/test_new_backend.py

@@ -30,13 +30,6 @@ AWAITS_DNS = "DNS has not answered yet"
 
 _LAST_DATA_RECEIVED = struct.Struct("=52xI")  # in Linux's tcp_info; milliseconds ago
 
-# Detects within 45 s that the other end of an idle connection is gone.
-_KEEP_ALIVE = {
-    getattr(socket, name): value
-    for name, value in (("TCP_KEEPIDLE", 30), ("TCP_KEEPINTVL", 5), ("TCP_KEEPCNT", 3))
-    if hasattr(socket, name)
-}
-
 
 class ConnectProgress:
     """The progress of attempts to connect that run in the background. The thread that waits for them reads it."""
@@ -50,11 +43,15 @@ class ConnectProgress:
 
         It asks the kernel, which also sees the bytes of a TLS handshake.
         """
+        tcp_info = getattr(socket, "TCP_INFO", None)
+        if tcp_info is None:  # only Linux has it
+            return -math.inf
+
         ages = []
         with suppress(RuntimeError):  # an attempt has added a socket meanwhile
             for connection in list(self.sockets):
-                with suppress(OSError, AttributeError, struct.error):  # closed, or not on Linux
-                    info = connection.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _LAST_DATA_RECEIVED.size)
+                with suppress(OSError, struct.error):  # it is closed
+                    info = connection.getsockopt(socket.IPPROTO_TCP, tcp_info, _LAST_DATA_RECEIVED.size)
                     (milliseconds,) = _LAST_DATA_RECEIVED.unpack(info)
                     ages.append(milliseconds / 1000)
         return monotonic() - min(ages, default=math.inf)
@@ -116,9 +113,18 @@ def dial(host: str, port: int, seconds: float, *, connect_timeout: float = math.
 
 def keep_alive(connection: socket.socket) -> None:
     """Turn on TCP keep-alive: it detects a dead peer, and stops gateways from dropping the idle connection."""
+    set_keep_alive(connection, idle=30, interval=5, probes=3)  # 45 s in all
+
+
+def set_keep_alive(connection: socket.socket, *, idle: int, interval: int, probes: int) -> None:
+    """After ``idle`` seconds of silence, probe every ``interval`` seconds. Give up after so many ``probes``."""
     connection.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
-    for option, value in _KEEP_ALIVE.items():
-        connection.setsockopt(socket.IPPROTO_TCP, option, value)
+
+    # Linux calls the first option TCP_KEEPIDLE, and macOS calls it TCP_KEEPALIVE.
+    options = {"TCP_KEEPIDLE": idle, "TCP_KEEPALIVE": idle, "TCP_KEEPINTVL": interval, "TCP_KEEPCNT": probes}
+    for name, value in options.items():
+        if hasattr(socket, name):
+            connection.setsockopt(socket.IPPROTO_TCP, getattr(socket, name), value)
 
 
 def send(connection: socket.socket, data: bytes, deadline: float) -> None:

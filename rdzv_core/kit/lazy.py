@@ -14,6 +14,8 @@ from collections.abc import Mapping
 from importlib import import_module
 from typing import Any
 
+from rdzv_core.errors import refuse_windows
+
 __all__ = ["load"]
 
 
@@ -29,5 +31,6 @@ def load(namespace: dict[str, Any], name: str, homes: Mapping[str, str]) -> Any:
     if name not in homes:
         raise AttributeError(f"module {package!r} has no attribute {name!r}")
 
+    refuse_windows()
     module = import_module(f"{package}.{homes[name]}")
     return namespace.setdefault(name, getattr(module, name))  # so the next use does not come here

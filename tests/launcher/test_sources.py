@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import socket
 import sys
-from collections import defaultdict
 
 import pytest
 
 from rdzv_command.doctor.launcher import check_system
+from rdzv_core.options import HANDLER_OPTIONS, read_options
 from rdzv_launcher.private_torch import assumptions
 from rdzv_launcher.proc import processes, sources, traffic
 from rdzv_launcher.proc.processes import read
@@ -26,18 +26,58 @@ SYSTEMS = {
 }
 
 
-@pytest.mark.parametrize("system", SYSTEMS)
-def test_a_missing_source_is_named_by_the_doctor_and_by_a_launcher_with_a_timeout(monkeypatch, system):
-    *change, source = SYSTEMS[system]
-    warnings = []
+@pytest.fixture
+def warnings_at_start(monkeypatch):
+    """A function that returns the warnings of a launcher with these options."""
     monkeypatch.setattr(processes, "kernel_lists_children", lambda: True)
-    monkeypatch.setattr(*change)
     monkeypatch.setattr(sources, "missing", sources.missing.__wrapped__)
     monkeypatch.setattr(assumptions, "AT_START", ())
-    monkeypatch.setattr(assumptions.logger, "warning", lambda _, text: warnings.append(text))
-    for timeout in (None, 60):
-        assumptions.check_at_start(defaultdict(bool, stall_timeout=timeout))
-    assert warnings == [finding.text for finding in check_system()] == ([source.value] if source else [])
+    monkeypatch.setitem(vars(assumptions.COUNTERS), "holds", True)
+
+    def start(**config) -> list[str]:
+        warnings = []
+        monkeypatch.setattr(assumptions.logger, "warning", lambda text, *values: warnings.append(text % values))
+        assumptions.check_at_start(read_options(HANDLER_OPTIONS, config=config, environ={}))
+        return warnings
+
+    return start
+
+
+@pytest.mark.parametrize("system", SYSTEMS)
+def test_a_missing_source_is_named_by_the_doctor_and_by_a_launcher_with_a_timeout(
+    monkeypatch, warnings_at_start, system
+):
+    *change, source = SYSTEMS[system]
+    monkeypatch.setattr(*change)
+    assert warnings_at_start() == []
+
+    warnings = warnings_at_start(stall_timeout=60)
+    texts = [warning.removeprefix("Option 'stall_timeout' needs Linux. ") for warning in warnings]
+    assert texts == [finding.text for finding in check_system()] == ([source.value] if source else [])
+
+
+@pytest.mark.parametrize(
+    ("option", "value", "needs_proc"),
+    [
+        ("hang_timeout", 60, True),
+        ("exit_timeout", 60, True),
+        ("kill_timeout", 60, True),
+        ("leave_notice", 60, True),
+        ("notice_command", "false", True),
+        ("drain_bad_nodes", True, True),
+        ("drain_stragglers", True, True),
+        ("max_rounds_without_progress", 3, True),
+        ("leave_notice", 0, False),
+        ("finish_timeout", 60, False),
+    ],
+)
+def test_without_proc_each_option_that_needs_it_says_so(monkeypatch, warnings_at_start, option, value, needs_proc):
+    monkeypatch.setattr(sources, "missing", lambda: ())
+    assert warnings_at_start(**{option: value}) == []
+
+    monkeypatch.setattr(sources, "missing", lambda: (Source.PROC,))
+    expected = [f"Option '{option}' needs Linux. {Source.PROC.value}"] if needs_proc else []
+    assert warnings_at_start(**{option: value}) == expected
 
 
 def test_the_traffic_of_the_host_includes_that_of_a_worker(puppet):

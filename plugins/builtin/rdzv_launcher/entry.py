@@ -8,6 +8,8 @@ from collections.abc import Collection, Iterator
 from contextlib import contextmanager
 from typing import Any
 
+from rdzv_core.errors import refuse_windows
+
 __all__ = ["create_handler_for_torchrun"]
 
 
@@ -23,6 +25,7 @@ def create_handler_for_torchrun(params: Any, name: str, *, backend: str | None =
         ValueError: The endpoint, an option or the run id is wrong.
         torch.distributed.elastic.rendezvous.RendezvousError: The backend could not be created.
     """
+    refuse_windows()
     with _without_garbage_collection():
         from rdzv_launcher.building import build_handler
 
@@ -31,6 +34,7 @@ def create_handler_for_torchrun(params: Any, name: str, *, backend: str | None =
 
 def create_handler_with_override(params: Any, *, is_torchs: bool = True) -> Any:
     """Create the handler that ``RDZV_OVERRIDE`` puts in the place of torch's; None if the launcher keeps its own."""
+    refuse_windows()
     with _without_garbage_collection():
         from rdzv_launcher.building import build_replacement
 
@@ -39,6 +43,7 @@ def create_handler_with_override(params: Any, *, is_torchs: bool = True) -> Any:
 
 def create_handler_by_name(params: Any, known: Collection[str]) -> Any:
     """Create the handler for a name that is not among those ``known`` to torch's registry."""
+    refuse_windows()
     with _without_garbage_collection():
         from rdzv_launcher.building import build_by_name
 

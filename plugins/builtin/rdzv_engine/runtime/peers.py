@@ -34,6 +34,7 @@ from time import monotonic
 from typing import Any
 
 from rdzv_core.kit.backoff import Backoff
+from rdzv_core.kit.dialling import set_keep_alive
 from rdzv_core.kit.limits import MORE_FILES, files_of_rank_0, raise_file_limit
 from rdzv_core.kit.tcp_store import BACKLOG, listen_at
 from rdzv_engine.machine.follow import Assignment
@@ -481,7 +482,7 @@ class Peers:
         keep_from_children(descriptor)  # a child that kept it open would hide the death of this process
 
         try:
-            _turn_on_keep_alives(connection)
+            set_keep_alive(connection, idle=PROBE_SECONDS, interval=PROBE_SECONDS, probes=PROBES)
             writer.write(self._node_id.encode() + _TAKES_NEWS)  # this node's greeting
             greeting = await reader.readline()
             peer = greeting.decode("ascii", "replace").strip()
@@ -556,10 +557,3 @@ def _remote_address(writer: asyncio.StreamWriter) -> tuple[str, int] | None:
         return None
     host, port, *_ipv6_fields = peername
     return host, port
-
-
-def _turn_on_keep_alives(connection: socket.socket) -> None:
-    connection.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
-    connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, PROBE_SECONDS)
-    connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPINTVL, PROBE_SECONDS)
-    connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPCNT, PROBES)

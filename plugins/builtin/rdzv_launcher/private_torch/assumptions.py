@@ -26,7 +26,7 @@ from typing import Any
 
 from rdzv_core.kit import store_tls
 from rdzv_core.kit.tcp_store import borrow_socket, serve_tcp_store
-from rdzv_core.options import OptionError
+from rdzv_core.options import OptionError, OptionValues
 from rdzv_launcher.proc import sources
 from rdzv_launcher.worker import collectives
 
@@ -94,6 +94,14 @@ def torch_module(name: str) -> Any:
     return import_module(f"torch.distributed.{name}")
 
 
+_NEED_PROC = (
+    *("hang_timeout", "stall_timeout", "exit_timeout", "kill_timeout"),  # the launcher looks at the workers' processes
+    *("leave_notice", "notice_command"),  # the workers find the launcher's memory there, and read the notice in it
+    *("drain_bad_nodes", "drain_stragglers", "max_rounds_without_progress"),  # they write their progress into it
+)
+"""The options that cannot work without ``/proc``."""
+
+
 @dataclass(frozen=True)
 class Assumption:
     """One private thing of torch."""
@@ -126,7 +134,7 @@ class Assumption:
         return [f"Option '{name}' cannot work. {self.complaint}" for name in refused]
 
 
-def check_at_start(options: Mapping[str, Any]) -> None:
+def check_at_start(options: OptionValues) -> None:
     """Warn of each assumption that does not hold.
 
     Raises:
@@ -140,8 +148,19 @@ def check_at_start(options: Mapping[str, Any]) -> None:
         if not assumption.holds:
             logger.warning("%s %s", assumption.complaint, ADVICE)
 
-    # These timeouts watch the workers through sources such as /proc. If the system lacks one, they judge less well.
-    if options["hang_timeout"] or options["stall_timeout"]:
+    _warn_of_missing_sources(options)
+
+
+def _warn_of_missing_sources(options: OptionValues) -> None:
+    """Warn of the options that are set, and need more facts about workers than this system gives."""
+    needing_proc = [name for name in _NEED_PROC if options[name] and options.sources[name] != "default"]
+    if not needing_proc:
+        return
+
+    if sources.Source.PROC in sources.missing():
+        for name in needing_proc:
+            logger.warning("Option '%s' needs Linux. %s", name, sources.Source.PROC.value)
+    elif options["hang_timeout"] or options["stall_timeout"]:  # without another source, they judge less well
         for text in describe_missing_sources():
             logger.warning("%s", text)
 

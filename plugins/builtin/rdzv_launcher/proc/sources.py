@@ -12,7 +12,7 @@ from rdzv_launcher.proc import processes, traffic
 class Source(Enum):
     """Each value says what it means if the source is missing."""
 
-    PROC = "This system has no /proc. hang_timeout and stall_timeout need Linux, and have no effect here."
+    PROC = "This system has no /proc, so the launcher cannot watch its workers or give them a notice."
     CHILDREN = "This kernel has no lists of children in /proc, so the launcher reads all processes of the host."
     IO = (
         "This system has no counters in /proc/PID/io, so any worker may be reading or writing. hang_timeout reports "

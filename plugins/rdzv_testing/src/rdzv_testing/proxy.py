@@ -292,9 +292,11 @@ class FaultProxy:
 
     def _count_open(self) -> int:
         """Count the connections that clients have open. A pipe may outlive its client's close() for a moment."""
+        # Only Linux has POLLRDHUP. macOS reports the end of a client's data as POLLHUP.
+        closed = getattr(select, "POLLRDHUP", select.POLLHUP)
         poller = select.poll()
         for pipe in self._pipes:
-            poller.register(pipe.client, select.POLLRDHUP)
+            poller.register(pipe.client, closed)
         closed_by_client = poller.poll(0)
         return len(self._pipes) - len(closed_by_client)
 
