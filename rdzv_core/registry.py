@@ -16,6 +16,7 @@ from rdzv_core.discovery import BACKENDS, SCHEMES, TORCHRUN, Discovery, PluginEr
 from rdzv_core.discovery.compat import EXTRAS
 from rdzv_core.discovery.extras import Installation
 from rdzv_core.discovery.offers import CORE_ENTRY
+from rdzv_core.errors import refuse_windows
 from rdzv_core.hooks.manager import Hooks, declared_options
 from rdzv_core.options.plugins import declare
 from rdzv_core.text import show
@@ -125,6 +126,7 @@ class RendezvousHandlerRegistry:
         if registered is not None:
             return registered
 
+        refuse_windows()
         if backend not in self._installed():
             self._discovery.refresh()  # it may have been installed since the first lookup, as in a notebook
         if backend not in self._installed():  # not even after the refresh
@@ -136,7 +138,11 @@ class RendezvousHandlerRegistry:
             raise self._discovery.reject(group, backend, f"is {found!r}, not a function that creates handlers.")
 
         # Our entry point is the creator itself. torch's is a function that returns it.
-        creator: RendezvousHandlerCreator = found if group == BACKENDS else found()
+        try:
+            creator: RendezvousHandlerCreator = found if group == BACKENDS else found()
+        except (Exception, SystemExit) as error:
+            why = f"raises when it is called: {type(error).__name__}: {error}"
+            raise self._discovery.reject(group, backend, why, error) from error
         return creator
 
     def _describe_broken(self) -> tuple[str, ...]:

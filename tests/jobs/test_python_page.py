@@ -20,7 +20,7 @@ PAGES = [Path(__file__).parents[2] / "docs" / name for name in ("launchers.md", 
 @pytest.mark.timeout(200)
 def test_the_cells_can_be_run_again(tmp_path):
     cells = re.findall(r"^```python\n(.*?)^```", "".join(map(Path.read_text, PAGES)), flags=re.MULTILINE | re.DOTALL)
-    assert len(cells) == 4
+    assert len(cells) == 5
     program = tmp_path / "notebook.py"
     program.write_text("\n".join(cells * 2).replace("29400", str(free_port())))
     done = subprocess.run([sys.executable, program], capture_output=True, text=True, timeout=180, check=False)
@@ -33,7 +33,7 @@ def test_the_cells_can_be_run_again(tmp_path):
 @pytest.mark.needs_torch
 @pytest.mark.timeout(400)
 def test_the_training_loop_admits_a_node_that_only_one_rank_has_seen(tmp_path):
-    _, loop, _ = re.findall(r"^```python\n(.*?)^```", PAGES[1].read_text(), flags=re.MULTILINE | re.DOTALL)
+    _, loop, *_ = re.findall(r"^```python\n(.*?)^```", PAGES[1].read_text(), flags=re.MULTILINE | re.DOTALL)
     program = BEFORE_THE_LOOP + loop.replace("step += 1", "step += train()")
     with ExitStack() as stack:
         nodes = [stack.enter_context(subprocess.Popen([sys.executable, "-c", program, n], cwd=tmp_path)) for n in "abc"]

@@ -39,6 +39,7 @@ from rdzv_core.backend import (
 )
 from rdzv_core.errors import RendezvousConnectionError, RendezvousStateError
 from rdzv_core.kit.register_coordination.backoff import POLL_INTERVAL, Backoff, Pace
+from rdzv_core.kit.register_coordination.torch_errors import as_our_errors
 from rdzv_core.kit.register_coordination.value import EMPTY, LARGEST, Value, decode, encode
 from rdzv_core.kit.register_coordination.watch import LEASE_KEY, REGISTER_KEY, ExpiryTracker
 
@@ -242,7 +243,8 @@ class RegisterCoordination(Unpicklable, CoordinationBackend):
         if self._closed.is_set():
             raise RendezvousConnectionError(f"This client was closed ({self._run_and_backend}).", **self._error_fields)
         began = self._monotonic()
-        answer = self._level_1.get_state()
+        with as_our_errors(may_write=False):
+            answer = self._level_1.get_state()
         return self._make_snapshot(answer, began)
 
     def _make_snapshot(self, answer: tuple[bytes, Token] | None, began: float) -> _Snapshot:
@@ -284,7 +286,8 @@ class RegisterCoordination(Unpicklable, CoordinationBackend):
 
             sent_at = self._monotonic()
             try:
-                answer = self._level_1.set_state(stored, snapshot.token)
+                with as_our_errors(may_write=True):
+                    answer = self._level_1.set_state(stored, snapshot.token)
             except RendezvousConnectionError as error:
                 if unanswered_write is not None:  # give up at the second failure
                     error.maybe_applied = True  # the first write may still arrive

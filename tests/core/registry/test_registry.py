@@ -128,6 +128,13 @@ def test_a_backend_that_only_torchrun_knows_makes_the_handler():
     assert "(mod:broken) is 'text', not a function" in unknown(registry, "broken")
 
 
+def test_an_entry_point_for_torchrun_that_raises_is_listed_as_broken():
+    offers = [offer("good", creator("x")), offer("theirs", lambda params: None, TORCHRUN)]
+    registry = RendezvousHandlerRegistry(discovery_of(offers))
+    assert "Did you mean 'good'? Broken plugin: 'theirs'" in unknown(registry, "goood")
+    assert "raises when it is called: TypeError" in unknown(registry, "theirs")
+
+
 def unknown(registry: RendezvousHandlerRegistry, name: str) -> str:
     with pytest.raises(PluginError) as caught:
         registry.create_handler(params(name))

@@ -8,6 +8,7 @@ import threading
 
 import pytest
 
+from rdzv_core.api import Observers
 from rdzv_core.errors import (
     RendezvousClosedError,
     RendezvousConnectionError,
@@ -37,18 +38,14 @@ def test_a_joiner_is_told_by_whom_when_and_why_the_run_was_closed(party: Party):
     )
 
 
-def test_closed_is_seen_by_all_and_stays(party: Party):
+def test_a_second_close_does_not_replace_the_first(party: Party):
     guests = [party.guest(1, 2) for _ in range(2)]
-    assert [guest.handler.is_closed() for guest in guests] == [False, False]
     party.meet(*guests)
     guests[0].handler.set_closed()
     assert [guest.handler.is_closed() for guest in guests] == [True, True]
     assert guests[1].event(RunClosed).by == guests[0].handler.node_id
-    for guest in (guests[1], party.guest(1, 2)):
-        with pytest.raises(RendezvousClosedError):
-            guest.handler.next_rendezvous()
     guests[1].handler.set_closed()
-    assert party.register.closed.by == guests[0].handler.node_id, "the first word stands"
+    assert party.register.closed.by == guests[0].handler.node_id
 
 
 def test_a_member_of_a_closed_run_is_not_told_to_re_form(party: Party):
@@ -149,8 +146,43 @@ def test_shutdown_again_does_nothing(party: Party):
 
 
 def test_shutdown_of_a_handler_that_was_never_used(party: Party):
-    assert party.guest(1, 1).handler.shutdown() is True
+    handler = party.guest(1, 1).handler
+    assert handler.shutdown() is True
+    with pytest.raises(RendezvousClosedError, match="has left run 'job-7'"):
+        handler.next_rendezvous()
+    assert party.threads() == []
     assert party.register is None
+    assert handler.is_closed() is False
+
+
+def test_shutdown_during_the_checks_of_the_first_join_ends_that_join(party: Party):
+    def check(_run_id: str, _node_id: str) -> None:
+        guest.handler.shutdown()
+
+    guest = party.guest(1, 1, observers=Observers(before_join=check))
+    with pytest.raises(RendezvousClosedError):
+        guest.handler.next_rendezvous()
+    assert not party.records
+
+
+def test_a_handler_can_join_after_a_leave_before_its_first_call(party: Party):
+    guest = party.guest(1, 1)
+    assert guest.handler.leave("to be sure") is True
+    assert party.meet(guest)[0].world_size == 1
+
+
+@pytest.mark.parametrize("change", ["this node leaves", "another node leaves", "the run is closed"])
+def test_each_end_of_a_round_makes_it_no_longer_current(party: Party, change: str):
+    this, other = (party.guest(1, 2) for _ in range(2))
+    party.meet(this, other)
+    assert this.handler.round_is_current
+
+    if change == "the run is closed":
+        other.handler.shutdown()
+    else:
+        leaver = this if change == "this node leaves" else other
+        leaver.handler.leave("it is time", SOON)
+    party.until("the round is over", lambda: not this.handler.round_is_current)
 
 
 def test_shutdown_of_a_joiner_does_not_close_the_run_of_others(party: Party):

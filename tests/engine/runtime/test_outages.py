@@ -18,6 +18,7 @@ from rdzv_core.errors import (
 )
 from rdzv_core.events import RegisterRepublished, StoreBack, StoreLost
 from rdzv_engine.node.orders import Nudge
+from rdzv_engine.runtime.watchers import WATCH_SECONDS
 from tests.engine.runtime.party import BRISK, PATIENT, RUN, SOON, Guest, Party
 
 
@@ -258,4 +259,28 @@ def test_a_watcher_that_breaks_is_told_and_the_node_goes_on(party: Party, caplog
     assert {info.world_size for info in party.meet(*guests)} == {2}
     guests[0].handler.leave("gone")
     party.until("the other is told", lambda: guests[1].handler.num_nodes_waiting() == 1)
-    party.until("it is logged", lambda: "The watcher of the register stopped with an internal error" in caplog.text)
+    party.until("it is logged", lambda: "has raised an unexpected error in a wait for changes" in caplog.text)
+
+
+@pytest.mark.parametrize("call", ["wait_state", "roster"])
+def test_a_watcher_goes_on_after_stray_errors_and_logs_them_once(party: Party, caplog, monkeypatch, call: str):
+    # No keep-alive comes during the test, so only the watchers can show a change.
+    guest, other = (party.guest(2, 2, keep_alive_interval=600.0) for _ in range(2))
+    errors = [KeyError(f"request {number} was throttled") for number in range(2)]
+    real_call = getattr(guest.line, call)
+    went_on = threading.Event()
+
+    def throttled_call(*arguments):
+        is_watcher = arguments[1:] == (WATCH_SECONDS,)
+        if is_watcher:
+            if errors:
+                raise errors.pop()
+            went_on.set()
+        return real_call(*arguments)
+
+    monkeypatch.setattr(guest.line, call, throttled_call)
+    joining = guest.joins()
+    assert went_on.wait(SOON)
+    party.meet(other)
+    assert joining.result(within=SOON).world_size == 2
+    assert [record.exc_info[0] for record in caplog.records if record.exc_info] == [KeyError]

@@ -25,9 +25,9 @@ def look():  # registered first, so it is called last
 atexit.register(look)
 
 from rdzv_engine.machine.register import Bootstrap
-from rdzv_engine.runtime import handler as module
+from rdzv_engine.runtime import handler as module, lifetime
 
-module.LEAVE_SECONDS = 20.0
+lifetime.LEAVE_SECONDS = 20.0
 
 class Stores:
     host = staticmethod(lambda seat: Bootstrap(addr="127.0.0.1", port=1))
@@ -94,7 +94,7 @@ def test_a_signal_that_does_not_wake_the_waiting_thread_is_not_lost():
 
 
 def test_a_process_whose_store_is_away_ends_all_the_same():
-    status, said, _ = run("handler.next_rendezvous(); store.cut(); module.LEAVE_SECONDS = 0.2")
+    status, said, _ = run("handler.next_rendezvous(); store.cut(); lifetime.LEAVE_SECONDS = 0.2")
     assert (status, said) == (0, "1 records, 0 withdrawn, open\n")
 
 

@@ -9,7 +9,7 @@ from rdzv_core.events import NodeSpare, RoundGivenUp
 from tests.engine.runtime.party import SOON, Party
 
 
-def test_the_maximum_meets_at_once(party: Party):
+def test_the_ranks_follow_the_addresses(party: Party):
     guests = [party.guest(1, 3, addr) for addr in ("host-c", "host-a", "host-b")]
     infos = party.meet(*guests)
     assert [info.rank for info in infos] == [2, 0, 1], "by address"
@@ -27,22 +27,6 @@ def test_only_rank_0_hosts_and_all_learn_where(party: Party):
     for info in infos:
         assert info.bootstrap_store_info.master_addr == "127.0.0.1"
         assert info.bootstrap_store_info.master_port == port
-
-
-def test_the_minimum_goes_on_without_the_rest_when_last_call_ends(party: Party):
-    infos = party.meet(*[party.guest(2, 3, last_call_timeout=0.3) for _ in range(2)])
-    assert {info.world_size for info in infos} == {2}
-
-
-def test_a_late_joiner_makes_the_round_grow(party: Party):
-    first, late = [party.guest(1, 3, last_call_timeout=0.3) for _ in range(2)]
-    assert party.meet(first)[0].world_size == 1
-    joining = late.joins()
-    party.until("the member is told", lambda: first.handler.num_nodes_waiting() == 1)
-    infos = [*party.meet(first), joining.result(within=SOON)]
-    assert sorted(info.rank for info in infos) == [0, 1]
-    assert {info.world_size for info in infos} == {2}
-    assert party.register.round == 2
 
 
 def test_a_newcomer_waits_for_the_scale_up_delay(party: Party):

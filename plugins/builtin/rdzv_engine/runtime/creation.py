@@ -117,18 +117,22 @@ def _handler_options(params: RendezvousParameters, defaults: Mapping[str, Any] |
     ]
 
 
+def _joins(params: RendezvousParameters) -> bool:
+    return getattr(params, "joins", True)  # torch's parameters lack the attribute
+
+
 def _log_options(params: RendezvousParameters, backend: str, place: Endpoint | str, values: OptionValues) -> None:
     """Log the release, the run and the options of a node. A tool that only looks at a run logs nothing."""
     about = f"run '{params.run_id}', backend '{backend}'"
     if place:
         about += f" at {place}"
-    if params.joins and logger.isEnabledFor(logging.INFO):  # ask first: name_release() reads a file
+    if _joins(params) and logger.isEnabledFor(logging.INFO):  # ask first: name_release() reads a file
         logger.info("%s: %s, %s.", name_release(), about, describe(values))
 
 
 def _warn_of_likely_mistakes(params: RendezvousParameters, endpoint: Endpoint | None, values: OptionValues) -> None:
     warnings = list(values.warnings)
-    if params.joins:  # these do not concern a tool that only looks at a run
+    if _joins(params):  # these do not concern a tool that only looks at a run
         warnings += doubts(values)
         warnings += _loopback_warnings(params, endpoint)
 

@@ -17,12 +17,10 @@ The numbered rules are those of ``docs/internals/protocol.md``.
 
 from __future__ import annotations
 
-import atexit
 import logging
 import math
 import os
 import time
-import weakref
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from datetime import timedelta
@@ -46,7 +44,7 @@ from rdzv_core.api import (
 )
 from rdzv_core.backend import CoordinationBackend, RendezvousBackend
 from rdzv_core.endpoint import Endpoint, read_local_addr
-from rdzv_core.errors import RendezvousError, RendezvousTimeoutError
+from rdzv_core.errors import RendezvousClosedError, RendezvousError, RendezvousTimeoutError
 from rdzv_core.events import Event, LeaveKind, ProgressResumed
 from rdzv_core.options import (
     HANDLER_OPTIONS,
@@ -81,6 +79,7 @@ from rdzv_engine.node.workers import Deadline, storable
 from rdzv_engine.runtime.bootstrap import TCPBootstrap, shares_agent_store
 from rdzv_engine.runtime.building import build_runner
 from rdzv_engine.runtime.join_checks import JoinChecks
+from rdzv_engine.runtime.lifetime import LEAVE_SECONDS, Lifetime
 from rdzv_engine.runtime.promises import Reply
 from rdzv_engine.runtime.runner import Runner
 from rdzv_engine.runtime.signed import SignedBackend
@@ -94,9 +93,6 @@ __all__ = ["DynamicRendezvousHandler"]
 logger = logging.getLogger("rdzv_core.dynamic")
 
 T = TypeVar("T")
-
-LEAVE_SECONDS = 2.0
-"""Seconds that leaving may take when the process is about to end."""
 
 FINISH_PAUSE = 0.01
 """Seconds between two looks at what the session knows of the end."""
@@ -116,8 +112,9 @@ _ATTEMPTS = _Default(3)
 class DynamicRendezvousHandler(RendezvousHandler, Extensible):
     """A node's handler in an elastic run. Build it with :meth:`from_backend` or :func:`create_handler`.
 
-    One instance is one node: it has an id of its own, and threads that start with the first call and end with
-    :meth:`shutdown`, with the last reference to the handler, or with the process; each of these withdraws the node.
+    One instance is one node: it has an id of its own, and threads that start with the first call. The node withdraws at
+    :meth:`shutdown`, at :meth:`leave`, and when the process ends. It also withdraws when the program no longer holds
+    the handler, a result of :meth:`next_rendezvous`, or the TCPStore of such a result.
 
     Attributes:
         endpoint: Where the store is; None if the backend has none.
@@ -142,15 +139,12 @@ class DynamicRendezvousHandler(RendezvousHandler, Extensible):
         self.follows_loss = False
         self._own_notice: Deadline | None = None  # set by give_notice(), when this node itself must leave
         self._last_join_succeeded = False
+        self._is_shut_down = False
 
         # Options that the user has set, but only a launcher implements. The first join warns of them.
         self._options_without_launcher = changed_launcher_options(options)
 
-        # Withdraw the node when the handler is garbage collected. At the exit of the process, _withdraw_all_at_exit()
-        # withdraws all nodes in _runners instead, because it also waits for the store.
-        self._finalizer = weakref.finalize(self, _withdraw_dropped, runner)
-        self._finalizer.atexit = False
-        _runners.add(runner)
+        self._lifetime = Lifetime(runner)
 
     @classmethod
     def from_backend(
@@ -283,17 +277,22 @@ class DynamicRendezvousHandler(RendezvousHandler, Extensible):
             timeout: Seconds to wait; None for ``join_timeout``.
 
         Raises:
-            RendezvousClosedError: The run is closed.
+            RendezvousClosedError: The run is closed, or :meth:`shutdown` was called.
             RendezvousGracefulExitError: This node was a spare, and the run has been closed.
             RendezvousTimeoutError: No round completed with this node within the join timeout.
             RendezvousConnectionError: The store could not be reached.
             RendezvousStateError: What is stored cannot be read, or the run uses other settings.
             RendezvousVetoError: A hook keeps this node out.
         """
+        self._refuse_after_shutdown()
         self._last_join_succeeded = False
         self._warn_of_options_without_launcher()
         join_timeout = self._settings.timeout.join.total_seconds() if timeout is None else timeout
         self._checks.before_join(join_timeout, self.is_closed)
+
+        # Until the threads run, a shutdown() in another thread finds nothing to end. So look again once they do.
+        self._runner.start()
+        self._refuse_after_shutdown()
 
         try:
             joined: Joined = self._ask(partial(Join, join_timeout))  # blocks until this node is in a round
@@ -318,7 +317,14 @@ class DynamicRendezvousHandler(RendezvousHandler, Extensible):
         self.round = assignment.round
         self.follows_loss = joined.follows_loss
         store_info = RendezvousStoreInfo(joined.address.addr, joined.address.port)
-        return RendezvousInfo(joined.store, assignment.rank, assignment.world, store_info)
+        info = RendezvousInfo(joined.store, assignment.rank, assignment.world, store_info)
+
+        # A program may keep only the result, or only its store. If this node withdrew then, a slower member would
+        # never get the round.
+        self._lifetime.share_with(info)
+        if isinstance(self._runner.stores, TCPBootstrap):  # a caller's own stores may never be freed
+            self._lifetime.share_with(joined.store)
+        return info
 
     def is_closed(self) -> bool:
         """Read the register, and say whether the run is closed."""
@@ -347,6 +353,7 @@ class DynamicRendezvousHandler(RendezvousHandler, Extensible):
         Returns:
             Whether the backend confirmed it in time.
         """
+        self._is_shut_down = True
         return self.end("ended", "shutdown() was called")
 
     def observe(self, observers: Observers) -> None:
@@ -416,7 +423,7 @@ class DynamicRendezvousHandler(RendezvousHandler, Extensible):
 
         self.post_leave(reason, timeout, kind=kind)
         has_ended = self._runner.join(timeout + SLACK_SECONDS)
-        self._finalizer.detach()  # garbage collection need not withdraw the node again
+        self._lifetime.end()
         self._runner.stores.close()  # the TCPStores that this node has opened as rank 0
         return has_ended and self._session.has_withdrawn
 
@@ -589,11 +596,17 @@ class DynamicRendezvousHandler(RendezvousHandler, Extensible):
         """Whether this node has not left, and its last join has succeeded."""
         return self._runner.is_running and self._last_join_succeeded
 
+    def _refuse_after_shutdown(self) -> None:
+        if self._is_shut_down:
+            text = f"This node has left run '{self.get_run_id()}'; make a new handler to join again."
+            raise self._session.reporter.add_context(RendezvousClosedError(text))
+
     def _warn_of_options_without_launcher(self) -> None:
         """Warn once of each option that the user has set, and that only a launcher implements."""
         while self._options_without_launcher:
             logger.warning(
-                "run '%s': Option '%s' needs a launcher, such as torchrun. This program uses the handler alone.",
+                "run '%s': Option '%s' needs a launcher, such as torchrun. This program uses the handler alone. "
+                "Under torchrun, register the backend with rdzv_core.rendezvous_handler_registry, not with torch's.",
                 self.get_run_id(),
                 self._options_without_launcher.pop(0),
             )
@@ -672,24 +685,3 @@ def _merge_notices(first: Deadline | None, second: Deadline | None) -> Deadline 
     if second is None:
         return first
     return Deadline(first.reason, min(first.deadline, second.deadline))
-
-
-# --- the end of the process -----------------------------------------------------------------------------------
-
-_runners: weakref.WeakSet[Runner] = weakref.WeakSet()
-
-
-def _withdraw_dropped(runner: Runner) -> None:
-    """Withdraw a node whose handler is gone. Does nothing in a forked child."""
-    if runner.is_running:
-        runner.post(Leave("its handler was dropped", LEAVE_SECONDS))
-
-
-@atexit.register
-def _withdraw_all_at_exit() -> None:
-    """Withdraw all nodes of this process. They leave at the same time, and then this waits for each."""
-    running = [runner for runner in _runners if runner.is_running]
-    for runner in running:
-        runner.post(Leave("its process ended", LEAVE_SECONDS))
-    for runner in running:
-        runner.join(LEAVE_SECONDS)

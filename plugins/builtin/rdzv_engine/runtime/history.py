@@ -33,6 +33,7 @@ from rdzv_core.events import (
     StartedOver,
     TrainingChanged,
 )
+from rdzv_core.kit.register_coordination.torch_errors import as_our_errors
 from rdzv_engine.history.entries import KINDS, JobStopped, encode_event
 from rdzv_engine.history.stored_totals import add_up
 from rdzv_engine.history.witness import Witness
@@ -157,7 +158,8 @@ class History:
         self._renewed_at = time.monotonic()
         for pause in RETRY_PAUSES:
             try:
-                self._backend.remember(entry, self._ttl)  # appends to the history
+                with as_our_errors(may_write=True):
+                    self._backend.remember(entry, self._ttl)  # appends to the history
             except RendezvousConnectionError:
                 is_closing = self._closing.wait(pause)
                 if is_closing:

@@ -36,6 +36,7 @@ from functools import partial
 from rdzv_core.api import Placed, PlacementHook
 from rdzv_core.backend import CoordinationBackend
 from rdzv_core.errors import RendezvousError
+from rdzv_core.kit.register_coordination.torch_errors import as_our_errors
 from rdzv_engine.machine.follow import Assignment
 from rdzv_engine.machine.register import Bootstrap
 from rdzv_engine.node.orders import (
@@ -291,7 +292,8 @@ class Runner:
         """Do what the session has ordered, and return the answer; None for an order without one."""
         match order:
             case Call():  # a method of the backend
-                return getattr(self.backend, order.name)(*order.args, **order.kwargs)
+                with as_our_errors(may_write=True):
+                    return getattr(self.backend, order.name)(*order.args, **order.kwargs)
 
             case Connect() | Host():  # connect to the store of a round, or open it
                 # Leave the side task for the thread that runs the session, which takes it when the session sleeps. It

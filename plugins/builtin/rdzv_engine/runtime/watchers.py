@@ -20,6 +20,7 @@ from typing import TypeAlias
 
 from rdzv_core.backend import CoordinationBackend, Roster
 from rdzv_core.errors import RendezvousError
+from rdzv_core.kit.register_coordination.torch_errors import as_our_errors
 from rdzv_engine.node.orders import Message, Nudge, RosterSeen, StateSeen, WatchRoster
 from rdzv_engine.runtime.threads import start_task, start_thread
 
@@ -47,6 +48,7 @@ class Watchers:
         self._closed = threading.Event()
         self._is_leader = threading.Event()
         self._has_roster_thread = False
+        self._logged_errors: set[type[Exception]] = set()
 
         # The thread that watches the register holds this lock. Only that thread uses the attributes below.
         self._watching = threading.Lock()
@@ -58,7 +60,7 @@ class Watchers:
         """Start a thread that watches the register, unless one does. A thread that is busy with a task does not."""
         if self._watching.acquire(blocking=False):
             try:
-                _start_watcher("register", self._follow_register)
+                start_thread("register", self._follow_register)
             except RuntimeError:  # the system allows no more threads; until the next try, keep-alives show changes
                 self._watching.release()
 
@@ -71,7 +73,7 @@ class Watchers:
         self._is_leader.set()
         if not self._has_roster_thread:  # one thread serves all times that this node leads
             self._has_roster_thread = True
-            _start_watcher("roster", partial(self._follow_roster, order.roster))
+            start_thread("roster", partial(self._follow_roster, order.roster))
 
     def close(self) -> None:
         """Let the threads end when their calls return."""
@@ -81,7 +83,12 @@ class Watchers:
     def _follow_register(self) -> None:
         """Pass each change of the register to the session. The thread begins with ``_watching`` held."""
         while not self._closed.is_set():
-            message = self._wait_for_register()
+            try:
+                with as_our_errors(may_write=False):
+                    message = self._wait_for_register()
+            except Exception as error:
+                self._pause_after(error)
+                continue
             if message is None:
                 continue
             task = self._deliver(message)
@@ -111,11 +118,7 @@ class Watchers:
                 return Nudge()
             timeout = until_nudge
 
-        try:
-            seen = self._backend.wait_state(self._token, timeout)
-        except RendezvousError:
-            self._pause_after_error()
-            return None
+        seen = self._backend.wait_state(self._token, timeout)
         if seen is not None:
             data, token = seen
             self._token = token
@@ -140,43 +143,46 @@ class Watchers:
             if not is_leader:
                 continue
 
-            known_version = None if roster is None else roster.version
             try:
-                change = self._backend.roster(known_version, WATCH_SECONDS)
-            except RendezvousError:
+                with as_our_errors(may_write=False):
+                    roster = self._pass_on_next_roster(roster)
+            except Exception as error:
                 roster = None  # the next call reads all records, not only the changes
-                self._pause_after_error()
-                continue
-            if change is None:
-                continue  # nothing has changed within the timeout
+                self._pause_after(error)
 
-            seen_at = time.monotonic()
-            cpu_time_before = time.thread_time()
-            roster = change.onto(roster)  # the answer may hold only the records that have changed
-            if self._is_leader.is_set():  # the node may have stopped leading during the call
-                task = self._deliver(RosterSeen(roster, seen_at))
-                if task is not None:
-                    start_task(task)  # in a new thread: the task may hang, and only this thread watches the roster
+    def _pass_on_next_roster(self, known: Roster | None) -> Roster | None:
+        """Block once at the store, and tell the session of a change. Return the roster that is known then."""
+        known_version = None if known is None else known.version
+        change = self._backend.roster(known_version, WATCH_SECONDS)
+        if change is None:
+            return known  # nothing has changed within the timeout
 
-            # Pause for as much CPU time as this change has cost. When thousands of nodes join at once, the next read
-            # then brings many changes together, and this thread uses at most half a core.
-            self._closed.wait(time.thread_time() - cpu_time_before)
+        seen_at = time.monotonic()
+        cpu_time_before = time.thread_time()
+        roster = change.onto(known)  # the answer may hold only the records that have changed
+        if self._is_leader.is_set():  # the node may have stopped leading during the call
+            task = self._deliver(RosterSeen(roster, seen_at))
+            if task is not None:
+                start_task(task)  # in a new thread: the task may hang, and only this thread watches the roster
 
-    def _pause_after_error(self) -> None:
-        self._closed.wait(SystemRandom().uniform(0.1, RETRY_SECONDS))
+        # Pause for as much CPU time as this change has cost. When thousands of nodes join at once, the next read then
+        # brings many changes together, and this thread uses at most half a core.
+        self._closed.wait(time.thread_time() - cpu_time_before)
+        return roster
 
+    def _pause_after(self, error: Exception) -> None:
+        """Wait before the next try. The session reports outages; this logs each other class of error once."""
+        if self._closed.is_set():
+            return  # a backend that is closed during a call may raise anything
 
-def _start_watcher(what: str, follow: Callable[[], None]) -> None:
-    """Run ``follow`` in a new thread, and log the error that ends it."""
-
-    def watch() -> None:
-        try:
-            follow()
-        except Exception:
-            logger.exception(
-                "The watcher of the %s stopped with an internal error. From now on this node sees changes only at its "
-                "keep-alives. Please report it.",
-                what,
+        is_stray = not isinstance(error, RendezvousError)
+        if is_stray and type(error) not in self._logged_errors:
+            self._logged_errors.add(type(error))
+            logger.error(
+                "The backend '%s' has raised an unexpected error in a wait for changes. This node tries again. Please "
+                "report it to the authors of the backend.",
+                self._backend.name,
+                exc_info=error,
             )
 
-    start_thread(what, watch)
+        self._closed.wait(SystemRandom().uniform(0.1, RETRY_SECONDS))

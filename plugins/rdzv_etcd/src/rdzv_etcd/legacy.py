@@ -47,10 +47,9 @@ class EtcdRendezvousHandler(DynamicRendezvousHandler):
         torch_distributed()
         from .round_store import agree_on_store
 
-        # The backend holds on to the round, which keeps the connection to rank 0's TCPStore open. Release the old one.
-        backend.round = None
+        backend.tcp_store = None  # rank 0 may need the port of the last round
         info = super().next_rendezvous(timeout)
-        backend.round = info
+        backend.tcp_store = info.store.underlying_store
 
         try:
             store = agree_on_store(backend.clients, backend.stores, info)
@@ -65,7 +64,11 @@ class EtcdRendezvousHandler(DynamicRendezvousHandler):
                 self.get_run_id(),
             )
             return info
-        return replace(info, store=store)
+
+        # The node must stay for as long as the program holds the result. An EtcdStore cannot hold it: none is freed.
+        result = replace(info, store=store)
+        vars(result)["_handler"] = self
+        return result
 
 
 class _LegacyBackend(EtcdRendezvousBackend):
@@ -79,11 +82,11 @@ class _LegacyBackend(EtcdRendezvousBackend):
         self.clients = client
         self.stores = self._names.stores
         """The directory in etcd for the stores of all rounds."""
-        self.round: RendezvousInfo | None = None
-        """Keeps the connection to rank 0's TCPStore."""
+        self.tcp_store: Any = None
+        """Keeps the connection to rank 0 open. The result of the join would also keep a dropped node in its run."""
 
     def close(self) -> None:
-        self.round = None
+        self.tcp_store = None
         super().close()
 
 

@@ -28,13 +28,13 @@ class RoundStore(EtcdStore):
 
     def __init__(self, clients: Any, prefix: str, replaced: Any) -> None:
         super().__init__(clients, prefix, replaced.timeout)
-        self._replaced = weakref.ref(replaced)  # an EtcdStore is never freed, and rank 0 needs its port back
+        # An EtcdStore is never freed, and rank 0 needs its port back.
+        self._tcp_store = weakref.ref(replaced.underlying_store)
 
     @property
     def underlying_store(self) -> Any:
         """Rank 0's TCPStore; None after the round."""
-        replaced = self._replaced()
-        return None if replaced is None else replaced.underlying_store
+        return self._tcp_store()
 
 
 def agree_on_store(clients: Any, directory: str, info: RendezvousInfo) -> RoundStore | None:

@@ -37,8 +37,9 @@ def open_pod_handler(params: RendezvousParameters) -> PodHandler:
 
     # A client that does not join, such as the command `rdzv`, follows KUBECONFIG even in a pod, as kubectl does. A node
     # uses the pod's service account.
+    joins = getattr(params, "joins", True)  # torch's parameters lack the attribute
     target = find_target(
-        params.endpoint, values["service_account"], os.environ, values["kube_context"], as_kubectl=not params.joins
+        params.endpoint, values["service_account"], os.environ, values["kube_context"], as_kubectl=not joins
     )
     api = Api(target, timeout=values["read_timeout"])  # the client of the API server
     identity = identify(target, os.environ)  # this process's pod, Job and machine, as far as they are known

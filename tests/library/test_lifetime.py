@@ -1,0 +1,64 @@
+"""A node stays in its run while its program holds it, and leaves nothing behind afterwards."""
+
+from __future__ import annotations
+
+import gc
+
+import psutil
+import pytest
+from rdzv_testing.suite import eventually
+
+from tests.library.runs import SOON, Run, meet
+
+pytestmark = pytest.mark.needs_torch
+
+
+@pytest.mark.parametrize("held", ["handler", "result", "store"])
+def test_a_node_stays_while_its_program_holds_a_part_of_it(run: Run, backend: str, held: str):
+    (other,) = run.handlers(1, 2, 2)
+    handler = run.unheld_handler(2, 2)
+    _, result = meet([other, handler])
+    handler.last_result = result  # as a subclass might: that must not keep the node for ever
+    finalizer = handler._lifetime._finalizer
+
+    kept = {"handler": handler, "result": result, "store": result.store}[held]
+    del handler, result
+    gc.collect()
+
+    is_never_freed = (backend, held) == ("etcd", "store")  # an EtcdStore
+    if not is_never_freed:
+        assert finalizer.alive
+        assert other.num_nodes_waiting() == 0
+        del kept
+
+    def has_left() -> bool:
+        gc.collect()
+        return other.num_nodes_waiting() > 0
+
+    eventually("the other member sees that it has left", has_left, within=SOON)
+
+
+@pytest.mark.before_release
+@pytest.mark.timeout(600)
+@pytest.mark.parametrize("ending", ["shut down", "dropped"])
+def test_200_handlers_leave_no_thread_and_no_descriptor(run: Run, backend: str, ending: str):
+    def use_two_handlers(number: int) -> None:
+        handlers = [run.unheld_handler(2, 2, run_id=f"{backend}, {ending}, {number}") for _ in range(2)]
+        meet(handlers)
+        if ending == "shut down":
+            for handler in handlers:
+                handler.shutdown()
+
+    use_two_handlers(0)  # starts what all handlers of a process share
+    process = psutil.Process()
+    threads = process.num_threads()
+    descriptors = process.num_fds()
+
+    for number in range(1, 101):
+        use_two_handlers(number)
+
+    def is_all_freed() -> bool:
+        gc.collect()
+        return process.num_threads() <= threads and process.num_fds() <= descriptors
+
+    eventually("all threads and descriptors are gone", is_all_freed, within=60)
