@@ -4,6 +4,7 @@
 # Give these on make's command line. A shell may have a BACKEND or a VENV that means something else.
 # PYTHON=python3.12   the Python to make .venv with (3.10 or newer; default: found on PATH, or the one in use)
 # TORCH=yes|no        fetch torch whatever its size, or do without (default: auto, see CONTRIBUTING.md)
+# VENV=FOLDER         where make creates its environment (default: .venv, or build/venv beside a .venv of your own)
 # BACKEND=redis       the backend that the demo meets on
 # VERSION=2.6.0       the torch of `make test-torch`, and of `make test-nccl`, whose default is the newest
 # TORCH_FROM=python   for `make test-gpu`: use the torch of this Python
@@ -13,7 +14,9 @@
 # ARGS="-k token"     more arguments for the program that the target runs; for the tests also files and folders
 
 SHELL := /bin/sh
-VENV := .venv
+# A .venv with neither our mark nor our stamp is the user's own, and we leave it alone.
+USERS_VENV := $(if $(wildcard .venv/created-by-make .venv/made),,$(wildcard .venv))
+VENV := $(if $(USERS_VENV),build/venv,.venv)
 BACKEND := redis
 RUN := $(VENV)/bin/python
 PYTEST := $(RUN) -m pytest
@@ -66,6 +69,7 @@ $(STAMP): scripts/venv.sh $(wildcard requirements/*.txt) pyproject.toml $(wildca
 	@echo 'PYTHON=$(PYTHON) TORCH=$(TORCH)' > $@
 
 venv: $(STAMP) ## Create .venv with the core, the plugins, torch and the development tools
+	@$(if $(USERS_VENV),echo 'venv: .venv is yours and stays as it is. make works in $(VENV).',:)
 
 demo: venv ## Train while one node is killed, one joins, one fails at each start, and one is preempted
 	@$(RUN) examples/demo/run.py --backend $(BACKEND) $(ARGS)
@@ -224,7 +228,8 @@ build/dist-tools/made: requirements/constraints.txt
 dist: build/dist-tools/made ## Build the distributions, core and plugins, from the tracked files into dist/; needs no .venv
 	@sh scripts/dist.sh build/dist-tools/bin/python dist
 
-clean: ## Remove build output, caches and .venv
-	rm -rf $(VENV) dist build .pytest_cache .mypy_cache .ruff_cache .hypothesis
-	find . -name '*.egg-info' -prune -exec rm -rf {} +
-	find . -name __pycache__ -prune -exec rm -rf {} +
+clean: ## Remove build output, caches, and the environment that make has created
+	test ! -f $(VENV)/created-by-make || rm -rf $(VENV)
+	rm -rf dist build .pytest_cache .mypy_cache .ruff_cache .hypothesis
+	rm -rf *.egg-info __pycache__
+	find benchmarks examples plugins rdzv_core scripts tests \( -name '*.egg-info' -o -name __pycache__ \) -prune -exec rm -rf {} +

@@ -25,7 +25,7 @@ from typing import Any, NamedTuple
 TOOLS = ("hypothesis", "psutil", "pytest_timeout", "rdzv_testing", "trustme", "xdist")
 missing = [name for name in TOOLS if importlib.util.find_spec(name) is None]
 if missing:
-    sys.exit(f"This Python lacks {', '.join(missing)}. Run `make test`: it installs the development tools into .venv.")
+    sys.exit(f"This Python lacks {', '.join(missing)}. Run `make test`, or see 'Set-up' in CONTRIBUTING.md.")
 
 from scripts import clean_start
 
@@ -127,7 +127,7 @@ NEEDS = {
     "needs_root": Need(lambda: os.geteuid() == 0, "only root can act as other users"),
     "needs_torch": Need(
         lambda: importlib.util.find_spec("torch") is not None,
-        "torch is not installed (make venv TORCH=yes)",
+        "torch is not installed (make venv TORCH=yes, or uv sync --extra all)",
     ),
     "needs_new_etcd": Need(Path(sys.prefix, "etcd", "etcd").exists, "a new etcd is missing (sh scripts/etcd.sh .venv)"),
     "needs_slurm": Need(
@@ -197,6 +197,19 @@ def imports_at_top(path: Path) -> set[str]:
     return {module.partition(".")[0] for module in modules}
 
 
+# --- the default tier
+
+QUICK = "not slow and not alone and not before_release and not exhaustive and not chaos"
+IS_DEFAULT_TIER = pytest.StashKey[bool]()
+
+
+def has_chosen_tests(config: pytest.Config) -> bool:
+    """Whether the command has ``-m``, a file or a test id. A folder alone may hold tests that take hours."""
+    if config.option.markexpr or "-m" in config.invocation_params.args:  # -m "" selects all tests
+        return True
+    return any(argument.partition("::")[0].endswith(".py") for argument in config.args)
+
+
 # --- pytest's hooks
 
 
@@ -227,6 +240,10 @@ def pytest_sessionstart(session: pytest.Session) -> None:
 def pytest_configure(config: pytest.Config) -> None:
     for marker, need in NEEDS.items():
         config.addinivalue_line("markers", f"{marker}: left out, and counted, if {need.message}")
+
+    config.stash[IS_DEFAULT_TIER] = not has_chosen_tests(config)
+    if config.stash[IS_DEFAULT_TIER]:
+        config.option.markexpr = QUICK
 
     if worker := getattr(config, "workerinput", None):  # a process of xdist
         # Each process has its own ports. Nothing reserves that of a killed launcher's store, or etcd's port for peers.
@@ -298,3 +315,7 @@ def pytest_testnodedown(node: Any) -> None:
 def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter, config: pytest.Config) -> None:
     for sentence in config.stash.get(SUMMARY, []):
         terminalreporter.write_line(sentence, yellow=True, bold=True)
+    if config.stash[IS_DEFAULT_TIER]:
+        terminalreporter.write_line(
+            "Only quick tests were selected. For more, name a file or use -m: see tests/README.md."
+        )

@@ -1,6 +1,6 @@
 #!/bin/sh
 # Installs Debian's servers, and ip, for the tests, where that takes no question: sh scripts/servers.sh
-# Never fails: without them the tests run against the servers from requirements/dev.txt alone, and say so.
+# Never fails: without them the tests run against the servers from Python's wheels alone, and say so.
 set -u
 
 missing=

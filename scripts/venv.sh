@@ -7,6 +7,8 @@
 #             yes   whatever pip fetches: on Linux with x86_64 a CUDA build of several GB
 #             no    nowhere; the tests that need torch are deselected, and say so
 #   NEEDS_TORCH  a verb of make that cannot run without torch: if there is none, stop before anything is installed
+#
+# It marks each environment that it creates, and refuses one that somebody else has made.
 set -eu
 
 venv=$1
@@ -18,6 +20,18 @@ stop() { printf 'venv: %s\n' "$*" >&2; exit 1; }
 say() { printf 'venv: %s\n' "$*"; }
 
 case $torch in auto | yes | no) ;; *) stop "TORCH=$torch is not one of auto, yes, no" ;; esac
+
+mark=$venv/created-by-make
+if [ -f "$mark" ] || [ -z "$(ls -A "$venv" 2>/dev/null)" ]; then
+    is_ours=yes
+elif [ -f "$venv/made" ]; then
+    # Up to 0.1.16, make also put this stamp into an environment of the user. So that keeps its Python and its torch.
+    is_ours=no
+    PYTHON=${PYTHON:-$venv/bin/python}
+    "$venv/bin/python" -c '' || stop "$venv does not start. Delete it, or name another folder with VENV=."
+else
+    stop "make has not created $venv, and leaves it alone. Name a new folder with VENV=."
+fi
 
 # Prints what is wrong with a Python; nothing if it will do.
 fault() {
@@ -54,14 +68,18 @@ fi
 where='import sys; print(sys.base_prefix, sys.version)'
 say "[1/4] making $venv with $("$PYTHON" -V) ($PYTHON)"
 if [ "$("$venv/bin/python" -c "$where" 2>/dev/null)" != "$("$PYTHON" -c "$where")" ]; then
-    "$PYTHON" -m venv --clear "$venv"
+    [ $is_ours = yes ] || stop "$venv has another Python, and may be yours. Delete it, or name another folder with VENV=."
+    mkdir -p "$venv"
+    touch "$mark" # first, so that an interrupted set-up is still known as ours
+    find "$venv/" -mindepth 1 ! -name "${mark##*/}" -delete
+    "$PYTHON" -m venv "$venv"
 fi
 pip() { "$venv/bin/python" -u -m pip --disable-pip-version-check "$@"; }
 
 # Installs pinned versions. Shows each package and each large download, and all that pip said if it fails.
 install() {
     rm -f "$venv/pip.ok"
-    { pip install --no-compile -c "$requirements/constraints.txt" "$@" 2>&1 && touch "$venv/pip.ok"; } | tee "$venv/pip.log" |
+    { pip install --no-compile -c "$constraints" "$@" 2>&1 && touch "$venv/pip.ok"; } | tee "$venv/pip.log" |
         while read -r verb what rest; do
             case "$verb $what $rest" in
             Collecting* | Processing* | Obtaining*) say "      ${what##*/}" ;;
@@ -72,7 +90,14 @@ install() {
     [ -f "$venv/pip.ok" ] || { cat "$venv/pip.log" >&2; return 1; }
 }
 
-pinned=$(grep '^torch==' "$requirements/constraints.txt")
+constraints=$requirements/constraints.txt
+pinned=$(grep '^torch==' "$constraints")
+if [ $is_ours = no ] && pip show torch >/dev/null 2>&1; then
+    torch=kept
+    grep -v '^torch==' "$constraints" >"$venv/constraints.txt" # or pip would replace it for a plugin
+    constraints=$venv/constraints.txt
+fi
+
 if [ "$torch" = auto ]; then
     # With --no-index, pip finds only a local wheel or the installed torch.
     if pip install --dry-run --no-index --no-deps "$pinned" >/dev/null 2>&1 || [ "$(uname -s)" = Darwin ]; then
@@ -83,7 +108,9 @@ if [ "$torch" = auto ]; then
     fi
 fi
 
-if [ "$torch" = yes ]; then
+if [ "$torch" = kept ]; then
+    say "[2/4] keeping the torch that $venv has"
+elif [ "$torch" = yes ]; then
     say "[2/4] installing $pinned: a minute or more"
     install -r "$requirements/torch.txt" ||
         stop "pip could not install $pinned for $("$PYTHON" -V). If there is none, choose another with PYTHON=."
@@ -98,8 +125,10 @@ fi
 compile() { "$venv/bin/python" -m compileall -qq "$@" >/dev/null 2>&1 || true; }
 compile "$venv"/lib/*/site-packages/torch & # meanwhile only torch: pip does not write there any more
 
-say "[3/4] installing servers and tools (requirements/dev.txt): about a minute"
-install -r "$requirements/dev.txt" || stop "pip could not install requirements/dev.txt; its output is above."
+say "[3/4] installing servers and tools: about a minute"
+# pip reads a group of pyproject.toml only from 25.1 on.
+sed -n '/^tools = \[/,/^]/s/^ *"\([^"]*\)".*/\1/p' "$here/pyproject.toml" >"$venv/tools.txt"
+install -r "$venv/tools.txt" || stop "pip could not install the tools; its output is above."
 
 say "      compiling"
 wait
@@ -109,7 +138,7 @@ say "[4/4] installing rdzv-core and its plugins"
 set -- -e "$here"
 for plugin in "$here"/plugins/*/pyproject.toml; do
     # Without torch a plugin that requires it stays out: pip would fetch torch for it.
-    [ "$torch" = yes ] || ! grep -q '^ *"torch' "$plugin" || continue
+    [ "$torch" != no ] || ! grep -q '^ *"torch' "$plugin" || continue
     set -- "$@" -e "$(dirname "$plugin")"
 done
 install --no-build-isolation "$@" || stop "pip could not install this project; its output is above."

@@ -38,6 +38,24 @@ jobs:
       # The image has the conda that installs further servers.
       - run: PATH="$PATH:$CONDA/bin" make ${{ matrix.verb }} PYTHON=python TORCH=yes ARGS=--require-needs
 
+  # Most torchrun jobs are among the slow tests. For a release, release.yml runs them itself.
+  slow-tests:
+    name: test-all
+    if: github.event_name == 'pull_request'
+    runs-on: ubuntu-latest
+    timeout-minutes: 90
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          fetch-depth: 0 # the earlier releases
+          persist-credentials: false
+      - uses: actions/setup-python@v6
+        with:
+          python-version: "3.11"
+      # As root, for the jobs in network namespaces. The image has the conda that installs further servers.
+      - run: sudo git config --system --add safe.directory "$GITHUB_WORKSPACE"
+      - run: sudo env "PATH=$PATH:$CONDA/bin" make test-all PYTHON=python TORCH=yes ARGS=--require-needs
+
   # rdzv-redis uses inner parts of redis-py, which any release may change.
   newest:
     name: newest dependencies

@@ -25,6 +25,12 @@ def test_a_release_is_published_only_after_the_slow_tests():
     assert "make ${{ matrix.verb }} " in jobs["slow-tests"]["steps"][-1]["run"]
 
 
+def test_a_pull_request_runs_the_slow_tests_as_root():
+    job = yaml.safe_load((ROOT / ".github/workflows/tests.yml").read_text())["jobs"]["slow-tests"]
+    assert job["if"] == "github.event_name == 'pull_request'"
+    assert re.match("sudo .* make test-all ", job["steps"][-1]["run"])
+
+
 def plan(target: str) -> str:
     """Return the commands that a target would run."""
     return subprocess.check_output(["make", "--dry-run", target], cwd=ROOT, text=True)
@@ -44,7 +50,7 @@ def plan(target: str) -> str:
 )
 def test_a_test_runs_in_one_tier(marks, targets):
     def selects(target: str) -> bool:
-        commands = re.findall(r"^\.venv/bin/python -m pytest (.*)", plan(target), flags=re.MULTILINE)
+        commands = re.findall(r"^\S+/bin/python -m pytest (.*)", plan(target), flags=re.MULTILINE)
         expressions = [words[words.index("-m") + 1] for words in map(shlex.split, commands)]
         return any(eval(expression, {}, defaultdict(bool, dict.fromkeys(marks, True))) for expression in expressions)
 
@@ -52,7 +58,7 @@ def test_a_test_runs_in_one_tier(marks, targets):
 
 
 ON_A_RUNNER = {"needs_git", "needs_torch", "needs_etcd_server", "needs_redis_server"}
-"""What each job of tests.yml has. None has root."""
+"""What each job of tests.yml has, also those without root."""
 
 
 @pytest.mark.slow

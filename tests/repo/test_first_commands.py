@@ -1,0 +1,118 @@
+"""What a contributor types first: a plain ``pytest``, and ``make`` beside an environment of their own."""
+
+from __future__ import annotations
+
+import os
+import shutil
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from tests.tiers import before_release
+
+ROOT = Path(__file__).parents[2]
+
+TIERS = ["alone", "before_release", "chaos", "exhaustive", "slow"]
+
+
+@pytest.mark.parametrize(
+    ("arguments", "selected"),
+    [
+        ([], ["quick"]),
+        before_release(["plugins"], ["quick"]),
+        before_release(["-m", "slow"], ["slow"]),
+        before_release(["-m", ""], ["quick", *TIERS]),
+        (["plugins/test_tiers.py"], ["quick", *TIERS]),
+        before_release(["plugins/test_tiers.py::test_chaos"], ["chaos"]),
+    ],
+)
+def test_pytest_selects_the_quick_tier_unless_the_command_chooses(tmp_path: Path, arguments, selected):
+    for name in ("conftest.py", "pyproject.toml"):
+        shutil.copy(ROOT / name, tmp_path)
+    marked_tests = [f"@pytest.mark.{tier}\ndef test_{tier}(): ..." for tier in TIERS]
+    (tmp_path / "plugins").mkdir()
+    (tmp_path / "plugins/test_tiers.py").write_text(
+        "\n".join(["import pytest", "def test_quick(): ...", *marked_tests])
+    )
+
+    command = [sys.executable, "-m", "pytest", "--collect-only", "-q", "-p", "no:randomly", *arguments]
+    output = subprocess.check_output(command, cwd=tmp_path, env=os.environ | {"PYTHONPATH": str(ROOT)}, text=True)
+
+    assert [line.partition("::test_")[2] for line in output.splitlines() if "::" in line] == selected
+    assert ("Only quick tests were selected" in output) == (selected == ["quick"])
+
+
+# A real set-up takes minutes. This Python makes environments of itself, and notes what pip is asked to do in each.
+STAND_IN_FOR_PYTHON = """#!/bin/sh
+case "$*" in
+"-m venv "*) mkdir -p "$3/bin" && cp "$0" "$3/bin/python" ;;
+*"-m pip "*) echo "$*" >>"$(dirname "$0")/../pip-commands" ;;
+"-c import sys"*) echo {version} ;;
+esac
+"""
+
+
+@pytest.fixture
+def clone(tmp_path: Path) -> Path:
+    for name in ("Makefile", "pyproject.toml"):
+        shutil.copy(ROOT / name, tmp_path)
+    for name in ("scripts", "requirements"):
+        shutil.copytree(ROOT / name, tmp_path / name)
+    for version in ("3.11", "3.12"):
+        python = tmp_path / f"python{version}"
+        python.write_text(STAND_IN_FOR_PYTHON.format(version=version))
+        python.chmod(0o700)
+    return tmp_path
+
+
+def make(clone: Path, *arguments: str) -> subprocess.CompletedProcess:
+    return subprocess.run(["make", *arguments], cwd=clone, capture_output=True, text=True, check=False)
+
+
+def make_users_environment(clone: Path) -> Path:
+    subprocess.run(["./python3.11", "-m", "venv", ".venv"], cwd=clone, check=True)
+    (clone / ".venv/own-package").touch()
+    return clone / ".venv"
+
+
+def test_make_creates_and_replaces_and_removes_its_own_environment(clone: Path):
+    assert make(clone, "venv", "PYTHON=./python3.11").returncode == 0
+    assert "pytest" in (clone / ".venv/tools.txt").read_text().split()
+    (clone / ".venv/old-package").touch()
+
+    assert make(clone, "venv", "PYTHON=./python3.12").returncode == 0
+    assert not (clone / ".venv/old-package").exists()
+
+    make(clone, "clean")
+    assert not (clone / ".venv").exists()
+
+
+def test_make_works_beside_an_environment_of_the_user(clone: Path):
+    own = make_users_environment(clone)
+    files_before = set(own.rglob("*"))
+
+    done = make(clone, "venv", "PYTHON=./python3.12", "TORCH=no")
+    assert done.returncode == 0
+    assert "make works in build/venv" in done.stdout
+    assert (clone / "build/venv/made").exists()
+
+    assert "leaves it alone" in make(clone, "venv", "VENV=.venv", "PYTHON=./python3.11").stderr
+    make(clone, "clean", "VENV=.venv")
+    assert set(own.rglob("*")) == files_before
+
+
+@pytest.mark.parametrize("torch", ["yes", "no"])
+def test_an_environment_with_only_the_old_stamp_is_reused_and_keeps_its_torch(clone: Path, torch: str):
+    own = make_users_environment(clone)
+    (own / "made").write_text("PYTHON= TORCH=\n")
+
+    assert make(clone, "venv", f"TORCH={torch}").returncode == 0
+    about_torch = [line for line in (own / "pip-commands").read_text().splitlines() if "torch" in line]
+    assert [line.split()[-2:] for line in about_torch] == [["show", "torch"]]
+    assert "\ntorch==" not in (own / "constraints.txt").read_text()
+
+    assert "has another Python" in make(clone, "venv", "PYTHON=./python3.12").stderr
+    make(clone, "clean")
+    assert (own / "own-package").exists()
