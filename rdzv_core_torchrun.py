@@ -3,8 +3,6 @@
 torch loads this module in every launcher, while torch itself is being imported. It stands outside the package so that
 a job on one of torch's own backends imports nothing else of rdzv-core. No fault of ours may end such a job, so errors
 in our warnings and advice are suppressed.
-
-``RDZV_OVERRIDE`` is a variable with which a user puts rdzv-core in the place of the backend that a launch tool chooses.
 """
 
 import os

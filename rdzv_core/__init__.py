@@ -2,6 +2,8 @@
 
 This package has the names for users and authors of backends. Each is imported when it is first used, so that
 ``import rdzv_core`` costs nothing.
+
+The shared words are in ``docs/internals/glossary.md``.
 """
 
 from __future__ import annotations

@@ -3,12 +3,7 @@
 A launcher describes its job in :class:`RendezvousParameters`, and gets a :class:`RendezvousHandler` for them. Each call
 of ``next_rendezvous()`` then returns a :class:`RendezvousInfo`: this node's place in a new round.
 
-A *run* is what the backend stores under one run id. A *round* lasts from one start of the workers to the next, and its
-nodes are its *members*. A *spare* is a node that waits because the job is full.
-
 This module does not import torch: a store is any object with the two methods of :class:`Store`.
-
-``clean()`` removes the whitespace and the quotes around a text that a user has given.
 """
 
 from __future__ import annotations

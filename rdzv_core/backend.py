@@ -7,13 +7,14 @@ The handler uses level 2. :class:`rdzv_core.RegisterCoordination` implements it 
 
 The *register* is the one value of a run that all nodes share. It holds the leader's latest decision, such as who is in
 the current round. A large round also has *pages*, which list its members. A *record* is the value that a node writes
-about itself; it expires unless the node sends keep-alives. The *roster* is the live records, in order of arrival.
-A node that leaves has a *tombstone* instead for a while. The node with the *lease* leads.
-docs/internals/protocol.md explains them.
+about itself; it expires unless the node sends keep-alives. The *roster* is the live records, in order of arrival. A
+node that leaves has a *tombstone* instead for a while. The node with the *lease* leads. ``docs/internals/glossary.md``
+has the other words.
 
-A member raises ``RendezvousConnectionError`` if the store cannot be reached or does not answer, with ``maybe_applied``
-if a write may have reached it, and ``RendezvousStateError`` if the stored data cannot be read. Programming errors pass
-unchanged. Each call has a deadline of its own, well below the keep-alive interval, unless it takes a ``timeout``.
+A member raises :class:`rdzv_core.RendezvousConnectionError` if the store cannot be reached or does not answer, with
+``maybe_applied`` if a write may have reached it, and :class:`rdzv_core.RendezvousStateError` if the stored data cannot
+be read. Programming errors pass unchanged. Each call has a deadline of its own, well below the keep-alive interval,
+unless it takes a ``timeout``.
 
 All times are durations in seconds. The core never compares the clocks of two machines.
 """

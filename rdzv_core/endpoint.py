@@ -1,9 +1,5 @@
 """Parses endpoints. Never asks DNS.
 
-``clean()`` removes the whitespace and the quotes around a text. ``unexpanded()`` returns a variable that no shell has
-replaced, such as ``$HOST``. ``mask_passwords()`` replaces the passwords that it recognizes by ``***``, and
-``mask_secrets()`` also replaces tokens and keys.
-
 >>> parse_endpoint("[2001:db8::1]:29400", default_port=6379).port
 29400
 >>> str(parse_endpoint("store://ann:s3cret@db/0", default_port=6379, schemes=("store",)))

@@ -1,8 +1,8 @@
 """Creates handlers by the name of their backend, registered or installed.
 
 A backend is *installed* if a distribution has an entry point for it, in our group ``BACKENDS`` or in torch's group
-``TORCHRUN``. An *offer* is an entry point that is not imported yet. A registered backend replaces an installed one of
-the same name, so that a test or a launcher can use its own.
+``TORCHRUN``. A registered backend replaces an installed one of the same name, so that a test or a launcher can use its
+own.
 """
 
 from __future__ import annotations
@@ -158,9 +158,8 @@ class RendezvousHandlerRegistry:
         installation = Installation.read()
         sentences = [f"There is no backend named {show(backend)}. Installed: {', '.join(names) or 'none'}."]
 
-        how_to_install = installation.hint(backend)  # a sentence with the command; empty if there is none
+        how_to_install = installation.hint(backend)
         if not how_to_install:  # no plugin that could be installed has this name, so the name may be misspelled
-            # `installation.plugins` has the names of this project's plugins, installed or not.
             candidates = {*names, *installation.plugins} - {backend}
             similar = difflib.get_close_matches(backend.lower(), candidates, n=1)
             if similar:

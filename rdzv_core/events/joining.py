@@ -1,10 +1,4 @@
-"""The events of a node on its way into a round.
-
-A *round* lasts from one start of the workers to the next. The *leader* is the node that decides who is in a round. The
-*last call* is the wait for more nodes once the minimum has joined.
-
-``some(names, n)`` lists the first ``n`` names, and counts the rest. ``named_nodes()`` returns ``2 nodes (a, b)``.
-"""
+"""The events of a node on its way into a round."""
 
 from __future__ import annotations
 

@@ -1,9 +1,4 @@
-"""The events that only the leader reports.
-
-The *register* is the one value of a run that all nodes share; it holds the leader's latest decision. A *record* is the
-value that a node writes about itself. A *notice* is the warning that workers get before a planned restart or a
-preemption, so that they can save.
-"""
+"""The events that only the leader reports."""
 
 from __future__ import annotations
 

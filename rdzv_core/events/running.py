@@ -1,8 +1,4 @@
-"""The events of a running job: restarts, lost nodes, outages of the store, and the end.
-
-The *register* is the one value of a run that all nodes share; it holds the leader's latest decision. A *notice* is the
-warning that workers get before a planned restart or a preemption, so that they can save.
-"""
+"""The events of a running job: restarts, lost nodes, outages of the store, and the end."""
 
 from __future__ import annotations
 

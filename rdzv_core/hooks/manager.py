@@ -1,11 +1,6 @@
 """Loads hook plugins and calls them, so that an error in one cannot disturb the rendezvous.
 
 ``RDZV_HOOKS`` lists the plugins to load, separated by commas; empty means none. ``RDZV_TRACE_HOOKS=1`` logs every call.
-
-``@gained`` names a parameter that a method got in a later release, so that an override without it keeps working.
-
-A ``Placed`` is the result of the placement hook: the ``order`` of the members, or a ``failure``, or neither, which
-keeps the default order. ``BEFORE_HOOKS`` has the names of the options that the core had before plugins had any.
 """
 
 from __future__ import annotations
@@ -224,7 +219,7 @@ class Hooks(Extensible):
                 manager.unregister(name=name)
             why = f"cannot be used as a hook plugin: {error}"
             failure = self._discovery.reject(HOOKS, name, why, error)
-            self._discovery.report(failure)  # logs it, or raises it with RDZV_STRICT_PLUGINS=1
+            self._discovery.report(failure)
 
     def _wanted_plugins(self) -> list[str] | None:
         """Return the names of the plugins to load; None for all."""

@@ -2,16 +2,6 @@
 
 The register, the lease, the history, each node and each page is a value of its own. Each change is a compare-and-set of
 one value. Nodes compare no clocks: the store lets values expire, and a node measures the lease on its own clock.
-
-* *Level 2* is the contract of :class:`CoordinationBackend`.
-* The *register* is the one value of a run that all nodes share. It holds the leader's latest decision, and is written
-  by compare-and-set. Its *token* identifies one write of it.
-* A *record* is the value that a node writes about itself. It expires unless the node sends keep-alives. The *roster*
-  is the list of the live records.
-* A *tombstone* replaces the record of a node that withdraws.
-* ``seq`` grows with each announce and withdraw of a node. A call with a lower one has arrived late, and is ignored.
-* The node that has the *lease* is the leader.
-* A *page* is a part of the list of a round's members. The pages of one round are a *group*.
 """
 
 from __future__ import annotations
@@ -305,7 +295,7 @@ class KeyValueBackend(CoordinationBackend):
     def _decode_roster(self, stored: Mapping[str, Stored]) -> Roster:
         decoded = (self._decode(key, _Node, value) for key, value in stored.items())
         nodes = [node for node in decoded if node is not None]
-        nodes.sort(key=lambda node: node.first)  # in the order of arrival
+        nodes.sort(key=lambda node: node.first)
 
         records = tuple(
             RosterEntry(node_id=node.id, arrival=node.first, record=node.record)

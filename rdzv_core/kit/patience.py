@@ -3,9 +3,7 @@
 A caller that times out only stops waiting. The connection, or the attempt to make one, continues for the next caller.
 All times are those of ``time.monotonic()``.
 
-A node's *record* is the value that it writes about itself. It expires after its *TTL* unless the node sends
-keep-alives, so most limits here are fractions of the TTL. A connection is *silent* while an answer is due and no byte
-arrives.
+A node's record expires after one TTL without keep-alives, so most limits here are fractions of the TTL.
 """
 
 from __future__ import annotations

@@ -2,8 +2,6 @@
 
 torch's C++ side has three pitfalls. It calls some methods by two names. It does not keep the Python half of a store
 alive. It passes values as bytes, and wants bytes back.
-
-A *run* is what a backend stores under one ``--rdzv-id``. A *job* is one training in it; the next job can reuse the id.
 """
 
 from __future__ import annotations
@@ -38,7 +36,7 @@ QueueEmptyError: type[Exception] = getattr(dist, "QueueEmptyError", dist.DistSto
 _SMALLEST_INT64 = -(2**63)
 _LARGEST_INT64 = 2**63 - 1
 _MOST_KEYS_SHOWN = 8
-# Seconds. The pause between two tries of a call doubles from the first value up to the second.
+# Seconds. The pause between two tries of a call is random. Its limit doubles from the first value up to the second.
 _FIRST_RETRY_PAUSE = 0.02
 _LONGEST_RETRY_PAUSE = 1.0
 _T = TypeVar("_T")

@@ -1,7 +1,7 @@
 """TLS for torch's ``TCPStore``, with keys that are derived from the run key. torch has it since 2.16.
 
-The *run key* is a secret that the user gives to all nodes of a job. Each round has a new store, with a pre-shared key
-(PSK) of its own. If the user sets torch's variables ``TORCH_TCPSTORE_TLS_*``, those apply instead.
+Each round has a new store, with a pre-shared key (PSK) of its own. If the user sets torch's variables
+``TORCH_TCPSTORE_TLS_*``, those apply instead.
 """
 
 from __future__ import annotations

@@ -1,7 +1,4 @@
-"""The declaration of an option: which values it takes, and how they are shown.
-
-``clean()`` removes the whitespace and the quotes around a text. ``clean_secret()`` refuses quotes instead.
-"""
+"""The declaration of an option: which values it takes, and how they are shown."""
 
 from __future__ import annotations
 

@@ -1,12 +1,4 @@
-"""Reads the values of options from a configuration and the environment.
-
-An option of an extension (a backend or a hook plugin) *hides* a newer option of the core with the same name. The
-extension then gets the user's value, and the core uses its default. The *source* of a value says where it came from;
-:class:`OptionValues` lists the sources.
-
-The *handler* is the core's rendezvous handler, so its options are the core's. ``PLUGIN_OF`` names the options of this
-project's own hook plugins, installed or not. ``clean()`` removes the whitespace and the quotes around a text.
-"""
+"""Reads the values of options from a configuration and the environment."""
 
 from __future__ import annotations
 
@@ -103,7 +95,7 @@ class OptionValues(Mapping[str, Any]):
         names = {option.name for option in options}
 
         # If an extension hides an option of the core, `self` has the extension's value under that name. A caller that
-        # asks for the core's option must get the core's value instead. for_handler() returns the core's values.
+        # asks for the core's option must get the core's value instead.
         with_shared_name = [option for option in options if self._is_hidden(option.name)]
         asks_for_hidden = any(is_of_core(option) for option in with_shared_name)
         whole = for_handler(self) if asks_for_hidden else self
@@ -176,7 +168,7 @@ def read_options(
     """
     of_groups = [option for group in groups for option in group]
     with_plugins = add_options_of_plugins(of_groups)
-    declared, hidden = hide(with_plugins)  # all options, and those among them that an extension hides
+    declared, hidden = hide(with_plugins)
     visible = [option for option in declared if option not in hidden]
 
     reader = _Reader(config or {}, environ or {})

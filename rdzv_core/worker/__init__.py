@@ -1,7 +1,7 @@
 """Progress reports and preemption notices for training scripts. See ``docs/fault-tolerance.md`` and ``docs/hangs.md``.
 
-These functions need no torch and no network. They do nothing unless torchrun with a backend of rdzv-core
-has started the program.
+These functions need no torch and no network. Under another launcher, or with one of torch's own backends, they do
+nothing.
 """
 
 from rdzv_launcher.worker import Notice, notice, progress, saved

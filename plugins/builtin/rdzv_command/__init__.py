@@ -1,4 +1,9 @@
-"""The command ``rdzv``. This package is private: plugins import from :mod:`rdzv_core.command`."""
+"""The command ``rdzv``. This package is private: plugins import from :mod:`rdzv_core.command`.
+
+The shared words are in ``docs/internals/glossary.md``.
+
+A *namesake* is another job that wanted the same run id, and runs as ``ID@...``.
+"""
 
 from __future__ import annotations
 

@@ -1,16 +1,4 @@
-"""The commands that change a run. Each asks first.
-
-A *notice* is the warning that workers get before a restart, so that they can save. A *soft* one lasts longer while
-they are still saving. To *drain* a host is to take it out of the run, and to keep it from joining again.
-
-An ``Overview`` is the present state of a run, with a ``sentence`` that describes it for people. A run is *lost* if all
-its nodes have gone silent without closing it. A *namesake* is another job that wanted the same id, and runs as
-``ID@...``.
-
-An overview's ``alive`` is the number of its live nodes.
-``visible()`` replaces the control characters of a text, so that it is safe to print.
-``restart()`` and ``drain()`` return the notice that the workers get, or None.
-"""
+"""The commands that change a run. Each asks first."""
 
 from __future__ import annotations
 

@@ -1,9 +1,6 @@
 """With ``RDZV_OVERRIDE``, a job whose id is taken runs as ``ID@...``. A user who types ``ID`` may mean that job.
 
-Such a run is a *namesake* of the run ``ID``, and notes itself in that run's history. A run is *lost* if all its nodes
-have gone silent.
-
-``look()`` returns the present state of a run as an ``Overview``, whose ``alive`` is the number of live nodes.
+Such a namesake notes itself in the history of the run ``ID``.
 """
 
 from __future__ import annotations

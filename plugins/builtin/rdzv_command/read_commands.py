@@ -1,12 +1,6 @@
 """The commands that read runs.
 
-An ``Overview`` is the present state of a run. An ``Account`` is the summary of its last job, from its history.
-A *namesake* is another job that wanted the same id, and runs as ``ID@...``. A run is *lost* if all its nodes have
-gone silent without closing it. A namesake with live nodes is then its *successor*.
-
-``look()`` reads the overview of a run. An overview's ``alive`` is the number of its live nodes.
-``screen()`` returns the lines that show an overview.
-``visible()`` replaces the control characters of a text, so that it is safe to print.
+If a run is lost, a namesake with live nodes is its *successor*.
 """
 
 from __future__ import annotations

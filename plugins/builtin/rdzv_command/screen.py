@@ -1,9 +1,4 @@
-"""Lays runs and their nodes out as text.
-
-An ``Overview`` is the present state of a run. An ``Account`` is the summary of its last job.
-
-``visible()`` replaces the control characters of a text, so that it is safe to print.
-"""
+"""Lays runs and their nodes out as text."""
 
 from __future__ import annotations
 

@@ -1,11 +1,8 @@
 """Builds our handler from torch's parameters, and wraps it for torch's agent.
 
-An *override* is what ``RDZV_OVERRIDE`` puts in the place of torch's own backend. A *default id* is a run id that the
-user has not chosen for this job, so another job may have the same.
+A *default id* is a run id that the user has not chosen for this job, so another job may have the same.
 
-The *master* is the endpoint in the command. The nodes of one job may *spell* it as a name or as an address, and each
-spelling gives a different run id. *Our protocol* is that of ``DynamicRendezvousHandler``; a plugin may bring a handler
-with a protocol of its own.
+*Our protocol* is that of ``DynamicRendezvousHandler``; a plugin may bring a handler with a protocol of its own.
 """
 
 from __future__ import annotations

@@ -1,9 +1,6 @@
 """Compares the members of a round with each other, and with the last round. It only warns.
 
 Unequal nodes and a mended script can be healthy. Members of an older release are left out.
-
-A *topic* is one thing that is compared, such as the version of torch. Its *samples* are a few of the values that the
-members have, each with the host of one such member.
 """
 
 from __future__ import annotations

@@ -83,11 +83,11 @@ def _without_garbage_collection() -> Iterator[None]:
     was_enabled = gc.isenabled()
     gc.disable()
     try:
-        # This import is inside the pause too. The function says whether torchrun has called us.
+        # This import is inside the pause too.
         from rdzv_launcher.private_torch.agent import under_the_launcher
 
         yield
-        # Frozen objects are never freed. That is harmless in torchrun, but not in a user's own program.
+        # Frozen objects in a cycle are never freed. That is harmless in torchrun, but not in a user's own program.
         if under_the_launcher():
             gc.freeze()
     finally:

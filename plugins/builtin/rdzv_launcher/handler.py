@@ -1,13 +1,4 @@
-"""The handler that torch's agent uses. It only connects the parts of the launcher with torch's interface.
-
-A *notice* is the warning that workers get before a planned restart or a preemption, so that they can save. A *watcher*
-looks at the workers for one thing, such as a hang. The *relay* holds the ``--master-port`` of a job with one node, and
-forwards it to the TCPStore of each round.
-
-An *override* is what ``RDZV_OVERRIDE`` puts in the place of torch's own backend. The *supervisor* decides when a
-launcher stops its workers, joins again or exits; a *supervision* is its work in one round. The *outcome* says how the
-job has ended, such as ``success``. The *last line* is the log line that says why a job has failed.
-"""
+"""The handler that torch's agent uses. It only connects the parts of the launcher with torch's interface."""
 
 from __future__ import annotations
 
@@ -121,7 +112,7 @@ class TorchrunHandler(torch_api.RendezvousHandler):  # type: ignore[misc] # torc
         if self._preemption.sigterm_at is not None:
             self._handler.leave(TERMINATED, kind="preempted")
             raise terminated()  # under torchrun, this exits with the status for SIGTERM
-        self._preemption.watch_command()  # starts to poll the option notice_command, if it is set
+        self._preemption.watch_command()
 
         info = self._join()
         bootstrap = info.bootstrap_store_info

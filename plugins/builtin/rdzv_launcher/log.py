@@ -2,7 +2,6 @@
 
 Three events mark the life of a round on a node. At ``NodeJoining`` the node begins to wait for a round. At
 ``RoundCompleted`` the rendezvous is complete, so the round *begins*. At ``RoundDisturbed`` the round must restart.
-The *outcome* says how the whole job has ended, such as ``success``; it is None while the job goes on.
 """
 
 from __future__ import annotations

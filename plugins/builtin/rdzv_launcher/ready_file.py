@@ -32,7 +32,7 @@ def keep_ready_file(name: str) -> EventSink:
         path.unlink()
 
     def observe(event: Event) -> None:
-        if isinstance(event, RoundCompleted):  # a round begins with this node
+        if isinstance(event, RoundCompleted):
             path.touch()
         elif isinstance(event, NodeJoining | NodeLeft):  # the node waits for the next round, or has gone
             path.unlink(missing_ok=True)

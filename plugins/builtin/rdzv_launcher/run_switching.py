@@ -1,9 +1,4 @@
-"""Lets a launcher under ``RDZV_OVERRIDE`` go to another run, if its id is another job's, or its job is elsewhere.
-
-The *master* is the endpoint in the command. A *spelling* of it is its name or its address, and each gives a different
-run id. A *spare* is a node that waits while a round runs without it. The *last call* is the time for which a run that
-has its minimum of nodes waits for more.
-"""
+"""Lets a launcher under ``RDZV_OVERRIDE`` go to another run, if its id is another job's, or its job is elsewhere."""
 
 from __future__ import annotations
 

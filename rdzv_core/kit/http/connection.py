@@ -1,11 +1,7 @@
 """One HTTP connection.
 
-An answer is *late* if its request has timed out. The connection stays open, and the next caller reads that answer
-first. A connection is *silent* while an answer is due and no byte arrives. ``Patience`` has the limits for both. A
-*watch* is a request whose answer stays open, and brings one line for each change.
-
-``patience.delay`` is the time that the server has needed for recent answers, and ``note_answer()`` updates it.
-``patience.end`` is a later deadline, which a caller may have set for a whole block with ``waiting_until()``.
+The connection stays open if an answer is late, and the next caller reads that answer first. A *watch* is a request
+whose answer stays open, and brings one line for each change.
 """
 
 from __future__ import annotations
@@ -78,7 +74,7 @@ class Connection:
         fields = "".join([f"{name}: {value}\r\n" for name, value in headers.items()])
         head = f"{method} {path} HTTP/1.1\r\nHost: {self._host}\r\nContent-Length: {len(body)}\r\n{fields}\r\n"
 
-        self._response.expect()  # forgets the previous answer
+        self._response.expect()
         self.asked_at = self.heard_at = monotonic()
         self._request_size = len(body)
         self._stream.write(head.encode() + body, self._extend(deadline))

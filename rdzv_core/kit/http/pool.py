@@ -12,16 +12,10 @@ A connection of the pool is in one of four states:
 * *late*: its request has timed out. The next caller waits for that answer before it sends a request of its own.
 * *silent*: late for longer than ``Patience`` allows. It is kept in case the answer still comes.
 
-A *watch* is a request whose answer stays open. Its connection leaves the pool.
+The connection of a watch leaves the pool.
 
-``Patience`` has the time limits. A pool without one closes a connection whose request times out. A pool with one has a
-``Connector``, which makes connections in the background.
-
-The limits of ``Patience`` are in seconds. ``timeout`` is the wait for a fast server. ``silence`` is the time without an
-answer after which a connection is silent, and ``shortest_silence`` is that time for a server that has been fast.
-
-A connection knows when its last request was sent (``asked_at``), when it last got data (``heard_at``), and how many
-seconds its last answer ``took``. ``PerProcess`` holds a value that each forked child makes anew.
+A pool without a ``Patience`` closes a connection whose request times out. A pool with one has a ``Connector``, which
+makes connections in the background.
 """
 
 from __future__ import annotations

@@ -1,20 +1,6 @@
 """The calls of level 2: each reads or edits the one value of a level-1 backend.
 
-* *Level 1* is a backend that stores one value by compare-and-set. *Level 2* adds the parts below, all in that value.
-* The *register* of level 2 holds the leader's latest decision. Its *token* identifies one write of it.
-* A *record* is the value that a node writes about itself. It expires unless the node sends keep-alives.
-* A *tombstone* replaces the record of a node that withdraws.
-* ``seq`` grows with each announce and withdraw of a node. A call with a lower one has arrived late, and is ignored.
-* The node that has the *lease* is the leader.
-* A *page* is a part of the list of a round's members. The pages of one round are a *group*.
-* The *roster* is the list of the live records.
-* A *stamp* is the nonce that an operation leaves in the value, to recognise its own write.
-
 Nothing expires in a level-1 backend. Each reader drops the parts whose lifetime is over by its own clock.
-
-The whole stored value is a ``Value``. Its methods ``with_...`` and ``without_...`` return an edited copy, and its
-``writes`` lists the stamps of the latest writes. An ``ExpiryTracker`` measures how long each part has left. A ``Pace``
-gives the growing pauses between two polls, and a ``Backoff`` those after another node has written first.
 """
 
 from __future__ import annotations

@@ -3,14 +3,6 @@
 An edit takes a value without expired parts, and returns the next value. If it returns None or an equal value, nothing
 is written. Each operation has a nonce, its *stamp*, and marks with it the parts that it changes. A new stamp shows
 other nodes that a part was renewed, and shows the operation that its write was applied.
-
-* *Level 1* is a backend that stores one value by compare-and-set. *Level 2* adds the parts below, all in that value.
-* The *register* of level 2 holds the leader's latest decision. Its *token* identifies one write of it.
-* A *record* is the value that a node writes about itself. It expires unless the node sends keep-alives.
-* A *tombstone* replaces the record of a node that withdraws.
-* ``seq`` grows with each announce and withdraw of a node. A call with a lower one has arrived late, and is ignored.
-* The node that has the *lease* is the leader.
-* A *page* is a part of the list of a round's members. The pages of one round are a *group*.
 """
 
 from __future__ import annotations

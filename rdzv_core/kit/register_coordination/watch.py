@@ -1,14 +1,11 @@
 """Finds the expired parts of a value, with the clock of this reader only.
 
-The *value* is all that is stored for a run. Its *parts* are the nodes' records, the tombstones of nodes that have
-withdrawn, the leader's lease, the register (the leader's latest decision), and the groups of pages (the lists of
-members). Each part has a *stamp*, the nonce of the write that last renewed it, and expires some time after that write.
+The *parts* of a value are the records, the tombstones, the lease, the register, and the groups of pages. Each has the
+stamp of the write that last renewed it, and expires some time after that write.
 
 A reader notes when it first saw a stamp. If a read that begins a whole lifetime later shows the same stamp, the part
 has expired. This is never too early, and too late by at most the time between two reads. For its own stamps a node
 counts from before the write, so it is the first to see itself expire.
-
-A part's field ``renewed`` is its stamp. Its ``ttl`` or ``keep`` is its lifetime in seconds.
 """
 
 from __future__ import annotations

@@ -1,7 +1,4 @@
-"""Checks whether this machine could be rank 0 of a large job. Any node may become rank 0.
-
-A ``Finding`` is one result of a check. ``warn_if()`` makes a warning if its first argument is true, else an "ok".
-"""
+"""Checks whether this machine could be rank 0 of a large job. Any node may become rank 0."""
 
 from __future__ import annotations
 
@@ -55,7 +52,7 @@ def _check_backlog(needed: int) -> Iterator[Finding]:
     """Check the queue of connections that rank 0 has not accepted yet."""
     setting = "net.core.somaxconn"
     text = f"Rank 0 may get {needed} connections at once"
-    for limit in read_sysctl(setting):  # one value, or none if this system hides it
+    for limit in read_sysctl(setting):
         # The queue is limited by the smaller of this setting and BACKLOG, the length that rank 0 asks for.
         if limit < BACKLOG:
             advised_limit = min(2 * needed, BACKLOG)  # twice the need, to leave room
@@ -71,7 +68,7 @@ def _check_backlog(needed: int) -> Iterator[Finding]:
 def _check_neighbours(nodes: int) -> Iterator[Finding]:
     """Check the size of the ARP table."""
     setting = "net.ipv4.neigh.default.gc_thresh3"
-    for limit in read_sysctl(setting):  # one value, or none if this system hides it
+    for limit in read_sysctl(setting):
         text = f"Rank 0 can meet {nodes} hosts in its subnet; {setting} is {limit}."
         yield warn_if(nodes > limit, "neighbours", text, _advise("packets are lost", setting, 2 * nodes))
 

@@ -1,8 +1,4 @@
-"""Checks the path to the store, and the address of this node.
-
-A ``Finding`` is one result of a check. ``warn_if()`` makes a warning if its first argument is true, else an "ok".
-``describe_useless_host_name()`` says why other machines cannot use this host's name; it is empty if they can.
-"""
+"""Checks the path to the store, and the address of this node."""
 
 from __future__ import annotations
 

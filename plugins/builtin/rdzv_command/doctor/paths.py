@@ -1,7 +1,7 @@
 """``rdzv doctor --peer``: two nodes find each other through the store, and connect to each other's ports.
 
-A *record* is the value that a node stores about itself, and the *roster* is the list of live records. Each node
-announces its record three times: with its ports, with what it has found, and when it has read the other's findings.
+Each node announces its record three times: with its ports, with what it has found, and when it has read the other's
+findings.
 """
 
 from __future__ import annotations

@@ -1,10 +1,4 @@
-"""Checks the store by using it.
-
-A run stores a *record* of each node, which the *roster* lists. The *register* holds the leader's latest decision, and
-*pages* list the members of a round. A *run key* is the secret with which the nodes of a job sign all that.
-
-A ``Finding`` is one result of a check. ``warn_if()`` makes a warning if its first argument is true, else an "ok".
-"""
+"""Checks the store by using it."""
 
 from __future__ import annotations
 
@@ -81,7 +75,7 @@ def check_round_trip(backend: CoordinationBackend) -> Iterator[Finding]:
     backend.publish("group", [b"page"], TTL)
     backend.remember(b"entry", TTL)
 
-    stored = backend.wait_state(None, TIMEOUT)  # the register with its token; None if it is missing
+    stored = backend.wait_state(None, TIMEOUT)
     first_page = backend.page("group", 0)
 
     # A leader also renews the register and the pages with its keep-alive, and reads what has changed in the roster.

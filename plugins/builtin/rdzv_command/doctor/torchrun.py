@@ -1,8 +1,6 @@
 """Checks that the ``torchrun`` on PATH knows the backend. It may belong to another Python than this command.
 
 Starting torchrun takes seconds. So if it belongs to this Python, we look into the registry of our own torch instead.
-
-``see`` returns a sentence that refers to an entry of the troubleshooting page.
 """
 
 from __future__ import annotations

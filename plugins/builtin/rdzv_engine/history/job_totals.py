@@ -3,13 +3,9 @@
 Several nodes write the history, so events come late, twice, or not at all. The last rounds are therefore kept as notes,
 to which an event adds the same however often it comes. Older rounds are only in the sums.
 
-* A killed job cannot write that it has stopped. So a member keeps writing a ``JobStopped`` in advance, as a *sign of
-  life*. The last one tells when the job has stopped.
 * A *gap* is a time in which the job had no nodes. After Ctrl-C, it is a *pause*.
-* A *notice* is the warning that a node is about to leave, as at a preemption.
 * A *streak* is a series of restarts without a training step between them. Its *outage* is the time from the last step
   before it to the first step after it.
-* A *spare* is a node that waits while a round runs without it.
 
 The structs of this module are stored in the history, so the names of their fields cannot change.
 """

@@ -1,7 +1,6 @@
 """What the nodes of each release can do. Nodes of two releases meet in one run while it is upgraded.
 
 Each node says which *minor version* of the stored format it knows. ``docs/internals/wire.md`` lists what each one adds.
-The *register* is the one value of a run that all nodes share.
 """
 
 from __future__ import annotations

@@ -1,20 +1,8 @@
 """Which node is bad: it ends many rounds, is slow, or is unfit (rules 17, 18 and 21). ``causes`` judges one round.
 
-The *register* is the one value of a run that all nodes share. Its *ledger* counts the rounds that have failed; a
-*futile* one made no progress. A member's *report* says how its workers are. Each verdict follows from the reports and
-the register alone, so a new leader comes to the same one.
+Each verdict follows from the reports and the register alone, so a new leader comes to the same one.
 
-To *drain* a host is to keep it out of the next rounds. A member is *unfit* if it fails its health checks. A *notice* is
-the warning that workers get before a planned restart or a preemption, so that they can save.
-
-The ``node`` of a *cause* is the member that is blamed, if any. Its *symptom* is the error or the place of the hang, and
-its *suspects* are the members that have it. A *card fault* is a fault of a GPU, which no program can cause.
-
-``view`` is what the leader has read: the register, the records of the live nodes, and the members' ranks by node id.
-Its ``reporting`` are the live members with a report on the register's round, and ``gone`` are the unfinished members
-without a record. ``groups`` sorts the live nodes by where they are: still in the round, or back at the *barrier*, where
-nodes wait for the next one. ``policy`` has the leader's own options. The numbered rules are those of
-``docs/internals/protocol.md``.
+A *card fault* is a fault of a GPU, which no program can cause.
 """
 
 from __future__ import annotations
@@ -233,8 +221,6 @@ def next_ledger(register: Register, view: View, cause: Cause | None, policy: Pol
     if drain is not None and has_come_back:
         drain = replace(drain, age=0.0)
 
-    # ``hangs`` counts the futile hangs in a row. ``streak`` counts the rounds that failing workers have ended, and sets
-    # the pause before the next round. ``suspect`` is the host that was blamed last.
     return replace(
         ledger,
         failures=failures[-KEPT_FAILURES:],
@@ -288,7 +274,7 @@ def _has_progressed(register: Register, view: View, policy: Policy) -> bool:
     seconds_moved = _seconds_moved(view)
 
     # If the workers report no steps, a round that hangs exactly where the last one did has only repeated that round,
-    # however long it ran. ``ledger.hang`` is the last round's fingerprint.
+    # however long it ran.
     may_repeat_hang = step is None and bool(ledger.hang)
     if may_repeat_hang and ledger.hang == _fingerprint_of_hang(register, view):
         return False

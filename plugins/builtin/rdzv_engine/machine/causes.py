@@ -2,16 +2,6 @@
 
 When one worker fails or hangs, all others do so too, in any order. So only their errors and their stacks count as
 evidence, and never who was first.
-
-A *record* is the value that a node writes about itself; the *report* in it is about the node's workers in one round. It
-may have a *stall* (their steps have stopped, with the *places* in their stacks), or a *standstill* (they have not
-moved, with their *positions*: how many collectives they have begun). The ``state`` of a stall or a position is empty
-unless something is wrong with the process itself, such as ``stopped by a signal``.
-
-The *evidence* of a failure is its kind. The kinds are ordered by how strongly they suggest that this worker is the
-origin of the trouble, and not a victim. The weakest is ``LOST_PEER``: an exception because another worker has gone.
-
-The numbered rules are those of ``docs/internals/protocol.md``.
 """
 
 from __future__ import annotations

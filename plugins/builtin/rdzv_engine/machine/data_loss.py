@@ -1,13 +1,7 @@
 """What a leader does when the store has lost data: it *holds*, that is, it decides nothing for a while (rule 13).
 
-The *register* is the one value of a run that all nodes share, and names the current round. The list of that round's
-members is stored apart. A *record* is the value that a node writes about itself. If a node must write it again during a
-round, it adds a *claim*: the round that it is in. With a *roll call*, the leader asks all members to do that.
-
-``view`` is what the leader has read: the register, the records of the live nodes, and the members' ranks by node id.
-``rules`` has the ``--nnodes`` and the keep-alive options, which all nodes of a run share. ``timers`` is what the leader
-remembers between two decisions. ``stamp`` has new random ids for the next write. ``rewritten()`` copies a register as
-its next revision; it stores nothing. The numbered rules are those of ``docs/internals/protocol.md``.
+The list of a round's members is stored apart from the register. If a node must write its record again during a round,
+it adds a claim. With a *roll call*, the leader asks all members to do that.
 """
 
 from __future__ import annotations
@@ -61,7 +55,7 @@ def hold_after_data_loss(
     # previous roll call, and the members need time to answer this one.
     is_new_loss = timers.hold is None or timers.hold.cause != cause
     if is_new_loss or roll_call is not None:
-        # The awaited nodes may belong to a job with another keep-alive interval. ``seen_job`` has that job's rules.
+        # The awaited nodes may belong to a job with another keep-alive interval.
         awaited_rules = view.seen_job or rules
         hold = Hold(cause=cause, until=now + HOLD_INTERVALS * awaited_rules.interval)
         return Decision(register=roll_call, wake_at=hold.until, timers=replace(timers, hold=hold), why=why)

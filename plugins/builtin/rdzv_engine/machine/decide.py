@@ -3,19 +3,9 @@
 May a new round form, when, and with which nodes? Must the current round restart? Has the job ended? The leader calls
 :func:`decide` when the roster changes, when a keep-alive is answered, and at the time that the last decision asked for.
 It returns the next register, or the reason why there is none. It reads no clock: ``now`` is the leader's monotonic
-time. The numbered rules are those of ``docs/internals/protocol.md``.
+time.
 
-The *register* is the one value of a run that all nodes share. It holds the leader's latest decision, and is written by
-compare-and-set. A *record* is the value that a node writes about itself; it expires unless the node sends keep-alives.
-The *roster* is the live records. A *life* is one job under a run id. A *notice* is the warning that workers get before
-a planned restart or a preemption, so that they can save. The *rules* are the ``--nnodes`` and the keep-alive options,
-which all nodes of a run must share. A member *overstays* if it does not leave its round in time when it is told to.
-
-``view`` is what the leader has read: the register, the records of the live nodes, and the members' ranks by node id.
-``groups`` sorts the live nodes by where they are; its ``done``, ``absent`` and ``lost`` are numbers of members.
-``policy`` has the leader's own options. ``timers`` is what the leader remembers between two decisions. ``stamp`` has
-new random ids for the next write. ``rewritten()`` copies a register as its next revision; it stores nothing. A member
-is *unfit* if it fails its health checks.
+A member *overstays* if it does not leave its round in time when it is told to.
 """
 
 from __future__ import annotations

@@ -1,8 +1,4 @@
-"""The values that go into a leader's decision, and come out of it. :mod:`~rdzv_engine.machine.decide` makes it.
-
-The *register* is the one value of a run that all nodes share, and holds the latest decision. A *record* is the value
-that a node writes about itself. A node is *at the barrier* when it is ready for the next round.
-"""
+"""The values that go into a leader's decision, and come out of it. :mod:`~rdzv_engine.machine.decide` makes it."""
 
 from __future__ import annotations
 

@@ -2,14 +2,6 @@
 
 ``follow`` implements rules 6, 7 and 13 of the protocol for one node: is it in the round, is it a spare, has the run
 ended? It reads no clock: ``now`` is this node's monotonic time.
-
-The *register* is the one value of a run that all nodes share, and holds the leader's latest decision. A *life* is one
-job under a run id. A *page* is the part of a round's list of members on which a node finds its rank. A node is *at the
-barrier* when it is ready for the next round, and a *spare* if a round runs without it. The register's *bootstrap* is
-the address of rank 0's TCPStore. A host that is *drained* must stay out of the next rounds.
-
-The *rules* of a node or a register are the ``--nnodes`` and the keep-alive options. The numbered rules are those of
-``docs/internals/protocol.md``.
 """
 
 from __future__ import annotations

@@ -1,12 +1,8 @@
 """What the members' standstills show: whether the round hangs, and who keeps the others waiting (rule 17).
 
-A *record* is the value that a node writes about itself. A member reports a *standstill* in it when one of its workers
-has not moved for ``hang_timeout``. Each *position* in a standstill describes some ranks: where they are, how many
-collectives they have begun, whether they *wait* for their peers, and whether they show a sign of *work*. A rank is
-*blocked* if it waits for peers or a DataLoader and does no work, and *mute* if a call holds its GIL, so that it has no
-counts. A rank is *behind* if it has not begun a collective in which another rank waits.
-
-The numbered rules are those of ``docs/internals/protocol.md``.
+A member reports a standstill when one of its workers has not moved for ``hang_timeout``. A rank is *blocked* if it
+waits for peers or a DataLoader and does no work. A rank is *behind* if it has not begun a collective in which another
+rank waits.
 """
 
 from __future__ import annotations

@@ -1,12 +1,7 @@
 """When a leader acts on what the members report (rules 17, 19 and 21). :mod:`~rdzv_engine.machine.verdicts` says how.
 
-The *register* is the one value of a run that all nodes share. An *intervention* is a change to it during a round: for a
-hang, a slow host, failed health checks, or the time that workers get to save.
-
-``view`` is what the leader has read: the register, the records of the live nodes, and the members' ranks by node id.
-``groups`` sorts the live nodes by where they are. ``policy`` has the leader's own options. ``timers`` is what the
-leader remembers between two decisions. ``stamp`` has new random ids for the next write. ``rewritten()`` copies a
-register as its next revision; it stores nothing. The numbered rules are those of ``docs/internals/protocol.md``.
+An *intervention* is a change to the register during a round: for a hang, a slow host, failed health checks, or the time
+that workers get to save.
 """
 
 from __future__ import annotations

@@ -1,14 +1,4 @@
-"""What a leader writes at the end of a job (rule 15). :mod:`~rdzv_engine.machine.outcome` says whether it has ended.
-
-The *register* is the one value of a run that all nodes share, and holds the leader's latest decision. A *record* is the
-value that a node writes about itself; it is gone when the node has left.
-
-``view`` is what the leader has read: the register, the records of the live nodes, and the members' ranks by node id.
-``groups`` sorts the live nodes by where they are; its ``done``, ``absent`` and ``lost`` are numbers of members.
-``policy`` has the leader's own options. ``timers`` is what the leader remembers between two decisions. ``stamp`` has
-new random ids for the next write. ``rewritten()`` copies a register as its next revision; it stores nothing. The
-numbered rules are those of ``docs/internals/protocol.md``.
-"""
+"""What a leader writes at the end of a job (rule 15). :mod:`~rdzv_engine.machine.outcome` says whether it has ended."""
 
 from __future__ import annotations
 
@@ -101,7 +91,6 @@ def _ranks_to_list(view: View, groups: NodeGroups) -> set[int]:
     if not all_have_ability(view.records, Ability.ACCEPTS_NEW_FIELDS):  # an older node could not read the list
         return set()
 
-    # A member that is *done for good* has finished, and joins no further round.
     still_here = (record.node_id for record in (*groups.in_round, *groups.done_for_good) if record.done)
     finished = view.finished_and_left.union(still_here)
 

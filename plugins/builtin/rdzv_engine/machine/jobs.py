@@ -2,14 +2,9 @@
 
 Two jobs may share a run id by accident: both use the default, a script has a fixed id, or a shell has exported one.
 
-A *record* is the value that a node writes about itself, and the *register* is the one value of a run that all nodes
-share. Both say which job they belong to. A *launch* is the nodes that were started together, as by one ``srun``. A
-job's *origin* is what was typed to start it under ``RDZV_OVERRIDE``, such as its *master*: the address and port at
-which torch would have let the nodes meet. A job with the default run id has a *tag*, made of its command and launch.
-
-A *view* is what a node has read: the register, the records of the live nodes, and the members' ranks by node id. A
-*spare* is a node that waits while a round runs without it. A job's ``Rules`` are its ``--nnodes`` and its keep-alive
-options, and nothing else. The numbered rules are those of ``docs/internals/protocol.md``.
+Each record and the register say which job they belong to. A *launch* is the nodes that were started together, as by one
+``srun``. A job's *origin* is what was typed to start it under ``RDZV_OVERRIDE``, such as its master. A job with the
+default run id has a *tag*, made of its command and launch.
 """
 
 from __future__ import annotations
@@ -259,7 +254,7 @@ def read_job(command: str, tag: str, origin: str) -> Job:
 def common_origin(members: Sequence[Record]) -> str:
     """Return the origin that the members of a job's first round have in common. Later nodes are compared with it."""
     job_of_each = [job_of(record) for record in members]
-    jobs = list(dict.fromkeys(job_of_each))  # without duplicates, in order
+    jobs = list(dict.fromkeys(job_of_each))
     with_origin = [job for job in jobs if job.has_origin]
     if not with_origin:
         return ""

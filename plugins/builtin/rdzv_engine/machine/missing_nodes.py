@@ -1,13 +1,4 @@
-"""The text of the join-timeout error: which nodes are here, and which are missing.
-
-The *register* is the one value of a run that all nodes share, and names the current round. A *record* is the value that
-a node writes about itself. With a *segment*, a round takes exactly so many nodes of a *domain*, such as a rack.
-
-``view`` is what this node has read: the register, the records of the live nodes, and the list of members. ``rules`` has
-the ``--nnodes`` and the keep-alive options, which all nodes of a run share. A node is *at the barrier* when it is ready
-for the next round. A *life* is one job under a run id. ``choose()`` takes as many of the candidates as fit into a
-round. ``some()`` joins the first few names of a list, and counts the rest.
-"""
+"""The text of the join-timeout error: which nodes are here, and which are missing."""
 
 from __future__ import annotations
 

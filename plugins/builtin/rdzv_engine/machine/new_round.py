@@ -1,19 +1,4 @@
-"""May a new round form, when, and with which nodes? (Rules 3, 4 and 5.)
-
-The *register* is the one value of a run that all nodes share, and holds the leader's latest decision. Its *ledger*
-counts the rounds that have failed. A *record* is the value that a node writes about itself; it expires after a TTL
-without keep-alives. A node is *at the barrier* when it is ready for the next round. *Last call* is the wait for more
-nodes once the minimum is there. A *life* is one job under a run id. A *drained* host must stay out of the next rounds.
-With a *segment*, a round takes nodes only in groups of that size, each from one part of the network such as a rack.
-
-``view`` is what the leader has read: the register, the records of the live nodes, and the members' ranks by node id.
-``groups`` sorts the live nodes by where they are; its ``done``, ``absent`` and ``lost`` are numbers of members.
-``rules`` has the ``--nnodes`` and the keep-alive options, which all nodes of a run share. ``policy`` has the leader's
-own options. ``timers`` is what the leader remembers between two decisions. ``stamp`` has new random ids for the next
-write. ``rewritten()`` copies a register as its next revision; it stores nothing. ``all_have_ability()`` asks whether
-the release of each live node is new enough for a feature. The numbered rules are those of
-``docs/internals/protocol.md``.
-"""
+"""May a new round form, when, and with which nodes? (Rules 3, 4 and 5.)"""
 
 from __future__ import annotations
 
@@ -166,7 +151,7 @@ def _form_round(
 
     members = choose(candidates, rules.max_nodes, policy.segment)
     previous_ranks = view.members or {}
-    member_ids = place(policy.placement, members, previous_ranks)  # in the order of their new ranks
+    member_ids = place(policy.placement, members, previous_ranks)
     formed = _register_of_round(members, last, view, groups, rules, stamp)
 
     # Members that have not left the old round in time must not be taken for new nodes in later decisions.

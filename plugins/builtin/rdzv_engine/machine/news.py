@@ -1,11 +1,4 @@
-"""What a node knows about its round and its job, as one value. Other threads read it without a lock.
-
-It comes from the *register*: the one value of a run that all nodes share, which holds the leader's latest decision. A
-member is *unfit* if it fails its health checks. A *notice* is the warning that workers get before a planned restart or
-a preemption, so that they can save.
-
-The numbered rules are those of ``docs/internals/protocol.md``.
-"""
+"""What a node knows about its round and its job, as one value. Other threads read it without a lock."""
 
 from __future__ import annotations
 

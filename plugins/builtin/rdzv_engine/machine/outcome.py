@@ -2,17 +2,6 @@
 
 A round succeeds or restarts as a whole. Success needs a report from every member, and a failure needs evidence too:
 while a member may be lost, the workers that have failed may only be its victims.
-
-The *register* is the one value of a run that all nodes share, and holds the leader's latest decision. A *record* is the
-value that a node writes about itself. It expires after a TTL without keep-alives, unless the node withdraws it before.
-A node is *at the barrier* when it is ready for the next round. A member is *done for good* if it has finished and joins
-no other round. A *notice* is the warning that workers get before a planned restart or a preemption. A member without a
-record is *absent*. It is *lost* once it has withdrawn its record, or the leader is sure that it is dead.
-
-``view`` is what the leader has read: the register, the records of the live nodes, and the members' ranks by node id.
-``groups`` sorts the live nodes by where they are; its ``done``, ``absent`` and ``lost`` are numbers of members.
-``rules`` has the ``--nnodes`` and the keep-alive options, which all nodes of a run share. ``policy`` has the leader's
-own options. The numbered rules are those of ``docs/internals/protocol.md``.
 """
 
 from __future__ import annotations

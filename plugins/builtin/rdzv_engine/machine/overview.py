@@ -1,18 +1,4 @@
-"""What a run is doing, for somebody who looks at it from outside.
-
-The *register* is the one value of a run that all nodes share, and holds the leader's latest decision. A *record* is the
-value that a node writes about itself; it expires unless the node sends keep-alives. The *history* is the run's log of
-events, and outlasts both. A *drained* host must stay out of the next rounds, and an *unfit* one has failed a health
-check. A *notice* is the warning that workers get before a planned restart or a preemption, so that they can save.
-
-A node is *at the barrier* when it is ready for the next round. A member has *dropped out* if it has failed, has left
-its round, or is lost. A run is *closed* when its register says how the job has ended.
-
-``view`` is what was read from the store: the register, the records of the live nodes, and the members' ranks by node
-id. ``groups`` sorts the live nodes by where they are. The ``Rules`` of a run are its ``--nnodes`` and keep-alive
-options. A *life* is one job under a run id, and a *spare* waits while a round runs without it. ``some()`` joins the
-first few names of a list, and counts the rest.
-"""
+"""What a run is doing, for somebody who looks at it from outside."""
 
 from __future__ import annotations
 
@@ -342,11 +328,11 @@ def _describe_stall(member: Record, report: Report, hang: Cause | None) -> str:
         if hang.node is not member:
             return ""
 
-        # A *standstill* reports which collectives the workers have begun. The reason of the hang sums that up.
+        # A standstill reports which collectives the workers have begun. The reason of the hang sums that up.
         if report.standstill:
             return hang.reason
 
-    # A *stall* reports the step at which a worker has stopped.
+    # A stall reports the step at which a worker has stopped.
     if report.stall:
         return f"rank {report.stall.rank} stopped at step {report.stall.step:,}"
     return ""

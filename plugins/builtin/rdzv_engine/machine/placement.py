@@ -4,11 +4,6 @@
 ``sorted`` compares addresses as text. With ``stable``, members of the last round keep their ranks and new nodes fill
 the gaps. ``hint`` orders by the rank that each node asks for. With ``domain``, each domain has consecutive ranks, and
 keeps them if it can. Every leader gets the same order for the same members.
-
-A *record* is the value that a node writes about itself. Its *domain* is the part of the network that the node is in,
-such as a rack. With a *segment*, a round takes exactly so many nodes of a domain, or none.
-
-The numbered rules are those of ``docs/internals/protocol.md``.
 """
 
 from __future__ import annotations

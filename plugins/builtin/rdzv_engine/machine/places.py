@@ -1,7 +1,7 @@
 """Says in one line of limited length where the workers of a round are.
 
-A *place* says where some ranks are in their stacks. A *position* says that too, and more, such as whether they have
-exited. Each comes with the *record* of its node: the value that the node writes about itself.
+A *place* says where some ranks are in their stacks. A position says that too, and more, such as whether they have
+exited.
 """
 
 from __future__ import annotations

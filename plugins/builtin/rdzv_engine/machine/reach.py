@@ -1,6 +1,6 @@
 """What follows when a member cannot connect to rank 0 (rule 6).
 
-Such a member leaves the round, and says why in its *record*: the value that a node writes about itself.
+Such a member leaves the round, and says why in its record.
 """
 
 from __future__ import annotations

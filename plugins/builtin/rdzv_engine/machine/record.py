@@ -1,9 +1,4 @@
-"""What a node says about itself.
-
-A *record* is the value that a node writes about itself. It expires unless the node sends keep-alives. The *register* is
-the one value of a run that all nodes share. A *life* is one job under a run id. A node is *at the barrier* when it is
-ready for the next round.
-"""
+"""The record: what a node says about itself."""
 
 from __future__ import annotations
 
@@ -68,6 +63,7 @@ class Record:
     domain: str = ""
     """The part of the network that it is in, such as a rack."""
     attrs: dict[str, str] = field(default_factory=dict)
+    """Texts from hook plugins."""
     min_nodes: int
     max_nodes: int
     minor: int = 0

@@ -1,13 +1,4 @@
-"""The value that all nodes of a run agree on, and the pages with a round's members.
-
-The *register* is the one value of a run that all nodes share. It holds the leader's latest decision, and is written by
-compare-and-set. A *life* is one job under a run id, from its first round to its end. A *page* is a part of the list of
-a round's members. A node is *at the barrier* when it is ready for the next round. To *drain* a host is to keep it out
-of the next rounds. A *notice* is the warning that workers get before a planned restart or a preemption, so that they
-can save.
-
-The numbered rules are those of ``docs/internals/protocol.md``.
-"""
+"""The register, which all nodes of a run agree on, and the pages with a round's members."""
 
 from __future__ import annotations
 

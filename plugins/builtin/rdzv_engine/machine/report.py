@@ -1,8 +1,4 @@
-"""What a member tells the leader about one round.
-
-This *report* is part of the node's *record*: the value that a node writes about itself. A *notice* is the warning that
-workers get before a planned restart or a preemption, so that they can save.
-"""
+"""The report: what a member tells the leader about one round, as a part of its record."""
 
 from __future__ import annotations
 

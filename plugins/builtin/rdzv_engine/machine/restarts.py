@@ -1,19 +1,7 @@
 """Must the current round restart, because nodes are waiting or members are lost? (Rules 7 and 8.)
 
-The *register* is the one value of a run that all nodes share. Members restart when its ``waiting`` or ``lost`` is above
-0. They also do when its ``restart`` is set, which a request, a stall or the end of a notice does. Its *outlook* tells
-them whether a next round is ready.
-
-A node is *at the barrier* when it is ready for the next round, and *waiting* if the round must restart for it. A member
-is *done* when its workers have finished. It has *dropped out* if it has failed, has left the round, or is lost. A
-*notice* is the warning that workers get before a planned restart or a preemption, so that they can save.
-
-``view`` is what the leader has read: the register, the records of the live nodes, and the members' ranks by node id.
-``groups`` sorts the live nodes by where they are; its ``done``, ``absent`` and ``lost`` are numbers of members.
-``rules`` has the ``--nnodes`` and the keep-alive options, which all nodes of a run share. ``policy`` has the leader's
-own options. ``stamp`` has new random ids for the next write. ``rewritten()`` copies a register as its next revision; it
-stores nothing. ``choose()`` takes as many of the candidates as fit into a round. The numbered rules are those of
-``docs/internals/protocol.md``.
+Members restart when the register's ``waiting`` or ``lost`` is positive. They also do when its ``restart`` is set, which
+a request, a stall or the end of a notice does. Its *outlook* tells them whether a next round is ready.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """How the id of a round is stored: a random hexadecimal word, and then a mark for each fact that is true of the round.
 
-Only this module knows the marks. The facts are not fields of the register (the value that all nodes of a run share),
-because older nodes would refuse such fields, or drop them when they write it.
+Only this module knows the marks. The facts are not fields of the register, because older nodes would refuse such
+fields, or drop them when they write it.
 """
 
 from __future__ import annotations

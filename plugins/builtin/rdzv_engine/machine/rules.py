@@ -1,8 +1,4 @@
-"""The rules, which all nodes of a run must share, and the policy, which only the leader uses.
-
-The *register* is the one value of a run that all nodes share. A node is *at the barrier* when it is ready for the next
-round. To *drain* a host is to keep it out of the next rounds.
-"""
+"""The rules, which all nodes of a run must share, and the policy, which only the leader uses."""
 
 from __future__ import annotations
 

@@ -1,24 +1,8 @@
 """What a leader does about bad nodes and notices (rules 17 to 19, and 21). ``bad_nodes`` finds them.
 
-The *register* is the one value of a run that all nodes share, and holds the leader's latest decision. Its *ledger*
-counts the rounds that have failed. A *record* is the value that a node writes about itself; the *report* in it is about
-the node's workers. To *drain* a host is to keep it out of the next rounds. A member is *unfit* if it fails its checks.
-
-A *notice* is the warning that workers get before a planned restart or a preemption, so that they can save. A *hard* one
-ends on time, because a node must leave. A *soft* one lasts longer while workers save.
-
-A member is *done* when its workers have finished. It has *dropped out* if it has failed, is lost, or has left the round
-and is *back at the barrier*, where nodes wait for the next round. In a *planned* restart all members are still at work,
-and stop their workers together.
-
 The ledger has three counts. ``futile`` counts the rounds that have failed in any way since the job last got further.
 ``hangs`` counts how many of the latest ones have hung. ``streak`` counts the rounds that failing workers have ended,
 from the last round with progress on; the pause before the next round grows with it.
-
-``view`` is what the leader has read: the register, the records of the live nodes, and the members' ranks by node id.
-``groups`` sorts the live nodes by where they are. ``policy`` has the leader's own options. ``all_have_ability()`` asks
-whether the release of each live node is new enough for a feature. The *cause* of a failed round names the member that
-is blamed, if any, as its ``node``. The numbered rules are those of ``docs/internals/protocol.md``.
 """
 
 from __future__ import annotations
@@ -252,7 +236,7 @@ def _drain_slowest(register: Register, view: View, groups: NodeGroups, policy: P
 
     slowest = max(suspects, key=lambda record: slowdowns[record.node_id])
     present = (*groups.in_round, *groups.newcomers)
-    nodes = [record for record in present if record.has_nnodes_of(register.rules)]  # those with the run's --nnodes
+    nodes = [record for record in present if record.has_nnodes_of(register.rules)]
     drained = room_to_drain(register, view)
     if drained is None:  # the list of drained hosts is full
         return None

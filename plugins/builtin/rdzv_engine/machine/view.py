@@ -1,15 +1,6 @@
 """What a leader sees of a run, and how it sorts the live nodes: in the round, at the barrier, or adrift (rule 2).
 
-The *register* is the one value of a run that all nodes share, and names the current round. A *record* is the value that
-a node writes about itself. It expires unless the node sends keep-alives; a node that withdraws it leaves a *tombstone*.
-The *report* in a record is about the node's workers, and the *claim* says which round it is in.
-
-A node is *at the barrier* when it is ready for the next round, and *adrift* when it is in a round that the register
-does not name. A *life* is one job under a run id. A *drained* node must stay out of the next rounds. A member is *done*
-when its workers have finished. It is *done for good* if it also joins no further round, like an older launcher.
-
-A member without a record is *absent*; it is *lost* once the leader is sure that it has left or died. The numbered rules
-are those of ``docs/internals/protocol.md``.
+A member without a record is *absent*. It counts as lost only once the leader is sure that it has left or died.
 """
 
 from __future__ import annotations

@@ -4,12 +4,7 @@ An *outage* begins with a failed call, and lasts until the store answers any cal
 ``store_outage_timeout``. A *trouble* begins with an outage, but lasts until the call that failed works again. The two
 differ on a full store, which answers reads and refuses writes. The log reports each trouble once, and then each minute.
 
-A *record* is the value that a node writes about itself. It expires after a TTL unless the node sends keep-alives, one
-in each *interval*. A *turn* is one pass of the session's loop. A node *lags* if its keep-alives are slow or often fail.
-It is *informed* if it has had contact for a whole TTL.
-
-Numbered rules are those of docs/internals/protocol.md. ``rules`` in the code are the settings that all nodes share:
-``--nnodes``, the keep-alive interval and the TTL. ``chance`` is the node's source of random numbers.
+A node *lags* if its keep-alives are slow or often fail.
 """
 
 from __future__ import annotations
@@ -90,7 +85,7 @@ class Contact:
         self._report_at = 0.0
         """When to report the trouble again."""
         self._kept_alive: deque[float] = deque()
-        """When the keep-alives of the last TTL were sent. It is emptied when the store has no record of this node."""
+        """When the keep-alives of the last TTL were sent, and one before. Emptied when the store lacks our record."""
         self._call_seconds: deque[float] = deque(maxlen=_TIMED_CALLS)
         """How long the last calls took."""
         self._lag_points: deque[int] = deque(maxlen=_RATED_KEEP_ALIVES)

@@ -3,12 +3,6 @@
 Such a member sends a *plea* on its direct connection to rank 0, again and again. Rank 0 then *vouches* for it: it lists
 the member's rank in its own record, so that the leader does not count the member as lost. If rank 0 itself is cut off,
 the next ranks vouch for it. An open connection alone proves nothing: the kernel keeps it open for a frozen launcher.
-
-A *record* is the value that a node writes about itself. It expires unless the node sends keep-alives. The *stage* says
-where this node is; ``stage.member_of`` has its round and rank, and is None if it is in no round.
-
-Numbered rules are those of docs/internals/protocol.md. ``rules`` in the code are the settings that all nodes share:
-``--nnodes``, the keep-alive interval and the TTL.
 """
 
 from __future__ import annotations

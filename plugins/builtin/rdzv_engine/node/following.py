@@ -1,31 +1,9 @@
 """What the register asks of a node: to take its rank in a round, to stay, to go back to the barrier, or to end.
 
 :func:`rdzv_engine.machine.follow.follow` says what the register means for this node. It returns an ``Answer``, and
-:meth:`Follower._act` has a case for each kind. ``Steps[T]`` is a generator that yields calls of the store to the
-session's driver, and returns a ``T``.
+:meth:`Follower._act` has a case for each kind.
 
-* The *register* is the one value of a run that all nodes share. It holds the leader's latest decision, and is written
-  by compare-and-set. ``replica.stored`` is the one that this node has last read, ``replica.known`` the newest one of
-  its own job, and ``register.bootstrap`` the address of rank 0's store.
-* A *record* is the value that a node writes about itself. It expires unless the node sends keep-alives. It may *claim*
-  a round: it then names the round that the node is in.
-* A *page* is a part of the list of a round's members and their ranks. A node reads one page to find its rank.
-* A *life* is one job under a run id, from its first round to its end.
-* A node is *at the barrier* when it is ready for the next round. It is a *spare* if a round runs without it. It is
-  *drained* if it must stay out of the next rounds.
-* The *stage* says where this node is. ``stage.join`` is set while a user waits for a round, ``stage.assignment`` once a
-  round gives this node a rank, and ``stage.member_of`` once the node has entered that round. ``stage.done`` says that
-  its workers have succeeded, and ``stage.last_round`` is the last round that it has left or given up.
-* The *news* is what this node tells its launcher. With ``news.waiting`` above 0, the workers must stop.
-  ``news.is_over`` says that the node's round was replaced, or that the run is closed.
-* A new node may find the register of another job. ``newcomer.is_stranger`` says that its command or settings keep it
-  out of that job. ``newcomer.may_be_next_job`` says that it has another command, and that the job may be dead.
-* A *notice* is the warning that workers get before a planned restart or a preemption, so that they can save. A node's
-  *own* notice says that this node must leave.
-
-Numbered rules are those of docs/internals/protocol.md. ``rules`` in the code are the settings that all nodes share:
-``--nnodes``, the keep-alive interval and the TTL. ``rewritten`` returns the next revision of a register, with a new
-write id and the given fields. ``reporter.note`` keeps a sentence that a later error shows.
+A node's *own* notice says that this node must leave.
 """
 
 from __future__ import annotations
@@ -414,17 +392,17 @@ class Follower:
             case GiveUp():  # the new round cannot start
                 self._give_up(answer.round, answer.why)
                 return True
-            case Stay():  # it is a member of the current round
+            case Stay():
                 self._stay(answer)
                 yield from self._restorer.publish_pages_again()  # only if the leader misses them
-            case Superseded():  # it is a member of a round that was replaced
+            case Superseded():
                 self._superseded(answer)
                 yield from self._restorer.publish_pages_again()
             case Drained():
                 self._drained(answer)
             case Ended():  # its job has ended
                 self._ended(answer)
-            case BeginAnew():  # the last job had ended before this node came
+            case BeginAnew():
                 self._begin_anew(answer)
             case Republish():  # the store has lost the register, or has an older one than this node
                 yield from self._restorer.republish(answer)

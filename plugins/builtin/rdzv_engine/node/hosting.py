@@ -1,13 +1,8 @@
 """Rank 0's part in a new round: it opens the round's store, and publishes the address (rule 14).
 
-The address goes into the *register*, the one value of a run that all nodes share, as its ``bootstrap``. The register
-is written by compare-and-set.
+The address goes into the register, as its ``bootstrap``.
 
-``Steps[T]`` is a generator that yields orders to the session's driver, and returns a ``T``. The order ``Host`` opens
-the store in the background, and the message ``Hosted`` brings the result.
-
-Numbered rules are those of docs/internals/protocol.md. ``rewritten`` returns the next revision of a register, with a
-new write id and the given fields. ``reporter.note`` keeps a sentence that a later error shows.
+The order ``Host`` opens the store in the background, and the message ``Hosted`` brings the result.
 """
 
 from __future__ import annotations

@@ -1,15 +1,6 @@
 """Ends a join that has run out of time, unless a round has taken the node at the last moment (rule 9).
 
-* The *register* is the one value of a run that all nodes share. It holds the leader's latest decision.
-* A *record* is the value that a node writes about itself. It expires unless the node sends keep-alives. A leader
-  chooses members among the nodes that have one, until they *withdraw* it.
-* A *page* is a part of the list of a round's members and their ranks.
-* A *view* has the register, the records of all live nodes, and the members of the last round.
-* The *follower* acts on the register: it enters a round, or ends the join. Its *stage* says where this node is.
-
-``Steps[T]`` is a generator that yields calls of the store to the session's driver, and returns a ``T``.
-
-Numbered rules are those of docs/internals/protocol.md. ``reporter.note`` keeps a sentence that a later error shows.
+A leader may choose the node as a member until the node has withdrawn its record.
 """
 
 from __future__ import annotations

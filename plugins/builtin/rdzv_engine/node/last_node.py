@@ -2,16 +2,6 @@
 
 The register stays longer than the tombstones. Without that write, the next job could not tell whether the members have
 left, or are only cut off from the store.
-
-* The *register* is the one value of a run that all nodes share. It is written by compare-and-set. It counts the
-  members of the round (``world``), and those that are ``lost``.
-* A *tombstone* is the mark that a node leaves for one TTL when it withdraws.
-* A *page* is a part of the list of a round's members.
-
-``Steps[T]`` is a generator that yields calls of the store to the session's driver, and returns a ``T``.
-
-Numbered rules are those of docs/internals/protocol.md. ``rewritten`` returns the next revision of a register, with a
-new write id and the given fields.
 """
 
 from __future__ import annotations

@@ -1,12 +1,7 @@
 """The events that only the leader reports: what it has decided, and what it finds odd.
 
-* The *register* is the one value of a run that all nodes share. It holds the leader's latest decision.
-* A *record* is the value that a node writes about itself. A *view* has the register and the records of all live nodes.
 * A *fault* is what ends a round early: a member is lost, its workers fail or hang, or it must leave.
 * A *delay* is a time in which ranks wait or the job does not move, but which is no reason for a restart.
-* A *life* is one job under a run id. A *drained* host must stay out of the next rounds.
-
-``rules`` in the code are the settings that all nodes share: ``--nnodes``, the keep-alive interval and the TTL.
 """
 
 from __future__ import annotations
@@ -85,7 +80,6 @@ class LeaderEvents:
         """Report a delay of round ``number`` once, and again when no rank shows a sign of work any more."""
         delay = None
         if view.reporting:  # the members with something to report; usually there are none, which saves the search
-            # ``has_all_reports`` is False if a member that should be working has no record.
             delay = find_delay(view.live_members, number, has_all_reports=view.has_all_reports)
         if delay is None:
             self._delay_round = None
@@ -167,7 +161,7 @@ class LeaderEvents:
             joined=view.hosts_of(joined),
             joined_ids=tuple(joined),
             left=tuple(sorted(view.hosts_of(left))),
-            addr=view.hosts.get(self._node_id, ""),  # the leader's own host
+            addr=view.hosts.get(self._node_id, ""),
             keep=self._settings.keep,  # the seconds for which the register outlives the leader's last keep-alive
             idle=round(last.idle_seconds, 3),  # since the last round had to end
             short=round(last.short_seconds, 3),  # the part of that time with too few nodes

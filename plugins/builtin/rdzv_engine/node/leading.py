@@ -2,23 +2,6 @@
 
 What only a leader remembers (the roster, the members of the present round, timers) is forgotten when the lease goes.
 What to write is decided by :func:`rdzv_engine.machine.decide.decide`.
-
-* The *register* is the one value of a run that all nodes share. It holds the leader's latest decision, and is written
-  by compare-and-set.
-* A *record* is the value that a node writes about itself. It expires unless the node sends keep-alives. Its ``seq``
-  grows with each write, and its ``claim`` names the round that the node is in.
-* The *roster* is the list of all live records, and of the nodes that have *withdrawn* theirs. The store pushes its
-  changes to the leader. A member is *silent* if its record is gone without a withdrawal.
-* A *view* is all that a decision rests on: the register, the records, and the members of the present round.
-  ``view.gone`` are the members that have no record and have not finished.
-* A *page* is a part of the list of a round's members and their ranks. The pages are published before the register.
-* A leader is *informed* if it has been in contact with the store for a whole TTL. Only then may it count a silent
-  member as lost.
-
-``Steps[T]`` is a generator that yields calls of the store to the session's driver, and returns a ``T``.
-
-Numbered rules are those of docs/internals/protocol.md. ``rules`` in the code are the settings that all nodes share:
-``--nnodes``, the keep-alive interval and the TTL. ``reporter.note`` keeps a sentence that a later error shows.
 """
 
 from __future__ import annotations

@@ -1,18 +1,6 @@
 """Whether this node leads the run (rule 11).
 
-* The leader has a *lease* in the store. The first node that sends a keep-alive while the lease is free takes it.
-* A *tenure* is what a node knows and does while it holds the lease.
-* The *register* is the one value of a run that all nodes share. It holds the leader's latest decision. The *replica* is
-  this node's copy of it; ``replica.changes`` counts how often that has changed.
-* The *roster* is the list of all live nodes, which only the leader watches.
-* A leader is *informed* if it has been in contact with the store for a whole TTL. Only then may it count a silent
-  member as lost. A node *lags* if its keep-alives are slow, or often fail.
-
-``Steps[T]`` is a generator that yields calls of the store to the session's driver, and returns a ``T``.
-
-Numbered rules are those of docs/internals/protocol.md. ``rules`` in the code are the settings that all nodes share:
-``--nnodes``, the keep-alive interval and the TTL. ``chance`` is the node's source of random numbers. ``reporter.note``
-keeps a sentence that a later error shows.
+The first node that sends a keep-alive while the lease is free takes it.
 """
 
 from __future__ import annotations

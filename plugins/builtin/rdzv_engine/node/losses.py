@@ -4,17 +4,8 @@ Launchers keep direct connections to each other. A closed connection proves a de
 this host. A silent connection is only a suspicion: this node then asks the silent member, through the register, whether
 it lives. In any doubt it does nothing, and the TTL decides.
 
-* The *register* is the one value of a run that all nodes share. It is written by compare-and-set. Its list ``asked``
-  has the ids of the members that must show at once that they live, at most ``MOST_NAMES``.
-* A *record* is the value that a node writes about itself. It expires after a TTL, unless the node sends keep-alives.
-  A member answers by writing its record again, so that the record's ``seq`` grows.
-* The *roster* is the list of all live records.
-
-``Steps[T]`` is a generator that yields calls of the store to the session's driver, and returns a ``T``.
-
-Numbered rules are those of docs/internals/protocol.md. ``rules`` in the code are the settings that all nodes share:
-``--nnodes``, the keep-alive interval and the TTL. ``rewritten`` returns the next revision of a register, with a new
-write id and the given fields. ``reporter.note`` keeps a sentence that a later error shows.
+The register's list ``asked`` has the ids of the members that must answer. A member does so by writing its record again,
+so that the record's ``seq`` grows.
 """
 
 from __future__ import annotations

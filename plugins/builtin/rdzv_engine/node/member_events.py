@@ -1,9 +1,4 @@
-"""The events that each node takes from the register, each once: hosts that must stay out, and why a round restarts.
-
-The *register* is the one value of a run that all nodes share. It holds the leader's latest decision. A *notice* is the
-warning that workers get before a planned restart or a preemption, so that they can save. A node's *report* is what it
-has told the leader about its workers.
-"""
+"""The events that each node takes from the register, each once: hosts that must stay out, and why a round restarts."""
 
 from __future__ import annotations
 

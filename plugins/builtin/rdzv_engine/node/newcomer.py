@@ -2,17 +2,6 @@
 
 A job with another command or other settings keeps the node out, but only if that job lives. A record does not prove
 that: the record of a killed node stays for a TTL.
-
-* The *register* is the one value of a run that all nodes share. It holds the leader's latest decision. It counts the
-  members of the round (``world``), and those that are ``lost``.
-* A *record* is the value that a node writes about itself. It expires unless the node sends keep-alives.
-* A *life* is one job under a run id, from its first round to its end.
-* The *rules* are the settings that all nodes of a job must share: ``--nnodes`` and the keep-alive options.
-* A *spare* is a node that waits while a round runs without it.
-
-``Steps[T]`` is a generator that yields calls of the store to the session's driver, and returns a ``T``.
-
-Numbered rules are those of docs/internals/protocol.md.
 """
 
 from __future__ import annotations
@@ -201,7 +190,7 @@ class Newcomer:
         view = View(register=register, records=records, members=members)
 
         earlier = self._job_node_ids
-        job_records = nodes_of_job(view, self._settings.rules)  # those of its members and spares
+        job_records = nodes_of_job(view, self._settings.rules)
         self._job_node_ids = frozenset(record.node_id for record in job_records)
         self._is_job_alive = not self._job_node_ids.isdisjoint(earlier)  # a node was found at both checks
         self._check_at = self._clock.monotonic() + ttl + EXPIRY_DELAY

@@ -1,12 +1,4 @@
-"""The two lists of nodes in the store: the roster of live nodes, and the pages of a round's members.
-
-* A *record* is the value that a node writes about itself. The *roster* is the list of all live records.
-* A *page* is a part of the list of a round's members and their ranks.
-* The *register* is the one value of a run that all nodes share. It holds the leader's latest decision.
-* The *history* has the events of a run, as JSON. A *life* is one job in it, from its first round to its end.
-
-``Steps[T]`` is a generator that yields calls of the store to the session's driver, and returns a ``T``.
-"""
+"""The two lists of nodes in the store: the roster of live nodes, and the pages of a round's members."""
 
 from __future__ import annotations
 

@@ -3,10 +3,6 @@
 A session is a generator. What it *yields* is an order: a call on the backend, a sleep, a side task. What
 it is *told* lies in its inbox: what users want, what the watchers saw, how side tasks ended. A thread drives it in
 production (:mod:`rdzv_engine.runtime.runner`), a virtual clock in the simulator; the session cannot tell which.
-
-* The *register* is the one value of a run that all nodes share. It holds the leader's latest decision.
-* A *record* is the value that a node writes about itself. The *roster* is the list of all live records.
-* A *notice* is the warning that workers get before a planned restart or a preemption, so that they can save.
 """
 
 from __future__ import annotations

@@ -4,17 +4,7 @@ The node withdraws its record, as do the others of its job. So each record that 
 node cannot verify that job's register, and takes from it only how long to wait. That is safe: whoever can forge the
 register can delete it too.
 
-* A *run key* signs what a job stores.
-* The *register* is the one value of a run that all nodes share. It holds the leader's latest decision, and is written
-  by compare-and-set. It counts the members of the round (``world``), and those that are ``lost``.
-* A *record* is the value that a node writes about itself. It expires unless the node sends keep-alives.
-* A *life* is one job under a run id, from its first round to its end. ``register.after`` names the life before.
-* A *look* is one read of the register and the records.
-
-``Steps[T]`` is a generator that yields calls of the store to the session's driver, and returns a ``T``.
-
-Numbered rules are those of docs/internals/protocol.md. ``rules`` in the code are the settings that all nodes share:
-``--nnodes``, the keep-alive interval and the TTL.
+A *look* is one read of the register and the records.
 """
 
 from __future__ import annotations

@@ -1,15 +1,6 @@
 """A node's record in the store: announced when it has changed, kept alive, and withdrawn.
 
-* A *record* is the value that a node writes about itself. It expires after a TTL, unless the node sends keep-alives.
-  Its ``seq`` grows with each write. To *announce* is to write it.
-* The *register* is the one value of a run that all nodes share. It holds the leader's latest decision.
-* The *stage* says where this node is: idle, waiting for a round, or in one. The record is built from it.
-* A node whose keep-alives are slow *stretches* its TTL and its keep-alive interval: it multiplies both by one factor.
-
-``Steps[T]`` is a generator that yields calls of the store to the session's driver, and returns a ``T``.
-
-Numbered rules are those of docs/internals/protocol.md. ``rules`` in the code are the settings that all nodes share:
-``--nnodes``, the keep-alive interval and the TTL.
+A node whose keep-alives are slow *stretches* its TTL and its keep-alive interval: it multiplies both by one factor.
 """
 
 from __future__ import annotations
@@ -33,7 +24,7 @@ LONGEST_STRETCH = 8
 """On a slow store, a node's TTL and interval are at most so many times those of the run."""
 
 LEASE_MARGIN = 0.01
-"""Seconds after the end of another node's lease at which this node tries to take it. The value is only a margin."""
+"""Seconds after the end of another node's lease at which this node tries to take it."""
 
 
 def stretch_for(seconds: float, interval: float) -> int:

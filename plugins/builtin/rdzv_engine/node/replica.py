@@ -1,15 +1,4 @@
-"""The register as one node knows it: from the store, or during an outage from its peers.
-
-* The *register* is the one value of a run that all nodes share. It holds the leader's latest decision, and is written
-  by compare-and-set. Its *token* identifies one write. The store *pushes* each new register to the nodes.
-* A *life* is one job under a run id, from its first round to its end. ``register.after`` names the life before.
-* A *run key* signs what a job stores. A node cannot trust a register with another key than its own.
-* A close *by hand* is one by ``set_closed()``.
-
-``Steps[T]`` is a generator that yields calls of the store to the session's driver, and returns a ``T``.
-
-Numbered rules are those of docs/internals/protocol.md.
-"""
+"""The register as one node knows it: from the store, or during an outage from its peers."""
 
 from __future__ import annotations
 

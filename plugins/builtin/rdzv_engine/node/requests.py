@@ -1,13 +1,7 @@
 """What users wait for, besides a round: to close the run, and to know whether it is closed.
 
-The *register* is the one value of a run that all nodes share. It says whether the run is closed, and is written by
-compare-and-set. A close *by hand* is one by ``set_closed()``. A close with ``only_own`` comes from ``shutdown()``, and
-applies only to the round that this node is in. A ``Look`` asks whether the run is closed.
-
-``Steps[T]`` is a generator that yields calls of the store to the session's driver, and returns a ``T``.
-
-Numbered rules are those of docs/internals/protocol.md. ``rules`` in the code are the settings that all nodes share:
-``--nnodes``, the keep-alive interval and the TTL. ``reporter.note`` keeps a sentence that a later error shows.
+A close *by hand* is one by ``set_closed()``. A close with ``only_own`` comes from ``shutdown()``, and applies only to
+the round that this node is in.
 """
 
 from __future__ import annotations

@@ -1,17 +1,4 @@
-"""What a node does when the store lacks something that the node knows (rule 13).
-
-* The *register* is the one value of a run that all nodes share. It holds the leader's latest decision.
-  ``replica.stored`` is the one that this node has last read, and ``replica.known`` the newest one of its own job. Its
-  ``revision`` grows with each write.
-* A *page* is a part of the list of a round's members. A leader that misses one sets ``rollcall`` in the register.
-  ``lease.members`` is the whole list, which only a node that leads or once led has.
-* The *history* has the events of a run. A *life* is one job in it, from its first round to its end.
-* A *run key* signs what a job stores.
-
-``Steps[T]`` is a generator that yields calls of the store to the session's driver, and returns a ``T``.
-
-Numbered rules are those of docs/internals/protocol.md. ``reporter.note`` keeps a sentence that a later error shows.
-"""
+"""What a node does when the store lacks something that the node knows (rule 13)."""
 
 from __future__ import annotations
 

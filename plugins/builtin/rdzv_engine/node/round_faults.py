@@ -1,16 +1,6 @@
 """What one leader sees of the end of one round: each fault once, and how long the next round took to form.
 
-* The *register* is the one value of a run that all nodes share. It holds the leader's latest decision.
-* A *record* is the value that a node writes about itself. Its *report* is the part about the node's round and workers.
-* A *view* has the register and the records of all live nodes. ``view.gone`` are the members without a record, and
-  ``view.withdrawn`` the nodes that have left on purpose or are known to be dead. ``view.reporting`` are the live
-  members that have a report on this round, and ``view.members`` is None if the list of members cannot be read.
-* A *notice* is the warning that workers get before a planned restart or a preemption, so that they can save. A member
-  that must leave soon gives one. A *leaver* is such a member, or one that is *drained*: kept out of the next rounds.
-* A leader is *informed* if it has been in contact with the store for a whole TTL.
-
-Numbered rules are those of docs/internals/protocol.md. ``rules`` in the code are the settings that all nodes share:
-``--nnodes``, the keep-alive interval and the TTL.
+A *leaver* is a member that has given notice, or one that is drained.
 """
 
 from __future__ import annotations

@@ -1,26 +1,9 @@
 """One node's part in a run: the loop that announces it, follows the register and, when it leads, decides.
 
 The *inbox* brings requests of users, and news from the threads that watch the store and the other nodes. A message only
-changes this node's state. Each *turn* of the loop then does what is due, in this order: write or renew the record, read
+changes this node's state. Each turn of the loop then does what is due, in this order: write or renew the record, read
 the register, follow it, answer the users, lead. A call that fails is due again after a moment, so there is no half-done
 state. Nothing here blocks, sleeps, or knows a thread.
-
-* The *register* is the one value of a run that all nodes share. It holds the leader's latest decision, and is written
-  by compare-and-set. Its *token* identifies one write, and the store *pushes* each write to the nodes.
-  ``replica.stored`` is the register as last read, and ``replica.known`` the newest one of this node's own job.
-* A *record* is the value that a node writes about itself: the node *announces* it, and *withdraws* it. It expires after
-  a TTL, unless the node sends keep-alives. A record that *claims* a round says that its node is in that round.
-* The *roster* is the list of all live records.
-* A *life* is one job under a run id, from its first round to its end.
-* A *tenure* is what a node knows and does while it holds the leader's lease. ``lease.tenure`` is None on other nodes.
-* The *stage* says where this node is. ``stage.join`` is set while a user waits for a round, ``stage.assignment`` once a
-  round gives this node a rank, and ``stage.member_of`` once the node has entered that round.
-* An *outage* begins with a failed call, and lasts until the store answers any call. A *trouble* begins with an outage,
-  but lasts until the failed call works again. The two differ on a full store, which answers reads and refuses writes.
-* A node *lags* if its keep-alives are slow or often fail.
-* A *run key* signs what a job stores. A node cannot use a register that has another key.
-* An *order* is what the loop yields to the *driver* that runs it, such as a call of the backend (the *store*), or a
-  sleep. ``Steps[T]`` is a generator that yields orders, is sent their answers, and returns a ``T``.
 
 Each fact has one owner, and only the owner changes it:
 
@@ -34,10 +17,6 @@ Each fact has one owner, and only the owner changes it:
 * :mod:`~rdzv_engine.node.workers`: what this node reports of its workers, and their notices
 * :mod:`~rdzv_engine.node.requests`: what users have asked for, besides a round
 * :class:`Session`: whether this node leaves
-
-Numbered rules are those of docs/internals/protocol.md. ``rules`` in the code are the settings that all nodes share:
-``--nnodes``, the keep-alive interval and the TTL. ``chance`` is the node's source of random numbers. ``reporter.note``
-keeps a sentence that a later error shows.
 """
 
 from __future__ import annotations
@@ -309,7 +288,7 @@ class Session:
 
         self._forget_unreported()  # the store has not refused this node's record in this turn
 
-        trouble_seconds = self.contact.end_trouble(self._clock.monotonic())  # None unless a trouble ends now
+        trouble_seconds = self.contact.end_trouble(self._clock.monotonic())
         if trouble_seconds is not None:
             self.reporter.note(f"the backend answers again after {trouble_seconds:.1f} s")
             self.reporter.emit(StoreBack, outage=trouble_seconds)  # for users, the whole trouble is one outage

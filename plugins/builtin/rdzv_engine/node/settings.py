@@ -1,10 +1,4 @@
-"""The settings of a session.
-
-The *register* is the one value of a run that all nodes share, and the *pages* list the members of a round.
-
-Numbered rules are those of docs/internals/protocol.md. ``rules`` in the code are the settings that all nodes share:
-``--nnodes``, the keep-alive interval and the TTL.
-"""
+"""The settings of a session."""
 
 from __future__ import annotations
 

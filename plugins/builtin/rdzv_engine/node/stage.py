@@ -1,11 +1,4 @@
-"""The stage of a node: one value, and all moves from one stage to the next. docs/internals/protocol.md draws them.
-
-* A node is *at the barrier* when it is ready for the next round.
-* A *record* is the value that a node writes about itself. It is built from the stage. Its *report* is the part about
-  the node's round and workers, and its *claim* names the round that the node is in.
-* The *register* is the one value of a run that all nodes share. It holds the leader's latest decision.
-* A *life* is one job under a run id, from its first round to its end.
-"""
+"""The stage of a node: one value, and all moves from one stage to the next. docs/internals/protocol.md draws them."""
 
 from __future__ import annotations
 

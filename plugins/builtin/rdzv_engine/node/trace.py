@@ -1,7 +1,4 @@
-"""The last events in the loop of a node, for the report of an internal error.
-
-A *message* is what the loop takes from its inbox. An *order* is what it asks its driver to do, such as a call.
-"""
+"""The last events in the loop of a node, for the report of an internal error."""
 
 from __future__ import annotations
 
@@ -33,7 +30,7 @@ class Trace:
             text = what.name
         elif type(what) is StateSeen:  # the store has pushed the run's shared state
             text = what.data[:_LONGEST_STATE]
-        elif type(what) is Connected or type(what) is Hosted:  # the result of connecting to, or opening, rank 0's store
+        elif type(what) is Connected or type(what) is Hosted:
             text = f"{what.round_id} {what.error}" if what.error else what.round_id
         elif type(what) is RosterSeen:  # the store has pushed the list of nodes
             text = f"{len(what.roster.records)} live, {len(what.roster.withdrawn)} withdrawn"

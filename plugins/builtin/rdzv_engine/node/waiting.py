@@ -1,15 +1,4 @@
-"""Tells people what a node waits for, and why its time has run out.
-
-* The *register* is the one value of a run that all nodes share. It holds the leader's latest decision.
-* A *record* is the value that a node writes about itself. Only the leader watches all of them. ``lease.tenure`` is what
-  the leader knows, and is None on other nodes.
-* The *stage* says where this node is. ``stage.join`` is set while it waits for a round.
-* The *last call* is the wait for more nodes once a round has its minimum.
-
-``Steps[T]`` is a generator that yields calls of the store to the session's driver, and returns a ``T``.
-
-``rules`` in the code are the settings that all nodes share: ``--nnodes``, the keep-alive interval and the TTL.
-"""
+"""Tells people what a node waits for, and why its time has run out."""
 
 from __future__ import annotations
 
@@ -201,7 +190,7 @@ class WaitReports:
                     else:
                         names[rank] = f"{record.addr} (rank {rank})"
 
-        awaited = some(list(names.values()), NAMED)  # it names the first few, and counts the rest
+        awaited = some(list(names.values()), NAMED)
         if awaited:
             self._reporter.emit(FinishAwaited, round=register.round, reason=f"not finished: {awaited}")
 

@@ -1,16 +1,4 @@
-"""What a member knows about the work of its round: the report for the leader, and notices (rules 17 to 19).
-
-* A *record* is the value that a node writes about itself. Its *report* is the part about the node's round and workers.
-* The *register* is the one value of a run that all nodes share. It holds the leader's latest decision.
-* A *notice* is the warning that workers get before a planned restart or a preemption, so that they can save. A *soft*
-  one lasts longer while they save; a *hard* one does not.
-* The *stage* says where this node is. ``stage.own_report`` is the report that its record has, or is about to get.
-* A *stall* says that the workers report no progress. A *standstill* says that their counts of collectives do not move.
-* A *position* describes the workers of a standstill that are at one place in the code: whether they wait or work, and
-  how many collectives they have ``begun`` in each process group. They are *mute* if these counts are unknown.
-
-Numbered rules are those of docs/internals/protocol.md.
-"""
+"""What a member knows about the work of its round: the report for the leader, and notices (rules 17 to 19)."""
 
 from __future__ import annotations
 
@@ -184,7 +172,7 @@ def _updated(report: Report, news: WorkerNews, *, lasted: float, restart: Restar
         case WorkersSaved():
             return _with_save(report, news)
 
-        case CheckFailed(reason):  # a health check keeps this node out of the next round
+        case CheckFailed(reason):
             first_reason = report.unfit or storable(reason) or "?"  # an empty text would mean that no check has failed
             return replace(report, unfit=first_reason, stopped=True)
 
@@ -203,7 +191,6 @@ def _with_end(report: Report, news: WorkersEnded, *, lasted: float, restart: Res
 
     step = None if news.step is None else _storable_count(news.step)
     stopped = news.stopped or report.stopped  # once all workers have stopped, later news does not undo that
-    # ``advanced`` says that the workers have got further, even if ``step`` does not show it.
     return replace(report, step=step, advanced=news.advanced, stopped=stopped)
 
 

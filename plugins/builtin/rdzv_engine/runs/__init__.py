@@ -1,4 +1,7 @@
-"""Look at runs from outside: what they do, and what has happened to them."""
+"""Look at runs from outside: what they do, and what has happened to them.
+
+The shared words are in ``docs/internals/glossary.md``. A job has *stopped* if all its nodes have gone before its end.
+"""
 
 from rdzv_core.errors import visible
 from rdzv_engine.history.entries import JobStopped

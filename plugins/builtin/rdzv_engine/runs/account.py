@@ -1,8 +1,7 @@
 """The summary of a job: how long it ran, and what its faults have cost.
 
-It is made from the run's *history*, the log of events in the backend. A job has *stopped* if all its nodes have gone
-before its end. A killed node cannot write that, so one member keeps writing a *sign of life*, and the last one tells
-when the job has stopped. A *pause* is a stop by Ctrl-C. An *outage* is any other time in which the job had no nodes.
+It is made from the run's history. A *pause* is a stop by Ctrl-C. An *outage* is any other time in which the job had no
+nodes.
 """
 
 from __future__ import annotations

@@ -1,12 +1,6 @@
 """What a person can ask of a running job: a restart, and that a host stays out.
 
-Both are changes of the *register*, the one value of a run that all nodes share. A *notice* is the time that workers get
-to save before a restart. A *hard* one ends on time, and a *soft* one lasts longer while they are still saving.
-
-To *drain* a host is to keep it out of the run. A *spare* is a node that waits while a round runs without it. A *view*
-is a snapshot of the register, and of what each node has stored about itself.
-
-``rewrite(backend, change)`` sets the fields that ``change`` returns, by compare-and-set. None leaves all as they are.
+Both are changes of the register.
 """
 
 from __future__ import annotations

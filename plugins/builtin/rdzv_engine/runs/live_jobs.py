@@ -1,10 +1,8 @@
 """Reads from outside which jobs are in a run, whatever their run keys. It only helps to choose a run.
 
-The *register* is the one value of a run that all nodes share, and names the job of its latest round. Each node stores a
-*record* about itself, which expires without keep-alives. The *history* lasts for days after both have expired.
+The register and the records name their job. The history lasts for days after both have expired.
 
-A ``Job`` is the evidence of which job a node belongs to, such as its command and the master address on its command
-line. Nodes of one job may spell that address differently, and so begin in different runs, until some of them move.
+Nodes of one job may spell their master differently, and so begin in different runs, until some of them move.
 """
 
 from __future__ import annotations

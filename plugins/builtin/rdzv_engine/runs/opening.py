@@ -33,7 +33,7 @@ def open_run(
     Raises:
         ValueError: The endpoint or the backend is missing or wrong.
     """
-    endpoint = clean(endpoint or "")  # without the spaces and quotes around it
+    endpoint = clean(endpoint or "")
     given_name = clean(backend or "")
     backend = name_in_registry(given_name or _backend_of(endpoint))
 

@@ -1,15 +1,10 @@
 """Reads the history of a run, and what it adds to the present: hosts, failures, and the end.
 
-Several nodes write a history, so its events may come late or twice. A job has *stopped* if all its nodes have gone
-before its end. A killed node cannot write that, so a member keeps writing a ``JobStopped`` in advance: a *sign of
-life*. It counts only if it turns out that no node was left after it.
+Several nodes write a history, so its events may come late or twice. A sign of life counts as the job's stop only if it
+turns out that no node was left after it.
 
 A round has two events: the leader's *decision* to form it (``RoundDecided``), and its *completion*, which rank 0 writes
-when it has joined (``RoundCompleted``). A member that *gives notice* announces that it leaves soon, as at a preemption.
-A host is *unfit* if it fails its health checks, and *drained* if the leader keeps it out of the next rounds.
-
-``Notes`` sums up the events of one round, and ``Past`` those of one job. ``visible`` replaces the control characters in
-a text from the store.
+when it has joined (``RoundCompleted``).
 """
 
 from __future__ import annotations

@@ -1,10 +1,6 @@
 """Reads what a run is doing now, and changes its register.
 
-The *register* is the one value of a run that all nodes share. It holds the leader's latest decision, and expires unless
-a leader renews it. Each node stores a *record* about itself, and the *roster* lists the live ones. *Pages* list the
-members of a round. With a *run key*, all of these are signed. A record expires one *TTL* after its node's last
-keep-alive. The *history* is the run's log of events. A run's *silence* is the time since a leader last renewed the
-register. A *view* is a snapshot of the register, the records and the members.
+The register expires unless a leader renews it. A run's *silence* is the time since the last renewal.
 """
 
 from __future__ import annotations
@@ -211,7 +207,7 @@ def rewrite(backend: CoordinationBackend, change: Callable[[Register], dict[str,
             return register
 
         write_id = token_hex(WRITE_ID_BYTES)
-        changed = rewritten(register, write_id=write_id, **changes)  # the next revision of the register
+        changed = rewritten(register, write_id=write_id, **changes)
         answer = backend.set_state(encode_register(changed), token)
         if answer is None:
             return None  # the register has expired meanwhile

@@ -1,4 +1,7 @@
-"""The engine's I/O: everything that waits, or that uses a clock, a thread, a socket or a store."""
+"""The engine's I/O: everything that waits, or that uses a clock, a thread, a socket or a store.
+
+The shared words are in ``docs/internals/glossary.md``. *Peers* are direct connections between the launchers of a round.
+"""
 
 from rdzv_core.errors import refuse_windows
 

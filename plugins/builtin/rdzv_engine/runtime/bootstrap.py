@@ -3,10 +3,6 @@
 Rank 0 opens a *new* TCPStore on another port for every round, also when it stays rank 0: restarted workers that met
 the keys of the last round would hang. A store lives until the round after it is complete, since workers of other
 nodes may still be talking to it.
-
-An *assignment* is one node's place in a round: the round's number and id, the node's rank, and the number of members.
-
-A ``Bootstrap`` is the address of rank 0's store.
 """
 
 from __future__ import annotations

@@ -1,13 +1,4 @@
-"""Puts the parts of one node together, as its options say.
-
-The *session* is the node's state machine, and the *runner* drives it with threads. A *record* is the value that a node
-writes about itself. It expires unless the node sends keep-alives. A backend of *level 1* can only read and write one
-value. One of *level 2* also keeps records, and wakes nodes that wait. The *TTL* is the time after which a record
-expires. *Peers* are direct connections between launchers, which show a lost node sooner than the TTL does.
-
-With a *run key*, nodes sign all that they store. A node's *policy* has the options by which it decides while it leads.
-The numbered rules are those of ``docs/internals/protocol.md``.
-"""
+"""Puts the parts of one node together, as its options say."""
 
 from __future__ import annotations
 
@@ -104,7 +95,7 @@ def build_runner(
         _session_settings(run_id, backend.name, min_nodes, max_nodes, values),
         clock=clock,
         chance=_own_random_generator(),
-        emit=fan_out(history) if history else fan_out(),  # fan_out() passes each event on to listeners
+        emit=fan_out(history) if history else fan_out(),
     )
 
     # Warn if a launcher of an earlier attempt still runs on this host.

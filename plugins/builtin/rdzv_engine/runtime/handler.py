@@ -2,17 +2,6 @@
 
 No method here does I/O. The runner's threads do; the caller waits for a promise, so that an exception raised by a
 signal handler can come out of any line without leaving a half-read answer or a held lock behind.
-
-The *session* is the node's state machine, and the *runner* drives it. The *register* is the one value of a run that all
-nodes share, and holds the leader's latest decision. *News* is what this node has last learned about its round.
-
-A *notice* is the warning that workers get before a planned restart or a preemption, so that they can save. A *hard*
-notice ends on time, because a node must leave. A *soft* one lasts longer while workers are saving.
-
-``@gained`` names the parameters that a method has gained since a release, so that a subclass whose override lacks them
-still works. The ``kind`` of a leave says in one word why the node leaves, such as ``preempted``; the ``reason`` says it
-to people. The session's ``reporter`` emits events, and its ``add_context()`` completes an error before it is raised.
-The numbered rules are those of ``docs/internals/protocol.md``.
 """
 
 from __future__ import annotations

@@ -1,9 +1,8 @@
 """Writes the history of a run: its rounds, its losses, how it ended, or why no round formed.
 
-The *history* is a list of events in the backend, which outlasts the job. Two kinds of entries are special:
+Two kinds of entries are special:
 
-- A *sign of life* says that the job still ran at some time. The last one shows when a job was killed. The node that
-  writes them is the *witness*: rank 0, or a leader that sees members of its round go.
+- Signs of life show when a job was killed. They come from rank 0, or from a leader that sees members of its round go.
 - *Totals* sum up all earlier entries, because a backend keeps only the last 200.
 """
 
@@ -159,7 +158,7 @@ class History:
         for pause in RETRY_PAUSES:
             try:
                 with as_our_errors(may_write=True):
-                    self._backend.remember(entry, self._ttl)  # appends to the history
+                    self._backend.remember(entry, self._ttl)
             except RendezvousConnectionError:
                 is_closing = self._closing.wait(pause)
                 if is_closing:

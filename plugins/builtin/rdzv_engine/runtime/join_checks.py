@@ -1,16 +1,9 @@
 """Asks the hooks that may keep a node out, before and after a join.
 
-A *veto* is the reason that such a hook gives, and a member with one is *unfit*. It usually leaves. But if most members
-are unfit, the fault is not that of a host: a shared folder may be away, and a replacement would fail too. Then all wait
-for the checks to pass (rule 21).
+A member with a veto usually leaves. But if most members are unfit, the fault is not that of a host: a shared folder may
+be away, and a replacement would fail too. Then all wait for the checks to pass (rule 21).
 
-The leader counts the unfit members, and writes the result into the *register*: the one value of a run that all nodes
-share. *News* is what a node has last learned about its round. A *notice* is the warning that workers get before a
-planned restart or a preemption, so that they can save.
-
-The *session* is the node's state machine, and the *runner* drives it. In the session, ``follower`` knows the node's
-round, ``contact`` whether the store answers, and ``presence.identity`` is what the node has stored about itself. The
-numbered rules are those of ``docs/internals/protocol.md``.
+The leader counts the unfit members, and writes the result into the register.
 """
 
 from __future__ import annotations

@@ -1,8 +1,4 @@
-"""Warns if an older launcher on this host has the same ``--node-rank``: a *leftover* of an earlier attempt, perhaps.
-
-A *record* is the value that a node writes about itself. The *roster* has the live records of a run, in order of
-arrival. A *notice* is the warning that workers get before a planned restart or a preemption, so that they can save.
-"""
+"""Warns if an older launcher on this host has the same ``--node-rank``: a *leftover* of an earlier attempt, perhaps."""
 
 from __future__ import annotations
 

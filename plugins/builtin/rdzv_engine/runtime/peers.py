@@ -10,8 +10,8 @@ Both ends send lines:
 
 - The *greeting* comes first, and has the node's id.
 - A *plea* says that some members live, but cannot reach the store. It keeps them from counting as lost.
-- *News* is the sender's *register*: the one value of a run that all nodes share, with the leader's latest decision. It
-  answers a plea, and comes before a goodbye, unless this connection has had it already.
+- *News* is the sender's register. It answers a plea, and comes before a goodbye, unless this connection has had it
+  already.
 - The *goodbye* says that the sender closes the connection, and has not died.
 
 Older releases take any line after the greeting for a goodbye. So the end of a greeting says what its sender
@@ -483,7 +483,7 @@ class Peers:
 
         try:
             set_keep_alive(connection, idle=PROBE_SECONDS, interval=PROBE_SECONDS, probes=PROBES)
-            writer.write(self._node_id.encode() + _TAKES_NEWS)  # this node's greeting
+            writer.write(self._node_id.encode() + _TAKES_NEWS)
             greeting = await reader.readline()
             peer = greeting.decode("ascii", "replace").strip()
             self._add_connection(peer, writer, greeting)

@@ -38,7 +38,7 @@ class Probe:
         """
         # Usually a short timeout is enough to detect a firewall. But in a large round, rank 0's queue of connections
         # may be full, and then drops packets just as a firewall does. In that case, wait for the whole timeout.
-        system_limits = read_sysctl("net.core.somaxconn")  # one value, or none if this system hides it
+        system_limits = read_sysctl("net.core.somaxconn")
         backlog = min((BACKLOG, *system_limits))
         connections = 2 * world  # each member makes this probe, and the connection of torch's client
         may_be_full = connections > backlog

@@ -1,9 +1,7 @@
 """Carries the register from one launcher to another, for those that cannot reach the store (rule 8).
 
-The *register* is the one value of a run that all nodes share. It holds the leader's latest decision. A member that did
-not learn of it would keep its workers running beside those of the next round.
-
-The numbered rules are those of ``docs/internals/protocol.md``.
+A member that did not learn of the leader's latest decision would keep its workers running beside those of the next
+round.
 """
 
 from __future__ import annotations

@@ -1,9 +1,7 @@
 """Drives a session with real threads, a real clock and a real backend.
 
-The *session* is the node's state machine. It is a generator that does no I/O: it reads *messages*, and yields *orders*,
-such as a call of the backend. Two orders may hang, and run beside it as *side tasks*: opening the store of a round, and
-connecting to it. *Watchers* are threads that wait for changes in the backend. One waits for the *register*, the one
-value of a run that all nodes share, which holds the leader's latest decision.
+The session does no I/O: it reads messages, and yields orders. Two orders may hang, and run beside it as *side tasks*:
+opening the store of a round, and connecting to it. *Watchers* are threads that wait for changes in the backend.
 
 One thread at a time runs the session. A watcher or a side task that has a message runs it itself, so that no other
 thread must be woken first. The session's own thread runs it when a time has come, for users, and for messages that
@@ -12,12 +10,7 @@ found it busy. A user's thread never does: a signal handler may raise an excepti
 If a message of the register's watcher makes the session order a side task, the watcher's thread does that task itself.
 If the task takes long, a new thread takes over the watch.
 
-*Peers* are direct connections between the launchers of a round. *Lock files* show which nodes have died on this host.
-Both show a death sooner than missed keep-alives do. The *history* is the run's log of events in the backend.
-
-In the session, ``follower.stage`` says where the node is, such as in a join or in a round, and ``replica`` is its copy
-of the register. An *assignment* is the node's round and its rank there. The numbered rules are those of
-``docs/internals/protocol.md``.
+Peers and lock files both show a death sooner than missed keep-alives do.
 """
 
 from __future__ import annotations
@@ -111,7 +104,7 @@ class Runner:
             self._attach_peers(peers)
         self._watchers = Watchers(backend, self._deliver)
         self._placement_hook: PlacementHook | None = None
-        self._shares_store = shares_agent_store()  # whether the workers use the launchers' store of a round
+        self._shares_store = shares_agent_store()
 
         self._pid = os.getpid()
         self._start_lock = threading.Lock()
@@ -124,7 +117,7 @@ class Runner:
         """Released to wake the session's thread. It is no ``threading.Event``, which is unsafe in a signal handler."""
 
         self._session_lock = threading.Lock()  # guards the session, and the attributes below
-        self._steps = session.run()  # the generator that yields the session's orders
+        self._steps = session.run()
         self._pending_task: Task | None = None
         """A side task that the session has ordered, and no thread has taken yet."""
         self._due_at = math.inf
@@ -291,11 +284,11 @@ class Runner:
     def _execute(self, order: Order) -> object:
         """Do what the session has ordered, and return the answer; None for an order without one."""
         match order:
-            case Call():  # a method of the backend
+            case Call():
                 with as_our_errors(may_write=True):
                     return getattr(self.backend, order.name)(*order.args, **order.kwargs)
 
-            case Connect() | Host():  # connect to the store of a round, or open it
+            case Connect() | Host():
                 # Leave the side task for the thread that runs the session, which takes it when the session sleeps. It
                 # can take only one task, so an earlier task that is still pending gets a new thread.
                 self._start_pending_task()
@@ -304,7 +297,7 @@ class Runner:
             case WatchRoster():  # start or stop watching the list of live nodes, which only a leader does
                 self._watchers.watch_roster(order)
 
-            case Locate():  # find this node's own address
+            case Locate():
                 return self.stores.locate()
 
             case FindDead():  # find the nodes that have died on this host

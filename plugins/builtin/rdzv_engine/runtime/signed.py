@@ -1,12 +1,6 @@
 """Signs what nodes store: without the key, write access to the store is not enough to take part in a run.
 
-These values are signed:
-
-- The *register* is the one value of a run that all nodes share. It holds the leader's latest decision, and is written
-  by compare-and-set. A *token* identifies one write of it.
-- A *record* is the value that a node writes about itself. The *roster* has the live records of a run.
-- A *page* is a part of the list of a round's members. The pages of one round are a *group*.
-- An *entry* is one event in the history of a run.
+That covers the register, the records, the pages, and the entries of the history.
 """
 
 from __future__ import annotations

@@ -1,11 +1,8 @@
 """The two threads that block at the store: one for the register, and one for the roster while the node leads.
 
-The *register* is the one value of a run that all nodes share. It holds the leader's latest decision, and its *token*
-changes with each write. The *roster* has the live records of a run: the values that the nodes write about themselves.
-
-The watchers pass what they see to the *session*, the node's state machine. The backend ends a wait early, without a new
-register, if the register is lost or the leader has stepped down. The watcher then sends a *nudge*, which makes the
-session ask the store at once with a keep-alive.
+The watchers pass what they see to the session. The backend ends a wait early, without a new register, if the register
+is lost or the leader has stepped down. The watcher then sends a *nudge*, which makes the session ask the store at once
+with a keep-alive.
 """
 
 from __future__ import annotations

@@ -1,7 +1,6 @@
 """The protocol's values as bytes: versioned JSON with strict types and limits. ``docs/internals/wire.md`` describes it.
 
-There are three values. The *register* is the one value of a run that all nodes share. A *record* is the value that a
-node writes about itself. A *page* is a part of the list of a round's members.
+There are three values: the register, a record and a page.
 
 Any fault in the bytes is a ``RendezvousStateError``. A value that no reader would accept is refused with the same error
 when it is written, so that one bad node fails alone.

@@ -1,4 +1,4 @@
-"""Turns a value into JSON and back, by way of its *form*: the class that declares its stored fields and their limits.
+"""Turns a value into JSON and back, by way of its form.
 
 Each function takes ``what``, the name of the value for an error message.
 """
@@ -63,8 +63,8 @@ def read_form(data: bytes, form: type[_F], limit: int, what: str) -> _F:
     try:
         stored = msgspec.json.decode(data, type=form)
 
-        # Texts get into logs, so they must have no control characters. JSON has those as escapes or beyond ASCII, so
-        # most values can skip this slow step.
+        # Texts get into logs, so they must have no control characters. JSON has all but DEL as escapes or beyond
+        # ASCII, so most values can skip this slow step. A DEL in such a value stays.
         may_have_control_characters = b"\\" in data or not data.isascii()
         if may_have_control_characters:
             printable = _make_printable(msgspec.to_builtins(stored))
@@ -93,7 +93,7 @@ def _make_printable(value: Any) -> Any:
 
 
 def _explain_unreadable(data: bytes, error: Exception) -> str:
-    """Say why ``data`` cannot be decoded, and what to do. With a *run key*, nodes sign each value that they store."""
+    """Say why ``data`` cannot be decoded, and what to do."""
     # If a value's signature is wrong, mark_wrongly_signed() has replaced it with no bytes, or put this mark before it.
     if not data or data.startswith(WRONG_SIGNATURE):
         return (

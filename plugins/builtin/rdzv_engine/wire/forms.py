@@ -102,7 +102,7 @@ class _Ledger(Form):
 
 
 class RegisterForm(Form):
-    """The one value of a run that all nodes share."""
+    """The stored register."""
 
     v: _Version
     life: _Id
@@ -141,7 +141,7 @@ class _Claim(Form):
 
 
 class RecordForm(Form):
-    """The value that a node writes about itself. It gets no new fields: the oldest nodes would refuse them."""
+    """A stored record. It gets no new fields: the oldest nodes would refuse them."""
 
     v: _Version
     node_id: _Id

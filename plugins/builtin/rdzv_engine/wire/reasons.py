@@ -1,7 +1,6 @@
 """The kind of a restart or a drain, which is stored as words of its reason.
 
-Older nodes look for these words, so they must stay. Only this module reads them. To *drain* a host is to keep it out of
-the next rounds.
+Older nodes look for these words, so they must stay. Only this module reads them.
 """
 
 from __future__ import annotations

@@ -1,8 +1,4 @@
-"""A node's record as bytes.
-
-A *record* is the value that a node writes about itself. The *report* in it is about the node's workers. Its ``attrs``
-are texts from hook plugins. Each record says which *minor version* of the stored format its node knows.
-"""
+"""A node's record as bytes."""
 
 from __future__ import annotations
 

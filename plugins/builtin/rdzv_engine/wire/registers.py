@@ -1,10 +1,4 @@
-"""The register and the pages as bytes.
-
-The *register* is the one value of a run that all nodes share. It lists the hosts that are *drained*, that is, kept out
-of the next rounds, and has a *ledger* of the last failures. A *page* is a part of the list of a round's members.
-
-A *form* is the class that declares the stored fields of a value, and their limits.
-"""
+"""The register and the pages as bytes."""
 
 from __future__ import annotations
 

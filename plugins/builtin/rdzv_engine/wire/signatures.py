@@ -1,7 +1,4 @@
-"""Where a stored value has its signature, if the run has a key. :mod:`rdzv_engine.runtime.signed` makes and checks it.
-
-The *register* is the one value of a run that all nodes share.
-"""
+"""Where a stored value has its signature, if the run has a key. ``runtime/signed.py`` makes and checks it."""
 
 from __future__ import annotations
 

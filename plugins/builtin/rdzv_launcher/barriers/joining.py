@@ -1,6 +1,6 @@
 """Joins until a round has formed whose members all reach the store of its rank 0.
 
-A *spare* is a node that the current round does not need. It waits for a later round, without a timeout.
+A spare waits for a later round, without a timeout.
 """
 
 from __future__ import annotations

@@ -9,7 +9,7 @@ An agent whose workers have succeeded waits for all other agents, for up to five
 for another. This store lets the supervisor wait for the outcome of the job instead.
 
 The prefix of a key tells what it is for: ``ROLE`` and ``RANKS`` the exchange of roles, and ``TERMINAL`` the exit
-barrier. ``ROLES.holds`` means that the installed torch understands the answers that this store makes up.
+barrier.
 """
 
 from __future__ import annotations

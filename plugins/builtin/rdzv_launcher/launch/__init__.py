@@ -1,1 +1,11 @@
-"""What a launcher was asked to run: its arguments, its variables, its job and its plugins."""
+"""What a launcher was asked to run: its arguments, its variables, its job and its plugins.
+
+The shared words are in ``docs/internals/glossary.md``. This package adds:
+
+* *Typed* means as the command gives it.
+* A *companion* is a variable that replaces an argument of torchrun under the override, such as ``RDZV_NNODES``.
+* A *protection* is an option or a variable that asks for something that torch does not do for a job of one node, such
+  as a timeout for hangs.
+* A job has its *own store* if it hosts the rendezvous at the master, as it would with torch. Other jobs share a store,
+  and only their run ids keep them apart.
+"""

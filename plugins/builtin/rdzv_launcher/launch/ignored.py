@@ -1,7 +1,4 @@
-"""Finds the options and variables of rdzv-core that a job on torch's own backend ignores.
-
-A *companion* is a variable that replaces an argument of torchrun under ``RDZV_OVERRIDE``, such as ``RDZV_NNODES``.
-"""
+"""Finds the options and variables of rdzv-core that a job on torch's own backend ignores."""
 
 from __future__ import annotations
 

@@ -1,9 +1,6 @@
 """Gathers the evidence of which job a launcher belongs to.
 
 ``rdzv_engine/machine/jobs.py`` compares the evidence.
-
-*Typed* means as the command gives it, and the *master* is the typed endpoint. The *tag* keeps jobs apart that have the
-same default run id. It names the command, and the *launch*: the nodes that were started together with this one.
 """
 
 from __future__ import annotations

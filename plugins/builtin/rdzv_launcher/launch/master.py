@@ -1,8 +1,4 @@
-"""The master of a launcher's command: which machine that is, and who still connects to it.
-
-The *master* is the endpoint at which torch's own rendezvous would listen. *Typed* means as the command gives it.
-A *spelling* of the master is its name or its address: the nodes of one job may have typed either.
-"""
+"""The master of a launcher's command: which machine that is, and who still connects to it."""
 
 from __future__ import annotations
 

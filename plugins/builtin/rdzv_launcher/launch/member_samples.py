@@ -3,7 +3,8 @@
 All samples are one value in the store of the round. It soon has each common value, and then a member needs one call to
 offer its own, and one to read them. So the cost for a member does not grow with the size of the job.
 
-A *topic* is one thing that the members compare, such as the version of torch.
+A *topic* is one thing that the members compare, such as the version of torch. A sample is here one of its values, with
+the host of a member that has it.
 """
 
 from __future__ import annotations

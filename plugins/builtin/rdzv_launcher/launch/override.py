@@ -2,13 +2,8 @@
 
 ``rdzv_core_torchrun`` brings the launcher here, and ``docs/launchers.md`` describes the variables.
 
-*Typed* means as the command gives it. The *master* is the typed endpoint, and a *spelling* of it is its name or its
-address. A job has its *own store* if it hosts the rendezvous at the master, as it would with torch. Other jobs share a
-store, and only their run ids keep them apart.
-
-A *companion* is a variable that replaces an argument of torchrun, such as ``RDZV_NNODES``. A *protection* is an option
-that asks for something that torch does not do for a job of one node, such as a timeout for hangs. ``DYNAMIC`` and
-``STATIC`` are the names of torch's two built-in backends; ``DYNAMIC`` also names our backend that needs no server.
+``DYNAMIC`` and ``STATIC`` are the names of torch's two built-in backends; ``DYNAMIC`` also names our backend that needs
+no server.
 """
 
 from __future__ import annotations
@@ -269,7 +264,7 @@ def _for_one_node(params: Any, variables: Mapping[str, str]) -> Override:
         backend, endpoint = _read_store(variables[OVERRIDE])
 
     plain_id = read_run_id(variables) or "one-node"
-    random_suffix = secrets.token_hex(nbytes=4)  # eight hexadecimal digits
+    random_suffix = secrets.token_hex(nbytes=4)
     run_id = f"{plain_id}@{random_suffix}"
 
     master = Master.read(params.endpoint)

@@ -1,8 +1,4 @@
-"""Chooses the run id of a job under ``RDZV_OVERRIDE``, and the ids that it may take in its place.
-
-The *master* is the endpoint in the command. A *spelling* of it is its name or its address: the nodes of one job may
-have typed either. A job has its *own store* if it hosts the rendezvous at the master, where no other job comes.
-"""
+"""Chooses the run id of a job under ``RDZV_OVERRIDE``, and the ids that it may take in its place."""
 
 from __future__ import annotations
 

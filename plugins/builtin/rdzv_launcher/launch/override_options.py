@@ -1,8 +1,4 @@
-"""Turns the ``--rdzv-conf`` of a command for torch's own backend into our options, under ``RDZV_OVERRIDE``.
-
-*Typed* means as the command gives it. A job has its *own store* if it hosts the rendezvous at the typed endpoint, as it
-would with torch.
-"""
+"""Turns the ``--rdzv-conf`` of a command for torch's own backend into our options, under ``RDZV_OVERRIDE``."""
 
 from __future__ import annotations
 

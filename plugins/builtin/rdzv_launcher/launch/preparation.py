@@ -1,10 +1,4 @@
-"""Prepares one agent's launch before its first join: its workers' variables, its plugins, and what names its job.
-
-An *override* is what ``RDZV_OVERRIDE`` puts in the place of torch's own backend. The *master* is the endpoint in the
-command, and *typed* means as the command gives it. A *standby* is a process that ``warm_workers`` starts early.
-The *relay* forwards the master's port to the TCPStore of each round, in a job of one node. A *spare* is a node that
-waits while a round runs without it.
-"""
+"""Prepares one agent's launch before its first join: its workers' variables, its plugins, and what names its job."""
 
 from __future__ import annotations
 

@@ -1,8 +1,5 @@
 """Finds the run of a job under ``RDZV_OVERRIDE``, on a store that other jobs use too.
 
-The *master* is the endpoint in the command. A *spelling* of it is its name or its address, and each gives a different
-run id. A *record* is the value that a node writes about itself. It expires unless the node sends keep-alives.
-
 A job in a run has one of three states:
 
 * ``settled``: it has live nodes that stay in this run, because it has begun, or they are of an older release;

@@ -1,8 +1,4 @@
-"""The names of ``RDZV_OVERRIDE`` and its companions, and the warnings for those that have no effect.
-
-A *companion* is a variable that replaces an argument of torchrun. A *protection* is an option or a variable that asks
-for something that torch does not do for a job of one node, such as a timeout for hangs.
-"""
+"""The names of ``RDZV_OVERRIDE`` and its companions, and the warnings for those that have no effect."""
 
 from __future__ import annotations
 

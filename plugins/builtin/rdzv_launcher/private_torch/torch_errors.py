@@ -1,8 +1,6 @@
 """Gives our errors torch's classes too, which the agent catches, and decides how an error ends torchrun.
 
-The *last line* says why a job has failed. It travels with the exception, so that it is logged after torch's own report.
-The *outcome* says how the whole job has ended, such as ``failed``. A *veto* is the refusal of a node by a health check
-or a drain. ``under_the_launcher()`` is true in torchrun, and false in a program that uses torch's agent as a library.
+The last line travels with the exception, so that it is logged after torch's own report.
 """
 
 from __future__ import annotations

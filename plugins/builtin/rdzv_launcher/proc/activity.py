@@ -3,9 +3,9 @@
 It may be in one long call, or wait for its threads or children. Monitors, heartbeats and logs go on during a hang.
 So a small use of the machine counts only for the main thread, and for the helpers of a task that it waits for.
 
-The *program* is the process that trains; its main thread has the same id. A *helper* is one of its other Python
-threads, or any thread of another process of the worker. A *task* is a thread, a pool or a child that the main thread
-waits for. A *move* is a step or a collective. Work is only looked for while the worker makes no move.
+The main thread has the same id as the program's process. A *helper* is one of the program's other Python threads, or
+any thread of another process of the worker. A *task* is a thread, a pool or a child that the main thread waits for.
+Work is only looked for while the worker makes no move.
 """
 
 from __future__ import annotations

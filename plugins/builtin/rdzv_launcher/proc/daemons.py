@@ -1,8 +1,4 @@
-"""Tells the daemons of a worker apart while it is stopped: an upload must go on, and a server must free its port.
-
-The *family* of a worker is the process that the launcher has started, and all that come from it. Those that are still
-in the worker's session are *attached*, and the others are *daemons*.
-"""
+"""Tells the daemons of a worker apart while it is stopped: an upload must go on, and a server must free its port."""
 
 from __future__ import annotations
 

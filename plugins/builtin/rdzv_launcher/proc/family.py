@@ -1,8 +1,6 @@
 """The processes of one worker. They are found from the launcher downwards, so no other process can be among them.
 
-The *family* of a worker is the *first* process, which the launcher has started, and all that come from it. These are
-its *members*. Those that are still in the worker's session are *attached*. The *program* is the one that trains, and a
-*wrapper*, such as a shell, may be above it.
+Here, a *member* is one process of a family.
 
 Linux uses the id of an ended process again. So a process is known by its id together with the time of its start.
 """

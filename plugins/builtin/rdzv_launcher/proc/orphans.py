@@ -1,7 +1,6 @@
 """Makes the launcher the parent of its workers' orphans, and reaps them.
 
 So a process whose parent has died can still be found without a search of the host, and its exit status is not lost.
-The *family* of a worker is the process that the launcher has started, and all that come from it.
 """
 
 from __future__ import annotations

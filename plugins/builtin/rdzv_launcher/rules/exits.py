@@ -1,7 +1,6 @@
 """When a worker has failed although it lives: after an exception, NCCL's clean-up waits for the peers.
 
 An error file alone proves nothing: the program may have caught the exception, or its child may have written the file.
-The *signs* of a worker are the times at which it last did each thing, such as raising, computing or saving.
 """
 
 from __future__ import annotations

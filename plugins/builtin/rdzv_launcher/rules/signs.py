@@ -1,9 +1,6 @@
 """One worker's signs of life, and the table of what each sign is good for.
 
-A *sign* is something that a worker was seen to do, such as a step or a write. It is kept as the time of the last one.
-A *pause* is a time without steps that the program, or one of our callbacks for a trainer, has announced.
-A *notice* is the warning that workers get before a planned restart or a preemption, so that they can save.
-A *sample* is what our thread in the worker has last seen of its collectives and its main thread.
+Each kind of sign is kept as the time of the last one.
 """
 
 from __future__ import annotations

@@ -12,14 +12,7 @@ the next round waits for them, or has run  SIGTERM, and SIGKILL after ``kill_tim
 a planned restart                          SIGTERM on all nodes together, and SIGKILL after ``shutdown_timeout``
 ========================================== ==========================================================================
 
-A *notice* is the warning that workers get before a planned restart or a preemption, so that they can save. A *hard* one
-ends at a fixed time, and a *soft* one lasts longer while workers save. During a notice, no worker is stopped because
-another has failed: it may be saving.
-
-The *outcome* says how the whole job has ended, such as ``success``. The *store* is the backend in which the nodes meet.
-A *member* is a node of the present round. It is *silent* if the others no longer hear from it. It is *done* if it has
-reported that its workers have finished. A restart is *planned* if the workers of all members still ran when it was
-ordered. The numbered rules are those of ``docs/internals/protocol.md``.
+During a notice, no worker is stopped because another has failed: it may be saving.
 """
 
 from __future__ import annotations

@@ -1,10 +1,6 @@
 """The launcher's side of all the memory that it shares with the workers of one round.
 
-It has three parts. On the *board*, each worker has a *slot* of numbers about its steps. The *notes* have a second slot,
-for what does not fit on the board. The *samples* are what a thread in each worker sees of its collectives.
-
-The board also has the *notice*: the warning that workers get before a planned restart or a preemption, so that they
-can save.
+It has three parts: the board, the notes and the samples. Each has a module in ``worker/``.
 """
 
 from __future__ import annotations

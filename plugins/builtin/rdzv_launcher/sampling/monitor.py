@@ -1,11 +1,4 @@
-"""Shows the signs of a launcher's workers to the watchers, and carries out what these ask for.
-
-The *signs* of a worker are the times at which it last did each thing, such as a step or a write. A *scene* has the
-signs of all workers at one moment. A *watcher* answers one question from the scenes, such as whether the workers hang.
-A *notice* is the warning that workers get before a planned restart or a preemption, so that they can save. A *soft* one
-lasts longer while they save. The *family* of a worker is its first process and all that come from it. Its *program* is
-the one that trains.
-"""
+"""Shows the signs of a launcher's workers to the watchers, and carries out what these ask for."""
 
 from __future__ import annotations
 

@@ -1,19 +1,9 @@
 """Keeps the :class:`Signs` of one worker: from what it says, from its samples, and from what its processes do.
 
-- A *sign* is the time at which a worker last did one thing. A *move* is a sign that the job gets on: a step, a
-  collective, or the end of the program. Signs of *work* are weaker: CPU time, reads, writes and traffic.
-- The *family* of a worker is the *first* process, which the agent has started, and all that come from it. The *program*
-  is the one that trains. A *wrapper*, such as a shell, may be above it.
-- The program writes its steps to a *slot* and a *note* in shared memory, if it has imported ``rdzv_core.worker``.
-- A *sample* is what our thread in the program has last seen of its collectives and its main thread.
-- A worker is *mute* if a call that may be a collective holds the GIL, so that this thread cannot run. The launcher then
-  cannot tell whether the worker waits for its peers, or has begun more collectives.
 - *Blindness* is the reason why the launcher cannot judge a worker at all: it has ``no sample`` of the program, or torch
   has ``no counters`` that show which collectives are complete.
 - A *gap* is something that a program does and that torch's counters do not show, such as replaying CUDA graphs.
-- A sample says whom the main thread *awaits*: its ``PEERS``, a ``LOADER`` of data, or a ``TASK``, which is a thread, a
-  pool or a child process of its own. ``EXIT`` marks the last sample, at Python's exit.
-- The *stage* of a sampled Python is ``STARTED`` until it imports torch, and ``JOINED`` once it has a process group.
+- A sampled Python is ``STARTED`` until it imports torch, and ``JOINED`` once it has a process group.
 """
 
 from __future__ import annotations

@@ -1,7 +1,6 @@
 """How a launcher leaves its run, and which error or status ends it.
 
-The *outcome* says how the whole job has ended, such as ``success``. A node that leaves without one lets the job go on.
-The *last line* of a launcher sums the job up. The *supervisor* decides when a launcher exits, and gives that *order*.
+A node that leaves before the job has an outcome lets the job go on.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
 """Runs the option ``notice_command`` again and again, until it says that this node must leave.
 
-The workers then get a *notice*: the warning before a preemption, so that they can save.
+The workers then get a notice.
 """
 
 from __future__ import annotations
@@ -59,7 +59,7 @@ def _run(command: str) -> int:
         except subprocess.TimeoutExpired:
             # Kill the shell's descendants, and then its process group. The group also has the processes whose parent
             # has ended, which the search for descendants may miss.
-            family = Family(shell.pid)  # the shell and its descendants, which look() finds
+            family = Family(shell.pid)
             family.look()
             family.kill()
             os.killpg(shell.pid, signal.SIGKILL)

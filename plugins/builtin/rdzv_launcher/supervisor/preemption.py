@@ -1,7 +1,6 @@
 """What tells a launcher that its node must leave: SIGTERM, ``notice_command``, or the end of its parent.
 
-A *notice* is the warning that workers get before a planned restart or a preemption, so that they can save. The option
-``leave_notice`` says how many seconds they get.
+The option ``leave_notice`` says how many seconds the workers then get to save.
 """
 
 from __future__ import annotations

@@ -1,10 +1,5 @@
 """Follows the rounds of one of torch's agents, and connects each round with our supervisor.
 
-The *supervisor* decides whether a launcher lets its workers run, stops them, joins again or exits. A
-:class:`Supervision` runs it for one round. The :class:`Monitor` of a round shows what the workers do to the *watchers*,
-each of which answers one question, such as whether they hang. A *notice* is the warning that workers get before a
-planned restart or a preemption, so that they can save.
-
 An agent is *steered* if it is torch's own, in a version that we know: our supervisor then decides when its workers
 stop. Any other agent decides that itself.
 

@@ -1,11 +1,6 @@
 """Runs the supervisor for one round of torch's agent: collects the facts, and carries out the orders.
 
 :func:`rdzv_launcher.rules.supervise.supervise` decides. Here is only how each order is done.
-
-The supervisor *steers* torch's own agent. Any other agent stops its workers itself. The *monitor* watches what the
-workers do. A *notice* is the warning that workers get before a planned restart or a preemption, so that they can save.
-The *evidence* of a failure is its kind, ordered by how much it says about the cause.
-The handler's *news* are what the leader has decided about the round: whether it must restart, and why.
 """
 
 from __future__ import annotations

@@ -1,9 +1,8 @@
 """Finds out how a worker has failed: from its exit status, its stderr, and the file that torch's ``@record`` writes.
 
-The *evidence* of a failure is its kind, such as a GPU fault or a lost peer. The leader compares the evidence of all
-nodes to find the cause, and to decide whether that counts against a host.
+The leader compares the evidence of all nodes to find the cause, and to decide whether that counts against a host.
 
-*Our module* is ``rdzv_core.worker``. If a program imports it, each uncaught exception is written to the error file.
+If a program imports our module, each uncaught exception is written to the error file.
 """
 
 from __future__ import annotations

@@ -2,14 +2,8 @@
 
 A worker is its whole session. Its DataLoader's processes keep the memory of its GPU until they have ended too.
 
-- The *family* of a worker is the *first* process, which torch has started, and all that come from it. Those that are
-  still in the worker's session are *attached*, and the others are *daemons*.
-- The *program* is the process that trains. A *wrapper*, such as a shell, may be above it. If the wrapper ends first,
-  the launcher adopts the process below it, and waits for that *heir*.
-- The *signs* of a worker are the times at which it last did each thing. Its *sampler* keeps them.
-- A *notice* is the warning that workers get before a planned restart or a preemption, so that they can save.
-- The *evidence* of a failure is its kind, ordered by how much it says about the cause.
-- The launcher knows which process is the program only if that has imported *our module*, ``rdzv_core.worker``.
+- If a wrapper ends first, the launcher adopts the process below it, and waits for that *heir*.
+- The launcher knows which process is the program only if that has imported our module.
 - A worker is a *command*, as with torchrun, or a Python *function*, as with ``elastic_launch``.
 - An *orphan* is a process whose parent has ended. The launcher adopts it, and must collect its exit status.
 """

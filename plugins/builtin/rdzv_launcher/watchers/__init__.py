@@ -1,7 +1,13 @@
 """One watcher for each question about the workers. To add one, write a :class:`Watcher`, and list it here.
 
 A watcher reads no clock and no file, and never sleeps. ``sampling/monitor.py`` shows it the workers' signs, and carries
-out what it returns. The *signs* of a worker say when it last did each thing, such as a step, a collective or a write.
+out what it returns.
+
+The shared words are in ``docs/internals/glossary.md``. This package adds:
+
+* A *scene* has the signs of all workers of this node at one moment.
+* A *call* is one of ``progress()``, and the *stride* is the number of steps between two calls.
+* A worker is *at work* until its program ends, even if it is idle.
 """
 
 from __future__ import annotations

@@ -1,9 +1,4 @@
-"""Measures what a restart costs, on the clock of one node.
-
-The *signs* of a worker say when it last did each thing. A *call* is one of ``progress()``, and the *stride* is the
-number of steps between two calls. A *scene* has the signs of all workers of this node at one moment. A watcher yields
-actions for the launcher: ``Emit`` reports an event.
-"""
+"""Measures what a restart costs, on the clock of one node."""
 
 from __future__ import annotations
 
@@ -119,7 +114,7 @@ class Downtime(Watcher):
         self._resumed_at = None
         if repeated:
             repeated_calls = repeated / stride
-            facts["repeated_seconds"] = round(repeated_calls * self._call_seconds, ndigits=3)  # to milliseconds
+            facts["repeated_seconds"] = round(repeated_calls * self._call_seconds, ndigits=3)
         yield Emit(ProgressResumed, {"rank": scene.round.node_rank, **facts})
 
     def _find_first_step(self, signs: Signs) -> int | None:

@@ -2,18 +2,8 @@
 
 The leader judges the reports of all nodes, in ``rdzv_engine/machine/hangs.py``.
 
-- The *signs* of a worker say when it last did each thing. A ``Proof`` selects those that answer one question.
-- A *scene* has the signs of all workers of this node at one moment. Its ``timers_reset`` is when the job last had a
-  notice or was suspended. A watcher yields actions: ``Say`` logs a line, and ``WorkersCounted`` goes to the leader.
-- A worker *moves* if it begins or ends a collective, reports a step, or exits. Its *counts* are those of collectives.
-- It *works* if it shows any sign of activity, such as running Python code or writing. That prevents a restart.
-- It is *at work* until its program ends, even if it is idle.
-- A *standstill* is this node's report that workers do not move. It is *overdue* if it has reached ``stall_timeout``.
-  It has the *position* of each worker: its counts, its place in the source, and whether it waits or works.
-- A *sample* is what our thread in a worker has last seen of its collectives and its stack. A worker is *mute* if a call
-  holds the GIL, so that this thread cannot run.
-- *Blindness* says why the launcher cannot judge a worker: it has ``no sample`` of the program, or torch has
-  ``no counters`` that show which collectives are complete. A *gap* is a smaller limit, such as the use of CUDA graphs.
+A worker *works* if it shows any sign of activity, such as running Python code or writing. That prevents a restart. A
+standstill is *overdue* if it has reached ``stall_timeout``.
 """
 
 from __future__ import annotations

@@ -1,9 +1,4 @@
-"""What a watcher sees, and what it can ask for.
-
-A *look* is one of the launcher's periodic checks of its workers. The *signs* of a worker say when it last did each
-thing, such as a step, a collective or a write. A *notice* is the warning that workers get before a planned restart or
-a preemption, so that they can save.
-"""
+"""What a watcher sees, and what it can ask for."""
 
 from __future__ import annotations
 

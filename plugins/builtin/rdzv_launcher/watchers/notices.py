@@ -1,10 +1,4 @@
-"""Passes a notice on to the workers, and tells the leader that they would save, and when they have.
-
-A *notice* is the warning that workers get before a planned restart or a preemption, so that they can save. It is *soft*
-if nothing forces the restart: then workers that are still saving get more time. The *signs* of a worker say when it
-last did each thing. A *scene* has the signs of all workers of this node at one moment. A watcher yields actions for the
-launcher: ``Say`` logs a line, and ``WorkersSaved`` goes to the leader.
-"""
+"""Passes a notice on to the workers, and tells the leader that they would save, and when they have."""
 
 from __future__ import annotations
 

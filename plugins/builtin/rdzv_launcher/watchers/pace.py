@@ -1,8 +1,6 @@
 """Tells the leader how long this node's own work in a step takes, so that it can find a slow host.
 
-That time is the node's *pace*. The *signs* of a worker say when it last did each thing, and a *call* is one of
-``progress()``. A *scene* has the signs of all workers of this node at one moment. Its ``timers_reset`` is when the job
-last had a notice or was suspended.
+That time is the node's *pace*.
 """
 
 from __future__ import annotations

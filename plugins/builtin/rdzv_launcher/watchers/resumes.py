@@ -1,9 +1,6 @@
 """Remembers how far a job has got, and warns if a restart has damaged its training.
 
-The *signs* of a worker say when it last did each thing. A *call* is one of ``progress()``, and the *stride* is the
-number of steps between two calls. A worker *recounts* if its steps go down within a round, as in each epoch.
-A *scene* has the signs of all workers of this node at one moment. A watcher yields actions for the launcher: ``Say``
-logs a line, ``Emit`` reports an event, and ``WorkersEnded`` goes to the leader.
+A worker *recounts* if its steps go down within a round, as in each epoch.
 """
 
 from __future__ import annotations

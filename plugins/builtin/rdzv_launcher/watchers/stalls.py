@@ -1,11 +1,6 @@
 """Applies ``stall_timeout`` to workers that report their steps. ``hangs.py`` does so for those that report none.
 
-- The *signs* of a worker say when it last did each thing. The launcher reads them in each *look*, its periodic check.
-- A *scene* has the signs of all workers of this node at one moment. A watcher yields actions for the launcher: ``Say``
-  logs a line, and ``WorkersStalled`` goes to the leader. Its first argument is the stall, or None without one.
-- A *call* is one of ``progress()``. ``Signs.stepped`` is the time of the last one, also if it only announced a pause.
-- A worker is *at work* until its program ends, even if it is idle.
-- A node is *silent* if its steps cannot show a stall. It then neither causes a restart nor prevents one.
+Here, a node is *silent* if its steps cannot show a stall. It then neither causes a restart nor prevents one.
 """
 
 from __future__ import annotations

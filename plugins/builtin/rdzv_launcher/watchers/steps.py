@@ -1,8 +1,4 @@
-"""What the signs of a worker show about its steps.
-
-The *signs* of a worker say when it last did each thing. The launcher reads them in each *look*, its periodic check.
-A *call* is one of ``progress()``.
-"""
+"""What the signs of a worker show about its steps."""
 
 from __future__ import annotations
 

@@ -3,11 +3,12 @@
 A worker and its launcher talk through shared memory:
 
 - The *board* has the notice, and a *slot* of numbers for each worker, in which that worker reports its progress.
-- A *notice* is the warning that workers get before a planned restart or a preemption, so that they can save.
 - A worker's *note* is a second slot, for what does not fit on the board.
-- Its *samples* show its collectives. A thread takes them if the launcher watches for hangs.
+- Its samples show its collectives. A thread takes them if the launcher watches for hangs.
 
 A process has no slot unless a launcher of ours has started it. The public functions then do nothing.
+
+The shared words are in ``docs/internals/glossary.md``.
 """
 
 from __future__ import annotations
@@ -195,7 +196,7 @@ def _slot() -> memoryview[float] | None:
         return None
 
     slot = board.slot(int(rank))
-    samples = find_samples()  # None unless the launcher watches for hangs
+    samples = find_samples()  # None unless hang_timeout or stall_timeout is set
     evidence.record_sigterm(partial(_note_sigterm, slot, _note()))
     if board.sigterm != Sigterm.ENDS:  # with leave_notice
         protect_fork_server()

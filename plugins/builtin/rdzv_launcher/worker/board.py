@@ -1,8 +1,7 @@
-"""The *board*: the memory that a launcher shares with the workers of one round.
+"""The board: the memory that a launcher shares with the workers of one round.
 
-It begins with the *notice*: the warning that workers get before a planned restart or a preemption, so that they can
-save. The launcher writes that. Then each worker has a *slot* of numbers, which only it writes. So nobody needs a lock.
-The memory is a file without a name: nothing stays behind when a launcher is killed.
+It begins with the notice, which the launcher writes. Then each worker has a slot, which only it writes. So nobody needs
+a lock. The memory is a file without a name: nothing stays behind when a launcher is killed.
 """
 
 from __future__ import annotations

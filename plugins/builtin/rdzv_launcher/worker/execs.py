@@ -1,7 +1,6 @@
 """Lets the next Python import our module too, if a worker replaces its program with ``os.execv`` or the like.
 
-For that, the folder ``site`` with our ``sitecustomize.py`` goes back on ``PYTHONPATH``. A worker's *slot* is its part
-of the memory that it shares with its launcher. The process that trains *claims* it, by writing its process id there.
+For that, the folder ``site`` with our ``sitecustomize.py`` goes back on ``PYTHONPATH``.
 """
 
 from __future__ import annotations
@@ -29,14 +28,14 @@ def follow_execs(slot: memoryview[float]) -> None:
 
     @wraps(execv)
     def _execv(path: Any, argv: Any, /) -> Any:
-        if os.getpid() != worker_pid:  # a fork
+        if os.getpid() != worker_pid:
             return execv(path, argv)
         with _released(slot), _path_with_site():
             return execv(path, argv)
 
     @wraps(execve)
     def _execve(path: Any, argv: Any, env: Any) -> Any:
-        if os.getpid() != worker_pid:  # a fork
+        if os.getpid() != worker_pid:
             return execve(path, argv, env)
         variables = {os.fsdecode(name): os.fsdecode(value) for name, value in env.items()}  # they may be bytes
         with _released(slot):

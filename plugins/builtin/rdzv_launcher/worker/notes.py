@@ -1,8 +1,7 @@
-"""The *notes*: memory that a launcher shares with its workers, for what does not fit on the board.
+"""The notes: memory that a launcher shares with its workers, for what does not fit on the board.
 
-The *board* is the shared memory of ``board.py``. It cannot grow, because workers of earlier releases rely on its
-layout. The notes begin with a warning of the callbacks. Then each worker has a *slot* of numbers, which only it writes.
-A *notice* is the warning that workers get before a planned restart or a preemption, so that they can save.
+The board cannot grow, because workers of earlier releases rely on its layout. The notes begin with a warning of the
+callbacks. Then each worker has a slot, which only it writes.
 """
 
 from __future__ import annotations

@@ -1,8 +1,7 @@
-"""The memory in which each worker leaves its last *sample* for the launcher: its counts of collectives, and more.
+"""The memory in which each worker leaves its last sample for the launcher: its counts of collectives, and more.
 
-It is apart from the *board* of ``board.py``, whose size workers of earlier releases rely on. It begins with the
-launcher's :class:`Request`. Then each worker has a *slot* for its sample. That is JSON with a checksum, so nobody needs
-a lock.
+It is apart from the board, whose size workers of earlier releases rely on. It begins with the launcher's
+:class:`Request`. Then each worker has a slot for its sample. That is JSON with a checksum, so nobody needs a lock.
 """
 
 from __future__ import annotations

@@ -1,7 +1,6 @@
 """Lets a worker outlive a SIGTERM that has reached its launcher too: Slurm sends it to all processes of a job.
 
-The launcher takes that signal as a *notice*: the warning that workers get before a preemption, so that they can save.
-It says so on the *board*, the memory that it shares with its workers.
+The launcher takes that signal as a notice, and says so on the board.
 
 A handler in Python would not run while the worker hangs in a collective, so the launcher could not stop it. Instead,
 faulthandler's handler writes to a pipe, and a thread reads that. A handler that the program sets later replaces it.

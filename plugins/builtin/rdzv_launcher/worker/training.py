@@ -1,13 +1,16 @@
 """What the callbacks for trainers share.
 
-A *notice* is the warning that workers get before a planned restart or a preemption, so that they can save. The
-callbacks follow one rule: at a notice, the trainer finishes what is due, saves, and waits before its next step. So they
-save only where a checkpoint holds all that the next step needs, and never inside an evaluation.
+The callbacks follow one rule: at a notice, the trainer finishes what is due, saves, and waits before its next step. So
+they save only where a checkpoint holds all that the next step needs, and never inside an evaluation.
 
 A worker is *busy* if something is due before its next step, such as the end of its epoch. With shards of different
 lengths, only some workers are. So that fact travels in a collective, and must never decide whether one is made.
 
-A *pause* tells the launcher that the next step may take longer than ``stall_timeout``.
+A *feed* says how the trainer takes its data: its global batch, and its *place*, the samples of the epoch that are done.
+Each checkpoint stores one.
+
+*Older peers* are workers with a callback of 0.1.15 or before. They check for a notice right after each step, and save
+at once. So a worker beside them must do the same.
 """
 
 from __future__ import annotations

@@ -1,12 +1,10 @@
 """The thread that takes samples in a worker, if its launcher wants them.
 
-A *sample* tells the launcher how many collectives the worker has begun, and whom it waits for. A *counter* is torch's
-count for one process group, and a *status* is what torch's flight recorder says about their completion. A *transfer* is
-a ``send`` or a ``recv``. A worker may have several Python processes, such as a wrapper and the script. Their *stage*
-says how far each has got towards a process group, and only the furthest one writes samples.
+A worker may have several Python processes, such as a wrapper and the script. Their *stage* says how far each has got
+towards a process group, and only the furthest one writes samples.
 
-A *gap* is something in the program that limits the detection of hangs; the launcher warns of each. A *replay* is a run
-of a CUDA graph. torch's counters show neither replays nor transfers, so this module counts their calls.
+A *replay* is a run of a CUDA graph. torch's counters show neither replays nor transfers, so this module counts their
+calls.
 """
 
 from __future__ import annotations

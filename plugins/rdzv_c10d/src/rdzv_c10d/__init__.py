@@ -12,6 +12,13 @@ Start with ``creators.py``, which creates the backend, and ``coordination.py``, 
 * ``rdzv doctor``: ``examination.py``; ``doctor.py`` is an older command for the same checks.
 
 Names are imported when they are first used, because torch imports this package in every launcher, whatever its backend.
+
+The shared words are in ``docs/internals/glossary.md``. This package adds:
+
+* The run's *state* is one stored value with the register, the lease and the list of groups.
+* The *log* has a numbered entry for each node that joins, leaves or dies. A *snapshot* replaces its old entries.
+* A *stamp* changes with each renewal of a value, such as a keep-alive.
+* A *job* of a client is a function that makes some of its calls. It runs in that client's thread.
 """
 
 from __future__ import annotations

@@ -4,10 +4,6 @@ A c10d store compares contents, not versions. A stale token would win again once
 that write the same bytes would both be told that they won. So each stored value begins with a random word that is new
 with each write, and the whole value is the token.
 
-The *register* is the one value of a run that all nodes share. Its *token* tells one write of it from all others.
-``peek()`` reads a key without waiting. ``compare_and_set()`` returns what the key then holds, and whether this call
-wrote it. For both, None stands for a missing key.
-
 The backend over a TCPStore is in :mod:`.coordination`.
 """
 

@@ -42,6 +42,7 @@ class ClientThread:
     def __init__(self, open_client: Callable[[], tuple[Any, ClientSocket | None]]) -> None:
         self._open_client = open_client
         self.connected: Future[None] = Future()
+        """Done when the attempt to connect has ended."""
         self.is_blocked = False
         self._jobs: SimpleQueue[tuple[Future[Any], Job] | None] = SimpleQueue()  # None ends the thread
         self._stopping = threading.Event()

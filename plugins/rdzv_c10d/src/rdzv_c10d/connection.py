@@ -1,14 +1,4 @@
-"""Calls to a store that always end in time.
-
-A *job* is a function that makes some calls of a torch client; it runs in that client's thread. A job is *late* if its
-caller has timed out while the job goes on. ``Patience`` holds the time limits, and makes them longer after a late job:
-its ``delay`` is the seconds that such a job took. A *waiter* blocks on a client of its own until a key appears.
-
-A ``ClientThread`` owns one client, and runs jobs in order. Its future ``connected`` is done when the attempt to connect
-has ended. Its ``stop()`` lets the present job finish, and ``disconnect()`` makes a blocked torch call fail.
-
-A connection error has the flag ``maybe_applied``: the store may have made the write, although the call has failed.
-"""
+"""Calls to a store that always end in time."""
 
 from __future__ import annotations
 
@@ -156,7 +146,7 @@ class StoreConnection:
     def _await_connected(self, thread: ClientThread, what: str, deadline: float) -> None:
         """Return when the thread has its client. Raise ``RendezvousConnectionError`` if that fails or is too slow."""
         try:
-            thread.connected.result(timeout=deadline - monotonic())  # waits, and raises the error of the attempt
+            thread.connected.result(timeout=deadline - monotonic())
             self._connect_timeout = CONNECT_TIMEOUT  # earlier failures may have doubled it
         except futures.TimeoutError:
             self._raise_still_connecting(thread, what)

@@ -4,19 +4,12 @@ A node sends eight commands per round, however many nodes there are: four to ann
 the new register, one to read a page, and one to confirm the register. A keep-alive takes two. Only the leader reads
 more: the membership log, and the keep-alives of all nodes some times per TTL.
 
-The *register* is the one value of a run that all nodes share; :mod:`.register` stores it, with the leader's lease. Its
-*token* is new with each write. A *record* is the value that a node writes about itself, and ``seq`` numbers its
-versions. The *roster* lists the live records; it is built from a *log* of joins and departures (:mod:`.membership`).
-*Pages* hold the members of a round, and the pages of one round are a *group*. ``keep`` is the lifetime of register and
-pages, in seconds.
-
-The run's *state* is one stored value with register, lease and the list of groups. Nothing expires in a TCPStore, so a
-reading of the state has two forms: ``full`` is what is stored, and ``valid`` lacks what has expired. A *waiter* blocks
-until a key appears: the key of the next change of the state, or that of the next entry of the log.
+Nothing expires in a TCPStore, so a reading of the state has two forms: ``full`` is what is stored, and ``valid`` lacks
+what has expired.
 
 Each method defines a function of a torch client, and the connection runs that in the client's thread. A value is
 changed by an ``edit`` function, which gets the present value, and returns the new one or None to write nothing. It is
-called again if another node has written first. Values are immutable: ``with_*()`` and ``without_*()`` return copies.
+called again if another node has written first.
 
 ``client.add(self._keys.log, 1)`` reserves the next number of the log. An entry must then be written under that number.
 A call with ``writes=True`` is never retried, and its error says that the write may have been applied.
@@ -74,14 +67,14 @@ class C10dCoordinationBackend(CoordinationBackend, Unpicklable):
     options = C10D_OPTIONS
 
     def __init__(self, source: Source | Any, run_id: str, *, call_timeout: float = 2.0) -> None:
-        source = GivenStore(source) if is_cloneable(source) else source  # a TCPStore becomes a Source
+        source = GivenStore(source) if is_cloneable(source) else source
         self._keys = RunKeys(run_id)
         self._run_id = run_id
         self._source: Source = source
         self._connection = StoreConnection(source, call_timeout)
         self._state_waiter = self._connection.key_waiter()
         self._roster_waiter = self._connection.key_waiter()
-        self._state = StateCache(run_id, self._connection)  # reads and updates the run's state, and keeps the last one
+        self._state = StateCache(run_id, self._connection)
         # This is the last known state of each node that this process has announced, as (decoded state, stored bytes).
         self._nodes: dict[str, tuple[NodeState, bytes]] = {}
         self._kept_alive_at: dict[str, float] = {}
@@ -89,7 +82,7 @@ class C10dCoordinationBackend(CoordinationBackend, Unpicklable):
         # None before the first wait.
         self._leases_given_up: int | None = None
         self._reader_lock = threading.Lock()
-        self._reader = MembershipReader(self._keys)  # builds the roster from the log and the keep-alives
+        self._reader = MembershipReader(self._keys)
 
     def __repr__(self) -> str:
         return f"<C10dCoordinationBackend run {self._run_id!r} in {self._source.where}>"
@@ -461,7 +454,7 @@ class C10dCoordinationBackend(CoordinationBackend, Unpicklable):
     def _delete_keys(self, client: Any) -> None:
         """Delete all keys of the run, or raise if it has live nodes."""
         reader = MembershipReader(self._keys)
-        reader.read(client)  # fills reader.membership with the nodes of the run
+        reader.read(client)
         if live := reader.membership.live:
             raise live_run_error(sorted(live), run_id=self._run_id, backend=self.name)
 
@@ -469,8 +462,7 @@ class C10dCoordinationBackend(CoordinationBackend, Unpicklable):
         reader.sweeper.delete_all(client, run.changes)  # the log, the nodes, and the keys of all changes
 
         page_keys = [self._keys.page(group, index) for group, page_count in run.groups for index in range(page_count)]
-        history_keys = self._history_keys(client)  # these keys hold the entries of the history
-        # ``self._keys.history`` holds the counter that numbers those entries.
+        history_keys = self._history_keys(client)
         for key in (*page_keys, *history_keys, self._keys.history, self._keys.state):
             client.delete_key(key)
 

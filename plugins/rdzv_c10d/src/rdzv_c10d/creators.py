@@ -1,7 +1,7 @@
 """Creates the backend ``c10d`` and its handler from the parameters of a launcher.
 
-A *source* opens the clients of the store, and hosts the store if this node should. A *sink* receives the node's events.
-The source's *target* is the parsed endpoint. Its *stay* says how long a host that exits waits for the other nodes.
+A *source* opens the clients of the store, and hosts the store if this node should. Its *stay* says how long a host that
+exits waits for the other nodes.
 """
 
 from __future__ import annotations
@@ -138,14 +138,13 @@ def _create_source(
         for_first_node=options["last_call_timeout"] if expects_other_nodes else 0.0,  # if no other node has come yet
         for_silent_nodes=options["store_outage_timeout"],  # if the other nodes have stopped sending keep-alives
     )
-    secret = run_key(options)  # all nodes of a run share it, and derive the store's TLS key from it
+    secret = run_key(options)
     tls = StoreTLS(secret, options["store_tls"])
     return EndpointSource(target, params.run_id, tls=tls, stay=stay)
 
 
 def _warn_of_split_brain(params: RendezvousParameters, event: Event) -> None:
     """Warn at the first join if two parts of the job could each form a round, at two stores of the endpoint's list."""
-    # ``last_round`` is the round that this node was in before, if there is one.
     is_first_join = isinstance(event, NodeJoining) and not event.last_round
     majority = params.max_nodes // 2 + 1
     half_is_enough = params.min_nodes < majority

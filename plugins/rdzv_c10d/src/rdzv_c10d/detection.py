@@ -40,7 +40,7 @@ class Machine:
         """
         found = socket.getaddrinfo(host, None, type=socket.SOCK_STREAM)
         addresses = [str(socket_address[0]) for *_, socket_address in found]
-        return tuple(dict.fromkeys(addresses))  # without duplicates, in the same order
+        return tuple(dict.fromkeys(addresses))
 
     def owns(self, address: str) -> bool:
         """Whether an interface of this machine has the address."""

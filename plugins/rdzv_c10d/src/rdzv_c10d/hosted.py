@@ -1,7 +1,6 @@
 """A store that this process hosts: where it listens, and how long it stays.
 
-The store ends with the process, so a host that exits first waits for the other nodes. It watches the *roster* for that:
-the list of the live nodes, and of those that have *withdrawn*, which means that they left in an orderly way.
+The store ends with the process, so a host that exits first waits for the other nodes. It watches the roster for that.
 """
 
 from __future__ import annotations
@@ -139,7 +138,7 @@ class HostedStore:
         """Wait until the nodes of other processes have left. With ``explain``, tell the user why this process stays."""
         deadline = monotonic() + self._stay.for_first_node
         last_others: set[str] = set()
-        for roster in self._rosters():  # pauses between two rosters
+        for roster in self._rosters():
             others = {entry.node_id for entry in roster.records} - _own_nodes
             if others:
                 deadline = monotonic() + self._stay.for_silent_nodes

@@ -9,16 +9,13 @@ With several addresses, a node connects to the first that answers. If none answe
 the store at once, that of the second after one ``failover_timeout``, and so on. Two nodes may do so at the same moment.
 So each looks for the other's store before it marks its own as *established*, and the earlier address wins. A store that
 is established wins against a new one. If two stores are established, :mod:`.merging` decides which one stays: a
-*lookout* thread compares the store in use with its *rivals* at the other addresses. A store is *fixed* if its host
-never gives way to a rival, as with ``rdzv serve``.
+*lookout* thread compares the store in use with its *rivals* at the other addresses.
 
 A *probe* tests an address with a plain socket, and returns an error or None. It comes before torch's client, which may
 hang where no store is. The option ``is_host`` is True if this node must host, False if it must not, and None to decide
 by the address.
 
-The *run key* is a secret that all nodes of a run share. TLS is *offered* if this node can derive a TLS key from it, and
-*required* if the user insists on TLS. ``secured()`` and ``unsecured()`` return the arguments for a TCPStore with and
-without it. ``peek()`` reads a key without waiting, and returns None if it is missing.
+TLS is *offered* if this node can derive a TLS key from a run key, and *required* if the user insists on TLS.
 """
 
 from __future__ import annotations

@@ -1,8 +1,4 @@
-"""The keys of a run in the store.
-
-The *register* is the one value of a run that all nodes share. *Pages* hold the members of a round, and the pages of one
-round are a *group*. The *log* lists the nodes that joined and left.
-"""
+"""The keys of a run in the store."""
 
 from __future__ import annotations
 

@@ -6,9 +6,6 @@ the key of the next entry wakes waiters. Each node also counts its keep-alives u
 A reader applies the log, and then watches the keep-alives. If a node's counter stays the same for the node's TTL, the
 reader marks the node as dead by compare-and-set. That fails if the node has sent a keep-alive after all. If it
 succeeds, the node's next keep-alive fails. So all readers agree who is alive, whatever their clocks say.
-
-A *record* is the value that a node writes about itself: it *announces* it, and *withdraws* it when it leaves. The
-*roster* lists the live records. A node's *stamp* changes with each of its keep-alives.
 """
 
 from __future__ import annotations

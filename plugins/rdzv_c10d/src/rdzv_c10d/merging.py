@@ -98,7 +98,7 @@ class Rivals:
     def _take_census(self, address: Address) -> Census:
         def read(client: Any) -> Census:
             reader = MembershipReader(self._keys)
-            reader.read(client)  # fills reader.membership with the nodes of the run
+            reader.read(client)
             seqs = {node_id: node.seq for node_id, node in reader.membership.live.items()}
             place = self._addresses.index(address)
             host_word = peek(client, self._keys.host)  # None if the key is missing, as in a fixed store

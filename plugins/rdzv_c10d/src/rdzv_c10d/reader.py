@@ -1,14 +1,11 @@
 """Reads the membership of a run from the store, and marks silent nodes as dead.
 
-The *log* has a numbered entry for each node that joins, leaves or dies. Its writer first takes the number from a
-counter, so an entry can be *missing* for a while. The leader replaces old entries by a *snapshot*. The *roster* lists
-the live nodes, and a node's *stamp* changes with each of its keep-alives. :mod:`.membership` has the rules.
+The writer of an entry of the log first takes its number from a counter, so an entry can be *missing* for a while.
+:mod:`.membership` has the rules.
 
 The *length* of the log is the value of its counter. The reader's *position* is the highest number that it has looked
 at. The log may be shortened or replaced between two reads. A reader notices that by reading its *last entry* again:
 the highest one that it has found so far.
-
-``peek()`` reads a key without waiting, and returns None if it is missing.
 """
 
 from __future__ import annotations
@@ -57,7 +54,7 @@ class MembershipReader:
 
     def _start_over(self) -> None:
         self.membership = Membership()
-        self.sweeper = Sweeper(self._keys, self.membership)  # the backend deletes old keys with it
+        self.sweeper = Sweeper(self._keys, self.membership)
         self._last_entry: tuple[int, bytes] | None = None  # its number, and its stored bytes
         self._checked_at = -math.inf
         self._check_took = 0.0
@@ -233,7 +230,7 @@ def _read_batch(client: Any, keys: list[str]) -> list[bytes | None]:
     """Return the values of the keys, with None for each missing one."""
     if len(keys) <= 1:
         return [peek(client, key) for key in keys]
-    if client.check(keys):  # all of them exist
+    if client.check(keys):
         return [bytes(value) for value in client.multi_get(keys)]
 
     # multi_get() would block until the missing keys appear. So narrow them down by halves.

@@ -38,7 +38,7 @@ def unreachable(
     # ``may_host`` is False if this node must not host, and None if DNS does not know the name. Leave out the latter,
     # since ``tried`` says that already.
     reasons = [check.reason for check in checks if check.may_host is False]
-    distinct_reasons = dict.fromkeys(reasons)  # each once, in the same order
+    distinct_reasons = dict.fromkeys(reasons)
     why_not_here = f" This node does not host it: {'; '.join(distinct_reasons)}." if distinct_reasons else ""
     if had_store:
         advice = "It was there before: the process that hosted it has ended, or its machine is down."

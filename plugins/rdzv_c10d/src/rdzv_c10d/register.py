@@ -1,13 +1,9 @@
 """Reads and changes the :class:`RunState`, and tells by the clock of this process what in it has expired.
 
-The *register* is the one value of a run that all nodes share. It is stored under one key with the leader's lease and
-the list of *pages*, which hold the members of the rounds. Nothing expires in a TCPStore. So each renewal writes a new
-*stamp*, and a value counts as expired when this process has seen the same stamp for its whole lifetime. ``keep`` is the
-lifetime of register and pages, in seconds. The pages of one round are a *group*.
+Nothing expires in a TCPStore. So each renewal writes a new stamp, and a value counts as expired when this process has
+seen the same stamp for its whole lifetime.
 
 The state counts the *changes* that other nodes wait for. Each change creates a key with its number, which wakes them.
-
-A loop over ``attempts()`` raises when the time for the call is over.
 """
 
 from __future__ import annotations
@@ -133,10 +129,9 @@ class StateCache:
         An expired lease is also noted for :meth:`take_silent_leader`.
         """
         if run.keep is not None:
-            # first_seen() returns since when this stamp is known. It notes a new stamp with the time ``ended``.
             kept_since = first_seen(self._stamps, "keep", run.keep_stamp, ended)
             if began - kept_since >= run.keep:
-                run = run.without_content()  # drops register and pages
+                run = run.without_content()
 
         lease = run.lease
         if lease is not None:

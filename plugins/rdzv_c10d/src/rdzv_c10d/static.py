@@ -73,7 +73,7 @@ class StaticTCPRendezvous(RendezvousHandler):
         if self._store is None:
             self._store = self._open()
 
-        bootstrap = RendezvousStoreInfo(self.master_addr, self.master_port)  # the workers' MASTER_ADDR and MASTER_PORT
+        bootstrap = RendezvousStoreInfo(self.master_addr, self.master_port)
 
         # A forked child would crash or hang in the destructor of a store that this process hosts. keep_in_forks()
         # prevents that. The PrefixStore needs it too, because it holds the TCPStore.

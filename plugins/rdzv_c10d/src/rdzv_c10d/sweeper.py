@@ -1,9 +1,4 @@
-"""Deletes the keys that a run no longer needs, so that neither the store nor a new reader's work grows with time.
-
-The *log* has a numbered entry for each node that joins, leaves or dies; a *snapshot* replaces its old entries. The
-*register* is the one value of a run that all nodes share. Each *change* of it creates a numbered key to wake waiters.
-The *membership* is what this node has read of the log. ``peek()`` reads a key, and returns None if it is missing.
-"""
+"""Deletes the keys that a run no longer needs, so that neither the store nor a new reader's work grows with time."""
 
 from __future__ import annotations
 
@@ -89,7 +84,7 @@ class Sweeper:
             _, written = compare_and_set(client, key, expected=stored, new=snapshot)
             if not written:  # another node has just written one
                 return
-            self._gone |= membership.take_forgotten()  # the nodes that left or died at least a TTL ago
+            self._gone |= membership.take_forgotten()
         self._snapshot_at = membership.position
 
 

@@ -1,11 +1,7 @@
 """What a coordination backend stores about a run, as MessagePack.
 
-A TCPStore has no clock, and nothing in it expires. So whatever has a lifetime carries a *stamp* that changes with each
-renewal. A node that has seen the same stamp for the whole lifetime, on its own clock, takes the value as expired.
-
-The *register* is the one value of a run that all nodes share. A node's *record* is the value that it writes about
-itself; it *announces* that, and *withdraws* it when it leaves. ``seq`` numbers these calls of one node. *Pages* hold
-the members of a round, and the pages of one round are a *group*.
+A TCPStore has no clock, and nothing in it expires. So whatever has a lifetime carries a stamp. A node that has seen the
+same stamp for the whole lifetime, on its own clock, takes the value as expired.
 """
 
 from __future__ import annotations

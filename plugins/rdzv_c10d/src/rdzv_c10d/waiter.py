@@ -1,8 +1,6 @@
 """Waits for a key to appear in a store, in a way that another thread can end.
 
 A torch client that waits for a key blocks all its other calls. So each waiter has a client and a thread of its own.
-That ``ClientThread`` runs *jobs*, which are functions of the client. Its future ``connected`` is done when the attempt
-to connect has ended. Its ``stop()`` lets the present job finish, and ``disconnect()`` makes a blocked torch call fail.
 """
 
 from __future__ import annotations
@@ -176,7 +174,7 @@ class KeyWaiter:
                 if may_block():
                     found = thread.wait_for_key(client, key, WAIT_TIMEOUT, may_block)
                 else:
-                    found = await_keys(client, [key], stopped=pause_polling)  # polls
+                    found = await_keys(client, [key], stopped=pause_polling)
                 if found:
                     return then(client)
             return None

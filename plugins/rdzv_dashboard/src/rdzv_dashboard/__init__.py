@@ -6,6 +6,8 @@
 - ``metrics`` writes the text for Prometheus.
 
 Functions import what takes long, because ``rdzv --help`` imports this module.
+
+The shared words are in ``docs/internals/glossary.md``. A *survey* is the list of all runs.
 """
 
 from __future__ import annotations

@@ -1,8 +1,4 @@
-"""What Prometheus reads: https://prometheus.io/docs/instrumenting/exposition_formats/.
-
-An *overview* says what a run and its nodes do now. An *account* is the summary of a job: its faults, restarts and lost
-time, by cause and by host. A *survey* is the list of all runs.
-"""
+"""What Prometheus reads: https://prometheus.io/docs/instrumenting/exposition_formats/."""
 
 from __future__ import annotations
 

@@ -1,7 +1,6 @@
 """Turns the history of a run into *phases*: times in which the same nodes ran a round, or waited for one.
 
 A history names nodes by their hosts, and a host may have several. So a set of nodes is a ``Counter`` of hosts.
-A *notice* is the warning that workers get before a planned restart or a preemption, so that they can save.
 
 A round has two events: ``RoundDecided`` when the leader has chosen its members, and ``RoundCompleted`` when they have
 all connected, so that the round *begins*. *Trouble* is a failure or a hang of the workers.
@@ -135,7 +134,7 @@ class _Replay:
         left = self._ensure_members(event.left)
         self._end_old_round(event)
 
-        are_all_new = len(event.joined) == event.world  # ``world`` is the number of members
+        are_all_new = len(event.joined) == event.world
         if are_all_new:
             stayed = Counter[str]()
         else:

@@ -1,7 +1,6 @@
 """The server of the dashboard: it only reads, and only answers this machine.
 
-An *overview* says what a run and its nodes do now. An *account* is the summary of a job: its faults, restarts and lost
-time. A *survey* is the list of all runs. ``page.js`` shows the JSON that ``/events`` sends.
+``page.js`` shows the JSON that ``/events`` sends.
 """
 
 from __future__ import annotations

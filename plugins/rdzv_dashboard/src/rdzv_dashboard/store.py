@@ -1,8 +1,7 @@
 """Reads runs for all pages together.
 
-An *overview* says what a run and its nodes do now. An *account* is the summary of a job: its faults, restarts and lost
-time. A *survey* is the list of all runs. It takes two steps in the background: the *listing* asks the store which runs
-there are, and then two *readers* read them, one the live runs and one the ended runs.
+A survey takes two steps in the background: the *listing* asks the store which runs there are, and then two *readers*
+read them, one the live runs and one the ended runs.
 """
 
 from __future__ import annotations
@@ -151,7 +150,7 @@ class Store:
     def survey(self) -> Survey:
         """All runs that are known within ``PATIENCE``. The reading goes on in the background."""
         time_per_step = PATIENCE / 2  # for the listing, and again for the readers
-        listing = self._listing.start()  # a future
+        listing = self._listing.start()
         wait([listing], timeout=time_per_step)
         if error := self._listing.error:
             raise error.with_traceback(None)

@@ -1,7 +1,4 @@
-"""Draws the history of a run as SVG: its hosts over time, its rounds, its faults and its waits.
-
-A *phase* is a time in which the same nodes ran a round, or waited for one. An *account* is the summary of a job.
-"""
+"""Draws the history of a run as SVG: its hosts over time, its rounds, its faults and its waits."""
 
 from __future__ import annotations
 

@@ -1,7 +1,4 @@
-"""Runs a drill from the command line to its exit status.
-
-A *start* is one run of the job's command. Its *journal* is the file in which the job records its steps.
-"""
+"""Runs a drill from the command line to its exit status."""
 
 from __future__ import annotations
 

@@ -9,6 +9,15 @@
 * ``store`` is a torch Store on a ``keyspace``, ``server`` runs a local etcd, and ``_torchrun`` is torchrun's plugin.
 
 Each name is fetched when it is first used: torch imports this package in every launcher, whatever its backend.
+
+The shared words are in ``docs/internals/glossary.md``. This package adds:
+
+* A *member* of etcd is one server of the cluster. The code knows it by its index in the endpoint.
+* A *lease* is here etcd's own: it makes any key expire.
+* The *status* is three keys that each keep-alive reads: the leader; the *beat*, which the leader writes with each
+  keep-alive; and the *fence*, a random word that changes with each write of the register.
+* A *mark* is etcd's revision at a read. A wait from that mark misses no later change.
+* The argument ``what`` says what a call does, for errors.
 """
 
 from __future__ import annotations

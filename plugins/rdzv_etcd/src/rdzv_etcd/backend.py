@@ -2,15 +2,6 @@
 
 Each atomic step is one transaction, and each wait is a watch. etcd's leases last whole seconds, and at least one and a
 half election timeouts (2 s by default), so TTLs are rounded up.
-
-The *register* is the one value of a run that all nodes share. It holds the leader's latest decision, and is written by
-compare-and-set; its *token* identifies one write. *Pages* list the members of a round, and a *group* is the pages of
-one round. A *record* is the value that a node writes about itself. It expires unless the node sends keep-alives, and
-a node that withdraws leaves a *tombstone* instead. The *roster* is the live records, and the *mirror* is our copy of
-it. The *status* is the keys that each keep-alive reads: who leads, and the register's token and lease.
-
-The *gateway* is the client of etcd. Its ``range`` reads keys; the first argument says what a call does, for errors.
-A *listener* keeps one watch open from call to call. ``PerProcess`` holds one value for each process.
 """
 
 from __future__ import annotations
@@ -81,10 +72,10 @@ class EtcdV3RendezvousBackend(CoordinationBackend, Unpicklable):
         self._gateway = Gateway(target.cluster)
         self._has_examined_leases = False
 
-        watcher = Watcher(self._gateway)  # opens the watches of both the register and the roster
+        watcher = Watcher(self._gateway)
         self._register = Register(self._gateway, self._keys, watcher)
         self._nodes = Nodes(self._gateway, self._keys)
-        self._retention = Retention(self._gateway, self._keys)  # decides how long the register and the pages stay
+        self._retention = Retention(self._gateway, self._keys)
         self._history = History(self._gateway, self._keys)
         # A forked child gets its own mirror and its own watch.
         self._mirror = PerProcess(lambda: Mirror(self._keys))

@@ -1,7 +1,4 @@
-"""What ``rdzv doctor`` asks of an etcd cluster: protection, the rights of the user, version and members.
-
-The *gateway* is the client of etcd, and the *target* holds the endpoint, the login and the prefix of our keys.
-"""
+"""What ``rdzv doctor`` asks of an etcd cluster: protection, the rights of the user, version and members."""
 
 from __future__ import annotations
 

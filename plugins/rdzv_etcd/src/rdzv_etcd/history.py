@@ -1,10 +1,7 @@
 """Reads and writes the history of a run: the entries that say what has happened, which stay after the run has ended.
 
 Each entry is a key with a random name, and the revisions that created the keys give their order. The entries share a
-lease, so one renewal keeps them all. The id of a lease contains its length, which ``seconds_of`` returns.
-
-The *gateway* is the client of etcd. Its ``range`` reads keys, ``grant`` creates a lease, and ``keep_alive`` renews one.
-``Txn([], then=steps)`` is a transaction without a condition.
+lease, so one renewal keeps them all.
 """
 
 from __future__ import annotations

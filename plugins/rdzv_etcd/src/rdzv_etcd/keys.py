@@ -15,10 +15,7 @@ key                value                                           expires with 
 ``store/<key>!w``  a value in a queue of the store                 the store
 ================== =============================================== =================================
 
-The *register* is the one value of a run that all nodes share, and *pages* list the members of a round. A *record* is
-the value that a node writes about itself; a node that withdraws leaves a *tombstone* instead. *seq* grows with each
-record or tombstone of a node. It has a fixed width so that etcd, which compares values byte by byte, can compare
-numbers.
+The seq has a fixed width so that etcd, which compares values byte by byte, can compare numbers.
 """
 
 from __future__ import annotations
@@ -56,8 +53,8 @@ class RunKeys:
         self.history = self.all + b"history/"
         self.store = self.all + b"store/"
 
-        # Each range is a first key, and an end that it does not include. etcd sorts keys alphabetically, so a range
-        # has the keys whose names lie between these two. prefix_end() gives the first key after all with that prefix.
+        # Each range is a first key, and an end that it does not include. etcd sorts keys alphabetically, so a range has
+        # the keys whose names lie between these two.
         self.watched = self.fence, prefix_end(self.all + b"run/")
         """The range that every node watches: fence, leader, register."""
         self.status = self.beat, self.register

@@ -1,11 +1,9 @@
 """The keys of an ``EtcdStore``, with the v3 API. :mod:`rdzv_etcd.v2.keyspace` does the same with v2.
 
-A random word precedes each stored value, so that a client whose answer was lost recognizes its own write. A *mark* is
-the store's revision at a read; a wait from that mark misses no later change. Each value of a queue is a key of its own.
+A random word precedes each stored value, so that a client whose answer was lost recognizes its own write. Each value of
+a queue is a key of its own.
 
-A key's *version* is the revision of its last write, which etcd calls "MOD"; it is 0 for a missing key. The *gateway* is
-the client of etcd, and the first argument of its calls says what they do, for errors. ``Txn(conditions, then,
-otherwise)`` is an atomic transaction, and a ``Refusal`` is an error that etcd has sent.
+A key's *version* is the revision of its last write, which etcd calls "MOD"; it is 0 for a missing key.
 """
 
 from __future__ import annotations

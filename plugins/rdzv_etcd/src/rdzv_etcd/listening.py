@@ -1,8 +1,7 @@
 """A watch that stays open from call to call, and restarts when it has ended.
 
 Where reads work and watches do not, as behind a proxy that buffers answers, it polls: it tries no watch for a while,
-and its callers read again and again. The *gateway* is the client of etcd, and the argument ``what`` says what a call
-does, for errors.
+and its callers read again and again.
 """
 
 from __future__ import annotations

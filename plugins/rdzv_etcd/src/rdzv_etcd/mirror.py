@@ -1,9 +1,5 @@
 """A leader's copy of the roster, updated by small reads and a watch.
 
-A *record* is the value that a node writes about itself, and the *roster* is the live records. A node that withdraws
-leaves a *tombstone* instead. A read returns a ``RangeReply``, with the keys and their values in ``kvs``. A key's
-``mod_revision`` is the revision of its last write.
-
 etcd can return only the keys written since a revision, together with the number of all keys. If the copy then has that
 number, it is complete; otherwise the leader reads all keys. Events that are older than the last read are skipped.
 """

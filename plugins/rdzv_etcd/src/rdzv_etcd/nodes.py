@@ -1,20 +1,10 @@
 """Writes the records of nodes, keeps them alive, and takes the lead for them.
 
-A *record* is the value that a node writes about itself. It is a key with a lease, and expires unless the node sends
-keep-alives. A node that withdraws leaves a *tombstone* instead. *seq* grows with each of these writes. A write is
-*late* if a later one of the same node has reached etcd first, and is then ignored. The leader's key has the lease of
-the leader's record. The argument ``lead`` says whether the node wants to lead.
+A record is a key with a lease. A write is ignored if a later one of the same node has reached etcd first. The leader's
+key has the lease of the leader's record.
 
-A keep-alive is two requests. One renews the lease, and the other reads the *status*, which is three keys: the leader;
-the *beat*, which the leader writes with each keep-alive; and the *fence*, which identifies the last write of the run's
-shared state. Only the leader's keep-alives write to etcd's log.
-
-``Txn(conditions, then, otherwise)`` is an atomic transaction, and may be a step of another one. In its reply,
-``range(n)`` and ``txn(n)`` are the results of step n. The id of a lease contains its length, which ``seconds_of``
-returns. The argument ``what`` says what a call does, for errors.
-
-The *gateway* is the client of etcd. Its ``grant`` creates a lease, and its ``keep_alive`` renews one. A ``Refusal`` is
-an error that etcd has sent.
+A keep-alive is two requests. One renews the lease, and the other reads the status. Only the leader's keep-alives write
+to etcd's log.
 """
 
 from __future__ import annotations
@@ -111,7 +101,7 @@ class Nodes:
             put_tombstone = Put(tombstone_key, tombstone_value(seq), lease)
             return [put_tombstone, Delete(record_key), self._lead_step(node_id, lease, lead=False)]
 
-        has_withdrawn = withdrew_after(tombstone_key, seq)  # the condition that there is a tombstone with a higher seq
+        has_withdrawn = withdrew_after(tombstone_key, seq)
         lease, status = self._write_unless_late("withdraw a node", node_id, seq, ttl, has_withdrawn, steps)
         if lease is None:
             return False, status

@@ -1,18 +1,12 @@
 """Reads, writes and watches the register of a run.
 
-The *register* is the one value of a run that all nodes share. It holds the leader's latest decision, and is written by
-compare-and-set. In etcd it is two keys: its bytes, and the *fence*, a random word that changes with each write. A
-*token* identifies one write, as ``<revision>.<word>``. A write compares both, because revisions repeat after a restore
-from a backup.
+In etcd it is two keys: its bytes, and the fence. A token is ``<revision>.<word of the fence>``. A write compares both,
+because revisions repeat after a restore from a backup.
 
 The register is *lost* if a caller has a token, but the keys have gone: they have expired, or were deleted.
 
 The *watched* keys are the register, the fence, and the key that names the leader. So waiting nodes also learn at once
 when the leader has gone.
-
-The *gateway* is the client of etcd. ``Txn(conditions, then, otherwise)`` is an atomic transaction, and a ``Refusal`` is
-an error that etcd has sent. The *listener* keeps one watch open from call to call. Its ``next`` returns the changes, an
-empty tuple after a timeout, or None if the watch has ended.
 """
 
 from __future__ import annotations

@@ -1,15 +1,8 @@
 """Binds the register and the pages of a run to leases, and renews those.
 
-The *register* is the one value of a run that all nodes share. The *fence* is a small key with the same lease; it is
-part of the *status*, the keys that each keep-alive reads. *Pages* list the members of a round, and a *group* is the
-pages of one round. ``keep`` is the seconds for which keys must stay at least.
+The fence has the same lease as the register, so each keep-alive reads that lease with the status.
 
-The id of a lease contains its length, which ``seconds_of`` returns. No read here that needs a key's lease asks for
-``keys_only``: etcd 3.7 then leaves the lease out. The *gateway* is the client of etcd; its ``grant`` creates a lease,
-and its ``keep_alive`` renews one, or returns False if that has expired.
-
-``Txn(conditions, then, otherwise)`` is an atomic transaction. A ``Put`` without a value changes only a key's lease. In
-a condition, "CREATE" is the revision that created a key; it is 0 for a missing key.
+No read here that needs a key's lease asks for ``keys_only``: etcd 3.7 then leaves the lease out.
 """
 
 from __future__ import annotations

@@ -130,7 +130,7 @@ class EtcdServer(ProgramServer):
         arguments: Sequence[str] = (),
     ) -> None:
         tls = [os.fspath(path) for path in (tls_cert, tls_key, tls_ca) if path is not None]
-        if len(tls) not in (0, 3):  # none of the files, or all
+        if len(tls) not in (0, 3):
             raise ValueError("TLS needs three files: tls_cert, tls_key and tls_ca.")
         super().__init__(binary=find_binary(binary), host=host, port=port)
         self._data_dir = None if data_dir is None else Path(data_dir).absolute()

@@ -1,10 +1,6 @@
 """A torch ``Store`` on etcd, which wakes the clients that wait for a key.
 
-It uses only operations that the v3 and the v2 API share (:class:`rdzv_etcd.keyspace.Keyspace`). A *mark* is etcd's
-revision at a read; a wait from that mark misses no later change.
-
-Calls of etcd go through two methods of the base class. ``_asked`` makes a call once, and raises its errors as torch's.
-``_retry`` also repeats it while etcd is unreachable, for the given seconds or else for the store's timeout.
+It uses only operations that the v3 and the v2 API share (:class:`rdzv_etcd.keyspace.Keyspace`).
 """
 
 from __future__ import annotations
@@ -131,7 +127,7 @@ class EtcdStore(ServerStore):
 
     def add(self, key: str, amount: int) -> int:
         """Add to the number under ``key``, or to 0 if the key is missing. Return the sum."""
-        increment = addend(amount)  # checks that it is an integer
+        increment = addend(amount)
 
         def sum_of(current: bytes | None) -> bytes:
             number = _NUMBER.match(b"0" if current is None else current)

@@ -1,10 +1,6 @@
 """Gives file operations a timeout, and turns their errors into ours.
 
-A file operation may block for ever, so each runs in a thread while its caller waits. ``Patience`` holds the timeout,
-and waits longer after a call has succeeded late. A *sweep* is the leader's periodic deletion of unused files.
-
-``cells`` has the operations on the keys of the run, and ``cells.path`` is the run's folder. ``cells.files`` has those
-on the user's folder, which is its ``root``. An ``UnfitFolderError`` says that nodes cannot meet there.
+A file operation may block for ever, so each runs in a thread while its caller waits.
 """
 
 from __future__ import annotations

@@ -1,19 +1,7 @@
 """The backend: a ``KeyValueBackend`` on the keys of :mod:`.cells`.
 
-Each key has a *head*: an empty folder whose name has the key's version, and says which stored value is current. A write
-stores a value, and then renames the head; that rename is the *swap*. A *sighting* is what this client last saw of a
-key: its head, its content, and whether it is *live*, which means not expired. A *sweep* deletes what has expired.
-
-Keys with the same first word are a *group*, and share a folder. A *mirror* caches the values of one group. The *pace*
-sets the pauses between two listings of a group: they are short after ``hurry()``, and then grow.
-
-The *register* is the one value of a run that all nodes share. A *record* is the value that a node writes about itself.
-*Pages* hold the members of a round.
-
-A file operation may block for ever, so each goes through ``access``, which runs it in a thread. ``access.call()`` waits
-for the result, and raises after a timeout. With ``writes=True``, its error says that a key may have changed all the
-same. Storing a value changes no key; only the swap does. ``access.clean()`` deletes in the background, and ignores
-errors: a later sweep deletes what is left. ``access.cells`` has the operations on the keys of this run.
+A file operation may block for ever, so each goes through ``access``, which runs it in a thread. Storing a value changes
+no key; only the swap does.
 """
 
 from __future__ import annotations
@@ -98,7 +86,7 @@ class FolderBackend(Unpicklable, KeyValueBackend):
 
         # Read the head only if the last sighting has another version than the caller expects. Trusting a sighting that
         # is out of date does no harm: the swap then fails.
-        seen = access.cells.seen.get(key)  # the last sighting
+        seen = access.cells.seen.get(key)
         cached_version = seen.head.version if seen else 0
         if version != cached_version:
             seen = access.call(partial(access.cells.look, key))
@@ -171,7 +159,7 @@ class FolderBackend(Unpicklable, KeyValueBackend):
             # Add a mirror if the group has none. Do so in each pass: _begin_writing() in another thread may drop it.
             mirror = self._mirrors.setdefault(group, Mirror())
             names = access.call(partial(access.cells.names, group))
-            read_keys = partial(access.map, access.cells.read)  # reads several keys at once
+            read_keys = partial(access.map, access.cells.read)
             values = mirror.refresh(names, prefix, read_keys)
             if values != rejected and is_news(values):
                 follows_changes = timeout != 0  # without a timeout, the caller only takes a look

@@ -1,10 +1,8 @@
 """Keys with compare-and-set and a TTL, made of folders. There is no lock.
 
-Each key has a folder, its *cell*. The cell holds one empty folder, the *head*, whose name says which value is current
-(:mod:`.names`). The name also has the key's TTL, the id of the client that wrote it, a *version*, which is about the
-time of the write in nanoseconds, and a *trail*: a random stamp for each of the last writes, newest first. In this
-module, ``value`` is the name of a stored value, and ``content`` is its bytes. Keys with the same first word are a
-*group*, and share a folder. A *sweep* deletes values that no head names.
+The name of a head (:mod:`.names`) also has the key's TTL, the id of the client that wrote it, a *version*, which is
+about the time of the write in nanoseconds, and a *trail*: a random stamp for each of the last writes, newest first. In
+this module, ``value`` is the name of a stored value, and ``content`` is its bytes.
 
 A writer stores its value, and renames the head. Of several writers, only one finds the old name, and a name is never
 used again. A key that does not exist has no head to rename. So a *first value* comes with a whole cell, the *draft*,
@@ -17,9 +15,6 @@ agrees. Clocks and time stamps may be wrong, so it leaves that head in place, un
 
 A client *is a writer* from its first write on. Before that it deletes nothing, and cannot read the file server's clock,
 since that takes touching a folder.
-
-``GONE``, ``NOT_EMPTY`` and ``READ_ONLY`` are sets of error numbers, and ``ignoring`` suppresses such errors. A step
-that another node can spoil is tried ``ATTEMPTS`` times. A trail has at most ``TRAIL`` stamps.
 """
 
 from __future__ import annotations
@@ -94,6 +89,7 @@ class Cells:
     def __init__(self, files: Files, name: str) -> None:
         self.files = files
         self.path = os.path.join(files.root, name)
+        """The run's folder."""
         self.seen: dict[str, Sighting] = {}
         """The last look at each key. The backend uses it to save a read before a write."""
         self.writer = secrets.token_hex(4)

@@ -37,7 +37,7 @@ def describe_mount(folder: str, mount: Mount) -> str:
 
 def examine(files: Files, nodes: int) -> Iterator[Finding]:
     """Check the kind of the file system, and its free space."""
-    files.make_root()  # creates the user's folder, ``files.root``, if it is missing
+    files.make_root()
     yield _check_kind(files.root, files.mount, nodes)
 
     disk = os.statvfs(files.root)

@@ -175,7 +175,7 @@ class Files:
         for path in (self.root, run):
             with suppress(OSError):
                 owner = os.stat(path).st_uid
-                if owner == os.geteuid():  # the folder is our own
+                if owner == os.geteuid():
                     continue
                 if os.access(path, os.R_OK | os.W_OK | os.X_OK, effective_ids=True):  # its owner lets us use it
                     continue

@@ -1,16 +1,7 @@
 """Deletes what has expired, and what killed writers have left.
 
-Each key has a *head*, whose name says which stored value is current (:mod:`.cells`). A writer stores its value first,
-and then renames the head. A *first value* is one for a key that did not exist. A *tombstone* is what a node writes when
-it leaves, and *pages* hold the members of a round. Keys with the same first word are a *group*, and share a folder.
-
-A ``Cells`` object stands for one run: it has the operations on the run's keys, and ``cells.path`` is the run's folder.
-``cells.look(key)`` returns a *sighting* with the key's head, or None if there is none. It also deletes a key that has
-certainly expired. ``cells.seen`` has the last sighting of each key. A head also has the id of its ``writer``, and a
-``version`` that is new with each write.
-
 Here, ``value`` is the name of a stored value, and not its bytes. That name begins with the version of the head that its
-writer wants to replace; ``replaces(value, version)`` tests that. If the head has changed since, the writer cannot win.
+writer wants to replace. If the head has changed since, the writer cannot win.
 """
 
 from __future__ import annotations

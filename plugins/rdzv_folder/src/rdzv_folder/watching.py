@@ -1,11 +1,4 @@
-"""Sees changes with few file operations: a shared folder wakes nobody.
-
-Keys with the same first word are a *group*, and share a folder. Each key has a *cell* there: a folder with one *head*,
-whose name says which stored value is current. A *sighting* is what this client last saw of a key (:mod:`.cells`): its
-head, its content, the time ``at`` which it looked, and whether the key was *live* then, which means not expired.
-
-A stored value has a name, which begins with the version of the head that it is to replace. ``replaces()`` tests that.
-"""
+"""Sees changes with few file operations: a shared folder wakes nobody."""
 
 from __future__ import annotations
 

@@ -5,6 +5,8 @@
 - ``pairs`` measures the network between the members of a round. ``ring`` chooses the pairs, and finds the bad members.
 
 ``rdzv --help`` imports this module, so it imports little.
+
+The shared words are in ``docs/internals/glossary.md``.
 """
 
 from __future__ import annotations

@@ -66,7 +66,7 @@ def _commands(values: OptionValues) -> Iterator[tuple[str, list[str]]]:
     if values["health_command"]:
         yield "command", ["/bin/sh", "-c", values["health_command"]]
     if values["health_memory"]:
-        needed = size_of(values, "health_memory")  # in bytes
+        needed = size_of(values, "health_memory")
         yield "memory", _own_program("host", "memory", needed)
     if values["health_shm"]:
         needed = size_of(values, "health_shm")
@@ -166,7 +166,7 @@ class _Check:
             text = f"no answer within {self._timeout:g} s"
         else:
             last_line = self._last_line.decode(errors="replace").strip()
-            printable_line = mask_secrets(visible(last_line))  # visible() escapes control characters
+            printable_line = mask_secrets(visible(last_line))
             text = printable_line or f"exit status {status}"
         return Finding(level="ok" if status == 0 else "failure", check=self._name, text=text)
 

@@ -1,6 +1,6 @@
 """The hooks. They check nothing until an option ``health_*`` is set.
 
-A hook that returns a reason keeps this node out of the run. A *spare* is a node that waits because the round is full.
+A hook that returns a reason keeps this node out of the run.
 """
 
 from __future__ import annotations
@@ -46,7 +46,6 @@ def rdzv_node_attributes(options: OptionValues) -> dict[str, str]:
 @hookimpl
 def rdzv_before_join(options: OptionValues) -> str | None:
     """Run the checks that need no other node. Return why this node must stay out; None if it may join."""
-    # ``sources`` says for each option where its value comes from.
     is_any_option_set = any(options.sources[option.name] != "default" for option in OPTIONS)
     if not is_any_option_set:
         return None

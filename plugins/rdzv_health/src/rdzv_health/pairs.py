@@ -3,9 +3,6 @@
 The members form a ring: *link* ``i`` connects rank ``i`` with the next one. In one *turn*, links that share no member
 are measured at the same time. The members coordinate through the round's store: they *vote* whether to measure at all,
 take the turns, and read the *verdict*, in which rank 0 says which members have a bad network.
-
-``await_keys()`` and ``poll()`` wait until keys exist in the store, or a condition holds. They sleep by calling
-``stop.wait``, and so give up when the event ``stop`` is set.
 """
 
 from __future__ import annotations

@@ -1,17 +1,4 @@
-"""The contract of a backend, on Lease objects.
-
-The *register* is the one value of a run that all nodes share. It is in the run's Lease, which also names the leader,
-and a *token* identifies one write of it. A *record* is the value that a node writes about itself, in a Lease of its
-own. It expires unless the node sends keep-alives, and a node that withdraws leaves a *tombstone*. The *roster* is the
-list of live records. A *page* is a part of the list of a round's members, and a *group* is all pages of one round.
-The leader's *term* ends unless it renews it. The ``notes`` of a Lease are its annotations.
-
-The *audience* of a write of the register names the round's ``group``, and the node of rank 0 as ``first``. A *keeper*
-owns the run's Leases, so that they are deleted with it: the Job, or else the service account.
-
-The *kind* of a Lease is our label for what it holds: ``run``, ``node``, ``census``, ``pages`` or ``history``. It is not
-the ``kind`` of a Kubernetes object.
-"""
+"""The contract of a backend, on Lease objects."""
 
 from __future__ import annotations
 
@@ -55,7 +42,7 @@ class K8sRendezvousBackend(Unpicklable, CoordinationBackend):
     def __init__(self, api: Api, run_id: str, identity: Identity) -> None:
         self.api = api
         self._identity = identity
-        self._leases = Leases(api, run_id, identity.keeper)  # reads and writes any Lease
+        self._leases = Leases(api, run_id, identity.keeper)
         self._run = Run(self._leases, identity.pod)  # the run's Lease: register and leader
         self._nodes = Nodes(self._leases, identity)  # the Leases of the nodes: records and tombstones
         self._pages = Pages(self._leases)
@@ -124,7 +111,7 @@ class K8sRendezvousBackend(Unpicklable, CoordinationBackend):
         has_withdrawn = self._nodes.withdraw(node_id, seq, ttl)
         if not has_withdrawn:
             return  # the node has written a newer record since
-        run = self._run.resign(node_id)  # ends this node's term if it leads, and returns the run's Lease
+        run = self._run.resign(node_id)
         self._has_ended = keep is not None
         if keep is None:
             return
@@ -214,7 +201,7 @@ class K8sRendezvousBackend(Unpicklable, CoordinationBackend):
 
     def forget(self) -> None:
         """Delete the Leases of the run, unless nodes are alive."""
-        for _ in self.api.attempts():  # raises after the last attempt
+        for _ in self.api.attempts():
             # Without arguments, by_kind() selects all Leases of this run. It selects none of another run.
             found, _version = self._leases.find(self._leases.by_kind())
             alive = [lease.holder for lease in found.values() if lease.notes.state == "live"]

@@ -1,7 +1,6 @@
 """The handler of a pod: it takes defaults from the pod, and leaves the run before the cluster ends the pod.
 
-A *notice* is the warning that workers get before a preemption, so that they can save. A *domain* is a set of nodes that
-are close in the network, such as a zone. A *machine* is what Kubernetes calls a Node.
+A *machine* is what Kubernetes calls a Node.
 """
 
 from __future__ import annotations
@@ -41,7 +40,7 @@ def open_pod_handler(params: RendezvousParameters) -> PodHandler:
     target = find_target(
         params.endpoint, values["service_account"], os.environ, values["kube_context"], as_kubectl=not joins
     )
-    api = Api(target, timeout=values["read_timeout"])  # the client of the API server
+    api = Api(target, timeout=values["read_timeout"])
     identity = identify(target, os.environ)  # this process's pod, Job and machine, as far as they are known
 
     def open_backend(_: OptionValues) -> tuple[K8sRendezvousBackend, Endpoint]:
@@ -95,7 +94,7 @@ class PodHandler(DynamicRendezvousHandler):
             pod_lookout = Lookout(api, pods, identity.pod.name, _weakly(self._saw_pod))
             self._unstarted_lookouts.append(pod_lookout)
         if identity.machine:
-            self.observe(Observers(attributes={"k8s.node": identity.machine}))  # adds an attribute to this node
+            self.observe(Observers(attributes={"k8s.node": identity.machine}))
             machine_lookout = Lookout(api, "/api/v1/nodes", identity.machine, _weakly(self._saw_machine))
             self._unstarted_lookouts.append(machine_lookout)
 

@@ -1,7 +1,4 @@
-"""The history of a run: one Lease with its last entries.
-
-The ``notes`` of a Lease are its annotations. Their ``data`` has the entries, as one value that ``pack()`` makes.
-"""
+"""The history of a run: one Lease with its last entries."""
 
 from __future__ import annotations
 
@@ -19,7 +16,7 @@ def remember(leases: Leases, entry: bytes, keep: float, *, replaces: bytes = b""
     name = f"{leases.prefix}-history"
     can_be_added = bool(entry) and len(pack([entry])) <= LARGEST_DATA
 
-    # Another node may write between our read and our write. attempts() raises if that happens too often.
+    # Another node may write between our read and our write.
     for _ in leases.api.attempts():
         stored = leases.get(name)
         old_entries = stored.unpack(stored.notes.data) if stored else []

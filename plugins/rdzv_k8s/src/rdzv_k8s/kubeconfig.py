@@ -130,7 +130,7 @@ class Kubeconfig(Credentials):
             loader = library.KubeConfigLoader(
                 files.config, self._context, config_base_path=None, config_persister=files.save_changes
             )
-            loader.load_and_set(login)  # fills in the fields of ``login``
+            loader.load_and_set(login)
             # An exec plugin tells its own expiry. For other logins, the loader has `expiry` only if they expire.
             if exec_expiry:
                 expiry = library.parse_rfc3339(exec_expiry)

@@ -1,9 +1,4 @@
-"""What this backend stores in a Lease object, and the steps of a JSON patch that change it.
-
-The *register* is the one value of a run that all nodes share, and a *token* identifies one write of it. A *record* is
-the value that a node writes about itself; a node that withdraws leaves a *tombstone* instead. A *page* is a part of the
-list of a round's members. The *census* lists the nodes whose pods owned a Lease when a round formed.
-"""
+"""What this backend stores in a Lease object, and the steps of a JSON patch that change it."""
 
 from __future__ import annotations
 

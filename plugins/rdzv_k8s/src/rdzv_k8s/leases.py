@@ -1,10 +1,4 @@
-"""Reads and writes the Leases of a run. A reader never sees one that has expired, and removes it.
-
-A *record* is the value that a node writes about itself. It expires unless the node sends keep-alives, and a node that
-withdraws leaves a *tombstone*. A *page* is a part of the list of a round's members. The *census* lists the nodes whose
-pods owned a Lease when a round formed. ``Notes`` are the annotations of a Lease. A Lease's
-``remaining`` is the seconds until it expires. It ``is_of_live_pod`` if it holds a record, and a pod owns it.
-"""
+"""Reads and writes the Leases of a run. A reader never sees one that has expired, and removes it."""
 
 from __future__ import annotations
 

@@ -1,7 +1,7 @@
 """A copy of some Leases that a watch keeps up to date. It has no thread: the caller that waits reads the watch.
 
 A *list* is one request for all objects. A *watch* then delivers their changes. Each change has a higher resource
-*version*, so the copy is behind if any other request has shown a higher version than the copy has.
+version, so the copy is behind if any other request has shown a higher version than the copy has.
 """
 
 from __future__ import annotations
@@ -206,7 +206,7 @@ class Mirror:
             self._version = self._newest_version = 0
 
         self._set_state("listing")
-        self.read()  # lists the objects into the copy, and sets ``_version``
+        self.read()
         # A watch was forbidden a short while ago. Poll instead: the next list follows after one tick.
         if monotonic() < self._poll_until:
             self._end_backoff()

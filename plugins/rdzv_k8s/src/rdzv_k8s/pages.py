@@ -1,9 +1,7 @@
 """The pages of rounds. One Lease holds several, because a write is slow and a read is cheap.
 
-A *page* is a part of the list of a round's members and their ranks, and a *group* is all pages of one round. The
-*register* is the one value of a run that all nodes share. It is in the run's Lease, which all nodes watch. The *census*
-lists the pods of a round, and lives as long as the pages. The *arrival* of a Lease is the resource version of its first
-write, so it tells which of two groups is older.
+The census lives as long as the pages. The *arrival* of a Lease is the resource version of its first write, so it tells
+which of two groups is older.
 """
 
 from __future__ import annotations
@@ -87,7 +85,7 @@ class Pages:
 
     def _create_or_renew(self, name: str, data: bytes, keep: float) -> bool:
         """Return whether the Lease is new."""
-        for _ in self._leases.api.attempts():  # raises after the last attempt
+        for _ in self._leases.api.attempts():
             created = self._leases.create(name, kind="pages", notes=Notes(ttl=keep, data=data))
             if created:
                 return True

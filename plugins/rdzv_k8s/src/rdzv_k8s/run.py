@@ -1,14 +1,7 @@
 """The run's own Lease: it holds the register and names the leader. It is the one object that all nodes watch.
 
-The *register* is the one value of a run that all nodes share. It holds the leader's latest decision, and is written by
-compare-and-set: a *token* identifies one write. The leader is the Lease's holder, and its *term* ends unless it renews
-it. A *page* is a part of the list of a round's members. The *keepers* are the owners that outlive a pod: the Job, or
-else the service account. The ``notes`` of a Lease are its annotations, and ``note()`` returns the steps of a
-patch that set some. ``expect()`` and ``unchanged()`` make a patch conditional; it returns None if the condition fails.
-The *mirror* is a copy of the Lease that a watch keeps up to date, and ``saw()`` tells it of a newer version.
-
-The notes have two lifetimes: ``term`` is the leader's, and ``ttl`` is that of the whole Lease, with the register.
-``FIRST_KEEP`` is the ``ttl`` until a leader sets one. A loop over ``attempts()`` raises after its last attempt.
+The leader is the Lease's holder. The notes have two lifetimes: ``term`` is the leader's, and ``ttl`` is that of the
+whole Lease, with the register.
 """
 
 from __future__ import annotations
@@ -111,7 +104,7 @@ class Run:
         def new_mirror() -> Mirror:
             return Mirror(leases, leases.by_name(self._name))
 
-        self._mirror = PerProcess(new_mirror)  # a forked child gets its own
+        self._mirror = PerProcess(new_mirror)
 
     @property
     def mirror(self) -> Mirror:
@@ -215,7 +208,7 @@ class Run:
                 return run
 
         self._own_leader = None
-        # A write fails if another node has written since our read. attempts() raises if that happens too often.
+        # A write fails if another node has written since our read.
         for _ in self._leases.api.attempts():
             run = self.get()
             if run is None:

@@ -2,6 +2,8 @@
 
 A *join* lasts from ``NodeJoining`` until the node's round begins (``RoundCompleted``) or the node gives up
 (``JoinGivenUp``). Without an SDK, the API of OpenTelemetry records nothing.
+
+The shared words are in ``docs/internals/glossary.md``.
 """
 
 from __future__ import annotations

@@ -15,6 +15,13 @@ Begin with ``creators`` and ``backend``. ``set_state()`` goes from there through
 * Tools: ``server`` (a local server), and ``examination`` with ``failover_check`` (for ``rdzv doctor``).
 
 Each name is fetched when it is first used: torch imports this package in every launcher, whatever its backend.
+
+The shared words are in ``docs/internals/glossary.md``. This package adds:
+
+* A *link* makes the calls of one client, with retries. A *stream* is one of its connections, and the *dialler* opens
+  it.
+* A *refusal* is an error reply of the server. An *obstacle* is any other failure whose cause we know.
+* A *witness* is a Sentinel, or a node of a cluster, while it is asked for the primary. Its *view* is what it says.
 """
 
 from __future__ import annotations

@@ -58,7 +58,7 @@ class Attempt:
     def _describe(self, failure: Exception) -> str:
         server = f"Redis at {self.where}"
         match failure:
-            case Refusal():  # an error reply
+            case Refusal():
                 # A server in protected mode goes on with unsafe advice. Cut that off.
                 reply, _, _ = str(failure).partition(" In this mode ")
                 return f"{server} refused to {self.what}: {meaning_of(failure).advice}. It said: {reply}"

@@ -2,14 +2,6 @@
 
 Each atomic step is a Lua script (``scripts/``). Records expire by the server's clock. Pub/sub messages wake the calls
 that wait.
-
-The *register* is the one value of a run that all nodes share; it is written by compare-and-set. A *record* is the value
-that a node writes about itself; it expires unless the node sends keep-alives. The *roster* lists the live records. A
-*page* is the part of a round's result that some of its members need, and a *group* is all pages of one round. The
-leader is the node that holds the *lease*.
-
-The *link* sends commands and runs scripts, with retries. Its first argument says what a call does, for errors, and
-``read`` parses the reply.
 """
 
 from __future__ import annotations

@@ -1,11 +1,6 @@
 """Finds the primary of a key in a Redis Cluster. The ids of its nodes tell this cluster from others.
 
-An address may pass to a server of another cluster. A *view* is what one node says about its cluster, and a *witness* is
-a node while it is asked for that. The *seeds* are the addresses in the endpoint.
-
-A ``Refusal`` is an error reply of a server. An ``Obstacle`` is a failure that this client has diagnosed itself; with
-``Then.RECONNECT``, the caller tries again on a new connection. The *dialler* opens a *stream*, which is one connection.
-The *target* holds the endpoint and the login.
+An address may pass to a server of another cluster. The *seeds* are the addresses in the endpoint.
 """
 
 from __future__ import annotations

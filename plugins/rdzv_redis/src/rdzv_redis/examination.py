@@ -1,9 +1,4 @@
-"""What ``rdzv doctor`` asks of a Redis server: protection, the rights of the user, version and settings.
-
-A *link* makes the calls of one client, with retries. ``link.key`` is a key of the run, and ``link.target`` holds the
-server's address and the login. A *stream* is one connection, and a ``Refusal`` is an error reply. An ``Attempt`` names
-the server and the purpose of a call, for its error.
-"""
+"""What ``rdzv doctor`` asks of a Redis server: protection, the rights of the user, version and settings."""
 
 from __future__ import annotations
 
@@ -195,7 +190,7 @@ def _examine_channels(link: Link, publish_command: str) -> Iterator[Finding]:
 
 def _try_message(link: Link, publish_command: str) -> str | None:
     """Send a message to this client itself. Return what has failed; None if it has arrived."""
-    inbox = Inbox([f"{link.key}:doctor"])  # collects the messages of this one channel
+    inbox = Inbox([f"{link.key}:doctor"])
     listener = _connect(link, listens=True)
     try:
         await_confirmation = listener.subscribe(inbox)

@@ -1,11 +1,7 @@
 """What ``rdzv doctor`` asks of the servers that a run may move to: replicas, and the other primaries of a cluster.
 
-A *link* makes the calls of one client, and ``link.key`` is a key of the run. A *shard* is a primary with its replicas,
-and a *view* is what one Sentinel says about them. A user who may not run scripts needs *the functions*: the same code,
-which an administrator installs on the server.
-
-A ``Refusal`` is an error reply. ``link.call(attempt, exchange)`` runs ``exchange`` on a connection, with retries; the
-``Attempt`` names the server and the purpose for the error.
+A *shard* is a primary with its replicas. A user who may not run scripts needs *the functions*: the same code, which an
+administrator installs on the server.
 """
 
 from __future__ import annotations
@@ -99,7 +95,7 @@ def _examine_settings(target: Target, info: Mapping[str, str], *, has_replicas: 
 def _compare_sentinels(target: Target) -> Finding:
     """Ask each listed Sentinel for the primary, and check that they agree."""
     time_limits = Patience(target.read_timeout)
-    with closing(Dialler(time_limits)) as dialler:  # the dialler opens the connections, and closes them in the end
+    with closing(Dialler(time_limits)) as dialler:
         answers = Sentinels(dialler).ask(target, monotonic() + target.read_timeout, everybody=True)
     views = [answer for answer in answers.values() if isinstance(answer, View)]
 

@@ -35,7 +35,7 @@ def main(arguments: list[str] | None = None) -> int:
         return 0
 
     try:
-        target = target_of(flags.endpoint, options={}, environ=os.environ)  # the server's address, and the login
+        target = target_of(flags.endpoint, options={}, environ=os.environ)
         with closing(Link(target)) as link:
             link.on_each_primary(_install)
     except (RendezvousConnectionError, ValueError) as error:

@@ -3,10 +3,6 @@
 The braces contain the run id, percent-encoded. They put all keys of a run into one slot of a Redis Cluster, so that one
 script can use them together. Two keys also name a channel: ``register`` (every write, with its bytes) and ``live`` (a
 node or a record has changed). Each node also has the channel ``register:ID``, for what only it needs.
-
-The *register* is the one value of a run that all nodes share. A *record* is the value that a node writes about itself,
-and the *roster* lists the live records. A *page* is the part of a round's result that some of its members need, and a
-*group* is all pages of one round.
 """
 
 from __future__ import annotations

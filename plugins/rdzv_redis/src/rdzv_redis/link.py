@@ -4,11 +4,7 @@ Most calls do no harm if they reach the server twice, because they contain a tok
 never changes. If the connection breaks, they are retried with growing random pauses until their time is up. A
 connection is made in the background, and outlives a call that is late. A forked child opens its own connections.
 
-A *stream* is one connection. The *listener* is a second one, only for messages. An *attempt* is a call with all its
-tries; it is *unsure* once a try that failed may have run on the server. A *retired* stream takes no new calls, and
-closes after its last reply. A *refusal* is an error reply, and ``Then`` says what a client does after a failure.
-``Patience`` holds the time limits, which grow while the server is slow. An ``Obstacle`` is a failure that this client
-has diagnosed itself.
+The *listener* is a second stream, only for messages. An *attempt* is a call with all its tries.
 """
 
 from __future__ import annotations
@@ -55,7 +51,7 @@ class _Connections:
     """What a link has in one process."""
 
     def __init__(self, mode: str, patience: Patience) -> None:
-        self.dialler = Dialler(patience)  # opens connections, and logs in
+        self.dialler = Dialler(patience)
         # Finds the primary. It is not used with a single server.
         self.finder = Sentinels(self.dialler) if mode == "sentinel" else Cluster(self.dialler)
 
@@ -99,7 +95,7 @@ class Link(Unpicklable):
         self.closed = False
         self._at = at
         self._listens_apart = listens_apart
-        self._caller = Caller()  # runs the Lua scripts
+        self._caller = Caller()
 
         patience = Patience(target.read_timeout)
         self.patience = patience

@@ -1,11 +1,4 @@
-"""Opens connections of redis-py within one deadline, and explains why that failed.
-
-A *witness* is a Sentinel, or a node of a cluster, while it is asked for the primary. An *obstacle* is a failure whose
-cause we know; it carries advice, and what the client does next. A *refusal* is an error reply. A *stream* is one
-connection; its *tap* holds the socket, and later asyncio's transport. A *target* holds the endpoint and the login.
-
-``with awaiting(text)`` notes what a connection waits for. A caller that times out meanwhile gets that text.
-"""
+"""Opens connections of redis-py within one deadline, and explains why that failed."""
 
 from __future__ import annotations
 

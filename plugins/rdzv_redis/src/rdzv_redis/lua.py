@@ -2,8 +2,6 @@
 
 Lua in Redis has no ``include``. So ``prelude.lua`` is put before each script that a client sends, and at the top of the
 library of functions, which contains all scripts. Each script has a second form for the sharded channels of a cluster.
-
-A ``Refusal`` is an error reply of the server.
 """
 
 from __future__ import annotations

@@ -7,9 +7,6 @@
 
 Check this module for each new version of redis-py. :mod:`rdzv_redis.loop` also expects that redis-py opens its sockets
 through the running event loop.
-
-A *target* holds the endpoint and the login. Its ``passed_on`` are settings for redis-py that are no options of ours. A
-``Refusal`` is an error reply, and ``NotRedis`` is an answer that is not in the protocol of Redis.
 """
 
 from __future__ import annotations

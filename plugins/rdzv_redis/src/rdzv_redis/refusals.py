@@ -1,7 +1,4 @@
-"""The failures of a call: what each means, what a client does next, and what people can do.
-
-A *refusal* is an error reply of the server. An *obstacle* is any other failure whose cause we know.
-"""
+"""The failures of a call: what each means, what a client does next, and what people can do."""
 
 from __future__ import annotations
 

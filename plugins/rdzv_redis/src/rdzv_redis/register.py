@@ -1,16 +1,9 @@
 """Reads and writes the register of a run, and waits for its changes, with as few commands and bytes as possible.
 
-The *register* is the one value of a run that all nodes share. It is written by compare-and-set, and each write gives it
-a new *token*. A *page* is the part of a round's result that some of its members need. A node *announces* itself when it
-writes its *record*, the value that describes it. The leader is the node that holds the *lease*.
-
 Each write sends the register to all nodes. A message can be lost, so a client reads once after it has subscribed. It
 can also be late, so a client takes it only if its token is newer than the caller's; otherwise it reads again.
 
 A node also has a channel of its own. On it, rank 0 gets a new round before the others, and each member gets its page.
-
-The *link* sends commands and runs scripts, with retries; its first argument says what a call does, for errors. The
-*subscription* collects the messages of the channels.
 """
 
 from __future__ import annotations

@@ -1,8 +1,6 @@
 """Reads the roster of a run, and waits for its changes.
 
-A *record* is the value that a node writes about itself; it expires unless the node sends keep-alives. The *roster*
-lists the live records, and has a new version after each change. The argument ``seen`` is the version that the caller
-has. A write that changes the roster publishes a message, and a *subscription* collects those messages.
+A write that changes the roster publishes a message.
 """
 
 from __future__ import annotations
@@ -51,7 +49,7 @@ class RosterReader:
         # While many nodes join, the roster has probably changed already. So read it without a subscription, and
         # subscribe again only if it has not.
         if self._is_storm and not self._link.closed:  # after close(), go on to open(), which raises `Closed`
-            self._subscription.release()  # unsubscribes
+            self._subscription.release()
             roster, _ = self._read_roster(seen)
             if roster is not None:
                 return roster

@@ -1,12 +1,7 @@
 """Finds the primary that most Sentinels name, and makes sure that an earlier primary takes no more writes.
 
-A *view* is what one Sentinel says, and a *witness* is a Sentinel while it is asked. Each failover has a higher *epoch*.
-A *rival* is a server that may still act as a primary. A *stranger* is a Sentinel of another group of servers, which has
-taken over the address of one of ours.
-
-A ``Refusal`` is an error reply. An ``Obstacle`` is a failure that this client has diagnosed itself, and its ``Then``
-says what the caller does next. The *dialler* opens a *stream*, which is one connection. The *target* holds the endpoint
-and the login.
+Each failover has a higher *epoch*. A *rival* is a server that may still act as a primary. A *stranger* is a Sentinel of
+another group of servers, which has taken over the address of one of ours.
 """
 
 from __future__ import annotations

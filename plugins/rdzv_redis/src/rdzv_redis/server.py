@@ -114,7 +114,7 @@ class RedisServer(ProgramServer):
         arguments: Sequence[str] = (),
     ) -> None:
         tls_files = [os.fspath(path) for path in (tls_cert, tls_key, tls_ca) if path is not None]
-        if len(tls_files) not in (0, 3):  # none of the files, or all
+        if len(tls_files) not in (0, 3):
             raise ValueError("TLS needs three files: tls_cert, tls_key and tls_ca.")
 
         has_login = password is not None or acl_file is not None

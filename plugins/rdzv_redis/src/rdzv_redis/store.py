@@ -2,9 +2,7 @@
 
 All keys of a store are fields of one hash, and all queues are fields of another. So each has one expiry.
 
-A write of a value publishes its key on a channel of that key. ``_retry``, of the base class, repeats a call while the
-server is unreachable, for the given seconds or else for the store's timeout. ``key_list`` checks the type of keys.
-The *link* sends commands and runs scripts, and a *subscription* collects the messages of some channels.
+A write of a value publishes its key on a channel of that key.
 """
 
 from __future__ import annotations

@@ -3,13 +3,10 @@
 Replies come in the order of the commands. After any failure this order is unknown, so the connection ends. A late reply
 is no failure: it is dropped when it comes, and new calls wait for that.
 
-A *retired* stream takes no new calls, and closes when no caller waits for a reply. Its *tap* sees the bytes that
-arrive, and why the socket has ended. Its *patience* holds the time limits, which grow while the server is slow. A
-request is *late* when its caller has timed out. The server is *silent* when it has sent nothing for so long that it
-counts as dead. A *push* is what the server sends outside of a reply: a message, or a confirmation of a subscription.
+A *retired* stream takes no new calls, and closes when no caller waits for a reply. A *push* is what the server sends
+outside of a reply: a message, or a confirmation of a subscription.
 
-The socket is served by an event loop in another thread. The loop's ``catch_up`` waits until it has read all that has
-arrived. ``failure_of`` turns an exception of redis-py into ours, such as a ``Refusal``, which is an error reply.
+The socket is served by an event loop in another thread.
 """
 
 from __future__ import annotations

@@ -1,9 +1,4 @@
-"""Waits for the messages of channels. Where a server has none for this user, it tells the caller when to poll.
-
-A *link* makes the calls of one client, with retries, and a *stream* is one of its connections. An *inbox* collects the
-messages of some channels. A ``Refusal`` is an error reply. An ``Attempt`` names the server and the purpose of a call,
-and makes its error. ``PerProcess`` holds one value for each process, so a forked child subscribes by itself.
-"""
+"""Waits for the messages of channels. Where a server has none for this user, it tells the caller when to poll."""
 
 from __future__ import annotations
 

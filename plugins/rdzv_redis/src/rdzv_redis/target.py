@@ -180,7 +180,7 @@ def target_with(values: OptionValues, endpoint: str | None) -> Target:
         ValueError: Something is not understood, contradicts itself, or names a file that cannot be used. The error
             shows no password.
     """
-    text = clean(endpoint or "")  # without blanks or quotes around it
+    text = clean(endpoint or "")
     url = read_url(text or values["redis_url"] or "")
     values = values.with_query(url.options, url.endpoint)  # the URL may set options too, as in ?read_timeout=5
 

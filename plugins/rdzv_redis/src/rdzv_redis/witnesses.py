@@ -1,8 +1,5 @@
 """Asks several Sentinels, or nodes of a cluster, at the same time. redis-py believes the first one that answers.
 
-A *witness* is such a server while it is asked for the primary. The *dialler* opens connections, and ``login`` holds the
-user, the password and the timeout for them.
-
 The caller connects to the primary after the witnesses have named it. Some of the caller's time must be left for that.
 """
 

@@ -9,4 +9,11 @@
 * ``plugin``: the pytest plugin. ``compat``: the names that test suites of earlier releases use.
 
 This package itself imports nothing, since pytest loads its plugin in every session.
+
+The shared words are in ``docs/internals/glossary.md``. This package adds:
+
+* A *law* is a conformance test. Its docstring says what a backend promises.
+* The *back door* reads and writes the store without the backend. Its *powers* are what else it can do, such as to cut
+  the connection.
+* A *weakness* is a law that a backend declares to break.
 """

@@ -1,7 +1,4 @@
-"""The names of laws and the helpers that earlier releases offered to the tests of a backend.
-
-A *law* is a conformance test. A *weakness* is a law that a backend declares to break.
-"""
+"""The names of laws and the helpers that earlier releases offered to the tests of a backend."""
 
 from __future__ import annotations
 

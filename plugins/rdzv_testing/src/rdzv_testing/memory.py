@@ -3,11 +3,6 @@
 :class:`MemoryStore` is the server, with many runs and a clock; it can simulate failures. :class:`MemoryBackend` is its
 level-2 client for one run, :class:`MemoryRegister` a level-1 client.
 
-The *register* is the one value of a run that all nodes share; its *token* identifies one write. A *record* is the value
-that a node writes about itself, and it expires unless the node sends keep-alives. The *roster* is the live records. A
-*tombstone* is the mark that a node leaves when it withdraws. A *page* is a part of the list of a round's members.
-The node that holds the *lease* is the leader.
-
 Each call first drops what has expired. To use a clock of your own without threads, call with ``timeout=0``, subscribe
 with :meth:`MemoryStore.on_change`, and call :meth:`MemoryStore.sweep` at :meth:`MemoryStore.next_expiry`. Tokens and
 versions contain a random word, so that a store that was rolled back never repeats one.

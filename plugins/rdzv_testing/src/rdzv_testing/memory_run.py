@@ -1,10 +1,5 @@
 """The data of one run in a :class:`rdzv_testing.memory.MemoryStore`, and the rules by which it changes.
 
-The *register* is the one value of a run that all nodes share; its *token* identifies one write. A *record* is the value
-that a node writes about itself, and it expires unless the node sends keep-alives. The *roster* is the live records, in
-order of arrival. A *tombstone* is the mark that a node leaves when it withdraws. A *page* is a part of the list of a
-round's members. A node numbers its writes with a growing ``seq``, so that a late request cannot undo a newer one.
-
 The roster's *revision* counts its changes. A reader that says which revision it has seen gets only the later changes.
 """
 

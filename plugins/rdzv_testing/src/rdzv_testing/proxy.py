@@ -1,7 +1,4 @@
-"""A TCP proxy that simulates network failures between a client and a server.
-
-A *back door* is what the conformance tests use to reach a store without the backend, and to make it fail.
-"""
+"""A TCP proxy that simulates network failures between a client and a server."""
 
 from __future__ import annotations
 

@@ -1,14 +1,6 @@
 """The laws of level 1: a register that is written by compare-and-set.
 
-A *law* is a conformance test. The *register* is the one value of a run that all nodes share. A *token* identifies one
-write of it, and a write with an old token fails. The *back door* reads and writes the store without the backend; its
-*powers* are what else it can do, such as to cut the connection.
-
-The fixtures are in ``suite``: ``backend`` and ``other`` are two clients of one run, and ``open_backend(run_id)`` opens
-more. ``Waiting(call)`` makes a call in a thread, and ``together(calls)`` makes several at the same time. A limit of
-``self.deadline + self.slack`` is the time in which a call must notice an outage, plus an allowance for a busy machine.
-
-``written(answer)`` checks the form of an answer of ``set_state()``, and names its fields.
+The fixtures and helpers are in ``suite``.
 """
 
 from __future__ import annotations

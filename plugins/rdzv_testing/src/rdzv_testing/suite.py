@@ -1,9 +1,7 @@
 """What both sets of laws share: fixtures, declarations and helpers.
 
-A *law* is a conformance test; its docstring says what a backend promises. The *back door* reads and writes the store
-without the backend. Its *powers* are what else it can do; a law that needs an undeclared power is skipped. A *weakness*
-is a law that the backend declares to break; if that law passes, the suite fails. The *register* is the one value of a
-run that all nodes share.
+A law that needs an undeclared power is skipped. If a law passes that the backend has declared as a weakness, the suite
+fails.
 """
 
 from __future__ import annotations

@@ -1,11 +1,4 @@
-"""Puts standbys where torch's agent starts its workers. Only this module knows torch's launcher.
-
-A *standby* is a process that runs the program's imports in advance, and then becomes the worker.
-A worker that starts without one starts *cold*.
-
-A ``Command`` says how torch starts a worker. The ``Pool`` keeps one standby for each local rank: its ``take()`` turns
-that standby into the worker, or returns None if the worker must start cold.
-"""
+"""Puts standbys where torch's agent starts its workers. Only this module knows torch's launcher."""
 
 from __future__ import annotations
 

@@ -1,7 +1,7 @@
 """All that rdzv-warm guesses about a program and its libraries, with the reason for each guess.
 
-A *standby* runs the program's imports before its round. It cannot prove that this changes nothing, so it trusts the
-names below. If it waits too early, or runs something that it should not, look here first.
+A standby cannot prove that running the imports early changes nothing, so it trusts the names below. If it waits too
+early, or runs something that it should not, look here first.
 
 The launcher also predicts each worker's command and variables, in ``agent``. That is checked before a standby is used.
 """

@@ -1,7 +1,7 @@
 """Suggests warm workers once, after a restart whose imports took long.
 
-A *warm* worker has run its imports in advance. Nothing in an ordinary worker reports how long they take. So the
-launcher measures the CPU time that a worker uses before it opens its first connection.
+Nothing in an ordinary worker reports how long its imports take. So the launcher measures the CPU time that a worker
+uses before it opens its first connection.
 """
 
 from __future__ import annotations
@@ -65,7 +65,7 @@ class _Hint:
     def _watch(self, round_number: int, old_children: set[str]) -> None:
         """Wait for the first connection of a new worker, and give the hint if that took much CPU time."""
         began = monotonic()
-        while not self.is_over.wait(INTERVAL):  # sleeps between two looks, and ends early if the event is set
+        while not self.is_over.wait(INTERVAL):
             has_next_round_begun = round_number != self._rounds
             if has_next_round_begun or monotonic() >= began + PATIENCE:
                 return

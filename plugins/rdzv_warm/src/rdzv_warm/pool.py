@@ -1,9 +1,6 @@
 """The standbys of one launcher: when they start, when they are used, and when they must go.
 
-A *standby* is a process that runs the program's imports in advance, and then becomes the worker.
-A worker that starts without one starts *cold*. A *replacement* is a new standby for one that has ended in this round.
-A standby that cannot become the worker raises ``Unusable``. That error *is permanent* if no later standby could either,
-and *is transient* if a new one probably could. ``rank`` is always the local rank.
+A *replacement* is a new standby for one that has ended in this round. ``rank`` is always the local rank.
 """
 
 from __future__ import annotations
@@ -48,7 +45,7 @@ class Pool:
     def __init__(self, commands: Sequence[Command]) -> None:
         self._workers = len(commands)  # there is one command for each local worker
         self._size = SMALLEST_SIZE
-        """The bytes of the largest standby so far."""
+        """The bytes of the largest standby so far, and at least ``SMALLEST_SIZE``."""
         self._interval = CHECK_INTERVAL
         self._replacement_pauses: dict[int, float] = {}
         """For each rank whose standby was replaced in this round, the seconds of the pause before the latest one."""

@@ -1,8 +1,6 @@
 """One standby, as its launcher sees it.
 
-A *standby* is a process that runs the program's imports in advance, and then becomes the worker.
 Its *lifeline* is a pipe that kills it when the launcher ends. ``channel`` describes the messages between the two.
-The *round's variables*, such as ``RANK``, are those of the environment that are unknown until the round has formed.
 """
 
 from __future__ import annotations

@@ -4,4 +4,7 @@
 - ``history`` joins the earlier starts, and ``pairing`` pairs each repeated step with its first run.
 - ``state``, ``tensors``, ``data``, ``epochs`` and ``results`` compare those pairs.
 - ``verdict`` draws the conclusion, in the terms of ``findings``.
+
+A *replay* pairs the updates that one rank has repeated with their first run. In each pair, ``was`` is the first run,
+and ``now`` is the repetition. A *row* is a finding in the report.
 """

@@ -1,14 +1,6 @@
 """Compares the batches of one rank. Other samples are a fault, but the same samples with other noise are none.
 
-The drill kills a job and starts it again, so that the job repeats the steps since its last checkpoint.
-
-*Inputs* are the tensors that enter the model. A *delivery* is the last batch that a ``DataLoader`` has delivered, and
-its *parts* are its tensors. *Noise* is any random change to the samples, such as augmentation. ``was`` is the first run
-of a step, and ``now`` is its repetition. An input *is computed* if a module has made it. A *fingerprint* is a short
-text that is equal for equal tensors.
-
-A *replay* has one rank's optimizer updates before the kill (``history``), and ``pairs`` each repeated update with its
-first run. A finding's ``remedy`` is the advice for the user.
+The *parts* of a delivery are its tensors. *Noise* is any random change to the samples, such as augmentation.
 """
 
 from __future__ import annotations
@@ -103,7 +95,7 @@ def compare_data(replay: Replay) -> Iterator[Finding]:
             match = Match.RESHUFFLED
         else:
             match = _match(step)
-        other_step_with_this_batch = first_runs.find_source(step.now, step_number)  # None if there is none
+        other_step_with_this_batch = first_runs.find_source(step.now, step_number)
         yield _finding(match, step_number, other_step_with_this_batch)
 
 

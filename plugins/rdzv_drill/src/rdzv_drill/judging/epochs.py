@@ -1,12 +1,4 @@
-"""Finds the epochs of a job, and checks those that a resumed job begins by itself.
-
-A *delivery* describes the last batch that a ``DataLoader`` has delivered before an update. Its field ``left`` counts
-the batches that remain in the epoch, and ``is_new_epoch`` says that the loader has begun a pass since the last update.
-Its ``indices`` stand for the positions of the batch's samples in the dataset.
-
-An *update* is one call of an optimizer's ``step()``. A *replay* has one rank's updates before the kill (``history``)
-and after the restart (``resumed``), and ``pairs`` each repeated update with its first run.
-"""
+"""Finds the epochs of a job, and checks those that a resumed job begins by itself."""
 
 from __future__ import annotations
 

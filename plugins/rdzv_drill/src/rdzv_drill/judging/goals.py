@@ -1,8 +1,4 @@
-"""Decides after which step a start is killed.
-
-A *start* is one run of the job's command. An *update* is one call of an optimizer's ``step()``, with the state before
-it. A *save* is known by the step after which the script made it.
-"""
+"""Decides after which step a start is killed."""
 
 from __future__ import annotations
 

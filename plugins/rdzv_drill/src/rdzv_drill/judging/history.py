@@ -1,12 +1,7 @@
 """Joins the starts of a job into one history, which is the reference for the next start.
 
-A *start* is one run of the job's command, and counts its steps from 1. An update shows the state *before* its step, so
-the update of step 11 shows what a save after step 10 holds. *Moments* are the state of an optimizer.
-
-A start's ``saves`` are the steps after which it has saved. Its ``full_saves`` are those with an optimizer's state, and
-its ``checkpoints`` are those to resume from. ``weights`` and ``moments`` are short texts, equal for equal values.
-
-``of_one_rank()`` returns the updates of a start's lowest rank.
+Each start counts its steps from 1. An update shows the state *before* its step, so the update of step 11 shows what a
+save after step 10 holds.
 """
 
 from __future__ import annotations

@@ -1,12 +1,4 @@
-"""Finds the step from which the second start goes on, and pairs the repeated updates with their first run.
-
-A *start* is one run of the job's command. An *update* is one call of an optimizer's ``step()``, with the state before
-it. A *survey* lists all tensors of the process before an update. In a pair, ``was`` is the first run, and ``now`` is
-the repetition.
-
-``weights`` and ``moments`` (the optimizer's state) are short texts that are equal for equal values. ``rates`` are the
-learning rates, and ``scale`` is that of the gradient scaler.
-"""
+"""Finds the step from which the second start goes on, and pairs the repeated updates with their first run."""
 
 from __future__ import annotations
 

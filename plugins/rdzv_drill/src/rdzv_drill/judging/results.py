@@ -1,17 +1,4 @@
-"""Compares what a repeated step produces. That finds lost state of any kind, if it enters the step.
-
-The drill kills a job and starts it again, so that the job repeats the steps since its last checkpoint.
-
-A *survey* lists all tensors of the process before a step, with a few numbers of each. A *copy* is a weight that no
-optimizer trains, such as a moving average. In a pair of updates, ``was`` is the first run, and ``now`` the repetition.
-A *replay* has one rank's updates in the earlier starts (``history``) and in the new start (``resumed``), and their
-``pairs``. Its ``surveys`` are a pair from before the first repeated step and a pair from after it, if both were made.
-Its ``loaded`` has the first pair of each optimizer, which shows what the new start has loaded.
-
-An update's ``batch`` has the tensors that entered the model (``inputs``), and what each data loader delivered. Its
-``random`` has the state of each random generator, by name. ``drawn`` names the generators that were used outside the
-model, and ``spent`` those that were used from the forward pass on. ``guesses`` holds the drill's thresholds.
-"""
+"""Compares what a repeated step produces. That finds lost state of any kind, if it enters the step."""
 
 from __future__ import annotations
 
@@ -177,7 +164,7 @@ def compare_result(replay: Replay, tolerance: float = guesses.EXACT_TOLERANCE) -
             is_same = votes.count(True) >= votes.count(False)
             first_run, _ = replay.pairs[0]
             detail = f"step {first_run.step} changes {what} differently, although its inputs are the same"
-            yield check(PART, is_same, detail, findings.RESULT)  # a pass, or else a fault with this text and advice
+            yield check(PART, is_same, detail, findings.RESULT)
 
 
 def _votes(result: TensorInfo, before: Survey, after_repetition: Survey, tolerance: float) -> Iterator[bool]:

@@ -1,7 +1,4 @@
-"""What is known of one start of the command, and when a start is over.
-
-The *probe* is the drill's code inside the job. A *save* is known by the step after which the script made it.
-"""
+"""What is known of one start of the command, and when a start is over."""
 
 from __future__ import annotations
 

@@ -1,12 +1,4 @@
-"""Compares what one rank has loaded with what it had: weights, optimizers, rates, the scaler and random state.
-
-In a pair of updates, ``was`` is the first run, and ``now`` is the repetition. Each shows the state before its step.
-A *replay* has these ``pairs`` for one rank, and in ``loaded`` the first pair of each optimizer, which shows what the
-script has loaded. *Moments* are the state of an optimizer.
-
-``check(part, is_same, detail, remedy)`` makes a finding: a pass, or else a fault with that text and that advice.
-An update's ``batch.random`` has the state of each random generator, by name.
-"""
+"""Compares what one rank has loaded with what it had: weights, optimizers, rates, the scaler and random state."""
 
 from __future__ import annotations
 

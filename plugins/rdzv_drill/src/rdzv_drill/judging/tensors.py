@@ -1,12 +1,7 @@
 """Compares the tensors that no optimizer holds: buffers, frozen weights and averages.
 
-A *survey* lists all tensors of the process before a step. ``was`` is the survey of the step's first run, and ``now``
-that of its repetition. A *copy* is a weight that no optimizer trains, and a *snapshot* is a copy with a value that the
-optimizer has had. A tensor *is used* if its module was called in the step. Names of tensors are not unique.
-
-A tensor's ``value`` is a short text that is equal for equal contents, and ``has_changed`` says that an earlier survey
-saw another one. ``epsilon`` is the rounding error of its dtype. ``check(part, is_same, detail, remedy)`` makes a
-finding: a pass, or else a fault with that text and that advice.
+A *snapshot* is a copy with a value that the optimizer has had. A tensor *is used* if its module was called in the step.
+Names of tensors are not unique.
 
 ``has_effect`` has three values. True: the repeated step has another result, so a tensor that differs is a fault.
 False: no effect was seen, so the difference is only a remark. None: the results cannot tell, so it stays open.

@@ -1,13 +1,6 @@
 """The course of a drill: which starts it makes, and what it leaves untried.
 
-A *start* is one run of the job's command, and its *goal* says when it is killed. The *history* joins the steps of all
-starts so far. A *trial* is a harder case that follows the first resume. A *row* is a finding in the report.
-A start has an ``interruption`` if the drill has killed it in the middle of a save. An *export* is a save that the
-script never loads, such as the weights alone.
-
-A start's ``full_saves`` have the optimizer's state, and its ``status`` is the command's exit status. A verdict's
-``cost`` says what the restart has cost, and after which step it resumed. ``repeating(history)`` is the goal of only
-repeating the steps since the last checkpoint.
+A *trial* is a harder case that follows the first resume.
 """
 
 from __future__ import annotations
@@ -154,7 +147,7 @@ class _Trials:
         ``trial`` names what the resume of this start tests.
         """
         before = self._last
-        start = without_warm_up(self._history, self._run(goal))  # drops the steps before it loaded its checkpoint
+        start = without_warm_up(self._history, self._run(goal))
         # The history may lack the steps of a start that was killed during a save, but they are known to work.
         proven_steps = before.steps if before.interruption else 0
         verdict = judge(self._history, start, proven_steps=proven_steps)

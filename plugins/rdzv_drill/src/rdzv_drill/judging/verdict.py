@@ -1,11 +1,6 @@
 """The verdict on two starts. What the drill has not seen is neither a pass nor a fault.
 
-A *start* is one run of the job's command. The *first* start stands for the whole history, and the *second* one resumes
-from it. A *replay* pairs the steps that one rank has repeated with their first run. A *row* is a finding in the report.
-
-The *probe* is the drill's code inside the job. A save is known by the step after which it was made. Of a start's
-``saves``, the ``full_saves`` have an optimizer's state, and the ``completed`` ones are known to be written to the end.
-``Ending.KILLED`` is the regular end of a start: the drill has killed it as planned.
+The *first* start stands for the whole history, and the *second* one resumes from it.
 """
 
 from __future__ import annotations
@@ -278,7 +273,7 @@ def _cost(first: Start, second: Start, first_repeated: int) -> Cost:
     return Cost(
         resumed_after=first_repeated - 1,
         steps=first.last_step - first_repeated + 1,
-        seconds=round(waited + end_of(first, first.last_step) - end_of(first, first_repeated), 3),  # to the millisecond
+        seconds=round(waited + end_of(first, first.last_step) - end_of(first, first_repeated), 3),
         seconds_to_first_step=round(waited, 3),
     )
 

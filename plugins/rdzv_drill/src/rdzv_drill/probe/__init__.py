@@ -27,13 +27,13 @@ def install() -> None:
     if JOURNAL not in os.environ:
         return
     journal = Journal(os.environ[JOURNAL])
-    guard = Guard(journal, int(os.environ[GUARD_BEFORE]))  # protects the checkpoints that are older than this time
+    guard = Guard(journal, int(os.environ[GUARD_BEFORE]))
     sys.addaudithook(guard.audit)
     if os.environ.get(IS_RESTART):  # the drill has killed this job before
         _pose_as_a_restart()
 
     def watch_torch() -> None:
-        with journal.catching():  # reports an error of the probe to the drill
+        with journal.catching():
             from .hooks import hook_into_torch
 
             hook_into_torch(journal, guard)

@@ -1,7 +1,6 @@
 """Collects the data of the next update: what enters the model, and what the loaders deliver.
 
-An *update* is one call of an optimizer's ``step()``. A *generator* is a global source of random numbers. A *delivery*
-describes a batch of a ``DataLoader``. An input *is computed* if a module has made it.
+A *generator* is a global source of random numbers.
 """
 
 from __future__ import annotations

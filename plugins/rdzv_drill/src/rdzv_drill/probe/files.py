@@ -1,7 +1,6 @@
 """Tells a checkpoint from a log or a cache, by its name and its first bytes.
 
 The drill asks this before the job overwrites or deletes a file, so that no older checkpoint is destroyed.
-``guesses`` holds the patterns of names.
 """
 
 from __future__ import annotations

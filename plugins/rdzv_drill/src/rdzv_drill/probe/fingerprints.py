@@ -1,6 +1,6 @@
 """Fingerprints of tensors. They read a sample of a large tensor, and do no arithmetic.
 
-A *fingerprint* is a short text that is equal for equal values. *Leaves* are the values inside nested containers.
+*Leaves* are the values inside nested containers.
 """
 
 from __future__ import annotations

@@ -1,7 +1,4 @@
-"""Stops the job before it overwrites or deletes a checkpoint that is older than the drill.
-
-``path_of(name, dir_fd)`` returns an absolute path; an empty one if the first argument is a descriptor and no name.
-"""
+"""Stops the job before it overwrites or deletes a checkpoint that is older than the drill."""
 
 from __future__ import annotations
 

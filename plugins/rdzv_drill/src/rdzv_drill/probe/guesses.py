@@ -97,7 +97,10 @@ IDLE_THREAD = rb"futex|poll|select|pipe|unix"
 """A thread that sleeps in such a function of the kernel waits for its next task, and not for the disk."""
 
 LOWEST_FOREIGN_STATUS = 126
-"""From this status on, a shell reports a command that it could not run or that was killed. The script did not fail."""
+"""From this status on, a shell reports a command that it could not run or that was killed.
+
+So the drill does not blame the script. It then cannot judge one that fails with such a status, as by ``sys.exit(-1)``.
+"""
 
 OUTSIDE_CAUSE = r"address already in use|exitcode\s*: -9\b"
 """In the log: a port was taken, or a worker was killed, as for lack of memory. The resume is then not to blame."""

@@ -1,14 +1,4 @@
-"""Connects the probe to torch. Optimizers have public hooks; the other functions are wrapped.
-
-The *drill* is the command ``rdzv drill``. It kills a job, starts it again, and compares the repeated steps with their
-first run. It may also *interrupt* a save, which means that it kills the job during that save.
-
-The *probe* is the drill's code inside the job. The *journal* is the file in which the probe reports. The *guard*
-protects checkpoints that are older than the drill.
-
-``batches`` collects the data of each step. ``updates`` records each ``step()`` of an optimizer. ``surveys`` lists the
-tensors of the process. ``saves`` notices checkpoints.
-"""
+"""Connects the probe to torch. Optimizers have public hooks; the other functions are wrapped."""
 
 from __future__ import annotations
 

@@ -1,8 +1,4 @@
-"""Follows one pass of a ``DataLoader`` over its dataset.
-
-``of_text()`` and ``of_value()`` return a *fingerprint*: a short text that is equal for equal values. ``leaves()`` and
-``data_in()`` yield the values inside nested containers. A ``Delivery`` describes one batch.
-"""
+"""Follows one pass of a ``DataLoader`` over its dataset."""
 
 from __future__ import annotations
 
@@ -70,7 +66,7 @@ class Epoch:
 
         return Delivery(
             indices=fingerprint_of_indices,
-            parts=tuple(of_value(leaf, DATA_RUNS) for leaf in data_in(batch)),  # a fingerprint of each tensor
+            parts=tuple(of_value(leaf, DATA_RUNS) for leaf in data_in(batch)),
             has_workers=self._has_workers,
             samples=self._samples,
             left=None if self._batches is None else self._batches - self._delivered,

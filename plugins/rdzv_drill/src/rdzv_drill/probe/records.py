@@ -1,7 +1,4 @@
-"""What the probe notes of a job. A fingerprint is a short text: equal values have equal fingerprints.
-
-A *start* is one run of the job's command. A *survey* lists all tensors of the process before an update.
-"""
+"""What the probe notes of a job."""
 
 from __future__ import annotations
 

@@ -1,9 +1,4 @@
-"""Notices that a checkpoint is saved, and interrupts a save if the drill asks for that.
-
-The *targets* are the files that this process has read to resume. An *export* is a save that no resume reads, such as
-``best.pt``. The *guard* stops the job before it destroys a checkpoint that is older than the drill. The *journal* is
-the file in which this process reports to the drill. A *survey* lists all tensors of the process, and follows each save.
-"""
+"""Notices that a checkpoint is saved, and interrupts a save if the drill asks for that."""
 
 from __future__ import annotations
 

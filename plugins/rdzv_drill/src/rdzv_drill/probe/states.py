@@ -1,7 +1,4 @@
-"""Reads what a checkpoint must restore: the state of an optimizer, and of the objects around it.
-
-A *fingerprint* is a short text that is equal for equal values. *Moments* are an optimizer's state and settings.
-"""
+"""Reads what a checkpoint must restore: the state of an optimizer, and of the objects around it."""
 
 from __future__ import annotations
 
@@ -84,7 +81,7 @@ class States:
         known_schedulers = (reference() for reference in self._schedulers)  # these are weak references
         schedulers = [scheduler for scheduler in known_schedulers if drives(scheduler, optimizer)]
         return State(
-            weights=of_text(weights),  # one fingerprint of all
+            weights=of_text(weights),
             moments=of_text(moments),
             rates=tuple(float(group["lr"]) for group in optimizer.param_groups if group.get("lr") is not None),
             # Describe each scheduler by its future rates if those are known, and otherwise by its counters.

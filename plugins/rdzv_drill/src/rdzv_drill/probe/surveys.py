@@ -1,10 +1,6 @@
 """Lists the tensors of the whole process. That is slow, so it happens only after a start, a load and a save.
 
-Such a list is a *survey*. It shows what no optimizer holds: buffers, frozen weights and moving averages. The last two
-have the role ``COPY``. An *update* is one call of an optimizer's ``step()``, and a *fingerprint* is a short text that
-is equal for equal values. ``of_value()`` makes one, and a ``TensorInfo`` keeps it in its field ``value``.
-
-``States`` reads the optimizers. It knows which tensors they train, and which fingerprints those tensors have had.
+Such a survey shows what no optimizer holds: buffers, frozen weights and moving averages.
 """
 
 from __future__ import annotations
@@ -87,7 +83,7 @@ class Surveys:
         """Make a survey before an update, if one is due. :meth:`take` returns it after the update."""
         if not self._steps_left:
             return
-        objects = instances(_is_module_or_tensor)  # searches the whole heap
+        objects = instances(_is_module_or_tensor)
         modules = [found for found in objects if _is_module(type(found))]
         paths = _paths(modules)
 
@@ -151,7 +147,7 @@ class Surveys:
 
         # Rule out gradients and the optimizer's state, which have the shapes of the weights as an average does.
         gradients_and_states = [[weight.grad, optimizer.state.get(weight)] for weight in weights]
-        for leaf in leaves(gradients_and_states):  # the values inside these nested containers
+        for leaf in leaves(gradients_and_states):
             unexplained.pop(id(leaf), None)
 
         candidates = [tensor for tensor in unexplained.values() if _address(tensor) not in explained_memory]

@@ -1,7 +1,6 @@
 """Writes a record for each update of an optimizer, and holds the process until the drill has read it.
 
-An *update* is one call of an optimizer's ``step()``. With several optimizers, a *step* has several updates, and their
-*turn* tells them apart. A *survey* lists all tensors of the process. The *journal* is the file that the drill reads.
+With several optimizers, a step has several updates, and their turn tells them apart.
 """
 
 from __future__ import annotations
@@ -101,7 +100,7 @@ class Updates:
                 step=self.step,
                 optimizer=number,
                 kind=type(optimizer).__name__,
-                shapes=of_text([tuple(parameter.shape) for parameter in parameters_of(optimizer)]),  # a short hash
+                shapes=of_text([tuple(parameter.shape) for parameter in parameters_of(optimizer)]),
                 state=state,
                 batch=self._batches.take(),  # the data since the previous update
                 at=time.monotonic(),

@@ -1,7 +1,4 @@
-"""One start of the command, below a keeper and with the probe in its environment.
-
-The *keeper* is a process that kills the job when its input closes. The *probe* is the drill's code inside the job.
-"""
+"""One start of the command, below a keeper and with the probe in its environment."""
 
 from __future__ import annotations
 

@@ -1,10 +1,4 @@
-"""Reads a journal while it grows, and the end of a log.
-
-The *probe* is the drill's code inside the job, and writes its records into the *journal*. After each update, the job
-waits at the *gate* until the drill lets it go on. An update's *turn* is a number that grows with each update.
-
-``Leftovers`` collects the checkpoint files that the job leaves behind, for the report.
-"""
+"""Reads a journal while it grows, and the end of a log."""
 
 from __future__ import annotations
 

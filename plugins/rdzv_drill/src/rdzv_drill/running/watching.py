@@ -1,13 +1,7 @@
 """Follows each start until it has reached its goal, or cannot reach it.
 
-A *start* is one run of the job's command, and its *goal* says when it is killed. The *probe* inside the job writes each
-update of an optimizer into the *journal*, and then waits at the *gate* until the drill lets it go on. An update's
-*turn* is a number that grows with each update. The probe also holds the job for good in two cases: in a save that the
-drill wants to interrupt (``interruption``), and before it destroys a checkpoint that is older than the drill
-(``guarded``). ``troubles`` are errors of the probe itself.
-
-``Leftovers`` collects the checkpoint files that the starts leave behind, for the report. ``Watch`` is one look at a
-running start, and ``ending_of()`` says from it why the start is over, or None if it goes on.
+The probe holds the job for good in two cases: in a save that the drill wants to interrupt, and before it destroys a
+checkpoint that is older than the drill.
 """
 
 from __future__ import annotations
@@ -107,7 +101,6 @@ class Runner:
             interruption=journal.interruption,
             has_graph=journal.has_graph,
             is_probed=bool(journal.probed),
-            # ``end`` is the exit status, or why the command did not start, or None if it ran until the kill.
             status=end if isinstance(end, int) else None,
             error=end if isinstance(end, str) else first_problem,
             output=last_output(log),

@@ -4,15 +4,10 @@ A call goes to the member that served the last one. If that member fails, the cl
 watches, until the call's time is up. So a call may reach etcd twice, and must do no harm then; :attr:`TxnReply.unsure`
 says whether it may have. A forked child opens its own connections.
 
-A *member* is one server of the cluster, here its index in the endpoint. Each try on a member gets a *share* of the
-call's time. ``Broken`` ends one try; its field ``sent`` says that the request may have reached etcd. A ``Refusal`` ends
-the whole call. A call is *unsure* once a try of a write may have been applied. A connection is *silent* while an answer
-is due and no byte arrives. The *token* is what a login returns, and goes with each request. The argument ``what`` says
-what a call does, for errors.
+Each try on a member gets a *share* of the call's time. Here, the *token* is what a login returns. It goes with each
+request.
 
 A torch store makes its calls within ``waiting_until(end)``, which lets them wait until the store's own, longer timeout.
-``patience.end`` is that time; for all other callers it is in the past. ``Patience`` also holds the other time limits,
-which grow while etcd is slow. The *pool* has the connections and the watches, and knows which member is in use.
 """
 
 from __future__ import annotations
@@ -245,7 +240,7 @@ class Gateway(Unpicklable):
         unsure = False
         backoff = Backoff(_FIRST_PAUSE, _LONGEST_PAUSE)
         while True:
-            self._pool.check_open()  # raises after close()
+            self._pool.check_open()
             member = self._pool.member
             try:
                 if self._login.is_needed(self.cluster):
@@ -347,7 +342,7 @@ class Gateway(Unpicklable):
 
         An etcd that was restored from a snapshot does not answer a request whose token is newer than the snapshot.
         """
-        token = self._login.token(self.cluster, member, deadline)  # logs in if necessary
+        token = self._login.token(self.cluster, member, deadline)
         if token is None:  # there is no user
             return
 

@@ -1,8 +1,6 @@
 """Makes sure that the members of an endpoint are one cluster. In two clusters, a run would become two jobs.
 
 A cluster that was restored has a new id. So a new id is refused only if another member still has a different one.
-A *member* is one server of the cluster, here its index in the endpoint. After ``Broken``, a call tries the next member;
-an ``EtcdError`` ends the call.
 """
 
 from __future__ import annotations

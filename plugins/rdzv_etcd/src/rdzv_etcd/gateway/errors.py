@@ -141,7 +141,7 @@ def broken_by_page(page: str, status: int | None = None) -> Broken:
     quote = f". It said: {excerpt}" if excerpt else ""
 
     # etcd's own HTTP server refuses some requests in plain text. REPAIR means that a person must change a setting.
-    known = look_up(words)  # searches the table of etcd's refusals
+    known = look_up(words)
     if known is not None and known.remedy is Remedy.REPAIR:
         return Broken(known.advice + quote, sent=False, permanent=True)
 
@@ -161,7 +161,7 @@ def broken_by_page(page: str, status: int | None = None) -> Broken:
 
 def broken_by(error: OSError, *, sent: bool, tls: bool) -> Broken:
     """Describe the error of a connection. ``sent``: the request may have gone out. ``tls``: this end uses TLS."""
-    failure = diagnose(error) if isinstance(error, ssl.SSLError) else None  # explains a failure of TLS
+    failure = diagnose(error) if isinstance(error, ssl.SSLError) else None
     if failure:
         # After a permanent failure of TLS, such as a refused certificate, etcd has not taken the request.
         return Broken(failure.reason, sent=sent and not failure.permanent, permanent=failure.permanent)

@@ -5,8 +5,7 @@ and asked again, none would get in. So a login runs in a thread of its own, and 
 It is repeated only if the member answers other requests much faster: then it was lost.
 
 etcd also fails a login after the check if it is too busy to record it. So a node first waits until the member is
-*calm*, that is, answers fast. A *member* is one server of the cluster, here its index in the endpoint. After
-``Broken``, a call tries the next member; an ``EtcdError`` ends the call.
+*calm*, that is, answers fast.
 """
 
 from __future__ import annotations

@@ -1,10 +1,8 @@
 """The connections and watches of one client, and the member that it uses.
 
-A *member* is one server of the cluster, here its index in the endpoint. A watch is *suspect* after another connection
-to the only member has broken: a firewall may have cut the watch's connection too, and a watch would never notice. A
-suspect watch is ended as soon as the member answers again, and its reader then opens a new one.
-
-``Broken`` is the failure of one try on one member. ``Patience`` holds the time limits, which grow while etcd is slow.
+A watch is *suspect* after another connection to the only member has broken: a firewall may have cut the watch's
+connection too, and a watch would never notice. A suspect watch is ended as soon as the member answers again, and its
+reader then opens a new one.
 """
 
 from __future__ import annotations

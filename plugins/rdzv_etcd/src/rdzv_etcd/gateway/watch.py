@@ -1,7 +1,4 @@
-"""A watch: one request whose answer stays open, with one line of JSON per batch of changes.
-
-A ``Refusal`` is an error that etcd has sent. ``Broken`` is the failure of one member, after which another is tried.
-"""
+"""A watch: one request whose answer stays open, with one line of JSON per batch of changes."""
 
 from __future__ import annotations
 

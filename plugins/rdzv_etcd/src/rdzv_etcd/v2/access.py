@@ -4,12 +4,9 @@ python-etcd itself repeats writes whose answer was lost. So there is one client 
 and this module retries. A client that the caller passes keeps its settings.
 
 python-etcd also closes a connection when its timeout is over. So our clients have a longer one, and make their calls in
-a thread. A caller whose time is over only stops waiting, and the call is *late* from then on.
+a thread. A caller whose time is over only stops waiting.
 
-A *member* is one server of the cluster, here the index of its client. A call is *unsure* once a try of a write may have
-been applied. ``Broken`` is the failure of one member; its field ``sent`` says that the request may have reached etcd.
-Our *own clients* are those that this package has made from an endpoint. The argument ``what`` says what a call does,
-for errors.
+Our *own clients* are those that this package has made from an endpoint.
 """
 
 from __future__ import annotations

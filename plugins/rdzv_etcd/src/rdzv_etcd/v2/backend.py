@@ -1,23 +1,11 @@
 """Implements :mod:`rdzv_core.backend` with etcd's v2 API.
 
 The v2 API has no transactions: a call writes one key, if that key has the expected state. So a node's record and its
-tombstone share one key, and the register contains the random word of its last write. If another client writes between a
-read and a write, the call starts again. TTLs are whole seconds, rounded up.
+tombstone share one key, and the register contains the random word of its last write, which is its token. If another
+client writes between a read and a write, the call starts again. TTLs are whole seconds, rounded up.
 
 Use v3 if you can. With v2 a round takes more requests, and withdraw and forget are not atomic. Empty directories of a
 run remain until :meth:`EtcdRendezvousBackend.forget`, because etcd 3.5 cannot renew the TTL of a directory.
-
-The *register* is the one value of a run that all nodes share. It holds the leader's latest decision, and is written by
-compare-and-set; its *token* is that random word. *Pages* list the members of a round, and a *group* is the pages of one
-round. A *record* is the value that a node writes about itself. It expires unless the node sends keep-alives, and a node
-that withdraws leaves a *tombstone* instead. *seq* grows with each of these writes, so that a late one can be ignored.
-The *roster* is the live records. A node is *known* if etcd has its record with the seq that the node has given.
-
-etcd's *index* counts all its writes. ``prevExist``, ``prevIndex`` and ``prevValue`` are conditions on a key's present
-state; a write raises ``Refused`` if one does not hold. ``refresh=True`` renews only the TTL of a key.
-
-``_access`` sends the requests, with retries. Their argument ``what`` says what a call does, for errors. A
-``DirectoryWatch`` counts the changes in one directory, and wakes the calls that wait for one.
 """
 
 from __future__ import annotations

@@ -2,9 +2,6 @@
 
 ``<prefix>/run.<run id>/``: ``run/register``, ``run/leader``; ``nodes/<id>``; ``pages/<group>/<n>``. Text
 from users is percent-encoded with ``=`` instead of ``%``, because etcd decodes a path before it splits it.
-
-The *register* is the one value of a run that all nodes share, and *pages* list the members of a round. A *record* is
-the value that a node writes about itself, and *seq* grows with each such write.
 """
 
 from __future__ import annotations

@@ -1,11 +1,7 @@
 """The keys of an ``EtcdStore``, with the v2 API.
 
 A random word precedes each stored value, so that a client whose answer was lost recognizes its own write. A key's
-*version* is etcd's index of its last write, and a *mark* is etcd's index at a read; the *index* counts all of etcd's
-writes. A queue is a directory.
-
-``index_in`` returns the index that comes with an error, and ``checked`` makes sure that the fields of a result have the
-right types. A write raises ``Refused`` if its condition (``prevIndex``, ``prevExist``) does not hold.
+version is the index of its last write, and a mark is the index at a read. A queue is a directory.
 """
 
 from __future__ import annotations

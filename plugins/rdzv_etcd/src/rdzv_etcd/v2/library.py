@@ -97,7 +97,7 @@ def clients_of(cluster: Cluster) -> list[Any]:
             options["assert_hostname"] = None if cluster.check_hostname else False
         clients.append(client)
 
-    clients.load_files()  # gives them the login and the certificates
+    clients.load_files()
     return clients
 
 

@@ -1,9 +1,7 @@
 """Watches a directory in one thread, for all calls that wait.
 
 The v2 API returns one event per request, and python-etcd cannot interrupt a request. So one thread requests event after
-event, and the calls wait for that thread. etcd's *index* counts all its writes, and says where a watch continues.
-``index_in`` returns the index that comes with an error, and ``checked`` makes sure that the fields of an event have the
-right types. ``Access.call`` passes a client of python-etcd to a function, and repeats that after a failure.
+event, and the calls wait for that thread.
 """
 
 from __future__ import annotations

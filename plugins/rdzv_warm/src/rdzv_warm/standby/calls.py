@@ -1,8 +1,7 @@
 """Which calls the user's own modules may make before the round.
 
-The program's imports run in advance, while *guards* watch for anything that must wait until the round has formed.
-Native code raises no audit event, so any function of a library might read a checkpoint unseen. Such a module may call
-only its own code, which is watched in the same way, and the parts of Python that :mod:`effects` can watch.
+Native code raises no audit event, so any function of a library might read a checkpoint unseen. So the user's modules
+may call only their own code, which the guards watch too, and the parts of Python that :mod:`effects` can watch.
 """
 
 from __future__ import annotations

@@ -1,8 +1,5 @@
 """Which calls of an import may happen before the round.
 
-A *standby* is a process that runs the program's imports in advance, and then becomes the worker. Its ``sources``
-remember the files that it has used, so that it notices if one changes before the round.
-
 Installed libraries may read files, and run commands that only report. They may change only their own temporary files: a
 standby can wait or be killed at any later line, and would never release a lock. The user's own modules may not even
 read: they could read a checkpoint. The names are those of Python's audit events, or of :data:`FUNCTIONS`.

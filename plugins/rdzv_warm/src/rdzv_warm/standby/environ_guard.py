@@ -1,12 +1,8 @@
 """Stops a standby before it gets the value of a variable of the round, such as ``RANK``.
 
-A *standby* runs the program's imports before its round. It knows the names of the round's variables, but not their
-values. Each ``_judge`` method returns where the program is if it must wait for the round, and otherwise None.
-Code that lists the environment gets the expected names. ``note_listing()`` remembers that, so that the standby is not
-used if the real round has other names.
-
-``find_caller()`` returns the frame that uses the environment, and ``find_actor()`` that of the module whose import has
-led there. ``place_of()`` gives a frame's file and line.
+The standby knows the names of the round's variables, but not their values. Each ``_judge`` method returns where the
+program is if it must wait for the round, and otherwise None. Code that lists the environment gets the expected names.
+That is noted, so that the standby is not used if the real round has other names.
 """
 
 from __future__ import annotations

@@ -1,8 +1,7 @@
 """The environment of a standby: it lists the names of the round's variables, and waits before it gives their values.
 
-A *standby* runs the program's imports before the round has formed, when variables such as ``RANK`` have no values yet.
-The launcher says which names it expects. The standby tells :class:`RoundVariables` who has relied on them, and does
-not become the worker if the round has other names.
+The launcher says which names it expects. The standby tells :class:`RoundVariables` who has relied on them, and does not
+become the worker if the round has other names.
 """
 
 from __future__ import annotations

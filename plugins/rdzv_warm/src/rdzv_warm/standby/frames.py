@@ -1,4 +1,4 @@
-"""Finds on the stack who is doing what the guards have caught. The *guards* watch the imports of the program.
+"""Finds on the stack who is doing what the guards have caught.
 
 The *caller* is the code that makes the call. The *actor* is the module whose import has led to it.
 """

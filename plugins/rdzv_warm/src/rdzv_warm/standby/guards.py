@@ -3,11 +3,8 @@
 That is a line of the script after its leading imports, a use of the round's variables, or a call that ``effects``
 or ``calls`` does not allow.
 
-A *standby* is a process that runs the program's imports in advance, and then becomes the worker. A *judge* is a
-function that returns where the program is if it must wait for the round, and otherwise None. The user's *own* modules
-are those that no installed library holds. The *round's variables*, such as ``RANK``, are unknown until the round has
-formed. To *decline* is to exit, so that the launcher starts an ordinary, *cold* worker; that call never returns.
-``sources`` remembers the files that the imports have used, so that a later change of one is noticed.
+A *judge* is a function that returns where the program is if it must wait for the round, and otherwise None. The user's
+*own* modules are those that no installed library holds.
 """
 
 from __future__ import annotations

@@ -1,8 +1,7 @@
 """Reads the source of code that goes through ``os.environ``, to prove that it need not wait for the round.
 
-The program's imports run in advance, when the *round's variables*, such as ``RANK``, have no values yet. Two forms of
-code may still go on: a loop over ``items()`` that first tests each name, and a function that copies the environment and
-only looks up names in the copy. Code that these functions do not recognise has to wait.
+Two forms of code may go on: a loop over ``items()`` that first tests each name, and a function that copies the
+environment and only looks up names in the copy. Code that these functions do not recognise has to wait.
 """
 
 from __future__ import annotations

@@ -1,7 +1,6 @@
 """Lets the running workers have CPU and memory first.
 
-This process is a *standby*: it runs the program's imports in advance, while the workers of the present round train.
-It does not use ``nice``: without privileges, a process cannot take that back.
+A standby does not use ``nice``: without privileges, a process cannot take that back.
 """
 
 from __future__ import annotations

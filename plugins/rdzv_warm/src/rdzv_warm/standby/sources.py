@@ -1,6 +1,6 @@
 """The files that a standby has used: which are the user's own, and whether they are still the same.
 
-A *standby* runs the program's imports in advance. It may become the worker only if a new process would import the same.
+It may become the worker only if a new process would import the same.
 """
 
 from __future__ import annotations

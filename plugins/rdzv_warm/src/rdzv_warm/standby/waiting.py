@@ -1,7 +1,6 @@
 """Waits for the round, and turns this process into the worker.
 
-Until then it is a *standby*, which runs the program's imports in advance. To *decline* is to exit, so that the launcher
-starts a new process instead. ``channel`` describes the messages.
+``channel`` describes the messages.
 """
 
 from __future__ import annotations
@@ -61,7 +60,7 @@ class Standby:
         self._lifeline = lifeline
         for descriptor in (launcher, lifeline):  # the processes that imports start must not get them
             os.set_inheritable(descriptor, False)
-        self._priority = LowPriority()  # lowers the priority of this process at once
+        self._priority = LowPriority()
         self._paused_at = monotonic()
         self._terminals = terminals
         self._guessed: set[int] = set()

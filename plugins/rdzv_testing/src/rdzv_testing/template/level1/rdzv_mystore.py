@@ -1,7 +1,4 @@
-"""A rendezvous backend for the processes of one machine. Its store is an SQLite file: replace it by yours.
-
-The *register* is the one value of a run that all nodes share. Its *token* identifies one write.
-"""
+"""A rendezvous backend for the processes of one machine. Its store is an SQLite file: replace it by yours."""
 
 import secrets
 import sqlite3

@@ -1,7 +1,4 @@
-"""Reads and writes the store without the backend, so that the backend cannot confirm its own mistakes.
-
-The *register* is the one value of a run that all nodes share.
-"""
+"""Reads and writes the store without the backend, so that the backend cannot confirm its own mistakes."""
 
 import shutil
 import sqlite3

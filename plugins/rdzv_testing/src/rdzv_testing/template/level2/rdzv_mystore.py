@@ -1,7 +1,6 @@
 """A rendezvous backend for the processes of one machine. Its store is an SQLite file: replace it by yours.
 
-It only stores values that expire, and ``KeyValueBackend`` builds the rest on them. The *register* is the one value of a
-run that all nodes share. A value's *version* is a number that grows with each write to the store.
+It only stores values that expire, and ``KeyValueBackend`` builds the rest on them.
 """
 
 import sqlite3

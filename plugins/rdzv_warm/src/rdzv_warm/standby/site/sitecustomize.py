@@ -1,7 +1,4 @@
-"""Python imports this module before it runs the program of a standby.
-
-A *standby* is a process that runs the program's imports before the round has formed, and then becomes the worker.
-"""
+"""Python imports this module before it runs the program of a standby."""
 
 import json
 import os
