@@ -175,7 +175,7 @@ def find_delay(members: Sequence[Record], round_number: int, *, has_all_reports:
     return Delay(
         node=node,
         seconds=standstills.seconds,
-        is_complete=is_job_still,
+        is_complete=is_job_still,  # all members have reported, so no further report will add to this delay
         is_idle=is_job_still and not standstills.shows_work,
         reason=f"{situation}. No restart, because {_explain_no_restart(standstills)}",
     )

@@ -18,6 +18,7 @@ class LauncherResult(Enum):
     """What has become of one launcher."""
 
     STAYED = "has finished, or was stopped or not needed"
+    """It has not left the job early, so it exits with the status of the job's outcome."""
     RELEASED = "has left without a fault"
     UNFIT = "must stay out, and should be replaced"
     TERMINATED = "has left after SIGTERM"

@@ -351,6 +351,8 @@ def _wait_or_leave(state: State, facts: Facts, limits: Limits, *, rejoin_at: flo
     if is_store_in_use:
         why = "finish_timeout is over, but this node stays: it is rank 0, and others use its TCPStore."
         return Wait(until=min(rejoin_at, notice_ends_at), why=why)
+
+    # The node exits now. It has stayed to the end of its own work, so the job's outcome decides its status.
     return _exit(Ending.FINISH_TIMEOUT, facts, LauncherResult.STAYED)
 
 

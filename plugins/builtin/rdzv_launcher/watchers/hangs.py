@@ -174,8 +174,8 @@ class Hangs(Watcher):
 
         is_overdue = self._is_overdue(scene)
         are_all_idle = not any(position.waits or position.works for position in positions)
-        is_idle_standstill = are_all_idle and not is_overdue
-        if self._timeout and is_idle_standstill:
+        # Without hang_timeout no worker counts as working, so all could seem idle.
+        if self._timeout and are_all_idle and not is_overdue:
             # Count only from the last sign of work. The time of a standstill is reported as lost, but the work after
             # the last collective was useful: it may be all that the job does.
             seconds = min(_quiet_seconds(signs, AGAINST_HANG, scene) for signs in scene.workers.values())

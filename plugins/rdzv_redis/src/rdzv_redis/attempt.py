@@ -74,7 +74,8 @@ class Attempt:
     def _describe_network_failure(self, failure: Exception) -> str:
         server = f"Redis at {self.where}"
         advice = " If it is only slow, raise read_timeout." if isinstance(failure, TimeoutError) else ""
-        if not self.unsure:  # no try has sent the command
+        was_never_sent = not self.unsure  # a network failure after the sending would have made the attempt unsure
+        if was_never_sent:
             return (
                 f"Could not {self.what}: {server} was not reached ({failure}). Check that a server runs there, and "
                 f"that no firewall blocks this node.{advice}"

@@ -98,7 +98,8 @@ class Cluster:
         nodes = list({*seeds, *self._known.ids})
         SystemRandom().shuffle(nodes)  # so that not all clients ask the same one
 
-        witness_login = replace(target, mode="witness", protocol=2)  # with RESP2
+        # A witness gets one question and sends no messages. RESP2 does for that, and its login saves the HELLO.
+        witness_login = replace(target, mode="witness", protocol=2)
         # One answer is usually enough, so give each node a head start.
         head_start = min(target.read_timeout * _HEAD_START_SHARE, _LONGEST_HEAD_START)
         answers = ask_all(

@@ -66,13 +66,14 @@ def new_connection(target: Target, **settings: Any) -> Any:
         settings.update(target.passed_on)
     else:  # a URL's other settings for redis-py are about TLS, and `read_certificates` applies them
         settings["client_name"] = target.passed_on.get("client_name")
-    # Versions of redis-py that have DriverInfo would parse their package's metadata for each connection.
-    has_driver_info = hasattr(redis, "DriverInfo")
-    if has_driver_info:
+
+    # Without this argument, the constructor of a newer redis-py would parse its package's metadata each time.
+    if hasattr(redis, "DriverInfo"):
         settings["driver_info"] = None
 
     connection: Any = connection_class(db=target.database, socket_timeout=None, **settings)
-    # With these set, each login would send two more commands, to name the library and its version.
+    # The constructor may still fill in the library's name and version, in attributes that depend on that version.
+    # Clear them all, or each login would send them in two more commands.
     connection.driver_info = connection.lib_name = connection.lib_version = None
 
     # Use our own TLS context. That of redis-py trusts the system's authorities even if the user names one.
