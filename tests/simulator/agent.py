@@ -25,8 +25,10 @@ from rdzv_engine.node.orders import (
 from rdzv_engine.node.orders import Leave as LeaveOrder
 from rdzv_launcher.rules import supervise as supervisor
 from rdzv_launcher.rules.supervise import Ending, Exit, Facts, Limits, State, Work
-from tests.simulator.job import Crew
+from tests.simulator.checks.fair_failures import FairFailures
+from tests.simulator.checks.i9_truth import TrueSuccess
 from tests.simulator.plan import STALL_TIMEOUT
+from tests.simulator.workers import Crew
 
 if TYPE_CHECKING:
     from tests.simulator.node import Node
@@ -50,7 +52,7 @@ class Agent:
         state: ``joining``, ``running``, ``stopping``, ``unfit``, ``barrier`` (done), ``closing``, ``leaving`` or
             ``gone``.
         since: Since when it is in that state.
-        deaf: The main thread is stuck.
+        deaf_until: Until when its main thread is stuck.
         outcome: How it ended, for people.
     """
 
@@ -59,7 +61,7 @@ class Agent:
         self.world = node.world
         self.state = "new"
         self.since = node.world.agenda.now
-        self.deaf_until = 0.0
+        self.deaf_until = -math.inf
         self.outcome = ""
         self.joined: Joined | None = None
         self.crew: Crew | None = None
@@ -68,6 +70,7 @@ class Agent:
         self.shutdown_delay = 0.0
         self.finished = ""
         """The round in which its workers have succeeded."""
+        self.finished_at = math.inf
         self.could_close = True
         """The store answered when the run was to be closed, and nobody stopped this launcher before."""
         self.saves_in: Crew | None = None
@@ -78,6 +81,7 @@ class Agent:
         self.faults = 0
         """The truth: how often its workers have failed in a round that had lost no member."""
         self.was_preempted = False
+
         plan = node.world.plan
         self._limits = Limits(
             exit_timeout=plan.exit_timeout,
@@ -95,7 +99,7 @@ class Agent:
         if plan.min_nodes == plan.max_nodes and not plan.max_restarts:
             node.session.presence.describe({ONCE_ATTRIBUTE: "1"})
 
-    def _turn(self, state: str) -> None:
+    def _enter(self, state: str) -> None:
         self.state = state
         self.since = self.world.agenda.now
         if self.world.transcript is not None:
@@ -111,35 +115,45 @@ class Agent:
         """It has used up ``--max-restarts``."""
         return self._restarts_left <= 0
 
+    @property
+    def restarts_used(self) -> int:
+        """How many of ``--max-restarts`` it has counted."""
+        return self.world.plan.max_restarts - self._restarts_left
+
     # --- joining -----------------------------------------------------------------------------------------
 
     def join(self) -> None:
         """``next_rendezvous()``."""
-        self._turn("joining")
+        self._enter("joining")
         self.joined = self.crew = None
         promise: Future[Joined] = Future()
         promise.add_done_callback(self.world.guarded(self._join_ended))
-        self.world.laws.joins(self.node)
+        self.world.checker.on_join(self.node)
         self.node.post(Join(self.world.plan.join_timeout, promise))
 
     def _check_and_join(self, asked_at: float | None = None) -> None:
         """As the handler does with the veto of a hook. ``asked_at`` is since when the leader could have answered."""
-        session, now = self.node.session, self.world.agenda.now
+        session = self.node.session
+        now = self.world.agenda.now
         news = session.follower.news
         if asked_at is not None and self.state != "unfit":
             return
+
         is_fit = now >= self.world.job.unfit_until.get(self.node.place, 0.0)
         if is_fit or news.closed is not None or session.follower.workers.own_notice is not None:
             self.join()
             return
+
         if asked_at is None:
-            self._turn("unfit")
+            self._enter("unfit")
             self.node.post(CheckFailed("it is not fit"))
         if asked_at is None or news.unfit is not None or session.contact.outage_since is not None:
             asked_at = now
+
         if session.failure is not None or machine_news.must_leave_unfit(news, now - asked_at, self.world.plan.ttl):
-            self.world.verdicts.leaves_unfit(self.node)
-            self.outcome, self.is_final = "was not fit", True
+            self.world.checker[FairFailures].check_shared_fault_costs_no_host(self.node)
+            self.outcome = "was not fit"
+            self.is_final = True
             self._leave("it is not fit")
         else:
             self.world.agenda.after(0.5, self.node.happen, self._check_and_join, asked_at)
@@ -149,18 +163,32 @@ class Agent:
             return
         error = promise.exception()
         if error is not None:
-            self.world.laws.join_failed(self.node, error)
-            spare = isinstance(error, RendezvousGracefulExitError)
-            self.outcome = f"{'was not needed' if spare else 'did not join'}: {str(error).splitlines()[0]}"
-            by_hand = self.node.session.follower.news.outcome == "closed"
-            self.is_final = spare or by_hand or isinstance(error, RendezvousTimeoutError | RendezvousVetoError)
-            self._leave("its join failed")
-            return
-        self.joined = joined = promise.result()
-        self.world.laws.returned(self.node, joined)
-        self._restarts_left -= supervisor.costs_restart(self._memory, follows_loss=joined.follows_loss)
-        self._memory, self._work, self._has_processes, self._has_counted = State(), Work.RUNNING, True, False
-        self._turn("running")
+            self._join_failed(error)
+        else:
+            self._begin_round(promise.result())
+
+    def _join_failed(self, error: BaseException) -> None:
+        self.world.checker.on_join_error(self.node, error)
+        was_spare = isinstance(error, RendezvousGracefulExitError)
+        verdict = "was not needed" if was_spare else "did not join"
+        self.outcome = f"{verdict}: {str(error).splitlines()[0]}"
+
+        is_closed_by_hand = self.node.session.follower.news.outcome == "closed"
+        is_hopeless = isinstance(error, RendezvousGracefulExitError | RendezvousTimeoutError | RendezvousVetoError)
+        self.is_final = is_closed_by_hand or is_hopeless
+        self._leave("its join failed")
+
+    def _begin_round(self, joined: Joined) -> None:
+        self.joined = joined
+        if supervisor.costs_restart(self._memory, follows_loss=joined.follows_loss):
+            self._restarts_left -= 1
+        self.world.checker.on_return(self.node, joined)
+
+        self._memory = State()
+        self._work = Work.RUNNING
+        self._has_processes = True
+        self._has_counted = False
+        self._enter("running")
         self.crew = self.world.job.crew(joined.assignment.round_id, joined.assignment.world)
         self.world.agenda.after(self.world.chance.uniform(0.02, 0.3), self.node.happen, self._spawn, self.crew)
 
@@ -176,8 +204,10 @@ class Agent:
     def workers_ended(self, crew: Crew, *, success: bool) -> None:
         """The workers of a round have ended here."""
         if crew is self.crew:
-            self._work, self._has_processes = Work.FINISHED if success else Work.FAILED, False
-            self.faults += not success and not crew.has_lost_member
+            self._work = Work.FINISHED if success else Work.FAILED
+            self._has_processes = False
+            if not success and crew.lost_member_at is None:
+                self.faults += 1
             self.look()
 
     def stalled(self, crew: Crew, step: int) -> None:
@@ -202,7 +232,8 @@ class Agent:
 
     def _begin_save(self, crew: Crew) -> None:
         """Workers that hang write nothing. As the watcher of notices does, say when a soft notice is over here."""
-        agenda, plan = self.world.agenda, self.world.plan
+        agenda = self.world.agenda
+        plan = self.world.plan
         self.saves_in = crew
         out_of_time_at = self._notice_ends_at
         if not crew.hangs:
@@ -210,9 +241,10 @@ class Agent:
             self.writes_until = agenda.now + (plan.slow_save if is_slow else self.world.chance.uniform(0.1, 8.0))
             agenda.at(self.writes_until, self.node.happen, self._saved, crew)
             out_of_time_at = max(out_of_time_at, self.writes_until + max(plan.exit_timeout, plan.leave_notice))
+
         if self.node.session.follower.workers.is_notice_soft:
             agenda.at(max(agenda.now, out_of_time_at), self.node.happen, self._run_out_of_time, crew)
-            self.world.laws.disturb(min(out_of_time_at, self._notice_ends_at + supervisor.LONGEST_SAVE))
+            self.world.truth.disturb(min(out_of_time_at, self._notice_ends_at + supervisor.LONGEST_SAVE))
 
     def _run_out_of_time(self, crew: Crew) -> None:
         if crew is self.crew and self.state == "running":
@@ -224,7 +256,10 @@ class Agent:
         has_notice = self.state == "running" and session.follower.workers.notice is not None
         if has_notice and self.crew is not None and self.saves_in is not self.crew:
             self._begin_save(self.crew)
-        if self._is_supervised and not self._looking and self.node.alive and self._sight() != self._seen:
+
+        if self._looking or not self.node.alive:
+            return
+        if self._is_supervised and self._inputs() != self._seen:
             self._looking = True
             self.world.agenda.after(self.world.chance.random() * MONITOR_INTERVAL, self.node.happen, self._monitor)
 
@@ -232,10 +267,11 @@ class Agent:
     def _is_supervised(self) -> bool:
         return self.state in ("running", "stopping", "barrier")
 
-    def _sight(self) -> object:
+    def _inputs(self) -> object:
         """All that the supervisor's order depends on, but for the time."""
-        session, crew = self.node.session, self.crew
-        workers = self._work, self._has_processes, crew, crew is not None and crew.open
+        session = self.node.session
+        crew = self.crew
+        workers = self._work, self._has_processes, crew, crew is not None and crew.is_exit_barrier_open
         return workers, session.follower.news, self._notice_ends_at, session.failure, self._sigterm_at
 
     @property
@@ -249,7 +285,8 @@ class Agent:
 
     def _wake(self, at: float) -> None:
         if at == self._wake_at:
-            self._seen, self._wake_at = None, math.inf
+            self._seen = None
+            self._wake_at = math.inf
             self.look()
 
     def _monitor(self) -> None:
@@ -257,8 +294,9 @@ class Agent:
         if now < self.deaf_until:
             self.world.agenda.at(self.deaf_until + MONITOR_INTERVAL, self.node.happen, self._monitor)
             return
+
         while self._is_supervised:
-            self._seen = self._sight()
+            self._seen = self._inputs()
             self._memory, order = supervisor.supervise(self._memory, self._facts(now), self._limits)
             if isinstance(order, supervisor.GoOn | supervisor.Wait):
                 until = order.until if isinstance(order, supervisor.Wait) else self._notice_ends_at
@@ -268,10 +306,15 @@ class Agent:
                 break
             self._carry_out(order)
         self._looking = False
-        if self.state == "barrier" and self.crew is not None and self.crew.open and not self._has_counted:
+        self._report_open_barrier()
+        self.look()
+
+    def _report_open_barrier(self) -> None:
+        if self.state != "barrier" or self._has_counted:
+            return
+        if self.crew is not None and self.crew.is_exit_barrier_open:
             self._has_counted = True
             self.node.post(Finish(self.crew.world))
-        self.look()
 
     def _facts(self, now: float) -> Facts:
         session = self.node.session
@@ -318,13 +361,14 @@ class Agent:
         if self.state != "running" or self.crew is None:
             self.leave("was preempted")
             return
-        self._sigterm_at, self.was_preempted = self.world.agenda.now, True
+        self._sigterm_at = self.world.agenda.now
+        self.was_preempted = True
         self.node.post(Notice(seconds=seconds, reason="it is preempted"))
-        self._go_missing()
+        self._note_own_loss()
         self.crew.give_up(self)
 
     def _terminate(self) -> None:
-        self._turn("stopping")
+        self._enter("stopping")
         self._report_evidence()
         self._stop_workers()
         if self._has_processes:
@@ -340,7 +384,8 @@ class Agent:
         assert self.crew is not None
         assert self.joined is not None
         if self.crew.hangs and self.node.session.follower.news.restart is Restart.STALL:
-            rank, waits = self.joined.assignment.rank, self.crew.hung is not self
+            rank = self.joined.assignment.rank
+            waits = self.crew.hung is not self
             place = Place(rank=rank, where="all_reduce" if waits else "__next__", waits=waits)
             self.node.post(
                 WorkersStalled(Stall(rank=rank, step=7 if waits else 8, seconds=STALL_TIMEOUT, places=(place,)))
@@ -349,39 +394,46 @@ class Agent:
 
     def _report(self, *, stopped: bool = False) -> None:
         assert self.crew is not None
-        own = BAD_CARD if self.node.place in self.world.job.bad_cards else CRASH
-        failure = own if self in self.crew.raised else LOST_PEER if self._work is Work.FAILED else None
-        final, allowed = self._memory.is_final, self.world.plan.max_restarts
+        failure = None
+        if self in self.crew.raised:
+            failure = BAD_CARD if self.node.place in self.world.job.bad_cards else CRASH
+        elif self._work is Work.FAILED:
+            failure = LOST_PEER
+
+        final = self._memory.is_final
+        allowed = self.world.plan.max_restarts
         self.node.post(WorkersEnded(None, failure, final=final, stopped=stopped, allowed=allowed))
 
     def _stop_workers(self) -> None:
         if self.crew is not None:
             self.crew.stop(self)
 
-    def _go_missing(self) -> None:
+    def _note_own_loss(self) -> None:
         if self.crew is not None and self.state == "running":
             self.crew.lose_member()
 
     # --- ending ------------------------------------------------------------------------------------------
 
     def _finish(self) -> None:
-        self._turn("barrier")
+        self._enter("barrier")
         self.node.post(Finish(rejoins=True))
         assert self.crew is not None
         assert self.joined is not None
         self.finished = self.joined.assignment.round_id
-        self.crew.sign_in(self)
+        self.finished_at = self.world.agenda.now
+        self.crew.enter_exit_barrier(self)
 
     def _exit(self, order: Exit) -> None:
         outcome = self.node.session.follower.news.outcome
         if order.status == 0:
-            self.world.laws.succeeded(self.node)
+            self.world.checker[TrueSuccess].on_success(self.node)
             self._shutdown("success", "workers succeeded")
         elif order.ending is Ending.NO_RESTART or (outcome == "failed" and self._work is Work.FAILED):
             self._shutdown("failed", "workers failed")
         elif order.ending is Ending.FINISH_TIMEOUT:
-            self._turn("closing")
-            self.outcome, self.is_final = "finished; the job: unknown", True
+            self._enter("closing")
+            self.outcome = "finished; the job: unknown"
+            self.is_final = True
             self._depart(self.world.agenda.now + self.world.plan.close_timeout)
         else:
             self.outcome = f"{order.ending.value}; the job: {outcome or 'unknown'}"
@@ -398,9 +450,9 @@ class Agent:
 
     def _shutdown(self, outcome: str, reason: str) -> None:
         """``shutdown()``, as :meth:`rdzv_core.DynamicRendezvousHandler.end` does it."""
-        self._turn("closing")
+        self._enter("closing")
         self.outcome = outcome
-        self.world.laws.disturb(self.world.agenda.now + self.shutdown_delay)
+        self.world.truth.disturb(self.world.agenda.now + self.shutdown_delay)
         self.world.agenda.after(self.shutdown_delay, self.node.happen, self._close, outcome, reason)
 
     def _close(self, outcome: str, reason: str) -> None:
@@ -417,7 +469,7 @@ class Agent:
     def _leave(self, reason: str, kind: LeaveKind = "other") -> None:
         if self.state in ("leaving", "gone"):
             return
-        self._turn("leaving")
+        self._enter("leaving")
         self.node.post(LeaveOrder(reason, LEAVE_SECONDS, kind))
 
     def leave(self, reason: str) -> None:
@@ -425,20 +477,21 @@ class Agent:
         if self.state in ("leaving", "gone"):
             return
         self.outcome = self.outcome or reason
-        self.could_close, self.was_preempted = False, True
-        self._go_missing()
+        self.could_close = False
+        self.was_preempted = True
+        self._note_own_loss()
         self._leave(reason, "preempted")
         self.world.agenda.after(self.world.chance.uniform(0.0, 0.5), self._stop_workers)
 
     def session_ended(self) -> None:
         """The session is over, and with it the process."""
         if self.state != "gone":
-            self._turn("gone")
+            self._enter("gone")
             self._stop_workers()
 
     def died(self, *, orphans: bool) -> None:
         """SIGKILL."""
-        self._go_missing()
+        self._note_own_loss()
         self.state = "gone"
         self.outcome = "killed"
         if not orphans:

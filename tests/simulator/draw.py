@@ -9,6 +9,7 @@ from random import Random
 from tests.simulator.plan import (
     FAULTS,
     BadHost,
+    BadNetwork,
     Bug,
     ClockStep,
     Crash,
@@ -31,23 +32,22 @@ from tests.simulator.plan import (
     LoseRegister,
     NextJob,
     NodePlan,
+    OutsideWrite,
     Partition,
     Pause,
     PauseDecider,
     Plan,
     PowerOff,
     Preempt,
-    Rival,
     Rollback,
     SilentLink,
     SlowShutdown,
     SlowStore,
     Stall,
-    Weather,
     Wipe,
 )
 
-__all__ = ["KINDS", "draw"]
+__all__ = ["KINDS", "crowd", "draw", "draw_extra"]
 
 FAULTY_FOR = 40.0
 """Seconds within which faults strike."""
@@ -59,7 +59,7 @@ def draw(seed: int, *, nodes: int | None = None, faults: int | None = None, kind
     Args:
         seed: Any number.
         nodes: How many places for nodes; 2 to 5 if not said.
-        faults: How many faults; 0 to 4 if not said.
+        faults: How many faults; 1 to 4 if not said.
         kinds: Of which kinds; a random subset of :data:`KINDS` if not said.
     """
     chance = Random(f"plan {seed}")
@@ -67,7 +67,9 @@ def draw(seed: int, *, nodes: int | None = None, faults: int | None = None, kind
     number = chance.choice((1, 1, 2, 2, 3, 4)) if faults is None else faults
     min_nodes = chance.randint(1, count)
     max_nodes = max(min_nodes, count + chance.choice((-1, 0, 0, 0, 1)))
-    special = (kinds or _some_kinds(chance)) if number else []
+    if number and not kinds:
+        kinds = _some_kinds(chance)
+
     plan = Plan(
         seed=seed,
         nodes=tuple(NodePlan(start=_start(chance, place, min_nodes)) for place in range(count)),
@@ -83,12 +85,59 @@ def draw(seed: int, *, nodes: int | None = None, faults: int | None = None, kind
         restart_on_node_loss=chance.choice(("always", "always", "always", "if_possible", "never")),
     )
     for _ in range(number):
-        plan = KINDS[chance.choice(list(special))](chance, plan)
+        plan = KINDS[chance.choice(kinds or ())](chance, plan)
+
+    # Draw a new option last, so that each seed keeps its faults.
     plan = replace(plan, peer_connections=chance.random() < 0.7, drain_bad_nodes=chance.random() < 0.6)
     plan = replace(plan, finish_timeout=chance.choice((None, None, None, 0.0, 5.0)))
     plan = replace(plan, regroup=chance.choice((None, None, 0.5)), has_history=chance.random() < 0.7)
     plan = replace(plan, leave_notice=chance.choice((0.0, 0.0, 5.0, 20.0)))
     return replace(plan, slow_save=chance.choice((0.0, 30.0, 60.0, 400.0)) if plan.leave_notice else 0.0)
+
+
+def draw_extra(seed: int) -> list[Plan]:
+    """For every third seed, draw a plan for the invariants that random faults rarely put to the test.
+
+    Its faults follow each other, so that none excuses the handling of another: a bad node (I7, I10, fair), a node that
+    is away for more than a TTL (I6), and a second job (I11).
+    """
+    if seed % 3:
+        return []
+
+    chance = Random(f"extra plan {seed}")
+    plan = draw(seed, nodes=3, faults=0)
+    plan = replace(plan, nodes=(NodePlan(),) * 3, min_nodes=chance.randint(1, 2), max_nodes=3, uneven=0.0)
+    bad_place, away_place = chance.sample(range(3), 2)
+
+    at = round(chance.uniform(1.0, 6.0), 3)
+    bad_nodes = (
+        PowerOff(at=at, node=bad_place),
+        HangWorkers(at=at, node=bad_place),
+        BadHost(at=at, seconds=5.0, node=bad_place),
+        GiveNotice(at=at, seconds=5.0, node=bad_place),
+    )
+    seconds = round(chance.uniform(16.0, 22.0), 3)
+    absences = (
+        Pause(at=18.0, seconds=seconds, node=away_place),
+        Partition(at=18.0, seconds=seconds, nodes=(away_place,)),
+    )
+    faults = (chance.choice(bad_nodes), chance.choice(absences))
+
+    plan = _next_job(chance.choice(("signal", "kill", "power")))(chance, plan)
+    assert plan.next_job is not None
+    next_job = replace(plan.next_job, at=50.0, after=min(plan.next_job.after, 25.0))
+    return [replace(plan, faults=faults, next_job=next_job)]
+
+
+def crowd(seed: int, nodes: int) -> Plan:
+    """A plan without faults: so many nodes arrive within 0.3 s, run for a while, and end."""
+    return Plan(
+        seed=seed,
+        nodes=tuple(NodePlan(start=round(0.3 * n / nodes, 6)) for n in range(nodes)),
+        min_nodes=nodes,
+        max_nodes=nodes,
+        work=2.0,
+    )
 
 
 def _some_kinds(chance: Random) -> list[str]:
@@ -124,7 +173,7 @@ def _places(chance: Random, plan: Plan) -> tuple[int, ...]:
     return tuple(sorted(chance.sample(range(count), chance.randint(1, count))))
 
 
-def _back(chance: Random) -> float | None:
+def _back_after(chance: Random) -> float | None:
     return chance.choice((None, round(chance.uniform(0.5, 5.0), 3), round(chance.uniform(5.0, 30.0), 3)))
 
 
@@ -137,8 +186,8 @@ def _delay(chance: Random) -> float:
     return round(chance.choice((chance.uniform(0.1, 2.0), chance.uniform(0.1, 8.0))), 3)
 
 
-def _weather(chance: Random, plan: Plan) -> Weather:
-    return Weather(
+def _bad_network(chance: Random, plan: Plan) -> BadNetwork:
+    return BadNetwork(
         at=_at(chance),
         seconds=_short_or_long(chance),
         nodes=_places(chance, plan),
@@ -153,8 +202,8 @@ def _weather(chance: Random, plan: Plan) -> Weather:
 
 _DRAW: dict[type[Fault], Callable[[Random, Plan], Fault]] = {
     ClockStep: lambda c, p: ClockStep(at=_at(c), node=_place(c, p), by=c.choice((-3600.0, -5.0, 5.0, 1e6))),
-    Crash: lambda c, p: Crash(at=_at(c), node=_place(c, p), orphans=c.random() < 0.3, back_after=_back(c)),
-    CrashHost: lambda c, _: CrashHost(at=_at(c), back_after=_back(c)),
+    Crash: lambda c, p: Crash(at=_at(c), node=_place(c, p), orphans=c.random() < 0.3, back_after=_back_after(c)),
+    CrashHost: lambda c, _: CrashHost(at=_at(c), back_after=_back_after(c)),
     Deaf: lambda c, p: Deaf(at=_at(c), seconds=_short_or_long(c), node=_place(c, p)),
     FailConnection: lambda c, p: FailConnection(at=_at(c), node=_place(c, p)),
     FailHost: lambda c, _: FailHost(at=_at(c)),
@@ -162,7 +211,7 @@ _DRAW: dict[type[Fault], Callable[[Random, Plan], Fault]] = {
     ForgetPages: lambda c, _: ForgetPages(at=_at(c)),
     ForgetRound: lambda c, _: ForgetRound(at=_at(c), after=c.choice((0.0, 0.005, 0.02, 1.0))),
     HangHost: lambda c, _: HangHost(at=_at(c)),
-    Leave: lambda c, p: Leave(at=_at(c), node=_place(c, p), back_after=_back(c)),
+    Leave: lambda c, p: Leave(at=_at(c), node=_place(c, p), back_after=_back_after(c)),
     LoseLease: lambda c, _: LoseLease(at=_at(c)),
     LosePages: lambda c, _: LosePages(at=_at(c)),
     LoseRegister: lambda c, _: LoseRegister(at=_at(c)),
@@ -174,11 +223,11 @@ _DRAW: dict[type[Fault], Callable[[Random, Plan], Fault]] = {
     ),
     Pause: lambda c, p: Pause(at=_at(c), seconds=_short_or_long(c), node=_place(c, p)),
     PauseDecider: lambda c, _: PauseDecider(at=_at(c), seconds=_short_or_long(c)),
-    Rival: lambda c, p: Rival(at=_at(c), restart=c.random() < 0.5, drain=c.choice((None, _place(c, p)))),
+    OutsideWrite: lambda c, p: OutsideWrite(at=_at(c), restart=c.random() < 0.5, drain=c.choice((None, _place(c, p)))),
     Rollback: lambda c, _: Rollback(at=1.0 + _at(c), lost=c.choice((0.01, 1.0, 10.0))),
     SlowShutdown: lambda c, p: SlowShutdown(at=_at(c), node=_place(c, p), seconds=round(c.uniform(1.0, 30.0), 3)),
     Stall: lambda c, _: Stall(at=_at(c), seconds=_short_or_long(c), drop=c.random() < 0.5),
-    Weather: _weather,
+    BadNetwork: _bad_network,
     FullStore: lambda c, _: FullStore(at=_at(c), seconds=_short_or_long(c)),
     SlowStore: lambda c, _: SlowStore(at=_at(c), seconds=_short_or_long(c), delay=_delay(c)),
     BadHost: lambda c, p: BadHost(at=_at(c), seconds=_short_or_long(c), node=_place(c, p)),
@@ -205,12 +254,13 @@ def _one(kind: type[Fault]) -> Callable[[Random, Plan], Plan]:
     return lambda chance, plan: replace(plan, faults=(*plan.faults, _DRAW[kind](chance, plan)))
 
 
-# --- stories: faults that belong together ------------------------------------------------------------------------
+# --- faults that belong together  ------------------------------------------------------------------------
 
 
 def _flapping(chance: Random, plan: Plan) -> Plan:
     """A newcomer that crashes again and again."""
-    start, flaps = round(chance.uniform(5.0, 20.0), 3), chance.randint(2, 6)
+    start = round(chance.uniform(5.0, 20.0), 3)
+    flaps = chance.randint(2, 6)
     return replace(plan, nodes=(*plan.nodes, NodePlan(start=start, flaps=flaps)))
 
 
@@ -248,7 +298,8 @@ def _lost_with_a_death(chance: Random, plan: Plan) -> Plan:
 
 def _late_shutdown(chance: Random, plan: Plan) -> Plan:
     """A node whose workers have failed for good takes its time to say so, and others re-form meanwhile."""
-    node, at = _place(chance, plan), round(chance.uniform(8.0, 30.0), 3)
+    node = _place(chance, plan)
+    at = round(chance.uniform(8.0, 30.0), 3)
     others = [p for p in range(len(plan.nodes)) if p != node]
     leaver = chance.choice(others) if others else node
     faults: tuple[Fault, ...] = (
@@ -257,7 +308,7 @@ def _late_shutdown(chance: Random, plan: Plan) -> Plan:
         Crash(at=round(at + chance.uniform(0.0, 3.0), 3), node=leaver, back_after=chance.choice((None, 1.0))),
     )
     if chance.random() < 0.5:
-        bad = Weather(at=at, seconds=50.0, nodes=(node,), slow=0.5, lose_push=0.8)
+        bad = BadNetwork(at=at, seconds=50.0, nodes=(node,), slow=0.5, lose_push=0.8)
         return replace(plan, max_restarts=0, faults=(*plan.faults, *faults, bad))
     return replace(plan, max_restarts=chance.choice((0, plan.max_restarts)), faults=(*plan.faults, *faults))
 
@@ -270,9 +321,10 @@ def _uneven_end(chance: Random, plan: Plan) -> Plan:
     return replace(plan, uneven=40.0, faults=(*plan.faults, kind(at=max(3.0, at), node=node)))
 
 
-def _stubborn(chance: Random, plan: Plan) -> Plan:
+def _stuck_launcher(chance: Random, plan: Plan) -> Plan:
     """A launcher is stuck while others want to re-form."""
-    at, node = round(chance.uniform(5.0, 20.0), 3), _place(chance, plan)
+    at = round(chance.uniform(5.0, 20.0), 3)
+    node = _place(chance, plan)
     others = [p for p in range(len(plan.nodes)) if p != node]
     cause = chance.choice((Crash, Leave, FailWorkers))(at=at + 2.0, node=chance.choice(others))
     deaf = Deaf(at=at, seconds=round(chance.uniform(10.0, 90.0), 3), node=node)
@@ -288,7 +340,8 @@ def _stubborn(chance: Random, plan: Plan) -> Plan:
 
 def _old_roster(chance: Random, plan: Plan) -> Plan:
     """A member is back from the dead just after a leader, which is then stopped, has decided without it."""
-    at, node = round(chance.uniform(8.0, 20.0), 3), _place(chance, plan)
+    at = round(chance.uniform(8.0, 20.0), 3)
+    node = _place(chance, plan)
     away = Partition(at=at, seconds=round(chance.uniform(15.5, 17.5), 3), nodes=(node,))
     stop = PauseDecider(at=at, seconds=round(chance.uniform(6.0, 9.8), 3))
     return replace(
@@ -320,7 +373,8 @@ def _no_pages(chance: Random, plan: Plan) -> Plan:
 
 def _lost_race_of_a_shutdown(chance: Random, plan: Plan) -> Plan:
     """A node closes its round as the others, tired of waiting for it, form another, and does not hear of it."""
-    node, at = _place(chance, plan), round(chance.uniform(8.0, 20.0), 3)
+    node = _place(chance, plan)
+    at = round(chance.uniform(8.0, 20.0), 3)
     return replace(
         plan,
         min_nodes=min(plan.min_nodes, max(1, len(plan.nodes) - 1)),
@@ -331,7 +385,7 @@ def _lost_race_of_a_shutdown(chance: Random, plan: Plan) -> Plan:
         work=70.0,
         faults=(
             *plan.faults,
-            Weather(at=at - 1.0, seconds=40.0, nodes=(node,), lose_push=1.0),
+            BadNetwork(at=at - 1.0, seconds=40.0, nodes=(node,), lose_push=1.0),
             SlowShutdown(at=at - 1.0, node=node, seconds=round(chance.uniform(12.0, 20.0), 3)),
             FailWorkers(at=at, node=node),
             Leave(
@@ -375,17 +429,19 @@ def _too_few(chance: Random, plan: Plan) -> Plan:
 
 def _leaving(chance: Random, plan: Plan) -> Plan:
     """Nodes leave one after the other, and come back."""
-    at, faults = 10.0, []
+    at = 10.0
+    faults = []
     for _ in range(chance.randint(1, 4)):
         at = round(at + chance.uniform(0.0, 15.0), 3)
         leaver = chance.choice((_first_place(plan), _place(chance, plan)))
-        faults.append(Leave(at=at, node=leaver, back_after=_back(chance)))
+        faults.append(Leave(at=at, node=leaver, back_after=_back_after(chance)))
     return replace(plan, work=45.0, faults=(*plan.faults, *faults))
 
 
 def _run_again(chance: Random, plan: Plan) -> Plan:
     """Launchers run in a loop until they succeed; their workers fail for good a few times."""
-    at, faults = 5.0, []
+    at = 5.0
+    faults = []
     for _ in range(chance.randint(1, 3)):
         at = round(at + chance.uniform(1.0, 20.0), 3)
         faults.append(FailWorkers(at=at, node=_place(chance, plan)))
@@ -401,7 +457,8 @@ def _run_again(chance: Random, plan: Plan) -> Plan:
 
 def _few_restarts(chance: Random, plan: Plan) -> Plan:
     """A job with a spare has fewer restarts than it takes to drain a host. A card fails, or the program does."""
-    at, count = round(chance.uniform(10.0, 20.0), 3), len(plan.nodes)
+    at = round(chance.uniform(10.0, 20.0), 3)
+    count = len(plan.nodes)
     fault = chance.choice((BadHost(at=at, seconds=60.0, node=0, card=True), Bug(at=at, seconds=60.0)))
     nodes = (*(NodePlan() for _ in range(count)), NodePlan(start=1.0))
     faults = (*plan.faults, fault)
@@ -429,12 +486,14 @@ def _next_job(end: str) -> Callable[[Random, Plan], Plan]:
         own = Random(f"{plan.seed}/keys")
         first, second = own.choice((("", ""), ("", ""), ("one", "one"), ("one", "two"), ("one", ""), ("", "two")))
         job = replace(job, first_key=first, second_key=second)
+
         if end in ("kill", "power") and own.random() < 0.5:  # from outside, these look the same
             after = min(job.after, 25.0)
             job = replace(
                 job, end="suspend", after=after, frozen_for=after + own.choice((20.0, plan.closed_ttl + 15.0))
             )
-        work, restarts = (5.0 if end == "success" else 70.0), 0 if end == "failure" else plan.max_restarts
+        work = 5.0 if end == "success" else 70.0
+        restarts = 0 if end == "failure" else plan.max_restarts
         return replace(plan, next_job=job, work=work, max_restarts=restarts)
 
     return add
@@ -442,8 +501,11 @@ def _next_job(end: str) -> Callable[[Random, Plan], Plan]:
 
 def _cut_off_then_gone(chance: Random, plan: Plan) -> Plan:
     """A node loses only its store. Later it freezes, dies or fails, or another does."""
-    at, node, then = round(chance.uniform(8.0, 20.0), 3), _place(chance, plan), chance.uniform(10.0, 30.0)
-    later, other = round(at + then, 3), chance.choice((node, node, _place(chance, plan)))
+    at = round(chance.uniform(8.0, 20.0), 3)
+    node = _place(chance, plan)
+    then = chance.uniform(10.0, 30.0)
+    later = round(at + then, 3)
+    other = chance.choice((node, node, _place(chance, plan)))
     endings = (kind(at=later, node=other) for kind in (PowerOff, Crash, FailWorkers))
     second = chance.choice((Pause(at=later, node=other, seconds=40.0), *endings))
     return replace(plan, work=90.0, faults=(*plan.faults, Partition(at=at, seconds=50.0, nodes=(node,)), second))
@@ -451,9 +513,10 @@ def _cut_off_then_gone(chance: Random, plan: Plan) -> Plan:
 
 def _left_behind(chance: Random, plan: Plan) -> Plan:
     """A node loses only its store, and its workers need nobody. The others restart, or somebody closes the run."""
-    at, node = round(chance.uniform(8.0, 20.0), 3), _place(chance, plan)
+    at = round(chance.uniform(8.0, 20.0), 3)
+    node = _place(chance, plan)
     later = round(at + chance.uniform(0.0, 20.0), 3)
-    news = chance.choice((FailWorkers(at=later, node=_place(chance, plan)), Rival(at=later, close=True)))
+    news = chance.choice((FailWorkers(at=later, node=_place(chance, plan)), OutsideWrite(at=later, close=True)))
     faults = *plan.faults, Partition(at=at, seconds=50.0, nodes=(node,)), news
     return replace(plan, min_nodes=1, work=70.0, collective="independent", faults=faults)
 
@@ -465,17 +528,19 @@ def _first_place(plan: Plan) -> int:
 
 def _back_after_the_end(chance: Random, plan: Plan) -> Plan:
     """A node reaches nobody, or is frozen, until ``closed_ttl`` after the others have ended the job, or much longer."""
-    at, node = round(chance.uniform(8.0, 12.0), 3), _place(chance, plan)
+    at = round(chance.uniform(8.0, 12.0), 3)
+    node = _place(chance, plan)
     seconds = round(chance.uniform(50.0, 58.0), 3)
     unplugged = Partition(at=at, seconds=seconds, nodes=(node,)), SilentLink(at=at, seconds=seconds, node=node)
     away = chance.choice((unplugged, unplugged, (Pause(at=at, seconds=3 * seconds, node=node),)))
-    end = chance.choice(((), (Rival(at=at + 2.0, close=True),)))
+    end = chance.choice(((), (OutsideWrite(at=at + 2.0, close=True),)))
     return replace(plan, min_nodes=1, work=15.0, faults=(*plan.faults, *away, *end))
 
 
 def _stays_slow(chance: Random, plan: Plan) -> Plan:
     """The store is slow for minutes, for all or for one node. Meanwhile something happens to a node."""
-    at, node = round(chance.uniform(0.0, 20.0), 3), chance.choice((None, _first_place(plan), _place(chance, plan)))
+    at = round(chance.uniform(0.0, 20.0), 3)
+    node = chance.choice((None, _first_place(plan), _place(chance, plan)))
     slow = SlowStore(at=at, seconds=300.0, delay=_delay(chance), node=node)
     kind = chance.choice((PowerOff, PowerOff, Crash, Leave, FailWorkers))
     then = kind(at=round(at + chance.uniform(0.0, 40.0), 3), node=_place(chance, plan))
@@ -492,21 +557,26 @@ def _one_way(chance: Random, plan: Plan) -> Plan:
 
 def _unplugged(chance: Random, plan: Plan) -> Plan:
     """For a while one node reaches nobody, or the whole network stalls."""
-    at, seconds, node = _at(chance), _short_or_long(chance), _place(chance, plan)
+    at = _at(chance)
+    seconds = _short_or_long(chance)
+    node = _place(chance, plan)
     cut = Partition(at=at, seconds=seconds, nodes=chance.choice(((node,), tuple(range(len(plan.nodes))))))
     return replace(plan, faults=(*plan.faults, cut, *(SilentLink(at=at, seconds=seconds, node=n) for n in cut.nodes)))
 
 
 def _failover(chance: Random, plan: Plan) -> Plan:
     """The primary is gone for some seconds, and the replica that follows it lacks its last writes."""
-    at, seconds = 1.0 + _at(chance), round(chance.uniform(1.0, 12.0), 3)
+    at = 1.0 + _at(chance)
+    seconds = round(chance.uniform(1.0, 12.0), 3)
     behind = Rollback(at=at, lost=chance.choice((0.01, 0.1, 1.0)))
     return replace(plan, faults=(*plan.faults, Stall(at=at, seconds=seconds, drop=True), behind))
 
 
 def _old_primary(chance: Random, plan: Plan) -> Plan:
     """One node is cut off together with the old primary, and writes to it. The others go on, on a replica."""
-    at, seconds, node = round(chance.uniform(8.0, 25.0), 3), round(chance.uniform(5.0, 18.0), 3), _place(chance, plan)
+    at = round(chance.uniform(8.0, 25.0), 3)
+    seconds = round(chance.uniform(5.0, 18.0), 3)
+    node = _place(chance, plan)
     others = tuple(place for place in range(len(plan.nodes)) if place != node)
     faults = (
         Partition(at=at, seconds=seconds, nodes=others),
@@ -522,10 +592,10 @@ def _closed_after_failover(chance: Random, plan: Plan) -> Plan:
     """A failover drops a restart, and somebody closes the run before a node is back."""
     at = round(chance.uniform(10.0, 25.0), 3)
     faults = (
-        Rival(at=at, restart=True),
+        OutsideWrite(at=at, restart=True),
         Partition(at=at + 2.0, seconds=3.0, nodes=tuple(range(len(plan.nodes)))),
         Rollback(at=at + 2.5, lost=3.0),
-        Rival(at=at + 3.0, close=True),
+        OutsideWrite(at=at + 3.0, close=True),
     )
     return replace(plan, faults=(*plan.faults, *faults))
 
@@ -547,7 +617,7 @@ KINDS: dict[str, Callable[[Random, Plan], Plan]] = {
     "loss and death": _lost_with_a_death,
     "late shutdown": _late_shutdown,
     "uneven end": _uneven_end,
-    "stubborn": _stubborn,
+    "stuck launcher": _stuck_launcher,
     "old roster": _old_roster,
     "forgotten member": _forgotten_member,
     "no pages": _no_pages,

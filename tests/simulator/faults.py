@@ -3,17 +3,18 @@
 from __future__ import annotations
 
 import math
+from collections.abc import Callable
 from dataclasses import replace
+from functools import partial
 from typing import TYPE_CHECKING
 
-from rdzv_testing.memory import Snapshot
-
 from rdzv_core.events import RunClosed
-from rdzv_engine.machine.register import Closed, Exclusion, closing
+from rdzv_engine.machine.register import Closed, Exclusion, Register, closing
 from rdzv_engine.machine.report import Notice
 from rdzv_engine.machine.verdicts import is_replaced_by_hard_notice
 from tests.simulator.plan import (
     BadHost,
+    BadNetwork,
     Bug,
     ClockStep,
     Crash,
@@ -34,18 +35,17 @@ from tests.simulator.plan import (
     LoseLease,
     LosePages,
     LoseRegister,
+    OutsideWrite,
     Partition,
     Pause,
     PauseDecider,
     PowerOff,
     Preempt,
-    Rival,
     Rollback,
     SilentLink,
     SlowShutdown,
     SlowStore,
     Stall,
-    Weather,
     Wipe,
 )
 
@@ -60,129 +60,130 @@ def schedule(world: World, fault: Fault) -> None:
     """Put a fault on the agenda."""
     world.agenda.at(fault.at, _strike, world, fault)
     if isinstance(fault, Rollback):
-        world.agenda.at(fault.at - fault.lost, _remember, world, fault)
+        world.agenda.at(fault.at - fault.lost, _take_snapshot, world, fault)
 
 
 def _strike(world: World, fault: Fault) -> None:
     if world.transcript is not None:
         world.transcript.fault(fault)
-    world.laws.disturb(fault.end, is_slowness=isinstance(fault, SlowStore))
-    match fault:
-        case Crash(node=place):
-            _crash(world, world.at_place(place), orphans=fault.orphans, back_after=fault.back_after, place=place)
-        case ForgetRound():
-            world.forget_round = fault.after
-        case ForgetPages():
-            world.forget_pages = True
-        case CrashHost():
-            world.bootstrap.crash_next.append(
-                lambda node: _crash(world, node, orphans=False, back_after=fault.back_after, place=node.place)
-            )
-        case HangHost():
-            world.bootstrap.hang_next += 1
-        case FailHost():
-            world.bootstrap.fail_next += 1
-        case Leave(node=place):
-            _leave(world, world.at_place(place), fault)
-        case Pause(node=place):
-            pause(world, world.at_place(place), fault.seconds)
-        case PauseDecider():
-            world.network.pause_next_decider(fault.seconds)
-        case Deaf(node=place):
-            node = world.at_place(place)
-            if node is not None:
-                node.agent.deaf_until = max(node.agent.deaf_until, fault.at + fault.seconds)
-        case SlowShutdown(node=place):
-            node = world.at_place(place)
-            if node is not None:
-                node.agent.shutdown_delay = fault.seconds
-        case FailConnection(node=place):
-            world.bootstrap.lose_connections(world.at_place(place))
-        case FailWorkers(node=place):
-            node = world.at_place(place)
-            if node is not None and node.agent.crew is not None:
-                node.agent.crew.fail(node.agent)
-        case PowerOff(node=place) | SilentLink(node=place) | HangWorkers(node=place) | GiveNotice(node=place):
-            if (node := world.at_place(place)) is not None:
-                world.verdicts.struck(node, fault)
-                _strike_node(world, node, fault)
-        case Preempt(node=place):
-            if (node := world.at_place(place)) is not None:
-                node.happen(node.agent.preempt, fault.seconds)
-        case BadHost(node=place):
-            world.job.bad_until[place] = max(world.job.bad_until.get(place, 0.0), fault.at + fault.seconds)
-            world.job.bad_cards |= {place} if fault.card else set()
-            _strike(world, FailWorkers(at=fault.at, node=place))
-        case Bug():
-            world.job.bug = fault
-            for node in [node for node in world.nodes if node.assignment is not None and node.assignment.rank == 0]:
-                _strike(world, FailWorkers(at=fault.at, node=node.place))
-        case FailChecks(nodes=places):
-            for place in places:
-                world.job.unfit_until[place] = fault.at + fault.seconds + (fault.late if place == places[0] else 0.0)
-            if (node := world.at_place(places[0])) is not None:
-                world.verdicts.struck(node, fault)
-            _strike(world, FailWorkers(at=fault.at, node=places[0]))
-        case ClockStep(node=place, by=by):
-            node = world.at_place(place)
-            if node is not None:
-                node.clock.skew += by
-        case SlowStore():
-            world.network.slow_down(fault)
-            world.refresh_fine()
-            world.agenda.after(fault.seconds, _sped_up, world, fault)
-        case Partition():
-            if (node := world.at_place(fault.nodes[0])) is not None:
-                world.verdicts.struck(node, fault)
-            world.network.cut(fault)
-            world.refresh_fine()
-            world.agenda.after(fault.seconds, _mended, world, fault)
-        case Weather():
-            world.network.turn(fault)
-            world.refresh_fine()
-            world.agenda.after(fault.seconds, _cleared, world, fault)
-        case FullStore():
-            _fill(world, 1)
-            world.agenda.after(fault.seconds, _fill, world, -1)
-        case Stall():
-            world.network.stall(fault)
-            world.refresh_fine()
-            world.agenda.after(fault.seconds, _went_on, world)
-        case _:
-            _spoil(world, fault)
-            world.store_changed()
+    world.struck.append(fault)
+    world.truth.disturb(fault.end, is_slowness=isinstance(fault, SlowStore))
 
+    # A fault that names several places counts for the first.
+    places = getattr(fault, "nodes", None) or [getattr(fault, "node", -1)]
+    node = world.at_place(places[0])
+    if node is not None:
+        world.checker.on_fault(node, fault)
+        _strike_node(world, node, fault)
 
-def _fill(world: World, change: int) -> None:
-    world.network.full += change
-    world.refresh_fine()
-
-
-def _sped_up(world: World, fault: SlowStore) -> None:
-    world.network.speed_up(fault)
-    world.refresh_fine()
+    # Each of these ignores the faults of the others.
+    _strike_job(world, fault)
+    _strike_network(world, fault)
+    _strike_store(world, fault)
 
 
 def _strike_node(world: World, node: Node, fault: Fault) -> None:
+    """Faults that need a live node at their place."""
+    agent = node.agent
     match fault:
+        case Pause():
+            pause(world, node, fault.seconds)
+        case Deaf():
+            agent.deaf_until = max(agent.deaf_until, fault.at + fault.seconds)
+        case SlowShutdown():
+            agent.shutdown_delay = fault.seconds
+        case ClockStep():
+            node.clock.skew += fault.by
         case PowerOff():
-            world.bootstrap.silence(node, math.inf)
+            world.peers.silence(node, math.inf)
             node.kill(closes_connections=False)
-            node.agent.died(orphans=False)
+            agent.died(orphans=False)
+        case FailConnection():
+            world.peers.lose_connections(node)
         case SilentLink():
-            world.bootstrap.silence(node, fault.seconds)
-        case HangWorkers() if node.agent.crew is not None:
-            node.agent.crew.hang(node.agent)
+            world.peers.silence(node, fault.seconds)
+        case FailWorkers() if agent.crew is not None:
+            agent.crew.fail(agent)
+        case HangWorkers() if agent.crew is not None:
+            agent.crew.hang(agent)
+        case Preempt():
+            node.happen(agent.preempt, fault.seconds)
         case GiveNotice():
             node.happen(node.post, Notice(seconds=fault.seconds, reason="it is preempted"))
             if fault.then != "stays" and fault.after < fault.seconds:
                 world.agenda.after(fault.after, _go_early, world, node, fault)
 
 
+def _strike_job(world: World, fault: Fault) -> None:
+    """Faults that also concern later nodes or rounds."""
+    until = fault.at + fault.seconds
+    match fault:
+        case Crash(node=place):
+            _crash(world, world.at_place(place), orphans=fault.orphans, back_after=fault.back_after, place=place)
+        case Leave(node=place):
+            _leave(world, world.at_place(place), fault)
+        case CrashHost():
+            world.peers.crash_next.append(
+                lambda node: _crash(world, node, orphans=False, back_after=fault.back_after, place=node.place)
+            )
+        case HangHost():
+            world.peers.hang_next += 1
+        case FailHost():
+            world.peers.fail_next += 1
+        case BadHost(node=place):
+            world.job.bad_until[place] = max(world.job.bad_until.get(place, 0.0), until)
+            if fault.card:
+                world.job.bad_cards.add(place)
+            _strike(world, FailWorkers(at=fault.at, node=place))
+        case Bug():
+            world.job.bug = fault
+            for node in world.nodes:
+                if node.assignment is not None and node.assignment.rank == 0:
+                    _strike(world, FailWorkers(at=fault.at, node=node.place))
+        case FailChecks(nodes=places):
+            world.job.unfit_until.update(dict.fromkeys(places, until))
+            world.job.unfit_until[places[0]] += fault.late
+            _strike(world, FailWorkers(at=fault.at, node=places[0]))
+
+
+def _strike_network(world: World, fault: Fault) -> None:
+    """Faults of the calls to the store."""
+    network = world.network
+    match fault:
+        case PauseDecider():
+            network.pause_next_decider(fault.seconds)
+        case SlowStore():
+            network.slow_down(fault)
+            _undo_later(world, fault, partial(network.speed_up, fault))
+        case Partition():
+            network.cut(fault)
+            _undo_later(world, fault, partial(network.mend, fault))
+        case BadNetwork():
+            network.degrade(fault)
+            _undo_later(world, fault, partial(network.repair, fault))
+        case FullStore():
+            network.fill()
+            _undo_later(world, fault, network.make_room)
+        case Stall():
+            network.stall(fault)
+            _undo_later(world, fault, network.go_on)
+
+
+def _undo_later(world: World, fault: Fault, undo: Callable[[], None]) -> None:
+    """Note which nodes a fault of the network keeps from the store, now and when it is over."""
+
+    def end() -> None:
+        undo()
+        world.refresh_fine()
+
+    world.refresh_fine()
+    world.agenda.after(fault.seconds, end)
+
+
 def _go_early(world: World, node: Node, notice: GiveNotice) -> None:
     if not node.alive:
         return
-    world.laws.disturb()
+    world.truth.disturb()
     if notice.then == "dies":
         _crash(world, node, orphans=False, back_after=None, place=node.place)
     elif notice.then == "loses power":
@@ -191,56 +192,72 @@ def _go_early(world: World, node: Node, notice: GiveNotice) -> None:
         node.agent.crew.fail(node.agent)
 
 
-def _spoil(world: World, fault: Fault) -> None:
-    """Change what the store holds behind everybody's back."""
+def _strike_store(world: World, fault: Fault) -> None:
+    """Faults that change what the store holds."""
     run = world.store._runs.get(world.run_id)
     match fault:
+        case ForgetRound():
+            world.forget_round = fault.after
+        case ForgetPages():
+            world.forget_pages = True
         case Wipe():
             world.store.wipe(world.run_id)
-            world.data_lost_at = world.agenda.now
-        case Rollback():
-            snapshot = world.snapshots.pop(fault, None)
-            if snapshot is not None:
-                world.store.restore(snapshot)
-                world.data_lost_at = world.agenda.now
+            world.truth.note_data_loss()
+        case Rollback() if fault in world.snapshots:
+            world.store.restore(world.snapshots.pop(fault))
+            world.truth.note_data_loss()
         case LoseRegister() if run is not None and run.register is not None:
             run.register.expires = world.agenda.now
-            world.data_lost_at = world.agenda.now
             world.store.sweep()
+            world.truth.note_data_loss()
         case LosePages() if run is not None:
             run.pages.clear()
-            world.data_lost_at = world.agenda.now
+            world.truth.note_data_loss()
         case LoseLease() if run is not None:
             run.lease = None
-        case Rival(close=True) if world.register is not None:
-            closed = Closed(by="a person", outcome="closed", reason="enough", at="noon")
-            register = closing(world.register, "rival", closed)
-            world.laws.closed[register.life] = register
-            end = RunClosed(run_id="run", node_id="", backend="memory", by=closed.by, outcome="closed", reason="enough")
-            world.remember(replace(end, life=register.life), world.key or "")
-            world.poke(register)
-        case Rival() if world.register is not None:
-            register = replace(
-                world.register, revision=world.register.revision + 1, write_id="rival", restart=fault.restart
-            )
-            if fault.drain is not None and fault.drain < len(world.plan.nodes):
-                register = replace(
-                    register, restart=True, drained={world.address(fault.drain): Exclusion(reason="it is faulty")}
-                )
-            seconds, before = world.plan.leave_notice, world.register
-            if seconds and register.restart and before.bootstrap and not (before.must_restart or before.closed):
-                notice = before.notice
-                if fault.drain is None and is_replaced_by_hard_notice(notice, seconds):  # `rdzv restart --notice`
-                    notice = Notice(seconds=seconds, reason="it is wanted")
-                notice = notice or Notice(seconds=seconds, reason="it is drained", soft=True)
-                register = replace(register, restart=False, notice=notice)
-                world.laws.disturb(world.agenda.now + seconds)
-            world.poke(register)
+        case OutsideWrite(close=True) if world.register is not None:
+            _close_by_hand(world, world.register)
+        case OutsideWrite() if world.register is not None:
+            _write_from_outside(world, world.register, fault)
+        case _:
+            return
+    world.store_changed()
 
 
-def _remember(world: World, fault: Rollback) -> None:
-    snapshot: Snapshot = world.store.snapshot()
-    world.snapshots[fault] = snapshot
+def _close_by_hand(world: World, before: Register) -> None:
+    closed = Closed(by="a person", outcome="closed", reason="enough", at="noon")
+    register = closing(before, "outside", closed)
+    world.truth.note_close(register)
+
+    end = RunClosed(run_id="run", node_id="", backend="memory", by=closed.by, outcome="closed", reason="enough")
+    world.remember(replace(end, life=register.life), world.key or "")
+    world.poke(register)
+
+
+def _write_from_outside(world: World, before: Register, fault: OutsideWrite) -> None:
+    """Write as ``rdzv restart`` and ``rdzv drain`` do, or only raise the revision."""
+    register = replace(before, revision=before.revision + 1, write_id="outside", restart=fault.restart)
+    if fault.drain is not None and fault.drain < len(world.plan.nodes):
+        drained = {world.address(fault.drain): Exclusion(reason="it is faulty")}
+        register = replace(register, restart=True, drained=drained)
+
+    # Workers that ask for notices get one in place of the restart.
+    seconds = world.plan.leave_notice
+    is_over = before.must_restart or before.closed is not None
+    are_workers_running = before.bootstrap is not None and not is_over
+    if seconds and register.restart and are_workers_running:
+        notice = before.notice
+        if fault.drain is None and is_replaced_by_hard_notice(notice, seconds):  # `rdzv restart --notice`
+            notice = Notice(seconds=seconds, reason="it is wanted")
+        elif notice is None:
+            notice = Notice(seconds=seconds, reason="it is drained", soft=True)
+        register = replace(register, restart=False, notice=notice)
+        world.truth.disturb(world.agenda.now + seconds)
+    world.poke(register)
+
+
+def _take_snapshot(world: World, fault: Rollback) -> None:
+    world.snapshots[fault] = world.store.snapshot()
 
 
 def _crash(world: World, node: Node | None, *, orphans: bool, back_after: float | None, place: int) -> None:
@@ -249,7 +266,7 @@ def _crash(world: World, node: Node | None, *, orphans: bool, back_after: float 
         node.agent.died(orphans=orphans)
     if back_after is not None:
         world.agenda.after(back_after, world.spawn, place)
-        world.laws.disturb(world.agenda.now + back_after)
+        world.truth.disturb(world.agenda.now + back_after)
 
 
 def _leave(world: World, node: Node | None, fault: Leave) -> None:
@@ -265,7 +282,7 @@ def pause(world: World, node: Node | None, seconds: float) -> None:
         return
     node.paused = True
     world.refresh_fine()
-    world.laws.disturb(world.agenda.now + seconds)
+    world.truth.disturb(world.agenda.now + seconds)
     world.agenda.after(seconds, _resumed, world, node)
 
 
@@ -273,18 +290,3 @@ def _resumed(world: World, node: Node) -> None:
     if node.alive:
         node.resume()
         world.refresh_fine()
-
-
-def _mended(world: World, fault: Partition) -> None:
-    world.network.mend(fault)
-    world.refresh_fine()
-
-
-def _cleared(world: World, fault: Weather) -> None:
-    world.network.clear(fault)
-    world.refresh_fine()
-
-
-def _went_on(world: World) -> None:
-    world.network.go_on()
-    world.refresh_fine()

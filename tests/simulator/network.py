@@ -7,7 +7,8 @@ from typing import TYPE_CHECKING, Any
 
 from rdzv_core.errors import RendezvousConnectionError, RendezvousError
 from rdzv_engine.node.orders import Call
-from tests.simulator.plan import CALL_SECONDS, Partition, SlowStore, Stall, Weather
+from tests.simulator.checks.ground_truth import Request
+from tests.simulator.plan import CALL_SECONDS, BadNetwork, Partition, SlowStore, Stall
 
 if TYPE_CHECKING:
     from tests.simulator.node import Node
@@ -19,6 +20,9 @@ WRITES = frozenset({"announce", "keep_alive", "withdraw", "set_state", "set_stat
 """Calls that a bad network may apply late, or twice."""
 
 NEED_SPACE = WRITES - {"keep_alive", "withdraw"}
+
+NO_ANSWER = -1
+"""The number of a call for which no node waits any more."""
 
 
 class Network:
@@ -35,9 +39,9 @@ class Network:
         self.stalled = False
         self.full = 0
         self._drops_while_stalled = False
-        self._queue: list[tuple[Node, int, Call, Any]] = []
+        self._queue: list[tuple[Node, int, Call, Request | None]] = []
         self._partitions: dict[int, list[Partition]] = {}
-        self._weather: dict[int, Weather] = {}
+        self._bad_networks: dict[int, BadNetwork] = {}
         self._slow: list[SlowStore] = []
         self._pauses: list[float] = []
 
@@ -64,16 +68,16 @@ class Network:
                 node.state_watcher.mend()
                 node.roster_watcher.mend()
 
-    def turn(self, weather: Weather) -> None:
-        """Let the weather turn bad."""
-        for place in weather.nodes:
-            self._weather[place] = weather
+    def degrade(self, bad: BadNetwork) -> None:
+        """Let the network of some nodes lose, delay and repeat messages."""
+        for place in bad.nodes:
+            self._bad_networks[place] = bad
 
-    def clear(self, weather: Weather) -> None:
-        """Undo :meth:`turn`."""
-        for place in weather.nodes:
-            if self._weather.get(place) is weather:
-                del self._weather[place]
+    def repair(self, bad: BadNetwork) -> None:
+        """Undo :meth:`degrade`."""
+        for place in bad.nodes:
+            if self._bad_networks.get(place) is bad:
+                del self._bad_networks[place]
 
     def slow_down(self, fault: SlowStore) -> None:
         """Let each answer be late."""
@@ -83,6 +87,14 @@ class Network:
         """Undo :meth:`slow_down`."""
         self._slow.remove(fault)
 
+    def fill(self) -> None:
+        """Let the store refuse all that needs space."""
+        self.full += 1
+
+    def make_room(self) -> None:
+        """Undo :meth:`fill`."""
+        self.full -= 1
+
     def stall(self, stall: Stall) -> None:
         """Let the store stop answering."""
         self.stalled = True
@@ -91,9 +103,10 @@ class Network:
     def go_on(self) -> None:
         """Undo :meth:`stall`: what waited at the store is done now, in order."""
         self.stalled = False
-        queue, self._queue = self._queue, []
-        for request in queue:
-            self._apply(*request)
+        queue = self._queue
+        self._queue = []
+        for waiting in queue:
+            self._apply(*waiting)
         self.world.store_changed()
         for node in self.world.nodes:
             node.state_watcher.check()
@@ -113,8 +126,8 @@ class Network:
     def latency(self, node: Node) -> float:
         """Seconds for one way."""
         chance = self.chance.random
-        weather = self._weather.get(node.place)
-        if weather is not None and weather.slow and chance() < weather.slow:
+        bad = self._bad_networks.get(node.place)
+        if bad is not None and bad.slow and chance() < bad.slow:
             return 2.0 * chance()
         return 0.0005 + 0.003 * chance() * chance()
 
@@ -122,13 +135,13 @@ class Network:
         """Whether the node's requests reach the store, and answers the node."""
         return node.place not in self._partitions
 
-    def fair(self, node: Node) -> bool:
+    def is_healthy(self, node: Node) -> bool:
         """The node's own network is as it should be."""
         return self.is_whole(node) and not self.delay(node)
 
     def is_whole(self, node: Node) -> bool:
         """No message of the node is lost, though answers may be late."""
-        return node.place not in self._partitions and node.place not in self._weather
+        return node.place not in self._partitions and node.place not in self._bad_networks
 
     def delay(self, node: Node) -> float:
         """Seconds by which each answer and each push to the node is late."""
@@ -136,13 +149,13 @@ class Network:
 
     def loses_push(self, node: Node) -> bool:
         """Whether this push to the node gets lost."""
-        weather = self._weather.get(node.place)
-        return weather is not None and self.chance.random() < weather.lose_push
+        bad = self._bad_networks.get(node.place)
+        return bad is not None and self.chance.random() < bad.lose_push
 
     def duplicates_push(self, node: Node) -> bool:
         """Whether this push to the node comes twice."""
-        weather = self._weather.get(node.place)
-        return weather is not None and self.chance.random() < weather.duplicate
+        bad = self._bad_networks.get(node.place)
+        return bad is not None and self.chance.random() < bad.duplicate
 
     # --- calls -------------------------------------------------------------------------------------------
 
@@ -151,51 +164,52 @@ class Network:
         world = self.world
         if world.transcript is not None:
             world.transcript.called(node, call)
-        context = world.laws.asked(node, call) if call.name.startswith("set_state") else None
-        way = self.latency(node)
-        if self._partitions or self._weather:
+        request = world.checker.describe_request(node, call)
+        latency = self.latency(node)
+        if self._partitions or self._bad_networks:
             for partition in self._partitions.get(node.place, ()):
                 if partition.way == "refused":
                     refused = RendezvousConnectionError("connection refused")
-                    world.agenda.after(way, node.happen, node.answered, number, None, refused)
+                    world.agenda.after(latency, node.happen, node.answered, number, None, refused)
                     return
                 if partition.way in ("both", "requests"):
                     self._give_up(node, number)
                     return
-            weather = self._weather.get(node.place)
-            if weather is not None and self._suffers(weather, node, number, call, context):
+            bad = self._bad_networks.get(node.place)
+            if bad is not None and self._is_lost_or_late(bad, node, number, call, request):
                 return
-        world.agenda.after(way, self._arrive, node, number, call, context)
-        if way > CALL_SECONDS / 2:
+        world.agenda.after(latency, self._arrive, node, number, call, request)
+        if latency > CALL_SECONDS / 2:
             self._give_up(node, number)
 
-    def _suffers(self, weather: Weather, node: Node, number: int, call: Call, context: Any) -> bool:
-        chance, agenda = self.chance, self.world.agenda
-        if chance.random() < weather.lose_request:
+    def _is_lost_or_late(self, bad: BadNetwork, node: Node, number: int, call: Call, request: Request | None) -> bool:
+        chance = self.chance
+        agenda = self.world.agenda
+        if chance.random() < bad.lose_request:
             self._give_up(node, number)
             return True
         if call.name in WRITES:
-            if chance.random() < weather.late:
-                agenda.after(chance.uniform(CALL_SECONDS, weather.tail), self._arrive, node, -1, call, context)
+            if chance.random() < bad.late:
+                agenda.after(chance.uniform(CALL_SECONDS, bad.tail), self._arrive, node, NO_ANSWER, call, request)
                 self._give_up(node, number)
                 return True
-            if chance.random() < weather.duplicate:
-                agenda.after(chance.uniform(0.0, weather.tail), self._arrive, node, -1, call, context)
+            if chance.random() < bad.duplicate:
+                agenda.after(chance.uniform(0.0, bad.tail), self._arrive, node, NO_ANSWER, call, request)
         return False
 
     def _give_up(self, node: Node, number: int) -> None:
         self.world.agenda.after(CALL_SECONDS, node.happen, node.gave_up, number)
 
-    def _arrive(self, node: Node, number: int, call: Call, context: Any) -> None:
+    def _arrive(self, node: Node, number: int, call: Call, request: Request | None) -> None:
         if self.stalled:
             if not self._drops_while_stalled:
-                self._queue.append((node, number, call, context))
+                self._queue.append((node, number, call, request))
             self._give_up(node, number)
             return
-        self._apply(node, number, call, context)
+        self._apply(node, number, call, request)
         self.world.store_changed()
 
-    def _apply(self, node: Node, number: int, call: Call, context: Any) -> None:
+    def _apply(self, node: Node, number: int, call: Call, request: Request | None) -> None:
         """The one instant at which the store does it."""
         world = self.world
         answer: Any = None
@@ -203,19 +217,20 @@ class Network:
         try:
             if self.full and call.name in NEED_SPACE:
                 raise RendezvousConnectionError("the store is full")
-            answer = world.apply(node, call, context)
+            answer = world.apply(node, call, request)
         except RendezvousError as failure:
             error = failure
-        if number < 0:
+
+        if number == NO_ANSWER:
             return
         if call.name == "publish" and self._pauses:
             world.pause(node, self._pauses.pop())
-        weather = self._weather.get(node.place)
-        lost = weather is not None and self.chance.random() < weather.lose_reply
+        bad = self._bad_networks.get(node.place)
+        lost = bad is not None and self.chance.random() < bad.lose_reply
         if lost or node.place in self._partitions:
             self._give_up(node, number)
             return
-        way = self.latency(node)
-        world.agenda.after(way + self.delay(node), node.happen, node.answered, number, answer, error)
-        if way > CALL_SECONDS / 2:
+        latency = self.latency(node)
+        world.agenda.after(latency + self.delay(node), node.happen, node.answered, number, answer, error)
+        if latency > CALL_SECONDS / 2:
             self._give_up(node, number)

@@ -39,6 +39,7 @@ from rdzv_engine.node.session import Session
 from rdzv_engine.node.stage import Stage
 from rdzv_engine.runtime.peers import RECONNECT_SECONDS, REPORTERS
 from tests.simulator.agenda import NodeClock
+from tests.simulator.checks.sound import Sound
 from tests.simulator.watchers import RosterWatcher, StateWatcher
 
 if TYPE_CHECKING:
@@ -49,9 +50,6 @@ __all__ = ["Node"]
 
 CONNECT_TIMEOUT = 8.0
 """Seconds after which a connection to a store that is not there is given up."""
-
-BUSY = 200
-"""Orders of one node at one instant above which it must be spinning."""
 
 
 class Node:
@@ -69,24 +67,34 @@ class Node:
         self.world = world
         self.place = place
         self.node_id = f"n{place}.{number}"
+        self.has_common_rules = plan.nodes[place].min_nodes is None
+        """It was started with the same ``--nnodes`` as the rest."""
         self.key = world.second_job.key
         self.backend = world.client(self.key)
         self.clock = NodeClock(world.agenda, origin=world.chance.uniform(0.0, 1e5))
         self.chance = Random(f"{plan.seed}/{self.node_id}")
+
         self.alive = True
         self.paused = False
         self.unwell = False
         """It is paused, cut off, or its network is bad."""
         self.unwell_at = -math.inf
         """When something other than the store itself last kept this node from it."""
+        self.troubled_at = -math.inf
+        """When anything last kept this node from the store, or slowed it down."""
         self.resumed_at = 0.0
         """When the last pause ended, on this node's clock: no deadline within it counts."""
         self.fine_since: float | None = world.agenda.now
         self.served_since: float | None = world.agenda.now
+
         self.mail: deque[Message] = deque()
         self.leading: Tenure | None = None
         """The last tenure of the lease; outlives it, since a leader that leaves decides once more."""
+        self.led_at = -math.inf
+        self.peer_trouble_at = -math.inf
+        """When one of its connections to other nodes last ended, fell silent or came back."""
         self.agent: Agent
+
         settings = world.settings_of(place)
         self.session = Session(
             Record(
@@ -104,15 +112,17 @@ class Node:
             emit=self._remember,
         )
         self.session.reporter.add_listener(world.guarded(self._emit))
+
         self.calls: dict[str, int] = {}
         """Calls on the store, by name."""
-        self._asked_at = 0.0
         self._steps: Generator[Order, Any, None] = self.session.run()
         self._call_number = 0
         self._asleep = False
         self._sleep_number = 0
         self._put_off: list[tuple[Callable[..., None], tuple[Any, ...]]] = []
-        self._orders_at = (-1.0, 0)
+        self._last_order_at = -math.inf
+        self._orders_at_once = 0
+        self._sound = world.checker[Sound]
         self.state_watcher = StateWatcher(self)
         self.roster_watcher = RosterWatcher(self)
 
@@ -126,13 +136,25 @@ class Node:
 
     @property
     def assignment(self) -> Assignment | None:
-        """The seat of a member."""
+        """The round and rank of a member."""
         return self.stage.member_of
 
     @property
     def has_other_key(self) -> bool:
         """It cannot read the register, or still waits for a job that it could not read."""
         return self.world.key not in (None, self.key) or self.session._other_key is not None
+
+    def has_been_fine_for(self, seconds: float) -> bool:
+        """Whether this node has reached the store at full speed for so long."""
+        return self.fine_since is not None and self.fine_since < self.world.agenda.now - seconds
+
+    def was_unwell_within(self, seconds: float) -> bool:
+        """Whether it was paused, cut off or on a bad network so recently."""
+        return self.unwell or self.unwell_at >= self.world.agenda.now - seconds
+
+    def had_trouble_since(self, time: float) -> bool:
+        """Whether anything has kept this node from the store since then, or has slowed it down."""
+        return self.fine_since is None or self.troubled_at >= time
 
     def start(self) -> None:
         """Begin: the session and the watcher of the register."""
@@ -143,8 +165,9 @@ class Node:
 
     def _plead(self) -> None:
         """As the thread of the connections does, whatever the session waits for."""
-        if (plea := self.session.cut_off_members.own_plea(self.stage, self.clock.monotonic())) is not None:
-            self.world.bootstrap.send(self, PeerCutOff(self.node_id, plea))
+        plea = self.session.cut_off_members.own_plea(self.stage, self.clock.monotonic())
+        if plea is not None:
+            self.world.peers.send(self, PeerCutOff(self.node_id, plea))
         self.world.agenda.after(self.session.cut_off_members.pause, self.happen, self._plead)
 
     def happen(self, do: Callable[..., None], *args: Any) -> None:
@@ -160,7 +183,8 @@ class Node:
         """Go on after a pause."""
         self.paused = False
         self.resumed_at = self.clock.monotonic()
-        put_off, self._put_off = self._put_off, []
+        put_off = self._put_off
+        self._put_off = []
         for do, args in put_off:
             self.happen(do, *args)
 
@@ -171,13 +195,16 @@ class Node:
             self.state_watcher.stop()
             self.roster_watcher.stop()
             if closes_connections and not self.session.has_withdrawn:
-                self.world.bootstrap.lose_connections(self)
+                self.world.peers.lose_connections(self)
             self.world.forget(self)
 
     def post(self, message: Message) -> None:
         """Hand a message to the session, as the runner does."""
         if not self.alive:
             return
+        if isinstance(message, PeerDied | PeerSilent | PeerHeard):
+            self.peer_trouble_at = self.world.agenda.now
+
         self.mail.append(message)
         if self._asleep:
             self._asleep = False
@@ -196,8 +223,7 @@ class Node:
     def _wake(self) -> None:
         self._asleep = False
         self._sleep_number += 1
-        self.session.inbox.extend(self.mail)
-        self.mail.clear()
+        self._deliver_mail()
         self._step(None, None)
 
     def answered(self, number: int, answer: Any, error: RendezvousError | None) -> None:
@@ -215,60 +241,73 @@ class Node:
         self.answered(number, None, lost)
 
     def _step(self, answer: Any, error: RendezvousError | None) -> None:
-        world = self.world
-        steps = self._steps
+        """Hand the session an answer or an error, and carry its orders out until it sleeps or calls the store."""
         while True:
             self._count_order()
             try:
-                order = steps.throw(error) if error is not None else steps.send(answer)
+                order = self._steps.send(answer) if error is None else self._steps.throw(error)
             except StopIteration:
-                self._settle()
-                for peer in world.bootstrap.peers_of(self):
-                    world.bootstrap.tell(self, peer)
-                self.kill()
-                self.agent.session_ended()
+                self._end()
                 return
-            except Exception as fault:
-                if isinstance(fault, world.broken):
-                    raise
-                world.laws.session_fault(self, fault)
-                return
-            answer, error = None, None
-            if self.session.lease.tenure is not None:
-                self.leading = self.session.lease.tenure
-                if world.transcript is not None:
-                    world.transcript.decided(self)
-            kind = type(order)
-            if kind is Sleep:
-                assert isinstance(order, Sleep)
-                if self.mail:
-                    self.session.inbox.extend(self.mail)
-                    self.mail.clear()
-                    continue
-                self._asleep = True
-                self._sleep_number += 1
-                if order.until is not None:
-                    until = self.clock.virtual(order.until)
-                    world.agenda.at(until, self.happen, self._woken_by_time, self._sleep_number)
-                break
-            if kind is Call:
-                assert isinstance(order, Call)
-                self._call_number += 1
-                self.calls[order.name] = self.calls.get(order.name, 0) + 1
-                world.network.call(self, self._call_number, order)
-                break
-            answer = self._obey(order)
+            except Exception as crash:
+                self._sound.check_session_does_not_crash(self, crash)
+            answer = None
+            error = None
+            self._note_tenure()
+
+            match order:
+                case Sleep() if self.mail:
+                    self._deliver_mail()
+                case Sleep():
+                    self._sleep(order.until)
+                    break
+                case Call():
+                    self._call(order)
+                    break
+                case _:
+                    answer = self._obey(order)
         self._settle()
 
+    def _note_tenure(self) -> None:
+        if self.session.lease.tenure is None:
+            return
+        self.leading = self.session.lease.tenure
+        self.led_at = self.world.agenda.now
+        if self.world.transcript is not None:
+            self.world.transcript.decided(self)
+
+    def _deliver_mail(self) -> None:
+        self.session.inbox.extend(self.mail)
+        self.mail.clear()
+
+    def _sleep(self, until: float | None) -> None:
+        self._asleep = True
+        self._sleep_number += 1
+        if until is not None:
+            self.world.agenda.at(self.clock.virtual(until), self.happen, self._woken_by_time, self._sleep_number)
+
+    def _call(self, call: Call) -> None:
+        self._call_number += 1
+        self.calls[call.name] = self.calls.get(call.name, 0) + 1
+        self.world.network.call(self, self._call_number, call)
+
+    def _end(self) -> None:
+        self._settle()
+        for peer in self.world.peers.peers_of(self):
+            self.world.peers.tell(self, peer)
+        self.kill()
+        self.agent.session_ended()
+
     def _count_order(self) -> None:
-        at, count = self._orders_at
         now = self.world.agenda.now
-        self._orders_at = (now, count + 1 if at == now else 1)
-        if count > BUSY:
-            self.world.laws.spins(self)
+        if now != self._last_order_at:
+            self._last_order_at = now
+            self._orders_at_once = 0
+        self._orders_at_once += 1
+        self._sound.check_session_does_not_loop(self, self._orders_at_once)
 
     def _settle(self) -> None:
-        self.world.laws.check_session(self)
+        self._sound.check_session_is_consistent(self)
         self.agent.look()
 
     def _obey(self, order: Order) -> Placed | frozenset[str] | None:
@@ -278,9 +317,9 @@ class Node:
             case FindDead():
                 return frozenset(n.node_id for n in self.world.by_id.values() if n.place == self.place and not n.alive)
             case Host():
-                self.world.bootstrap.host(self, order)
+                self.world.peers.host(self, order)
             case Connect():
-                self.world.bootstrap.connect(self, order)
+                self.world.peers.connect(self, order)
             case Place():
                 return Placed()
         return None
@@ -290,8 +329,7 @@ class Node:
             self.world.remember(event, self.key)
 
     def _emit(self, event: Event) -> None:
-        self.world.journal.hear(event)
-        self.world.verdicts.hear(event)
+        self.world.checker.on_event(self, event)
         if self.world.transcript is not None:
             self.world.transcript.event(self, event)
 
@@ -307,8 +345,8 @@ class Node:
         self.post(RosterSeen(roster, self.clock.monotonic()))
 
 
-class BootstrapWorld:
-    """The stores of rounds: opened by rank 0, reached by the rest; gone with the node that serves them."""
+class PeerNetwork:
+    """Rank 0's store of each round, and the connections between rank 0 and the other members."""
 
     def __init__(self, world: World) -> None:
         self.world = world
@@ -330,7 +368,7 @@ class BootstrapWorld:
             return
         if self.hang_next:
             self.hang_next -= 1
-            self.world.laws.disturb(self.world.agenda.now + self.world.plan.bootstrap_timeout)
+            self.world.truth.disturb(self.world.agenda.now + self.world.plan.bootstrap_timeout)
             return
         self.world.agenda.after(self.world.chance.uniform(0.001, 0.02), node.happen, self._opened, node, order)
 
@@ -417,7 +455,8 @@ class BootstrapWorld:
 
     def tell(self, node: Node, other: Node) -> None:
         """Carry the register that a node knows to another, once."""
-        known, way = node.session.replica.known, (node.node_id, other.node_id)
+        known = node.session.replica.known
+        way = (node.node_id, other.node_id)
         if known is not None and self._told.get(way) is not known:
             self._told[way] = known
             self.world.agenda.after(0.001, other.happen, other.post, PeerTold(known))

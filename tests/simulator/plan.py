@@ -6,49 +6,9 @@ import json
 from dataclasses import asdict, dataclass, fields
 from typing import Any, ClassVar
 
-__all__ = [
-    "CALL_SECONDS",
-    "FAULTS",
-    "STALL_TIMEOUT",
-    "BadHost",
-    "Bug",
-    "ClockStep",
-    "Crash",
-    "CrashHost",
-    "Deaf",
-    "FailChecks",
-    "FailConnection",
-    "FailHost",
-    "FailWorkers",
-    "Fault",
-    "ForgetPages",
-    "ForgetRound",
-    "FullStore",
-    "GiveNotice",
-    "HangHost",
-    "HangWorkers",
-    "Leave",
-    "LoseLease",
-    "LosePages",
-    "LoseRegister",
-    "NextJob",
-    "NodePlan",
-    "Partition",
-    "Pause",
-    "PauseDecider",
-    "Plan",
-    "PowerOff",
-    "Preempt",
-    "Rival",
-    "Rollback",
-    "SilentLink",
-    "SlowShutdown",
-    "SlowStore",
-    "Stall",
-    "Weather",
-    "Wipe",
-]
-
+MAX_FAILURES = 3
+MAX_FUTILE = 5
+"""With ``drain_bad_nodes``: the options ``max_node_failures`` and ``max_rounds_without_progress``."""
 
 STALL_TIMEOUT = 8.0
 """Seconds after which a launcher reports workers that hang."""
@@ -135,7 +95,7 @@ class Partition(Fault):
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Weather(Fault):
+class BadNetwork(Fault):
     """The network of some nodes is bad: each number is the chance that one message suffers so."""
 
     tail: ClassVar[float] = 12.0
@@ -218,7 +178,7 @@ class LoseLease(Fault):
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Rival(Fault):
+class OutsideWrite(Fault):
     """Somebody else writes the register, as another leader might."""
 
     restart: bool = False
@@ -369,12 +329,12 @@ FAULTS: dict[str, type[Fault]] = {
         Partition,
         Pause,
         PauseDecider,
-        Rival,
+        OutsideWrite,
         Rollback,
         SlowShutdown,
         SlowStore,
         Stall,
-        Weather,
+        BadNetwork,
         Wipe,
         BadHost,
         Bug,

@@ -1,13 +1,14 @@
-"""The smallest plan that still breaks."""
+"""Finds the smallest plan that still breaks an invariant, and reports what happens in it."""
 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 from dataclasses import replace
 
-from tests.simulator.plan import NodePlan, Plan
+from tests.simulator.plan import Fault, Plan
+from tests.simulator.world import Outcome, play
 
-__all__ = ["shrink"]
+__all__ = ["explain", "shrink"]
 
 
 def shrink(plan: Plan, breaks: Callable[[Plan], bool]) -> Plan:
@@ -24,21 +25,43 @@ def shrink(plan: Plan, breaks: Callable[[Plan], bool]) -> Plan:
     return plan
 
 
+def explain(outcome: Outcome, *, shrunk: bool = True) -> str:
+    """Return the transcript of the smallest plan that fires the same check, and how to play it again."""
+    plan = outcome.plan
+    if shrunk:
+        plan = shrink(plan, lambda smaller: play(smaller).check == outcome.check)
+
+    replay = play(plan, transcript=True)
+    lines = [
+        *replay.transcript,
+        f"seed {plan.seed}: {replay.law or 'nothing broke'}: {replay.sentence}",
+        *(f"  {ending}" for ending in replay.endings),
+        f"closed: {replay.closed}; {replay.rounds} rounds, {replay.returns} returns, {replay.seconds:.1f} s",
+        "Play it again: python -m tests.simulator --plan - <<'END'",
+        plan.to_json(),
+        "END",
+    ]
+    return "\n".join(lines)
+
+
 def _smaller(plan: Plan) -> Iterator[Plan]:
     for index in range(len(plan.faults)):
         yield replace(plan, faults=plan.faults[:index] + plan.faults[index + 1 :])
-    if len(plan.nodes) > max(1, plan.min_nodes):
-        last = len(plan.nodes) - 1
-        if not any(getattr(f, "node", None) == last or last in getattr(f, "nodes", ()) for f in plan.faults):
-            yield replace(plan, nodes=plan.nodes[:-1])
+
+    last = len(plan.nodes) - 1
+    if last >= plan.min_nodes and not any(_strikes(fault, last) for fault in plan.faults):
+        yield replace(plan, nodes=plan.nodes[:-1])
+
     for index, node in enumerate(plan.nodes):
-        if node.flaps > 0:
-            fewer = replace(node, flaps=node.flaps - 1)
-            yield replace(plan, nodes=(*plan.nodes[:index], fewer, *plan.nodes[index + 1 :]))
-        elif node.start > 0.0 and node.start != float(index):
-            first: NodePlan = replace(node, start=0.0)
-            yield replace(plan, nodes=(*plan.nodes[:index], first, *plan.nodes[index + 1 :]))
-    plain = Plan(seed=plan.seed, nodes=plan.nodes, min_nodes=plan.min_nodes, max_nodes=plan.max_nodes)
+        simpler = replace(node, flaps=node.flaps - 1) if node.flaps else replace(node, start=0.0)
+        if simpler != node:
+            yield replace(plan, nodes=(*plan.nodes[:index], simpler, *plan.nodes[index + 1 :]))
+
+    defaults = Plan(seed=plan.seed, nodes=plan.nodes, min_nodes=plan.min_nodes, max_nodes=plan.max_nodes)
     for name in ("uneven", "collective", "placement", "last_call", "work", "max_restarts", "leave_timeout"):
-        if getattr(plan, name) != getattr(plain, name):
-            yield replace(plan, **{name: getattr(plain, name)})
+        if getattr(plan, name) != getattr(defaults, name):
+            yield replace(plan, **{name: getattr(defaults, name)})
+
+
+def _strikes(fault: Fault, place: int) -> bool:
+    return getattr(fault, "node", None) == place or place in getattr(fault, "nodes", ())

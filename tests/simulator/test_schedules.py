@@ -1,4 +1,4 @@
-"""Schedules by seed: whatever goes wrong, every invariant holds after every step."""
+"""Schedules by seed: whatever goes wrong, every invariant holds."""
 
 from __future__ import annotations
 
@@ -7,8 +7,7 @@ from dataclasses import replace
 
 import pytest
 
-from tests.simulator.__main__ import crowd, story
-from tests.simulator.draw import KINDS, draw
+from tests.simulator.draw import KINDS, crowd, draw, draw_extra
 from tests.simulator.plan import (
     Crash,
     Deaf,
@@ -22,21 +21,23 @@ from tests.simulator.plan import (
     SlowShutdown,
     SlowStore,
 )
+from tests.simulator.shrink import explain
 from tests.simulator.world import play
 
 CHUNK = 25
 EACH_KIND = 8
 
 
-def holds(plan) -> None:
+def assert_invariants_hold(plan: Plan) -> None:
     outcome = play(plan)
-    assert outcome.ok, story(outcome)
+    assert outcome.ok, explain(outcome)
 
 
 @pytest.mark.parametrize("first", range(0, 100, CHUNK))
 def test_every_invariant_holds_under_faults_of_any_kind(first: int):
     for seed in range(first, first + CHUNK):
-        holds(draw(seed))
+        for plan in (draw(seed), *draw_extra(seed)):
+            assert_invariants_hold(plan)
 
 
 @pytest.mark.slow
@@ -44,24 +45,24 @@ def test_every_invariant_holds_under_faults_of_any_kind(first: int):
 def test_every_invariant_holds_under_each_kind_of_fault(kind: str):
     first = zlib.crc32(kind.encode())
     for seed in range(first, first + EACH_KIND):
-        holds(draw(seed, kinds=[kind]))
+        assert_invariants_hold(draw(seed, kinds=[kind]))
 
 
 @pytest.mark.parametrize("nodes", [1, 2, 5, 64, 200])
-def test_a_crowd_without_faults_meets_once_and_ends_well(nodes: int):
+def test_nodes_without_faults_form_one_round_and_succeed(nodes: int):
     outcome = play(crowd(seed=nodes, nodes=nodes))
     assert outcome.ok, outcome.sentence
     assert (outcome.rounds, outcome.returns, outcome.closed) == (1, nodes, "success")
 
 
 @pytest.mark.parametrize("seed", range(20))
-def test_without_faults_every_node_that_started_in_time_ends_well(seed: int):
+def test_a_drawn_plan_without_faults_succeeds(seed: int):
     outcome = play(draw(seed, faults=0))
-    assert outcome.ok, story(outcome)
+    assert outcome.ok, explain(outcome)
     assert outcome.closed == "success"
 
 
-def test_a_leader_that_was_stopped_does_not_trust_the_push_that_waited_for_it():
+def test_a_leader_reads_the_roster_again_after_it_was_frozen():
     faults = (
         SlowShutdown(at=13.793, seconds=32.641, node=2),
         FailWorkers(at=14.793, node=2),
@@ -70,7 +71,9 @@ def test_a_leader_that_was_stopped_does_not_trust_the_push_that_waited_for_it():
         PauseDecider(at=11.927, seconds=8.884),
     )
     nodes = (NodePlan(), NodePlan(), NodePlan(), NodePlan(start=8.242))
-    holds(Plan(seed=6769, nodes=nodes, min_nodes=1, max_nodes=6, collective="hang", max_restarts=0, faults=faults))
+    assert_invariants_hold(
+        Plan(seed=6769, nodes=nodes, min_nodes=1, max_nodes=6, collective="hang", max_restarts=0, faults=faults)
+    )
 
 
 @pytest.mark.parametrize("min_nodes", [1, 2])
@@ -88,20 +91,23 @@ def test_a_node_of_the_old_primary_replaces_neither_the_round_nor_the_end_of_the
     outcome = play(
         Plan(seed=1, nodes=nodes, min_nodes=min_nodes, max_nodes=3, work=90.0, faults=faults), transcript=True
     )
-    assert outcome.ok, story(outcome)
+    assert outcome.ok, explain(outcome)
     assert not [line for line in outcome.transcript if "n0.0 restored" in line]
 
 
 def test_a_launcher_that_is_stuck_twice_stays_stuck_for_the_longer_time():
     faults = Deaf(at=9.0, seconds=90.0, node=0), Crash(at=11.0, node=1), Deaf(at=17.0, seconds=10.0, node=0)
-    holds(Plan(seed=58, nodes=(NodePlan(),) * 3, min_nodes=2, max_nodes=3, leave_timeout=12.0, faults=faults))
+    assert_invariants_hold(
+        Plan(seed=58, nodes=(NodePlan(),) * 3, min_nodes=2, max_nodes=3, leave_timeout=12.0, faults=faults)
+    )
 
 
-def test_a_node_that_is_seated_at_its_deadline_keeps_its_record_on_a_slow_store():
+def test_a_node_that_gets_a_rank_at_its_deadline_keeps_its_record_on_a_slow_store():
     faults = SlowStore(at=16.92, seconds=300.0, delay=4.0), Crash(at=36.853, node=1)
-    nodes, times = (NodePlan(), NodePlan(), NodePlan(start=32.66)), {"work": 60.0, "join_timeout": 40.0}
+    nodes = (NodePlan(), NodePlan(), NodePlan(start=32.66))
+    times = {"work": 60.0, "join_timeout": 40.0}
     plan = Plan(seed=5763, nodes=nodes, min_nodes=1, max_nodes=5, collective="independent", faults=faults, **times)
     outcome = play(replace(plan, last_call=1.0, regroup=0.5), transcript=True)
-    assert outcome.ok, story(outcome)
+    assert outcome.ok, explain(outcome)
     assert [line for line in outcome.transcript if "got a rank just before the timeout" in line]
     assert not [line for line in outcome.transcript if "NOT KNOWN" in line]

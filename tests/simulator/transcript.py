@@ -42,7 +42,7 @@ class Transcript:
         )
         self._say("FAULT", f"{type(fault).__name__}({given})")
 
-    def says(self, what: str) -> None:
+    def delayed_fault(self, what: str) -> None:
         """A fault that waited for its moment strikes."""
         self._say("FAULT", what)
 
@@ -56,7 +56,7 @@ class Transcript:
 
     def pushed(self, node: Node, state: bytes) -> None:
         """The watcher of the register brings news."""
-        self._say(node, f"sees {tell(decode_register(without_signature(state)))}")
+        self._say(node, f"sees {_describe_register(decode_register(without_signature(state)))}")
 
     def called(self, node: Node, call: Call) -> None:
         """A session asks something of the store."""
@@ -64,7 +64,7 @@ class Transcript:
         self._asked[node.node_id] = call
         if call.name == "keep_alive":
             return
-        self._say(node, f"asks {call.name}{_given(call)}")
+        self._say(node, f"asks {call.name}{_describe_arguments(call)}")
 
     def answered(self, node: Node, answer: Any, error: Exception | None) -> None:
         """The store's answer, or the lack of it, reaches the session."""
@@ -75,7 +75,8 @@ class Transcript:
             return
         if name == "keep_alive" and isinstance(answer, KeepAliveAnswer) and answer.known:
             return
-        self._say(node, f"got {name}: {f'{len(answer)} entries' if name == 'history' else _told(answer)}")
+        text = f"{len(answer)} entries" if name == "history" else _describe_answer(answer)
+        self._say(node, f"got {name}: {text}")
 
     def decided(self, node: Node) -> None:
         """A leader may have come to another conclusion."""
@@ -92,7 +93,7 @@ class Transcript:
             self._say(node, f"thinks: {lines[-1].strip().partition('  ')[2]}")
 
 
-def tell(register: Register | None) -> str:
+def _describe_register(register: Register | None) -> str:
     """A register in one line."""
     if register is None:
         return "an empty register"
@@ -109,10 +110,10 @@ def tell(register: Register | None) -> str:
     return f"life {register.life[:4]} " + " ".join(parts)
 
 
-def _given(call: Call) -> str:
+def _describe_arguments(call: Call) -> str:
     args: Any = call.args
     if call.name.startswith("set_state"):
-        return f": {tell(decode_register(args[0]))}"
+        return f": {_describe_register(decode_register(args[0]))}"
     if call.name == "announce":
         record = decode_record(args[2])
         claim = f", claim {record.claim.round} ({record.claim.round_id[:6]})" if record.claim is not None else ""
@@ -125,7 +126,7 @@ def _given(call: Call) -> str:
     return ""
 
 
-def _told(answer: Any) -> str:
+def _describe_answer(answer: Any) -> str:
     match answer:
         case KeepAliveAnswer():
             leads = ", leads" if answer.leads else ""
@@ -137,9 +138,10 @@ def _told(answer: Any) -> str:
             )
             return f"[{names}]{change}"
         case (bytes(), _):
-            return tell(decode_register(without_signature(answer[0])))
-        case (bytes(), _, did):
-            return f"{'written' if did else 'LOST THE RACE to'} {tell(decode_register(without_signature(answer[0])))}"
+            return _describe_register(decode_register(without_signature(answer[0])))
+        case (bytes(), _, is_written):
+            result = "written" if is_written else "LOST THE RACE to"
+            return f"{result} {_describe_register(decode_register(without_signature(answer[0])))}"
         case bytes():
             return "a page"
         case None:

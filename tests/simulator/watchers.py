@@ -15,7 +15,7 @@ if TYPE_CHECKING:
 
 __all__ = ["RosterWatcher", "StateWatcher"]
 
-BLIND = 60.0
+LONGEST_WAIT = 60.0
 """Seconds for which a watcher hears nothing after a push to it was lost: it then asks anew."""
 
 NUDGE_EVERY = 1.0
@@ -75,9 +75,10 @@ class _Watcher:
         if news is None:
             return
         self.blocked = False
-        network, agenda = self.node.world.network, self.node.world.agenda
+        network = self.node.world.network
+        agenda = self.node.world.agenda
         if network.loses_push(self.node):
-            agenda.after(BLIND, self._ask, self._turn)
+            agenda.after(LONGEST_WAIT, self._ask, self._turn)
             return
         way = network.latency(self.node) + network.delay(self.node)
         agenda.after(way, self.node.happen, self._told, self._turn, news)
@@ -102,7 +103,7 @@ class StateWatcher(_Watcher):
         super().__init__(node)
         self._token: Token | None = None
         self._nudged_at = -NUDGE_EVERY
-        self._owed = False
+        self._has_delayed_nudge = False
         self.nudge = False
         """The store will answer without a register: it was lost, or a leader gave its lease up."""
 
@@ -120,7 +121,7 @@ class StateWatcher(_Watcher):
     def _take(self, news: Any) -> None:
         world = self.node.world
         if isinstance(news, Nudge):
-            self._owe_nudge()
+            self._nudge_soon()
             return
         state, self._token = news
         if world.transcript is not None:
@@ -129,19 +130,20 @@ class StateWatcher(_Watcher):
         if world.network.duplicates_push(self.node):
             world.agenda.after(world.network.chance.uniform(0.0, 5.0), self.node.post, StateSeen(state, self._token))
 
-    def _owe_nudge(self) -> None:
+    def _nudge_soon(self) -> None:
         """Nudge the session, but once in a while only."""
-        world, due = self.node.world, self._nudged_at + NUDGE_EVERY
+        world = self.node.world
+        due = self._nudged_at + NUDGE_EVERY
         if world.agenda.now >= due:
             self._nudged_at = world.agenda.now
             self.node.post(Nudge())
-        elif not self._owed:
-            self._owed = True
-            world.agenda.at(due, self.node.happen, self._pay_nudge)
+        elif not self._has_delayed_nudge:
+            self._has_delayed_nudge = True
+            world.agenda.at(due, self.node.happen, self._send_delayed_nudge)
 
-    def _pay_nudge(self) -> None:
-        self._owed = False
-        self._owe_nudge()
+    def _send_delayed_nudge(self) -> None:
+        self._has_delayed_nudge = False
+        self._nudge_soon()
 
 
 class RosterWatcher(_Watcher):

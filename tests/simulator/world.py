@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import math
 from collections.abc import Callable
 from dataclasses import dataclass
 from random import Random
@@ -20,23 +21,19 @@ from rdzv_engine.runtime.signed import SignedBackend
 from rdzv_engine.wire import decode_register, encode_register, without_signature
 from tests.simulator.agenda import Agenda
 from tests.simulator.agent import Agent
+from tests.simulator.checks.checker import Checker
+from tests.simulator.checks.ground_truth import TICK, GroundTruth, Request
+from tests.simulator.checks.i7_deadlines import Deadlines
 from tests.simulator.faults import pause, schedule
-from tests.simulator.job import Job
-from tests.simulator.journal import Journal
-from tests.simulator.laws import TICK, Broken, Laws
+from tests.simulator.journal import Broken
 from tests.simulator.network import Network
 from tests.simulator.next_job import SecondJob
-from tests.simulator.node import BootstrapWorld, Node
-from tests.simulator.plan import Plan, Rollback
+from tests.simulator.node import Node, PeerNetwork
+from tests.simulator.plan import MAX_FAILURES, MAX_FUTILE, Fault, Pause, Plan, Rollback
 from tests.simulator.transcript import Transcript
-from tests.simulator.verdicts import MAX_FAILURES, MAX_FUTILE, Verdicts
+from tests.simulator.workers import Crew, Workload
 
 __all__ = ["Outcome", "World", "play"]
-
-LONGEST = 900.0
-"""Seconds after the last fault by which every node must have ended."""
-
-MOST_EVENTS = 2_000_000
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -46,7 +43,11 @@ class Outcome:
     plan: Plan
     law: str | None
     """The invariant that broke; None if none did."""
+    check: str | None
+    """The function that has found it."""
     sentence: str
+    judged: frozenset[str]
+    """The invariants that had something to judge."""
     rounds: int
     returns: int
     seconds: float
@@ -67,9 +68,8 @@ class Outcome:
 
 
 class World:
-    """Everything. Made for one plan, and played once."""
+    """All parts of one simulation. It is made for one plan, and played once."""
 
-    broken = Broken
     run_id = "run"
 
     def __init__(
@@ -85,28 +85,29 @@ class World:
         self.agenda = Agenda()
         if transcript is not None:
             transcript.agenda = self.agenda
+
         self.chance = Random(f"{plan.seed}/world")
         self.store = MemoryStore(now=lambda: self.agenda.now, rng=Random(f"{plan.seed}/store"))
         self.backend = make_backend(self.store, self.run_id)
         self.snapshots: dict[Rollback, Snapshot] = {}
-        self.data_lost_at: float | None = None
-        self.remembered: set[str] = set()
-        """The lives whose end is in the history."""
+        self.struck: list[Fault] = []
+        """The faults so far."""
         self.forget_round: float | None = None
         self.forget_pages = False
         self._before_round: Snapshot | None = None
-        self.laws = Laws(self)
-        self.verdicts = Verdicts(self)
-        self.journal = Journal()
+
+        self.truth = GroundTruth(self)
+        self.checker = Checker(self)
         self.network = Network(self, Random(f"{plan.seed}/network"))
-        self.bootstrap = BootstrapWorld(self)
-        self.job = Job(
+        self.peers = PeerNetwork(self)
+        self.job = Workload(
             self.agenda,
             Random(f"{plan.seed}/job"),
             work=plan.work,
             uneven=plan.uneven,
             collective=plan.collective,
         )
+
         self.nodes: list[Node] = []
         """Those that are alive."""
         self.by_id: dict[str, Node] = {}
@@ -115,6 +116,7 @@ class World:
         self._at_place: dict[int, Node] = {}
         self._started_at: dict[int, int] = {}
         self._caught: list[Exception] = []
+
         self.register: Register | None = None
         self.register_now: tuple[bytes | None, Any] = (None, None)
         self.only_for: dict[Any, str] = {}
@@ -123,6 +125,7 @@ class World:
         """Who held the lease just before the last call."""
         self._changes: set[Change] = set()
         self._sweep_at: float | None = None
+
         self.to_start = 0
         self._reruns_left = dict.fromkeys(range(len(plan.nodes)), plan.reruns)
         self._addresses = self.chance.sample(range(10, 10 + 10 * len(plan.nodes)), len(plan.nodes))
@@ -130,24 +133,35 @@ class World:
         self._settings = self._make_settings(self._rules)
         self.second_job = SecondJob(self)
         self.store.on_change(lambda _, change: self._changes.add(change))
+        self._begin()
 
     # --- playing -----------------------------------------------------------------------------------------
 
     def play(self) -> Outcome:
-        """Play the plan to its end, or to the first broken law."""
-        law, sentence = None, "every invariant held"
+        """Play the plan to its end, or to the first broken invariant."""
         try:
-            self._begin()
-            while self.nodes or self.to_start or self.second_job.is_awaited:
-                end = self.last_fault + LONGEST
-                if self._caught:
-                    raise self._caught[0]
-                if not self.agenda.step() or self.agenda.now > end or self.agenda.done > MOST_EVENTS:
-                    self.laws.never_ended()
-            self.laws.everybody_ended()
+            self.play_until(math.inf)
+            self.checker.on_end()
         except Broken as broken:
-            law, sentence = broken.law, broken.sentence
-        return self._outcome(law, sentence)
+            return self._outcome(broken.law, broken.check, broken.sentence)
+        return self._outcome(None, None, "every invariant held")
+
+    def play_until(self, time: float) -> None:
+        """Play until that time, or until all nodes have ended.
+
+        Raises:
+            Broken: An invariant does not hold.
+        """
+        deadlines = self.checker[Deadlines]
+        while self._has_nodes_left and self.agenda.now < time:
+            self.agenda.step()
+            if self._caught:
+                raise self._caught[0]
+            deadlines.check_schedule_ends()
+
+    @property
+    def _has_nodes_left(self) -> bool:
+        return bool(self.nodes or self.to_start or self.second_job.is_awaited)
 
     def guarded(self, do: Callable[[Any], None]) -> Callable[[Any], None]:
         """For callbacks of futures, which swallow what they raise: keep it, and raise it from :meth:`play`."""
@@ -163,16 +177,16 @@ class World:
     def _begin(self) -> None:
         for place, planned in enumerate(self.plan.nodes):
             self.to_start += 1
-            self.agenda.at(planned.start, self._first, place, planned.flaps)
+            self.agenda.at(planned.start, self._start_as_planned, place, planned.flaps)
         for fault in self.plan.faults:
             schedule(self, fault)
         self.agenda.at(TICK, self._tick)
 
     def _tick(self) -> None:
-        self.laws.tick()
+        self.checker.on_tick()
         self.agenda.after(TICK, self._tick)
 
-    def _first(self, place: int, flaps: int) -> None:
+    def _start_as_planned(self, place: int, flaps: int) -> None:
         self.to_start -= 1
         node = self._start(place)
         if flaps > 0:
@@ -182,16 +196,17 @@ class World:
     def _flap(self, node: Node, flaps: int) -> None:
         node.kill()
         node.agent.died(orphans=False)
-        self.agenda.after(self.chance.uniform(0.1, 3.0), self._first, node.place, flaps - 1)
+        self.agenda.after(self.chance.uniform(0.1, 3.0), self._start_as_planned, node.place, flaps - 1)
 
     def start_again(self, *, is_beside: bool) -> None:
         """Start a second job at all free places. If it ``is_beside`` a suspended one, all places are free."""
         if is_beside:
             self._at_place = {place: node for place, node in self._at_place.items() if not node.paused}
-        self.job.work, self.last_fault = min(self.plan.work, 30.0), max(self.last_fault, self.agenda.now)
+        self.job.work = min(self.plan.work, 30.0)
+        self.last_fault = max(self.last_fault, self.agenda.now)
         for place in range(len(self.plan.nodes)):
             self.to_start += 1
-            self.agenda.after(self.chance.uniform(0.0, 2.0), self._first_if_vacant, place)
+            self.agenda.after(self.chance.uniform(0.0, 2.0), self._start_if_vacant, place)
 
     def spawn(self, place: int) -> None:
         """Start a new node at a place, unless one runs there, or the job is over."""
@@ -207,8 +222,9 @@ class World:
         self.second_job.describe(node)
         self.nodes.append(node)
         self.by_id[node.node_id] = node
-        self.laws.disturb()
-        node.unwell = not self.network.fair(node)
+        self.truth.disturb()
+
+        node.unwell = not self.network.is_healthy(node)
         if node.unwell or self.network.is_failing:
             node.fine_since = None
             self._refresh_served(node)
@@ -218,12 +234,13 @@ class World:
 
     def pause(self, node: Node, seconds: float) -> None:
         """Stop a node for a time."""
+        self.struck.append(Pause(at=self.agenda.now, seconds=seconds, node=node.place))
         pause(self, node, seconds)
 
     def forget(self, node: Node) -> None:
-        """A node is no more."""
+        """A node has ended, or was killed."""
         self.nodes.remove(node)
-        self.laws.ended(node)
+        self.truth.note_exit(node)
         crew = node.agent.crew
         if crew is not None and node.agent.joined is not None and node.agent.joined.assignment.rank == 0:
             crew.host_died()
@@ -231,7 +248,8 @@ class World:
 
     def _run_again(self, node: Node) -> None:
         """Start a launcher once more, as a loop in a shell, a scheduler or a person does."""
-        plan, place = self.plan, node.place
+        plan = self.plan
+        place = node.place
         if plan.nodes[place].flaps or node.agent.is_final:
             return
         if node.agent.outcome != "success":
@@ -243,11 +261,11 @@ class World:
             return
         if delay is not None:
             self.to_start += 1
-            self.agenda.after(delay, self._first_if_vacant, place)
+            self.agenda.after(delay, self._start_if_vacant, place)
 
-    def _first_if_vacant(self, place: int) -> None:
+    def _start_if_vacant(self, place: int) -> None:
         if self.at_place(place) is None:
-            self._first(place, 0)
+            self._start_as_planned(place, 0)
         else:
             self.to_start -= 1
 
@@ -263,37 +281,47 @@ class World:
     @property
     def key(self) -> str | None:
         """The run key of the register; None without one."""
-        state, job = self.register_now[0], self.plan.next_job
-        if state is None or job is None:
-            return None if state is None else ""
+        state = self.register_now[0]
+        job = self.plan.next_job
+        if state is None:
+            return None
+        if job is None:
+            return ""
         return job.first_key if state == self._stored_as(without_signature(state), job.first_key) else job.second_key
 
     def poke(self, register: Register) -> None:
         """Replace the register, as a command with its key does."""
         self.store.poke(self.run_id, self._stored_as(encode_register(register), self.key or ""))
 
-    def apply(self, node: Node, call: Call, context: Any) -> Any:
+    def apply(self, node: Node, call: Call, request: Request | None) -> Any:
         """Do a call at the store."""
         before = self.register
-        snapshot = (
-            self.store.snapshot() if self.forget_round is not None and call.name.startswith("set_state") else None
-        )
+        snapshot = None
+        if self.forget_round is not None and call.name.startswith("set_state"):
+            snapshot = self.store.snapshot()
         self.led_by = self.lease_owner
+
         answer = getattr(node.backend, call.name)(*call.args, **call.kwargs)
-        if call.name == "set_state_for" and self.plan.seed % 2 and answer is not None and answer[2]:
-            self.only_for[answer[1]] = cast("Audience", call.args[2]).first
-        self.laws.applied(node, call, context, before, answer)
+        if call.name == "set_state_for" and answer is not None:
+            _, token, is_written = answer
+            if is_written and self.plan.seed % 2:
+                self.only_for[token] = cast("Audience", call.args[2]).first
+
+        self.checker.on_call(node, call, request, answer)
         if snapshot is not None or self.forget_pages:
-            self._forget(call, before, snapshot)
+            self._lose_new_round(call, before, snapshot)
         return answer
 
     def remember(self, event: RunClosed, key: str) -> None:
         """Write the end of a job into the history, if there is one."""
         if self.plan.has_history:
             self.client(key).remember(json.dumps(event.to_dict()).encode(), 86400.0)
-            self.remembered.add(event.life)
 
-    def _forget(self, call: Call, before: Register | None, snapshot: Snapshot | None) -> None:
+    def has_end_in_history(self, life: str) -> bool:
+        """Whether the store's history says that this life has ended."""
+        return any(life.encode() in entry for entry in self.backend.history())
+
+    def _lose_new_round(self, call: Call, before: Register | None, snapshot: Snapshot | None) -> None:
         """Lose a round that has just been written, or its pages."""
         held = self.backend.get_state()
         after = decode_register(without_signature(held[0])) if held is not None else None
@@ -304,18 +332,17 @@ class World:
             if self.forget_pages:
                 self.forget_pages = False
                 self.store._runs[self.run_id].pages.clear()
-                self.data_lost_at = self.agenda.now
-                self.laws.disturb()
+                self.truth.note_data_loss()
         elif after.bootstrap is not None and self._before_round is not None and self.forget_round is not None:
-            self.agenda.after(self.forget_round, self._fall_back, self._before_round)
+            self.agenda.after(self.forget_round, self.fall_back, self._before_round)
             self.forget_round = self._before_round = None
 
-    def _fall_back(self, snapshot: Snapshot) -> None:
+    def fall_back(self, snapshot: Snapshot) -> None:
+        """Let the store lose all that was written since the snapshot."""
         self.store.restore(snapshot)
-        self.data_lost_at = self.agenda.now
-        self.laws.disturb()
+        self.truth.note_data_loss()
         if self.transcript is not None:
-            self.transcript.says("the store is as it was before the round")
+            self.transcript.delayed_fault("the store is as it was before the round")
         self.store_changed()
 
     def store_changed(self) -> None:
@@ -328,7 +355,7 @@ class World:
             if Change.LEASE in changes:
                 self._nudge()
             if Change.ROSTER in changes:
-                self.laws.records_changed()
+                self.truth.note_roster_change()
                 for node_id in list(self.watching_roster):
                     self.by_id[node_id].roster_watcher.check()
         if self._sweep_at is None or self._sweep_at < self.agenda.now:
@@ -394,9 +421,11 @@ class World:
     def refresh_fine(self) -> None:
         """Note for each node whether anything keeps it from the store."""
         for node in self.nodes:
+            if node.fine_since is None:
+                node.troubled_at = self.agenda.now
             if node.fine_since is None and node.unwell:
                 node.unwell_at = self.agenda.now
-            node.unwell = node.paused or not self.network.fair(node)
+            node.unwell = node.paused or not self.network.is_healthy(node)
             if node.unwell or self.network.is_failing:
                 node.fine_since = None
             elif node.fine_since is None:
@@ -411,9 +440,11 @@ class World:
         elif node.served_since is None:
             node.served_since = self.agenda.now
 
-    def plays_by_the_rules(self, node: Node) -> bool:
-        """The node was started with the rules of the rest."""
-        return self.plan.nodes[node.place].min_nodes is None
+    def is_running(self, crew: Crew) -> bool:
+        """Whether the run is open, and a launcher still lets these workers run."""
+        if self.is_closed:
+            return False
+        return any(node.agent.crew is crew and node.agent.state == "running" for node in self.nodes)
 
     def settings_of(self, place: int) -> SessionSettings:
         """What a node at this place is told."""
@@ -450,18 +481,20 @@ class World:
             closed_ttl=plan.closed_ttl,
         )
 
-    def _outcome(self, law: str | None, sentence: str) -> Outcome:
+    def _outcome(self, law: str | None, check: str | None, sentence: str) -> Outcome:
         calls: dict[str, int] = {}
         for node in self.by_id.values():
             for name, count in node.calls.items():
                 calls[name] = calls.get(name, 0) + count
-        closed = next((r.closed.outcome for r in reversed(self.laws.closed.values()) if r.closed is not None), None)
+        closed = next((r.closed.outcome for r in reversed(self.truth.closed.values()) if r.closed is not None), None)
         return Outcome(
             plan=self.plan,
             law=law,
+            check=check,
+            judged=self.checker.judged,
             sentence=sentence,
-            rounds=len(self.laws.rounds),
-            returns=sum(len(r.returned) for r in self.laws.rounds.values()),
+            rounds=len(self.truth.rounds),
+            returns=sum(len(r.returned) for r in self.truth.rounds.values()),
             seconds=self.agenda.now,
             events=self.agenda.done,
             calls=calls,

@@ -11,14 +11,14 @@ from tests.simulator.plan import STALL_TIMEOUT, Bug
 if TYPE_CHECKING:
     from tests.simulator.agent import Agent
 
-__all__ = ["Crew", "Job"]
+__all__ = ["Crew", "Workload"]
 
 SHORTEST_WORK = 0.3
 COLLECTIVE_TIMEOUT = 60.0
 """Seconds after which workers that hang in a collective fail, as they do with NCCL's watchdog."""
 
 
-class Job:
+class Workload:
     """The work of the whole run. What one round has done need not be done by the next."""
 
     def __init__(self, agenda: Agenda, chance: Random, *, work: float, uneven: float, collective: str) -> None:
@@ -45,12 +45,12 @@ class Job:
 class Crew:
     """The workers of one round on all its nodes, and the exit barrier of their launchers."""
 
-    def __init__(self, job: Job, world: int) -> None:
+    def __init__(self, job: Workload, world: int) -> None:
         self.job = job
         self.world = world
         self.broken = self.hangs = False
-        self.has_lost_member = False
-        """A launcher died or left before anything else went wrong."""
+        self.lost_member_at: float | None = None
+        """When a launcher died or left, if nothing else had gone wrong before."""
         self.began: float | None = None
         self._running: list[Agent] = []
         self.hung: Agent | None = None
@@ -67,7 +67,7 @@ class Crew:
         if job.agenda.now < job.bad_until.get(agent.node.place, 0.0) or self._meets_bug(agent):
             job.agenda.after(job.chance.uniform(0.4, 2.0), self._raise, agent)
         if self.broken:
-            self._suffer(agent)
+            self._fail_as_victim(agent)
         elif len(self._running) + self._ended == self.world:
             self.began = job.agenda.now
             early = job.chance.randrange(self.world)
@@ -76,13 +76,15 @@ class Crew:
                 seconds = max(SHORTEST_WORK, job.work - ahead) + job.chance.uniform(0.0, 0.3)
                 job.agenda.after(seconds, self._succeed, member)
         elif len(self._running) == 1:
-            job.agenda.after(COLLECTIVE_TIMEOUT, self._nobody_came)
+            job.agenda.after(COLLECTIVE_TIMEOUT, self._time_out_start)
 
     def _meets_bug(self, agent: Agent) -> bool:
-        bug, joined = self.job.bug, agent.joined
+        bug = self.job.bug
+        joined = agent.joined
         if bug is None or joined is None or self.job.agenda.now >= bug.at + bug.seconds:
             return False
-        return joined.assignment.rank == (joined.assignment.round % self.world if bug.moves else 0)
+        bad_rank = joined.assignment.round % self.world if bug.moves else 0
+        return joined.assignment.rank == bad_rank
 
     def stop(self, agent: Agent) -> None:
         """The workers of one node are stopped, or have died."""
@@ -93,7 +95,9 @@ class Crew:
 
     def lose_member(self) -> None:
         """The launcher of a member dies, or is told to leave."""
-        self.has_lost_member |= not (self.broken or self.hangs or self._ended == self.world)
+        was_over = self.broken or self.hangs or self.has_finished
+        if self.lost_member_at is None and not was_over:
+            self.lost_member_at = self.job.agenda.now
 
     @property
     def is_at_work(self) -> bool:
@@ -104,12 +108,14 @@ class Crew:
         """A worker of this node hangs. If nobody ends the round, the collective times out."""
         if not self.is_at_work:
             return
-        self.hangs, self.hung = True, agent
+        self.hangs = True
+        self.hung = agent
         for member in self._running:
-            self.job.agenda.after(STALL_TIMEOUT, member.node.happen, member.stalled, self, 8 if member is agent else 7)
+            step = 8 if member is agent else 7
+            self.job.agenda.after(STALL_TIMEOUT, member.node.happen, member.stalled, self, step)
             self.job.agenda.after(COLLECTIVE_TIMEOUT, self._exit, member)
 
-    def _nobody_came(self) -> None:
+    def _time_out_start(self) -> None:
         if self.began is None:
             self._break()
 
@@ -121,9 +127,9 @@ class Crew:
             self.job.work = max(SHORTEST_WORK, self.job.work - (self.job.agenda.now - self.began))
         if self.job.collective != "independent" or self.began is None:
             for agent in self._running:
-                self._suffer(agent)
+                self._fail_as_victim(agent)
 
-    def _suffer(self, agent: Agent) -> None:
+    def _fail_as_victim(self, agent: Agent) -> None:
         job = self.job
         hangs = job.collective == "hang"
         job.agenda.after(COLLECTIVE_TIMEOUT if hangs else job.chance.uniform(0.1, 2.0), self._exit, agent)
@@ -172,10 +178,10 @@ class Crew:
 
     # --- the exit barrier --------------------------------------------------------------------------------
 
-    def sign_in(self, agent: Agent) -> None:
+    def enter_exit_barrier(self, agent: Agent) -> None:
         """A launcher comes to the exit barrier."""
         self._barrier.append(agent)
-        if self.open:
+        if self.is_exit_barrier_open:
             for waiting in self._barrier:
                 waiting.look()
 
@@ -184,6 +190,6 @@ class Crew:
         self._host_gone = True
 
     @property
-    def open(self) -> bool:
+    def is_exit_barrier_open(self) -> bool:
         """The exit barrier has counted all members."""
         return not self._host_gone and len(self._barrier) >= self.world

@@ -1,0 +1,157 @@
+"""Fair, for failures: the bad host is named and drained, and no other (rules 17, 18 and 21).
+
+Failures in a row get their pauses, one GPU does not end a job that has a spare, and no host leaves for a fault that
+most have. All this holds until a second fault strikes.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from rdzv_core.events import Event, HostDrained, NodeFailed, NoticeReceived, RoundPaused, RoundStalled, RunClosed
+from tests.simulator.checks.base import Invariant
+from tests.simulator.journal import Broken
+from tests.simulator.plan import MAX_FAILURES, MAX_FUTILE, STALL_TIMEOUT, BadHost, Bug, FailChecks, Fault, HangWorkers
+from tests.simulator.workers import Crew
+
+if TYPE_CHECKING:
+    from tests.simulator.node import Node
+    from tests.simulator.world import World
+
+SHORTEST_PAUSES = (0.0, 2.0, 4.0, 8.0, 16.0, 32.0, 60.0)
+"""Seconds after each failure in a row."""
+
+LATER_END = 10.0
+"""Seconds by which pauses may delay the end of a job that has three restarts."""
+
+LEAVES_WITHIN = 6.0
+"""Seconds within which the only unfit host leaves."""
+
+
+class FairFailures(Invariant):
+    name = "fair"
+
+    def __init__(self, world: World) -> None:
+        super().__init__(world)
+        self._failures = 0
+        self._failed_at = 0.0
+        self._pauses: dict[int, float] = {}
+        """Seconds by round."""
+        self._rounds_with_notice: set[int] = set()
+        self._are_most_unfit = False
+        self._early_nodes = len([place for place in self.plan.nodes if place.start < 2.0])
+
+    def on_only_fault(self, node: Node, crew: Crew, fault: Fault) -> None:
+        if isinstance(fault, HangWorkers):
+            self.world.agenda.after(STALL_TIMEOUT + 1.0, self.check_hang_ends_round, crew)
+        if isinstance(fault, FailChecks) and self.plan.max_restarts:
+            unfit = [other for other in self.world.nodes if other.agent.crew is crew and other.place in fault.nodes]
+            self._are_most_unfit = len(unfit) > max(1, crew.world / 2)
+            if len(unfit) == 1:
+                self.world.agenda.after(LEAVES_WITHIN, self.check_only_unfit_host_leaves, node)
+
+    def on_event(self, node: Node, event: Event) -> None:
+        fault = self.truth.only_fault
+        if fault is None:
+            return
+
+        match event, fault:
+            case NoticeReceived(round=number), _:
+                self._rounds_with_notice.add(number)
+            case RoundStalled() | NodeFailed() as verdict, HangWorkers(node=place) | BadHost(node=place):
+                self._on_verdict(verdict.host, verdict.round, place)
+            case NodeFailed(), Bug():
+                self.check_failures_get_pauses()
+                self._failures += 1
+                self._failed_at = self.now
+            case RoundPaused(round=number, seconds=seconds), _:
+                self._pauses.setdefault(number, seconds)
+                self.check_few_restarts_get_few_pauses(fault)
+                self.check_first_restart_is_immediate(number)
+            case RunClosed(outcome="failed"), BadHost(card=True):
+                self.check_spare_replaces_bad_gpu()
+            case HostDrained(host=host), _:
+                self.check_drain_is_not_early(host, fault)
+
+    # --- blame -------------------------------------------------------------------------------------------
+
+    def _on_verdict(self, host: str, number: int, bad_place: int) -> None:
+        if not host and number in self._rounds_with_notice:
+            return  # nobody is blamed after a notice (rule 18)
+
+        self.has_judged = True
+        self._failures += 1
+        self.check_cause_is_blamed(host, self.world.address(bad_place))
+        self.check_drain_is_not_late(host)
+
+    def check_cause_is_blamed(self, host: str, cause: str) -> None:
+        if host != cause:
+            raise Broken(self.name, f"{host or 'nobody'} is blamed; the cause is {cause}")
+
+    def check_drain_is_not_late(self, host: str) -> None:
+        if not self.plan.drain_bad_nodes or self.plan.again_after is not None:
+            return
+        most = MAX_FAILURES if self.plan.min_nodes < self._early_nodes else MAX_FUTILE
+        if self._failures > most:
+            raise Broken(self.name, f"{host} has ended {self._failures} rounds, and the job goes on with it")
+
+    def check_drain_is_not_early(self, host: str, fault: Fault) -> None:
+        is_gpu_fault = isinstance(fault, BadHost) and fault.card
+        if is_gpu_fault and self._failures > self.plan.max_restarts:
+            return  # the job would fail otherwise
+
+        self.has_judged = True
+        if self._failures < MAX_FAILURES:
+            raise Broken(self.name, f"{host} is drained after {self._failures} failures")
+
+    def check_spare_replaces_bad_gpu(self) -> None:
+        plan = self.plan
+        may_drain = plan.drain_bad_nodes and plan.max_restarts > 0
+        if may_drain and plan.min_nodes < len(plan.nodes):
+            raise Broken(self.name, "one GPU has ended a job that has a spare")
+
+    def check_hang_ends_round(self, crew: Crew) -> None:
+        if self.truth.only_fault is None:
+            return
+        self.has_judged = True
+        if self.world.is_running(crew):
+            raise Broken(self.name, "the workers hang, and their round goes on")
+
+    # --- pauses ------------------------------------------------------------------------------------------
+
+    def check_failures_get_pauses(self) -> None:
+        """The leader tells of a failure when the next round forms, so after its pause."""
+        if self._early_nodes < len(self.plan.nodes) or self.plan.drain_bad_nodes:
+            return  # a late node or a drain may begin a new streak
+        if self.plan.max_restarts <= 10:
+            return  # a streak that is longer than --max-restarts gets no pauses
+
+        self.has_judged = True
+        pause = SHORTEST_PAUSES[min(self._failures, len(SHORTEST_PAUSES) - 1)]
+        if self.now - self._failed_at < pause:
+            raise Broken(self.name, f"failure {self._failures + 1} in a row is followed by no pause of {pause:g} s")
+
+    def check_few_restarts_get_few_pauses(self, fault: Fault) -> None:
+        if not isinstance(fault, Bug) or self.plan.drain_bad_nodes:
+            return  # there may be several streaks
+        seconds = sum(self._pauses.values())
+        if self.plan.max_restarts <= 3 and seconds > LATER_END:
+            raise Broken(self.name, f"a job with few restarts has paused for {seconds:g} s")
+
+    def check_first_restart_is_immediate(self, paused_round: int) -> None:
+        if paused_round == 1:
+            raise Broken(self.name, "the first restart is not immediate")
+
+    # --- failed checks -----------------------------------------------------------------------------------
+
+    def check_only_unfit_host_leaves(self, node: Node) -> None:
+        if self.truth.only_fault is None:
+            return
+        self.has_judged = True
+        if node.agent.state == "unfit":
+            raise Broken(self.name, f"only {node} fails its check, and the others wait for it")
+
+    def check_shared_fault_costs_no_host(self, node: Node) -> None:
+        """This member leaves because its check fails."""
+        if self.truth.only_fault is not None and self._are_most_unfit:
+            raise Broken(self.name, f"{node} leaves for a fault that most hosts have")

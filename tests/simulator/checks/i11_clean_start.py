@@ -1,0 +1,78 @@
+"""I11 Clean start: when no node of a run lives, the next job is not refused. With another command it begins in round 1.
+
+The nodes of the next job must agree on their rules. Exceptions: a record of a dead node looks alive if a loss of data
+brings it back, or if the network delivers its keep-alive late.
+"""
+
+from __future__ import annotations
+
+import math
+from typing import TYPE_CHECKING
+
+from rdzv_core.errors import RendezvousStateError
+from rdzv_engine.machine.register import Register
+from tests.simulator.checks.base import Invariant
+from tests.simulator.checks.ground_truth import LONG_WINDOW, WINDOW, Write
+from tests.simulator.journal import Broken
+
+if TYPE_CHECKING:
+    from tests.simulator.node import Node
+
+
+class CleanStart(Invariant):
+    name = "I11"
+
+    def on_new_round(self, write: Write) -> None:
+        second_job = self.world.second_job
+        members = self.truth.members(write.after.round_id)
+        if self.plan.next_job is None or second_job.nodes.isdisjoint(members):
+            return
+        if not self._must_begin_cleanly():
+            return
+
+        self.has_judged = True
+        found = second_job.found
+        if found is None or found.closed is not None:
+            return
+        if not found.round:
+            return  # the first job had never begun
+        if self.plan.next_job.has_same_command:
+            self.check_same_command_goes_on(found)
+        else:
+            self.check_other_command_begins_anew(write.after, members)
+
+    def on_join_error(self, node: Node, error: BaseException) -> None:
+        if node in self.world.second_job.nodes and self._must_begin_cleanly():
+            self.check_node_is_not_refused(node, error)
+
+    def check_same_command_goes_on(self, found: Register) -> None:
+        end = self.truth.closed.get(found.life)
+        was_abandoned = end is not None and end.is_abandoned
+        if was_abandoned and self._agree_on_rules():
+            raise Broken(self.name, "a job with the same command has not gone on")
+
+    def check_other_command_begins_anew(self, register: Register, members: list[Node]) -> None:
+        if register.round != 1 or not self.world.second_job.nodes.issuperset(members):
+            names = ", ".join(map(str, members))
+            raise Broken(self.name, f"a job with another command begins in round {register.round}, with {names}")
+
+    def check_node_is_not_refused(self, node: Node, error: BaseException) -> None:
+        if self._had_late_sign_of_life() or not self._agree_on_rules():
+            return
+        if isinstance(error, RendezvousStateError):
+            raise Broken(self.name, f"{node} is kept out, and no node of the first job lives: {error}")
+
+    def _must_begin_cleanly(self) -> bool:
+        second_job = self.world.second_job
+        if second_job.has_had_round or self.truth.lost_data_within(LONG_WINDOW):
+            return False
+        return all(node.paused for node in second_job.frozen)
+
+    def _agree_on_rules(self) -> bool:
+        return all(place.min_nodes is None for place in self.plan.nodes)
+
+    def _had_late_sign_of_life(self) -> bool:
+        second_job = self.world.second_job
+        since = max(second_job.began_at, self.now - WINDOW)
+        dead = self.truth.ended_at.keys() - second_job.nodes
+        return any(self.truth.renewed_at.get(node, -math.inf) >= since for node in dead)

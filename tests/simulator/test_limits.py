@@ -1,0 +1,83 @@
+"""The limits that protocol.md names. Each is real, and its exception covers it.
+
+If one of these fails because the limit is gone, delete the exception and its sentence too.
+"""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+import pytest
+
+from tests.simulator.histories import fall_back_to_first_job
+from tests.simulator.plan import BadHost, NextJob, NodePlan, Partition, Plan, PowerOff, Rollback, SlowStore
+from tests.simulator.world import World
+
+THREE_NODES = Plan(seed=1, nodes=(NodePlan(),) * 3, min_nodes=2, max_nodes=3, work=70.0)
+
+
+def played(plan: Plan) -> World:
+    world = World(plan)
+    outcome = world.play()
+    assert outcome.ok, outcome.sentence
+    return world
+
+
+def test_a_job_survives_a_snapshot_with_the_end_of_the_job_before():
+    (node,) = fall_back_to_first_job(jobs=2).nodes
+    assert node.agent.state == "running"
+
+
+def test_a_snapshot_with_the_end_of_an_even_earlier_job_ends_the_running_one():
+    assert fall_back_to_first_job(jobs=3).nodes == []
+
+
+def test_a_spare_restores_a_loss_from_the_old_primary_and_costs_at_most_one_restart():
+    nodes = (NodePlan(), NodePlan(start=2.366), NodePlan())
+    faults = (
+        Partition(at=9.367, seconds=15.326, nodes=(0, 2)),
+        Rollback(at=24.693, lost=15.326),
+        Partition(at=24.683, seconds=41.344, nodes=(1,)),
+    )
+    world = World(Plan(seed=5012, nodes=nodes, min_nodes=1, max_nodes=2, work=90.0, faults=faults))
+    world.play_until(66.0)
+    assert not world.register.lost
+
+    while not world.register.lost:
+        assert world.nodes, "the job has ended without that loss"
+        world.agenda.step()
+    outcome = world.play()
+    assert outcome.closed == "success"
+    assert outcome.rounds <= 2
+
+
+@pytest.mark.parametrize(("has_history", "lives"), [(True, 1), (False, 2)])
+def test_only_the_history_keeps_a_frozen_node_out_of_the_next_job(has_history: bool, lives: int):
+    next_job = NextJob(at=16.0, end="close", after=25.0, has_same_command=True, frozen_for=55.0)
+    plan = replace(THREE_NODES, seed=101955, collective="hang", leave_notice=20.0, slow_save=400.0)
+    world = played(replace(plan, next_job=next_job, has_history=has_history))
+
+    (frozen,) = world.second_job.frozen
+    own_rounds = [formed for formed in world.truth.rounds.values() if frozen in formed.returned]
+    assert len({formed.register.life for formed in own_rounds}) == lives
+
+
+def test_a_failure_during_a_notice_need_not_name_its_host():
+    nodes = (NodePlan(start=1.473), NodePlan(), NodePlan())
+    plan = replace(THREE_NODES, seed=103720, nodes=nodes, last_call=1.0, leave_notice=20.0, work=20.0)
+    played(replace(plan, faults=(BadHost(at=21.348, seconds=1.695, node=1),)))
+
+
+@pytest.mark.parametrize(("leave_timeout", "restarts"), [(60.0, 0), (8.0, 1)])
+def test_a_loss_costs_a_restart_only_if_leave_timeout_ends_before_the_ttl(leave_timeout: float, restarts: int):
+    faults = (PowerOff(at=5.5, node=2),)
+    world = played(replace(THREE_NODES, seed=93, peer_connections=False, leave_timeout=leave_timeout, faults=faults))
+    assert max(node.agent.restarts_used for node in world.by_id.values()) == restarts
+
+
+@pytest.mark.parametrize(("delay", "keeps_restarting"), [(3.5, False), (4.86, True), (5.5, False)])
+def test_a_node_whose_join_outlasts_its_record_restarts_the_job_again_and_again(delay: float, keeps_restarting: bool):
+    nodes = (NodePlan(), NodePlan(start=0.352), NodePlan(start=33.099))
+    faults = (SlowStore(at=6.269, seconds=300.0, delay=delay, node=1),)
+    world = played(Plan(seed=70, nodes=nodes, min_nodes=1, max_nodes=4, join_timeout=400.0, work=150.0, faults=faults))
+    assert (len(world.truth.rounds) > 4) == keeps_restarting
