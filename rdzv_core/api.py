@@ -72,6 +72,8 @@ _MISSING_KEY = re.compile(r"not.?found|no such key|time(d )?.?out", re.IGNORECAS
 class RendezvousParameters:
     """What the user asked for. The backend's creator makes a :class:`RendezvousHandler` from it.
 
+    Each named argument is also an attribute.
+
     Args:
         backend: The name of the backend.
         endpoint: The address of the backend's store, in the backend's own format.
@@ -83,6 +85,12 @@ class RendezvousParameters:
 
     Raises:
         ValueError: The backend's name is empty, the run id is invalid, or the numbers of nodes are impossible.
+
+    Examples:
+        >>> from rdzv_core import RendezvousParameters
+        >>> params = RendezvousParameters("folder", "./rdzv", "my-job", 2, 4, join_timeout="60")
+        >>> params.get_as_int("join_timeout")
+        60
     """
 
     joins: bool = True
@@ -108,6 +116,7 @@ class RendezvousParameters:
         self.min_nodes = min_nodes
         self.max_nodes = max_nodes
         self.config = kwargs
+        """The options, as they were given."""
         self.local_addr = local_addr
         _warn_of_suspicious_run_id(self.run_id)
 
@@ -157,7 +166,10 @@ class RendezvousParameters:
 
 
 class RendezvousHandler(HandlerBase):
-    """The rendezvous of a run, for one node. Launchers call it from one thread."""
+    """The rendezvous of a run, for one node. Launchers call it from one thread.
+
+    :func:`rdzv_core.get_rendezvous_handler` creates one, and ``docs/extending/handler.md`` shows it in a training loop.
+    """
 
     @abstractmethod
     def get_backend(self) -> str:
@@ -170,7 +182,10 @@ class RendezvousHandler(HandlerBase):
 
     @abstractmethod
     def next_rendezvous(self) -> RendezvousInfo:
-        """Wait for a completed round with this node.
+        """Wait for a completed round with this node. A member leaves its present round by this call.
+
+        Returns:
+            This node's rank, the number of nodes, and a store that they share.
 
         Raises:
             RendezvousClosedError: The run is closed.
@@ -178,19 +193,43 @@ class RendezvousHandler(HandlerBase):
             RendezvousStateError: The stored state cannot be read, or contradicts this node's options.
             RendezvousTimeoutError: No round completed in time.
             RendezvousGracefulExitError: The run has ended, and did not need this spare node.
+
+        Examples:
+            >>> from rdzv_core import RendezvousParameters, get_rendezvous_handler
+            >>> params = RendezvousParameters("folder", "./rdzv", "my-job", 1, 1, local_addr="127.0.0.1")
+            >>> handler = get_rendezvous_handler(params)
+            >>> info = handler.next_rendezvous()
+            >>> info.rank, info.world_size
+            (0, 1)
+            >>> handler.shutdown()
+            True
         """
 
     @abstractmethod
     def is_closed(self) -> bool:
-        """Return whether the run is closed, as far as this node knows."""
+        """Return whether the run is closed, as far as this node knows.
+
+        Raises:
+            RendezvousError: The backend cannot be read in time.
+        """
 
     @abstractmethod
     def set_closed(self) -> None:
-        """Close the run for all nodes: no further round completes."""
+        """Close the run for all nodes: no further round completes.
+
+        Raises:
+            RendezvousError: The backend has not confirmed it in time. The run may be closed all the same.
+        """
 
     @abstractmethod
     def num_nodes_waiting(self) -> int:
-        """Return the number of waiting and lost nodes; if not 0, call :meth:`next_rendezvous` to form a new round."""
+        """Return the number of waiting and lost nodes; if not 0, call :meth:`next_rendezvous` to form a new round.
+
+        The members learn of a change at different times.
+
+        Raises:
+            RendezvousConnectionError: The backend has been unreachable for too long.
+        """
 
     @abstractmethod
     def get_run_id(self) -> str:
@@ -198,10 +237,18 @@ class RendezvousHandler(HandlerBase):
 
     @abstractmethod
     def shutdown(self) -> bool:
-        """Leave the run, and close it if its job has ended. Return whether that succeeded."""
+        """Leave the run, and close it if its job has ended. The handler cannot join again.
+
+        Returns:
+            Whether that succeeded.
+        """
 
     def observe(self, observers: Observers) -> None:
-        """Add observers, before the first :meth:`next_rendezvous`. By default they are ignored."""
+        """Add observers, before the first :meth:`next_rendezvous`. By default they are ignored.
+
+        Args:
+            observers: Callbacks that get events, check the node, or order the ranks.
+        """
 
 
 RendezvousHandlerCreator: TypeAlias = Callable[[RendezvousParameters], RendezvousHandler]
@@ -216,9 +263,11 @@ class RendezvousInfo(InfoBase):
     store: Any = field(repr=False)
     """The round's own store; torch's agents communicate through it."""
     rank: int
+    """The rank of this node, from 0. It is not the rank of a worker."""
     world_size: int
     """The number of nodes in the round."""
     bootstrap_store_info: RendezvousStoreInfo | None
+    """What the workers get as ``MASTER_ADDR`` and ``MASTER_PORT``."""
 
     __setstate__ = restore_fields  # also opens the pickles of earlier releases
 
@@ -238,9 +287,13 @@ class RendezvousStoreInfo:
     """The address of rank 0's store, through which the workers find each other."""
 
     MASTER_ADDR_KEY: ClassVar[str] = "MASTER_ADDR"
+    """The key under which :meth:`build` stores the address."""
     MASTER_PORT_KEY: ClassVar[str] = "MASTER_PORT"
+    """The key under which it stores the port."""
     master_addr: str
+    """The host name or IP address of rank 0."""
     master_port: int
+    """The port of its store."""
 
     @staticmethod
     def build(
@@ -339,9 +392,13 @@ class RendezvousSettings:
     """The settings of a handler."""
 
     run_id: str
+    """The id of the run."""
     min_nodes: int
+    """The smallest number of nodes in a round."""
     max_nodes: int
+    """The largest number of nodes in a round."""
     timeout: RendezvousTimeout
+    """How long the steps of a rendezvous may take."""
     keep_alive_interval: timedelta
     """How often a node sends a keep-alive."""
     keep_alive_max_attempt: int
@@ -355,11 +412,13 @@ class Observers:
     """Callbacks of a handler."""
 
     events: EventSink | None = None
+    """Called with each event of the node."""
     attributes: Mapping[str, str] = field(default_factory=dict)
     """Published in this node's record, the value that it writes about itself to the backend."""
     before_join: Callable[[str, str], str | None] | None = None
     """Called with run id and node id before each join; returns why the node must not join, or None."""
     place: PlacementHook | None = None
+    """Orders the members of each round that this node forms as the leader."""
     after_join: Callable[[str, str, JoinedRound], str | None] | None = None
     """Like ``before_join``, when the round is complete."""
 
@@ -371,7 +430,9 @@ class JoinedRound:
     store: Any = field(repr=False)
     """The round's own store; use it under a prefix."""
     rank: int
+    """The rank of this node."""
     world: int
+    """The number of nodes in the round."""
     addr: str
     """The address that other nodes use for this one."""
     follows_failure: bool

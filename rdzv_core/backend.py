@@ -59,6 +59,9 @@ class RendezvousBackend(ABC):
     Its guarantees, each tested by the conformance suite: a new register is empty. Of several writers with the same
     token at most one wins, even if their bytes are equal. A stale token never wins, even if the old bytes return or the
     store is rolled back. A damaged or foreign token loses, without an error. Bytes are stored unchanged.
+
+    An instance serves one run, and several threads call it at once. If it has a method ``close()``, that is called when
+    the node leaves. ``docs/extending/write-a-backend.md`` has a complete backend.
     """
 
     options: ClassVar[Sequence[Option]] = ()
@@ -75,14 +78,46 @@ class RendezvousBackend(ABC):
 
     @abstractmethod
     def get_state(self) -> tuple[bytes, Token] | None:
-        """Read the register. Return its bytes and its token, or None if it is empty."""
+        """Read the register. The answer must show each write that has finished, so read no replica or cache.
+
+        Returns:
+            The register's bytes and its token. None if it is empty.
+
+        Raises:
+            RendezvousConnectionError: The store cannot be reached, or does not answer in time.
+            RendezvousStateError: The stored data cannot be read.
+        """
 
     @abstractmethod
     def set_state(self, state: bytes, token: Token | None = None) -> tuple[bytes, Token, bool] | None:
-        """Write ``state`` if the register's token is still ``token``. None means that it is empty.
+        """Write ``state`` if the register's token is still ``token``. Each write gives the register a new token.
+
+        If the connection breaks after a write was sent, nobody knows whether the store has applied it. Do not send it
+        again: the second try would lose against the first, and report that this call has not written. Raise
+        ``RendezvousConnectionError(..., maybe_applied=True)`` instead. The caller then reads the register to find out.
+        Leave ``maybe_applied`` false only if nothing can have changed, as when no connection was made.
+
+        Args:
+            state: The new bytes.
+            token: The token that the caller has last seen. None to write only if the register is empty.
 
         Returns:
-            The register's bytes and token after the call, and whether this call wrote them. None if it is empty.
+            The register's bytes and token after the call, and whether this call wrote them. None if the register is
+                empty, although the caller has a token.
+
+        Raises:
+            RendezvousConnectionError: The call has failed. It has ``maybe_applied`` if the store may have made the
+                write.
+            RendezvousStateError: The stored data cannot be read.
+
+        Examples:
+            >>> from rdzv_testing.memory import MemoryRegister, MemoryStore
+            >>> backend = MemoryRegister(MemoryStore(), "my-job")
+            >>> _, first_token, _ = backend.set_state(b"one")
+            >>> _, second_token, _ = backend.set_state(b"two", first_token)
+            >>> state, token, has_written = backend.set_state(b"too late", first_token)
+            >>> state, token == second_token, has_written
+            (b'two', True, False)
         """
 
 
@@ -110,9 +145,11 @@ class RosterEntry:
     """One live node."""
 
     node_id: str
+    """The id with which it has announced itself."""
     arrival: int
     """A number that grows with each new node. A node keeps it as long as its record lives."""
     record: bytes
+    """The bytes of its last announce."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -136,6 +173,9 @@ class Roster:
 
     def onto(self, earlier: Roster | None) -> Roster:
         """Apply this answer to the earlier roster. Return the complete one.
+
+        Args:
+            earlier: The complete roster that the caller has; None if it has none.
 
         Raises:
             ValueError: The answer is based on a version other than ``earlier``.
@@ -187,44 +227,80 @@ class CoordinationBackend(RendezvousBackend, PulseAlias):
 
     ``seq`` orders the calls of one node. It grows with each announce and withdraw. The store ignores a call whose
     ``seq`` is below the stored one, so a call that arrives late or twice does no harm.
+
+    Each member that calls the store raises the same errors as :meth:`get_state`, or as :meth:`set_state` if it writes.
+
+    Examples:
+        >>> from rdzv_testing.memory import MemoryBackend, MemoryStore
+        >>> backend = MemoryBackend(MemoryStore(), "my-job")
+        >>> backend.announce("a", seq=1, record=b"first", ttl=600).leads
+        True
+        >>> backend.announce("b", seq=1, record=b"second", ttl=600).leads
+        False
+        >>> backend.withdraw("a", seq=2, ttl=600)
+        >>> backend.keep_alive("b", seq=1, ttl=600).leads
+        True
+        >>> [entry.node_id for entry in backend.roster().records]
+        ['b']
     """
 
     @abstractmethod
     def announce(self, node_id: str, seq: int, record: bytes, ttl: float, *, lead: bool = True) -> KeepAliveAnswer:
-        """Store the node's record for ``ttl`` seconds. This is also its first keep-alive.
+        """Store the node's record. This is also its first keep-alive.
 
-        With ``lead`` the node also takes the leader lease for ``ttl`` seconds, if it is free. If the store has a record
-        with a higher ``seq``, or a tombstone with this ``seq`` or a higher one, nothing changes, and the answer has
-        ``known=False``.
+        Args:
+            node_id: The node, in up to 64 characters.
+            seq: The number of this record.
+            record: The bytes that :meth:`roster` returns for the node.
+            ttl: Seconds for which the record lives.
+            lead: Whether the node also takes the leader lease for ``ttl`` seconds, if it is free.
+
+        Returns:
+            The state after the call. If the store has a record with a higher ``seq``, or a tombstone with this ``seq``
+                or a higher one, nothing changes, and the answer has ``known=False``.
         """
 
     @abstractmethod
     def keep_alive(
         self, node_id: str, seq: int, ttl: float, *, lead: bool = True, keep: float = 0.0, group: str = ""
     ) -> KeepAliveAnswer:
-        """Renew the node's record for ``ttl`` seconds, and its lease if it is the leader.
+        """Renew the node's record, and its lease if it is the leader.
 
-        If the store has no live record with exactly this ``seq``, nothing changes, and the answer has ``known=False``:
-        the node must announce itself again.
+        Args:
+            node_id: The node.
+            seq: The number of its last announce.
+            ttl: Seconds for which record and lease live from now on.
+            lead: If true, the node takes a free lease. If false, a leader gives its lease up.
+            keep: The leader's keep-alive also keeps the register for so many more seconds.
+            group: The pages that it keeps for as long, by the name that :meth:`publish` got; empty for none.
 
-        With ``lead`` the node takes a free lease; with ``lead=False`` a leader gives its lease up. The leader's
-        keep-alive also keeps the register, and the pages that were stored as ``group``, for ``keep`` more seconds.
+        Returns:
+            The state after the call. If the store has no live record with exactly this ``seq``, nothing changes, and
+                the answer has ``known=False``: the node must announce itself again.
         """
 
     @abstractmethod
     def withdraw(self, node_id: str, seq: int, ttl: float, *, keep: float | None = None) -> None:
-        """Remove the node's record, leave a tombstone for ``ttl`` seconds, and give up its lease.
+        """Remove the node's record, leave a tombstone, and give up its lease.
 
-        Does nothing if the store has a higher ``seq``. With ``keep``, the register and all pages expire after ``keep``
-        seconds, unless a leader's keep-alive renews them.
+        Args:
+            node_id: The node. It may be another than the caller's own, if that node has died.
+            seq: The number of the tombstone. The call does nothing if the store has a higher one.
+            ttl: Seconds for which the tombstone stays.
+            keep: If given, the register and all pages expire after so many seconds, unless a leader's keep-alive renews
+                them.
         """
 
     @abstractmethod
     def roster(self, seen: Hashable | None = None, timeout: float = 0.0) -> Roster | None:
-        """Read the live records, or only the changes since the version ``seen``.
+        """Read the live records, or wait until they change. A record that expires is noticed within one second.
 
-        While the version is ``seen``, block until it changes, and return None after ``timeout`` seconds. A record that
-        expires is noticed within one second.
+        Args:
+            seen: The version that the caller has. The call blocks while the roster still has it. None to read at once.
+            timeout: The longest wait, in seconds.
+
+        Returns:
+            All live records, or only the changes since ``seen``. None after the timeout.
         """
 
     def count(self) -> int:
@@ -237,10 +313,15 @@ class CoordinationBackend(RendezvousBackend, PulseAlias):
 
     @abstractmethod
     def wait_state(self, token: Token | None, timeout: float) -> tuple[bytes, Token] | None:
-        """Block until the register's token differs from ``token``, and return the register. None means empty.
+        """Block until the register's token differs from ``token``.
 
-        Return None after ``timeout`` seconds. Return None early when the register is lost or a leader gives up its
-        lease: the caller then sends a keep-alive.
+        Args:
+            token: The token that the caller has last seen. None if it has seen an empty register.
+            timeout: The longest wait, in seconds.
+
+        Returns:
+            The register's bytes and its token. None after the timeout. Also None, and early, when the register is lost
+                or a leader gives up its lease: the caller then sends a keep-alive.
         """
 
     def set_state_for(
@@ -253,6 +334,14 @@ class CoordinationBackend(RendezvousBackend, PulseAlias):
 
         Override it if the store can send a message to one client. The next write wakes all, and may bring each reader
         its page, so that :meth:`page` needs no call.
+
+        Args:
+            state: The new bytes.
+            token: The token that the caller has last seen.
+            audience: Rank 0 of the new round, and the readers of its pages.
+
+        Returns:
+            The same as :meth:`set_state`.
         """
         return self.set_state(state, token)
 
@@ -261,17 +350,34 @@ class CoordinationBackend(RendezvousBackend, PulseAlias):
         """Store the pages of ``group`` for at least ``keep`` seconds. If the group exists, its pages stay unchanged.
 
         A backend may delete them sooner, once the register names a group that was published later.
+
+        Args:
+            group: The name of one round's pages, in up to 64 characters.
+            pages: Their bytes, in order.
+            keep: Seconds. The leader's keep-alives extend them.
         """
 
     @abstractmethod
     def page(self, group: str, index: int) -> bytes | None:
-        """Return one page, or None if it does not exist."""
+        """Read one page.
+
+        Args:
+            group: The name that :meth:`publish` got.
+            index: The number of the page, from 0.
+
+        Returns:
+            Its bytes, or None if it does not exist.
+        """
 
     def remember(self, entry: bytes, keep: float) -> None:
         """Add an entry to the run's history, and keep it for ``keep`` more seconds, even after the run has ended.
 
         An empty entry is not added; it only keeps the history for longer. Of a long history only the last entries are
         kept, at least :data:`HISTORY_LENGTH`. An entry may be lost, but is never added twice.
+
+        Args:
+            entry: The bytes that :meth:`history` returns.
+            keep: Seconds for which the history stays.
         """
 
     def replace_entry(self, old: bytes, new: bytes, keep: float) -> None:
@@ -279,6 +385,11 @@ class CoordinationBackend(RendezvousBackend, PulseAlias):
 
         One node of a job keeps its last sign of life in the history this way. By default nothing is stored, so the
         summary cannot tell when a job was killed.
+
+        Args:
+            old: The bytes of the entry to delete.
+            new: The bytes of the entry to add.
+            keep: Seconds for which the history stays.
         """
 
     def history(self) -> tuple[bytes, ...]:
@@ -307,6 +418,9 @@ class CoordinationBackend(RendezvousBackend, PulseAlias):
 
         Args:
             nodes: The number of nodes in the job.
+
+        Returns:
+            The result of each check. By default there is none.
         """
         return ()
 
@@ -342,7 +456,13 @@ class Unpicklable:
 
 
 def live_run_error(node_ids: Collection[str], *, run_id: str | None, backend: str) -> RendezvousStateError:
-    """Return the error that :meth:`CoordinationBackend.forget` raises while these nodes are alive."""
+    """Return the error that :meth:`CoordinationBackend.forget` raises while these nodes are alive.
+
+    Args:
+        node_ids: The live nodes.
+        run_id: Their run; None if the backend does not know its id.
+        backend: The name of the backend.
+    """
     run = "the run" if run_id is None else f"run {run_id!r}"
     return RendezvousStateError(
         f"Cannot delete {run}: {len(node_ids)} of its nodes are alive ({', '.join(sorted(node_ids)[:8])}). "

@@ -1,10 +1,4 @@
-"""Parses endpoints. Never asks DNS.
-
->>> parse_endpoint("[2001:db8::1]:29400", default_port=6379).port
-29400
->>> str(parse_endpoint("store://ann:s3cret@db/0", default_port=6379, schemes=("store",)))
-'store://ann:***@db:6379/0'
-"""
+"""Parses endpoints. Never asks DNS."""
 
 from __future__ import annotations
 
@@ -59,6 +53,7 @@ class Address:
     host: str
     """A name, an IPv4 address, or an IPv6 address without brackets."""
     port: int
+    """The TCP port."""
 
     @property
     def is_loopback(self) -> bool:
@@ -82,7 +77,9 @@ class Endpoint:
     scheme: str = ""
     """In lower case; empty if the text was not a URL."""
     user: str | None = None
+    """The user in the URL; None if it has none."""
     password: str | None = None
+    """The password in the URL; None if it has none. ``str()`` hides it."""
     path: str = ""
     """Decoded, with its leading slash; for a Unix socket, the file."""
     parameters: tuple[tuple[str, str], ...] = ()
@@ -161,6 +158,13 @@ def parse_endpoint(
 
     Raises:
         ValueError: The text is not a valid endpoint of at most 65536 characters. The error hides secrets.
+
+    Examples:
+        >>> from rdzv_core.endpoint import parse_endpoint
+        >>> parse_endpoint("[2001:db8::1]:29400", default_port=6379).port
+        29400
+        >>> str(parse_endpoint("store://ann:s3cret@db/0", default_port=6379, schemes=("store",)))
+        'store://ann:***@db:6379/0'
     """
     stripped = clean(text or "")
     if len(stripped) > _LONGEST_ENDPOINT:

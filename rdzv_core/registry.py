@@ -52,8 +52,26 @@ class RendezvousHandlerRegistry:
 
         torch's launchers ask ``rendezvous_handler_registry`` for each name that torch's own registry lacks.
 
+        Args:
+            backend: The name that users give. It hides an installed backend of the same name.
+            creator: Makes a handler whose ``get_backend()`` returns that name, usually with
+                :func:`rdzv_core.open_handler`.
+
         Raises:
             ValueError: The name is empty, or has another creator.
+
+        Examples:
+            >>> from rdzv_core import RendezvousHandlerRegistry, RendezvousParameters, open_handler
+            >>> from rdzv_testing.memory import MemoryBackend, MemoryStore
+            >>> store = MemoryStore()
+            >>> def create(params):
+            ...     backend = MemoryBackend(store, params.run_id)
+            ...     return open_handler(params, lambda options: (backend, None))
+            >>> registry = RendezvousHandlerRegistry()
+            >>> registry.register("memory", create)
+            >>> params = RendezvousParameters("memory", "", "my-job", min_nodes=1, max_nodes=1)
+            >>> registry.create_handler(params).get_backend()
+            'memory'
         """
         if not backend:
             raise ValueError("The name of the rendezvous backend is empty.")
@@ -71,6 +89,9 @@ class RendezvousHandlerRegistry:
     def backend_of(self, scheme: str) -> str:
         """Return the name of the backend for URLs with this scheme. Imports no plugin.
 
+        Args:
+            scheme: What stands before ``://``. If no backend declares it, it is taken for a backend's name.
+
         Raises:
             ValueError: Several backends declare the scheme.
         """
@@ -82,10 +103,17 @@ class RendezvousHandlerRegistry:
         return names[0] if names else scheme  # a backend's name is a scheme too
 
     def create_handler(self, params: RendezvousParameters) -> RendezvousHandler:
-        """Create the handler of ``params.backend``.
+        """Create the handler of ``params.backend``. Only that backend's plugin is imported.
+
+        Args:
+            params: The backend, the run and the options. torch's class of this name works too.
+
+        Returns:
+            The handler of a new node, with this registry's hooks. The node has not joined yet.
 
         Raises:
-            ValueError: The backend is unknown or broken. The text lists the others and says what to install.
+            ValueError: The backend is unknown or broken. The text lists the others and says what to install. The
+                backend's creator also raises it for a wrong endpoint or option.
             RuntimeError: The backend's handler has a different name.
         """
         creator = self._creator(params.backend)
@@ -182,10 +210,22 @@ def require_backend(backend: str, others: Collection[str]) -> None:
 
 
 def get_rendezvous_handler(params: RendezvousParameters) -> RendezvousHandler:
-    """Create the handler of ``params.backend``, with the registry of this process.
+    """Create the handler of ``params.backend``, with :data:`rdzv_core.rendezvous_handler_registry`.
+
+    Args:
+        params: The backend, the run and the options.
+
+    Returns:
+        The handler of a new node. The node has not joined yet.
 
     Raises:
-        ValueError: The backend is unknown or broken.
+        ValueError: The backend is unknown or broken, or the endpoint or an option is wrong.
         RuntimeError: The backend's handler has a different name.
+
+    Examples:
+        >>> from rdzv_core import RendezvousParameters, get_rendezvous_handler
+        >>> handler = get_rendezvous_handler(RendezvousParameters("folder", "./rdzv", "my-job", 2, 4))
+        >>> handler.get_backend(), handler.get_run_id()
+        ('folder', 'my-job')
     """
     return rendezvous_handler_registry.create_handler(params)

@@ -3,15 +3,13 @@
 Editors, shells and manifests add stray characters: a byte order mark, spaces, a line end, or quotes that were meant
 for a shell.
 
-========================================  ==================================================================
-a name, an address, a number, a path      ``clean(text)``
-a password or key                         ``clean_secret(text, "RDZV_RUN_KEY")``
-a password or key in a file               ``read_secret_file("password_file", path)``
-an option that is true or false           ``read_flag(text)``
-a duration                                ``read_duration(text)``
-a switch in the environment               ``is_on(os.environ.get("RDZV_TRACE_HOOKS"))``
-a text in an error                        ``f"... {show(text)} is not ..."``
-========================================  ==================================================================
+* For a name, an address, a number, a path: ``clean(text)``
+* For a password or key: ``clean_secret(text, "RDZV_RUN_KEY")``
+* For a password or key in a file: ``read_secret_file("password_file", path)``
+* For an option that is true or false: ``read_flag(text)``
+* For a duration: ``read_duration(text)``
+* For a switch in the environment: ``is_on(os.environ.get("RDZV_TRACE_HOOKS"))``
+* For a text in an error: ``f"... {show(text)} is not ..."``
 """
 
 from __future__ import annotations

@@ -30,7 +30,9 @@ class Offer:
     """An installed entry point, not imported yet."""
 
     group: str
+    """The group of entry points, such as ``rdzv_core.backends``."""
     name: str
+    """Its name in that group."""
     target: str
     """The object, as ``module:attribute``."""
     distribution: str

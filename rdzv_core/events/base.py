@@ -21,14 +21,16 @@ class Event(GainsFields):
     """Something happened to a run, as one node saw it."""
 
     level: ClassVar[int] = logging.INFO
-    """A level of :mod:`logging`."""
+    """The level of its line in the log, as in Python's ``logging``."""
     template: ClassVar[str]
     """The sentence, with fields in braces. Events whose sentence varies override ``_text`` instead."""
 
     run_id: str
+    """The id of the run."""
     node_id: str
     """The node that reports the event."""
     backend: str
+    """The name of the backend."""
     at: str = ""
     """When it happened, by the clock of this machine: ``2026-01-02 03:04:05.678 UTC``."""
 

@@ -46,6 +46,7 @@ class RoundAwaited(Event):
     """This node has waited for a round for a second, or for another minute; or the last call has begun."""
 
     min_nodes: int
+    """How many nodes a round needs."""
     here: int
     """How many nodes are there; 0 if the store did not say."""
     present: tuple[str, ...]
@@ -118,6 +119,7 @@ class RoundPaused(Event):
     round: int
     """The one that has failed."""
     seconds: float
+    """How long the next round waits."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -125,6 +127,7 @@ class NodeSpare(Event):
     """The current round runs without this node, which waits for the next one."""
 
     round: int
+    """The number of the round."""
     admitted_in: float | None = None
     """Seconds after which the round restarts to admit this node; None if it is full."""
 
@@ -148,6 +151,7 @@ class CommandDiffers(Event):
     )
 
     round: int
+    """The number of the round."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -161,6 +165,7 @@ class OtherJobFound(Event):
     )
 
     difference: str
+    """What that job has that this node has not, in words."""
     patience: float
     """Seconds."""
 
@@ -173,7 +178,9 @@ class RankAssigned(Event):
     template = "This node has rank {rank} of {world} in round {round}"
 
     round: int
+    """The number of the round."""
     rank: int
+    """The rank of this node."""
     world: int
     """The number of members."""
 
@@ -185,9 +192,13 @@ class RoundCompleted(Event):
     template = "Round {round} begins"
 
     round: int
+    """The number of the round."""
     round_id: str
+    """The id of the round. Unlike its number, it is never used again."""
     rank: int
+    """The rank of this node."""
     world: int
+    """The number of nodes in the round."""
     waited: float
     """Seconds since this node joined."""
     addr: str = ""
@@ -206,7 +217,9 @@ class RoundGivenUp(Event):
     template = "This node gives up round {round}: {reason}"
 
     round: int
+    """The number of the round."""
     reason: str
+    """Why the round could not begin."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -219,6 +232,7 @@ class JoinGivenUp(Event):
     error: str
     """The class of that error."""
     reason: str
+    """Why it gives up."""
     waited: float
     """Seconds since this node joined."""
 
@@ -230,6 +244,7 @@ class JoinVetoed(Event):
     level = logging.ERROR
 
     reason: str
+    """The reason that the hook has given."""
     addr: str = ""
     """The address or name of this host."""
 
@@ -246,6 +261,7 @@ class NodeDrained(Event):
     template = "This node leaves the run permanently: {reason}"
 
     reason: str
+    """Why it was drained."""
 
 
 def _duration(seconds: float) -> str:

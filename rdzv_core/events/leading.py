@@ -16,6 +16,7 @@ class LeaderChanged(Event):
     level = logging.DEBUG
 
     leads: bool
+    """Whether it is the leader now."""
 
     def _text(self) -> str:
         return f"This node {'leads' if self.leads else 'no longer leads'} the run"
@@ -32,6 +33,7 @@ class LeaderGaveWay(Event):
     )
 
     addr: str
+    """The address of this node."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -39,7 +41,9 @@ class RoundDecided(Event):
     """This node, the leader, chose the members of a new round."""
 
     round: int
+    """The number of the round."""
     round_id: str
+    """The id of the round. Unlike its number, it is never used again."""
     world: int
     """The number of members."""
     reason: str
@@ -77,6 +81,7 @@ class MembersLost(Event):
     level = logging.WARNING
 
     round: int
+    """The number of the round."""
     lost: int
     """How many."""
     node_ids: tuple[str, ...] = ()
@@ -96,7 +101,9 @@ class NodesWaiting(Event):
     level = logging.DEBUG  # its members log RoundDisturbed
 
     round: int
+    """The number of the round."""
     waiting: int
+    """How many nodes wait."""
 
     def _text(self) -> str:
         return f"Round {self.round} ends to admit {count_nodes(self.waiting)}"
@@ -110,9 +117,11 @@ class RoundStalled(Event):
     template = "Round {round} has stalled (a hang): {reason}"
 
     round: int
+    """The number of the round."""
     host: str
     """The cause; empty if no single host can be named."""
     reason: str
+    """Where the workers were."""
     seconds: float = 0.0
     """For how long no worker had progressed when the leader ended the round; 0 if that is not known."""
     step: int = 0
@@ -134,8 +143,11 @@ class NodeFailed(Event):
     template = "In round {round}, {reason}"
 
     round: int
+    """The number of the round."""
     host: str
+    """The host that is the cause, or empty."""
     reason: str
+    """Which workers have failed, and how."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -146,8 +158,11 @@ class NodeSlow(Event):
     template = "Host {host} is slow in round {round}: {reason}"
 
     round: int
+    """The number of the round."""
     host: str
+    """The host of the slow member."""
     reason: str
+    """How slow it is, in words."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -158,9 +173,11 @@ class RanksWaiting(Event):
     template = "Round {round} is delayed: {reason}"
 
     round: int
+    """The number of the round."""
     host: str
     """The one that they wait for; empty if it is unknown."""
     reason: str
+    """Where the ranks are, and why no restart follows."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -171,8 +188,11 @@ class HostDrained(Event):
     template = "The leader drains {host} after round {round}: {reason}"
 
     round: int
+    """The number of the round."""
     host: str
+    """The host that must stay out."""
     reason: str
+    """Why it was drained."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -183,8 +203,11 @@ class NoticeGiven(Event):
     template = "The members of round {round} get a notice: {reason}"
 
     round: int
+    """The number of the round."""
     reason: str
+    """Why the node leaves."""
     node_ids: tuple[str, ...] = ()
+    """The nodes that leave."""
     hosts: tuple[str, ...] = ()
     """The ids and the addresses of the nodes that leave."""
     by_hand: bool = False
@@ -199,7 +222,9 @@ class DecisionDropped(Event):
     template = "The leader was slow, and dropped a decision that is outdated ({dropped}). Now: {reason}"
 
     dropped: str
+    """The outdated decision, in words."""
     reason: str
+    """The decision that replaces it, in words."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -210,6 +235,7 @@ class PlacementFailed(Event):
     template = "The placement hook failed, so ranks are ordered by address: {reason}"
 
     reason: str
+    """What was wrong with the hook or its answer."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -219,8 +245,11 @@ class HintShared(Event):
     level = logging.WARNING
 
     round: int
+    """The number of the round."""
     rank_hint: int
+    """The rank that they all ask for."""
     node_ids: tuple[str, ...]
+    """The members that ask for it."""
 
     def _text(self) -> str:
         return (
@@ -241,8 +270,11 @@ class HostCrowded(Event):
     )
 
     host: str
+    """The host with several launchers."""
     launchers: int
+    """How many launchers it runs."""
     max_nodes: int
+    """The maximum of ``--nnodes``."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -255,3 +287,4 @@ class RecordIgnored(Event):
     ignored: str
     """The id of that node."""
     reason: str
+    """What is wrong with the record."""

@@ -20,7 +20,9 @@ class RoundDisturbed(Event):
     """This node's round ends: its launcher restarts the workers in a new round, if one can form."""
 
     round: int
+    """The number of the round."""
     reason: str
+    """Why the round ends."""
     outlook: str = "ready"
     """``ready``; ``short`` if too few nodes are here for the next round; ``failing`` if no restart is left."""
     cause: str = ""
@@ -52,7 +54,9 @@ class ProgressResumed(Event):
     template = "Round {round} progresses: the restart cost {outage:.1f} s"
 
     round: int
+    """The number of the round."""
     rank: int
+    """The rank of this node."""
     outage: float
     """Seconds since the last ``progress()`` on this node before the restart."""
     last_round: int = 0
@@ -80,11 +84,15 @@ class StartedOver(Event):
     )
 
     round: int
+    """The number of the round."""
     rank: int
+    """The rank of this node."""
     step: int
+    """The step at which the workers begin."""
     last_round: int
     """The round that got furthest."""
     reached: int
+    """The step that the earlier round had reached."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -95,8 +103,11 @@ class TrainingChanged(Event):
     template = "In round {round}, the trainer's callback warns: {reason}"
 
     round: int
+    """The number of the round."""
     rank: int
+    """The rank of this node."""
     reason: str
+    """The callback's warning."""
     left_out: int = 0
     """About how many samples all resumes of this training have skipped."""
 
@@ -113,6 +124,7 @@ class JobDiffers(Event):
     rank: int
     """That of this node; 0 before its first round."""
     reason: str
+    """What differs, in a sentence."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -123,8 +135,11 @@ class NoticeReceived(Event):
     template = "Round {round} restarts when all workers have saved, or in {patience:.0f} s: {reason}"
 
     round: int
+    """The number of the round."""
     patience: float
+    """Seconds that the workers get to save."""
     reason: str
+    """Why the round restarts."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -137,6 +152,7 @@ class NodeSuperseded(Event):
     round: int
     """The round that this node is in."""
     reason: str
+    """What this node has read about the new round."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -147,9 +163,11 @@ class HostKeptOut(Event):
     template = "The job keeps {host} out: {reason}"
 
     round: int
+    """The number of the round."""
     host: str
     """Its address, or its node id."""
     reason: str
+    """Why it was drained."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -160,7 +178,9 @@ class LauncherDied(Event):
     template = "The launcher on {addr} has died"
 
     dead: str
+    """The id of the other node."""
     addr: str
+    """Its address."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -171,7 +191,9 @@ class HostSilent(Event):
     template = "Host {addr} does not answer: it has lost power or its network"
 
     dead: str
+    """The id of the other node."""
     addr: str
+    """Its address."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -218,6 +240,7 @@ class NewsRelayed(Event):
     template = "{addr} cannot reach the backend, but another node has told it that the round ends"
 
     addr: str
+    """The address of this node."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -228,6 +251,7 @@ class RegisterRepublished(Event):
     template = "The {backend} backend lost the state of run '{run_id}': this node restored revision {revision}"
 
     revision: int
+    """The number of the register's write that was restored."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -237,7 +261,9 @@ class FinishAwaited(Event):
     template = "This node has finished, and waits for the end of round {round}; {reason}"
 
     round: int
+    """The number of the round."""
     reason: str
+    """What this node knows about the others, in words."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -249,6 +275,7 @@ class RunClosed(Event):
     outcome: str
     """How the job ended, in a word; ``closed`` if it was closed by hand."""
     reason: str
+    """Why it was closed."""
     life: str = ""
     """Distinguishes this job from others with the same run id."""
     round: int = 0
@@ -264,7 +291,9 @@ class NodeLeft(Event):
     """This node left the run; the others may continue."""
 
     reason: str
+    """Why it left, for people."""
     kind: LeaveKind = "other"
+    """Why it left in one word, for programs."""
 
     def _text(self) -> str:
         text = "This node leaves the run"

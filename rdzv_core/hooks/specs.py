@@ -32,6 +32,7 @@ class Member:
     """A member of the new round."""
 
     node_id: str
+    """Its id."""
     addr: str
     """The address that other nodes use for this one."""
     attributes: Mapping[str, str]

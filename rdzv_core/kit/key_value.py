@@ -107,6 +107,7 @@ Stored = tuple[bytes | None, int]
 """A value, and its version: a number that grows with each write to the store. The value is None if there is none."""
 
 NOTHING: Stored = None, 0
+"""What ``read_value()`` may return for a missing key, if a first write takes the version 0."""
 
 
 class KeyValueBackend(CoordinationBackend):
@@ -133,29 +134,66 @@ class KeyValueBackend(CoordinationBackend):
 
     @abstractmethod
     def read_value(self, key: str) -> Stored:
-        """Return a value and its version. If there is none, return None and the version for the first write."""
+        """Read one value of the run.
+
+        Args:
+            key: Its key, of up to 140 characters. It does not contain the run id.
+
+        Returns:
+            The value and its version. If there is none, or it has expired: None, and the version that the first write
+                must pass to :meth:`write_value`, as in :data:`NOTHING`.
+
+        Raises:
+            RendezvousConnectionError: The store cannot be reached, or does not answer in time.
+            RendezvousStateError: The stored data cannot be read.
+        """
 
     @abstractmethod
     def write_value(self, key: str, value: bytes, ttl: float, version: int) -> int | None:
-        """Store a value for ``ttl`` seconds if the version is still this one.
+        """Store a value if the key's version is still this one. Check and write must be one atomic step.
+
+        Args:
+            key: Its key.
+            value: The bytes, up to about 500 kB.
+            ttl: Seconds after which the value expires, by the store's clock.
+            version: The version that the caller has last seen.
 
         Returns:
             The new version. None if another client has written: nothing was changed.
+
+        Raises:
+            RendezvousConnectionError: The call has failed. It has ``maybe_applied`` if the store may have made the
+                write. See :meth:`rdzv_core.backend.RendezvousBackend.set_state`.
         """
 
     @abstractmethod
     def watch_values(
         self, prefix: str, is_news: Callable[[Mapping[str, Stored]], bool], timeout: float
     ) -> Mapping[str, Stored]:
-        """Return all values whose keys begin with ``prefix``, which ends with a full stop, by their keys.
+        """Read several values, and wait until ``is_news`` accepts them. Other threads make calls meanwhile.
 
-        Wait until ``is_news`` accepts them, or ``timeout`` seconds have passed. Call it for the values as they are, and
-        again within a second when one is written or expires.
+        Args:
+            prefix: The beginning of their keys. It ends with a full stop.
+            is_news: Call it for the values as they are, and again within a second when one is written or expires.
+            timeout: The longest wait, in seconds.
+
+        Returns:
+            All values whose keys begin with ``prefix``, with their versions, by their whole keys. Also after the
+                timeout.
+
+        Raises:
+            RendezvousConnectionError: The store cannot be reached, or does not answer in time.
+            RendezvousStateError: The stored data cannot be read.
         """
 
     @abstractmethod
     def delete_values(self) -> None:
-        """Delete all values of the run."""
+        """Delete all values of the run.
+
+        Raises:
+            RendezvousConnectionError: The call has failed. It has ``maybe_applied`` if the store may have made the
+                write.
+        """
 
     # --- the register
 

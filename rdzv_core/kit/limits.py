@@ -21,6 +21,7 @@ __all__ = [
 ]
 
 MORE_FILES = "Raise the hard limit: ulimit -Hn, LimitNOFILE in systemd, or --ulimit nofile in Docker."
+"""Advice for a process that may open too few files."""
 
 _NO_LIMIT = 1 << 62
 """cgroup v1 shows a number above this for no limit."""

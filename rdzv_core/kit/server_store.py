@@ -32,6 +32,7 @@ Value: TypeAlias = "bytes | bytearray | memoryview | str"
 """What may be stored; text is stored as UTF-8."""
 
 QueueEmptyError: type[Exception] = getattr(dist, "QueueEmptyError", dist.DistStoreError)  # torch 2.6 has none
+"""torch's error for an empty queue; ``DistStoreError`` if torch has none."""
 
 _SMALLEST_INT64 = -(2**63)
 _LARGEST_INT64 = 2**63 - 1

@@ -55,7 +55,7 @@ def call_store(
 
     try:
         threading.Thread(target=run, name="rdzv-store-call", daemon=True).start()
-        while not wait([answer], PAUSE).done:  # `done` is the set of finished futures: empty while the call runs
+        while not wait([answer], PAUSE).done:
             if not go_on():
                 stop.set()
                 wait([answer], grace)

@@ -52,6 +52,7 @@ class StoreTLS:
         self._key = key if mode != "off" else None
         is_required_by_torch = bool(self._key) and os.getenv(f"{_VARIABLE_PREFIX}REQUIRE") == "1"
         self.is_required = mode == "required" or is_required_by_torch
+        """Whether a store without TLS is an error."""
         self._has_warned = False
         self._exported = ""
 

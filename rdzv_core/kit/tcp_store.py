@@ -42,6 +42,7 @@ _libuv_refused = threading.Event()
 """Set when torch could not use libuv in this process: each attempt prints an error on stderr."""
 
 NO_TORCH = 'torch is not installed: pip install "rdzv-core[torch]", or install your own build of torch.'
+"""The text of the error if torch is missing."""
 
 PORT_TAKEN = (errno.EADDRINUSE, errno.EACCES)
 """The error numbers for a port that is in use or needs more privileges."""

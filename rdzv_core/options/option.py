@@ -54,10 +54,13 @@ class Option:
     """
 
     name: str
+    """Its name in ``--rdzv-conf``. Its variable is ``RDZV_`` and this name in capitals."""
     kind: Kind
+    """The type of its value."""
     default: Any = None
     """A value, None for 'not set', or :class:`Derived`."""
     unit: str = ""
+    """What is shown after a value, such as ``s``."""
     sentence: str
     """What it does, for users."""
     minimum: float | None = None

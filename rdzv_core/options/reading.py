@@ -165,6 +165,12 @@ def read_options(
     Raises:
         OptionError: Options are unknown or have wrong values; lists all faults.
         ValueError: Two groups declare the same name, and neither may hide the other.
+
+    Examples:
+        >>> from rdzv_core.options import HANDLER_OPTIONS, read_options
+        >>> values = read_options(HANDLER_OPTIONS, environ={"RDZV_JOIN_TIMEOUT": "2m"})
+        >>> values["join_timeout"]
+        120.0
     """
     of_groups = [option for group in groups for option in group]
     with_plugins = add_options_of_plugins(of_groups)
@@ -299,7 +305,7 @@ def _unquoted(config: Mapping[str, Any]) -> dict[str, Any]:
                 value = text.removesuffix(ending)
                 open_quotes = ""
 
-        if value is not None:  # None counts as not set
+        if value is not None:
             given[name.strip()] = value
 
     if open_quotes:  # they were never closed, so they do not enclose the configuration: change nothing

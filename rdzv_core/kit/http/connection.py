@@ -27,7 +27,9 @@ class Head(NamedTuple):
     """The status of an answer, and its headers by their names in lower case."""
 
     status: int
+    """The status code, such as 200."""
     headers: dict[bytes, bytes]
+    """The value of each header."""
 
 
 class Connection:

@@ -4,11 +4,11 @@ Records, tombstones, lease, register and pages are all stored in the one value o
 compare-and-set of the whole value, and each wait polls. This is slower than a coordination service, but as safe:
 
 * *No clocks are compared.* A reader treats a record as expired when it has seen no keep-alive for the record's TTL, on
-  its own clock. Its next write drops the record, and the node learns that it is unknown. (:mod:`.watch`)
+  its own clock. Its next write drops the record, and the node learns that it is unknown. (``watch.py``)
 * *No write is repeated blindly.* Each operation leaves a nonce, its stamp, in the value. If the answer to a write
-  is lost, the operation looks for its stamp first. (:mod:`.value`, :mod:`.backend`)
+  is lost, the operation looks for its stamp first. (``value.py``, ``backend.py``)
 * *Writers back off.* A writer that loses a race waits for a random time, which grows with each loss. When 128 nodes
-  join at once, each needs four to five writes. (:mod:`.backoff`)
+  join at once, each needs four to five writes. (``backoff.py``)
 """
 
 from rdzv_core.kit.register_coordination.backend import RegisterCoordination

@@ -97,7 +97,7 @@ def address_of(handler: DynamicRendezvousHandler, nodes: int, local_addr: str | 
 def check_address(handler: DynamicRendezvousHandler, nodes: int, local_addr: str | None) -> Iterator[Finding]:
     """Check the address that other nodes would use for this one."""
     address = address_of(handler, nodes, local_addr)
-    check_own_address(address)  # raises if this machine cannot listen there
+    check_own_address(address)
     yield _check_reverse_dns(address)
 
     if not is_loopback(address):

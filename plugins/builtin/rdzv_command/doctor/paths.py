@@ -55,7 +55,7 @@ def check_paths(backend: CoordinationBackend, address: str, ports: range | None,
     Raises:
         RendezvousError: This node cannot listen, the other one did not come, or the store failed.
     """
-    check_own_address(address)  # raises if this machine cannot listen there
+    check_own_address(address)
     node_id = secrets.token_hex(8)
     with _answering(address, ports, node_id.encode()) as open_ports:
         own = _Node(node_id=node_id, address=address, ports=open_ports)

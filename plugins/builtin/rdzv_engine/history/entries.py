@@ -40,7 +40,9 @@ class JobStopped(Event):
     template = "The job stopped in round {round}: {reason}"
 
     round: int
+    """The number of the round."""
     reason: str
+    """What is known about why the nodes have gone."""
     waited: float = 0.0
     """Seconds for which this member had been waiting for the next round."""
     interrupted: bool = False

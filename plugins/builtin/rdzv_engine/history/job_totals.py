@@ -117,7 +117,7 @@ class Notes(Struct, kw_only=True, omit_defaults=True):
 
     def add(self, event: Event) -> None:
         """Take in an event of this round."""
-        at = _clamp_seconds(read_time(event.at) or 0.0)  # 0 if the time cannot be read
+        at = _clamp_seconds(read_time(event.at) or 0.0)
         match event:
             case RoundDecided():  # the leader has formed the round
                 self._add_decision(event, at)

@@ -209,7 +209,7 @@ def _remove_unreadable_fields(view: View) -> Register | None:
 
     # Each release knows a minor version of the stored format. If even version 0 can read the register, there is no
     # need to go through all records.
-    if register.for_minor(0) == register:  # for_minor() drops the fields that this version does not know
+    if register.for_minor(0) == register:
         return None
 
     oldest_minor = common_minor(view.records)

@@ -34,10 +34,13 @@ class NodeOverview:
     """``running``, ``finished``, ``waiting``, ``leaving`` a run that has ended, ``lost``, ``stopped`` with its run,
     ``drained`` or ``unfit``."""
     rank: int | None
+    """Its node rank; None if it has none."""
     host: str
     """Empty for a lost node that the history does not name."""
     node_id: str
+    """Its id."""
     pid: int | None
+    """The process id of its launcher; None if that is unknown."""
     trouble: str = ""
     """What is wrong with a live node: ``failed``, ``stalled``, ``slow``, or ``draining`` until it has left."""
     reason: str = ""
@@ -274,7 +277,6 @@ def _describe_barrier(view: View, present: Sequence[Record], rules: Rules) -> st
         sentence = f"It waits for {missing} more: {len(counted)} of at least {rules.min_nodes} nodes are here."
     else:
         nodes_are = "1 node is" if len(counted) == 1 else f"{len(counted)} nodes are"
-        # The last call is the time that the leader waits for more nodes once it has the minimum.
         sentence = f"{nodes_are} here: enough for a round, which starts when the last call is over."
 
     if len(counted) < len(with_same_nnodes):
@@ -328,11 +330,10 @@ def _describe_stall(member: Record, report: Report, hang: Cause | None) -> str:
         if hang.node is not member:
             return ""
 
-        # A standstill reports which collectives the workers have begun. The reason of the hang sums that up.
+        # The reason of the hang sums up the standstills.
         if report.standstill:
             return hang.reason
 
-    # A stall reports the step at which a worker has stopped.
     if report.stall:
         return f"rank {report.stall.rank} stopped at step {report.stall.step:,}"
     return ""

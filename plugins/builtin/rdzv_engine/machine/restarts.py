@@ -53,7 +53,7 @@ def update_restart(view: View, groups: NodeGroups, rules: Rules, policy: Policy,
     is_round_intact = not register.must_restart and not groups.has_dropouts
     is_only_for_newcomers = waiting > 0 and is_round_intact
     if is_only_for_newcomers:
-        notice = planned_notice(view, reason, admits=True)  # ``admits``: the restart is to let new nodes in
+        notice = planned_notice(view, reason, admits=True)
         if notice is not None:  # None if no worker would save
             return rewritten(register, stamp.write_id, notice=notice, reason=reason)
 

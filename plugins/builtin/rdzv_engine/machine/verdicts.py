@@ -315,7 +315,7 @@ def account_for_last_round(register: Register, view: View, candidates: Sequence[
     if not all_have_ability(view.records, Ability.ACCEPTS_NEW_FIELDS):  # an older node could not read a ledger
         return register
 
-    cause = cause_of_end(view, policy) or cause_of_loss(view)  # None if the round did not fail
+    cause = cause_of_end(view, policy) or cause_of_loss(view)
     ledger = next_ledger(register, view, cause, policy)
 
     has_limits = policy.max_node_failures or policy.max_futile_rounds or policy.max_hung_rounds

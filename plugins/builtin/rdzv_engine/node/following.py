@@ -306,7 +306,7 @@ class Follower:
         """Follow a register that a peer has sent, as far as that needs no call: stop the workers, or end (rule 8)."""
         self._note_register()
         answer = self._interpret_register()
-        self._replica.remember()  # as ``replica.known``
+        self._replica.remember()
 
         # Log it the first time that a peer's register stops the workers.
         must_restart = isinstance(answer, Stay) and answer.waiting
@@ -400,7 +400,7 @@ class Follower:
                 yield from self._restorer.publish_pages_again()
             case Drained():
                 self._drained(answer)
-            case Ended():  # its job has ended
+            case Ended():
                 self._ended(answer)
             case BeginAnew():
                 self._begin_anew(answer)

@@ -502,7 +502,6 @@ class Tenure:
         members = Page(round_id=round_id, ranks={node_id: rank for rank, node_id in enumerate(member_ids)})
         pages = yield from publish(members, self._settings.keep)
 
-        # The audience tells the store to wake rank 0 first, and which nodes read which page.
         audience = Audience(first=member_ids[0], group=round_id, readers=[list(page.ranks) for page in pages])
         return _Draft(decided=decided, member_ids=member_ids, members=members, audience=audience)
 

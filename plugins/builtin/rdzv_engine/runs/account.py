@@ -48,6 +48,7 @@ class Cost:
     faults: int = 0
     """How often it has occurred, also in a round that ended for another cause. Losses and notices count by nodes."""
     restarts: int = 0
+    """How many restarts it has caused."""
     seconds: float | None = None
     """The time that was lost; None if none was measured."""
 
@@ -57,19 +58,24 @@ class Account(GainsFields):
     """The last job with a run id, from its first round on. What is None cannot be known."""
 
     rounds: int
+    """How many rounds it has had."""
     outcome: str
     """That of :class:`~rdzv_core.events.RunClosed`; empty if nobody has closed the run."""
     began: str | None
+    """When its first round began."""
     seconds: float | None
     """Until the job ended or stopped, or until now. It does not include the ``pauses``."""
     causes: Mapping[str, Cost]
     """By ``loss``, ``failure``, ``hang``, ``notice``, ``other``, ``unknown``, ``waiting`` and ``outage`` (of all
     nodes), if they occurred."""
     lost_seconds: float | None
+    """The time that it has lost, for all causes together."""
     is_time_complete: bool
     """False if the times are lower bounds: without steps, nobody sees when restarted workers are back at work."""
     repeated_steps: int | None
+    """How many steps it has made again after restarts."""
     are_steps_complete: bool
+    """False if ``repeated_steps`` is a lower bound, because the steps of some restart are unknown."""
     hosts: Mapping[str, Mapping[str, int]]
     """The faults of each host by cause; the host with most comes first."""
     dropped: int | None

@@ -32,6 +32,12 @@ def open_run(
 
     Raises:
         ValueError: The endpoint or the backend is missing or wrong.
+
+    Examples:
+        >>> from rdzv_core.runs import look, open_run
+        >>> with open_run(".", "no-such-job") as handler:
+        ...     look(handler.backend).state
+        'unknown'
     """
     endpoint = clean(endpoint or "")
     given_name = clean(backend or "")

@@ -157,7 +157,7 @@ class TCPBootstrap:
 
     def _check_file_limit(self, world: int) -> None:
         """Raise if this process may not open a store, and a connection for each of ``world`` members."""
-        limit = raise_file_limit()  # raises the limit on open files as far as it may, and returns it
+        limit = raise_file_limit()
         needed = STORE_FILES + world
 
         # Files that are open already count too. But while an older store is open, they include its connections, which

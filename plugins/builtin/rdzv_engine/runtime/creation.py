@@ -58,9 +58,24 @@ def open_handler(
             handler. None for a random one.
         location: Where a store without an address is, such as a path, for the first line of the log. It has no secret.
 
+    Returns:
+        The handler of a new node. The node has not joined yet.
+
     Raises:
         OptionError: An option is unknown, or its value is wrong; names all of them.
         ValueError: A number is out of range, or ``node_id`` is not valid.
+
+    Examples:
+        >>> from rdzv_core import RendezvousParameters, open_handler
+        >>> from rdzv_core.options import Option
+        >>> from rdzv_testing.memory import MemoryBackend, MemoryStore
+        >>> table = Option(name="table", kind="text", default="runs", sentence="The table to use.")
+        >>> params = RendezvousParameters("memory", "", "my-job", 1, 1, table="jobs")
+        >>> def connect(options):
+        ...     print(options["table"])
+        ...     return MemoryBackend(MemoryStore(), params.run_id), None
+        >>> handler = open_handler(params, connect, options=[table])
+        jobs
     """
     handler_options = _handler_options(params, defaults)
     values = read_options(handler_options, options, config=params.config, environ=os.environ)
@@ -99,7 +114,19 @@ def create_handler(
     It reads the options in :data:`rdzv_core.options.HANDLER_OPTIONS`. :func:`rdzv_core.options.option_table` lists them
     with their defaults.
 
-    ``backend_options`` replaces the ``options`` of the backend's class; see :func:`open_handler`.
+    Args:
+        store: A c10d ``Store`` to return, scoped per round; None for a new TCPStore of rank 0 each round.
+        backend: The backend of this run, of level 1 or 2.
+        params: Run, numbers of nodes, local address, and options.
+        backend_options: Replaces the ``options`` of the backend's class; see :func:`open_handler`.
+        endpoint: Where the store is, to find the local address by; None if it has no address.
+        kind: The class of the handler.
+
+    Returns:
+        The handler of a new node. The node has not joined yet.
+
+    Raises:
+        ValueError: An option is unknown or wrong, or a number is out of range.
     """
     options = getattr(backend, "options", ()) if backend_options is None else backend_options
     return open_handler(params, lambda _: (backend, endpoint), options=options, store=store, kind=kind)

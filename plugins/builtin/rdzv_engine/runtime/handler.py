@@ -99,11 +99,13 @@ _ATTEMPTS = _Default(3)
 
 
 class DynamicRendezvousHandler(RendezvousHandler, Extensible):
-    """A node's handler in an elastic run. Build it with :meth:`from_backend` or :func:`create_handler`.
+    """A node's handler in an elastic run. Build it with :meth:`from_backend` or :func:`rdzv_core.create_handler`.
 
     One instance is one node: it has an id of its own, and threads that start with the first call. The node withdraws at
     :meth:`shutdown`, at :meth:`leave`, and when the process ends. It also withdraws when the program no longer holds
     the handler, a result of :meth:`next_rendezvous`, or the TCPStore of such a result.
+
+    Only a launcher that supervises workers needs :meth:`finish`, :meth:`give_notice` and the ``report_`` methods.
 
     Attributes:
         endpoint: Where the store is; None if the backend has none.
@@ -162,14 +164,27 @@ class DynamicRendezvousHandler(RendezvousHandler, Extensible):
             max_nodes: The maximum number of nodes in a round.
             local_addr: Where other nodes reach this one; None finds the address that leads to the store.
             timeout: Join, last call, close and heartbeat.
-            keep_alive_interval: Seconds between keep-alives.
-            keep_alive_max_attempt: Missed keep-alives after which a node counts as dead; at least 3.
+            keep_alive_interval: Seconds between keep-alives; by default 5.
+            keep_alive_max_attempt: Missed keep-alives after which a node counts as dead; by default and at least 3.
             options: More of :data:`rdzv_core.options.HANDLER_OPTIONS`, by name.
             endpoint: Where the store is, to find the local address by; None if it has no address.
             stores: Opens and connects the stores of rounds; None for TCPStores.
 
+        Returns:
+            The handler of a new node. The node has not joined yet.
+
         Raises:
             ValueError: A number is out of range, or an option is wrong.
+
+        Examples:
+            >>> from rdzv_core import DynamicRendezvousHandler
+            >>> from rdzv_testing.memory import MemoryRegister, MemoryStore
+            >>> backend = MemoryRegister(MemoryStore(), "my-job")
+            >>> handler = DynamicRendezvousHandler.from_backend("my-job", None, backend, 1, 1, "127.0.0.1")
+            >>> handler.next_rendezvous().rank
+            0
+            >>> handler.shutdown()
+            True
         """
         # Pass on only what the caller has given: a default would hide the value in the environment.
         config: dict[str, Any] = {}
@@ -265,6 +280,9 @@ class DynamicRendezvousHandler(RendezvousHandler, Extensible):
         Args:
             timeout: Seconds to wait; None for ``join_timeout``.
 
+        Returns:
+            This node's rank, the number of nodes, and a store that they share.
+
         Raises:
             RendezvousClosedError: The run is closed, or :meth:`shutdown` was called.
             RendezvousGracefulExitError: This node was a spare, and the run has been closed.
@@ -316,21 +334,35 @@ class DynamicRendezvousHandler(RendezvousHandler, Extensible):
         return info
 
     def is_closed(self) -> bool:
-        """Read the register, and say whether the run is closed."""
+        """Read the register, and say whether the run is closed.
+
+        Raises:
+            RendezvousError: The register cannot be read within ``heartbeat_timeout``.
+        """
         timeout = self._settings.timeout.heartbeat.total_seconds()
         return bool(self._ask(partial(Look, timeout), timeout))
 
     @gained("reason")
     def set_closed(self, reason: str = "set_closed() was called") -> None:
-        """Close the run for all nodes, in any round. The other nodes receive the ``reason``."""
+        """Close the run for all nodes, in any round.
+
+        Args:
+            reason: A text for the errors and logs of the other nodes.
+
+        Raises:
+            RendezvousError: The backend has not confirmed it within ``close_timeout``.
+        """
         timeout = self.options["close_timeout"]
         self._ask_to_close("closed", reason, timeout, only_own_round=False)
 
     def num_nodes_waiting(self) -> int:
-        """The number of waiting and lost nodes. If it is not 0, the round must restart.
+        """Return the number of waiting and lost nodes. If it is not 0, the round must restart.
 
-        Uses cached state, without I/O. Raises only if the store has been unreachable for longer than
-        ``store_outage_timeout``, or the session has ended with an internal error.
+        It uses cached state, without I/O.
+
+        Raises:
+            RendezvousError: The store has been unreachable for longer than ``store_outage_timeout``, or this node has
+                ended with an internal error.
         """
         if self._session.failure is not None:
             raise self._session.failure
@@ -375,6 +407,13 @@ class DynamicRendezvousHandler(RendezvousHandler, Extensible):
         ``next_rendezvous()`` raised. With the outcome ``success``, the node reports that it has finished, and closes
         the run only if all members have. Never raises.
 
+        Args:
+            outcome: How the job has ended; see :attr:`outcome`.
+            reason: Why, for people.
+            close: Whether this node may close the run.
+            timeout: Seconds to wait for each step; None for ``close_timeout``.
+            kind: As for :meth:`leave`.
+
         Returns:
             Whether the backend confirmed each step in time.
         """
@@ -404,7 +443,16 @@ class DynamicRendezvousHandler(RendezvousHandler, Extensible):
 
     @gained("kind")
     def leave(self, reason: str, timeout: float = LEAVE_SECONDS, *, kind: LeaveKind = "other") -> bool:
-        """Withdraw this node, and end the session; the run continues. Returns whether the backend got it in time."""
+        """Withdraw this node, and end its threads. The run continues.
+
+        Args:
+            reason: Why the node leaves, for people.
+            timeout: Seconds to wait for the backend.
+            kind: Why it leaves in one word, such as ``preempted``, for hooks and the history.
+
+        Returns:
+            Whether the backend got it in time.
+        """
         if not self._runner.started:
             return True  # the store has never heard of this node
         if not self._runner.is_in_this_process:
@@ -511,6 +559,10 @@ class DynamicRendezvousHandler(RendezvousHandler, Extensible):
 
         The round restarts when all members have saved, or when the time is over. The next join of this node then
         raises ``RendezvousGracefulExitError``; with ``fail_when_drained``, ``RendezvousVetoError``.
+
+        Args:
+            seconds: The time that the workers get to save.
+            reason: Why the node leaves, for people.
         """
         seconds = min(max(0.0, seconds), LONGEST)
 

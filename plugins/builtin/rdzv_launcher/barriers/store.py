@@ -107,7 +107,7 @@ class AgentStore(dist.Store):  # type: ignore[misc] # torch has no types here
             return not is_round_over and time.monotonic() < deadline
 
         # A call to a frozen host never returns, so read() runs in a thread for as long as should_wait() says.
-        with torch_errors(self._handler):  # gives our errors torch's classes too, which the agent catches
+        with torch_errors(self._handler):
             values = call_store(read, should_wait)
 
         # The time is over although no member is lost. Raise the error that torch's own store would raise.

@@ -120,7 +120,7 @@ class Rounds:
 
     def count_waiting(self) -> int:
         """Return the answer to ``num_nodes_waiting()``. If it is above 0, torch's agent stops its workers."""
-        with torch_errors(self._handler):  # raises our errors with torch's classes too, which the agent catches
+        with torch_errors(self._handler):
             waiting = self._handler.num_nodes_waiting()
 
         # Workers with ranks that are only assumed must restart, even if the leader has not noticed anything yet.

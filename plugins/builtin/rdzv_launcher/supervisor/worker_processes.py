@@ -614,7 +614,7 @@ def _find_heir(worker: _Worker, status: int, *, has_notice: bool) -> int | None:
 
     if program == family.first:
         return None  # the program had no wrapper, so the process that has ended was the program itself
-    return family.heir(program)  # None if the program is unknown, or has ended too
+    return family.heir(program)
 
 
 def _find_programs(worker: _Worker) -> list[int]:

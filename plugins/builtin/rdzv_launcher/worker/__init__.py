@@ -58,6 +58,12 @@ def progress(step: int | None = None, *, pause: float = 0.0, work: float = 0.0) 
         pause: Seconds that may pass until the next call, if that is more than ``stall_timeout`` or ``hang_timeout``.
             For a checkpoint or an evaluation.
         work: Seconds of this step in which the worker did not wait for others. It shows which node is slow.
+
+    Examples:
+        >>> from rdzv_core import worker
+        >>> worker.progress(pause=1800)  # the first step may take half an hour
+        >>> for step in range(100):
+        ...     worker.progress(step)
     """
     slot = _slot()
     if slot is None:

@@ -60,6 +60,7 @@ class Notice(NamedTuple):
     """The workers of all nodes are stopped soon, because a node leaves or a restart is planned."""
 
     reason: str
+    """Why the workers are stopped, for people."""
     deadline: float
     """When the time to save is over, as ``time.monotonic()``. A planned restart waits for a save that is running."""
 

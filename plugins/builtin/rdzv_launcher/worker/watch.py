@@ -109,7 +109,7 @@ class Sampler:
 
     def _look_closer(self, sample: Sample, counters: list[collectives.Counter], now: float) -> Sample:
         """The counts have not changed. Add what the flight recorder and the main thread's stack show."""
-        recorded = collectives.read_statuses(counters)  # None if no flight recorder works
+        recorded = collectives.read_statuses(counters)
         statuses = [] if recorded is None else recorded
         if statuses != self._statuses:  # a collective or a transfer has completed, or this is the first closer look
             self._statuses = statuses

@@ -30,7 +30,7 @@ _HEADER_LENGTH = len(_FORMAT_MARK) + _WORD_LENGTH + 1
 class C10dRendezvousBackend(RendezvousBackend, Unpicklable):
     """One run in a c10d store.
 
-    For a TCPStore, or a PrefixStore of one, you get a :class:`rdzv_c10d.coordination.C10dCoordinationBackend` instead.
+    For a TCPStore, or a PrefixStore of one, you get a :class:`rdzv_core.backend.CoordinationBackend` instead.
     It waits where this one is polled.
 
     Args:

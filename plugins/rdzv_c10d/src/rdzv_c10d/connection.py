@@ -245,7 +245,6 @@ class StoreConnection:
             with suppress(Exception):
                 call_thread.submit(wake).result(timeout=STOP_TIMEOUT)
 
-        # stop() ends a waiter's wait, and hands over its thread, or None if it has none.
         waiter_threads = [waiter.stop() for waiter in self._waiters]
         _end_threads([thread for thread in (call_thread, *waiter_threads) if thread is not None])
         self.source.close()

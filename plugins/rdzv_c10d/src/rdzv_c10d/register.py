@@ -88,7 +88,7 @@ class StateCache:
         # With a new id, no other node writes the same bytes. So the stored bytes show who has won.
         value = replace(edited, write_id=random_word()).encode()
         began = monotonic()
-        check_size(value, f"The state of run {self._run_id!r}")  # raises if a TCPStore would not accept it
+        check_size(value, f"The state of run {self._run_id!r}")
         stored, written = compare_and_set(client, self._keys.state, expected=before.stored, new=value)
         if not written:
             return self._note_state(stored, began, monotonic()), False

@@ -148,7 +148,7 @@ class StaticTCPRendezvous(RendezvousHandler):
 def create_static_handler(params: RendezvousParameters) -> StaticTCPRendezvous:
     """Create a static handler from a launcher's parameters.
 
-    It reads the options in :data:`rdzv_c10d.options.STATIC_OPTIONS`. :func:`rdzv_core.options.option_table` lists them
+    It reads the options in ``rdzv_c10d.options.STATIC_OPTIONS``. :func:`rdzv_core.options.option_table` lists them
     with their defaults.
 
     Raises:

@@ -73,7 +73,7 @@ def _samples(run: Run) -> Iterator[_Sample]:
     yield "rdzv_lost_nodes", {}, _count_faults(account, "loss") if account else 0
     yield "rdzv_round_wait_seconds", {}, completed[-1].waited if completed else 0.0
 
-    ended_at = read_time(overview.since)  # ``since`` is the time since which the run has been over
+    ended_at = read_time(overview.since)
     if ended_at:  # a run that goes on, or whose end is unknown, has no such time
         yield "rdzv_run_end_timestamp_seconds", {}, ended_at
 

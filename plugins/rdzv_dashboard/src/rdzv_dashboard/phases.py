@@ -94,7 +94,7 @@ class _Replay:
         from rdzv_core.runs import JobStopped  # not at the top, where it would slow down `rdzv --help`
 
         # The clocks of two leaders may differ, but the time of the phases must never go back.
-        happened_at = read_time(event.at) or 0.0  # 0 if the time cannot be read
+        happened_at = read_time(event.at) or 0.0
         self._time = max(self._time, happened_at)
         match event:
             case RoundDecided():

@@ -55,7 +55,7 @@ class EtcdV3RendezvousBackend(CoordinationBackend, Unpicklable):
     """One run on one cluster. Connects at the first call.
 
     Args:
-        target: The cluster; see :func:`rdzv_etcd.target.target_of`.
+        target: The cluster, as ``rdzv_etcd.target.target_of()`` returns it.
         run_id: The run; any text that is not empty.
 
     Raises:
@@ -128,7 +128,7 @@ class EtcdV3RendezvousBackend(CoordinationBackend, Unpicklable):
         """The seconds until the register expires. Two requests."""
         what = "read when the register expires"
         with self._translating_errors():
-            # The fence is a small key that is written with the register, and has the same lease.
+            # The fence has the same lease as the register, and is smaller.
             found, _ = self._gateway.range(what, Range(self._keys.fence))
             fence = found.only
             if fence is None:

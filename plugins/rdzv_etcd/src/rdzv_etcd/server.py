@@ -102,7 +102,7 @@ class EtcdServer(ProgramServer):
         data_dir: The folder of its data; None for a temporary one, which :meth:`stop` removes.
         host: The address to listen on.
         port: The port for clients; 0 for a free one.
-        binary: The program; see :func:`find_binary`.
+        binary: The program; None to search for it.
         tls_cert: The server's certificate. Enables TLS, and needs the other two files.
         tls_key: The private key of the certificate.
         tls_ca: The authority of the client certificates, which are then required.

@@ -36,7 +36,7 @@ class EtcdStore(ServerStore):
     Each call outlasts an outage for up to its timeout. Only a write that may have been applied fails sooner.
 
     Args:
-        etcd_client: A client of python-etcd for the v2 API, or a :class:`rdzv_etcd.gateway.Gateway` for v3.
+        etcd_client: A client of python-etcd for the v2 API, or a ``rdzv_etcd.gateway.Gateway`` for v3.
         etcd_store_prefix: The prefix of all keys.
         timeout: How long a call waits for keys, and for an etcd that is in trouble; 300 s if None.
         ttl: How long the keys stay after the last write of this store.

@@ -32,7 +32,7 @@ __version__ = "0.1.17"
 def create_handler(params: RendezvousParameters) -> RendezvousHandler:
     """Create the handler of ``--rdzv-backend=folder``. Does not touch the folder yet.
 
-    It reads the options in :data:`rdzv_folder.options.FOLDER_OPTIONS` and :data:`rdzv_core.options.HANDLER_OPTIONS`.
+    It reads the options in ``rdzv_folder.options.FOLDER_OPTIONS`` and :data:`rdzv_core.options.HANDLER_OPTIONS`.
     :func:`rdzv_core.options.option_table` lists them with their defaults.
 
     Raises:

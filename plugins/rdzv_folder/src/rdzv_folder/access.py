@@ -147,5 +147,5 @@ class Access:
 
         # The first call runs _check(), which may have increased the timeout meanwhile. Wait for the difference.
         extra_time = self.timeout - timeout_at_start
-        ended = wait([future], extra_time).done  # the set of the futures that have ended
+        ended = wait([future], extra_time).done
         return bool(ended)

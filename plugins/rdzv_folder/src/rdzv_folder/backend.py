@@ -238,7 +238,7 @@ def _read_run_id(groups: Sequence[str], cells: Cells) -> str | None:
     ignored: one run or key that cannot be read must not hide the others.
     """
     with suppress(OSError):
-        cells.files.check_owner(cells.path)  # raises for a symbolic link, or a folder that a stranger has prepared
+        cells.files.check_owner(cells.path)
         for group in groups:
             for key in cells.keys(group)[:KEYS_TRIED]:
                 with suppress(OSError):

@@ -344,7 +344,7 @@ class Cells:
             self.files.make_root(again=True)
             with ignoring(*GONE):
                 self.files.make_folder(self.path)
-                self.files.check_owner(self.path)  # raises if another user has put something in its place
+                self.files.check_owner(self.path)
                 self.files.make_folder(os.path.dirname(folder))
             self.files.names(os.path.dirname(folder))  # names() makes NFS forget that the folder was missing
         return self.files.make_folder(folder)  # the last attempt raises its error

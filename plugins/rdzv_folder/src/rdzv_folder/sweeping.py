@@ -37,7 +37,7 @@ def sweep_neighbours(own: Cells) -> None:
     others = [cells for cells in find_runs(own.files) if cells.path != own.path]
     for cells in SystemRandom().sample(others, min(NEIGHBOURS, len(others))):
         with suppress(OSError):  # one run that cannot be read must not keep the others from being swept
-            cells.files.check_owner(cells.path)  # raises for a symbolic link, or a folder that a stranger has prepared
+            cells.files.check_owner(cells.path)
             if cells.files.is_ours(cells.path, own.path) and _has_ended(cells):
                 sweep(cells)
 

@@ -34,7 +34,7 @@ __version__ = "0.1.17"
 def create_handler(params: RendezvousParameters) -> RendezvousHandler:
     """Create the handler of ``--rdzv-backend=k8s``. Opens no connection yet.
 
-    It reads the options in :data:`rdzv_k8s.options.K8S_OPTIONS` and :data:`rdzv_core.options.HANDLER_OPTIONS`.
+    It reads the options in ``rdzv_k8s.options.K8S_OPTIONS`` and :data:`rdzv_core.options.HANDLER_OPTIONS`.
     :func:`rdzv_core.options.option_table` lists them with their defaults.
 
     Raises:

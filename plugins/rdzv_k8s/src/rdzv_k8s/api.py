@@ -100,7 +100,7 @@ class Api:
         while answer.status == HTTPStatus.TOO_MANY_REQUESTS:  # `_send` pauses first, and raises at the deadline
             answer = self._send(verb, path, data, deadline)
 
-        is_success = answer.status < HTTPStatus.MULTIPLE_CHOICES  # a status below 300
+        is_success = answer.status < HTTPStatus.MULTIPLE_CHOICES
         if not is_success:
             self._raise_unless_expected(verb, answer)
         self._accepted.add(verb)  # an expected refusal also shows that the account has the right

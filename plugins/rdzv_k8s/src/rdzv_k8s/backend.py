@@ -43,8 +43,8 @@ class K8sRendezvousBackend(Unpicklable, CoordinationBackend):
         self.api = api
         self._identity = identity
         self._leases = Leases(api, run_id, identity.keeper)
-        self._run = Run(self._leases, identity.pod)  # the run's Lease: register and leader
-        self._nodes = Nodes(self._leases, identity)  # the Leases of the nodes: records and tombstones
+        self._run = Run(self._leases, identity.pod)
+        self._nodes = Nodes(self._leases, identity)
         self._pages = Pages(self._leases)
         self._announced: set[str] = set()
         self._has_led = False

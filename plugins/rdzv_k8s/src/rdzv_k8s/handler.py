@@ -50,7 +50,7 @@ def open_pod_handler(params: RendezvousParameters) -> PodHandler:
         params,
         open_backend,
         options=K8S_OPTIONS,
-        kind=PodHandler,  # the class of the handler
+        kind=PodHandler,
         defaults=_defaults(params.max_nodes, identity, os.environ),
         node_id=_new_node_id(identity.pod.name) if identity.pod else None,
     )
@@ -87,7 +87,7 @@ class PodHandler(DynamicRendezvousHandler):
         self._is_leaving = False
         self._first_read_timeout = api.patience.timeout
 
-        # A lookout is a thread that reports each version of one object. The first join starts them.
+        # The first join starts them.
         self._unstarted_lookouts: list[Lookout] = []
         if identity.pod:
             pods = f"/api/v1/namespaces/{api.target.namespace}/pods"

@@ -66,7 +66,7 @@ class Attempt:
                 return f"Could not {self.what} at {self.where}: {failure}"
             case TooLarge():
                 return self._describe_bad_answer(f"is too large ({failure})")
-            case NotRedis():  # the bytes are not in the protocol of Redis
+            case NotRedis():
                 return self._describe_bad_answer(f"cannot be read ({failure})")
             case _:
                 return self._describe_network_failure(failure)

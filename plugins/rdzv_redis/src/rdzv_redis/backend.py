@@ -40,7 +40,7 @@ class RedisRendezvousBackend(Unpicklable, CoordinationBackend):
     """One run on one server. Connects at the first call.
 
     Args:
-        target: The server; see :func:`rdzv_redis.target.target_of`.
+        target: The server, as ``rdzv_redis.target.target_of()`` returns it.
         run_id: The run; any text that is not empty.
 
     Raises:

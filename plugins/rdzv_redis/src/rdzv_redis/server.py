@@ -85,7 +85,7 @@ class RedisServer(ProgramServer):
     Args:
         host: The address to listen on.
         port: The port; 0 for a free one.
-        binary: The program; see :func:`find_binary`.
+        binary: The program; None to search for it.
         password: The password of the default user. On an address that other machines reach, one is made if none is
             given: without it, Redis would refuse them.
         acl_file: A Redis ACL file.

@@ -203,7 +203,7 @@ class Subscription:
 
     def discard(self) -> None:
         """Drop the messages that have arrived, and a connection that has broken meanwhile."""
-        if self._subscribed.peek():  # None if this process has never used the subscription
+        if self._subscribed.peek():
             with suppress(RendezvousConnectionError):
                 self.next()  # takes the messages without waiting; its result is not needed
 

@@ -213,7 +213,7 @@ def target_with(values: OptionValues, endpoint: str | None) -> Target:
 
 def _check_passwords(target: Target) -> None:
     """Read the files of the passwords now, so that a mistake shows at the start."""
-    password = target.read_password()  # raises if the file cannot be read
+    password = target.read_password()
     if password and target.credential_provider:
         raise ValueError("Both a password and the option 'credential_provider' are given. Remove one of them.")
     if target.mode == "sentinel":

@@ -42,7 +42,7 @@ _OTHER_KEYS = {  # the keys in the queries of other libraries, and ours for each
     "sentinelMasterId": "service",
 }
 _PASSED_ON = ("client_name", "ssl_ciphers", "ssl_min_version")  # settings of redis-py that are no options of ours
-_NEEDS_CLIENT = re.compile("ssl_(ca_path|ca_data|password|.*_flags)")  # such as "ssl_ca_path"
+_NEEDS_CLIENT = re.compile("ssl_(ca_path|ca_data|password|.*_flags)")
 _NOT_NEEDED = re.compile(  # redis-py's options for what rdzv-redis always does, or for replies that users never see
     "socket_(connect_timeout|keepalive|read_size)|timeout|retry_on_(timeout|error)|health_check_interval"
     "|(decode|legacy)_responses|encoding(_errors)?|lib_(name|version)"

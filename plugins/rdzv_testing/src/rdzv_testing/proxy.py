@@ -388,6 +388,7 @@ class ProxyBackDoor:
     write: ClassVar[bytes] = b""
     """Bytes that each write contains. Set it if a client logs in on a new connection for each call."""
     proxy: FaultProxy
+    """The proxy between the backends and their store. A subclass sets it."""
 
     def let_calls_take(self, seconds: float) -> None:
         """Override: set the timeout of the backends' calls."""

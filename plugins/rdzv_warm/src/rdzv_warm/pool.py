@@ -134,7 +134,7 @@ class Pool:
         try:
             waits_at = standby.news()  # a line of the program; empty unless the standby has just become ready
             if waits_at:
-                _log_ready(rank, waits_at, standby.missing)  # ``missing`` has the packages that it has not imported
+                _log_ready(rank, waits_at, standby.missing)
         except Unusable as error:
             # An error may be neither transient nor permanent. Then retry only if the standby was itself a replacement:
             # it may have started while an edit or an install was half done.

@@ -167,7 +167,7 @@ def _describe_step(pairs: Sequence[Pair], common: set[str], *, is_first: bool) -
 def _match(step: _Step) -> Match:
     """Judge a repeated step by the inputs of the model. Where they prove nothing, the loaders' deliveries decide."""
     was, now = step.was, step.now
-    by_loaders = _match_loaders(step)  # None if no loader has delivered in both runs
+    by_loaders = _match_loaders(step)
     if not was.inputs or not now.inputs:
         return by_loaders or Match.UNCLEAR
 

@@ -63,7 +63,7 @@ def compare_epochs(replay: Replay) -> Iterator[Finding]:
         epoch = f"the epoch that begins at step {checkpoint_step + update.step}"
 
         # A script that resumes within an epoch skips the batches that it has had. It must not do so in later epochs.
-        skipped = (first.left or 0) - (new.left or 0)  # ``left`` is None if the loader has no length
+        skipped = (first.left or 0) - (new.left or 0)
         begins_at_resumed_position = new.left == resumed.left and not interrupted.is_new_epoch
         if skipped > 0 and begins_at_resumed_position:
             detail = f"{epoch} skips {skipped} batches, as the resumed epoch did"

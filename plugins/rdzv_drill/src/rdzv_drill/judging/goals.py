@@ -66,7 +66,7 @@ class Progress:
     def after(self, update: Update, goal: Goal) -> Progress:
         """Return the progress with the next update."""
         step = update.step
-        began = self.began or update.at  # ``at`` is the time of the update
+        began = self.began or update.at
         served = self.served
         if update.batch.deliveries:  # it has got a batch from a data loader
             served = (*served[-2:], update)  # epoch_starts() needs the last three

@@ -196,7 +196,7 @@ class Saves:
         if has_tensors and save and self._is_wanted(save, path):
             self._interruptible_steps.add(save.step)
             has_missed_a_save = len(self._interruptible_steps) > 1  # the set has an earlier save besides this one
-            if has_missed_a_save or not self._targets.pending:  # ``pending`` has the targets that are still to come
+            if has_missed_a_save or not self._targets.pending:
                 return True
 
         overwrites_tensors_in_place = has_tensors and not is_atomic

@@ -160,7 +160,6 @@ class Surveys:
         is_float = tensor.is_floating_point()
         first_fingerprint = self._remember_first(owner, name, fingerprint)
 
-        # A snapshot is a plain clone of a trained weight, or of the optimizer's state.
         is_snapshot = role is Role.COPY and self._states.has_seen(fingerprint)
         return replace(
             info,

@@ -184,7 +184,6 @@ class Gateway(Unpicklable):
         Without ``within``, try one member after the other. With it, try only the member in use, once, for so many
         seconds; a failure then does not move the client to another member.
         """
-        # text() encodes a key in base64, as the gateway expects.
         body = {"create_request": {"key": text(key), "range_end": text(end), "start_revision": str(revision)}}
         open_watch = partial(self._open_watch, _encode(body))
         if within is None:

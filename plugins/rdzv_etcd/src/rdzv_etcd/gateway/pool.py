@@ -32,7 +32,6 @@ class Pool:
         self.member = SystemRandom().randrange(len(cluster.members))  # the one in use; random, to spread the nodes
         self.is_closed = False
         self._changed = threading.Condition()
-        # Each member has its own pool of HTTP connections.
         self._connections = [http.Pool(partial(self._dial, member), patience) for member in range(len(cluster.members))]
         self._watches: set[Watch] = set()
         self._suspect_watches: set[Watch] = set()

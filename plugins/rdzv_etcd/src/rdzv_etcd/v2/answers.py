@@ -39,7 +39,7 @@ class _LimitedReader(io.RawIOBase):
         count = self._connection.recv_into(buffer)
         is_first_piece = self._bytes_left == LARGEST_ANSWER
         if is_first_piece:
-            reject_grpc(bytes(buffer[:count]))  # raises a clear error if this port speaks only gRPC
+            reject_grpc(bytes(buffer[:count]))
 
         self._bytes_left -= count
         if self._bytes_left < 0:
