@@ -242,7 +242,9 @@ HANDLER_OPTIONS: tuple[Option, ...] = (
     Option(
         name="max_rounds_without_progress",
         kind="integer",
-        default=Derived("5 with `drain_bad_nodes`, else 0", lambda values: 5 if values["drain_bad_nodes"] else 0),
+        default=Derived(
+            "5 hangs; with `drain_bad_nodes`, 5 faults", lambda values: 5 if values["drain_bad_nodes"] else 0
+        ),
         minimum=0,
         sentence="End the job after this many rounds crash, hang or lose a node without progress. 0: never.",
     ),
@@ -335,7 +337,7 @@ def join_timeout_of(values: OptionValues) -> float:
     join = values["join_timeout"]
     last_call = values["last_call_timeout"]
 
-    # The last call is the wait for more nodes once the minimum is there. A value from `timeout` must not cut it short.
+    # A value from `timeout` must not cut the last call short.
     if join <= last_call and values.sources["join_timeout"] == "config timeout":
         return float(join + last_call)
     return float(join)
