@@ -21,7 +21,19 @@ def test_a_fault_to_try(reader, heading):
 
 
 def test_the_page_on_hangs(reader):
-    reader.follow("docs/hangs.md")
+    reader.follow("docs/hangs.md", "Try it")
+
+
+@pytest.mark.before_release
+@pytest.mark.parametrize(
+    ("page", "heading"),
+    [("docs/hangs.md", "Protect one node"), ("docs/resumable.md", "Check that your script resumes")],
+)
+def test_a_section_that_the_readme_links_to(reader, page, heading, tmp_path, monkeypatch):
+    monkeypatch.setenv("TMPDIR", str(tmp_path))
+    monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "")
+    reader.follow(page, heading)
+    reader.play("Terminal", "$ echo status=$?\nstatus=0")
 
 
 @pytest.mark.before_release

@@ -1,0 +1,75 @@
+"""The Python and the facts of the README. ``tests/dist/test_readme.py`` runs its commands."""
+
+from __future__ import annotations
+
+import re
+import runpy
+
+import pytest
+from rdzv_redis import RedisServer
+
+from rdzv_core import RendezvousHandlerRegistry
+from tests.docs.guides.reader import ROOT, blocks
+
+TEMPLATE = ROOT / "plugins/rdzv_testing/src/rdzv_testing/template/level1/rdzv_mystore.py"
+
+
+def python_of(page: str, heading: str) -> str:
+    (source,) = (block.text for block in blocks(page, heading) if block.language == "python")
+    return source
+
+
+def test_the_backend_of_the_readme_is_from_the_template():
+    """``tests/testing`` runs the conformance tests on the template."""
+    for paragraph in python_of("README.md", "Add a backend").split("\n\n"):
+        assert paragraph in TEMPLATE.read_text()
+
+
+def test_the_backend_of_the_readme_refuses_an_old_token(tmp_path):
+    template = runpy.run_path(str(TEMPLATE))
+    names = dict(template)
+    exec(python_of("README.md", "Add a backend"), names)
+
+    class Backend(names["MystoreBackend"], template["MystoreBackend"]):
+        """The members of the README, with the template's constructor and helpers."""
+
+    backend = Backend(tmp_path / "rdzv.db", "my-job")
+    _, old_token, _ = backend.set_state(b"one")
+    _, token, _ = backend.set_state(b"two", old_token)
+    assert backend.set_state(b"three", old_token) == (b"two", token, False)
+    assert backend.get_state() == (b"two", token)
+
+
+@pytest.mark.needs_torch
+def test_a_new_backend_can_be_called_from_python(tmp_path, monkeypatch, capsys):
+    registry = RendezvousHandlerRegistry()
+    registry.register("mystore", runpy.run_path(str(TEMPLATE))["create_handler"])
+    monkeypatch.setattr("rdzv_core.registry.rendezvous_handler_registry", registry)
+
+    source = python_of("docs/extending/write-a-backend.md", "Call it from Python")
+    exec(source.replace("/dev/shm", str(tmp_path)), {})
+    assert capsys.readouterr().out == "0\n"
+
+
+@pytest.mark.slow
+@pytest.mark.needs_torch
+@pytest.mark.timeout(600)
+def test_two_copies_of_the_program_of_the_readme_meet(reader, monkeypatch):
+    monkeypatch.setenv("GLOO_SOCKET_IFNAME", "lo")
+    terminals = ("first", "second")
+    with RedisServer() as server:
+        source = python_of("README.md", "Use it from Python")
+        (reader.folder / "program.py").write_text(source.replace("redis.example:6379", server.endpoint))
+        for name in terminals:
+            reader.play(name, "$ python program.py")
+
+        assert {reader.read(name, "rank ... of 2") for name in terminals} == {"rank 0 of 2", "rank 1 of 2"}
+        for name in terminals:
+            reader.play(name, "$ echo status=$?\nstatus=0")
+
+
+def test_the_readme_names_each_debian_package_that_the_tests_install():
+    lists = re.findall(r'missing="(?:\$missing )?(.+)"', (ROOT / "scripts/servers.sh").read_text())
+    assert lists
+    for package in " ".join(lists).split():
+        assert f"`{package}`" in (ROOT / "README.md").read_text()
