@@ -25,16 +25,19 @@ plugins:
             docstring_section_style: list
             extensions: ["scripts/docs_reference.py:Tidy"]
             filters: public
+            group_by_category: false
             heading_level: 3
+            line_length: 88
             members_order: source
             merge_init_into_class: true
             preload_modules: [rdzv_command, rdzv_engine, rdzv_launcher]
             separate_signature: true
-            show_if_no_docstring: true
+            show_if_no_docstring: true # so that scripts/docs_reference.py can refuse such an entry
             show_root_heading: true
             show_signature_annotations: true
             show_source: false
             show_symbol_type_heading: true
+            signature_crossrefs: true
 
 markdown_extensions:
   - pymdownx.highlight
@@ -77,6 +80,7 @@ nav:
       - SECURITY.md
       - CHANGELOG.md
   - Plugins:
+      - Overview: plugins/README.md
       - plugins/rdzv_folder/README.md
       - plugins/rdzv_redis/README.md
       - plugins/rdzv_etcd/README.md
@@ -106,10 +110,12 @@ nav:
       - docs/extending/reference/tools.md
   - Internals:
       - docs/internals/README.md
+      - docs/internals/glossary.md
       - docs/internals/protocol.md
       - docs/internals/wire.md
       - docs/internals/inside-torch.md
       - docs/internals/supervision.md
+      - docs/internals/override.md
       - docs/internals/hang-detection.md
       - docs/internals/resume-checks.md
       - docs/internals/slow-stores.md
