@@ -15,7 +15,7 @@ from pathlib import Path
 from tests.chaos.checker import Disturbance, Observations, Result
 from tests.chaos.stores import PLACES, Store
 from tests.jobs.launcher import TTL, Job, Node
-from tests.jobs.looking import work_in_one_round
+from tests.jobs.queries import work_in_one_round
 
 PROGRAM = Path(__file__).with_name("node.py")
 RESULTS = "results.jsonl"
@@ -80,7 +80,8 @@ class Cluster:
         return self.job.start(name, **environment)
 
     def _has_full_round(self, since: float) -> bool:
-        return work_in_one_round(list(self.nodes.values()))
+        nodes = list(self.nodes.values())
+        return work_in_one_round(nodes) and all(node.progress()[-1]["at"] > since for node in nodes)
 
 
 class HandlerCluster(Cluster):

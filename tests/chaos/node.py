@@ -18,6 +18,7 @@ from rdzv_core import DynamicRendezvousHandler, RendezvousParameters, get_rendez
 STEP_SECONDS = 0.1
 STOP_SECONDS = (0, 0, 0.5)
 """How long workers take to stop. A round that does not wait for slow ones overlaps with them."""
+SLOW_STOP_SECONDS = 5
 
 
 def work_in_next_round(handler: DynamicRendezvousHandler, output: IO[str], bug: str) -> None:
@@ -42,7 +43,7 @@ def work_in_next_round(handler: DynamicRendezvousHandler, output: IO[str], bug: 
         time.sleep(STEP_SECONDS)
 
     write("stops", asked_at)
-    time.sleep(random.choice(STOP_SECONDS))
+    time.sleep(SLOW_STOP_SECONDS if bug == "stops slowly" else random.choice(STOP_SECONDS))
     write("stopped", time.monotonic())
 
 

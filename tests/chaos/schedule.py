@@ -9,13 +9,13 @@ from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 
 from tests.chaos import faults
-from tests.chaos.checker import Disturbance
+from tests.chaos.checker import RECOVERY, Disturbance
 from tests.chaos.cluster import Cluster
 from tests.chaos.stores import PLACES
 from tests.jobs.launcher import TTL
 
 LONGEST_FAULT = 3 * TTL
-BURSTS_FOR_ALL_KINDS = 7
+BURSTS_FOR_ALL_KINDS = 5
 """After so many bursts, the network and the store have had each of their faults."""
 
 
@@ -64,15 +64,16 @@ class Schedule:
     def _draw(self) -> Iterator[tuple[faults.Fault, int]]:
         """Yield faults for some of the nodes, and perhaps one for the network and one for the store."""
         lot = self._cluster.lot
+        store = self._cluster.store
         places = self._cluster.places
         for place in lot.sample(places, lot.randrange(1, len(places))):
             yield next(self._of_nodes), place
 
-        # These may excuse all nodes, so the checker demands less while they last. Some bursts must be without them.
-        for kinds, period in ((self._of_network, 2), (self._of_store, 3)):
-            fault = next(kinds, None) if self._bursts % period == 0 else None
-            if fault is not None:
-                yield fault, 0
+        # Six bursts in a row have each mix: both of these, one of them, and none.
+        if self._bursts % 3 != 2 and faults.of_network(store):
+            yield next(self._of_network), 0
+        if self._bursts % 2 == 0 and faults.of_store(store):
+            yield next(self._of_store), 0
 
     def _begin(self, fault: faults.Fault, place: int, repair: ExitStack) -> None:
         cluster = self._cluster
@@ -80,6 +81,19 @@ class Schedule:
         repair.enter_context(during(cluster, fault(cluster, place)))
         if had_node and place not in cluster.nodes:
             repair.callback(cluster.start, place)
+
+
+def replace_nodes_calmly(cluster: Cluster) -> None:
+    """Replace three nodes in turn, when no fault excuses an overlap any more. In a burst, most nodes have an excuse."""
+    last_excuse = max((fault.ended for fault in cluster.disturbances if fault.places), default=0)
+    cluster.job.let_pass(last_excuse + RECOVERY - time.monotonic())
+
+    places = [place for place in cluster.places if place not in cluster.store.hosting_places]
+    for place in cluster.lot.sample(places, 3):
+        fault = cluster.lot.choice([faults.kill_node, faults.stop_launcher])
+        with during(cluster, fault(cluster, place)):
+            cluster.start(place)
+        cluster.wait_until_whole()
 
 
 def wait_for_store(cluster: Cluster, faults_since: float) -> None:

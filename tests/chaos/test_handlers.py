@@ -13,7 +13,7 @@ import pytest
 from tests.chaos import faults
 from tests.chaos.checker import violations
 from tests.chaos.cluster import HandlerCluster
-from tests.chaos.schedule import BURSTS_FOR_ALL_KINDS, Schedule, during, wait_for_store
+from tests.chaos.schedule import BURSTS_FOR_ALL_KINDS, Schedule, during, replace_nodes_calmly, wait_for_store
 from tests.jobs.launcher import FEWER_AT_FIRST, TTL
 
 pytestmark = [pytest.mark.needs_torch, pytest.mark.needs_namespaces, pytest.mark.timeout(600)]
@@ -48,6 +48,8 @@ def disturb_and_judge(cluster: HandlerCluster, seconds: float) -> None:
     while time.monotonic() < deadline or len(waits) < BURSTS_FOR_ALL_KINDS:
         schedule.burst()
         waits.append(cluster.wait_until_whole())
+        if len(waits) % 3 == 0:
+            replace_nodes_calmly(cluster)
         judge(cluster)
 
     seen = cluster.observations()
@@ -137,6 +139,16 @@ class TestPlantedBugs:
         split_in_two(cluster)
         with pytest.raises(AssertionError, match="split: "):
             judge(cluster)
+
+    @pytest.mark.parametrize("store", ["redis"], indirect=True)
+    def test_a_round_that_does_not_wait_for_the_old_workers(self, start):
+        cluster = start("2:2", bug="stops slowly", leave_timeout=0.01)
+
+        def has_alarm() -> bool:
+            replace_nodes_calmly(cluster)
+            return "overlap" in violations(cluster.observations())
+
+        cluster.job.wait(has_alarm, "the checker's alarm")
 
     @pytest.mark.parametrize("store", ["folder"], indirect=True)
     def test_a_node_that_stays_in_its_old_round(self, start):

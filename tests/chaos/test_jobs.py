@@ -13,6 +13,7 @@ import pytest
 
 from rdzv_core.runs import read_events
 from tests.chaos import faults
+from tests.chaos.checker import RECOVERY
 from tests.chaos.cluster import Cluster
 from tests.chaos.schedule import Schedule, during
 from tests.chaos.stores import STORES, Store
@@ -70,6 +71,9 @@ def test_a_job_survives_overlapping_faults(store: Store, make: MakeJob, end: Pat
         schedule.burst()
         cluster.wait_until_whole()
 
+    # A node may not know yet that it was replaced. If the job ended now, that node would rightly fail.
+    job.let_pass(RECOVERY)
+    cluster.wait_until_whole()
     end.touch()
     job.expect_to_end_well(*(node.name for node in cluster.nodes.values()))
     check_journals(job)
