@@ -35,7 +35,7 @@ def test_a_node_stays_while_its_program_holds_a_part_of_it(run: Run, backend: st
         gc.collect()
         return other.num_nodes_waiting() > 0
 
-    eventually("the other member sees that it has left", has_left, within=SOON)
+    eventually("the other member sees that it has left", has_left, within=SOON, every=0.1)
 
 
 @pytest.mark.before_release
@@ -61,4 +61,4 @@ def test_200_handlers_leave_no_thread_and_no_descriptor(run: Run, backend: str, 
         gc.collect()
         return process.num_threads() <= threads and process.num_fds() <= descriptors
 
-    eventually("all threads and descriptors are gone", is_all_freed, within=60)
+    eventually("all threads and descriptors are gone", is_all_freed, within=60, every=1)

@@ -47,6 +47,7 @@ class Access:
     def __init__(self, client: Any) -> None:
         self._closes_clients = isinstance(client, list)  # a list has one client per member, and we close those
         self._clients = list(client) if self._closes_clients else [client]
+        self._is_closed = False
         self._member = SystemRandom().randrange(len(self._clients))  # spreads nodes over members
         # Our own clients also know the cluster's settings and files. None if the caller has made the clients.
         self._own_clients = client if isinstance(client, ClusterClients) else None
@@ -72,7 +73,8 @@ class Access:
         return self._clients
 
     def close(self) -> None:
-        """Close the idle connections."""
+        """Close the idle connections, and that of each call that ends later."""
+        self._is_closed = True
         if self._closes_clients:
             self._drop_connections()
 
@@ -137,6 +139,11 @@ class Access:
                 if not may_retry or monotonic() + pause >= deadline:
                     raise self._failure_error(what, broken, unsure=unsure) from error
                 sleep(pause)
+            finally:
+                # A node's threads may make a last call after close(). An EtcdStore with the same clients would keep
+                # that connection for ever.
+                if self._is_closed:
+                    self.close()
 
     def _reload_files(self, used_version: object) -> bool:
         """Load the password and the certificates. Return whether they were renewed since ``used_version``."""
