@@ -4,4 +4,6 @@ from __future__ import annotations
 
 import pytest
 
-pytest.register_assert_rewrite("tests.jobs.launcher", "tests.jobs.looking")  # before anybody imports them
+pytest.register_assert_rewrite(
+    "tests.jobs.launcher", "tests.jobs.queries", "tests.jobs.scenarios"
+)  # before anybody imports them

@@ -41,7 +41,7 @@ from rdzv_redis import RedisServer
 
 from tests.jobs.fork_server import ForkServer
 from tests.jobs.launcher import TRAINERS, Job
-from tests.jobs.looking import history
+from tests.jobs.queries import history
 
 FOLDER = Path(__file__).parents[1] / "support/verdict_programs"
 PROGRAMS = {"ddp": "ddp", "fsdp2": "fsdp2", "lightning": "with_lightning", "transformers": "with_transformers"}

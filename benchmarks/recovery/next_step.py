@@ -68,7 +68,7 @@ STARTS_WORKERS = re.compile(r"^I(\d{4} [\d:.]+) .*Starting worker group", re.MUL
 Row = dict[str, float]
 
 
-class Job:
+class TimedLaunchers:
     """Launchers on this machine, each with a log in ``folder``."""
 
     def __init__(self, folder: str, variant: str, endpoint: str, given: argparse.Namespace) -> None:
@@ -153,7 +153,7 @@ def listens(port: int) -> bool:
         return probe.connect_ex(("127.0.0.1", port)) == 0
 
 
-def begin(job: Job, port: int, *, spare: bool) -> None:
+def begin(job: TimedLaunchers, port: int, *, spare: bool) -> None:
     for node in "abc":
         job.start(node)
         job.wait(node, lambda _: listens(port))  # torch's store is in the first launcher, which is never killed
@@ -163,7 +163,7 @@ def begin(job: Job, port: int, *, spare: bool) -> None:
         job.wait("d", lambda node: "Rendezvous'ing" in job.log(node))
 
 
-def settle(job: Job, variant: str) -> float:
+def settle(job: TimedLaunchers, variant: str) -> float:
     """Wait until only the training computes. Return its steps per second."""
     if variant == "warm":
         job.wait(job.launchers, lambda node: "is ready" in STARTS_WORKERS.split(job.log(node))[-1])
@@ -173,7 +173,7 @@ def settle(job: Job, variant: str) -> float:
     return STEPS / (steps[first + STEPS] - steps[first])
 
 
-def lose_a_node(job: Job) -> Row:
+def lose_a_node(job: TimedLaunchers) -> Row:
     """Kill a member, but not rank 0, whose death is noticed sooner. The total is infinite if no step follows."""
     ranks = {node: re.findall(r"group_rank=(\d+)", job.log(node))[-1:] for node in job.launchers if node != "a"}
     killed = last = job.kill(next(node for node, rank in ranks.items() if rank not in ([], ["0"])))
@@ -193,7 +193,7 @@ def measure(variant: str, given: argparse.Namespace) -> Iterator[tuple[str, Row]
     """Run one job, and yield each scene with its times. With a spare, the job loses a second node afterwards."""
     with RedisServer() as server, tempfile.TemporaryDirectory() as folder:
         port = free_port() if variant in OF_TORCH else server.get_port()
-        with closing(Job(folder, variant, f"127.0.0.1:{port}", given)) as job:
+        with closing(TimedLaunchers(folder, variant, f"127.0.0.1:{port}", given)) as job:
             begin(job, port, spare=given.spare)
             name = given.script + " like NCCL" * given.like_nccl
             for scene in [f"{name} with a spare"] * given.spare + [name]:

@@ -23,7 +23,7 @@ from pathlib import Path
 from tests.jobs.fork_server import ForkServer
 from tests.jobs.lan import Host, Lan
 from tests.jobs.launcher import Job
-from tests.jobs.looking import wait_for_world
+from tests.jobs.queries import wait_for_world
 
 NODES = ("gpu-a", "gpu-b", "gpu-c")
 VICTIMS = {"rank 0": "gpu-a", "rank 2": "gpu-c"}

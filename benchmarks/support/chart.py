@@ -7,7 +7,13 @@ from collections.abc import Mapping, Sequence
 from html import escape
 
 COLOURS = ("#0072b2", "#e69f00", "#009e73", "#cc79a7")
-WIDTH, MARGIN, LEFT, LONGEST, LINE = 780, 16, 230, 540, 34
+
+# In pixels.
+WIDTH = 780
+MARGIN = 16
+LEFT = 230  # where a bar begins
+LONGEST = 540  # the x axis of lines
+LINE = 34  # from one row to the next
 
 
 def stacked_bars(
@@ -15,17 +21,22 @@ def stacked_bars(
 ) -> str:
     """Draw a bar for each name, made of its seconds for ``parts``. One without them gets the text ``missing``."""
     totals = {name: sum(bar.get(part, 0) for part in parts) for name, bar in bars.items()}
-    scale, height = (WIDTH - LEFT - 80) / (max(totals.values()) or 1), LINE * (len(bars) + 3) + MARGIN
+    scale = (WIDTH - LEFT - 80) / (max(totals.values()) or 1)
+    height = LINE * (len(bars) + 3) + MARGIN
     shapes = [_box(0, 0, WIDTH, height, "white"), _text(MARGIN, 28, title, "bold")]
+
     for line, (name, bar) in enumerate(bars.items(), 1):
         x, y = float(LEFT), 28 + LINE * line
         for part, colour in zip(parts, COLOURS, strict=True):
-            shapes.append(_box(x, y - 16, width := scale * bar.get(part, 0), 22, colour))
+            width = scale * bar.get(part, 0)
+            shapes.append(_box(x, y - 16, width, 22, colour))
             x += width
         shapes += [
             _text(MARGIN, y, name),
             _text(x + 6, y, f"{totals[name]:.1f} s" if totals[name] else missing, "bold"),
         ]
+
+    # The legend.
     for column, (part, colour) in enumerate(zip(parts, COLOURS, strict=True)):
         x, y = MARGIN + column * WIDTH / len(parts), height - MARGIN - LINE
         shapes += [_box(x, y - 11, 12, 12, colour), _text(x + 17, y, part)]
@@ -35,24 +46,34 @@ def stacked_bars(
 
 def lines(title: str, series: Mapping[str, Mapping[float, float | None]], x_name: str) -> str:
     """Draw a line for each name, through its seconds at each x. A value of None is a cross at the top."""
-    left, top, bottom, height = 60, 50, 330, 390
+    left = 60
+    top = 50
+    bottom = 330
+    height = 390
+
     xs = sorted({x for points in series.values() for x in points})
-    step = 10 * math.ceil(max(y or 1 for points in series.values() for y in points.values()) / 50)
+    highest = max(y or 1 for points in series.values() for y in points.values())
+    step = 10 * math.ceil(highest / 50)  # five steps, each a multiple of 10 s
 
     def at(x: float, seconds: float) -> tuple[float, float]:
         return left + LONGEST * x / (xs[-1] or 1), round(bottom - (bottom - top) * seconds / (5 * step), 1)
 
     shapes = [_box(0, 0, WIDTH, height, "white"), _text(MARGIN, 28, title, "bold")]
+
+    # The axes.
     for seconds in range(0, 6 * step, step):
         y = at(0, seconds)[1]
         shapes += [_box(left, y, LONGEST, 1, "#dddddd"), _text(MARGIN, y + 5, str(seconds))]
     shapes += [_text(at(x, 0)[0] - 6, bottom + 22, f"{x:g}") for x in xs]
     shapes.append(_text(left + LONGEST / 2 - 70, height - MARGIN, x_name))
+
     for row, ((name, points), colour) in enumerate(zip(series.items(), COLOURS, strict=False)):
         path = " ".join("{:.1f},{}".format(*at(x, y)) for x, y in sorted(points.items()) if y is not None)
         shapes.append(f'<polyline points="{path}" fill="none" stroke="{colour}" stroke-width="3"/>')
         for x in (x for x, y in points.items() if y is None):
             shapes.append(f'<g fill="{colour}">{_text(at(x, 0)[0] - 4, top, "x", "bold")}</g>')
+
+        # Its entry in the legend.
         x, y = left + LONGEST + 30, top + LINE * (row + 1)
         shapes += [_box(x, y - 11, 12, 12, colour), _text(x + 17, y, name)]
     return _picture(height, shapes)

@@ -15,32 +15,35 @@ from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import asdict, dataclass
 from datetime import datetime
-from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from http.server import ThreadingHTTPServer
 from pathlib import Path
 
 import psutil
 from rdzv_redis import RedisServer
 
-from benchmarks.support.verdict_programs import standstills
-from benchmarks.support.verdict_programs.standstills import KINDS
+from benchmarks.support.standstills.kinds import KINDS
+from benchmarks.support.standstills.server import Server
 from tests.jobs.fork_server import ForkServer
 from tests.jobs.launcher import TRAINERS, Job
-from tests.jobs.looking import history
+from tests.jobs.queries import history
 
+WORKER = Path(__file__).parent / "verdict_programs" / "standstills"
 LIBRARIES = [TRAINERS.with_name("hangs"), TRAINERS.with_name("programs"), TRAINERS]
 IMPORTS = ["torch.distributed.checkpoint", "torch.distributed.pipelining"]
 HOSTS = ["127.0.0.1", "127.0.0.2"]
 
-TIMEOUT, PAUSE, STALL = 10, 3, 12
-"""``hang_timeout`` in seconds. A healthy pause and ``stall_timeout`` are so many times as long, as 1h is to 5m."""
+TIMEOUT = 10  # hang_timeout, in seconds
+PAUSE = 3  # a healthy pause lasts so many times hang_timeout
+STALL = 12  # stall_timeout is so many times hang_timeout, as 1h is to 5m
 
-START, GRACE = 120, 60
-"""Seconds for a job to import its libraries, and to end after a verdict."""
+START = 120  # seconds for a job to import its libraries
+GRACE = 60  # seconds for a job to end after a verdict
 
 REPORT = re.compile(r"\[rdzv\] (.{19}).* (?:is delayed|has stalled \(a hang\)): (?:rank \d+ on (\S+) has kept)?(.*)")
 """The time of a line in the log, the host that it says the others wait for, and the rest."""
 
-LONG_TIMEOUT, IDLE_PROCESSES = 300, 1000
+LONG_TIMEOUT = 300
+IDLE_PROCESSES = 1000
 LONG_KINDS = ["beside-wandb", "beside-psutil"]
 
 
@@ -75,13 +78,26 @@ class Trial:
     """One running job."""
 
     def __init__(self, kind: str, timeout: int, port: int, job: Job, *, has_both: bool) -> None:
-        self.job, self._kind, self._timeout, self._has_both = job, kind, timeout, has_both
+        self.job = job
+        self._kind = kind
+        self._timeout = timeout
+        self._has_both = has_both
         self._began = time.time()
         self._suspended: list[psutil.Process] | None = None
-        plan = {"kind": kind, "folder": str(job.folder), "pause": PAUSE * timeout, "port": port}
-        plan["limit"] = STALL * timeout
-        job.conf = {"hang_timeout": timeout} | ({"stall_timeout": STALL * timeout} if has_both else {})
-        job.worker, job.max_restarts = standstills.__file__.removesuffix(".py"), 1
+
+        job.worker = str(WORKER)
+        job.max_restarts = 1
+        job.conf = {"hang_timeout": timeout}
+        if has_both:
+            job.conf["stall_timeout"] = STALL * timeout
+
+        plan = {
+            "kind": kind,
+            "folder": str(job.folder),
+            "pause": PAUSE * timeout,
+            "port": port,
+            "limit": STALL * timeout,
+        }
         job.environment = {
             "VERDICTS_PLAN": json.dumps(plan),
             "PYTHONPATH": os.pathsep.join(map(str, LIBRARIES)),
@@ -91,8 +107,9 @@ class Trial:
             "WANDB_MODE": "offline",
             "WANDB_ERROR_REPORTING": "false",
             **{f"WANDB_{name}_DIR": str(job.folder) for name in ("CACHE", "CONFIG", "DATA")},
-            **({} if KINDS[kind].is_fresh else {"PET_RUN_PATH": "1", "PET_START_METHOD": "fork"}),
         }
+        if not KINDS[kind].is_fresh:
+            job.environment |= {"PET_RUN_PATH": "1", "PET_START_METHOD": "fork"}
 
     def start(self) -> None:
         for host in HOSTS[: KINDS[self._kind].workers]:
@@ -101,74 +118,78 @@ class Trial:
 
     def result(self) -> Result | None:
         """None while the job runs."""
-        job, mark = self.job, self.job.folder / "stands-still"
-        since = mark.stat().st_mtime if mark.exists() else None
+        mark = self.job.folder / "stands-still"
+        since = mark.stat().st_mtime if mark.exists() else None  # the start of the standstill
         if since and self._kind == "job-is-suspended":
-            self._suspend(since)
-        statuses = [node.process.poll() for node in job.nodes.values()]
-        log = "".join(node.log() for node in job.nodes.values())
-        grace = GRACE if since is None or not KINDS[self._kind].hangs or "has stalled" in log else 0
-        limit = (STALL * self._has_both + PAUSE) * self._timeout + grace
-        if None in statuses and time.time() < (since or self._began + START) + limit:
+            self._suspend_and_resume(since)
+
+        statuses = {node.process.poll() for node in self.job.nodes.values()}
+        log = "".join(node.log() for node in self.job.nodes.values())
+        if None in statuses and time.time() < self._deadline(since, log):
             return None
+        return self._judge(since, log, finished=statuses == {0})
+
+    def _deadline(self, since: float | None, log: str) -> float:
+        """Return when the benchmark stops waiting for this job."""
+        seconds = PAUSE * self._timeout
+        if self._has_both:
+            seconds += STALL * self._timeout
+
+        if since is None:
+            return self._began + START + seconds + GRACE
+        hangs_without_verdict = KINDS[self._kind].hangs and "has stalled" not in log
+        if hangs_without_verdict:
+            return since + seconds
+        return since + seconds + GRACE
+
+    def _judge(self, since: float | None, log: str, *, finished: bool) -> Result:
+        job = self.job
         events = history(job.endpoint, job.run_id, job.backend)
         (job.folder / "history.json").write_text(json.dumps(events, indent=1))
         stalls = [event for event in events if event["event"] == "round_stalled"]
-        reports = sorted(line for line in REPORT.findall(log) if since and time_of(line[0]) > since)
+
+        reports = []
+        seconds_to_verdict = None
+        if since is not None:
+            reports = sorted((at, host, rest) for at, host, rest in REPORT.findall(log) if time_of(at) > since)
+            if stalls:
+                seconds_to_verdict = round(time_of(stalls[0]["at"]) - since)
+
         blamed = {event["host"] for event in events if event["event"] in ("round_stalled", "node_failed")}
         blamed |= {host for _, host, _ in reports}
-        late = job.folder / f"rank-{KINDS[self._kind].late}"
+        file_of_late_rank = job.folder / f"rank-{KINDS[self._kind].late}"
+        late_host = file_of_late_rank.read_text() if file_of_late_rank.exists() else ""
+
         return Result(
             kind=self._kind,
             has_both=self._has_both,
             reported=bool(reports),
             restarted=any((event.get("round") or 0) > 1 for event in events),
-            finished=set(statuses) == {0},
-            seconds=round(time_of(stalls[0]["at"]) - since) if stalls and since else None,
+            finished=finished,
+            seconds=seconds_to_verdict,
             named=sorted({event["host"] for event in stalls} - {""}),
-            innocent=sorted(blamed - {"", late.read_text() if late.exists() else ""}),
+            innocent=sorted(blamed - {"", late_host}),
             reason=reports[-1][2].strip() if reports else "",
         )
 
-    def _suspend(self, since: float) -> None:
-        number = signal.SIGCONT if time.time() > since + PAUSE * self._timeout else None
+    def _suspend_and_resume(self, since: float) -> None:
+        """Stop all processes of the job at the first call. Let them go on once the pause is over."""
         if self._suspended is None:
-            self._suspended, number = list(self.job.processes()), signal.SIGSTOP
-        for process in self._suspended if number else ():
-            with suppress(psutil.NoSuchProcess):
-                process.send_signal(number)
+            self._suspended = list(self.job.processes())
+            send_to_all(self._suspended, signal.SIGSTOP)
+        elif time.time() > since + PAUSE * self._timeout:
+            send_to_all(self._suspended, signal.SIGCONT)
+
+
+def send_to_all(processes: Sequence[psutil.Process], number: int) -> None:
+    for process in processes:
+        with suppress(psutil.NoSuchProcess):
+            process.send_signal(number)
 
 
 def time_of(text: str) -> float:
     """The history has UTC, and a log has local time."""
     return datetime.fromisoformat(text.replace(" UTC", "+00:00")).timestamp()
-
-
-class Server(BaseHTTPRequestHandler):
-    """What the programs send their requests to."""
-
-    def do_GET(self) -> None:
-        what, _, seconds = self.path[1:].partition("/")
-        time.sleep(float(seconds) if what == "after" else 0)
-        self.send_response(503 if what == "unavailable" else 200)
-        self.end_headers()
-        for _ in range(5 * int(seconds) if what == "download" else 0):
-            self.wfile.write(bytes(16 * 1024))
-            time.sleep(0.2)
-
-    def do_POST(self) -> None:
-        """Read a megabyte in each second."""
-        for _ in range(int(self.headers["Content-Length"]) // 2**18):
-            self.rfile.read(2**18)
-            time.sleep(0.25)
-        self.do_GET()
-
-    def handle(self) -> None:
-        with suppress(ConnectionError):  # a restart has ended the worker
-            super().handle()
-
-    def log_message(self, *_: object) -> None:
-        pass
 
 
 @contextmanager
@@ -185,7 +206,8 @@ def idle_processes(count: int) -> Iterator[None]:
 
 def run(jobs: Sequence[tuple[str, bool]], timeout: int, together: int, logs: Path) -> Iterator[Result]:
     """Run the jobs, so many side by side. Each is a kind, and whether it has both timeouts."""
-    waiting, running = list(jobs), []
+    waiting = list(jobs)
+    running = []
     with (
         RedisServer() as store,
         ForkServer(IMPORTS, LIBRARIES) as forks,
@@ -195,6 +217,7 @@ def run(jobs: Sequence[tuple[str, bool]], timeout: int, together: int, logs: Pat
         threading.Thread(target=server.serve_forever, daemon=True).start()
         stack.callback(server.shutdown)
         forks.warm_up()
+
         while waiting or running:
             if waiting and len(running) < together:
                 kind, has_both = waiting.pop(0)
@@ -203,6 +226,7 @@ def run(jobs: Sequence[tuple[str, bool]], timeout: int, together: int, logs: Pat
                 job = Job(folder=folder, backend="redis", endpoint=store.endpoint, nnodes=nodes, fork_server=forks)
                 running.append(Trial(kind, timeout, server.server_port, stack.enter_context(job), has_both=has_both))
                 running[-1].start()
+
             time.sleep(1.5)
             for trial in running.copy():
                 if result := trial.result():
@@ -213,26 +237,52 @@ def run(jobs: Sequence[tuple[str, bool]], timeout: int, together: int, logs: Pat
 
 def table(results: Sequence[Result]) -> Iterator[str]:
     """A row for each hang, one for each healthy job, and the sums."""
-
-    def end(own: list[Result], *, has_both: bool) -> str:
-        return "".join(f"{r.seconds} s" if r.has_ended else "no" for r in own if r.has_both == has_both)
+    by_kind = {name: [result for result in results if result.kind == name] for name in KINDS}
 
     yield "| hang | reported | ended by `hang_timeout` alone | with both timeouts | named |"
-    yield "|---" * 5 + "|"
-    for name, kind in KINDS.items():
-        if kind.hangs and (own := [result for result in results if result.kind == name]):
-            reported = "yes" if all(result.reported for result in own) else "NO"
-            named = "the late host" if any(result.named for result in own) else "nobody"
-            named = "AN INNOCENT HOST" if any(result.innocent for result in own) else named
-            yield f"| {name} | {reported} | {end(own, has_both=False)} | {end(own, has_both=True)} | {named} |"
-    yield from ("", "| healthy job | restarted | finished | innocent hosts named |", "|---" * 4 + "|")
-    for result in sorted(results, key=lambda result: [*KINDS].index(result.kind)):
-        if not (kind := KINDS[result.kind]).hangs:
-            restarted = ("yes, a silent wait" if kind.is_silent else "YES") if result.restarted else "no"
-            yield f"| {result.kind} | {restarted} | {'yes' if result.finished else 'NO'} | {len(result.innocent)} |"
+    yield "|---|---|---|---|---|"
+    for name, own in by_kind.items():
+        if own and KINDS[name].hangs:
+            yield row_of_hang(name, own)
+
+    yield ""
+    yield "| healthy job | restarted | finished | innocent hosts named |"
+    yield "|---|---|---|---|"
+    for name, own in by_kind.items():
+        if not KINDS[name].hangs:
+            yield from map(row_of_healthy_job, own)
+
     yield ""
     for what, good in measures(results).items():
         yield f"{what}: {sum(good)} of {len(good)}"
+
+
+def row_of_hang(name: str, results: Sequence[Result]) -> str:
+    def time_to_end(result: Result) -> str:
+        return f"{result.seconds} s" if result.has_ended else "no"
+
+    reported = "yes" if all(result.reported for result in results) else "NO"
+    alone = "".join(time_to_end(result) for result in results if not result.has_both)
+    with_both = "".join(time_to_end(result) for result in results if result.has_both)
+
+    if any(result.innocent for result in results):
+        named = "AN INNOCENT HOST"
+    elif any(result.named for result in results):
+        named = "the late host"
+    else:
+        named = "nobody"
+    return f"| {name} | {reported} | {alone} | {with_both} | {named} |"
+
+
+def row_of_healthy_job(result: Result) -> str:
+    if not result.restarted:
+        restarted = "no"
+    elif KINDS[result.kind].is_silent:
+        restarted = "yes, a silent wait"
+    else:
+        restarted = "YES"
+    finished = "yes" if result.finished else "NO"
+    return f"| {result.kind} | {restarted} | {finished} | {len(result.innocent)} |"
 
 
 def measures(results: Sequence[Result]) -> dict[str, list[bool]]:
@@ -256,14 +306,21 @@ def measure(names: Sequence[str], together: int, logs: Path, *, is_long: bool, a
         sys.exit(f"Unknown kinds: {', '.join(sorted(unknown))}. Choose from: {', '.join(KINDS)}.")
     if not all(folder.is_dir() for folder in LIBRARIES):
         sys.exit("wandb, torchdata and more are not installed. Run `make hang-libraries`.")
-    jobs = [] if is_long else [(name, True) for name in names]
-    jobs += [(name, False) for name in names if is_long or KINDS[name].hangs]
+
+    # Each job is a kind, and whether it has stall_timeout too.
+    if is_long:
+        jobs = [(name, False) for name in names]
+    else:
+        jobs = [(name, True) for name in names]
+        jobs += [(name, False) for name in names if KINDS[name].hangs]
+
     results = []
-    with idle_processes(IDLE_PROCESSES * is_long):
+    with idle_processes(IDLE_PROCESSES if is_long else 0):
         for result in run(jobs, LONG_TIMEOUT if is_long else TIMEOUT, together, logs):
             results.append(result)
             print(f"{len(results)} of {len(jobs)}: {result}", file=sys.stderr)
             if as_json:
                 print(json.dumps(asdict(result)), flush=True)
+
     print(*table(results), sep="\n", file=sys.stderr if as_json else sys.stdout)
     return 0 if all(all(good) for good in measures(results).values()) else 1

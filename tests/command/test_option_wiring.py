@@ -37,7 +37,7 @@ from rdzv_core.runs import look
 from rdzv_engine.for_command import drain
 from rdzv_engine.machine.register import Register
 from rdzv_engine.wire import decode_register
-from tests.engine.runtime.party import RUN, Party
+from tests.engine.runtime.handlers import RUN, HandlerCluster
 from tests.wiring import Row, options_read_by, require_rows, shell
 
 POSITIONALS = {"RUN": RUN, "NODE": "host-0", "SERVER": "second"}
@@ -147,14 +147,14 @@ class OtherBackend(Backend):
 @pytest.fixture(scope="module")
 def new_store() -> Callable[[], MemoryStore]:
     """Makes a store whose clock stands still. ``RUN`` runs on host-0 and has drained host-9; another run has ended."""
-    party = Party()
+    cluster = HandlerCluster()
     try:
-        party.meet(party.guest(1, 1))
-        backend = MemoryBackend(party.store, RUN)
-        party.until("the job runs", lambda: look(backend).state == "running" and backend.history())
-        now, snapshot = time.monotonic(), party.store.snapshot()
+        cluster.meet(cluster.node(1, 1))
+        backend = MemoryBackend(cluster.store, RUN)
+        cluster.until("the job runs", lambda: look(backend).state == "running" and backend.history())
+        now, snapshot = time.monotonic(), cluster.store.snapshot()
     finally:
-        party.end()
+        cluster.end()
 
     def new_store() -> MemoryStore:
         store = MemoryStore(now=lambda: now)

@@ -1,11 +1,17 @@
 from __future__ import annotations
 
 import functools
-from collections.abc import Callable
+import sys
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack
+from unittest import mock
 
 import pytest
 
+from tests.compat.mixed_jobs import TODAY
 from tests.compat.releases import Release, install, upgrade_core
+from tests.jobs.fork_server import ForkServer
+from tests.jobs.launcher import Job, Node
 
 
 @pytest.fixture(scope="session")
@@ -18,3 +24,22 @@ def release(tmp_path_factory: pytest.TempPathFactory) -> Callable[[str], Release
         return install(commit, folder) if name == commit else upgrade_core(release(commit), folder)
 
     return release
+
+
+@pytest.fixture(scope="module")
+def start(release) -> Iterator[Callable[..., Node]]:
+    """Start a node of a release."""
+
+    @functools.cache
+    def fork_server(commit: str) -> ForkServer:
+        server = stack.enter_context(ForkServer())
+        with mock.patch.object(sys, "executable", sys.executable if commit == TODAY else str(release(commit).python)):
+            server.warm_up()
+        return server
+
+    def start(job: Job, commit: str, **environment: str) -> Node:
+        job.fork_server = fork_server(commit)
+        return job.start(f"{commit}-{len(job.nodes)}", **environment)
+
+    with ExitStack() as stack:
+        yield start

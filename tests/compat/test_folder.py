@@ -6,14 +6,12 @@ import sys
 
 import pytest
 
-from tests.compat import test_nodes
+from tests.compat.mixed_jobs import TODAY, end_well, train_together
 from tests.compat.releases import LATEST, MARKS, run
-from tests.compat.test_nodes import TODAY, end_well, train_together
 from tests.jobs.launcher import FEWER_AT_FIRST, Job
 
 pytestmark = MARKS
 
-start = test_nodes.start
 
 OPEN = """
 import os

@@ -2,14 +2,13 @@
 
 from __future__ import annotations
 
-import functools
 import json
 import os
 import re
 import signal
 import subprocess
 import sys
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import ExitStack
 from pathlib import Path
 from unittest import mock
@@ -22,17 +21,16 @@ from rdzv_testing.proxy import FaultProxy
 from rdzv_core.discovery import SERVERS, Discovery
 from rdzv_core.kit.servers import free_port
 from rdzv_core.runs import open_run
+from tests.compat.mixed_jobs import TODAY, end_well, train_together
 from tests.compat.releases import LATEST, MARKS, MINOR_1, RELEASES, run
-from tests.jobs.fork_server import ForkServer
 from tests.jobs.lan import Lan
 from tests.jobs.launcher import FEWER_AT_FIRST, MARK, TTL, Job, Node
-from tests.jobs.looking import history, rounds, wait_for_world, work_in_one_round
-from tests.jobs.test_reached import FORGETS
+from tests.jobs.queries import history, rounds, work_in_one_round
+from tests.jobs.snippets import FORGETS
 from tests.tiers import before_release
 
 pytestmark = MARKS
 
-TODAY = "today"
 BEFORE_ACCOUNTS = "80303cf"
 STORES = {"redis": "redis", "etcd": "etcd-v3", "c10d": "rdzv-c10d"}
 """The backend for each server."""
@@ -40,25 +38,6 @@ STORES = {"redis": "redis", "etcd": "etcd-v3", "c10d": "rdzv-c10d"}
 
 def exhaustive(*values: object) -> object:
     return pytest.param(*values, marks=pytest.mark.exhaustive)
-
-
-@pytest.fixture(scope="module")
-def start(release) -> Iterator[Callable[..., Node]]:
-    """Start a node of a release."""
-
-    @functools.cache
-    def fork_server(commit: str) -> ForkServer:
-        server = stack.enter_context(ForkServer())
-        with mock.patch.object(sys, "executable", sys.executable if commit == TODAY else str(release(commit).python)):
-            server.warm_up()
-        return server
-
-    def start(job: Job, commit: str, **environment: str) -> Node:
-        job.fork_server = fork_server(commit)
-        return job.start(f"{commit}-{len(job.nodes)}", **environment)
-
-    with ExitStack() as stack:
-        yield start
 
 
 @pytest.fixture
@@ -77,11 +56,6 @@ def job(store, tmp_path) -> Iterator[Job]:
         yield stack.enter_context(job)
 
 
-def train_together(job: Job, *nodes: Node) -> None:
-    job.wait(lambda: work_in_one_round(nodes), f"one round of {[node.name for node in nodes]}")
-    wait_for_world(job, len(nodes), *(node.name for node in nodes))
-
-
 def has_formed_its_round(job: Job, node: Node) -> bool:
     """The history says so in all releases, and their logs do not."""
     number = node.progress("begun")[-1]["round"]
@@ -93,11 +67,6 @@ def has_formed_its_round(job: Job, node: Node) -> bool:
 
     job.wait(leaders, f"round {number} in the history")
     return leaders()[0] in next(line for line in node.log().splitlines() if "joins run" in line)
-
-
-def end_well(job: Job, *nodes: Node) -> None:
-    (job.folder / "end").touch()
-    job.expect_to_end_well(*(node.name for node in nodes))
 
 
 @pytest.mark.parametrize("store", STORES)

@@ -12,9 +12,9 @@ from pathlib import Path
 import pytest
 
 from tests.compat.releases import make_plain_environment
+from tests.dist.copies import copy_tree
 from tests.dist.outside import ROOT, run
-from tests.dist.test_built_in import copy_tree
-from tests.repo.test_texts import PLUGINS
+from tests.repo.metadata import PLUGINS
 
 BUILD = """
 from setuptools import build_meta

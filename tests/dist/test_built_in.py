@@ -11,25 +11,13 @@ from pathlib import Path
 
 import pytest
 
-from scripts.project_files import project_files
-from tests.compat.releases import SITE, make_environment
-from tests.dist.outside import ROOT, run
+from tests.compat.releases import make_environment
+from tests.dist.copies import OFFLINE, copy_tree, without_the_core
+from tests.dist.outside import run
 
 pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("built-in"), pytest.mark.timeout(600)]
 
 LAST_WITH_ONE_PACKAGE = "57c7267"
-OFFLINE = ("--no-index", "--no-deps", "--no-build-isolation")
-
-
-def copy_tree(tree: Path) -> None:
-    for name in project_files():
-        (tree / name).parent.mkdir(parents=True, exist_ok=True)
-        shutil.copy(ROOT / name, tree / name)
-
-
-def without_the_core(folder: Path) -> Path:
-    """Return a Python that has all other libraries and plugins of the tests."""
-    return make_environment(folder, [path for path in SITE.iterdir() if "rdzv_core" not in path.name])
 
 
 @pytest.fixture(scope="module")

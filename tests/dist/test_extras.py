@@ -13,9 +13,9 @@ import zipfile
 import pytest
 
 from tests.compat.releases import make_plain_environment
+from tests.dist.copies import copy_tree
 from tests.dist.outside import ROOT, run
-from tests.dist.test_built_in import copy_tree
-from tests.repo.test_texts import PLUGINS, project
+from tests.repo.metadata import PLUGINS, project
 
 OFFLINE = ("--no-index", "--no-build-isolation")
 

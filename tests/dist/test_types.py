@@ -10,9 +10,9 @@ import sys
 
 import pytest
 
+from tests.dist.copies import OFFLINE, copy_tree, without_the_core
 from tests.dist.outside import ROOT, run
-from tests.dist.test_built_in import OFFLINE, copy_tree, without_the_core
-from tests.repo.test_texts import tomllib
+from tests.repo.metadata import read_pyproject
 
 PROGRAM = """\
 from datetime import timedelta
@@ -83,7 +83,7 @@ follow_imports = silent
 
 
 def test_editors_get_the_folders_that_mypy_gets():
-    tools = tomllib.loads((ROOT / "pyproject.toml").read_text())["tool"]
+    tools = read_pyproject(ROOT)["tool"]
     assert {".", *tools["pyright"]["extraPaths"]} == set(tools["mypy"]["mypy_path"])
 
 

@@ -21,7 +21,7 @@ import psutil
 from rdzv_core.backend import CoordinationBackend
 from rdzv_engine.runs.present import read_view
 from tests.jobs.launcher import Job, Node
-from tests.jobs.looking import rdzv
+from tests.jobs.queries import rdzv
 
 MEMBERS, WORKERS = 3, 2
 VETERAN = "n0"

@@ -9,8 +9,9 @@ import uuid
 import pytest
 
 from tests.jobs.launcher import CONF, FEWER_AT_FIRST, MakeJob
-from tests.jobs.looking import first_but_the_host, host, leader, others, rounds, three_at_work, wait_for_world
 from tests.jobs.old_torch import FAILURE_COMES_LAST
+from tests.jobs.queries import first_but_the_host, host, leader, others, rounds, wait_for_world
+from tests.jobs.scenarios import three_at_work
 from tests.tiers import before_release
 
 pytestmark = [pytest.mark.needs_torch, pytest.mark.slow, pytest.mark.timeout(240)]
@@ -180,7 +181,7 @@ def test_when_a_worker_fails_for_good_the_launchers_of_workers_that_hang_end_wit
 
 
 @only_redis_in_ci
-def test_an_error_that_ends_the_launcher_is_told_once(make):
+def test_an_error_that_ends_the_launcher_is_printed_once(make):
     job = make("2", conf={**CONF, "join_timeout": 1})
     node = job.start("a")
     assert job.statuses() == {"a": 1}

@@ -9,8 +9,17 @@ from pathlib import Path
 
 import pytest
 
-from tests.jobs.launcher import CONF, Job, MakeJob, Node
-from tests.jobs.looking import history, host, last_to_say, rdzv, rounds, steps_in, wait_for_world
+from tests.jobs.launcher import Job, MakeJob, Node
+from tests.jobs.own_addresses import HOSTS, STEADY, WATCHES, start
+from tests.jobs.queries import (
+    last_to_say,
+    rdzv,
+    rounds,
+    steps_in,
+    wait_for_history,
+    wait_for_world,
+    wait_until_all_say,
+)
 from tests.tiers import before_release
 
 pytestmark = [
@@ -24,24 +33,10 @@ pytestmark = [
     ),
 ]
 
-HOSTS = {name: f"127.0.0.{number}" for number, name in enumerate("abcdef", 1)}
-STEADY = {**CONF, "keep_alive_interval": 20}
-"""No node counts as dead because the machine is busy."""
-WATCHES = "SIGTERM gives the workers"
-"""What a launcher with ``leave_notice`` says when it begins to watch its workers."""
-
 
 @pytest.fixture
 def make(job_over_any_store: MakeJob, end: Path) -> MakeJob:
     return partial(job_over_any_store, worker="resume", arguments=[f"--until={end}"], conf=STEADY)
-
-
-def start(job: Job, name: str, *arguments: str, **environment: str) -> Node:
-    """Start a node with an address of its own. If a node hosts the store, it is the first one."""
-    job.local_addr = HOSTS[name]
-    node = job.start(name, *arguments, **environment)
-    job.wait(lambda: job.backend != "rdzv-c10d" or host(job), "the store")
-    return node
 
 
 def start_three(job: Job, *arguments: str, **environment: str) -> Node:
@@ -49,14 +44,6 @@ def start_three(job: Job, *arguments: str, **environment: str) -> Node:
     start(job, "a")
     start(job, "b")
     return start(job, "c", *arguments, **environment)
-
-
-def wait_until_all_say(job: Job, words: str) -> None:
-    job.wait(lambda: all(words in node.log() for node in job.nodes.values()), f"'{words}' in each log")
-
-
-def wait_for_history(job: Job, words: str) -> None:
-    job.wait(lambda: words in str(history(job.endpoint, job.run_id, job.backend)), f"'{words}' in the history")
 
 
 @pytest.mark.parametrize("fault", ["stopped", pytest.param("hangs", marks=pytest.mark.exhaustive)])

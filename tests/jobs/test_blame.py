@@ -8,8 +8,8 @@ from functools import partial
 import psutil
 import pytest
 
-from tests.jobs.looking import history
-from tests.jobs.test_bad_nodes import STEADY, WATCHES, start, wait_for_history, wait_until_all_say
+from tests.jobs.own_addresses import STEADY, WATCHES, start
+from tests.jobs.queries import history, wait_for_history, wait_until_all_say
 
 pytestmark = [
     pytest.mark.needs_torch,

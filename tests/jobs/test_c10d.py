@@ -16,7 +16,8 @@ from rdzv_c10d import C10dServer
 from rdzv_core.command import main
 from rdzv_core.kit.servers import free_port
 from tests.jobs.launcher import CONF, FEWER_AT_FIRST, MakeJob
-from tests.jobs.looking import host, others, three_at_work, wait_for_world, work_in_one_round
+from tests.jobs.queries import host, others, wait_for_world, work_in_one_round
+from tests.jobs.scenarios import three_at_work
 
 pytestmark = [pytest.mark.needs_torch, pytest.mark.slow, pytest.mark.timeout(240)]
 

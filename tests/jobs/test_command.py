@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from tests.jobs.looking import replace_a_killed_node
+from tests.jobs.scenarios import replace_a_killed_node
 
 pytestmark = [pytest.mark.needs_torch, pytest.mark.timeout(240)]
 

@@ -13,7 +13,7 @@ import pytest
 from rdzv_redis import RedisServer
 
 from tests.jobs.launcher import PATIENCE, MakeJob, python_path
-from tests.jobs.looking import history
+from tests.jobs.queries import history
 
 pytestmark = [pytest.mark.needs_torch, pytest.mark.slow, pytest.mark.timeout(240)]
 

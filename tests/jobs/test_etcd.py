@@ -15,7 +15,8 @@ from rdzv_testing.proxy import FaultProxy
 
 from tests.jobs.etcd_cluster import Cluster
 from tests.jobs.launcher import CONF, FEWER_AT_FIRST, TTL, MakeJob
-from tests.jobs.looking import rounds, three_at_work, wait_for_world
+from tests.jobs.queries import rounds, wait_for_world
+from tests.jobs.scenarios import three_at_work
 
 pytestmark = [pytest.mark.needs_torch, pytest.mark.slow, pytest.mark.timeout(240)]
 

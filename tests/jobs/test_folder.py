@@ -7,7 +7,7 @@ import secrets
 import pytest
 
 from rdzv_core.command import main
-from tests.jobs.looking import wait_for_world
+from tests.jobs.queries import wait_for_world
 
 pytestmark = [pytest.mark.needs_torch, pytest.mark.xdist_group("forks")]
 

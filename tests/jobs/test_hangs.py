@@ -14,8 +14,8 @@ import pytest
 from rdzv_testing.suite import eventually
 
 from tests.jobs.launcher import WORKERS, run_torchrun
-from tests.jobs.looking import history, rdzv
-from tests.jobs.test_bad_nodes import STEADY, start
+from tests.jobs.own_addresses import STEADY, start
+from tests.jobs.queries import history, rdzv
 from tests.tiers import before_release
 
 pytestmark = [pytest.mark.needs_torch, pytest.mark.slow, pytest.mark.timeout(400)]

@@ -12,7 +12,7 @@ from rdzv_redis import RedisServer
 
 from rdzv_core.command import main
 from tests.jobs.launcher import CONF, MakeJob
-from tests.jobs.looking import rounds, wait_for_world
+from tests.jobs.queries import rounds, wait_for_world
 
 pytestmark = [pytest.mark.needs_torch, pytest.mark.slow, pytest.mark.timeout(240)]
 

@@ -14,7 +14,7 @@ import pytest
 from rdzv_core.kit.store_tls import _COUNT_KEYS
 from tests.jobs.lan import Host, Lan, ip
 from tests.jobs.launcher import CONF, WORKERS, Job, MakeJob
-from tests.jobs.looking import rounds, wait_for_world
+from tests.jobs.queries import rounds, wait_for_world
 from tests.tiers import before_release
 
 pytestmark = [

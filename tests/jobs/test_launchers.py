@@ -20,8 +20,8 @@ from rdzv_core.command import main as rdzv
 from rdzv_core.kit.servers import free_port
 from rdzv_core.runs import open_run, read_namesakes
 from tests.jobs.launcher import TRAINERS, WORKERS, Job, Node, python_path
-from tests.jobs.looking import rounds, steps_in, wait_for_world
 from tests.jobs.old_torch import NEEDS_COUNTERS, is_torch_before
+from tests.jobs.queries import rounds, steps_in, wait_for_world
 from tests.jobs.same_model import crash_worker, has_undisturbed_model
 from tests.tiers import before_release
 

@@ -15,7 +15,7 @@ import pytest
 from rdzv_core.endpoint import Address
 from tests.jobs.lan import Host, Lan, ip
 from tests.jobs.launcher import Job, Node
-from tests.jobs.looking import history
+from tests.jobs.queries import history
 
 pytestmark = [pytest.mark.needs_torch, pytest.mark.needs_namespaces, pytest.mark.slow, pytest.mark.timeout(240)]
 

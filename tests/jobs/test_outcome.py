@@ -8,7 +8,7 @@ import signal
 import pytest
 
 from tests.jobs.launcher import CONF, Job, MakeJob, Node
-from tests.jobs.looking import host, rdzv
+from tests.jobs.queries import host, rdzv
 
 pytestmark = [
     pytest.mark.needs_torch,

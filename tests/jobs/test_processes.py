@@ -10,7 +10,8 @@ import psutil
 import pytest
 
 from tests.jobs.launcher import CONF, Job, MakeJob, Node
-from tests.jobs.test_stopping import HEAD, says
+from tests.jobs.queries import wait_for_log
+from tests.jobs.snippets import HEAD
 
 pytestmark = [pytest.mark.needs_torch, pytest.mark.slow, pytest.mark.timeout(240)]
 
@@ -30,7 +31,7 @@ def start(make_job: MakeJob, tmp_path):
         command = ["torchrun", *where, "--local-addr=127.0.0.1", f"--rdzv-conf={options}", f"--max-restarts={restarts}"]
         wrapper = ["--no-python", "sh", "-c", shell, sys.executable] if shell else []
         node = job.run("a", [*command, *wrapper, str(tmp_path / "train.py")])
-        says(job, node, "READY")
+        wait_for_log(job, node, "READY")
         return job, node
 
     return start
@@ -49,11 +50,11 @@ Path("checkpoint").touch()
 worker.saved(wait=True)
 """
     job, node = start(program, shell=SHELL, leave_notice=600)
-    says(job, node, "SIGTERM gives the workers")
+    wait_for_log(job, node, "SIGTERM gives the workers")
     node.signal(signal.SIGTERM)
-    says(job, node, "restarts when all workers have saved")
+    wait_for_log(job, node, "restarts when all workers have saved")
     below(node)[0].terminate()
-    says(job, node, "The wrapper of local rank 0 has ended with status -15")
+    wait_for_log(job, node, "The wrapper of local rank 0 has ended with status -15")
     (job.folder / "shell is gone").touch()
     assert job.statuses() == {"a": 143}
     assert (job.folder / "checkpoint").exists()
@@ -68,7 +69,7 @@ signal.signal(signal.SIGTERM, save); ready(); wait_for("never")
     job, node = start(program, shell=f"trap '' TERM; sleep 600 & trap - TERM; {SHELL}")
     processes = below(node)
     node.signal(signal.SIGTERM)
-    says(job, node, "SAVES")
+    wait_for_log(job, node, "SAVES")
     job.let_pass(3)
     assert node.process.poll() is None
     (job.folder / "saved").touch()
@@ -106,7 +107,7 @@ print("AGAIN", flush=True); wait_for("never")
 """
     job, node = start(program, restarts=1)
     (job.folder / "fail").touch()
-    says(job, node, "AGAIN")
+    wait_for_log(job, node, "AGAIN")
     assert len(below(node)) == 1
 
 

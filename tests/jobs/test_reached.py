@@ -7,18 +7,8 @@ from pathlib import Path
 import pytest
 
 from tests.jobs.launcher import CONF, MakeJob
-from tests.jobs.looking import history, rdzv
-
-FORGETS = """
-import os, sys, time
-from rdzv_core import worker
-
-for step in range(1, 51):
-    worker.progress(step)
-print("AT STEP 50", flush=True)
-if os.environ["RDZV_ROUND"] != "3":
-    time.sleep(600)
-"""
+from tests.jobs.queries import history, rdzv
+from tests.jobs.snippets import FORGETS
 
 
 @pytest.mark.needs_torch

@@ -15,7 +15,7 @@ import pytest
 from tests.docs.guides.reader import blocks
 from tests.jobs.fork_server import ForkServer
 from tests.jobs.launcher import CONF, TRAINERS, Job, MakeJob
-from tests.jobs.looking import history, with_rank
+from tests.jobs.queries import history, with_rank
 
 pytestmark = [
     pytest.mark.needs_torch,

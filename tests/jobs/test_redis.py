@@ -19,7 +19,8 @@ from rdzv_testing.proxy import FaultProxy
 
 from rdzv_core.command import main
 from tests.jobs.launcher import CONF, FEWER_AT_FIRST, TTL, MakeJob, Node
-from tests.jobs.looking import others, rounds, three_at_work, wait_for_world, with_rank
+from tests.jobs.queries import others, rounds, wait_for_world, with_rank
+from tests.jobs.scenarios import three_at_work
 
 pytestmark = [pytest.mark.needs_torch, pytest.mark.slow, pytest.mark.timeout(240)]
 

@@ -7,7 +7,7 @@ from rdzv_redis.keys import RunKeys
 
 from plugins.rdzv_redis.tests.deployments import Cluster, MovingAddress, Sentinels, Single, until
 from tests.jobs.launcher import TTL
-from tests.jobs.looking import steps_in, wait_for_world
+from tests.jobs.queries import steps_in, wait_for_world
 
 pytestmark = [pytest.mark.needs_torch, pytest.mark.slow, pytest.mark.timeout(300)]
 

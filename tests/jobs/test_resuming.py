@@ -11,7 +11,7 @@ from rdzv_redis import RedisServer
 
 from tests.jobs.fork_server import ForkServer
 from tests.jobs.launcher import CONF, TRAINERS, WORKERS, Job, MakeJob
-from tests.jobs.looking import history, rdzv, steps_in
+from tests.jobs.queries import history, rdzv, steps_in
 
 pytestmark = [
     pytest.mark.needs_torch,

@@ -15,25 +15,13 @@ from rdzv_core.command import main
 from rdzv_core.runs import look, open_run
 from rdzv_launcher.supervisor.logs import KEPT_BYTES, KEPT_ROUNDS
 from tests.jobs.launcher import CONF, WORKERS, Job, MakeJob, Node, python_path
-from tests.jobs.looking import history
 from tests.jobs.old_torch import FAILURE_COMES_LAST
+from tests.jobs.queries import history, wait_for_log
 from tests.jobs.same_model import crash_worker, has_undisturbed_model, preempt, train
+from tests.jobs.snippets import HEAD
 
 pytestmark = [pytest.mark.needs_torch, pytest.mark.slow, pytest.mark.timeout(240)]
 
-HEAD = """
-import atexit, os, signal, subprocess, sys, threading, time
-from pathlib import Path
-os.chdir(Path(os.environ["RDZV_TEST_PROGRESS"]).parent)
-rank, life = int(os.environ["RANK"]), int(os.environ["RDZV_ROUND"]) - 1
-
-def wait_for(name):
-    while not os.path.exists(name):
-        time.sleep(0.02)
-
-def ready():
-    print("READY", flush=True)
-"""
 DEAF = "signal.signal(signal.SIGTERM, lambda *_: print('TERM', flush=True)); ready(); life or wait_for('never')"
 KILLS = "Killing the processes of rank"
 
@@ -73,10 +61,6 @@ def is_led_by_rank_0(job: Job) -> bool:
     return authors()["round_decided"] == authors()["round_completed"]
 
 
-def says(job: Job, node: Node, words: str) -> None:
-    job.wait(lambda: words in node.log(), f"'{words}' on {node.name}")
-
-
 # --- no next round ---------------------------------------------------------------------------------------------
 
 
@@ -85,7 +69,7 @@ def test_rank_0_completes_its_save_after_a_peer_has_aborted_with_no_restart_left
     program = "ready(); wait_for('abort'); rank and os.abort(); wait_for('save'); Path('model').touch()"
     job, first, *_ = run(program, str(nodes), nodes, {"exit_timeout": 600}, workers_per_node=workers)
     (job.folder / "abort").touch()
-    says(job, first, "the workers get 600 s to end by themselves")
+    wait_for_log(job, first, "the workers get 600 s to end by themselves")
     (job.folder / "save").touch()
     assert set(job.statuses().values()) == {1}
     assert (job.folder / "model").exists()
@@ -95,7 +79,7 @@ def test_rank_0_completes_its_save_after_a_peer_has_aborted_with_no_restart_left
 def test_the_child_of_a_crashed_worker_completes_its_save(run):
     program = "ready(); os.fork() and os._exit(1); wait_for('save'); Path('model').touch()"
     job, node = run(program, "1", 1, {"exit_timeout": 600})
-    says(job, node, "the children of the workers get 600 s")
+    wait_for_log(job, node, "the children of the workers get 600 s")
     (job.folder / "save").touch()
     assert job.statuses() == {"a": 1}
     assert (job.folder / "model").exists()
@@ -114,7 +98,7 @@ Path("complete").touch()
 
 def test_the_child_of_a_crashed_worker_outlasts_exit_timeout_while_it_writes_steadily(run):
     job, node = run(ORPHAN.format(gap=0.02), "1", 1, {"exit_timeout": 3})
-    says(job, node, "the children of the workers get 3 s")
+    wait_for_log(job, node, "the children of the workers get 3 s")
     job.let_pass(4)
     (job.folder / "enough").touch()
     assert job.statuses() == {"a": 1}
@@ -129,7 +113,7 @@ def test_a_failed_job_does_not_wait_for_its_monitor(run):
 def test_ctrl_c_does_not_hide_a_crash_that_has_already_ended_the_job(run):
     job, first, _ = run("ready(); wait_for('crash' if rank else 'never'); sys.exit(3)", "2", conf={"exit_timeout": 600})
     (job.folder / "crash").touch()
-    says(job, first, "No next round is expected")
+    wait_for_log(job, first, "No next round is expected")
     first.signal(signal.SIGINT)
     job.statuses()
     with open_run(job.endpoint, job.run_id, job.backend) as handler:
@@ -147,7 +131,7 @@ with open("model", "wb", buffering=0) as model:
 Path("complete").touch()
 """
     job, first, _ = run(program, "2", conf={"exit_timeout": 3})
-    says(job, first, "to end by themselves")
+    wait_for_log(job, first, "to end by themselves")
     job.let_pass(5)
     (job.folder / "enough").touch()
     assert set(job.statuses().values()) == {1}
@@ -166,7 +150,7 @@ raise ValueError("sample 4711 has no label")
 """
     job, victim, cause = run(program, "2", conf={"exit_timeout": 600})
     (job.folder / "go").touch()
-    says(job, cause, "to end by themselves")
+    wait_for_log(job, cause, "to end by themselves")
     (job.folder / "cleaned up").touch()
     assert job.statuses() == {"a": 1, "b": 1}
     for node in (victim, cause):
@@ -177,14 +161,14 @@ raise ValueError("sample 4711 has no label")
 def test_workers_wait_until_a_replacement_is_here_and_their_node_says_what_would_end_the_wait(run):
     job, first, second = run(DEAF, "2", conf={"exit_timeout": 600}, max_restarts=1)
     second.kill()
-    says(job, first, "Too few nodes are here for the next round")
+    wait_for_log(job, first, "Too few nodes are here for the next round")
     assert "TERM" not in first.log()
     add(job)
     job.expect_to_end_well("a", "c")
 
     job, first, second = run(DEAF, "2", conf={"exit_timeout": 0, "kill_timeout": 0}, max_restarts=1)
     second.kill()
-    says(job, first, "needs a replacement: start the same torchrun command on any machine, or end the job with")
+    wait_for_log(job, first, "needs a replacement: start the same torchrun command on any machine, or end the job with")
 
 
 # --- the next round waits ----------------------------------------------------------------------------------------
@@ -214,7 +198,7 @@ def chat():
 threading.Thread(target=chat, daemon=True).start()
 """
     job, node = run(chatty + DEAF, "1", 1, workers_per_node=2, max_restarts=1)
-    says(job, node, "waiting\nwaiting\nwaiting")
+    wait_for_log(job, node, "waiting\nwaiting\nwaiting")
     crash_worker(node)
     job.expect_to_end_well()
     assert "they have not ended 2 s after SIGTERM" in node.log()
@@ -236,7 +220,7 @@ signal.signal(signal.SIGTERM, save); ready(); life or wait_for("never")
 """
     job, first, second = run(program, "1:2")
     second.kill()
-    says(job, first, "so it gets 30 s to end after SIGTERM")
+    wait_for_log(job, first, "so it gets 30 s to end after SIGTERM")
     job.let_pass(3)
     (job.folder / "saved").touch()
     job.expect_to_end_well("a")
@@ -314,7 +298,7 @@ def test_a_process_that_outlives_sigkill_takes_its_node_out(run):
     settings = {"workers_per_node": 2, "max_restarts": 1, "environment": {"PYTHONPATH": path}}
     job, stuck = run(DEAF, "1", 1, {"kill_timeout": 0.2}, **settings)
     job.environment, job.arguments = {}, ["pass"]
-    says(job, add(job), "is a spare")
+    wait_for_log(job, add(job), "is a spare")
     crash_worker(stuck)
     assert job.statuses() == {"a": 69, "b": 0}
     assert "SIGKILL has not ended these processes" in stuck.log()
@@ -332,7 +316,7 @@ def test_a_loss_costs_no_restart_although_the_workers_notice_it_first(run, tmp_p
     job, first, second = run(EXITS_AT_ONCE, "1:2", max_restarts=restarts, environment=logs)
     second.signal(signal.SIGSTOP)
     (job.folder / "peer is gone").touch()
-    says(job, first, "has failed: rank 0 exited with status 1")
+    wait_for_log(job, first, "has failed: rank 0 exited with status 1")
     second.signal(number)
     second.signal(signal.SIGCONT)
     job.expect_to_end_well("a")
@@ -386,7 +370,7 @@ def test_each_failure_costs_one_restart(run):
 @pytest.mark.parametrize(("how", "status"), [("SIGTERM", 143), ("close", 71)])
 def test_a_pause_between_failed_rounds_can_be_ended(run, endpoint, how, status):
     job, node = run("ready(); sys.exit(3)", "1", 1, {"leave_notice": 600}, max_restarts=100)
-    says(job, node, "the next one begins in 4 s")
+    wait_for_log(job, node, "the next one begins in 4 s")
     if how == "close":
         assert main(["close", job.run_id, f"--endpoint=redis://{endpoint}", "--yes"]) == 0
     else:
@@ -404,9 +388,9 @@ rank or {rank_0}
     job, *members = run(program, "2:3", conf={"leave_notice": 600, "last_call_timeout": 0.2, **conf})
     add(job)
     for node in members:
-        says(job, node, "waiting to join")
+        wait_for_log(job, node, "waiting to join")
     (job.folder / "exported-1").touch()
-    says(job, members[1], "has finished, and waits")
+    wait_for_log(job, members[1], "has finished, and waits")
     (job.folder / "exported-0").touch()
     return job, *members
 
@@ -441,7 +425,7 @@ SHORT_NOTICE = {"leave_notice": 3, "exit_timeout": 3, "last_call_timeout": 0.2}
 def test_a_join_waits_for_the_save_that_it_has_asked_for(run):
     job, first, second = run(SAVES_AT_A_NOTICE.format(before=""), "2:3", conf=SHORT_NOTICE)
     add(job)
-    says(job, second, "leave_notice is over")
+    wait_for_log(job, second, "leave_notice is over")
     job.let_pass(3)  # longer than a launcher waits for the end of a hard notice
     assert [node.lives() for node in (first, second)] == [1, 1]
     assert second.worker_pids(), "rank 0 may need its peers to save"
@@ -454,17 +438,17 @@ def test_a_join_waits_for_the_save_that_it_has_asked_for(run):
 def test_a_join_does_not_wait_longer_for_a_job_that_hangs(run):
     job, first, _ = run(SAVES_AT_A_NOTICE.format(before="wait_for('never')"), "2:3", conf=SHORT_NOTICE)
     add(job)
-    says(job, first, "nodes that have not saved in time: 1")  # a test waits for at most a minute
+    wait_for_log(job, first, "nodes that have not saved in time: 1")  # a test waits for at most a minute
 
 
 def test_no_pause_extends_a_preemption_although_a_join_has_come_first(run):
     program = SAVES_AT_A_NOTICE.format(before="worker.progress(pause=600); wait_for('never')")
     job, first, second = run(program, "1:3", conf={**SHORT_NOTICE, "last_call_timeout": 5})
     add(job)
-    says(job, first, "leave_notice is over")
+    wait_for_log(job, first, "leave_notice is over")
     second.signal(signal.SIGTERM)
     assert job.statuses("b") == {"b": 143}
-    says(job, first, "got SIGTERM; nodes that have not saved in time: 1")
+    wait_for_log(job, first, "got SIGTERM; nodes that have not saved in time: 1")
 
 
 def test_a_survivor_saves_beyond_the_notice_after_a_member_has_died(run):
@@ -472,7 +456,7 @@ def test_a_survivor_saves_beyond_the_notice_after_a_member_has_died(run):
     add(job)
     job.wait((job.folder / "model").exists, "the save")
     second.kill()
-    says(job, first, "leave_notice is over")
+    wait_for_log(job, first, "leave_notice is over")
     job.let_pass(3)
 
     (job.folder / "enough").touch()
@@ -484,9 +468,9 @@ def test_a_script_that_leaves_at_its_own_news_of_a_preemption_has_not_finished(r
     program = "from rdzv_core import worker; worker.notice(); ready(); life or wait_for('saved')"
     job, node = run(program, "1", 1, {"leave_notice": 600, "notice_command": f"test -e {tmp_path}/preempted"})
     (tmp_path / "preempted").touch()
-    says(job, node, "its notice_command says")
+    wait_for_log(job, node, "its notice_command says")
     (job.folder / "saved").touch()
-    says(job, node, "so they have not finished")
+    wait_for_log(job, node, "so they have not finished")
 
 
 def test_a_job_that_only_loses_nodes_gets_nowhere(run):
@@ -520,7 +504,7 @@ def test_after_sigterm_it_waits_for_a_replacement(run, victim):
     job, *nodes = run("ready(); wait_for('replaced')", "2", conf={"exit_timeout": 0})
     leaving = nodes.pop(victim)
     preempt(leaving)
-    says(job, nodes[0], "needs a replacement")
+    wait_for_log(job, nodes[0], "needs a replacement")
     (job.folder / "replaced").touch()
     job.expect_to_end_well(nodes[0].name, add(job).name)
 

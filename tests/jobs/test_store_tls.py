@@ -13,7 +13,7 @@ from rdzv_redis import RedisServer
 from rdzv_core.kit.servers import free_port
 from rdzv_core.kit.store_tls import torch_has_tls
 from tests.jobs.launcher import CONF, Job
-from tests.jobs.looking import wait_for_world
+from tests.jobs.queries import wait_for_world
 
 pytestmark = [
     pytest.mark.needs_torch,

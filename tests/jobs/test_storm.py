@@ -21,7 +21,7 @@ from rdzv_redis import RedisServer
 
 from rdzv_core.runs import open_run
 from tests.jobs.launcher import MakeJob
-from tests.jobs.looking import history
+from tests.jobs.queries import history
 from tests.jobs.same_model import undisturbed_model
 from tests.jobs.storm import MEMBERS, VETERAN, WORKERS, Storm
 

@@ -18,7 +18,7 @@ from rdzv_redis import RedisServer
 from rdzv_core.kit.servers import free_port
 from tests.jobs.fork_server import ForkServer
 from tests.jobs.launcher import CONF, TRAINERS, Job, Node, python_path
-from tests.jobs.looking import last_to_say, rdzv, steps_in, wait_for_world
+from tests.jobs.queries import last_to_say, rdzv, steps_in, wait_for_world
 
 pytestmark = [
     pytest.mark.needs_torch,

@@ -16,13 +16,12 @@ import pytest
 from rdzv_redis import RedisServer
 
 from tests.jobs.launcher import CONF, WORKERS, Job, MakeJob, Node
+from tests.jobs.snippets import NO_PAUSES
 from tests.tiers import before_release
 
 pytestmark = [pytest.mark.needs_torch, pytest.mark.slow]
 
 WARM = {"RDZV_WARM_WORKERS": "true"}
-NO_PAUSES = "import rdzv_warm.standby.priority as priority; priority.PAUSE_FACTOR = 0"
-"""Otherwise a standby gives way to the other tests for minutes."""
 
 
 @pytest.fixture

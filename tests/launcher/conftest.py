@@ -17,10 +17,10 @@ from rdzv_testing.suite import eventually
 from rdzv_launcher.proc import processes, stacks
 from rdzv_launcher.proc.orphans import Orphans
 from rdzv_launcher.sampling.memory import SharedMemory
-from tests.engine.runtime.party import SOON, Party
-from tests.launcher.parts import SIGNALS, Told
-from tests.launcher.puppets import Puppet, await_state
+from tests.engine.runtime.handlers import SOON, HandlerCluster
+from tests.launcher.parts import SIGNALS, LeaveRecorder
 from tests.launcher.scenes import OPTIONS
+from tests.launcher.scripted import ScriptedProcess, await_state
 
 
 @pytest.fixture(autouse=True)
@@ -42,31 +42,31 @@ def no_thread_stays() -> Iterator[None]:
 
 
 @pytest.fixture
-def party() -> Iterator[Party]:
-    party = Party()
-    yield party
-    party.end()
+def cluster() -> Iterator[HandlerCluster]:
+    cluster = HandlerCluster()
+    yield cluster
+    cluster.end()
 
 
 @pytest.fixture
-def told(monkeypatch: pytest.MonkeyPatch) -> Iterator[Told]:
+def leaves(monkeypatch: pytest.MonkeyPatch) -> Iterator[LeaveRecorder]:
     monkeypatch.delenv("TORCHELASTIC_SIGNALS_TO_HANDLE", raising=False)
     before = {number: signal.getsignal(number) for number in SIGNALS}
     for number in SIGNALS:
         signal.signal(number, signal.SIG_DFL)
     signal.signal(signal.SIGINT, signal.default_int_handler)
-    yield Told()
+    yield LeaveRecorder()
     for number, handler in before.items():
         signal.signal(number, handler)
 
 
 @pytest.fixture
-def puppet(tmp_path: Path) -> Iterator[Callable[..., Puppet]]:
-    """Starts a :class:`Puppet`."""
+def start_process(tmp_path: Path) -> Iterator[Callable[..., ScriptedProcess]]:
+    """Starts a :class:`ScriptedProcess`."""
     if sys.platform != "linux":
         pytest.skip("needs /proc")
     with ExitStack() as stack:
-        yield partial(Puppet, stack, tmp_path)
+        yield partial(ScriptedProcess, stack, tmp_path)
 
 
 @pytest.fixture

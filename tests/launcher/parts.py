@@ -11,7 +11,7 @@ from dataclasses import dataclass, field
 from importlib.machinery import ModuleSpec
 from typing import Any
 
-from tests.engine.runtime.party import Party, Stores
+from tests.engine.runtime.handlers import HandlerCluster, Stores
 
 if importlib.util.find_spec("torch") is not None:
     import torch.distributed as dist
@@ -28,8 +28,9 @@ def called_from(module: str, call: Callable[[], Any]) -> Any:
     return names["answer"]
 
 
-def dressed(party: Party, *arguments: Any, **more: Any) -> TorchrunHandler:
-    return TorchrunHandler(party.guest(*arguments, **more).handler, "redis")
+def torchrun_handler(cluster: HandlerCluster, *arguments: Any, **more: Any) -> TorchrunHandler:
+    """Add a node, and wrap its handler as torchrun gets it."""
+    return TorchrunHandler(cluster.node(*arguments, **more).handler, "redis")
 
 
 def hash_stores() -> Stores:
@@ -45,14 +46,14 @@ def hash_stores() -> Stores:
 
 
 @dataclass
-class Told:
-    """What a leave was told, and what torch's handler did after it."""
+class LeaveRecorder:
+    """Stands in for the call that withdraws a node, and notes its arguments."""
 
-    said: list[str] = field(default_factory=list)
+    reasons: list[str] = field(default_factory=list)
     kinds: list[str] = field(default_factory=list)
 
-    def __call__(self, sentence: str, kind: str) -> None:
-        self.said.append(sentence)
+    def __call__(self, reason: str, kind: str) -> None:
+        self.reasons.append(reason)
         self.kinds.append(kind)
 
 

@@ -22,8 +22,8 @@ from rdzv_core.events import NodeSpare
 from rdzv_engine.machine.jobs import Job, Relation, compare
 from rdzv_engine.machine.news import Trouble
 from rdzv_engine.machine.register import Restart
-from tests.engine.runtime.party import SOON, Party
-from tests.launcher.parts import Told, called_from, dressed, hash_stores, kill
+from tests.engine.runtime.handlers import SOON, HandlerCluster
+from tests.launcher.parts import LeaveRecorder, called_from, hash_stores, kill, torchrun_handler
 
 if importlib.util.find_spec("torch") is not None:
     import torch.distributed as dist
@@ -155,8 +155,8 @@ def test_agents_do_not_wait_for_the_role_of_a_member_that_is_lost(rank):
     assert not store.has_ranks
 
 
-def test_workers_with_assumed_ranks_are_restarted_even_if_the_round_stands_again(party: Party):
-    handler = dressed(party, 1, 1, stores=hash_stores())
+def test_workers_with_assumed_ranks_are_restarted_even_if_the_round_stands_again(cluster: HandlerCluster):
+    handler = torchrun_handler(cluster, 1, 1, stores=hash_stores())
     store = handler.next_rendezvous().store
     assert handler.num_nodes_waiting() == 0
     store.has_ranks = False
@@ -228,31 +228,31 @@ def test_a_node_that_dies_after_its_report_does_not_hold_rank_0(monkeypatch):
     Waiting(lambda: ExitBarrier(dist.HashStore(), 0, 2, Mock()).close(has_succeeded=True)).result(within=SOON)
 
 
-def test_the_exit_barrier_lasts_until_the_job_has_an_outcome(party: Party):
+def test_the_exit_barrier_lasts_until_the_job_has_an_outcome(cluster: HandlerCluster):
     stores = hash_stores()
-    first, last = handlers = [dressed(party, 2, 2, stores=stores) for _ in range(2)]
+    first, last = handlers = [torchrun_handler(cluster, 2, 2, stores=stores) for _ in range(2)]
     info, _ = together([handler.next_rendezvous for handler in handlers])
     waiting = Waiting(lambda: exit_barrier(info.store, 2, timeout=0.001))
-    eventually("it is done", lambda: any(record.done for record in party.records.values()), within=SOON)
+    eventually("it is done", lambda: any(record.done for record in cluster.records.values()), within=SOON)
     assert waiting.blocks()
     last.set_closed()
     waiting.result(within=SOON)
     assert first._handler.outcome == "closed"
 
 
-def test_a_whole_round_passes_the_exit_barrier(party: Party):
+def test_a_whole_round_passes_the_exit_barrier(cluster: HandlerCluster):
     stores = hash_stores()
-    handlers = [dressed(party, 2, 2, stores=stores) for _ in range(2)]
+    handlers = [torchrun_handler(cluster, 2, 2, stores=stores) for _ in range(2)]
     infos = together([handler.next_rendezvous for handler in handlers])
     together([lambda info=info: exit_barrier(info.store, info.world_size) for info in infos])
-    eventually("the leader has both reports", lambda: party.register.closed, within=SOON)
+    eventually("the leader has both reports", lambda: cluster.register.closed, within=SOON)
     assert [handler.shutdown() for handler in handlers] == [True, True]
-    assert party.register.closed.outcome == "success"
+    assert cluster.register.closed.outcome == "success"
 
 
-def test_a_finished_node_that_loses_the_store_knows_no_outcome(party: Party, monkeypatch):
+def test_a_finished_node_that_loses_the_store_knows_no_outcome(cluster: HandlerCluster, monkeypatch):
     stores = hash_stores()
-    first, _ = handlers = [dressed(party, 2, 2, stores=stores) for _ in range(2)]
+    first, _ = handlers = [torchrun_handler(cluster, 2, 2, stores=stores) for _ in range(2)]
     together([handler.next_rendezvous for handler in handlers])
     monkeypatch.setattr(type(first._rounds), "state_of_workers", "SUCCEEDED")
     monkeypatch.setattr(first._handler, "num_nodes_waiting", Mock(side_effect=errors.RendezvousConnectionError("away")))
@@ -273,22 +273,26 @@ def default_job(spec: Any, handler: Any) -> Job:
         ({"local_world_size": 2}, 2, False),
     ],
 )
-def test_what_tells_two_jobs_with_a_default_id_apart(party: Party, other: dict, max_nodes: int, differs: bool):
+def test_what_tells_two_jobs_with_a_default_id_apart(
+    cluster: HandlerCluster, other: dict, max_nodes: int, differs: bool
+):
     first = {"role": "", "entrypoint": "a/run", "local_world_size": 1, "rdzv_handler": None}
     specs = [WorkerSpec(**first | changes) for changes in ({}, other)]
     assert (
-        compare(*(default_job(spec, party.guest(1, max_nodes).handler) for spec in specs)) is Relation.OTHER_LAUNCH
+        compare(*(default_job(spec, cluster.node(1, max_nodes).handler) for spec in specs)) is Relation.OTHER_LAUNCH
     ) == differs
 
 
 @pytest.mark.parametrize(("second_step", "differs"), [("0", False), ("1", True)])
-def test_nodes_with_other_commands_are_one_job_only_in_one_srun(party: Party, monkeypatch, second_step, differs):
+def test_nodes_with_other_commands_are_one_job_only_in_one_srun(
+    cluster: HandlerCluster, monkeypatch, second_step, differs
+):
     monkeypatch.setenv("SLURM_STEP_NUM_TASKS", "2")
     jobs = []
     for step, program in (("0", "first"), (second_step, "second")):
         monkeypatch.setenv("SLURM_STEP_ID", step)
         spec = WorkerSpec(role="", entrypoint=program, local_world_size=1, rdzv_handler=None)
-        jobs.append(default_job(spec, party.guest(2, 2).handler))
+        jobs.append(default_job(spec, cluster.node(2, 2).handler))
     assert compare(*jobs, has_begun=False).may_join != differs
 
 
@@ -361,29 +365,31 @@ def test_a_store_that_has_gone_is_no_fault_of_the_launcher():
     assert waiting.result(within=SOON) is False
 
 
-def test_when_a_member_never_reaches_the_store_the_others_join_again(party: Party):
+def test_when_a_member_never_reaches_the_store_the_others_join_again(cluster: HandlerCluster):
     """It was seated, and died or was cut off before it could reach rank 0. torch's agents would wait, and fail."""
     stores = hash_stores()
-    doomed = party.guest(2, 3, stores=stores)
-    handlers = [dressed(party, 2, 3, stores=stores) for _ in range(2)]
+    doomed = cluster.node(2, 3, stores=stores)
+    handlers = [torchrun_handler(cluster, 2, 3, stores=stores) for _ in range(2)]
     joining = [doomed.joins(), *(Waiting(handler.next_rendezvous) for handler in handlers)]
     assert joining[0].result(within=SOON).world_size == 3
-    have_arrived(dist.PrefixStore(party.register.round_id, stores.shared), 2)
+    have_arrived(dist.PrefixStore(cluster.register.round_id, stores.shared), 2)
     doomed.handler.leave("its machine is cut off")
     infos = [waiting.result(within=SOON) for waiting in joining[1:]]
     assert sorted((info.rank, info.world_size) for info in infos) == [(0, 2), (1, 2)]
-    assert party.register.round == 2
+    assert cluster.register.round == 2
 
 
-def test_who_is_interrupted_while_members_arrive_gives_its_seat_back(party: Party, told: Told):
+def test_a_node_that_is_interrupted_while_members_arrive_gives_its_rank_back(
+    cluster: HandlerCluster, leaves: LeaveRecorder
+):
     stores = hash_stores()
-    missing = party.guest(2, 2, stores=stores)
-    handler = dressed(party, 2, 2, stores=stores)
+    missing = cluster.node(2, 2, stores=stores)
+    handler = torchrun_handler(cluster, 2, 2, stores=stores)
     joining = missing.joins()
 
     def once_it_waits() -> None:
         joining.result(within=SOON)
-        have_arrived(dist.PrefixStore(party.register.round_id, stores.shared), 1)
+        have_arrived(dist.PrefixStore(cluster.register.round_id, stores.shared), 1)
         kill(signal.SIGINT)
 
     interrupting = Waiting(once_it_waits)
@@ -392,16 +398,16 @@ def test_who_is_interrupted_while_members_arrive_gives_its_seat_back(party: Part
     interrupting.result(within=SOON)
     eventually("the other is told", lambda: missing.handler.num_nodes_waiting() == 1, within=SOON)
     assert handler.shutdown() is True
-    assert party.register.closed is None, "it has not ended the job for the other"
+    assert cluster.register.closed is None, "it has not ended the job for the other"
 
 
-def test_a_run_that_is_closed_while_members_arrive_is_told_at_once(party: Party):
+def test_a_close_while_members_arrive_ends_the_join_at_once(cluster: HandlerCluster):
     stores = hash_stores()
-    missing = party.guest(2, 2, stores=stores)
-    handler = dressed(party, 2, 2, stores=stores)
+    missing = cluster.node(2, 2, stores=stores)
+    handler = torchrun_handler(cluster, 2, 2, stores=stores)
     joining = [missing.joins(), Waiting(handler.next_rendezvous)]
     joining[0].result(within=SOON)
-    have_arrived(dist.PrefixStore(party.register.round_id, stores.shared), 1)
+    have_arrived(dist.PrefixStore(cluster.register.round_id, stores.shared), 1)
     missing.handler.set_closed()
     with pytest.raises(torch_api.RendezvousClosedError):
         joining[1].result(within=SOON)
@@ -409,10 +415,10 @@ def test_a_run_that_is_closed_while_members_arrive_is_told_at_once(party: Party)
 
 @pytest.mark.parametrize(("is_spare", "timeouts"), [(False, [None, 300.0]), (True, [None, 600.0, 300.0])])
 def test_all_tries_share_one_join_timeout_but_the_time_as_a_spare_does_not_count(
-    party: Party, monkeypatch: pytest.MonkeyPatch, is_spare: bool, timeouts: list[float | None]
+    cluster: HandlerCluster, monkeypatch: pytest.MonkeyPatch, is_spare: bool, timeouts: list[float | None]
 ):
     asked = []
-    ours = party.guest(1, 1, join=600.0, stores=hash_stores()).handler
+    ours = cluster.node(1, 1, join=600.0, stores=hash_stores()).handler
     handler = TorchrunHandler(ours, "redis", clock=lambda: 300.0 * len(asked))
 
     def next_rendezvous(timeout: float | None = None) -> Any:

@@ -58,7 +58,7 @@ def meet(monkeypatch):
         ({"torch": "2.14.1"}, "In round 2, the version of torch differs between the nodes: 2.13.0 on a, 2.14.1 on c"),
     ],
 )
-def test_a_spare_that_differs_is_told_once_on_each_node(meet, others, warning):
+def test_a_spare_that_differs_is_logged_once_on_each_node(meet, others, warning):
     first, spare = Member("a"), Member("c", **others)
     meet(first, Member("b"))
     meet(first, spare)
@@ -75,7 +75,7 @@ def test_unequal_nodes_and_a_range_get_no_warning(meet):
     assert not any(member.warnings for member in (*fixed, *elastic))
 
 
-def test_a_stale_copy_of_the_script_is_told_and_its_repair_is_not(meet):
+def test_a_stale_copy_of_the_script_is_logged_and_its_repair_is_not(meet):
     first, stale = Member("a"), Member("b")
     stale.script.checksum = "0ld0"
     meet(first, stale)
@@ -87,7 +87,7 @@ def test_a_stale_copy_of_the_script_is_told_and_its_repair_is_not(meet):
 
 @pytest.mark.parametrize("nodes", [1, 2])
 @pytest.mark.parametrize(("checksum", "warnings"), [("bbbb", 1), ("", 0)], ids=["edited", "unknown"])
-def test_a_script_that_was_edited_before_a_restart_is_told(meet, nodes, checksum, warnings):
+def test_a_script_that_was_edited_before_a_restart_is_logged(meet, nodes, checksum, warnings):
     members = [Member(host) for host in "ab"[:nodes]]
     meet(*members)
     for member in members:

@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 from rdzv_testing.suite import Waiting, eventually
 
-from tests.engine.runtime.party import SOON, Party, Stores
+from tests.engine.runtime.handlers import SOON, HandlerCluster, Stores
 
 if importlib.util.find_spec("torch") is not None:
     import torch.distributed as dist
@@ -24,10 +24,10 @@ pytestmark = pytest.mark.needs_torch
 
 
 @pytest.fixture
-def party() -> Iterator[Party]:
-    party = Party()
-    yield party
-    party.end()
+def cluster() -> Iterator[HandlerCluster]:
+    cluster = HandlerCluster()
+    yield cluster
+    cluster.end()
 
 
 @pytest.fixture
@@ -75,7 +75,7 @@ def test_if_rank_0_has_gone_nobody_waits():
 
 
 @pytest.mark.usefixtures("_patient")
-def test_torchs_agents_restart_together_for_a_newcomer_and_at_once_for_a_member_that_is_back(party: Party):
+def test_torchs_agents_restart_together_for_a_newcomer_and_at_once_for_a_member_that_is_back(cluster: HandlerCluster):
     class HashStores(Stores):
         shared = dist.HashStore()
 
@@ -83,21 +83,21 @@ def test_torchs_agents_restart_together_for_a_newcomer_and_at_once_for_a_member_
             return dist.PrefixStore(assignment.round_id, self.shared)
 
     stores = HashStores()
-    guests = [party.guest(2, 3, stores=stores, last_call_timeout=0.1) for _ in range(3)]
-    first, second, newcomer = (TorchrunHandler(guest.handler, "redis") for guest in guests)
+    nodes = [cluster.node(2, 3, stores=stores, last_call_timeout=0.1) for _ in range(3)]
+    first, second, newcomer = (TorchrunHandler(node.handler, "redis") for node in nodes)
     joining = [Waiting(agent.next_rendezvous) for agent in (first, second)]
     assert {waiting.result(within=SOON).world_size for waiting in joining} == {2}
 
     joining = [Waiting(newcomer.next_rendezvous)]
-    for guest in guests[:2]:
-        party.until("it is told of the newcomer", guest.handler.num_nodes_waiting)
+    for node in nodes[:2]:
+        cluster.until("it is told of the newcomer", node.handler.num_nodes_waiting)
     asking = Waiting(first.num_nodes_waiting)
-    have_been_told(dist.PrefixStore(party.register.round_id, stores.shared), 1)
+    have_been_told(dist.PrefixStore(cluster.register.round_id, stores.shared), 1)
     assert asking.blocks()
     assert [second.num_nodes_waiting(), asking.result(within=SOON)] == [1, 1]
     joining += [Waiting(agent.next_rendezvous) for agent in (first, second)]
     assert {waiting.result(within=SOON).world_size for waiting in joining} == {3}
 
     joining = [Waiting(first.next_rendezvous)]  # its worker has failed
-    party.until("the others are told", guests[1].handler.num_nodes_waiting)
+    cluster.until("the others are told", nodes[1].handler.num_nodes_waiting)
     assert Waiting(second.num_nodes_waiting).result(within=SOON) == 1

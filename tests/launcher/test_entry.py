@@ -23,7 +23,7 @@ from rdzv_core.endpoint import parse_endpoint
 from rdzv_core.events import JoinGivenUp
 from rdzv_core.options import OptionError
 from rdzv_engine.runtime.handler import DynamicRendezvousHandler
-from tests.engine.runtime.party import SOON, Stores
+from tests.engine.runtime.handlers import SOON, Stores
 
 if importlib.util.find_spec("torch") is not None:
     from torch.distributed.elastic import events as torch_events
@@ -97,7 +97,7 @@ def test_the_entry_hands_on_what_torch_was_given(monkeypatch: pytest.MonkeyPatch
     assert handler.get_backend() == "redis"
 
 
-def test_a_backend_that_cannot_be_made_is_told_in_torchs_class(monkeypatch: pytest.MonkeyPatch):
+def test_a_backend_that_cannot_be_created_raises_torchs_class(monkeypatch: pytest.MonkeyPatch):
     class Broken:
         def create_handler(self, params: Any) -> Any:
             raise errors.RendezvousConnectionError("python-etcd is not installed.")
@@ -300,6 +300,6 @@ def test_loglevel_is_heard(level: str, seen: bool):
     assert ("hello" in log_of(SPEAK, LOGLEVEL=level)) is seen
 
 
-def test_who_has_configured_logging_keeps_it():
+def test_a_program_keeps_its_own_logging_configuration():
     assert log_of("logging.basicConfig(level='INFO', format='mine: %(message)s')\n" + SPEAK) == "mine: hello\n"
     assert log_of("logging.basicConfig(level='ERROR')\n" + SPEAK) == ""

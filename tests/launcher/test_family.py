@@ -9,7 +9,7 @@ import pytest
 
 from rdzv_launcher.proc import processes
 from rdzv_launcher.proc.family import Family
-from tests.launcher.puppets import SHELL, await_end, await_state, end
+from tests.launcher.scripted import SHELL, await_end, await_state, end
 
 pytestmark = pytest.mark.usefixtures("orphans")
 
@@ -38,8 +38,8 @@ def found(first: int) -> Family:
 
 
 @pytest.mark.usefixtures("either_kernel")
-def test_it_has_all_descendants_and_no_stranger(puppet):
-    worker, _stranger = puppet(*SHELL), puppet()
+def test_it_has_all_descendants_and_no_stranger(start_process):
+    worker, _stranger = start_process(*SHELL), start_process()
     child, daemon = worker.fork(), worker.fork("first=os.setsid")
     family = found(worker.process.pid)
     assert set(family.living) == {worker.process.pid, worker.pid, child, daemon}
@@ -48,16 +48,16 @@ def test_it_has_all_descendants_and_no_stranger(puppet):
     assert family.pythons() == [worker.pid]
 
 
-def test_a_child_of_another_thread_is_found(puppet):
-    worker = puppet()
+def test_a_child_of_another_thread_is_found(start_process):
+    worker = start_process()
     worker.do("import _thread, _queue; pids = _queue.SimpleQueue()")
     worker.do("_thread.start_new_thread(lambda: (pids.put(fork()), wait()), ())")
     assert worker.own(worker.get("pids.get()")) in found(worker.pid).living
 
 
 @pytest.mark.usefixtures("either_kernel")
-def test_an_orphan_is_found_although_no_look_has_seen_it_before(puppet):
-    worker, other = puppet(), puppet()
+def test_an_orphan_is_found_although_no_look_has_seen_it_before(start_process):
+    worker, other = start_process(), start_process()
     family, child, _ = Family(worker.pid), worker.fork(), other.fork()
     for parent in (worker, other):
         parent.process.kill()
@@ -66,25 +66,25 @@ def test_an_orphan_is_found_although_no_look_has_seen_it_before(puppet):
     assert family.attached == [child]
 
 
-def test_a_function_in_the_session_of_its_launcher_gets_none_of_the_other_children(puppet):
-    worker, _sibling = puppet(new_session=False), puppet(new_session=False)
+def test_a_function_in_the_session_of_its_launcher_gets_none_of_the_other_children(start_process):
+    worker, _sibling = start_process(new_session=False), start_process(new_session=False)
     child = worker.fork()
     assert set(found(worker.pid).attached) == {worker.pid, child}
 
 
-def test_a_look_reads_nothing_of_other_processes(puppet, monkeypatch):
+def test_a_look_reads_nothing_of_other_processes(start_process, monkeypatch):
     if not processes.kernel_lists_children():
         pytest.skip("this kernel has no lists of children")
-    worker, read, paths = puppet(), processes.read, []
-    puppet().fork()
+    worker, read, paths = start_process(), processes.read, []
+    start_process().fork()
     monkeypatch.setattr(processes, "count_threads", lambda pid: 1)  # earlier tests may have left many in this process
     monkeypatch.setattr(processes, "read", lambda path: paths.append(path) or read(path))
     found(worker.pid)
     assert {int(path.partition("/")[0]) for path in paths} == {os.getpid(), worker.pid}
 
 
-def test_a_process_that_has_got_the_id_of_a_member_is_not_signalled_and_is_no_member(puppet):
-    stranger = puppet()
+def test_a_process_that_has_got_the_id_of_a_member_is_not_signalled_and_is_no_member(start_process):
+    stranger = start_process()
     family = Family(stranger.pid)
     family.members[stranger.pid] = family.members[stranger.pid]._replace(started=1)
     family.kill()
@@ -96,14 +96,14 @@ def test_a_process_that_has_got_the_id_of_a_member_is_not_signalled_and_is_no_me
 
 
 @pytest.mark.parametrize("wrapper", ["timeout 600", "setsid"])
-def test_a_kill_reaches_a_program_in_a_group_of_its_own(puppet, wrapper):
-    worker = puppet("sh", "-c", f'{wrapper} "$@"; true', "sh")
+def test_a_kill_reaches_a_program_in_a_group_of_its_own(start_process, wrapper):
+    worker = start_process("sh", "-c", f'{wrapper} "$@"; true', "sh")
     found(worker.process.pid).kill()
     await_end(worker.process.pid, worker.pid)
 
 
-def test_a_program_in_a_session_of_its_own_is_attached_once_it_is_included(puppet):
-    worker = puppet(*SHELL, "setsid")
+def test_a_program_in_a_session_of_its_own_is_attached_once_it_is_included(start_process):
+    worker = start_process(*SHELL, "setsid")
     family, loader = found(worker.process.pid), worker.fork()
     assert family.attached == [worker.process.pid]
     family.include(worker.pid)
@@ -112,8 +112,8 @@ def test_a_program_in_a_session_of_its_own_is_attached_once_it_is_included(puppe
     assert set(family.attached) == {worker.process.pid, worker.pid, loader}
 
 
-def test_the_heir_is_the_child_of_the_launcher_above_the_program(puppet):
-    worker = puppet(*SHELL)
+def test_the_heir_is_the_child_of_the_launcher_above_the_program(start_process):
+    worker = start_process(*SHELL)
     program = worker.fork()
     family = found(worker.process.pid)
     assert family.heir(program) == worker.process.pid
@@ -123,38 +123,38 @@ def test_the_heir_is_the_child_of_the_launcher_above_the_program(puppet):
     assert family.heir(program) == program
 
 
-def test_a_zombie_is_a_member_that_does_not_live(puppet):
-    worker = puppet()
+def test_a_zombie_is_a_member_that_does_not_live(start_process):
+    worker = start_process()
     end(child := worker.fork())
     family = found(worker.pid)
     assert (set(family.members), family.living) == ({worker.pid, child}, [worker.pid])
 
 
-def test_a_process_lives_while_one_of_its_threads_does(puppet):
-    worker = puppet()
+def test_a_process_lives_while_one_of_its_threads_does(start_process):
+    worker = start_process()
     worker.tell("import _thread, ctypes; _thread.start_new_thread(wait, ()); ctypes.CDLL(None).pthread_exit(0)")
     await_state(worker.pid, "Z")
     assert found(worker.pid).living == [worker.pid]
 
 
-def test_any_name_of_a_process_can_be_read(puppet):
-    worker = puppet()
+def test_any_name_of_a_process_can_be_read(start_process):
+    worker = start_process()
     worker.do(r"with open('/proc/self/comm', 'wb') as file: file.write(b'a) Z (\xff')")
     assert processes.stat(worker.pid)[:3] == ("a) Z (\ufffd", "S", os.getpid())
 
 
 @pytest.mark.usefixtures("either_kernel")
-def test_a_thread_is_no_member(puppet):
-    worker = puppet(*SHELL)
+def test_a_thread_is_no_member(start_process):
+    worker = start_process(*SHELL)
     worker.do("import _thread; _thread.start_new_thread(wait, ())")
     assert set(found(worker.process.pid).members) == {worker.process.pid, worker.pid}
 
 
 @pytest.mark.parametrize(("threads", "reads_each_thread"), [(10, True), (100, False)])
 def test_children_come_from_the_hosts_processes_if_those_are_fewer_than_the_threads(
-    puppet, monkeypatch, threads, reads_each_thread
+    start_process, monkeypatch, threads, reads_each_thread
 ):
-    worker, paths = puppet(), []
+    worker, paths = start_process(), []
     child = worker.fork()
     worker.do(f"import _thread, time; [_thread.start_new_thread(time.sleep, (600,)) for _ in range({threads})]")
     read, list_numbers = processes.read, processes.list_numbers

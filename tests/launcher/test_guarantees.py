@@ -21,7 +21,7 @@ from rdzv_launcher.watchers.interface import Scene
 from rdzv_launcher.worker.board import Slot
 from rdzv_launcher.worker.notes import Note
 from rdzv_launcher.worker.samples import Awaited, Gap, Sample, Stage
-from tests.engine.machine.test_causes import members
+from tests.engine.machine.reports import members
 from tests.launcher.scenes import begun, unsaid
 
 TIMEOUT, LIMIT, LOOK = 30, 80, 10
@@ -30,34 +30,51 @@ UNSEEN = ("no sample", "no counters", "exec", "wrapper", "wrapper with torch")
 SEEDS = range(150)
 
 
-class Worker:
+class RandomWorker:
     """A program, perhaps below a shell, with any descendants. ``unseen`` is why its counts cannot be read."""
 
-    def __init__(self, job: Job, rank: int, *, moves: bool, unseen: str) -> None:
-        self._job, self._moves, self._unseen, chance = job, moves, unseen, job.chance
+    def __init__(self, job: RandomJob, rank: int, *, moves: bool, unseen: str) -> None:
+        self._job = job
+        self._moves = moves
+        self._unseen = unseen
+        chance = job.chance
+
         first = job.start(0, chance.choice(["sh", "python"]))
         self._pid = first if job.stats[first].name == "python" else job.start(first, "python")
         stage = Stage.JOINED if moves else chance.choice([Stage.HAS_TORCH, Stage.JOINED])
         self._stage = {"wrapper": Stage.STARTED, "wrapper with torch": Stage.HAS_TORCH}.get(unseen, stage)
-        names, tree = ["python", "sh", *["python that trains"] * (self._stage is Stage.JOINED)], [self._pid]
-        for _ in range(chance.randrange(4)):
-            tree.append(job.start(chance.choice(tree), chance.choice(names), is_fork=chance.random() < 0.5))
-        if "wrapper" in unseen:
-            job.start(chance.choice(tree), "python" if unseen == "wrapper" else "python that trains")
+        self._start_descendants()
+
         if not moves:
             job.stats[self._pid] = job.stats[self._pid]._replace(state=chance.choice("SSRDT"))
         self._is_mute = unseen == "exec" or (not moves and chance.random() < 0.3)
         self._has_recorder = self._stage is not Stage.JOINED or chance.random() < 0.9
+
         self._sample: Sample | None = None
         memory = SimpleNamespace(
             slots=lambda _: (Slot(), Note()), read_sample=self._read, was_dropped_by=lambda _: unseen == "exec"
         )
         self.sampler = sampler.WorkerSampler(rank, first, memory, OPTIONS)
 
+    def _start_descendants(self) -> None:
+        chance = self._job.chance
+        names = ["python", "sh"]
+        if self._stage is Stage.JOINED:
+            names.append("python that trains")
+
+        tree = [self._pid]
+        for _ in range(chance.randrange(4)):
+            tree.append(self._job.start(chance.choice(tree), chance.choice(names), is_fork=chance.random() < 0.5))
+
+        if "wrapper" in self._unseen:  # the real program is one of them
+            self._job.start(chance.choice(tree), "python" if self._unseen == "wrapper" else "python that trains")
+
     def _read(self, _: int) -> Sample | None:
         if self._unseen == "no sample" or (self._is_mute and self._sample):
             return self._sample
-        chance, now = self._job.chance, self._job.now
+
+        chance = self._job.chance
+        now = self._job.now
         counted = now if self._moves and not self._unseen else 1
         counts = {"0g": counted + self._pid % 2} if self._stage is Stage.JOINED else {}
         awaited = [Awaited.UNKNOWN, Awaited.TASK] if self._unseen else list(Awaited)
@@ -65,20 +82,23 @@ class Worker:
             *(self._pid, now, counted, now if chance.random() < self._job.noise else 1, counts),
             pending=[*counts][: chance.randrange(2)],
             is_readable=self._unseen != "no counters" and self._has_recorder,
-            gaps=[Gap.SEQUENCE_NUMBERS] * (self._unseen == "no counters"),
+            gaps=[Gap.SEQUENCE_NUMBERS] if self._unseen == "no counters" else [],
             stage=self._stage,
             awaited=chance.choice(awaited),
         )
         return self._sample
 
 
-class Job:
+class RandomJob:
     """Two to four workers on one or two nodes. If it ``moves``, one worker does, whether that can be seen or not."""
 
     def __init__(self, seed: int, patch: pytest.MonkeyPatch, *, moves: bool, is_readable: bool) -> None:
         chance = self.chance = Random(seed)
         self.stats: dict[int, Stat] = {}
-        self.now, self.noise, stats = 1, chance.choice([0, 0, 0.1, 1]), self.stats
+        self.now = 1
+        self.noise = chance.choice([0, 0, 0.1, 1])  # how likely a sign of work is that means nothing
+
+        stats = self.stats
         missing = tuple(source for source in Source if source is not Source.PROC and chance.random() < 0.1)
         patch.setattr(sources, "missing", lambda: missing)
         patch.setattr(processes, "stat", stats.get)
@@ -88,9 +108,13 @@ class Job:
         patch.setattr(processes, "is_python", lambda pid: "python" in stats[pid].name)
         patch.setattr(processes, "trains", lambda pid: "trains" in stats[pid].name)
         patch.setattr(sampler, "read_threads", lambda pids: {pid: self._thread(pid) for pid in pids})
+
         ways = [""] * 10 + ([] if is_readable else [*UNSEEN])
-        ranks, nodes = range(chance.randint(2, 4)), chance.randint(1, 2)
-        workers = [Worker(self, rank, moves=moves and not rank, unseen=chance.choice(ways)).sampler for rank in ranks]
+        ranks = range(chance.randint(2, 4))
+        nodes = chance.randint(1, 2)
+        workers = [
+            RandomWorker(self, rank, moves=moves and not rank, unseen=chance.choice(ways)).sampler for rank in ranks
+        ]
         self._nodes = [(begun(Hangs, **OPTIONS), workers[node::nodes], {}) for node in range(nodes)]
 
     def start(self, parent: int, name: str, *, is_fork: bool = False) -> int:
@@ -129,5 +153,5 @@ def test_whatever_the_workers_do(moves, is_readable, seconds, verdicts):
     seeds = {}
     for seed in SEEDS:
         with pytest.MonkeyPatch.context() as patch:
-            seeds.setdefault(Job(seed, patch, moves=moves, is_readable=is_readable).verdict_at(seconds), seed)
+            seeds.setdefault(RandomJob(seed, patch, moves=moves, is_readable=is_readable).verdict_at(seconds), seed)
     assert seeds.keys() == verdicts, f"the first seed of each verdict: {seeds}"

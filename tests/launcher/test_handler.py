@@ -8,8 +8,8 @@ import signal
 import pytest
 from rdzv_testing.suite import Waiting
 
-from tests.engine.runtime.party import SOON, Party
-from tests.launcher.parts import dressed, hash_stores
+from tests.engine.runtime.handlers import SOON, HandlerCluster
+from tests.launcher.parts import hash_stores, torchrun_handler
 
 if importlib.util.find_spec("torch") is not None:
     import torch.distributed as dist
@@ -48,14 +48,14 @@ def test_the_exception_in_flight_is_the_reason_of_a_shutdown(make, outcome: str 
     assert words in reason
 
 
-def test_torch_gets_its_own_classes(party: Party):
-    handler = dressed(party, 1, 1, stores=hash_stores())
+def test_torch_gets_its_own_classes(cluster: HandlerCluster):
+    handler = torchrun_handler(cluster, 1, 1, stores=hash_stores())
     info = handler.next_rendezvous()
     assert isinstance(handler, torch_api.RendezvousHandler)
     assert isinstance(info, torch_api.RendezvousInfo)
     assert isinstance(info.bootstrap_store_info, torch_api.RendezvousStoreInfo)
     assert (info.rank, info.world_size) == (0, 1)
-    assert info.bootstrap_store_info.master_port == party.register.bootstrap.port
+    assert info.bootstrap_store_info.master_port == cluster.register.bootstrap.port
     assert isinstance(info.store, dist.Store)
     assert (handler.get_backend(), handler.get_run_id(), handler.use_agent_store) == ("redis", "job-7", True)
     assert (handler.num_nodes_waiting(), handler.is_closed()) == (0, False)
@@ -63,11 +63,11 @@ def test_torch_gets_its_own_classes(party: Party):
     assert handler.is_closed()
 
 
-def test_torch_gets_its_own_errors(party: Party):
+def test_torch_gets_its_own_errors(cluster: HandlerCluster):
     with pytest.raises(torch_api.RendezvousTimeoutError, match="did not complete"):
-        dressed(party, 2, 2, join=0.2).next_rendezvous()
-    party.store.cut()
-    cut_off = dressed(party, 1, 1, join=0.2, close_timeout=0.2)
+        torchrun_handler(cluster, 2, 2, join=0.2).next_rendezvous()
+    cluster.store.cut()
+    cut_off = torchrun_handler(cluster, 1, 1, join=0.2, close_timeout=0.2)
     for call in (cut_off.next_rendezvous, cut_off.set_closed, cut_off.is_closed):
         with pytest.raises(torch_api.RendezvousConnectionError, match="could not be reached"):
             call()
@@ -93,29 +93,29 @@ def run_and_shut_down(handler: TorchrunHandler, error: BaseException | None) -> 
         (lambda: RuntimeError("of the launcher"), None),
     ],
 )
-def test_a_shutdown_closes_the_run_only_if_its_reason_ends_the_job(party: Party, make, outcome: str | None):
-    handler, error = dressed(party, 1, 1, stores=hash_stores()), make()
+def test_a_shutdown_closes_the_run_only_if_its_reason_ends_the_job(cluster: HandlerCluster, make, outcome: str | None):
+    handler, error = torchrun_handler(cluster, 1, 1, stores=hash_stores()), make()
     if error is None:
         run_and_shut_down(handler, error)
     else:
         with pytest.raises(type(error)):
             run_and_shut_down(handler, error)
-    closed = party.register.closed
+    closed = cluster.register.closed
     assert (closed.outcome if closed else None) == outcome
-    assert not party.records
+    assert not cluster.records
 
 
-def test_a_shutdown_never_raises(party: Party, caplog, monkeypatch: pytest.MonkeyPatch):
-    handler = dressed(party, 1, 1, stores=hash_stores())
+def test_a_shutdown_never_raises(cluster: HandlerCluster, caplog, monkeypatch: pytest.MonkeyPatch):
+    handler = torchrun_handler(cluster, 1, 1, stores=hash_stores())
     handler.next_rendezvous()
     monkeypatch.setattr(handler._handler, "end", lambda *args, **kwargs: 1 / 0)
     assert handler.shutdown() is False
     assert "the others notice after the keep-alive TTL" in caplog.text
 
 
-def test_a_shutdown_is_over_in_seconds_when_the_store_is_away(party: Party, monkeypatch: pytest.MonkeyPatch):
+def test_a_shutdown_is_over_in_seconds_when_the_store_is_away(cluster: HandlerCluster, monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setattr(leaving, "SHUTDOWN_SECONDS", 0.2)
-    handler = dressed(party, 1, 1, stores=hash_stores(), close_timeout=600.0)
+    handler = torchrun_handler(cluster, 1, 1, stores=hash_stores(), close_timeout=600.0)
     handler.next_rendezvous()
-    party.store.cut()
+    cluster.store.cut()
     assert Waiting(handler.shutdown).result(within=SOON) is False

@@ -22,7 +22,7 @@ from rdzv_core.options.plugins import PLUGIN_OF
 from rdzv_core.registry import rendezvous_handler_registry
 from rdzv_launcher.launch.ignored import describe_ignored
 from tests.jobs.launcher import python_path
-from tests.repo.test_imports import brought_by
+from tests.repo.imports import brought_by
 
 pytestmark = pytest.mark.needs_torch
 

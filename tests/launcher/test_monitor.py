@@ -18,12 +18,12 @@ from rdzv_launcher.sampling.monitor import Monitor, create_watchers
 from rdzv_launcher.watchers.interface import Action, Emit, Round, Say, Scene, Watcher
 from rdzv_launcher.worker import board
 from rdzv_launcher.worker.samples import VARIABLE, Awaited, Sample, find_samples
-from tests.launcher.puppets import await_state, end
 from tests.launcher.scenes import OPTIONS
+from tests.launcher.scripted import await_state, end
 
 
 @pytest.fixture
-def create(monkeypatch, puppet, whole_stacks):
+def create(monkeypatch, start_process, whole_stacks):
     """Returns a monitor with these options, and its handler."""
     monkeypatch.setenv("TORCHELASTIC_RUN_ID", "job")
     with ExitStack() as stack:
@@ -41,7 +41,7 @@ def reported(handler: Mock, kind: type) -> list[Any]:
     return [call.args[0] for call in handler.report_workers.call_args_list if isinstance(call.args[0], kind)]
 
 
-def test_a_new_watcher_needs_only_its_place_in_the_list(create, puppet, monkeypatch, caplog):
+def test_a_new_watcher_needs_only_its_place_in_the_list(create, start_process, monkeypatch, caplog):
     heard = []
 
     class New(Watcher):
@@ -57,7 +57,7 @@ def test_a_new_watcher_needs_only_its_place_in_the_list(create, puppet, monkeypa
 
     monkeypatch.setattr(watchers, "BUILT_IN", (*watchers.BUILT_IN, New))
     monitor, handler = create()
-    worker = puppet(rank=5)
+    worker = start_process(rank=5)
     monitor.begin(Round(number=3), {5: worker.pid})
     worker.do("worker.progress(7, work=0.5)")
     monitor.check(1)
@@ -68,8 +68,8 @@ def test_a_new_watcher_needs_only_its_place_in_the_list(create, puppet, monkeypa
 
 
 @pytest.mark.parametrize(("why", "hangs_at"), [("nothing", 101), ("suspension", 160), ("notice", 159)])
-def test_the_time_of_a_suspension_or_a_notice_does_not_count_towards_a_hang(create, puppet, why, hangs_at):
-    (monitor, handler), worker = create(hang_timeout=100.0), puppet()
+def test_the_time_of_a_suspension_or_a_notice_does_not_count_towards_a_hang(create, start_process, why, hangs_at):
+    (monitor, handler), worker = create(hang_timeout=100.0), start_process()
     monitor.begin(Round(), {0: worker.pid})
     find_samples().write(0, Sample(worker.pid, 1.0, 1.0, 1.0, {"0g": 7}, []))
     for now in range(1, 200):
@@ -82,10 +82,10 @@ def test_the_time_of_a_suspension_or_a_notice_does_not_count_towards_a_hang(crea
 
 
 @pytest.mark.parametrize(("busy_share", "finds_hang"), [(1.0, True), (0.1, False)], ids=["it works", "it is suspended"])
-def test_the_launchers_own_work_is_no_suspension(create, puppet, monkeypatch, busy_share, finds_hang):
+def test_the_launchers_own_work_is_no_suspension(create, start_process, monkeypatch, busy_share, finds_hang):
     now = 0
     monkeypatch.setattr(processes, "read_own_busy_time", lambda: busy_share * now)
-    (monitor, handler), worker = create(hang_timeout=100.0), puppet()
+    (monitor, handler), worker = create(hang_timeout=100.0), start_process()
     monitor.begin(Round(), {0: worker.pid})
     find_samples().write(0, Sample(worker.pid, 1.0, 1.0, 1.0, {"0g": 7}, []))
     for now in range(1, 200, 20):
@@ -93,26 +93,26 @@ def test_the_launchers_own_work_is_no_suspension(create, puppet, monkeypatch, bu
     assert bool(reported(handler, WorkersCounted)) == finds_hang
 
 
-def test_a_notice_reaches_the_workers(create, puppet):
+def test_a_notice_reaches_the_workers(create, start_process):
     monitor, handler = create()
-    monitor.begin(Round(), {0: puppet().pid})
+    monitor.begin(Round(), {0: start_process().pid})
     handler.notice = board.Notice("gpu-07 leaves", 60)
     monitor.check(1)
     assert board.find_board().notice() == handler.notice
 
 
-def test_without_exit_statuses_a_worker_has_exited_when_its_process_has_gone(create, puppet):
-    (monitor, _), pids = create(), {0: puppet().pid, 1: puppet().pid, 2: 0}
+def test_without_exit_statuses_a_worker_has_exited_when_its_process_has_gone(create, start_process):
+    (monitor, _), pids = create(), {0: start_process().pid, 1: start_process().pid, 2: 0}
     monitor.begin(Round(), pids)
     end(pids[1])
     monitor.find_exits(1)
     assert [sampler.signs.has_exited for sampler in monitor.samplers.values()] == [False, True, False]
 
 
-def test_the_stacks_of_stalled_workers_are_logged_and_reported_once(create, puppet, tmp_path, caplog):
+def test_the_stacks_of_stalled_workers_are_logged_and_reported_once(create, start_process, tmp_path, caplog):
     (tmp_path / "train.py").write_text("import os\ndef step():\n    print(flush=True); float(os.read(0, 1))")
-    (monitor, handler), worker = create(stall_timeout=10.0), puppet(rank=0)
-    monitor.begin(Round(check_interval=1e9), {0: worker.pid, 1: puppet().pid})
+    (monitor, handler), worker = create(stall_timeout=10.0), start_process(rank=0)
+    monitor.begin(Round(check_interval=1e9), {0: worker.pid, 1: start_process().pid})
     worker.tell("import train; worker.progress(1); worker.progress(2); train.step()")
     worker.process.stdout.readline()
     monitor.check(0)
@@ -126,10 +126,10 @@ def test_the_stacks_of_stalled_workers_are_logged_and_reported_once(create, pupp
     assert [caplog.text.count(text) for text in ("The stacks of rank 0", "Rank 1 gave no stack")] == [1, 1]
 
 
-def test_the_place_of_a_hung_dataloader_has_the_line_in_its_own_process(create, puppet, tmp_path):
+def test_the_place_of_a_hung_dataloader_has_the_line_in_its_own_process(create, start_process, tmp_path):
     (tmp_path / "data.py").write_text("import signal\ndef fetch():\n    while True: signal.pause()")
     monitor, handler = create(hang_timeout=100.0)
-    worker = puppet("env", "-u", VARIABLE, rank=0)  # so only the test writes samples
+    worker = start_process("env", "-u", VARIABLE, rank=0)  # so only the test writes samples
     monitor.begin(Round(check_interval=1e9), {0: worker.pid})
     worker.do("def _worker_loop(then): then()")
     worker.do("import data")
@@ -143,10 +143,10 @@ def test_the_place_of_a_hung_dataloader_has_the_line_in_its_own_process(create, 
     assert position.where.endswith("waiting for a DataLoader in fetch (data.py:3)")
 
 
-def test_without_shared_memory_the_workers_seem_silent(create, puppet, monkeypatch, caplog):
+def test_without_shared_memory_the_workers_seem_silent(create, start_process, monkeypatch, caplog):
     monkeypatch.setattr(board, "share_memory", Mock(side_effect=OSError("no memory")))
     monitor, handler = create(stall_timeout=10.0)
-    monitor.begin(Round(), {0: puppet().pid})
+    monitor.begin(Round(), {0: start_process().pid})
     monitor.check(11)
     assert reported(handler, WorkersStalled) == [WorkersStalled(None, silent=True)]
     assert "Cannot share memory" in caplog.text

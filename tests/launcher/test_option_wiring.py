@@ -42,7 +42,7 @@ from rdzv_launcher.rules.signs import Signs
 from rdzv_launcher.supervisor.supervision import FAILURE_PATIENCE
 from rdzv_launcher.watchers.hangs import limit_without_steps
 from rdzv_launcher.worker.board import Sigterm
-from tests.engine.runtime.party import SOON
+from tests.engine.runtime.handlers import SOON
 from tests.launcher.parts import hash_stores
 from tests.launcher.scenes import said, scene
 from tests.wiring import OPTIONS, Row, options_read_by, require_rows, shell

@@ -11,7 +11,7 @@ import pytest
 from rdzv_launcher.proc import processes
 from rdzv_launcher.proc.family import Family
 from rdzv_launcher.proc.orphans import UNCLAIMED_SECONDS, Orphans
-from tests.launcher.puppets import await_end, end
+from tests.launcher.scripted import await_end, end
 
 
 def is_subreaper() -> bool:
@@ -19,7 +19,7 @@ def is_subreaper() -> bool:
     return bool(answer.value)
 
 
-@pytest.mark.usefixtures("puppet")
+@pytest.mark.usefixtures("start_process")
 def test_a_launcher_adopts_until_it_leaves_and_a_program_that_did_so_before_goes_on():
     with closing(Orphans(owns_process=False)):
         Orphans(owns_process=False).close()
@@ -27,8 +27,8 @@ def test_a_launcher_adopts_until_it_leaves_and_a_program_that_did_so_before_goes
     assert not is_subreaper()
 
 
-def test_an_orphan_is_reaped_when_it_has_ended_unless_somebody_awaits_it(puppet, orphans):
-    worker = puppet()
+def test_an_orphan_is_reaped_when_it_has_ended_unless_somebody_awaits_it(start_process, orphans):
+    worker = start_process()
     child, awaited = worker.fork(), worker.fork()
     end(worker.pid)
     orphans.reap(0, [], [])
@@ -41,8 +41,8 @@ def test_an_orphan_is_reaped_when_it_has_ended_unless_somebody_awaits_it(puppet,
 
 
 @pytest.mark.parametrize("new_session", [True, False], ids=["a daemon", "a child of a function"])
-def test_an_orphan_that_looks_like_an_own_child_is_reaped_if_its_family_knows_it(puppet, orphans, new_session):
-    worker = puppet(new_session=new_session)
+def test_an_orphan_that_looks_like_an_own_child_is_reaped_if_its_family_knows_it(start_process, orphans, new_session):
+    worker = start_process(new_session=new_session)
     family, child = Family(worker.pid), worker.fork("first=os.setsid" * new_session)
     family.look()
     end(worker.pid)
@@ -53,8 +53,10 @@ def test_an_orphan_that_looks_like_an_own_child_is_reaped_if_its_family_knows_it
 
 
 @pytest.mark.parametrize("new_session", [True, False])
-def test_a_program_that_uses_the_agent_as_a_library_keeps_the_status_of_its_own_children(puppet, orphans, new_session):
-    own = puppet(new_session=new_session)
+def test_a_program_that_uses_the_agent_as_a_library_keeps_the_status_of_its_own_children(
+    start_process, orphans, new_session
+):
+    own = start_process(new_session=new_session)
     own.tell("os._exit(7)")
     await_end(own.pid)
     for now in (0, 1e6):
@@ -62,9 +64,9 @@ def test_a_program_that_uses_the_agent_as_a_library_keeps_the_status_of_its_own_
     assert own.process.wait() == 7
 
 
-def test_torchrun_reaps_any_child_that_nobody_has_claimed_for_long(puppet):
+def test_torchrun_reaps_any_child_that_nobody_has_claimed_for_long(start_process):
     with closing(Orphans(owns_process=True)) as orphans:
-        end(child := puppet().pid)
+        end(child := start_process().pid)
         is_left = []
         for now in (0, UNCLAIMED_SECONDS - 1, UNCLAIMED_SECONDS):
             orphans.reap(now, [], [])

@@ -10,7 +10,7 @@ from rdzv_launcher.watchers.hangs import Hangs
 from rdzv_launcher.watchers.interface import Round
 from rdzv_launcher.watchers.stalls import Stalls
 from rdzv_launcher.worker.samples import Awaited
-from tests.engine.node.test_drains import Run
+from tests.engine.node.story_player import FailingRun
 from tests.launcher.scenes import begun, scene, unsaid
 
 TIMEOUT = 100
@@ -22,8 +22,8 @@ def loads(at: float, collectives: int = 0, **more: float) -> Signs:
     return Signs(ran=at, awaited=Awaited.LOADER, **counts, **more)
 
 
-def hang(run: Run, workers: list[Signs]) -> float:
-    """Play one round. Return the seconds that count as lost."""
+def hang(run: FailingRun, workers: list[Signs]) -> float:
+    """StoryPlayer one round. Return the seconds that count as lost."""
     node, now = run.nodes["a"], max(signs.ran for signs in workers) + TIMEOUT
     seen = scene(now, *workers, round=Round(world=len(workers)))
     stalls, hangs = (begun(kind, hang_timeout=TIMEOUT) for kind in (Stalls, Hangs))
@@ -48,10 +48,10 @@ def hang(run: Run, workers: list[Signs]) -> float:
     ],
 )
 def test_a_job_that_works_for_a_minute_before_each_hang_goes_on_and_loses_only_the_standstill(workers):
-    run = Run("a", "max_hung_rounds=5")
+    run = FailingRun("a", "max_hung_rounds=5")
     for number in range(7):
         assert hang(run, workers(number)) == TIMEOUT
-        assert run.hall.register.closed is None
+        assert run.cluster.register.closed is None
 
 
 @pytest.mark.parametrize(
@@ -63,8 +63,8 @@ def test_a_job_that_works_for_a_minute_before_each_hang_goes_on_and_loses_only_t
     ],
 )
 def test_five_hangs_without_progress_end_a_job(workers, rounds):
-    run = Run("a", "max_hung_rounds=5")
+    run = FailingRun("a", "max_hung_rounds=5")
     for _ in range(rounds):
-        assert run.hall.register.closed is None
+        assert run.cluster.register.closed is None
         hang(run, workers)
-    assert run.hall.register.closed.reason.endswith("reported steps would show that")
+    assert run.cluster.register.closed.reason.endswith("reported steps would show that")

@@ -21,8 +21,8 @@ from rdzv_launcher.sampling import sampler as sampling
 from rdzv_launcher.sampling.sampler import WorkerSampler
 from rdzv_launcher.worker import board
 from rdzv_launcher.worker.samples import VARIABLE, Awaited, Gap, Sample, Stage, find_samples
-from tests.launcher.puppets import OBEYS, SHELL, Puppet, await_state, end
 from tests.launcher.scenes import OPTIONS
+from tests.launcher.scripted import PROGRAM, SHELL, ScriptedProcess, await_state, end
 
 TIMEOUT = 100.0
 
@@ -30,7 +30,7 @@ TIMEOUT = 100.0
 class Watched:
     """A worker and its sampler."""
 
-    def __init__(self, worker: Puppet, sampler: WorkerSampler) -> None:
+    def __init__(self, worker: ScriptedProcess, sampler: WorkerSampler) -> None:
         self.worker, self.sampler = worker, sampler
 
     def look(self, now: float) -> Signs:
@@ -52,10 +52,10 @@ class Watched:
 
 
 @pytest.fixture
-def watch(share, puppet) -> Callable[..., Watched]:
+def watch(share, start_process) -> Callable[..., Watched]:
     def watch(*wrapper: str, rank: int | None = None, hang_timeout: float | None = TIMEOUT) -> Watched:
         memory = share(hang_timeout=hang_timeout)
-        worker = puppet(*wrapper, rank=rank)
+        worker = start_process(*wrapper, rank=rank)
         if hang_timeout and rank is None:  # as a worker that writes its own samples
             worker.do(f"samples = open(os.environ[{VARIABLE!r}].partition(':')[0])")
         return Watched(worker, WorkerSampler(0, worker.process.pid, memory, OPTIONS | {"hang_timeout": hang_timeout}))
@@ -213,7 +213,7 @@ def test_a_sample_from_before_an_exec_is_none(watch):
 def test_the_python_after_an_exec_is_watched_and_has_the_same_path(watch, monkeypatch, call):
     monkeypatch.setenv("PYTHONPATH", "own")
     watched = watch(rank=0)
-    watched.worker.do(f"words = [sys.executable, '-c', {'print(None, flush=True);' + OBEYS!r}]")
+    watched.worker.do(f"words = [sys.executable, '-c', {'print(None, flush=True);' + PROGRAM!r}]")
     watched.worker.do("from contextlib import suppress")
     watched.worker.do("with suppress(OSError): os." + call.format("'/no/python'"))
     assert watched.worker.get("os.popen('echo $PYTHONPATH').read()") == "own\n"

@@ -13,7 +13,7 @@ from rdzv_testing.suite import eventually
 from rdzv_launcher.proc import processes
 from rdzv_launcher.proc.saves import WINDOW, Saves
 from rdzv_launcher.proc.traffic import Bytes, Connections
-from tests.launcher.puppets import await_state
+from tests.launcher.scripted import await_state
 
 
 def saves(action: Callable[[], object], pids: list[int], connections: Connections | None = None) -> bool:
@@ -42,8 +42,8 @@ def saves(action: Callable[[], object], pids: list[int], connections: Connection
         ("pass", "sum(range(10**6))", False),
     ],
 )
-def test_what_shows_a_save(puppet, before, then, writes):
-    process = puppet()
+def test_what_shows_a_save(start_process, before, then, writes):
+    process = start_process()
     process.do(f"import tempfile; tempfile.gettempdir(); {before}" if "tempfile" in then else before)
     assert saves(lambda: process.do(then), [process.pid]) == writes
 
@@ -62,8 +62,8 @@ def test_what_shows_a_save(puppet, before, then, writes):
         ("pipe:[7]", False),
     ],
 )
-def test_which_paths_are_files(puppet, monkeypatch, path, is_file):
-    process = puppet()
+def test_which_paths_are_files(start_process, monkeypatch, path, is_file):
+    process = start_process()
 
     def open_it() -> None:
         number = process.get("os.open('model', os.O_WRONLY | os.O_CREAT)")
@@ -72,23 +72,23 @@ def test_which_paths_are_files(puppet, monkeypatch, path, is_file):
     assert saves(open_it, [process.pid]) == is_file
 
 
-def test_a_new_child_that_has_written_and_closed_its_file_saves(puppet):
-    process = puppet()
+def test_a_new_child_that_has_written_and_closed_its_file_saves(start_process):
+    process = start_process()
     pids = [process.pid]
     write = "first=lambda: os.write(os.open('model', os.O_WRONLY | os.O_CREAT | os.O_APPEND), bytes(2**20))"
     assert saves(lambda: pids.append(process.fork(write)), pids)
 
 
-def test_what_was_written_before_the_first_look_does_not_count(puppet):
-    process, watch = puppet(), Saves()
+def test_what_was_written_before_the_first_look_does_not_count(start_process):
+    process, watch = start_process(), Saves()
     process.do("with open('model', 'wb') as file: file.write(bytes(2**20))")
     watch.look([process.pid], 0.0, Connections())
     assert watch.last < 0
 
 
 @pytest.mark.parametrize(("seconds", "adds_up"), [(WINDOW / 10, True), (WINDOW, False)])
-def test_small_writes_add_up_only_within_a_short_time(puppet, seconds, adds_up):
-    process, watch = puppet(), Saves()
+def test_small_writes_add_up_only_within_a_short_time(start_process, seconds, adds_up):
+    process, watch = start_process(), Saves()
     process.do("file = os.open(os.devnull, os.O_WRONLY)")
     for number in range(5):
         watch.look([process.pid], number * seconds, Connections())
@@ -115,8 +115,8 @@ class Carrying(Connections):
         pytest.param(Bytes(10**4, 0), False, id="a heartbeat"),
     ],
 )
-def test_which_traffic_is_a_save(puppet, carried, uploads):
-    process = puppet()
+def test_which_traffic_is_a_save(start_process, carried, uploads):
+    process = start_process()
     connect = partial(process.do, "import _socket; one = _socket.socket()")
     assert saves(connect, [process.pid], Carrying(process.pid, carried)) == uploads
 
@@ -142,8 +142,8 @@ def prepare():
 
 
 @pytest.mark.parametrize("close", ["near.close()", "_thread.start_new_thread(near.close, ())"], ids=["main", "thread"])
-def test_a_fork_that_only_waits_in_close_saves(puppet, close):
-    worker = puppet()
+def test_a_fork_that_only_waits_in_close_saves(start_process, close):
+    worker = start_process()
     call = {"x86_64": b"3", "aarch64": b"57"}.get(os.uname().machine)
     if call is None or not processes.read(f"{worker.pid}/syscall"):
         pytest.skip("this system does not tell the calls of a thread")
@@ -162,8 +162,8 @@ def test_a_fork_that_only_waits_in_close_saves(puppet, close):
 
 @pytest.mark.parametrize("who", ["the worker", "its fork"])
 @pytest.mark.parametrize(("path", "is_save"), [("model", True), (os.devnull, False)])
-def test_a_large_process_saves_if_it_opens_a_file_just_after_the_first_look(puppet, who, path, is_save):
-    worker, watch = puppet(), Saves()
+def test_a_large_process_saves_if_it_opens_a_file_just_after_the_first_look(start_process, who, path, is_save):
+    worker, watch = start_process(), Saves()
     worker.do(f"{OPENS_MANY_FILES}; log = open('log', 'wb', buffering=0); log.write(bytes(1000))")
     worker.do(f"signal.signal(signal.SIGUSR1, lambda *_: os.open({path!r}, os.O_WRONLY | os.O_CREAT))")
     pid = worker.pid if who == "the worker" else worker.fork()
@@ -177,8 +177,8 @@ def test_a_large_process_saves_if_it_opens_a_file_just_after_the_first_look(pupp
     assert (watch.last == 1.0) == is_save
 
 
-def test_a_fork_with_many_files_saves_when_it_goes_on_in_one(puppet):
-    worker, watch = puppet(), Saves()
+def test_a_fork_with_many_files_saves_when_it_goes_on_in_one(start_process):
+    worker, watch = start_process(), Saves()
     worker.do(f"{OPENS_MANY_FILES}; signal.signal(signal.SIGUSR1, lambda *_: os.write(model, b'w'))")
     saver = worker.fork("first=lambda: globals().update(model=os.open('model', os.O_WRONLY | os.O_CREAT))")
     await_state(saver, "S")
@@ -206,16 +206,16 @@ def test_a_fork_with_many_files_saves_when_it_goes_on_in_one(puppet):
         pytest.param("", False, id="unknown"),
     ],
 )
-def test_which_calls_wait_for_the_file_system(puppet, monkeypatch, call, is_save):
-    process, read = puppet(), processes.read
+def test_which_calls_wait_for_the_file_system(start_process, monkeypatch, call, is_save):
+    process, read = start_process(), processes.read
     text = call.format(file=process.get("os.open('model', os.O_WRONLY | os.O_CREAT)")).encode()
     monkeypatch.setattr(processes, "read", lambda path: text if path.endswith("/syscall") else read(path))
     assert saves(lambda: None, [process.pid]) == is_save
 
 
 @pytest.mark.parametrize("has_file", [True, False])
-def test_a_process_that_is_stuck_in_the_kernel_saves_if_it_has_a_file_open(puppet, monkeypatch, has_file):
-    process = puppet()
+def test_a_process_that_is_stuck_in_the_kernel_saves_if_it_has_a_file_open(start_process, monkeypatch, has_file):
+    process = start_process()
     process.do("file = open('model', 'wb')" if has_file else "pass")
     monkeypatch.setattr(processes, "odd_state", lambda _: processes.IN_KERNEL)
     assert saves(lambda: None, [process.pid]) == has_file

@@ -12,8 +12,8 @@ from unittest.mock import MagicMock, Mock
 import pytest
 from rdzv_testing.suite import Waiting, eventually, together
 
-from tests.engine.runtime.party import SOON, Party
-from tests.launcher.parts import SIGNALS, Told, dressed, hash_stores, kill
+from tests.engine.runtime.handlers import SOON, HandlerCluster
+from tests.launcher.parts import SIGNALS, LeaveRecorder, hash_stores, kill, torchrun_handler
 
 if importlib.util.find_spec("torch") is not None:
     from torch.distributed.elastic.multiprocessing import SignalException
@@ -27,45 +27,45 @@ pytestmark = [pytest.mark.needs_torch, pytest.mark.usefixtures("no_thread_stays"
 
 
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGHUP, signal.SIGQUIT])
-def test_in_the_first_wait_a_signal_is_a_leave_and_then_an_exit(told: Told, number: signal.Signals):
+def test_in_the_first_wait_a_signal_is_a_leave_and_then_an_exit(leaves: LeaveRecorder, number: signal.Signals):
     """torch has no handlers yet: without ours the process would die without a word to anybody."""
-    with pytest.raises(SystemExit) as seen, LeaveSignals(told).handle_unhandled():
+    with pytest.raises(SystemExit) as seen, LeaveSignals(leaves).handle_unhandled():
         kill(number)
     assert seen.value.code == 128 + number
-    assert told.said == [f"its launcher got {number.name}"]
+    assert leaves.reasons == [f"its launcher got {number.name}"]
     assert signal.getsignal(number) is signal.SIG_DFL, "as it was before"
 
 
-def test_in_the_first_wait_ctrl_c_stays_a_keyboard_interrupt(told: Told):
+def test_in_the_first_wait_ctrl_c_stays_a_keyboard_interrupt(leaves: LeaveRecorder):
     """torch calls shutdown() for it, which leaves."""
-    with LeaveSignals(told).handle_unhandled():
+    with LeaveSignals(leaves).handle_unhandled():
         assert signal.getsignal(signal.SIGINT) is signal.default_int_handler
 
 
-def test_in_the_first_wait_handlers_of_others_stay(told: Told):
+def test_in_the_first_wait_handlers_of_others_stay(leaves: LeaveRecorder):
     def mine(*_: Any) -> None: ...
 
     signal.signal(signal.SIGTERM, mine)
-    with LeaveSignals(told).handle_unhandled():
+    with LeaveSignals(leaves).handle_unhandled():
         assert signal.getsignal(signal.SIGTERM) is mine
         assert signal.getsignal(signal.SIGHUP) is not signal.SIG_DFL
 
 
-def test_after_the_first_wait_a_handler_that_came_in_between_stays(told: Told):
+def test_after_the_first_wait_a_handler_that_came_in_between_stays(leaves: LeaveRecorder):
     def mine(*_: Any) -> None: ...
 
-    with LeaveSignals(told).handle_unhandled():
+    with LeaveSignals(leaves).handle_unhandled():
         signal.signal(signal.SIGTERM, mine)
     assert signal.getsignal(signal.SIGTERM) is mine
 
 
-def test_between_the_first_wait_and_torchs_own_handlers_a_signal_is_still_a_leave(told: Told):
-    signals = LeaveSignals(told)
+def test_between_the_first_wait_and_torchs_own_handlers_a_signal_is_still_a_leave(leaves: LeaveRecorder):
+    signals = LeaveSignals(leaves)
     with signals.handle_unhandled():
         pass
     with pytest.raises(SystemExit) as seen:
         kill(signal.SIGTERM)
-    assert (seen.value.code, told.said) == (143, ["its launcher got SIGTERM"])
+    assert (seen.value.code, leaves.reasons) == (143, ["its launcher got SIGTERM"])
     signals.restore()
     assert signal.getsignal(signal.SIGTERM) is signal.SIG_DFL
     as_torch_installs_them()
@@ -73,10 +73,10 @@ def test_between_the_first_wait_and_torchs_own_handlers_a_signal_is_still_a_leav
     assert signal.getsignal(signal.SIGTERM) is torch_processes._terminate_process_handler
 
 
-def test_the_signals_are_those_that_torch_was_told(told: Told, monkeypatch: pytest.MonkeyPatch):
+def test_the_signals_are_those_that_torch_was_told(leaves: LeaveRecorder, monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setenv("TORCHELASTIC_SIGNALS_TO_HANDLE", "SIGHUP, SIGNONSENSE,SIGUSR1")
     before = signal.getsignal(signal.SIGUSR1)
-    signals = LeaveSignals(told)
+    signals = LeaveSignals(leaves)
     with signals.handle_unhandled():
         assert signal.getsignal(signal.SIGTERM) is signal.SIG_DFL
         assert signal.getsignal(signal.SIGHUP) is not signal.SIG_DFL
@@ -92,41 +92,41 @@ def as_torch_installs_them() -> None:
 
 
 @pytest.mark.parametrize("number", SIGNALS)
-def test_a_wrapped_signal_is_a_leave_and_then_torchs(told: Told, number: signal.Signals):
+def test_a_wrapped_signal_is_a_leave_and_then_torchs(leaves: LeaveRecorder, number: signal.Signals):
     as_torch_installs_them()
-    LeaveSignals(told).wrap()
+    LeaveSignals(leaves).wrap()
     with pytest.raises(SignalException) as seen:
         kill(number)
     assert seen.value.sigval == number
-    assert told.kinds == [{signal.SIGTERM: "preempted", signal.SIGHUP: "other"}.get(number, "interrupted")]
-    assert told.said == [f"its launcher got {number.name}"]
+    assert leaves.kinds == [{signal.SIGTERM: "preempted", signal.SIGHUP: "other"}.get(number, "interrupted")]
+    assert leaves.reasons == [f"its launcher got {number.name}"]
 
 
-def test_after_a_signal_to_save_the_node_stays_until_the_others_have_it_too(told: Told, monkeypatch):
+def test_after_a_signal_to_save_the_node_stays_until_the_others_have_it_too(leaves: LeaveRecorder, monkeypatch):
     monkeypatch.setenv("TORCHELASTIC_SIGNALS_TO_HANDLE", "SIGUSR1")
     monkeypatch.setattr(threading, "Timer", timer := Mock())
     before = signal.signal(signal.SIGUSR1, torch_processes._terminate_process_handler)
-    LeaveSignals(told).wrap()
+    LeaveSignals(leaves).wrap()
     with pytest.raises(SignalException):
         kill(signal.SIGUSR1)
     signal.signal(signal.SIGUSR1, before)
-    assert told.said == []
+    assert leaves.reasons == []
     _, later, arguments = timer.call_args.args
     later(*arguments)
-    assert told.said == ["its launcher got SIGUSR1"]
+    assert leaves.reasons == ["its launcher got SIGUSR1"]
 
 
-def test_a_sigterm_that_comes_twice_at_once_does_not_end_the_notice(party: Party, monkeypatch):
+def test_a_sigterm_that_comes_twice_at_once_does_not_end_the_notice(cluster: HandlerCluster, monkeypatch):
     times = [0.0, 0.002, 5.0]
-    handler = TorchrunHandler(party.guest(1, 1, leave_notice=60).handler, "redis", clock=lambda: times.pop(0))
+    handler = TorchrunHandler(cluster.node(1, 1, leave_notice=60).handler, "redis", clock=lambda: times.pop(0))
     monkeypatch.setattr(type(handler._rounds), "state_of_workers", "HEALTHY")
     assert [handler._take_sigterm() for _ in range(2)] == [True, True]
     with pytest.raises(SignalException):
         handler._take_sigterm()
 
 
-def test_torchs_handlers_are_wrapped_once_and_anew_when_they_are_installed_anew(told: Told):
-    signals = LeaveSignals(told)
+def test_torchs_handlers_are_wrapped_once_and_anew_when_they_are_installed_anew(leaves: LeaveRecorder):
+    signals = LeaveSignals(leaves)
     as_torch_installs_them()
     signals.wrap()
     first = signal.getsignal(signal.SIGTERM)
@@ -138,7 +138,7 @@ def test_torchs_handlers_are_wrapped_once_and_anew_when_they_are_installed_anew(
     assert second is not first
     with pytest.raises(SignalException):
         kill(signal.SIGTERM)
-    assert len(told.said) == 1
+    assert len(leaves.reasons) == 1
 
 
 @pytest.fixture
@@ -149,73 +149,73 @@ def clock(monkeypatch: pytest.MonkeyPatch) -> Mock:
 
 @pytest.mark.usefixtures("clock")
 @pytest.mark.parametrize("times", [1, 2])
-def test_a_signal_while_workers_start_takes_effect_once_when_all_have_started(told: Told, times: int):
-    with pytest.raises(SignalException), LeaveSignals(told).held_back():
+def test_a_signal_while_workers_start_takes_effect_once_when_all_have_started(leaves: LeaveRecorder, times: int):
+    with pytest.raises(SignalException), LeaveSignals(leaves).held_back():
         as_torch_installs_them()
         for _ in range(times):
             kill(signal.SIGTERM)
-        told.said.append("all have started")
-    assert told.said == ["all have started", "its launcher got SIGTERM"]
+        leaves.reasons.append("all have started")
+    assert leaves.reasons == ["all have started", "its launcher got SIGTERM"]
 
 
-def test_a_later_second_signal_ends_a_start_that_hangs(told: Told, clock: Mock):
-    with pytest.raises(SignalException), LeaveSignals(told).held_back():
+def test_a_later_second_signal_ends_a_start_that_hangs(leaves: LeaveRecorder, clock: Mock):
+    with pytest.raises(SignalException), LeaveSignals(leaves).held_back():
         as_torch_installs_them()
         kill(signal.SIGTERM)
         clock.return_value = ECHO_SECONDS
         kill(signal.SIGINT)
-        told.said.append("all have started")
-    assert told.said == ["its launcher got SIGINT"]
+        leaves.reasons.append("all have started")
+    assert leaves.reasons == ["its launcher got SIGINT"]
 
 
 @pytest.mark.parametrize("knows_torch", [True, False])
-def test_after_the_start_torchs_handlers_are_back_and_wrapped(told: Told, monkeypatch, knows_torch: bool):
+def test_after_the_start_torchs_handlers_are_back_and_wrapped(leaves: LeaveRecorder, monkeypatch, knows_torch: bool):
     torchs = torch_processes._terminate_process_handler
     if not knows_torch:
         monkeypatch.setattr(launcher_signals, "find_signal_handler", lambda: None)
-    with LeaveSignals(told).held_back():
+    with LeaveSignals(leaves).held_back():
         as_torch_installs_them()
     assert torch_processes._terminate_process_handler is torchs
     with pytest.raises(SignalException):
         kill(signal.SIGHUP)
-    assert told.said == ["its launcher got SIGHUP"]
+    assert leaves.reasons == ["its launcher got SIGHUP"]
 
 
 @pytest.mark.parametrize("ignored", SIGNALS)
-def test_of_the_ignored_signals_only_sighup_stays_so_when_torch_starts_workers(told: Told, ignored: int):
+def test_of_the_ignored_signals_only_sighup_stays_so_when_torch_starts_workers(leaves: LeaveRecorder, ignored: int):
     def note() -> None:
         seen.append({number for number in SIGNALS if signal.getsignal(number) is signal.SIG_IGN})
 
     seen: list[set[int]] = []
     signal.signal(ignored, signal.SIG_IGN)
-    with LeaveSignals(told).held_back():
+    with LeaveSignals(leaves).held_back():
         torch_processes.PContext.start(MagicMock(_start=note))
     note()
     assert seen == [{ignored} & {signal.SIGHUP}] * 2
     assert torch_processes.signal is signal
 
 
-def test_a_worker_that_was_forked_during_the_start_holds_no_signal_back(told: Told, monkeypatch):
-    with LeaveSignals(told).held_back(), monkeypatch.context() as in_the_fork:
+def test_a_worker_that_was_forked_during_the_start_holds_no_signal_back(leaves: LeaveRecorder, monkeypatch):
+    with LeaveSignals(leaves).held_back(), monkeypatch.context() as in_the_fork:
         as_torch_installs_them()
         in_the_fork.setattr(os, "getpid", Mock(return_value=os.getpid() + 1))
         with pytest.raises(SignalException):
             kill(signal.SIGTERM)
-    assert told.said == []
+    assert leaves.reasons == []
 
 
-def test_handlers_of_others_are_not_wrapped(told: Told):
+def test_handlers_of_others_are_not_wrapped(leaves: LeaveRecorder):
     def mine(*_: Any) -> None: ...
 
     signal.signal(signal.SIGTERM, mine)
-    LeaveSignals(told).wrap()
+    LeaveSignals(leaves).wrap()
     assert signal.getsignal(signal.SIGTERM) is mine
     assert signal.getsignal(signal.SIGHUP) is signal.SIG_DFL
 
 
-def test_only_the_main_thread_touches_signals(told: Told):
+def test_only_the_main_thread_touches_signals(leaves: LeaveRecorder):
     as_torch_installs_them()
-    signals = LeaveSignals(told)
+    signals = LeaveSignals(leaves)
 
     def elsewhere() -> Any:
         signals.wrap()
@@ -226,9 +226,9 @@ def test_only_the_main_thread_touches_signals(told: Told):
     assert handler is torch_processes._terminate_process_handler
 
 
-def test_a_signal_to_a_child_of_fork_is_no_leave_of_the_parents(told: Told, monkeypatch: pytest.MonkeyPatch):
+def test_a_signal_to_a_child_of_fork_is_no_leave_of_the_parents(leaves: LeaveRecorder, monkeypatch: pytest.MonkeyPatch):
     as_torch_installs_them()
-    signals = LeaveSignals(told)
+    signals = LeaveSignals(leaves)
     signals.wrap()
     wrapped = signal.getsignal(signal.SIGTERM)
     parent = os.getpid()
@@ -238,26 +238,26 @@ def test_a_signal_to_a_child_of_fork_is_no_leave_of_the_parents(told: Told, monk
     signal.signal(signal.SIGHUP, torch_processes._terminate_process_handler)
     signals.wrap()
     monkeypatch.undo()
-    assert told.said == []
+    assert leaves.reasons == []
     assert signal.getsignal(signal.SIGHUP) is torch_processes._terminate_process_handler
 
 
-def test_the_handler_wraps_when_the_main_thread_passes_by(party: Party, told: Told):
-    handler = dressed(party, 1, 1, stores=hash_stores())
+def test_the_handler_wraps_when_the_main_thread_passes_by(cluster: HandlerCluster, leaves: LeaveRecorder):
+    handler = torchrun_handler(cluster, 1, 1, stores=hash_stores())
     handler.next_rendezvous()
     as_torch_installs_them()
     assert handler.num_nodes_waiting() == 0
     with pytest.raises(SignalException):
         kill(signal.SIGTERM)
-    eventually("the record is withdrawn", lambda: not party.records, within=SOON)
-    assert party.register.closed is None
+    eventually("the record is withdrawn", lambda: not cluster.records, within=SOON)
+    assert cluster.register.closed is None
 
 
-def test_a_signal_in_the_first_wait_withdraws_the_node(party: Party, told: Told):
-    handler = dressed(party, 2, 2)
+def test_a_signal_in_the_first_wait_withdraws_the_node(cluster: HandlerCluster, leaves: LeaveRecorder):
+    handler = torchrun_handler(cluster, 2, 2)
 
     def once_it_waits() -> None:
-        eventually("its record is there", lambda: party.records, within=SOON)
+        eventually("its record is there", lambda: cluster.records, within=SOON)
         kill(signal.SIGTERM)
 
     killer = Waiting(once_it_waits)
@@ -265,4 +265,4 @@ def test_a_signal_in_the_first_wait_withdraws_the_node(party: Party, told: Told)
         handler.next_rendezvous()
     killer.result(within=SOON)
     assert seen.value.code == 143
-    eventually("the record is withdrawn", lambda: not party.records, within=SOON)
+    eventually("the record is withdrawn", lambda: not cluster.records, within=SOON)

@@ -80,7 +80,7 @@ def test_without_proc_each_option_that_needs_it_says_so(monkeypatch, warnings_at
     assert warnings_at_start(**{option: value}) == expected
 
 
-def test_the_traffic_of_the_host_includes_that_of_a_worker(puppet):
+def test_the_traffic_of_the_host_includes_that_of_a_worker(start_process):
     before = traffic.carried_by_host()
-    puppet().do("one, other = connect(); one.sendall(bytes(20_000)); other.makefile('rb').read(20_000)")
+    start_process().do("one, other = connect(); one.sendall(bytes(20_000)); other.makefile('rb').read(20_000)")
     assert traffic.carried_by_host() >= before + 20_000

@@ -11,8 +11,8 @@ from rdzv_testing.suite import Waiting
 
 from rdzv_launcher.proc import stacks
 from rdzv_launcher.watchers.places import describe_place, main_thread
-from tests.engine.runtime.party import SOON
-from tests.launcher.puppets import await_state
+from tests.engine.runtime.handlers import SOON
+from tests.launcher.scripted import await_state
 
 
 @pytest.fixture(autouse=True)
@@ -20,7 +20,7 @@ def launcher(share, whole_stacks):
     share()
 
 
-def test_a_worker_that_holds_the_gil_gives_its_stacks_and_keeps_its_own_signals(puppet, tmp_path):
+def test_a_worker_that_holds_the_gil_gives_its_stacks_and_keeps_its_own_signals(start_process, tmp_path):
     (tmp_path / "train.py").write_text("""import ctypes, os, signal, threading
 signal.signal(signal.SIGRTMAX - 5, lambda *_: os._exit(7))
 import rdzv_core.worker
@@ -28,7 +28,7 @@ threading.Thread(target=threading.Event().wait).start()
 def load():
     while True: print(flush=True); ctypes.PyDLL(None).sleep(1)
 load()""")
-    worker = puppet()
+    worker = start_process()
     worker.tell("os.environ['RANK'] = '0'; os.execv(sys.executable, [sys.executable, 'train.py'])")
     worker.process.stdout.readline()
     found = stacks.collect({13: worker.pid})[13]
@@ -38,8 +38,8 @@ load()""")
     assert worker.process.wait(60) == 7
 
 
-def test_the_main_thread_is_named_among_more_threads_than_python_writes(puppet):
-    worker = puppet(rank=0)
+def test_the_main_thread_is_named_among_more_threads_than_python_writes(start_process):
+    worker = start_process(rank=0)
     worker.do("import threading; never = threading.Event()")
     worker.do("for _ in range(120): threading.Thread(target=never.wait, daemon=True).start()")
     worker.do("def load(): print(flush=True); wait()")
@@ -54,24 +54,24 @@ def test_the_main_thread_is_named_among_more_threads_than_python_writes(puppet):
     [(None, "pass"), (0, "import faulthandler; faulthandler.unregister(signal.SIGRTMAX - 5)")],
     ids=["no file", "no handler"],
 )
-def test_a_process_that_offers_no_stacks_gets_no_signal(puppet, rank, line):
-    worker = puppet(rank=rank)
+def test_a_process_that_offers_no_stacks_gets_no_signal(start_process, rank, line):
+    worker = start_process(rank=rank)
     worker.do(line)
     assert stacks.collect({0: worker.pid, 1: 0}) == {0: "", 1: ""}
     worker.process.terminate()
     assert worker.process.wait(60) == -signal.SIGTERM
 
 
-def test_a_stopped_worker_gives_none(puppet, monkeypatch):
+def test_a_stopped_worker_gives_none(start_process, monkeypatch):
     monkeypatch.setattr(stacks, "PATIENCE", 0.01)
-    worker = puppet(rank=0)
+    worker = start_process(rank=0)
     worker.process.send_signal(signal.SIGSTOP)
     await_state(worker.pid, "T")
     assert stacks.collect({0: worker.pid}) == {0: ""}
 
 
-def test_each_fork_gives_its_own_stack(puppet):
-    worker = puppet(rank=0)
+def test_each_fork_gives_its_own_stack(start_process):
+    worker = start_process(rank=0)
     worker.do("def fetch(): wait()")
     forks = [worker.fork("fetch"), worker.fork()]
     for pid in forks:

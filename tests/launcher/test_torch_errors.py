@@ -82,7 +82,7 @@ def test_only_torchs_error_is_seen(kind: str):
 
 
 @pytest.mark.parametrize("other", [ValueError("x"), KeyboardInterrupt(), SystemExit(3)])
-def test_what_is_not_of_the_rendezvous_passes(other: BaseException):
+def test_other_errors_pass_unchanged(other: BaseException):
     with pytest.raises(type(other)) as seen, torch_errors():
         raise other
     assert seen.value is other

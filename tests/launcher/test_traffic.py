@@ -11,9 +11,9 @@ from rdzv_launcher.proc.traffic import Bytes, Connections, Traffic
 
 
 @pytest.fixture
-def connected(puppet) -> Iterator[tuple]:
+def connected(start_process) -> Iterator[tuple]:
     """A process with the socket ``near``, and the other end of that."""
-    process = puppet()
+    process = start_process()
     with socket.create_server(("127.0.0.1", 0)) as server:
         process.do(f"import _socket; near = _socket.socket(); near.connect({server.getsockname()})")
         with server.accept()[0] as far:
@@ -70,9 +70,9 @@ def test_a_little_traffic_adds_up_until_its_owner_is_worth_a_search(connected):
     assert total == Bytes(5000, 50)
 
 
-def test_the_connections_of_strangers_do_not_count(connected, puppet):
+def test_the_connections_of_strangers_do_not_count(connected, start_process):
     (stranger, far), traffic = connected, Traffic()
-    pids = [puppet().pid]
+    pids = [start_process().pid]
     traffic.look(pids, Connections())
     exchange(stranger, far, 5000, 70)
     assert traffic.look(pids, Connections()) == {}

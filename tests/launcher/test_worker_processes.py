@@ -18,8 +18,8 @@ from rdzv_launcher.rules.signs import NEVER
 from rdzv_launcher.rules.supervise import Limits, Rejoin, ReportEnd, Terminate, Work
 from rdzv_launcher.sampling.sampler import WorkerSampler
 from rdzv_launcher.worker.board import Sigterm, find_board
-from tests.launcher.puppets import SHELL, Puppet, await_end, await_state, end
 from tests.launcher.scenes import OPTIONS
+from tests.launcher.scripted import SHELL, ScriptedProcess, await_end, await_state, end
 
 if importlib.util.find_spec("torch") is not None:
     from torch.distributed.elastic.agent.server import RunResult, WorkerState
@@ -39,18 +39,18 @@ EXITS_WITH_0 = "signal.signal(signal.SIGTERM, lambda *_: os._exit(0))"
 class Node:
     """The workers of one launcher. Each look is ten seconds after the last."""
 
-    def __init__(self, puppets: tuple[Puppet, ...], memory, orphans) -> None:
+    def __init__(self, scripted: tuple[ScriptedProcess, ...], memory, orphans) -> None:
         context = self.context = SubprocessContext.__new__(SubprocessContext)
-        context.entrypoint, context.nprocs, context.stdouts, context.stderrs = "python", len(puppets), {}, {}
-        context.error_files = {rank: one.error_file for rank, one in enumerate(puppets)}
-        context.subprocess_handlers = {rank: _handler_of(one) for rank, one in enumerate(puppets)}
-        context._running_local_ranks, context._failures = set(range(len(puppets))), {}
+        context.entrypoint, context.nprocs, context.stdouts, context.stderrs = "python", len(scripted), {}, {}
+        context.error_files = {rank: one.error_file for rank, one in enumerate(scripted)}
+        context.subprocess_handlers = {rank: _handler_of(one) for rank, one in enumerate(scripted)}
+        context._running_local_ranks, context._failures = set(range(len(scripted))), {}
         context.close = lambda: context._close(death_sig=signal.SIGTERM, timeout=60)
-        ranks = [SimpleNamespace(global_rank=rank, local_rank=rank) for rank in range(len(puppets))]
+        ranks = [SimpleNamespace(global_rank=rank, local_rank=rank) for rank in range(len(scripted))]
         group = SimpleNamespace(workers=ranks, spec=SimpleNamespace(entrypoint="python"))
         self.agent = SimpleNamespace(_pcontext=context, get_worker_group=lambda: group, _remaining_restarts=1)
         self.samplers = {
-            rank: WorkerSampler(rank, one.process.pid, memory, OPTIONS) for rank, one in enumerate(puppets)
+            rank: WorkerSampler(rank, one.process.pid, memory, OPTIONS) for rank, one in enumerate(scripted)
         }
         self.memory, self.workers, self.now = memory, WorkerProcesses(self.agent, self.samplers, orphans), 0.0
 
@@ -71,19 +71,19 @@ class Node:
         return self.workers.has_processes
 
 
-def _handler_of(puppet: Puppet) -> SubprocessHandler:
+def _handler_of(scripted: ScriptedProcess) -> SubprocessHandler:
     handler = SubprocessHandler.__new__(SubprocessHandler)
-    handler.proc, handler._stdout, handler._stderr = puppet.process, None, None
+    handler.proc, handler._stdout, handler._stderr = scripted.process, None, None
     return handler
 
 
 @pytest.fixture
 def launch(share, orphans):
     memory = share(leave_notice=25.0)
-    return lambda *puppets: Node(puppets, memory, orphans)
+    return lambda *scripted: Node(scripted, memory, orphans)
 
 
-def exits(worker: Puppet, status: int) -> None:
+def exits(worker: ScriptedProcess, status: int) -> None:
     worker.tell(f"os._exit({status})")
     await_end(worker.pid)
 
@@ -92,8 +92,8 @@ def exits(worker: Puppet, status: int) -> None:
 
 
 @pytest.mark.parametrize(("status", "work"), [(0, Work.FINISHED), (3, Work.FAILED)])
-def test_the_work_ends_with_the_last_worker(launch, puppet, status, work):
-    node = launch(first := puppet(), last := puppet())
+def test_the_work_ends_with_the_last_worker(launch, start_process, status, work):
+    node = launch(first := start_process(), last := start_process())
     exits(first, 0)
     assert (node.look(), node.workers.has_workers) == (Work.RUNNING, True)
     exits(last, status)
@@ -101,15 +101,15 @@ def test_the_work_ends_with_the_last_worker(launch, puppet, status, work):
     assert {rank: one.exitcode for rank, one in node.workers.result().failures.items()} == ({1: 3} if status else {})
 
 
-def test_a_worker_that_fails_during_the_check_of_the_agent_does_not_let_torch_stop_the_others(launch, puppet):
-    node = launch(fails := puppet(), other := puppet())
+def test_a_worker_that_fails_during_the_check_of_the_agent_does_not_let_torch_stop_the_others(launch, start_process):
+    node = launch(fails := start_process(), other := start_process())
     node.workers.look(lambda: exits(fails, 3) or node.ask_agent(), 0)
     assert (node.workers.work, list(node.workers.result().failures)) == (Work.FAILED, [0])
     assert other.get("'it lives'")
 
 
-def test_a_worker_that_hangs_after_its_exception_has_failed(launch, puppet):
-    node = launch(worker := puppet(rank=0))
+def test_a_worker_that_hangs_after_its_exception_has_failed(launch, start_process):
+    node = launch(worker := start_process(rank=0))
     worker.tell("import atexit; atexit.register(lambda: (print(flush=True), wait())); raise ValueError('no step')")
     worker.process.stdout.readline()
     node.samplers[0].look(0, Mock())
@@ -117,15 +117,15 @@ def test_a_worker_that_hangs_after_its_exception_has_failed(launch, puppet):
     assert node.workers.failure().text == "rank 0 raised an exception (ValueError: no step)"
 
 
-def test_a_worker_that_waits_before_a_retry_of_its_recorded_function_is_only_reported(launch, puppet, caplog):
-    node = launch(worker := puppet())
+def test_a_worker_that_waits_before_a_retry_of_its_recorded_function_is_only_reported(launch, start_process, caplog):
+    node = launch(worker := start_process())
     worker.do(f"open({worker.error_file!r}, 'w').close()")
     assert {node.look() for _ in range(20)} == {Work.RUNNING}
     assert caplog.text.count("It may have caught the exception") == 1
 
 
-def test_a_worker_that_exits_with_0_after_sigterm_has_died_of_it(launch, puppet):
-    node = launch(worker := puppet(rank=0))
+def test_a_worker_that_exits_with_0_after_sigterm_has_died_of_it(launch, start_process):
+    node = launch(worker := start_process(rank=0))
     worker.do(EXITS_WITH_0)
     end(worker.pid, signal.SIGTERM)
     assert (node.look(), node.workers.died_of_sigterm) == (Work.FINISHED, True)
@@ -143,9 +143,9 @@ def test_a_worker_that_exits_with_0_after_sigterm_has_died_of_it(launch, puppet)
     ],
 )
 def test_a_worker_has_ended_when_its_program_has_and_succeeds_only_with_its_wrapper(
-    launch, puppet, ends_wrapper, status, failure
+    launch, start_process, ends_wrapper, status, failure
 ):
-    node = launch(worker := puppet(*SHELL, rank=0))
+    node = launch(worker := start_process(*SHELL, rank=0))
     worker.do("worker.progress(1)")
     end(worker.process.pid, ends_wrapper)
     assert (node.look(), node.look(), node.workers.has_workers) == (Work.RUNNING, Work.RUNNING, True)
@@ -157,24 +157,24 @@ def test_a_worker_has_ended_when_its_program_has_and_succeeds_only_with_its_wrap
 
 
 @pytest.mark.parametrize(("has_notice", "work"), [(True, Work.RUNNING), (False, Work.FAILED)])
-def test_at_a_notice_a_python_without_our_module_may_outlive_its_shell_too(launch, puppet, has_notice, work):
-    node = launch(worker := puppet(*SHELL))
+def test_at_a_notice_a_python_without_our_module_may_outlive_its_shell_too(launch, start_process, has_notice, work):
+    node = launch(worker := start_process(*SHELL))
     end(worker.process.pid, signal.SIGTERM)
     assert node.look(has_notice=has_notice) is work
     assert node.has_processes()
 
 
 @pytest.mark.parametrize("rank", [None, 0], ids=["any", "with our module"])
-def test_a_helper_that_a_script_leaves_behind_neither_delays_its_success_nor_is_stopped(launch, puppet, rank):
-    node = launch(helper := puppet(*SHELL, rank=rank))
+def test_a_helper_that_a_script_leaves_behind_neither_delays_its_success_nor_is_stopped(launch, start_process, rank):
+    node = launch(helper := start_process(*SHELL, rank=rank))
     end(helper.process.pid, signal.SIGUSR1)
     assert node.look() is Work.FINISHED
     node.context.close()
     assert helper.get("'it lives'")
 
 
-def test_orphans_are_reaped_while_the_workers_run(launch, puppet):
-    node = launch(worker := puppet(), puppet())
+def test_orphans_are_reaped_while_the_workers_run(launch, start_process):
+    node = launch(worker := start_process(), start_process())
     orphan = worker.fork()
     exits(worker, 0)
     end(orphan)
@@ -185,8 +185,8 @@ def test_orphans_are_reaped_while_the_workers_run(launch, puppet):
 # --- stopping them -------------------------------------------------------------------------------------------
 
 
-def test_sigterm_reaches_all_processes_but_daemons_and_their_end_is_no_failure(launch, puppet):
-    node = launch(worker := puppet(*SHELL))
+def test_sigterm_reaches_all_processes_but_daemons_and_their_end_is_no_failure(launch, start_process):
+    node = launch(worker := start_process(*SHELL))
     child, daemon = worker.fork("first=os.setpgrp"), worker.fork("first=os.setsid")
     node.workers.terminate()
     await_end(worker.process.pid, worker.pid, child)
@@ -195,8 +195,8 @@ def test_sigterm_reaches_all_processes_but_daemons_and_their_end_is_no_failure(l
     assert os.waitpid(daemon, 0)[1] == signal.SIGUSR2
 
 
-def test_a_stopped_worker_is_continued_so_that_its_handler_runs(launch, puppet):
-    node = launch(worker := puppet())
+def test_a_stopped_worker_is_continued_so_that_its_handler_runs(launch, start_process):
+    node = launch(worker := start_process())
     worker.do(EXITS_WITH_0)
     worker.process.send_signal(signal.SIGSTOP)
     await_state(worker.pid, "T")
@@ -204,8 +204,8 @@ def test_a_stopped_worker_is_continued_so_that_its_handler_runs(launch, puppet):
     assert worker.process.wait(20) == 0
 
 
-def test_sigkill_reaches_the_workers_that_are_left_and_their_detached_servers(launch, puppet):
-    node = launch(obeys := puppet(), stays := puppet())
+def test_sigkill_reaches_the_workers_that_are_left_and_their_detached_servers(launch, start_process):
+    node = launch(obeys := start_process(), stays := start_process())
     server = stays.fork("first=os.setsid")
     stays.do(IGNORES)
     node.workers.terminate()
@@ -219,8 +219,8 @@ def test_sigkill_reaches_the_workers_that_are_left_and_their_detached_servers(la
 
 
 @pytest.mark.parametrize("sent", [0, 1 << 17], ids=["copy", "upload"])
-def test_sigkill_spares_a_detached_process_that_saves(launch, puppet, caplog, sent):
-    node = launch(worker := puppet())
+def test_sigkill_spares_a_detached_process_that_saves(launch, start_process, caplog, sent):
+    node = launch(worker := start_process())
     server = worker.fork("first=os.setsid")
     work = f"near.sendall(bytes({sent}))" if sent else "files.append(open('copy', 'wb'))"
     worker.do(f"import socket; files, (near, far) = [], connect(); {IGNORES}")
@@ -239,8 +239,8 @@ def test_sigkill_spares_a_detached_process_that_saves(launch, puppet, caplog, se
     assert f"so they are not killed: {saver}." in caplog.text
 
 
-def test_a_save_counts_while_its_worker_lives_and_so_does_a_pause(launch, puppet):
-    node = launch(saves := puppet(), pauses := puppet(rank=1))
+def test_a_save_counts_while_its_worker_lives_and_so_does_a_pause(launch, start_process):
+    node = launch(saves := start_process(), pauses := start_process(rank=1))
     node.has_processes()
     saves.do("file = open('model', 'wb')")
     node.has_processes()
@@ -254,8 +254,8 @@ def test_a_save_counts_while_its_worker_lives_and_so_does_a_pause(launch, puppet
 
 
 @pytest.mark.parametrize(("restart", "wrote_at"), [(Restart.LOSS, 99), (Restart.STALL, NEVER)])
-def test_after_a_hang_the_pause_of_a_callback_is_no_save_and_a_file_is(launch, puppet, restart, wrote_at):
-    node = launch(worker := puppet(rank=0))
+def test_after_a_hang_the_pause_of_a_callback_is_no_save_and_a_file_is(launch, start_process, restart, wrote_at):
+    node = launch(worker := start_process(rank=0))
     worker.do("worker._pause_steps(600)")
     supervision = Supervision(Mock(news=News(waiting=1, restart=restart)), Limits(), Mock(), None, lambda: None)
     assert supervision._collect_facts(99, node.workers, 1).wrote_at == wrote_at
@@ -263,8 +263,8 @@ def test_after_a_hang_the_pause_of_a_callback_is_no_save_and_a_file_is(launch, p
     assert supervision._collect_facts(100, node.workers, 1).wrote_at == 100
 
 
-def test_the_workers_know_before_the_launchers_sigterm_that_it_is_no_notice(launch, puppet, monkeypatch):
-    node, meanings = launch(puppet()), []
+def test_the_workers_know_before_the_launchers_sigterm_that_it_is_no_notice(launch, start_process, monkeypatch):
+    node, meanings = launch(start_process()), []
     node.memory.explain_sigterm(is_notice=True)
     monkeypatch.setattr(node.workers, "terminate", lambda: meanings.append(find_board().sigterm))
     supervision = Supervision(Mock(news=News()), Limits(), Mock(), Mock(memory=node.memory), lambda: None)
@@ -273,8 +273,8 @@ def test_the_workers_know_before_the_launchers_sigterm_that_it_is_no_notice(laun
     assert [*meanings, find_board().sigterm] == [Sigterm.ENDS, Sigterm.ENDS]
 
 
-def test_workers_that_exit_with_0_after_sigterm_are_reported_as_failed_and_restart(launch, puppet):
-    node, handler = launch(worker := puppet(rank=0)), Mock(news=News(), notice=None)
+def test_workers_that_exit_with_0_after_sigterm_are_reported_as_failed_and_restart(launch, start_process):
+    node, handler = launch(worker := start_process(rank=0)), Mock(news=News(), notice=None)
     supervision = Supervision(handler, Limits(), Mock(), Mock(samplers=node.samplers), lambda: None)
     supervision.workers = node.workers
     worker.do(EXITS_WITH_0)
@@ -284,8 +284,8 @@ def test_workers_that_exit_with_0_after_sigterm_are_reported_as_failed_and_resta
     assert "status 0 after SIGTERM" in handler.report_workers.call_args.args[0].failure.text
 
 
-def test_a_crash_is_reported_before_the_launcher_looks_for_saves(launch, puppet):
-    node, handler = launch(crashes := puppet(), puppet()), Mock(news=News(), notice=None)
+def test_a_crash_is_reported_before_the_launcher_looks_for_saves(launch, start_process):
+    node, handler = launch(crashes := start_process(), start_process()), Mock(news=News(), notice=None)
     supervision = Supervision(handler, Limits(), Mock(), Mock(samplers=node.samplers), lambda: None)
     supervision.workers = node.workers
     end(crashes.pid)
@@ -304,7 +304,7 @@ HAS_SIZE = {
 }
 
 
-def count_reads_of_a_stop(launch, worker: Puppet, monkeypatch) -> int:
+def count_reads_of_a_stop(launch, worker: ScriptedProcess, monkeypatch) -> int:
     """Return how many files and links below ``/proc`` the launcher reads until it has stopped a worker."""
     for _ in range(4):
         worker.fork()
@@ -324,10 +324,10 @@ def count_reads_of_a_stop(launch, worker: Puppet, monkeypatch) -> int:
 
 
 @pytest.mark.parametrize("what", HAS_SIZE)
-def test_a_stop_reads_hardly_more_of_a_worker_that_is_ten_times_as_large(launch, puppet, monkeypatch, what):
+def test_a_stop_reads_hardly_more_of_a_worker_that_is_ten_times_as_large(launch, start_process, monkeypatch, what):
     reads = []
     for size in (80, 800):
-        worker = puppet()
+        worker = start_process()
         worker.do(HAS_SIZE[what].format(size))
         reads.append(count_reads_of_a_stop(launch, worker, monkeypatch))
     assert 0 < reads[1] < 1.2 * reads[0]
@@ -336,17 +336,17 @@ def test_a_stop_reads_hardly_more_of_a_worker_that_is_ten_times_as_large(launch,
 # --- the launcher gets a signal ------------------------------------------------------------------------------
 
 
-def test_each_process_gets_the_signal_of_the_launcher(launch, puppet, caplog, monkeypatch):
+def test_each_process_gets_the_signal_of_the_launcher(launch, start_process, caplog, monkeypatch):
     monkeypatch.setattr(worker_processes, "LEFTOVER_SECONDS", 60.0)
-    node = launch(worker := puppet(*SHELL))
+    node = launch(worker := start_process(*SHELL))
     child = worker.fork("first=os.setpgrp")
     node.context._close(death_sig=signal.SIGHUP, timeout=60)
     assert not any(map(processes.is_alive, (worker.process.pid, worker.pid, child)))
     assert "Killing" not in caplog.text
 
 
-def test_also_if_the_wrapper_had_ended_before_the_launcher_first_looked(launch, puppet):
-    worker = puppet(*SHELL)
+def test_also_if_the_wrapper_had_ended_before_the_launcher_first_looked(launch, start_process):
+    worker = start_process(*SHELL)
     end(worker.process.pid, signal.SIGUSR1)
     launch(worker).context.close()
     await_end(worker.pid)
@@ -365,8 +365,8 @@ def clock(monkeypatch) -> SimpleNamespace:
     return clock
 
 
-def test_a_program_that_outlives_its_shell_gets_the_whole_timeout(launch, puppet, clock):
-    node = launch(worker := puppet(*SHELL))
+def test_a_program_that_outlives_its_shell_gets_the_whole_timeout(launch, start_process, clock):
+    node = launch(worker := start_process(*SHELL))
     worker.do(IGNORES)
     node.context._close(death_sig=signal.SIGTERM, timeout=30)
     assert clock.now == 30
@@ -374,8 +374,10 @@ def test_a_program_that_outlives_its_shell_gets_the_whole_timeout(launch, puppet
 
 
 @pytest.mark.parametrize(("saves", "seconds"), [(False, 2), (True, 30)])
-def test_a_process_that_outlives_its_program_is_soon_killed_unless_it_saves(launch, puppet, clock, saves, seconds):
-    node = launch(worker := puppet())
+def test_a_process_that_outlives_its_program_is_soon_killed_unless_it_saves(
+    launch, start_process, clock, saves, seconds
+):
+    node = launch(worker := start_process())
     worker.do("def save(*_): os.write(file, b'w')")
     worker.do("file = os.open('model', os.O_WRONLY | os.O_CREAT)")
     child = worker.fork(f"first=lambda: ({IGNORES}, signal.signal(signal.SIGUSR1, save))")
@@ -393,8 +395,8 @@ def test_a_process_that_outlives_its_program_is_soon_killed_unless_it_saves(laun
     await_end(child)
 
 
-def test_torch_does_not_wait_for_processes_that_were_abandoned(launch, puppet):
-    node = launch(worker := puppet())
+def test_torch_does_not_wait_for_processes_that_were_abandoned(launch, start_process):
+    node = launch(worker := start_process())
     assert node.workers.abandon() == [worker.pid]
     node.context.close()
     assert worker.get("'it lives'")

@@ -10,8 +10,8 @@ import pytest
 
 from rdzv_core._old import BUILT_IN
 from tests.generated import is_accepting
+from tests.repo.imports import read_imports
 from tests.repo.public import FILES, NAMES, PACKAGES
-from tests.repo.test_layers import read_imports
 
 RECORD = Path(__file__).with_name("borders.txt")
 

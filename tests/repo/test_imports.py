@@ -6,13 +6,9 @@ for; so that module, and the package that it is in, import nothing that torch ha
 
 from __future__ import annotations
 
-import json
-import subprocess
-import sys
-from pathlib import Path
-
 import pytest
 
+from tests.repo.imports import ROOT, brought_by
 from tests.repo.public import FILES
 
 try:
@@ -20,8 +16,6 @@ try:
 except ImportError:  # Python 3.10
     import tomli as tomllib
 
-ROOT = Path(__file__).parents[2]
-SOURCES = [ROOT, *(path.parent for path in sorted(ROOT.glob("plugins/*/src/*")) if (path / "__init__.py").exists())]
 CLIENTS = {"torch", "redis", "hiredis", "etcd", "msgspec", "pluggy", "importlib_metadata", "pytest", "hypothesis"}
 
 
@@ -37,20 +31,6 @@ def doors() -> list[tuple[str, str, str]]:
 
 
 DOORS = doors()
-
-
-def brought_by(statement: str, before: str = "pass") -> list[str]:
-    """The modules that a statement loads in a fresh interpreter that has run ``before``."""
-    program = (
-        f"import sys; sys.path[:0] = {[str(path) for path in SOURCES]!r}\n"
-        "import __future__, collections.abc, importlib, json, os, typing\n"
-        f"{before}\n"
-        "had = set(sys.modules)\n"
-        f"{statement}\n"
-        "print(json.dumps(sorted(set(sys.modules) - had)))"
-    )
-    said = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, timeout=100, check=True)
-    return json.loads(said.stdout.splitlines()[-1])
 
 
 def test_importing_the_core_loads_almost_nothing():
@@ -105,7 +85,7 @@ def test_all_names_of_the_core_come_without_torch_and_clients():
     assert names & CLIENTS <= {"msgspec", "pluggy"}
 
 
-def test_every_plugin_has_a_door_to_torchrun():
+def test_every_plugin_has_an_entry_point_for_torchrun():
     backends = {path.name for path in ROOT.glob("plugins/rdzv_*")} - {
         "rdzv_dashboard",
         "rdzv_drill",
@@ -118,7 +98,7 @@ def test_every_plugin_has_a_door_to_torchrun():
 
 
 @pytest.mark.parametrize(("name", "module", "function"), DOORS)
-def test_a_door_brings_nothing_along_and_answers_always_the_same_creator(name: str, module: str, function: str):
+def test_an_entry_point_imports_nothing_and_always_returns_the_same_creator(name: str, module: str, function: str):
     """torch warns on each launch if a target that is loaded twice answers another function the second time."""
     brought = brought_by(
         f"from {module} import {function} as target\n"

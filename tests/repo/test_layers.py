@@ -9,6 +9,7 @@ from graphlib import TopologicalSorter
 
 import pytest
 
+from tests.repo.imports import read_imports
 from tests.repo.public import CONTRACT, FILES, NAMES, PACKAGES, ROOT
 
 PARTS = (
@@ -68,17 +69,6 @@ LIBRARIES = {
 
 LAZY_FORWARDS = {("rdzv_core._like_torch", "rdzv_core.registry"), ("rdzv_core._old.commands", "rdzv_dashboard")}
 """Imports of a module that builds on the importer. Each serves a released name, and runs only when that is used."""
-
-
-def read_imports(node: ast.AST) -> Iterator[str]:
-    """Each imported name with its module, also in functions; not those only for type checkers."""
-    if isinstance(node, ast.Import):
-        yield from (alias.name for alias in node.names)
-    elif isinstance(node, ast.ImportFrom):
-        yield from (f"{'.' * node.level}{node.module}.{alias.name}" for alias in node.names)
-    is_for_types = isinstance(node, ast.If) and ast.unparse(node.test) == "TYPE_CHECKING"
-    for child in node.orelse if is_for_types else ast.iter_child_nodes(node):
-        yield from read_imports(child)
 
 
 def read_all_modules(tree: ast.AST) -> Iterator[str]:
@@ -170,7 +160,7 @@ def test_not_even_a_lazy_import_reaches_a_separate_plugin(all_imports):
     ]
 
 
-def test_our_plugins_import_only_what_a_stranger_may():
+def test_our_plugins_import_only_public_names():
     paths = [*ROOT.glob("plugins/*/src/**/*.py"), *ROOT.glob("examples/rdzv_*/**/*.py")]
     used = [(path, name) for path in paths for name in read_imports(ast.parse(path.read_text())) if is_ours(name)]
     assert used

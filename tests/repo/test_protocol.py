@@ -61,7 +61,7 @@ def test_every_answer_is_described():
     assert set(described) == ANSWERS
 
 
-def test_every_rule_that_the_code_cites_is_told():
+def test_every_rule_that_the_code_cites_is_documented():
     told = {int(number) for number in re.findall(r"^### Rule (\d+):", PROTOCOL, flags=re.MULTILINE)}
     cited = {
         int(number)

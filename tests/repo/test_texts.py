@@ -3,21 +3,13 @@
 from __future__ import annotations
 
 import re
-from pathlib import Path
 
 import pytest
 from packaging.requirements import Requirement
 from packaging.version import Version
 
 from scripts.project_files import project_files
-
-try:
-    import tomllib
-except ImportError:  # Python 3.10
-    import tomli as tomllib
-
-ROOT = Path(__file__).parents[2]
-PLUGINS = sorted(path.parent.name for path in ROOT.glob("plugins/*/pyproject.toml"))
+from tests.repo.metadata import PLUGINS, ROOT, project, read_pyproject
 
 
 def tracked_texts() -> dict[str, str]:
@@ -31,10 +23,6 @@ def tracked_texts() -> dict[str, str]:
             except UnicodeDecodeError:
                 continue
     return texts
-
-
-def project(path: Path) -> dict:
-    return tomllib.loads((path / "pyproject.toml").read_text())["project"]
 
 
 def test_links_inside_the_repository_lead_somewhere():
@@ -90,7 +78,7 @@ def test_core_and_plugins_are_in_step(plugin: str):
     wanted_by_plugin = [r for r in map(Requirement, own["dependencies"]) if r.name == core["name"]]
     assert len(wanted_by_plugin) == 1
     assert f">={version}" in map(str, wanted_by_plugin[0].specifier), "it is tested with no earlier core"
-    sources = tomllib.loads((ROOT / "pyproject.toml").read_text())["tool"]["uv"]["sources"]
+    sources = read_pyproject(ROOT)["tool"]["uv"]["sources"]
     assert sources[own["name"]] == {"path": f"plugins/{plugin}"}
     for requirement in [*wanted_by_core.values(), *wanted_by_plugin]:
         assert str(version) in requirement.specifier

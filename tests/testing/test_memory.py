@@ -39,7 +39,7 @@ def changes(store: MemoryStore) -> list[tuple[str, Change]]:
     return noted
 
 
-def test_each_change_is_told_as_it_is_made(backend: MemoryBackend, changes: list):
+def test_listeners_hear_of_each_change_at_once(backend: MemoryBackend, changes: list):
     backend.announce("n1", 1, b"", TTL)
     backend.announce("n1", 0, b"", TTL)
     backend.keep_alive("n1", 1, TTL)
@@ -165,7 +165,7 @@ def test_a_reader_that_is_far_behind_gets_everything(backend: MemoryBackend):
     assert backend.roster(recent.version).gone == {"stays"}
 
 
-def test_the_same_seed_tells_the_same_story():
+def test_the_same_seed_gives_the_same_results():
     def tell() -> list[object]:
         backend = MemoryBackend(MemoryStore(now=lambda: 0.0, rng=random.Random(7)), RUN)
         return [backend.set_state(b"state"), backend.announce("n1", 1, b"", TTL), backend.roster()]

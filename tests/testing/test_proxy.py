@@ -198,7 +198,7 @@ def test_leaving_it_ends_all_connections(echo):
         connection.recv(1)
 
 
-def test_who_is_dead_refuses_and_comes_back_on_the_same_port(proxy):
+def test_a_dead_proxy_refuses_connections_and_returns_on_the_same_port(proxy):
     with connected(proxy) as connection:
         port = proxy.port
         proxy.die()

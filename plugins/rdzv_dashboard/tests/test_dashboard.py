@@ -202,7 +202,7 @@ def test_a_damaged_run_hides_no_other(dashboard: Dashboard, redis: RedisServer, 
     assert ('rdzv_nodes{run="bad"}' in metrics) == ('rdzv_rounds_total{run="bad"}' in metrics) == is_readable
 
 
-def test_a_store_that_is_away_is_a_sentence_until_it_is_back(dashboard: Dashboard, redis: RedisServer, monkeypatch):
+def test_an_unreachable_store_is_reported_until_it_is_back(dashboard: Dashboard, redis: RedisServer, monkeypatch):
     page = watch(dashboard)
     assert next(page) == {"runs": [], "note": ""}
     monkeypatch.delenv("RDZV_READ_TIMEOUT")  # a read retries for that long
@@ -264,14 +264,14 @@ def test_this_machine_can_read_it_also_through_a_tunnel(dashboard: Dashboard, ho
     assert get(dashboard, "/", Host=host)[0] == 200
 
 
-def test_a_port_in_use_is_a_sentence(dashboard: Dashboard):
+def test_a_port_in_use_gives_a_clear_error(dashboard: Dashboard):
     port = dashboard.server_address[1]
     with pytest.raises(ValueError, match=f"cannot use port {port}: Address already in use"):
         Dashboard(dashboard.store, port)
 
 
 @pytest.mark.parametrize("port", [-1, 70000])
-def test_a_number_that_is_no_port_is_a_sentence(port: int):
+def test_an_invalid_port_gives_a_clear_error(port: int):
     with pytest.raises(ValueError, match=f"cannot use port {port}: .*65535"):
         Dashboard(Store(None, None), port)
 

@@ -93,7 +93,7 @@ def test_a_run_that_goes_on_ends_now():
     assert told(events, now=150.0)[-1] == (110, 150, 1, "a")
 
 
-def test_who_restarts_its_workers_was_not_lost():
+def test_a_node_that_restarts_its_workers_is_not_shown_as_lost():
     events = [decided(100, 1, 1, joined=("a",)), completed(110, 1), decided(120, 2, 1), completed(121, 2), closed(130)]
     assert told(events)[1:] == [(110, 120, 1, "a"), (120, 121, None, "a"), (121, 130, 2, "a")]
 
@@ -111,7 +111,7 @@ def test_a_leader_that_is_lost_is_known_by_its_address():
     assert "id of a" not in draw("job", events)
 
 
-def test_who_leaves_was_there_before_the_oldest_entry():
+def test_a_node_that_leaves_was_there_before_the_oldest_entry():
     events = [completed(110, 7), lost(200, "b"), decided(201, 8, 1, left=("b",)), completed(202, 8), closed(300)]
     assert told(events)[1] == (110, 200, 7, "b")
 

@@ -14,7 +14,7 @@ from rdzv_core.command import main
 from tests.plugin_wiring import check_flag, check_table, first_call, flags_of, printed
 from tests.wiring import Row
 
-from .test_verdict import FIRST, REPEATED, start
+from .starts import FIRST, REPEATED, start
 
 
 def job(line):

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -12,32 +11,13 @@ from rdzv_drill.judging import findings
 from rdzv_drill.judging.findings import Cost, Outcome, Remedy, Result
 from rdzv_drill.judging.goals import Goal, Progress, is_reached, repeating
 from rdzv_drill.judging.history import without_warm_up
-from rdzv_drill.judging.starts import GRACE, Ending, Start, Watch, ending_of
+from rdzv_drill.judging.starts import GRACE, Ending, Watch, ending_of
 from rdzv_drill.judging.verdict import judge, obstacle
-from rdzv_drill.probe.records import Batch, Delivery, Input, Role, State, TensorInfo, Update
+from rdzv_drill.probe.records import Delivery, Role, TensorInfo
+
+from .starts import FIRST, REPEATED, inputs, start, update
 
 RIGHT, WRONG, UNKNOWN = Outcome
-
-
-def update(n: int, rank: int = 0, optimizer: int = 1, **changes) -> Update:
-    """Step ``n`` of a right script. A change is a field of any record; ``{n}`` in its texts stands for the step."""
-
-    def fill(value):
-        value = value(n) if callable(value) else value
-        return value.format(n=n) if isinstance(value, str) else value
-
-    def changed(record):
-        return replace(record, **{name: fill(value) for name, value in changes.items() if hasattr(record, name)})
-
-    state = State(weights=f"w{optimizer}.{n}", moments=f"m{optimizer}.{n}", rates=(n / 10,))
-    batch = Batch(inputs=inputs(f"x{rank}.{{n}}")(n), random={"torch": "unused"})
-    place = {"pid": rank, "rank": rank, "world": 2, "step": n, "optimizer": optimizer, "at": 10.0 + n}
-    return changed(Update(**place, kind="Adam", shapes=f"s{optimizer}", state=changed(state), batch=changed(batch)))
-
-
-def inputs(*texts: str):
-    """A text that begins with ``=`` is computed by a module."""
-    return lambda n: tuple(Input(fingerprint=text.format(n=n), is_computed=text[0] == "=") for text in texts)
 
 
 def loader(indices: str | None, *parts: str, has_workers: bool = False):
@@ -70,18 +50,6 @@ def beside(*surveys):
     return {"survey": lambda n: tuple(one for survey in surveys for one in survey["survey"](n))}
 
 
-def start(steps, changes=None, *, only=None, optimizers=(1,), **fields) -> Start:
-    """Two ranks make these steps. ``only`` names the rank or the optimizer that gets the changes."""
-    updates = []
-    for count, n in enumerate(steps, 1):
-        for place in ({"rank": rank, "optimizer": number} for rank in (0, 1) for number in optimizers):
-            own = (changes or {}) if (only or {}).items() <= place.items() else {}
-            updates.append(replace(update(n, **place, **own), step=count))
-    usual = {"ending": Ending.KILLED, "last_step": 5, "began": 6.0, "saves": (2,), "updates": tuple(updates)}
-    return Start(name="second", **usual | fields)
-
-
-FIRST, REPEATED = range(1, 6), range(3, 6)
 DRAWN = {"drawn": ("torch",), "random": lambda n: {"torch": f"r{n}"}}
 OTHER = {"drawn": ("torch",), "random": lambda n: {"torch": f"other{n}"}}
 AVERAGE = held("frozen", "c{n}")

@@ -149,7 +149,7 @@ def test_every_key_ends_with_a_lease(node, raw):
     assert [key for key, kv in keys.items() if not seconds_of(int(kv.get("lease", 0)))] == []
 
 
-def test_what_is_to_stay_for_ever_stays_for_as_long_as_a_lease_can(node, raw):
+def test_an_endless_lifetime_gets_the_longest_lease(node, raw):
     for _ in range(2):
         assert node.keep_alive("other", 1, LONG, keep=1e9, group="g" * 16).leads
     node.withdraw("node-0123456789ab", 2, 1e9)

@@ -25,6 +25,8 @@ from rdzv_testing.proxy import FaultProxy
 
 from rdzv_core.errors import RendezvousConnectionError, RendezvousStateError
 
+from .calls import result_or_none
+
 pytestmark = [
     pytest.mark.filterwarnings("ignore:unclosed <ssl.SSLSocket:ResourceWarning"),
 ]
@@ -65,12 +67,6 @@ def refusal(call):
         Waiting(call).result()
     assert PASSWORD not in str(caught.value)
     return caught.value
-
-
-def came_through(call):
-    """The result of the call; None if it failed."""
-    with suppress(RendezvousConnectionError):
-        return call()
 
 
 # --- no server
@@ -117,7 +113,7 @@ def test_a_server_that_is_not_etcd(opened):
 
 def test_a_server_that_says_nothing(opened, own_server):
     backend = opened(own_server.endpoint, **QUICK)
-    eventually("it is connected", lambda: came_through(lambda: backend.get_state() is None))
+    eventually("it is connected", lambda: result_or_none(lambda: backend.get_state() is None))
     own_server.pause()
     try:
         error = refusal(lambda: backend.set_state(b"state"))
@@ -125,7 +121,7 @@ def test_a_server_that_says_nothing(opened, own_server):
         assert error.maybe_applied or "grant" in str(error)
     finally:
         own_server.resume()
-    eventually("it goes on", lambda: came_through(lambda: backend.set_state(b"state")))
+    eventually("it goes on", lambda: result_or_none(lambda: backend.set_state(b"state")))
 
 
 def test_a_closed_backend_does_not_look_for_its_server(own_server):
@@ -289,6 +285,14 @@ def test_a_password_from_a_file_or_the_environment(guarded_etcd, tmp_path):
         backend.close()
 
 
+def test_v2_keeps_no_connection_of_a_call_after_close(etcd35):
+    with FaultProxy(etcd35.host, etcd35.port) as proxy:
+        backend = by_v2(f"127.0.0.1:{proxy.port}", **PATIENT)
+        backend.close()
+        assert backend.get_state() is None
+        eventually("its connection is closed", lambda: not proxy._pipes)
+
+
 def test_v2_reads_a_renewed_password(v2_guarded_etcd, tmp_path):
     file = tmp_path / "password"
     file.write_text("the old one")
@@ -387,7 +391,7 @@ def test_members_that_are_all_slower_than_their_share_of_a_call_still_serve(etcd
     with FaultProxy(etcd35.host, etcd35.port) as one, FaultProxy(etcd35.host, etcd35.port) as two:
         one.delay = two.delay = 0.2
         backend = by_v3(f"{one.endpoint},{two.endpoint}", read_timeout=0.6)
-        eventually("a call succeeds", lambda: came_through(lambda: backend.get_state() is None))
+        eventually("a call succeeds", lambda: result_or_none(lambda: backend.get_state() is None))
         eventually(
             "the late request on the other is cancelled", lambda: not (one.open_connections * two.open_connections)
         )

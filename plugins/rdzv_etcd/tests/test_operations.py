@@ -19,8 +19,8 @@ from rdzv_core.errors import RendezvousConnectionError
 from rdzv_core.kit.servers import free_port
 from tests.jobs.etcd_cluster import Cluster
 
+from .calls import result_or_none
 from .conftest import Raw, new_binary, protect, run_readme, wheel_binary
-from .test_failures import came_through
 
 pytestmark = pytest.mark.slow
 
@@ -110,14 +110,14 @@ def test_a_node_logs_in_again_after_a_restore_from_a_snapshot(connect, trainer, 
         protect(server)
         backend = connect(f"http://{trainer}@{server.endpoint}", read_timeout=1)
         backend._gateway.patience.ttl = 3.0
-        eventually("it has written", lambda: came_through(lambda: backend.set_state(b"state")))
+        eventually("it has written", lambda: result_or_none(lambda: backend.set_state(b"state")))
         for words in (
             ["save", f"--endpoints={server.endpoint}", "--user=root:root", "--dial-timeout=60s"],
             ["restore", "--data-dir=new", *member],
         ):
             subprocess.run([wheel_binary().with_name("etcdctl"), "snapshot", *words, "file"], cwd=tmp_path, check=True)
     with EtcdServer(tmp_path / "new", binary=wheel_binary(), port=server.port):
-        eventually("it has read", lambda: came_through(backend.get_state))
+        eventually("it has read", lambda: result_or_none(backend.get_state))
 
 
 def test_open_leases_are_a_warning_only_where_a_stranger_can_renew_them(binary, connect, trainer, monkeypatch, caplog):

@@ -159,7 +159,7 @@ def test_only_the_v2_package_imports_python_etcd():
     assert guilty == {"v2"}
 
 
-def test_the_client_knows_no_word_of_the_rendezvous():
+def test_the_etcd_client_does_not_depend_on_the_rendezvous():
     for path in (SOURCE / "gateway").glob("*.py"):
         code = path.read_text()
         assert "rdzv_core" not in re.sub(
@@ -188,7 +188,7 @@ def test_the_client_knows_no_word_of_the_rendezvous():
         ("h,,i", {}, "comma"),
     ],
 )
-def test_what_cannot_be_is_refused_with_a_sentence(endpoint, options, said):
+def test_invalid_parameters_give_a_clear_error(endpoint, options, said):
     with pytest.raises(ValueError, match=said) as caught:
         target_of(endpoint, options, {})
     assert "s3cret" not in str(caught.value)

@@ -20,7 +20,7 @@ from rdzv_testing.conformance import Waiting, eventually
 
 from rdzv_core.errors import RendezvousConnectionError
 
-from .test_gateway import Member, served
+from .fake_member import Member, served
 
 LONG = 60.0
 TOKEN = 200, '{"token": "t"}'

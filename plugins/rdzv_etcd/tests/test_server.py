@@ -31,7 +31,7 @@ def program(path: Path, text: str = "\x7fELF") -> Path:
     return path
 
 
-def test_a_missing_program_is_one_sentence_with_the_places_in_their_order(nowhere):
+def test_the_error_for_a_missing_etcd_lists_the_searched_places(nowhere):
     with pytest.raises(ValueError, match="No etcd server program was found") as caught:
         EtcdServer()
     said = str(caught.value)

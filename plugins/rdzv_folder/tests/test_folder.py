@@ -121,7 +121,7 @@ def test_ways_to_name_the_folder(typed, monkeypatch):
 
 
 @pytest.mark.parametrize("typed", ["", "node1:29400", "folder://host/a", "s3://bucket", "/a/$USER", "/a\0b"])
-def test_what_is_no_path_is_refused(typed):
+def test_an_endpoint_that_is_no_path_is_refused(typed):
     with pytest.raises(ValueError, match="The endpoint"):
         read_endpoint(typed)
 

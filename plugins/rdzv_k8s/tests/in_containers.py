@@ -15,7 +15,7 @@ from plugins.rdzv_k8s.tests.node import REGISTRY, whole_cluster
 pytestmark = pytest.mark.timeout(900)
 
 
-class Job:
+class ReadmeJob:
     """The job of the README, in a new and empty namespace."""
 
     def __init__(self, cluster):
@@ -52,7 +52,7 @@ def cluster(tmp_path_factory):
 
 @pytest.fixture
 def job(cluster):
-    job = Job(cluster)
+    job = ReadmeJob(cluster)
     yield job
     print(job.kubectl("logs -l app=train --prefix --tail=-1 --ignore-errors | grep -v loss || true"))
     job.shell(job.delete)

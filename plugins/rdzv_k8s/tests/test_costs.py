@@ -10,7 +10,7 @@ from rdzv_testing.conformance import Waiting, eventually, together
 
 from rdzv_core import DynamicRendezvousHandler
 from rdzv_core.backend import Audience
-from tests.engine.runtime.party import Stores
+from tests.engine.runtime.handlers import Stores
 
 
 def test_a_follower_needs_two_requests_to_stay_alive(client):

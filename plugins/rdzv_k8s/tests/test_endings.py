@@ -28,7 +28,7 @@ def each_recipe(*values, in_ci=False):
     ]
 
 
-class Job:
+class RecipeJob:
     def __init__(self, kubelet, recipe, store):
         self.kubelet, self.namespace, self.store, self.scene = kubelet, kubelet.namespace, store, Scene(kubelet.folder)
         self.variables = PATIENT | self.scene.environment | {"RDZV_LAST_CALL_TIMEOUT": "2"}
@@ -76,7 +76,7 @@ def job(recipe, server, namespace, kubelet):
             redis = stack.enter_context(RedisServer(password="sesame"))
             address = kubelet.services["redis:6379"] = f"{redis.host}:{redis.port}"
             store = {"RDZV_ENDPOINT": f"redis://{address}", "RDZV_REDIS_PASSWORD": "sesame"}
-        yield Job(kubelet, recipe, store)
+        yield RecipeJob(kubelet, recipe, store)
     for pod in kubelet.containers.values():
         print(pod.name, pod.process.poll(), pod.log, sep="\n")
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from tests.jobs.launcher import WORKERS, Job
-from tests.jobs.looking import wait_for_world
+from tests.jobs.queries import wait_for_world
 
 pytestmark = [pytest.mark.needs_torch, pytest.mark.exhaustive]
 

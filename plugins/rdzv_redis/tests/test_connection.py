@@ -129,7 +129,7 @@ def test_no_text_form_of_a_target_shows_a_password():
         ("db", {"redis_username": "eve"}, {"RDZV_REDIS_USERNAME": "bob"}, "eve", None),
     ],
 )
-def test_who_enters(endpoint, options, environ, user, password):
+def test_which_login_is_used(endpoint, options, environ, user, password):
     target = target_of(endpoint, options, environ)
     assert (target.username, target.password) == (user, password)
 

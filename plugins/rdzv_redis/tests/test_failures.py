@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import contextlib
-import dataclasses
 import math
 import select
 import socket
@@ -23,44 +21,15 @@ from rdzv_testing.proxy import FaultProxy
 from rdzv_core.api import RendezvousParameters
 from rdzv_core.errors import RendezvousConnectionError, RendezvousStateError
 
-LONG = 60.0
-HASTY = 0.1
-"""Timeout of a call that is expected to time out."""
+from .calls import HASTY, LONG, admin, fails, hasty, said
+
 SECRET = "s3cret-w0rd"
-
-
-def fails(call):
-    """The call's error. It must come long before the call's timeout of 60 s."""
-    with pytest.raises(RendezvousConnectionError) as caught:
-        Waiting(call).result(within=30)
-    return caught.value
-
-
-@contextlib.contextmanager
-def hasty(backend):
-    """Set the timeout of calls to :data:`HASTY`. Before and after it is long, for busy machines."""
-    link, usual = backend._link, backend._link.target
-    link.target = dataclasses.replace(usual, read_timeout=HASTY)
-    link.patience.timeout = HASTY
-    try:
-        yield
-    finally:
-        link.target, link.patience.timeout = usual, usual.read_timeout
 
 
 @pytest.fixture
 def one_try(monkeypatch):
     """Calls fail without a retry, because the pause before it would be too long."""
     monkeypatch.setattr("rdzv_redis.link.Backoff.next", lambda _: math.inf)
-
-
-def said(call):
-    """The text of the call's error; empty if there is none."""
-    try:
-        call()
-    except RendezvousConnectionError as error:
-        return str(error)
-    return ""
 
 
 # --- lost answers
@@ -296,11 +265,6 @@ def test_a_server_that_does_not_run(connect, own_server, one_try):
 
 
 # --- a server that refuses
-
-
-def admin(server, *command, **login):
-    with redis.Redis(host=server.host, port=server.port, **login) as client:
-        return client.execute_command(*command)
 
 
 @pytest.mark.parametrize(

@@ -99,7 +99,7 @@ def test_a_client_is_refused_once_and_then_calls_functions_only(connect, endpoin
     assert calls(admin) == {"evalsha": 1, "fcall": 3}
 
 
-def test_who_may_run_scripts_needs_no_functions(connect, own_server, admin):
+def test_a_user_who_may_run_scripts_needs_no_functions(connect, own_server, admin):
     backend = connect(own_server.endpoint)
     for seq in (1, 2, 3):
         assert backend.announce("n1", seq, b"record", LONG).leads

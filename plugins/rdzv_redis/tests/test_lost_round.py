@@ -11,7 +11,7 @@ from rdzv_testing.conformance import Waiting
 
 from rdzv_engine.runtime.handler import DynamicRendezvousHandler
 from rdzv_engine.wire import decode_register
-from tests.engine.runtime.party import Stores
+from tests.engine.runtime.handlers import Stores
 
 from .deployments import PATIENCE, Cluster, Sentinels
 

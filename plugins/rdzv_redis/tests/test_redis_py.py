@@ -21,7 +21,7 @@ from rdzv_testing.proxy import FaultProxy
 
 from rdzv_core.errors import RendezvousConnectionError
 
-from .test_failures import said
+from .calls import said
 
 LONG = 60.0
 

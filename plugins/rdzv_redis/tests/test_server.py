@@ -55,7 +55,7 @@ def test_the_order_of_the_places(nothing_installed, monkeypatch, tmp_path):
     assert find_binary(program(inside, "asked")) == inside / "asked"
 
 
-def test_a_missing_program_is_one_sentence_with_the_order(nothing_installed):
+def test_the_error_for_a_missing_server_lists_the_searched_places(nothing_installed):
     with pytest.raises(ValueError, match="No Redis or Valkey server program") as refusal:
         RedisServer()
     said = str(refusal.value)
@@ -136,7 +136,7 @@ def test_a_server_that_does_not_run_has_nothing_to_pause(valkey):
         RedisServer(binary=valkey.binary).pause()
 
 
-def test_a_taken_port_is_one_sentence(valkey):
+def test_a_taken_port_gives_a_clear_error(valkey):
     server = RedisServer(binary=valkey.binary, port=valkey.port)
     with pytest.raises(ValueError, match=f"Port {valkey.port} of 127.0.0.1 is taken"):
         server.start()

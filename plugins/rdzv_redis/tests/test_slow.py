@@ -13,7 +13,7 @@ from rdzv_testing.proxy import FaultProxy
 
 from rdzv_core.errors import RendezvousConnectionError
 
-from .test_failures import HASTY, LONG, admin, fails, hasty, said
+from .calls import HASTY, LONG, admin, fails, hasty, said
 
 
 @pytest.fixture

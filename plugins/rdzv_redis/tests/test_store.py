@@ -141,7 +141,7 @@ def test_what_is_of_the_wrong_type_is_refused_as_by_torch(store, tcp_store, call
 @pytest.mark.parametrize(
     "call", [lambda s: s.get("never"), lambda s: s.wait(["never"]), lambda s: s.wait(["never"], SHORT)]
 )
-def test_waiting_in_vain_is_torchs_error(make_store, tcp_store, call):
+def test_a_wait_that_times_out_raises_torchs_error(make_store, tcp_store, call):
     store = make_store(timeout=SHORT)
     tcp_store.set_timeout(SHORT)
     for each in (store, tcp_store):

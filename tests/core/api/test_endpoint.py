@@ -272,7 +272,7 @@ BARE = st.builds(Endpoint, addresses=st.lists(ADDRESSES, min_size=1, max_size=3)
 
 
 @given(URLS | SOCKETS | BARE)
-def test_what_is_revealed_reads_back(endpoint: Endpoint):
+def test_an_endpoint_with_its_secrets_parses_to_the_same(endpoint: Endpoint):
     assert parse(endpoint.reveal(), allow_list=True) == endpoint
     assert pickle.loads(pickle.dumps(endpoint)) == endpoint
     assert hash(endpoint) == hash(parse(endpoint.reveal(), allow_list=True))

@@ -133,7 +133,7 @@ def test_durations(given: Any, seconds: float):
     "given",
     ["", "x", "1x", "inf", "nan", "1e400", "-1", "0", 0, -3, True, float("inf"), float("nan"), timedelta(0), [1]],
 )
-def test_what_is_no_duration(given: Any):
+def test_an_invalid_duration_is_refused(given: Any):
     text = refusal({"close_timeout": given})
     assert text.startswith("Option 'close_timeout': ")
     assert text.endswith((" is not a duration in seconds above 0.", " above 0; write it as 90, 90s, 5m or 1h30m."))
@@ -160,11 +160,11 @@ def test_numbers_that_come_as_text():
 
 
 @pytest.mark.parametrize("given", ["0", -1, "1.5", 1.5, True, "x", "", "\u0661"])
-def test_what_is_no_count(given: Any):
+def test_an_invalid_count_is_refused(given: Any):
     assert "'keep_alive_max_attempt'" in refusal({"keep_alive_max_attempt": given})
 
 
-def test_bounds_are_told():
+def test_the_error_names_the_bounds():
     assert refusal({"db": "16"}) == "Option 'db': '16' is not a whole number at least 0 and at most 15."
     assert read({"db": 15})["db"] == 15
 
@@ -190,7 +190,7 @@ def test_ports(given: Any, ports: range):
 @pytest.mark.parametrize(
     "given", ["", "0", "0-5", "9-5", "65536", "1-65536", "1-2-3", "-5", "a-b", True, 1.5, range(0), range(5, 1, -1)]
 )
-def test_what_is_no_ports(given: Any):
+def test_an_invalid_range_of_ports_is_refused(given: Any):
     with pytest.raises(ValueError, match="is not a port, or a range of ports such as 29500-29599"):
         PORTS.read(given)
 
@@ -216,7 +216,7 @@ def test_choices():
     assert text == "Option 'placement': 'random' is not one of sorted, natural, stable, hint, domain."
 
 
-def test_a_misspelt_key_is_told_with_the_nearest():
+def test_a_misspelt_key_is_reported_with_the_nearest_name():
     text = refusal({"last_cal_timeout": "5"})
     assert "There is no option 'last_cal_timeout'. Did you mean 'last_call_timeout'?" in text
     assert "close_timeout" not in text
@@ -251,7 +251,7 @@ def test_torchs_timeout_does_not_cut_a_last_call_short():
     assert join_timeout_of(read({"join_timeout": 5, "last_call_timeout": 8})) == 5
 
 
-def test_all_faults_are_told_at_once():
+def test_one_error_lists_all_wrong_options():
     with pytest.raises(OptionError) as caught:
         read({"join_timeout": "x", "databse": 1, "leave_timeout": 0}, {"RDZV_DB": "y"})
     assert len(caught.value.problems) == 4
@@ -273,7 +273,7 @@ def test_all_faults_are_told_at_once():
         ({"timeout": "120"}, {}, 120, "config timeout"),
     ],
 )
-def test_what_wins(config: dict[str, Any], environ: dict[str, str], value: float, source: str):
+def test_which_source_of_a_value_wins(config: dict[str, Any], environ: dict[str, str], value: float, source: str):
     values = read(config, environ)
     assert values["join_timeout"] == value
     assert values.sources["join_timeout"] == source
@@ -297,7 +297,7 @@ def test_a_variable_fills_in_what_the_configuration_leaves_out():
     )
 
 
-def test_a_misspelt_variable_is_told():
+def test_a_misspelt_variable_is_reported():
     values = read({}, {"RDZV_LAST_CAL_TIMEOUT": "7", "RDZV_ENDPOINT": "h", "PATH": "x"})
     assert values["last_call_timeout"] == 30.0
     assert values.warnings == (
@@ -401,7 +401,7 @@ def test_declared_defaults_are_values_that_may_be_given():
             assert option.read(str(option.default)) == option.default
 
 
-def test_the_table_tells_everything():
+def test_the_table_has_each_fact_of_an_option():
     table = option_table((*HANDLER_OPTIONS, *BACKEND))
     assert len(table.splitlines()) == 2 + len(HANDLER_OPTIONS) + len(BACKEND)
     row = next(line for line in table.splitlines() if line.startswith("| `join_timeout`"))

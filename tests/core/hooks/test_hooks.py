@@ -13,50 +13,15 @@ from typing import Any
 
 import pytest
 
-from rdzv_core.discovery import HOOKS, Discovery, Offer, PluginError
+from rdzv_core.discovery import PluginError
 from rdzv_core.events import Event, NodeSpare
 from rdzv_core.hooks import Hooks, JoinedRound, Member, hookimpl
+from tests.core.hooks.fake_plugins import Plugin, hooks_of, plugin
 
 SOON = 30.0
 """Seconds within which what must happen has happened, also on a busy machine."""
 
 EVENT = NodeSpare(run_id="job-7", node_id="n1", backend="redis", round=3, admitted_in=None)
-
-
-def hooks_of(environ: dict[str, str] | None = None, strict: bool = False, **plugins: Any) -> Hooks:
-    """Hooks with these plugins installed, by name; an exception is a plugin that cannot be imported."""
-
-    def load(plugin: Any) -> Any:
-        if isinstance(plugin, BaseException):
-            raise plugin
-        return plugin
-
-    def read(group: str) -> list[Offer]:
-        assert group == HOOKS
-        return [
-            Offer(
-                group=group,
-                name=name,
-                target=f"mod:{name}",
-                distribution=f"{name} 1.0",
-                load=lambda plugin=plugin: load(plugin),
-            )
-            for name, plugin in plugins.items()
-        ]
-
-    return Hooks(Discovery(read, strict=strict), environ=environ or {})
-
-
-class Plugin:
-    """A plugin that implements hooks by these functions."""
-
-    def __init__(self, functions: dict[str, Any], **marks: Any) -> None:
-        for name, function in functions.items():
-            setattr(self, name, hookimpl(**marks)(function))
-
-
-def plugin(**functions: Any) -> Plugin:
-    return Plugin(functions)
 
 
 def record(node_id: str, **values: Any) -> SimpleNamespace:
@@ -129,7 +94,7 @@ if os.fork() == 0:
 
 
 @pytest.mark.parametrize("error", [RuntimeError, SystemExit])
-def test_a_broken_watcher_is_told_once_and_others_see_all(caplog: pytest.LogCaptureFixture, error):
+def test_a_broken_event_hook_is_logged_once_and_others_get_all_events(caplog: pytest.LogCaptureFixture, error):
     got: list[Event] = []
 
     def broken(event: Event) -> None:
@@ -162,7 +127,7 @@ def test_of_two_answers_the_plugin_that_is_called_first_wins():
     assert hooks.node_attributes() == {"rack": "mine", "x": "1", "y": "2"}
 
 
-def test_attributes_that_cannot_be_kept_are_left_out_and_told(caplog: pytest.LogCaptureFixture):
+def test_attributes_that_cannot_be_stored_are_left_out_and_logged(caplog: pytest.LogCaptureFixture):
     def fail() -> dict[str, str]:
         raise OSError("no such file")
 
@@ -177,7 +142,7 @@ def test_attributes_that_cannot_be_kept_are_left_out_and_told(caplog: pytest.Log
     assert "'b' failed in rdzv_node_attributes" in text
 
 
-def test_attributes_that_are_no_dictionary_are_told(caplog: pytest.LogCaptureFixture):
+def test_attributes_that_are_no_dictionary_are_reported(caplog: pytest.LogCaptureFixture):
     assert hooks_of(a=plugin(rdzv_node_attributes=lambda: ["x"])).node_attributes() == {}
     assert "'a' returned ['x'] from rdzv_node_attributes" in "\n".join(said(caplog))
 
@@ -347,7 +312,7 @@ def test_a_class_is_instantiated():
         (plugin(rdzv_event=lambda even: None), "Argument(s) {'even'} are declared in the hookimpl"),
     ],
 )
-def test_a_bad_plugin_is_left_out_and_told(bad: Any, why: str, caplog: pytest.LogCaptureFixture):
+def test_a_bad_plugin_is_left_out_and_reported(bad: Any, why: str, caplog: pytest.LogCaptureFixture):
     hooks = hooks_of(bad=bad, good=plugin(rdzv_before_join=lambda: "no"))
     assert hooks.veto("job-7", "n1") == "no"
     assert [name for name, _ in hooks.manager.list_name_plugin()] == ["good"]

@@ -90,13 +90,13 @@ def test_dead_addresses_take_no_longer_than_one(resolve, black_hole, dead):
     assert time.monotonic() - began >= 0.4
 
 
-def test_a_name_without_an_address_is_told(resolve):
+def test_a_name_without_an_address_is_an_error(resolve):
     resolve(list)
     with pytest.raises(OSError, match=r"The name 'empty\.example' has no address"):
         dial("empty.example", 7, 1.0)
 
 
-def test_a_name_that_is_not_known_is_told(resolve):
+def test_an_unknown_name_is_an_error(resolve):
     def unknown() -> list[Any]:
         raise socket.gaierror(socket.EAI_NONAME, "Name or service not known")
 

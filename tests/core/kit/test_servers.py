@@ -39,7 +39,7 @@ def test_no_port_is_free_where_nothing_can_listen(host, why):
         free_port(host)
 
 
-def test_what_is_spawned_says_into_the_file_and_runs_in_the_directory(tmp_path):
+def test_a_spawned_program_gets_its_log_file_and_its_directory(tmp_path):
     with (tmp_path / "log").open("wb") as output:
         process = spawn(
             ["/bin/sh", "-c", "pwd; echo $WORD; echo oops >&2"],

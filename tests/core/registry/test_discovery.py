@@ -17,7 +17,7 @@ from rdzv_core.discovery import BACKENDS, HOOKS, SERVERS, Discovery, Offer, Plug
 GROUP = "some.group"
 
 
-class Shelf:
+class FakeEntryPoints:
     """Fake offers; notes what is loaded."""
 
     def __init__(self) -> None:
@@ -45,18 +45,18 @@ def fail(error: BaseException) -> Callable[[], Any]:
 
 
 @pytest.fixture
-def shelf() -> Shelf:
-    shelf = Shelf()
-    shelf.put("good", lambda: "good plugin", "rdzv-good 1.0")
-    shelf.put("broken", fail(ModuleNotFoundError("No module named 'redis'")), "rdzv-broken 2.0")
-    shelf.put("leaver", fail(SystemExit(3)), "rdzv-leaver 3.0")
-    shelf.put("twice", lambda: "one", "rdzv-one 1.0")
-    shelf.put("twice", lambda: "two", "rdzv-two 2.0")
-    return shelf
+def installed() -> FakeEntryPoints:
+    installed = FakeEntryPoints()
+    installed.put("good", lambda: "good plugin", "rdzv-good 1.0")
+    installed.put("broken", fail(ModuleNotFoundError("No module named 'redis'")), "rdzv-broken 2.0")
+    installed.put("leaver", fail(SystemExit(3)), "rdzv-leaver 3.0")
+    installed.put("twice", lambda: "one", "rdzv-one 1.0")
+    installed.put("twice", lambda: "two", "rdzv-two 2.0")
+    return installed
 
 
-def test_listing_imports_nothing_and_reads_once(shelf: Shelf):
-    discovery = Discovery(shelf.read)
+def test_listing_imports_nothing_and_reads_once(installed: FakeEntryPoints):
+    discovery = Discovery(installed.read)
     assert discovery.names(GROUP) == ("broken", "good", "leaver", "twice")
     assert [str(o) for o in discovery.offers(GROUP, "twice")] == [
         "'twice' of rdzv-one 1.0 (mod:twice)",
@@ -64,21 +64,21 @@ def test_listing_imports_nothing_and_reads_once(shelf: Shelf):
     ]
     assert len(discovery.offers(GROUP)) == 5
     assert discovery.names("other.group") == ()
-    assert shelf.loads == []
-    assert shelf.reads == [GROUP, "other.group"]
+    assert installed.loads == []
+    assert installed.reads == [GROUP, "other.group"]
     assert discovery.failures(GROUP) == ()
 
 
-def test_making_one_reads_nothing(shelf: Shelf):
-    Discovery(shelf.read)
-    assert shelf.reads == []
+def test_making_one_reads_nothing(installed: FakeEntryPoints):
+    Discovery(installed.read)
+    assert installed.reads == []
 
 
-def test_loading_one_loads_that_one_and_once(shelf: Shelf):
-    discovery = Discovery(shelf.read)
+def test_loading_one_loads_that_one_and_once(installed: FakeEntryPoints):
+    discovery = Discovery(installed.read)
     assert discovery.load(GROUP, "good") == "good plugin"
     assert discovery.load(GROUP, "good") == "good plugin"
-    assert shelf.loads == ["good"]
+    assert installed.loads == ["good"]
 
 
 @pytest.mark.parametrize(
@@ -93,32 +93,32 @@ def test_loading_one_loads_that_one_and_once(shelf: Shelf):
     ],
 )
 def test_a_broken_plugin_is_remembered_and_not_tried_again(
-    shelf: Shelf, name: str, said: str, cause: type[BaseException]
+    installed: FakeEntryPoints, name: str, said: str, cause: type[BaseException]
 ):
-    discovery = Discovery(shelf.read)
+    discovery = Discovery(installed.read)
     for _ in range(2):
         with pytest.raises(PluginError) as caught:
             discovery.load(GROUP, name)
         assert str(caught.value) == said
         assert isinstance(caught.value.__cause__, cause)
-    assert shelf.loads == [name]
+    assert installed.loads == [name]
     (failure,) = discovery.failures(GROUP)
     assert str(failure) == said
     assert discovery.failures("other.group") == ()
     assert discovery.load(GROUP, "good") == "good plugin"
 
 
-def test_a_name_that_two_claim_is_refused_when_asked_for(shelf: Shelf):
-    discovery = Discovery(shelf.read)
+def test_a_name_that_two_claim_is_refused_when_asked_for(installed: FakeEntryPoints):
+    discovery = Discovery(installed.read)
     with pytest.raises(PluginError, match=r"offer 'twice' .*: rdzv-one 1\.0 \(mod:twice\), rdzv-two 2\.0") as caught:
         discovery.load(GROUP, "twice")
     assert "Uninstall all but one" in str(caught.value)
-    assert shelf.loads == []
+    assert installed.loads == []
     assert discovery.failures(GROUP)[0].__cause__ is None
 
 
-def test_an_unknown_name_is_told_with_what_there_is(shelf: Shelf):
-    discovery = Discovery(shelf.read)
+def test_the_error_for_an_unknown_name_lists_the_installed_ones(installed: FakeEntryPoints):
+    discovery = Discovery(installed.read)
     with pytest.raises(PluginError) as caught:
         discovery.load(GROUP, "godo")
     assert str(caught.value) == (
@@ -131,8 +131,8 @@ def test_a_plugin_error_is_what_torch_raises_for_an_unknown_backend():
     assert issubclass(PluginError, ValueError)
 
 
-def test_load_all_keeps_the_good_and_tells_of_the_bad(shelf: Shelf, caplog: pytest.LogCaptureFixture):
-    discovery = Discovery(shelf.read, strict=False)
+def test_load_all_keeps_the_good_and_tells_of_the_bad(installed: FakeEntryPoints, caplog: pytest.LogCaptureFixture):
+    discovery = Discovery(installed.read, strict=False)
     assert discovery.load_all(GROUP) == {"good": "good plugin"}
     told = "\n".join(record.getMessage() for record in caplog.records)
     for distribution in ("rdzv-broken 2.0", "rdzv-leaver 3.0", "rdzv-one 1.0", "rdzv-two 2.0"):
@@ -140,16 +140,16 @@ def test_load_all_keeps_the_good_and_tells_of_the_bad(shelf: Shelf, caplog: pyte
     assert len(discovery.failures(GROUP)) == 3
 
 
-def test_load_all_can_be_given_names(shelf: Shelf, caplog: pytest.LogCaptureFixture):
-    discovery = Discovery(shelf.read, strict=False)
+def test_load_all_can_be_given_names(installed: FakeEntryPoints, caplog: pytest.LogCaptureFixture):
+    discovery = Discovery(installed.read, strict=False)
     assert discovery.load_all(GROUP, only=["good", "godo"]) == {"good": "good plugin"}
     assert "Did you mean 'good'?" in caplog.text
-    assert shelf.loads == ["good"]
+    assert installed.loads == ["good"]
 
 
-def test_strict_raises_what_would_be_remembered(shelf: Shelf):
+def test_strict_raises_what_would_be_remembered(installed: FakeEntryPoints):
     with pytest.raises(PluginError, match="cannot be imported"):
-        Discovery(shelf.read, strict=True).load_all(GROUP)
+        Discovery(installed.read, strict=True).load_all(GROUP)
 
 
 @pytest.mark.parametrize(("value", "strict"), [("1", True), ("yes", True), ("0", False), ("", False), (None, False)])
@@ -162,8 +162,8 @@ def test_the_environment_can_ask_for_strictness(monkeypatch: pytest.MonkeyPatch,
         Discovery().report(PluginError("broken"))
 
 
-def test_what_was_loaded_can_be_rejected(shelf: Shelf):
-    discovery = Discovery(shelf.read)
+def test_what_was_loaded_can_be_rejected(installed: FakeEntryPoints):
+    discovery = Discovery(installed.read)
     discovery.load(GROUP, "good")
     error = discovery.reject(GROUP, "good", "is of no use.")
     assert str(error) == "'good' of rdzv-good 1.0 (mod:good) is of no use."
@@ -171,10 +171,10 @@ def test_what_was_loaded_can_be_rejected(shelf: Shelf):
         discovery.load(GROUP, "good")
 
 
-def test_secrets_in_errors_are_masked(shelf: Shelf):
-    shelf.put("chatty", fail(RuntimeError("cannot reach redis://u:hunter2@h")))
+def test_secrets_in_errors_are_masked(installed: FakeEntryPoints):
+    installed.put("chatty", fail(RuntimeError("cannot reach redis://u:hunter2@h")))
     with pytest.raises(PluginError) as caught:
-        Discovery(shelf.read).load(GROUP, "chatty")
+        Discovery(installed.read).load(GROUP, "chatty")
     assert "hunter2" not in str(caught.value)
 
 

@@ -101,7 +101,7 @@ def test_flags(text: str, value: bool):
     assert is_on(text) is value
 
 
-def test_what_is_no_flag_is_shown():
+def test_the_error_for_an_invalid_flag_shows_it():
     with pytest.raises(ValueError, match=r"^'\\ufeffmaybe' is not true or false\.$"):
         read_flag("\ufeffmaybe")
 

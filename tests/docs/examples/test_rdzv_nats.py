@@ -18,7 +18,7 @@ from rdzv_core import RendezvousConnectionError, RendezvousStateError
 from rdzv_core.endpoint import parse_endpoint
 from tests.jobs.fork_server import ForkServer
 from tests.jobs.launcher import Job
-from tests.jobs.looking import replace_a_killed_node
+from tests.jobs.scenarios import replace_a_killed_node
 
 EXAMPLE = Path(__file__).parents[3] / "examples" / "rdzv_nats"
 

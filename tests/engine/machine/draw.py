@@ -29,22 +29,27 @@ def all_rules() -> st.SearchStrategy[Rules]:
 @st.composite
 def registers(draw: st.DrawFn) -> Register:
     number = draw(st.integers(0, 3))
-    told = number > 0
+    of_the_round = {}  # before round 1, these fields keep their defaults
+    if number > 0:
+        of_the_round = {
+            "round_id": draw(st.sampled_from([f"r{number}", "other"])),
+            "world": draw(st.integers(1, 5)),
+            "bootstrap": draw(st.none() | st.just(Bootstrap(addr="h", port=1))),
+            "waiting": draw(st.integers(0, 2)),
+            "lost": draw(st.integers(0, 2)),
+            "finished": draw(st.integers(0, 1)),
+            "restart": draw(st.booleans()),
+            "drained": draw(st.sampled_from([{}, {}, {"h1": FAULTY}, {"a": FAULTY, "h2": FAULTY}])),
+            "rollcall": draw(st.booleans()),
+        }
+
     return Register(
         life=draw(st.sampled_from(["life", "life", "another"])),
         revision=draw(st.integers(1, 6)),
         write_id="w",
         rules=draw(all_rules()),
         round=number,
-        round_id=draw(st.sampled_from([f"r{number}", "other"])) if told else "",
-        world=draw(st.integers(1, 5)) if told else 0,
-        bootstrap=draw(st.none() | st.just(Bootstrap(addr="h", port=1))) if told else None,
-        waiting=draw(st.integers(0, 2)) if told else 0,
-        lost=draw(st.integers(0, 2)) if told else 0,
-        finished=draw(st.integers(0, 1)) if told else 0,
-        restart=draw(st.booleans()) if told else False,
-        drained=draw(st.sampled_from([{}, {}, {"h1": FAULTY}, {"a": FAULTY, "h2": FAULTY}])) if told else {},
-        rollcall=draw(st.booleans()) if told else False,
+        **of_the_round,
         reason="as was said",
         closed=draw(st.sampled_from([None] * 4 + [Closed(by="b", outcome="success", reason="done", at="noon")])),
     )
@@ -103,12 +108,14 @@ def records(draw: st.DrawFn, node_id: str, rules: Rules | None = None) -> Record
 def views(draw: st.DrawFn, rules: Rules | None = None) -> View:
     register = draw(registers() | registers() | st.none())
     if register is not None and rules is not None and draw(st.integers(0, 4)):
-        register = _with_rules(register, rules)
+        register = replace(register, rules=rules)  # in most views, it agrees with the leader
+
     live = draw(st.permutations(IDS).flatmap(lambda ids: st.integers(0, len(ids)).map(lambda n: ids[:n])))
     members = None
     if register is not None and register.round_id and draw(st.integers(0, 3)):
         listed = draw(st.permutations(IDS))[: register.world]
         members = {node_id: rank for rank, node_id in enumerate(listed)}
+
     return View(
         register=register,
         records=tuple(draw(records(node_id, rules)) for node_id in live),
@@ -116,10 +123,6 @@ def views(draw: st.DrawFn, rules: Rules | None = None) -> View:
         members=members,
         is_informed=draw(st.booleans()),
     )
-
-
-def _with_rules(register: Register, rules: Rules) -> Register:
-    return replace(register, rules=rules)
 
 
 @st.composite

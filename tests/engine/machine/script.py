@@ -55,7 +55,7 @@ class Stanza:
 
 
 def stanzas(path: Path) -> Iterator[Stanza]:
-    """Read a table; comments are passed over."""
+    """Read a table; skip its comments."""
     title, begun, lines = "", 0, []
     for number, line in enumerate([*path.read_text().splitlines(), "end"], start=1):
         if not line.strip() or line.startswith("#"):
@@ -82,10 +82,10 @@ class Scene:
     seen_done: frozenset[str] = frozenset()
     fit: bool = True
     timers: Timers = field(default_factory=Timers)
-    words: int = 0
+    decisions: int = 0
 
     def play(self, line: str) -> str | None:
-        """Take in a line; answers what ``at`` was answered."""
+        """Apply one line. For ``at``, return the decision."""
         verb, _, rest = line.partition(" ")
         rest = rest.strip()
         match verb.rstrip(":"):
@@ -133,6 +133,7 @@ class Scene:
             world=len(ids),
             bootstrap=Bootstrap(addr="h", port=1),
         )
+
         if outcome := changes.pop("closed", None):
             closed = Closed(by="b", outcome=outcome, reason="all is done", at=AT)
             self.register = replace(self.register, closed=closed)
@@ -146,6 +147,7 @@ class Scene:
             self.register = replace(
                 self.register, round_id=make_round_id(self.register.round_id, RoundFacts(fails_at_loss=True))
             )
+
         flags = {name: bool(changes.pop(name, None)) for name in ("rollcall", "excused", "planned", "restart")}
         self.register = replace(self.register, **flags, **{k: int(v) for k, v in changes.items()})
 
@@ -166,8 +168,10 @@ class Scene:
         )
 
     def _decide(self, now: float, *, written: bool) -> str:
-        self.words += 1
-        fresh = WriteStamp(life="new-life", round_id=f"new-{self.words}", write_id=f"w{self.words}", by=LEADER, at=AT)
+        self.decisions += 1
+        fresh = WriteStamp(
+            life="new-life", round_id=f"new-{self.decisions}", write_id=f"w{self.decisions}", by=LEADER, at=AT
+        )
         decision = decide(self.view(), self.rules, self.policy, self.timers, now, fresh)
         before = self.register
         self.timers = decision.timers
@@ -176,7 +180,7 @@ class Scene:
             if decision.member_ids:
                 self.members = {node_id: rank for rank, node_id in enumerate(decision.member_ids)}
                 self.readable = True
-        return told(decision, before)
+        return describe(decision, before)
 
 
 def rules(text: str) -> Rules:
@@ -188,18 +192,14 @@ def record(text: str, default: Rules) -> Record:
     """Read one node: ``a left=3 claim=4/r4 steady done wants=1:2``."""
     (node_id, *_), changes = _split_words(text)
     wants = rules(changes["wants"]) if "wants" in changes else default
-    number, _, round_id = changes.get("claim", "").partition("/")
-    has_failed = not changes.keys().isdisjoint(("failed", "victim", "final"))
-    report = Report(
-        round=1,
-        failure=("it lost a peer" if "victim" in changes else "it crashed") if has_failed else "",
-        evidence=Evidence.LOST_PEER if "victim" in changes else Evidence.OWN_ERROR,
-        vouches=(int(changes["vouches"]),) if "vouches" in changes else (),
-        notice=Notice(seconds=float(changes["leaves"]), reason="it is preempted") if "leaves" in changes else None,
-        **{name: name in changes for name in ("final", "stopped", "rejoins", "saved")},
-    )
-    has_report = report != Report(round=1)
     attributes = {"job": JOB_ATTRIBUTE, "command": COMMAND_ATTRIBUTE, "once": ONCE_ATTRIBUTE}
+    waits_after_finishing = "rejoins" in changes and "left" not in changes
+
+    claim = None
+    if "claim" in changes:
+        number, _, round_id = changes["claim"].partition("/")
+        claim = Claim(round=int(number), round_id=round_id)
+
     return Record(
         node_id=node_id,
         seq=1,
@@ -207,48 +207,70 @@ def record(text: str, default: Rules) -> Record:
         pid=1,
         local_id=0,
         last_round=int(changes.get("left", 0)),
-        claim=Claim(round=int(number), round_id=round_id) if number else None,
+        claim=claim,
         after=changes.get("after", ""),
         steady="steady" in changes,
-        done="done" in changes or (report.rejoins and "left" not in changes),
+        done="done" in changes or waits_after_finishing,
         minor=int(changes.get("minor", MINOR)),
         attrs={attribute: changes[name] for name, attribute in attributes.items() if name in changes},
-        report=report if has_report else Report(),
+        report=_report(changes),
         min_nodes=wants.min_nodes,
         max_nodes=wants.max_nodes,
     )
 
 
-def told(decision: Decision, before: Register | None) -> str:
-    """A decision on one line."""
+def _report(changes: dict[str, str]) -> Report:
+    """Return what the words of a node say about its workers in round 1."""
+    facts: dict[str, object] = {name: True for name in ("final", "stopped", "rejoins", "saved") if name in changes}
+    if "victim" in changes:
+        facts |= {"failure": "it lost a peer", "evidence": Evidence.LOST_PEER}
+    elif "failed" in changes or "final" in changes:
+        facts |= {"failure": "it crashed", "evidence": Evidence.OWN_ERROR}
+    if "vouches" in changes:
+        facts["vouches"] = (int(changes["vouches"]),)
+    if "leaves" in changes:
+        facts["notice"] = Notice(seconds=float(changes["leaves"]), reason="it is preempted")
+    return Report(round=1, **facts) if facts else Report()
+
+
+def describe(decision: Decision, before: Register | None) -> str:
+    """Return a decision as the line of a table."""
     after = decision.register
     again = "" if decision.wake_at is None else f", again at {decision.wake_at:g}"
     if after is None:
         return f"nothing{again}: {decision.why}"
+
     same_life = before is not None and before.life == after.life
     assert after.revision == (before.revision if same_life else 0) + 1
+
     if after.closed is not None:
         return f"closed, {after.closed.outcome}: {after.closed.reason}"
     if decision.member_ids:
         marks = {f" command={after.command}": after.command, " free": after.follows_loss, " once": after.fails_at_loss}
         marked = "".join(mark for mark, applies in marks.items() if applies)
         return f"round {after.round}: {', '.join(decision.member_ids)}{marked} | {after.reason}"
-    if before is not None and after.rollcall and not before.rollcall:
-        return f"rollcall{again}: {after.reason}"
-    if before is not None and before.done and not after.done:
-        return f"list of the finished removed: {decision.why}"
-    if before is not None and after.done != before.done:
-        return f"listed as finished{again}: bits {after.done}"
+
+    if before is not None:
+        if after.rollcall and not before.rollcall:
+            return f"rollcall{again}: {after.reason}"
+        if before.done and not after.done:
+            return f"list of the finished removed: {decision.why}"
+        if after.done != before.done:
+            return f"listed as finished{again}: bits {after.done}"
     if after.notice is not None and not after.must_restart:
         return f"notice of {after.notice.seconds:g} s: {after.reason}"
-    counts = "restart " * (after.restart and after.notice is not None) + f"waiting={after.waiting} lost={after.lost}"
+
+    counts = f"waiting={after.waiting} lost={after.lost}"
+    if after.restart and after.notice is not None:
+        counts = f"restart {counts}"
     outlook = "" if after.outlook is Outlook.READY else f" {after.outlook.value}"
     return f"told {counts}{outlook}{again}: {after.reason}".removesuffix(": ")
 
 
 def _split_words(text: str) -> tuple[list[str], dict[str, str]]:
-    """Names before the first ``key=value`` or flag, and those."""
-    ids, changes = [], {}
+    """Return the names in a line, and its flags and ``key=value`` pairs."""
+    ids = []
+    changes = {}
     for word in re.split(r"[,\s]+", text.strip()):
         key, equals, value = word.partition("=")
         if equals:
@@ -276,7 +298,8 @@ def _names(text: str) -> list[str]:
 
 def play(stanza: Stanza) -> tuple[str, ...]:
     """The stanza's lines, with each answer as it really is."""
-    scene, lines = Scene(), []
+    scene = Scene()
+    lines = []
     for line in stanza.lines:
         if line.startswith("->"):
             continue

@@ -10,10 +10,11 @@ from rdzv_engine.machine.bad_nodes import cause_of_end
 from rdzv_engine.machine.causes import failure_cause, stall_cause
 from rdzv_engine.machine.record import Record
 from rdzv_engine.machine.register import Register
-from rdzv_engine.machine.report import Evidence, Place, Report, Stall
+from rdzv_engine.machine.report import Evidence, Place, Stall
 from rdzv_engine.machine.rules import Policy, Rules
 from rdzv_engine.machine.view import View
 from rdzv_engine.wire import read_failure
+from tests.engine.machine.reports import members
 
 OWN = "rank 1 exited with status 1 (RuntimeError: CUDA error: uncorrectable ECC error encountered)"
 BARE, ABORTED, KILLED = "rank 1 exited with status 1", "rank 1 was killed by SIGABRT", "rank 1 was killed by SIGKILL"
@@ -26,15 +27,6 @@ VICTIMS = [
     "DistStoreError: wait timeout after 600000ms",
 ]
 WAITS, LOADS = {"where": "all_reduce (train.py:88)", "waits": True}, {"where": "__next__ (data.py:41)"}
-
-
-def members(reports) -> list[Record]:
-    """The hosts h0, h1 and so on. They have ended in this order."""
-    same = {"seq": 1, "pid": 1, "local_id": 0, "min_nodes": 1, "max_nodes": 9}
-    return [
-        Record(node_id=f"n{n}", addr=f"h{n}", report=Report(round=1, lasted=10.0 * n, **report), **same)
-        for n, report in enumerate(reports)
-    ]
 
 
 def stalled(*places) -> list[Record]:

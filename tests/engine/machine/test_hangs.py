@@ -11,7 +11,7 @@ from rdzv_engine.machine.causes import stall_cause
 from rdzv_engine.machine.hangs import find_delay
 from rdzv_engine.machine.report import Place, Position, Stall, Standstill
 from rdzv_engine.node.workers import _storable_standstill
-from tests.engine.machine.test_causes import members
+from tests.engine.machine.reports import members
 
 
 def waits(**begun):

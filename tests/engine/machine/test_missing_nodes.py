@@ -71,7 +71,7 @@ def test_it_says_who_came_who_stays_and_who_has_gone(seen: View, expected: str):
     assert describe_missing_nodes(seen, RULES) == expected
 
 
-def test_who_gave_up_a_moment_before_is_counted_so_that_all_nodes_tell_the_same():
+def test_a_node_that_has_just_given_up_counts_so_that_all_errors_agree():
     said = describe_missing_nodes(View(register=None, records=(record("a"),), withdrawn=frozenset({"b"})), RULES)
     assert said.startswith("waiting: 1 of at least 2 nodes (a (host-a, pid 7)); left a moment ago: 1. ")
 

@@ -66,7 +66,7 @@ def test_every_live_node_stands_in_one_place_at_most_and_keeps_its_turn(view: Vi
 
 
 @given(views())
-def test_only_a_fit_judge_counts_more_lost_than_is_proven(view: View):
+def test_only_an_informed_leader_counts_more_losses_than_are_proven(view: View):
     groups = group_nodes(view, overstayed=False)
     assert 0 <= groups.lost <= groups.absent
     if view.is_informed:

@@ -81,7 +81,7 @@ def test_three_intervals_are_enough_however_they_are_rounded(interval: float):
     assert Rules(min_nodes=1, max_nodes=1, interval=interval, ttl=3 * interval)
 
 
-def test_rules_are_told_in_one_line():
+def test_rules_are_shown_in_one_line():
     assert str(RULES) == "nodes 2:4, keep-alive every 5 s, dead after 15 s"
 
 

@@ -18,41 +18,41 @@ from rdzv_engine.machine.rules import Rules
 from rdzv_engine.node.contact import Contact
 from rdzv_engine.node.orders import Call, Close, PeerTold, StateSeen
 from rdzv_engine.wire import decode_record, encode_record, encode_register
-from tests.engine.node.hall import RUN, Hall, Puppet
+from tests.engine.node.sessions import RUN, SessionCluster, SessionNode
 
 DAY = 86400.0
 RULES = Rules(min_nodes=1, max_nodes=2, interval=5.0, ttl=15.0)
 
 
 @pytest.fixture
-def hall() -> Hall:
-    return Hall()
+def cluster() -> SessionCluster:
+    return SessionCluster()
 
 
-def members(hall: Hall, *names: str) -> list[Puppet]:
+def members(cluster: SessionCluster, *names: str) -> list[SessionNode]:
     """They are in one round of a job that can go on with one node. The first leads."""
-    nodes = [hall.node(name, 1, len(names)) for name in names]
+    nodes = [cluster.node(name, 1, len(names)) for name in names]
     joins = [node.join() for node in nodes]
-    hall.advance(2.0)
+    cluster.advance(2.0)
     assert all(join.result(0).assignment.world == len(names) for join in joins)
     return nodes
 
 
-def ends_job(hall: Hall, node: Puppet, outcome: str) -> None:
+def ends_job(cluster: SessionCluster, node: SessionNode, outcome: str) -> None:
     node.tell(Close(outcome, "it is over", outcome != "closed", 5.0, Future()))
-    hall.settle()
+    cluster.settle()
     node.leave()
-    hall.settle()
+    cluster.settle()
 
 
-def left_behind(hall: Hall, outcome: str) -> Puppet:
+def left_behind(cluster: SessionCluster, outcome: str) -> SessionNode:
     """A member that was cut off while the other ran another round, and ended the job."""
-    stays, away = members(hall, "a", "b")
+    stays, away = members(cluster, "a", "b")
     away.cut = True
-    hall.advance(20.0)
+    cluster.advance(20.0)
     stays.join()
-    hall.advance(2.0)
-    ends_job(hall, stays, outcome)
+    cluster.advance(2.0)
+    ends_job(cluster, stays, outcome)
     return away
 
 
@@ -63,68 +63,72 @@ def left_behind(hall: Hall, outcome: str) -> Puppet:
     ("outcome", "history_ttl", "seconds"),
     [("success", 0.0, 275.0), ("failed", 0.0, 275.0), ("closed", DAY, 75.0), ("success", DAY, 400.0)],
 )
-def test_a_node_that_returns_late_learns_of_the_end(hall: Hall, outcome: str, history_ttl: float, seconds: float):
-    hall.history_ttl = history_ttl
-    away = left_behind(hall, outcome)
-    hall.advance(seconds)
+def test_a_node_that_returns_late_learns_of_the_end(
+    cluster: SessionCluster, outcome: str, history_ttl: float, seconds: float
+):
+    cluster.history_ttl = history_ttl
+    away = left_behind(cluster, outcome)
+    cluster.advance(seconds)
     away.cut = False
-    hall.advance(20.0)
+    cluster.advance(20.0)
     news = away.session.follower.news
     assert (news.outcome, news.waiting, news.is_left_behind) == (outcome, 1, True)
     assert not [event for event in away.events if isinstance(event, RegisterRepublished)]
 
 
-def test_a_node_that_returns_stays_out_of_the_next_job(hall: Hall):
-    hall.history_ttl = DAY
-    away = left_behind(hall, "closed")
-    hall.advance(61.0)
-    hall.node("c", 1, 2).join()
-    hall.advance(2.0)
+def test_a_node_that_returns_stays_out_of_the_next_job(cluster: SessionCluster):
+    cluster.history_ttl = DAY
+    away = left_behind(cluster, "closed")
+    cluster.advance(61.0)
+    cluster.node("c", 1, 2).join()
+    cluster.advance(2.0)
     away.cut = False
-    hall.advance(2.0)
+    cluster.advance(2.0)
     assert away.session.follower.news.outcome == "closed"
 
 
-def test_the_end_of_an_earlier_job_does_not_end_one_whose_register_is_lost(hall: Hall):
-    hall.history_ttl = DAY
-    ends_job(hall, *members(hall, "a"), "success")
-    (node,) = members(hall, "b")
+def test_the_end_of_an_earlier_job_does_not_end_one_whose_register_is_lost(cluster: SessionCluster):
+    cluster.history_ttl = DAY
+    ends_job(cluster, *members(cluster, "a"), "success")
+    (node,) = members(cluster, "b")
     node.over = True  # suspended, for longer than anything but the history stays
-    hall.advance(3600.0)
-    assert hall.register is None
+    cluster.advance(3600.0)
+    assert cluster.register is None
     node.over = False
-    hall.advance(20.0)
-    assert (hall.register.round, hall.register.closed, node.session.follower.waiting) == (1, None, 0)
+    cluster.advance(20.0)
+    assert (cluster.register.round, cluster.register.closed, node.session.follower.waiting) == (1, None, 0)
 
 
 @pytest.mark.parametrize("is_refused", [False, True])
-def test_a_node_waits_for_a_history_that_does_not_answer_but_not_for_one_that_refuses_it(hall: Hall, is_refused: bool):
+def test_a_node_waits_for_a_history_that_does_not_answer_but_not_for_one_that_refuses_it(
+    cluster: SessionCluster, is_refused: bool
+):
     def fail(call: Call) -> None:
         if call.name == "history":
             raise RendezvousConnectionError("No history.", permanent=is_refused)
 
-    (node,) = members(hall, "a")
+    (node,) = members(cluster, "a")
     node.before = fail
-    hall.store.wipe()
-    hall.advance(6.0)
-    assert (hall.register is not None) == is_refused
+    cluster.store.wipe()
+    cluster.advance(6.0)
+    assert (cluster.register is not None) == is_refused
 
 
-def test_a_refusal_that_begins_with_the_history_does_not_hide_the_end(hall: Hall):
+def test_a_refusal_that_begins_with_the_history_does_not_hide_the_end(cluster: SessionCluster):
     def change_password(call: Call) -> None:
         if refused or call.name == "history":
             refused.append(call)
             raise RendezvousConnectionError("The password is wrong.", permanent=True)
 
-    hall.history_ttl, refused = DAY, []
-    away = left_behind(hall, "closed")
-    hall.advance(61.0)
-    hall.node("c", 1, 2).join()
-    hall.advance(40.0)
+    cluster.history_ttl, refused = DAY, []
+    away = left_behind(cluster, "closed")
+    cluster.advance(61.0)
+    cluster.node("c", 1, 2).join()
+    cluster.advance(40.0)
     accept, away.before, away.cut = away.before, change_password, False
-    hall.advance(10.0)
+    cluster.advance(10.0)
     away.before = accept
-    hall.advance(20.0)
+    cluster.advance(20.0)
     assert refused
     assert away.session.follower.news.outcome == "closed"
 
@@ -132,57 +136,57 @@ def test_a_refusal_that_begins_with_the_history_does_not_hide_the_end(hall: Hall
 # --- news from other nodes --------------------------------------------------------------------------------------
 
 
-def test_a_store_that_answers_counts_and_not_the_peer(hall: Hall):
-    _, node = members(hall, "a", "b")
-    before = hall.register
+def test_a_store_that_answers_counts_and_not_the_peer(cluster: SessionCluster):
+    _, node = members(cluster, "a", "b")
+    before = cluster.register
     node.tell(PeerTold(rewritten(before, "peer", restart=True)))
-    hall.advance(1.0)
+    cluster.advance(1.0)
     node.cut = True
-    hall.advance(6.0)
-    assert (node.session.follower.waiting, hall.register) == (0, before)
+    cluster.advance(6.0)
+    assert (node.session.follower.waiting, cluster.register) == (0, before)
 
 
 @pytest.mark.parametrize("changes", [{"revision": 0}, {"life": "other", "revision": 99}])
-def test_old_news_and_that_of_another_job_stop_nobody(hall: Hall, changes: dict[str, Any]):
-    _, node = members(hall, "a", "b")
+def test_old_news_and_that_of_another_job_stop_nobody(cluster: SessionCluster, changes: dict[str, Any]):
+    _, node = members(cluster, "a", "b")
     node.cut = True
-    hall.advance(6.0)
-    node.tell(PeerTold(replace(hall.register, restart=True, **changes)))
-    hall.advance(1.0)
+    cluster.advance(6.0)
+    node.tell(PeerTold(replace(cluster.register, restart=True, **changes)))
+    cluster.advance(1.0)
     assert node.session.follower.waiting == 0
 
 
-def test_a_peer_confirms_what_the_store_pushed_just_before_it_went_away(hall: Hall):
-    _, node = members(hall, "a", "b")
+def test_a_peer_confirms_what_the_store_pushed_just_before_it_went_away(cluster: SessionCluster):
+    _, node = members(cluster, "a", "b")
     node.cut = True
-    hall.advance(6.0)
-    register = rewritten(hall.register, "peer", restart=True)
+    cluster.advance(6.0)
+    register = rewritten(cluster.register, "peer", restart=True)
     node.tell(StateSeen(encode_register(register), "a late push"))
     node.tell(PeerTold(register))
-    hall.advance(1.0)
+    cluster.advance(1.0)
     assert node.session.follower.waiting == 1
 
 
-def test_news_that_the_store_brings_too_costs_no_call(hall: Hall):
-    _, node = members(hall, "a", "b")
-    register = rewritten(hall.register, "peer", restart=True)
+def test_news_that_the_store_brings_too_costs_no_call(cluster: SessionCluster):
+    _, node = members(cluster, "a", "b")
+    register = rewritten(cluster.register, "peer", restart=True)
     node.count()
     node.tell(PeerTold(register))
-    hall.settle()
-    hall.store.poke(RUN, encode_register(register))
-    hall.advance(1.0)
+    cluster.settle()
+    cluster.store.poke(RUN, encode_register(register))
+    cluster.advance(1.0)
     assert (node.session.follower.waiting, node.count()) == (1, {})
 
 
-def test_an_end_that_a_peer_has_told_is_not_undone_when_the_register_has_expired(hall: Hall):
-    away = left_behind(hall, "closed")
-    away.tell(PeerTold(hall.register))
+def test_an_end_that_a_peer_has_told_is_not_undone_when_the_register_has_expired(cluster: SessionCluster):
+    away = left_behind(cluster, "closed")
+    away.tell(PeerTold(cluster.register))
     joining = away.join()
-    hall.advance(75.0)
+    cluster.advance(75.0)
     away.cut = False
-    hall.advance(20.0)
+    cluster.advance(20.0)
     assert isinstance(joining.exception(0), RendezvousClosedError)
-    assert hall.register is None
+    assert cluster.register is None
 
 
 # --- a leader that cannot stay informed -------------------------------------------------------------------------
@@ -224,25 +228,25 @@ def test_to_which_node_a_slow_leader_gives_way(fields: dict[str, Any], is_able: 
     assert bool(able_to_lead([stored], RULES)) == is_able
 
 
-def test_an_outage_of_the_whole_store_makes_no_node_lag(hall: Hall):
-    nodes = members(hall, "a", "b")
-    hall.advance(13.0)
+def test_an_outage_of_the_whole_store_makes_no_node_lag(cluster: SessionCluster):
+    nodes = members(cluster, "a", "b")
+    cluster.advance(13.0)
     for node in nodes:
         node.cut = True
         node.count()
-    hall.advance(11.0)
+    cluster.advance(11.0)
     for node in nodes:
         node.cut = False
-    hall.advance(60.0)
+    cluster.advance(60.0)
     assert [node.count()["announce"] for node in nodes] == [0, 0]
 
 
-def test_a_store_that_answers_only_reads_is_given_up(hall: Hall):
+def test_a_store_that_answers_only_reads_is_given_up(cluster: SessionCluster):
     def fail(call: Call) -> None:
         if call.name in ("keep_alive", "announce"):
             raise RendezvousConnectionError("No writes.")
 
-    (node,) = members(hall, "a")
+    (node,) = members(cluster, "a")
     node.before = fail
-    hall.advance(310.0)
+    cluster.advance(310.0)
     assert "longer than store_outage_timeout" in str(node.session.failure)

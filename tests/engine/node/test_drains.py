@@ -7,53 +7,23 @@ from unittest.mock import Mock
 import pytest
 
 from rdzv_engine.machine.register import MOST_NAMES, Exclusion
-from rdzv_engine.node.orders import WorkersEnded
 from rdzv_engine.node.round_faults import RoundFaults
-from rdzv_engine.wire import read_failure
 from tests.engine.machine.crowds import POLICY, Crowd, fails
-from tests.engine.node.test_stories import Play
-
-
-class Run(Play):
-    """A run with ``drain_bad_nodes`` whose hosts have ranks in the order of their names."""
-
-    def __init__(self, names, options="max_node_failures=3 max_futile_rounds=5") -> None:
-        super().__init__()
-        self.do(f"run 1:{len(names)} {options}", f"{' '.join(names)}: join")
-
-    def do(self, *lines: str) -> None:
-        for line in lines:
-            list(self.line(line))
-
-    @property
-    def members(self) -> list[str]:
-        return [name for name, node in self.nodes.items() if node.session.follower.stage.member_of]
-
-    @property
-    def drained(self) -> list[str]:
-        return [host.removeprefix("host-") for host in self.hall.register.drained]
-
-    def end_round(self, failing, step=3, error="KeyError", advanced=False) -> None:
-        members = self.members
-        for name in members:
-            self.nodes[name].tell(
-                WorkersEnded(step, read_failure(error if name in failing else "lost its peer"), advanced)
-            )
-        self.do(f"{' '.join(members)}: join", "wait 2")
+from tests.engine.node.story_player import FailingRun
 
 
 @pytest.mark.parametrize(("ranks", "drained"), [([0], ["a"]), ([-1], ["g"]), ([0, 1], ["a"]), (range(7), [])])
 def test_a_bug_costs_one_host_at_most_and_ends_the_job(ranks, drained):
-    run = Run("abcdefg")
+    run = FailingRun("abcdefg")
     for _ in range(6):
         run.end_round([run.members[rank] for rank in ranks])
     assert run.drained == drained
-    assert "the program is the likely cause" in run.hall.register.closed.reason
+    assert "the program is the likely cause" in run.cluster.register.closed.reason
 
 
 @pytest.mark.parametrize("rank", [0, -1])
 def test_a_job_that_progresses_in_spite_of_its_bug_goes_on_beyond_the_window(rank):
-    run = Run("abcd", "max_node_failures=3 max_futile_rounds=5 failure_window=12")
+    run = FailingRun("abcd", "max_node_failures=3 max_futile_rounds=5 failure_window=12")
     for step in range(20):
         run.end_round([run.members[rank]], step)
     assert len(run.members) == 3
@@ -61,43 +31,43 @@ def test_a_job_that_progresses_in_spite_of_its_bug_goes_on_beyond_the_window(ran
 
 @pytest.mark.parametrize(("steps", "drained"), [([40, 40, 40], ["b"]), ([40, None, None], ["b", "d"])])
 def test_the_same_error_on_a_second_host_is_a_bad_sample_if_it_comes_in_one_step(steps, drained):
-    run = Run("abcde")
+    run = FailingRun("abcde")
     for host, step in zip("bbbddd", [30, 30, 30, *steps], strict=True):
         run.end_round(host, step)
     assert run.drained == drained
 
 
 def test_a_card_fault_is_never_the_programs_although_it_comes_back_on_the_same_rank():
-    run = Run("abcde")
+    run = FailingRun("abcde")
     for host in "bbbccc":
         run.end_round(host, error="RuntimeError: CUDA error: uncorrectable ECC error encountered")
     assert run.drained == ["b", "c"]
 
 
 def test_a_job_that_always_runs_out_of_memory_ends_and_loses_no_host():
-    run = Run("abc")
+    run = FailingRun("abc")
     for size in range(5):
         run.end_round("a", step=None, error=f"OutOfMemoryError: CUDA out of memory. Tried to allocate {size} GiB.")
     assert run.drained == []
-    assert "host-a ran out of memory" in run.hall.register.closed.reason
+    assert "host-a ran out of memory" in run.cluster.register.closed.reason
 
 
 def test_two_bad_hosts_are_both_drained():
-    run = Run("abcde")
+    run = FailingRun("abcde")
     for _ in range(6):
         run.end_round("bc", step=None)
     assert run.members == [*"ade"]
 
 
 def test_a_round_that_has_advanced_is_progress_at_any_step():
-    run = Run("ab")
+    run = FailingRun("ab")
     for _ in range(8):
         run.end_round("ab", advanced=True)
     assert run.members == [*"ab"]
 
 
 def test_hosts_that_have_left_make_room_in_the_list():
-    run = Run(["a", "b0"], "max_node_failures=1")
+    run = FailingRun(["a", "b0"], "max_node_failures=1")
     for number in range(MOST_NAMES + 2):
         run.end_round([f"b{number}"], number)
         run.do(f"b{number}: leave", f"b{number + 1}: join", "a: join")
@@ -113,7 +83,7 @@ def test_a_failure_says_that_the_list_is_full_of_drains_by_hand(by_hand, is_full
 
 
 def test_a_rank_with_more_to_do_costs_one_host():
-    run = Run("abcde", "drain_stragglers=1")
+    run = FailingRun("abcde", "drain_stragglers=1")
     for _ in range(2):
         first, *others = members = run.members
         run.do(f"{first}: pace 2", f"{' '.join(others)}: pace 1", "wait 181", f"{' '.join(members)}: join", "wait 2")
@@ -124,13 +94,13 @@ CARD = "RuntimeError: CUDA error: uncorrectable ECC error encountered"
 EITHER = "RuntimeError: CUDA error: unspecified launch failure"
 
 
-def use_up_restarts(run: Run, hosts: str, error: str, steps, allowed: int = 1) -> None:
+def use_up_restarts(run: FailingRun, hosts: str, error: str, steps, allowed: int = 1) -> None:
     """The last of these failures leaves no restart."""
     for host, step in zip(hosts[:-1], steps, strict=False):
         run.end_round(host, step, error)
     members = run.members
     run.do(f"{' '.join(members)}: stop", f"{hosts[-1]}: crash_for_good '{error}' {steps[-1]} {allowed}")
-    if run.hall.register.closed is None:
+    if run.cluster.register.closed is None:
         run.do(f"{' '.join(members)}: join", "wait 2")
 
 
@@ -148,24 +118,24 @@ def use_up_restarts(run: Run, hosts: str, error: str, steps, allowed: int = 1) -
     ],
 )
 def test_who_is_drained_when_no_restart_is_left(names, failures, hosts, error, steps, allowed, drained):
-    run = Run(names, f"max_node_failures={failures}")
+    run = FailingRun(names, f"max_node_failures={failures}")
     use_up_restarts(run, hosts, error, steps, allowed)
     assert run.drained == drained
-    assert (run.hall.register.closed is None) == bool(drained)
+    assert (run.cluster.register.closed is None) == bool(drained)
 
 
 @pytest.mark.parametrize(("error", "drained"), [(CARD, ["b", "c"]), (EITHER, ["b"])])
 def test_a_rare_bug_costs_one_host_and_then_ends_the_job(error, drained):
-    run = Run("abcd", "max_node_failures=3 failure_window=1")
+    run = FailingRun("abcd", "max_node_failures=3 failure_window=1")
     use_up_restarts(run, "bb", error, [10, 20])
     use_up_restarts(run, "cc", error, [30, 40])
     assert run.drained == drained
-    assert (run.hall.register.closed is None) == (error == CARD)
+    assert (run.cluster.register.closed is None) == (error == CARD)
 
 
 def test_no_pause_while_a_node_of_an_older_release_is_here():
-    run = Run("ab", "")
+    run = FailingRun("ab", "")
     run.nodes["b"].describe(minor=4)
     for _ in range(3):
         run.do("a b: crash KeyError")
-    assert run.hall.register.round == 4
+    assert run.cluster.register.round == 4

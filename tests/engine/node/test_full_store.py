@@ -9,14 +9,14 @@ from rdzv_core.events import StoreBack, StoreLost
 from rdzv_engine.machine.report import Position, Stall, Standstill
 from rdzv_engine.node.orders import Finish, WorkersCounted, WorkersEnded, WorkersPaced, WorkersStalled
 from rdzv_engine.wire import decode_record, read_failure
-from tests.engine.node.hall import Hall, Puppet
-from tests.engine.node.test_other_jobs import rounds, running, start
+from tests.engine.node.sessions import SessionCluster, SessionNode
+from tests.engine.node.successive_jobs import rounds, running, start
 
 PATIENCE = 100.0
 NEED_SPACE = ("announce", "set_state", "set_state_for", "publish")
 
 
-def refuse(nodes: list[Puppet], *names: str, **kind: bool) -> None:
+def refuse(nodes: list[SessionNode], *names: str, **kind: bool) -> None:
     def before(call) -> None:
         if call.name in names:
             raise RendezvousConnectionError(f"It refuses {call.name}.", **kind)
@@ -25,23 +25,23 @@ def refuse(nodes: list[Puppet], *names: str, **kind: bool) -> None:
         node.before = before
 
 
-def told(node: Puppet) -> list[type]:
+def told(node: SessionNode) -> list[type]:
     return [type(event) for event in node.events if isinstance(event, StoreLost | StoreBack)]
 
 
 def test_a_healthy_member_keeps_its_old_record_and_reports_later():
-    hall, nodes = running(store_outage_timeout=PATIENCE)
+    cluster, nodes = running(store_outage_timeout=PATIENCE)
     refuse(nodes, *NEED_SPACE)
     for node in nodes:
         node.tell(WorkersPaced(2.0))
     for _ in range(31):
-        hall.advance(PATIENCE / 10)
+        cluster.advance(PATIENCE / 10)
         assert [(node.session.failure, node.session.follower.waiting) for node in nodes] == [(None, 0)] * 2
-        assert hall.back_door.count() == 2
+        assert cluster.back_door.count() == 2
 
     refuse(nodes)
-    hall.advance(2)
-    assert [decode_record(entry.record).report.pace for entry in hall.back_door.roster().records] == [2.0, 2.0]
+    cluster.advance(2)
+    assert [decode_record(entry.record).report.pace for entry in cluster.back_door.roster().records] == [2.0, 2.0]
     assert told(nodes[0]) == [StoreLost] * 6 + [StoreBack], "at once, and then each minute"
     assert rounds(nodes) == {1}
 
@@ -56,22 +56,22 @@ def test_a_healthy_member_keeps_its_old_record_and_reports_later():
     ],
 )
 def test_a_member_that_needs_the_leader_gives_up(news):
-    hall, nodes = running(store_outage_timeout=PATIENCE)
+    cluster, nodes = running(store_outage_timeout=PATIENCE)
     refuse(nodes, *NEED_SPACE)
     nodes[0].tell(news)
-    hall.advance(PATIENCE - 5)
+    cluster.advance(PATIENCE - 5)
     assert nodes[0].session.failure is None
     for _ in range(3):
-        hall.advance(10)
+        cluster.advance(10)
         assert "It refuses announce" in str(nodes[0].session.failure)
 
 
 def test_a_standstill_that_ends_in_time_is_forgotten():
-    hall, nodes = running(store_outage_timeout=PATIENCE)
+    cluster, nodes = running(store_outage_timeout=PATIENCE)
     refuse(nodes, *NEED_SPACE)
     for standstill in [Standstill(seconds=60, positions=(Position(rank=0, waits=True),)), None] * 2:
         nodes[0].tell(WorkersCounted(standstill))
-        hall.advance(PATIENCE - 5)
+        cluster.advance(PATIENCE - 5)
         assert nodes[0].session.failure is None
 
 
@@ -83,39 +83,39 @@ def test_a_standstill_that_ends_in_time_is_forgotten():
     ],
 )
 def test_a_store_that_does_not_keep_the_record_has_an_outage(names, kind):
-    hall, nodes = running(store_outage_timeout=PATIENCE)
+    cluster, nodes = running(store_outage_timeout=PATIENCE)
     refuse(nodes, *names, **kind)
     nodes[0].tell(WorkersPaced(2.0))
-    hall.advance(PATIENCE + 10)
+    cluster.advance(PATIENCE + 10)
     assert "longer than store_outage_timeout" in str(nodes[0].session.failure)
 
 
 def test_a_refused_restoration_warns_once_and_ends_nobody():
-    hall, nodes = running(store_outage_timeout=10.0)
+    cluster, nodes = running(store_outage_timeout=10.0)
     refuse(nodes, "set_state", "set_state_for", "publish")
-    hall.store._runs["job-7"].register.expires = hall.now
-    hall.advance(50)
+    cluster.store._runs["job-7"].register.expires = cluster.now
+    cluster.advance(50)
     assert [(told(node), node.session.failure) for node in nodes] == [([StoreLost], None)] * 2
 
 
 @pytest.mark.parametrize(("lasts", "meets"), [(PATIENCE - 30, True), (PATIENCE + 30, False)])
 def test_before_the_first_round_a_missing_permission_ends_the_join(lasts, meets):
-    hall = Hall()
-    nodes = start(hall, "a", store_outage_timeout=PATIENCE)
-    hall.advance(5)
+    cluster = SessionCluster()
+    nodes = start(cluster, "a", store_outage_timeout=PATIENCE)
+    cluster.advance(5)
     refuse(nodes, "publish", permanent=True)
-    start(hall, "a", store_outage_timeout=PATIENCE)[0].before = nodes[0].before
-    hall.advance(lasts)
-    refuse(hall.nodes)
-    hall.advance(20)
+    start(cluster, "a", store_outage_timeout=PATIENCE)[0].before = nodes[0].before
+    cluster.advance(lasts)
+    refuse(cluster.nodes)
+    cluster.advance(20)
     assert rounds(nodes) == {1} if meets else "It refuses publish" in str(nodes[0].joined.exception(0))
     assert told(nodes[0]).count(StoreLost) <= 3
 
 
 def test_a_join_that_times_out_quotes_the_last_refusal():
-    hall = Hall()
-    nodes = start(hall, "aa", timeout=60)
+    cluster = SessionCluster()
+    nodes = start(cluster, "aa", timeout=60)
     refuse(nodes, "publish")
-    hall.advance(70)
+    cluster.advance(70)
     assert "did not complete in 60 s" in (error := str(nodes[0].joined.exception(0)))
     assert "It refuses publish" in error

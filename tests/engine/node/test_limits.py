@@ -8,12 +8,12 @@ import pytest
 
 from rdzv_core.options import HANDLER_OPTIONS, read_options
 from rdzv_engine.runtime.building import _session_settings
-from tests.engine.node.test_drains import Run
+from tests.engine.node.story_player import FailingRun
 
 TIMEOUT, DRAINS = {"hang_timeout": "5m"}, {"drain_bad_nodes": True}
 
 
-class Job(Run):
+class RunWithLimits(FailingRun):
     """Has the limits that follow from these options, and enough nodes for these rounds."""
 
     def __init__(self, options, rounds: str) -> None:
@@ -30,7 +30,7 @@ class Job(Run):
         ``L``: so after 40 s.
         """
         for letter in rounds:
-            number = self.hall.register.round
+            number = self.cluster.register.round
             self.left = [name for name in self.left if name not in self.drained]
             if letter in "lL":
                 self.do(f"wait {40 if letter == 'L' else 1}", f"{self.left.pop()}: leave")
@@ -41,12 +41,12 @@ class Job(Run):
                 self.do(f"{everyone}: show_stack load")
             self.do(f"{everyone}: " + {"c": "crash OSError", "H": f"fail 0 step={number}"}.get(letter, "fail 0"))
             for _ in range(70):
-                if self.hall.register.closed is not None:
-                    assert self.hall.register.ledger.gave_up
+                if self.cluster.register.closed is not None:
+                    assert self.cluster.register.ledger.gave_up
                     return number
-                if self.hall.register.round == number:
+                if self.cluster.register.round == number:
                     self.do("wait 1")
-            assert self.hall.register.round == number + 1
+            assert self.cluster.register.round == number + 1
         return None
 
 
@@ -73,13 +73,13 @@ class Job(Run):
     ids=str,
 )
 def test_after_which_round_a_job_gives_up(options, rounds, last):
-    assert Job(options, rounds).play(rounds) == last
+    assert RunWithLimits(options, rounds).play(rounds) == last
 
 
 @pytest.mark.parametrize("before", ["", "l", "LLLL", "hhhh", "bbb", "ccccH"])
 def test_the_default_outlasts_an_outage_of_two_minutes(before):
-    job = Job(TIMEOUT | DRAINS, before)
+    job = RunWithLimits(TIMEOUT | DRAINS, before)
     assert job.play(before) is None
-    began = job.hall.now
+    began = job.cluster.now
     assert job.play("c" * 9) is not None
-    assert job.hall.now - began >= 120
+    assert job.cluster.now - began >= 120

@@ -17,32 +17,32 @@ from rdzv_engine.node.orders import Leave, StateSeen
 from rdzv_engine.runs.live_jobs import read_jobs
 from rdzv_engine.runtime.clock import Clock
 from rdzv_engine.runtime.signed import SignedBackend
-from tests.engine.node.hall import RUN, Hall, Puppet
-from tests.engine.node.test_next_job import end, rounds, running, start
+from tests.engine.node.sessions import RUN, SessionCluster, SessionNode
+from tests.engine.node.successive_jobs import end, rounds, running, start
 
 with_two_keys = pytest.mark.parametrize(("first", "then"), [("one", "two"), ("one", ""), ("", "two")])
 
 
-def cut(nodes: list[Puppet], *, off: bool = True) -> None:
+def cut(nodes: list[SessionNode], *, off: bool = True) -> None:
     for node in nodes:
         node.cut = off
 
 
-def work(nodes: list[Puppet]) -> set[bool]:
+def work(nodes: list[SessionNode]) -> set[bool]:
     return {node.session.follower.stage.member_of is not None and not node.session.follower.waiting for node in nodes}
 
 
 @with_two_keys
 @pytest.mark.parametrize("size", [1, 3])
 def test_a_job_that_wakes_beside_a_successor_with_another_key_stops_and_says_why(first, then, size):
-    hall, old = running("aaa", 3, key=first)
+    cluster, old = running("aaa", 3, key=first)
     cut(old)
-    new = start(hall, "a" * size, size, key=then)
-    hall.advance(70)
-    before = hall.store.peek(RUN)
+    new = start(cluster, "a" * size, size, key=then)
+    cluster.advance(70)
+    before = cluster.store.peek(RUN)
     cut(old, off=False)
-    hall.advance(5)
-    assert (work(old), work(new), hall.store.peek(RUN)) == ({False}, {True}, before)
+    cluster.advance(5)
+    assert (work(old), work(new), cluster.store.peek(RUN)) == ({False}, {True}, before)
     for node in old:
         news = node.session.follower.news
         assert news.is_left_behind, "its workers would get time to overwrite a checkpoint"
@@ -50,19 +50,19 @@ def test_a_job_that_wakes_beside_a_successor_with_another_key_stops_and_says_why
     for node in new:  # the records of the old nodes may be the majority
         node.joined = node.join()
     again = old[0].join()
-    hall.advance(5)
+    cluster.advance(5)
     assert rounds(new) == {2}
     assert isinstance(again.exception(0), RendezvousClosedError)
 
 
 @with_two_keys
 def test_a_stray_node_with_another_key_does_not_end_a_job_that_is_cut_off(first, then):
-    hall, old = running(key=first)
+    cluster, old = running(key=first)
     cut(old)
-    (stray,) = start(hall, "a", key=then)
-    hall.advance(100)
+    (stray,) = start(cluster, "a", key=then)
+    cluster.advance(100)
     cut(old, off=False)
-    hall.advance(40)
+    cluster.advance(40)
     assert work(old) == {True}
     assert isinstance(stray.joined.exception(0), RendezvousStateError)
 
@@ -70,67 +70,67 @@ def test_a_stray_node_with_another_key_does_not_end_a_job_that_is_cut_off(first,
 @with_two_keys
 @pytest.mark.parametrize("way", ["a failover", "a late push"])
 def test_the_register_of_the_job_before_does_not_stop_a_job(first, then, way):
-    hall, old = running(key=first)
-    end(hall, old, "left")
-    snapshot, new = hall.store.snapshot(), start(hall, "aa", key=then)
+    cluster, old = running(key=first)
+    end(cluster, old, "left")
+    snapshot, new = cluster.store.snapshot(), start(cluster, "aa", key=then)
     push = StateSeen(*new[0].backend.get_state())
-    hall.advance(20)
-    hall.store.restore(snapshot) if way == "a failover" else new[0].tell(push)
-    hall.advance(40)
+    cluster.advance(20)
+    cluster.store.restore(snapshot) if way == "a failover" else new[0].tell(push)
+    cluster.advance(40)
     assert work(new) == {True}
 
 
 def test_data_that_is_no_register_does_not_stop_a_job():
-    hall, nodes = running(key="one")
-    hall.store.poke(RUN, b"of another program")
-    hall.advance(40)
+    cluster, nodes = running(key="one")
+    cluster.store.poke(RUN, b"of another program")
+    cluster.advance(40)
     assert work(nodes) == {True}
 
 
 @with_two_keys
 def test_a_count_that_includes_the_dead_keeps_no_job_out(first, then):
-    hall, old = running(key=first)
-    end(hall, old, "killed")
-    new = start(hall, "aa", key=then)
+    cluster, old = running(key=first)
+    end(cluster, old, "killed")
+    new = start(cluster, "aa", key=then)
     for node in new:
         node.backend.count = lambda: 2
-    hall.advance(62)
+    cluster.advance(62)
     assert rounds(new) == {1}
 
 
 def test_a_job_with_a_new_key_waits_for_the_slow_nodes_of_one_that_has_ended():
-    hall, old = running(key="one")
+    cluster, old = running(key="one")
     old[0].close()
-    new = start(hall, "aa", key="two")
-    hall.advance(30)
-    end(hall, old, "left")
-    hall.advance(2)
+    new = start(cluster, "aa", key="two")
+    cluster.advance(30)
+    end(cluster, old, "left")
+    cluster.advance(2)
     assert rounds(new) == {1}
 
 
 @pytest.mark.parametrize("first", ["one", ""])
 def test_a_job_that_begins_while_the_store_is_away_does_not_end_one_that_returns_later(first):
-    hall, old = running(key=first)
+    cluster, old = running(key=first)
     cut(old)
-    hall.store.wipe(RUN)
-    new = start_in_outage(hall, key="two")
-    hall.advance(6)
+    cluster.store.wipe(RUN)
+    new = start_in_outage(cluster, key="two")
+    cluster.advance(6)
     cut(old, off=False)
-    hall.advance(60)
+    cluster.advance(60)
     assert work(old) == {True}
     assert all(isinstance(node.joined.exception(0), RendezvousStateError) for node in new)
 
 
 @pytest.mark.parametrize(("key", "seconds"), [("", 2), ("two", 12)])
 def test_a_job_that_begins_in_an_outage_meets_soon_and_without_a_key_at_once(key, seconds):
-    new = start_in_outage(hall := Hall(), key=key)
-    hall.advance(seconds)
+    new = start_in_outage(cluster := SessionCluster(), key=key)
+    cluster.advance(seconds)
     assert rounds(new) == {1}
 
 
-def start_in_outage(hall: Hall, key: str) -> list[Puppet]:
-    nodes = start(hall, "aa", key=key, is_cut=True)
-    hall.advance(3)
+def start_in_outage(cluster: SessionCluster, key: str) -> list[SessionNode]:
+    nodes = start(cluster, "aa", key=key, is_cut=True)
+    cluster.advance(3)
     cut(nodes, off=False)
     return nodes
 
@@ -147,27 +147,27 @@ STRANGERS = {
 @pytest.mark.parametrize(("first", "commands", "then"), STRANGERS.values(), ids=STRANGERS)
 @pytest.mark.parametrize("trouble", ["restarts empty", "is away for long"])
 def test_a_waiting_stranger_that_reaches_the_store_first_does_not_win_the_run(first, commands, then, trouble):
-    hall, old = running(**first)
-    new = start(hall, commands, **then)
-    hall.advance(3)
+    cluster, old = running(**first)
+    new = start(cluster, commands, **then)
+    cluster.advance(3)
     cut(old + new)
-    hall.store.wipe(RUN) if trouble == "restarts empty" else hall.advance(100)
+    cluster.store.wipe(RUN) if trouble == "restarts empty" else cluster.advance(100)
     cut(new, off=False)
-    hall.advance(6)
+    cluster.advance(6)
     cut(old, off=False)
-    hall.advance(60)
+    cluster.advance(60)
     assert work(old) == {True}
     assert all(isinstance(node.joined.exception(0), RendezvousStateError) for node in new)
 
 
 @pytest.mark.parametrize(("first", "commands", "then"), STRANGERS.values(), ids=STRANGERS)
 def test_it_gets_the_run_if_nobody_writes_the_register_again(first, commands, then):
-    hall, old = running(**first)
-    new = start(hall, commands, **then)
-    hall.advance(3)
-    end(hall, old, "killed")
-    hall.store.wipe(RUN)
-    hall.advance(15)
+    cluster, old = running(**first)
+    new = start(cluster, commands, **then)
+    cluster.advance(3)
+    end(cluster, old, "killed")
+    cluster.store.wipe(RUN)
+    cluster.advance(15)
     assert rounds(new) == {1}
 
 
@@ -176,11 +176,11 @@ def test_it_gets_the_run_if_nobody_writes_the_register_again(first, commands, th
     ("state", "is_there"), [("waits", True), ("runs", True), ("suspended", True), ("left", False), ("success", False)]
 )
 def test_the_first_look_finds_a_job_with_any_key_until_it_has_left(theirs, own, state, is_there):
-    hall, nodes = running("a" if state == "waits" else "aa", typed=True, key=theirs)
+    cluster, nodes = running("a" if state == "waits" else "aa", typed=True, key=theirs)
     if state not in ("waits", "runs"):
-        end(hall, nodes, state)
-    hall.advance(30)
-    found = read_jobs(SignedBackend(hall.back_door, RUN, own) if own else hall.back_door, Job())
+        end(cluster, nodes, state)
+    cluster.advance(30)
+    found = read_jobs(SignedBackend(cluster.back_door, RUN, own) if own else cluster.back_door, Job())
     assert [job.port for job in found] == [1] * is_there
     assert [*found.values()] == [{"waits": "waiting", "runs": "settled"}.get(state, "silent")] * is_there
 
@@ -200,17 +200,17 @@ HISTORIES = {  # the events, the scheduler job of the node that looks, and wheth
 @pytest.mark.parametrize(("events", "scheduler", "is_taken"), HISTORIES.values(), ids=HISTORIES)
 @pytest.mark.parametrize("stale_count", [0, 1])
 def test_a_job_keeps_its_run_after_its_register_has_expired(events, scheduler, is_taken, stale_count):
-    hall = Hall()
-    hall.back_door.count = lambda: stale_count
+    cluster = SessionCluster()
+    cluster.back_door.count = lambda: stale_count
     for event in events:
-        SignedBackend(hall.back_door, RUN, "one").remember(encode_event(event), 100)
-    assert [job.port for job in read_jobs(hall.back_door, Job(scheduler=scheduler))] == [1] * is_taken
+        SignedBackend(cluster.back_door, RUN, "one").remember(encode_event(event), 100)
+    assert [job.port for job in read_jobs(cluster.back_door, Job(scheduler=scheduler))] == [1] * is_taken
 
 
 def test_the_first_look_leaves_damaged_data_to_the_join():
-    hall = Hall()
-    hall.store.poke(RUN, b"of another program")
-    assert read_jobs(hall.back_door, Job()) == {}
+    cluster = SessionCluster()
+    cluster.store.poke(RUN, b"of another program")
+    assert read_jobs(cluster.back_door, Job()) == {}
 
 
 def refuse(_call: object) -> None:
@@ -219,15 +219,15 @@ def refuse(_call: object) -> None:
 
 @pytest.mark.parametrize(("begins", "lasts", "meets"), [(0, 0, False), (10, 200, True), (10, 310, False)])
 def test_a_refusal_is_final_at_the_start_and_an_outage_later(begins, lasts, meets):
-    hall = Hall()
-    (node,) = start(hall, "a")
+    cluster = SessionCluster()
+    (node,) = start(cluster, "a")
     if begins:
-        hall.advance(begins)
+        cluster.advance(begins)
     accept, node.before = node.before, refuse
-    hall.advance(lasts)
+    cluster.advance(lasts)
     node.before = accept
-    start(hall, "a")
-    hall.advance(20)
+    start(cluster, "a")
+    cluster.advance(20)
     assert any(isinstance(event, StoreLost) for event in node.events)
     assert rounds([node]) == {1} if meets else "The password is wrong" in str(node.joined.exception(0))
 
@@ -239,13 +239,13 @@ def test_a_missing_permission_ends_only_the_wait_for_the_first_round(size):
         error.is_final = True
         raise error
 
-    hall = Hall()
-    (node,) = start(hall, "a", size)
-    hall.advance(3)
+    cluster = SessionCluster()
+    (node,) = start(cluster, "a", size)
+    cluster.advance(3)
     accept, node.before, node.joined = node.before, forbid, node.join()
-    hall.advance(10)
+    cluster.advance(10)
     node.before = accept
-    hall.advance(20)
+    cluster.advance(20)
     assert rounds([node]) == {2} if size == 1 else "lacks a verb" in str(node.joined.exception(0))
 
 
@@ -253,19 +253,19 @@ def test_a_missing_permission_ends_only_the_wait_for_the_first_round(size):
     ("kind", "cause"), [("interrupted", "a node was stopped with Ctrl-C"), ("other", "lost: host-n0")]
 )
 def test_a_leader_that_leaves_a_job_without_restarts_says_why(kind, cause):
-    hall = Hall()
-    nodes = start(hall, "aa")
+    cluster = SessionCluster()
+    nodes = start(cluster, "aa")
     for node in nodes:
         node.describe(attrs={ONCE_ATTRIBUTE: "1"})
-    hall.advance(20)
+    cluster.advance(20)
     nodes[0].tell(Leave("it is time", 2.0, kind))
-    hall.settle()
-    assert hall.register.closed.reason.startswith(cause)
+    cluster.settle()
+    assert cluster.register.closed.reason.startswith(cause)
 
 
 @pytest.mark.parametrize("is_refused", [False, True])
 def test_the_first_look_does_without_a_history_only_if_it_may_not_read_it(is_refused):
-    backend = Hall().back_door
+    backend = SessionCluster().back_door
     backend.history = Mock(side_effect=RendezvousConnectionError("No history.", permanent=is_refused))
     with nullcontext() if is_refused else pytest.raises(RendezvousConnectionError):
         assert read_jobs(backend, Job()) == {}

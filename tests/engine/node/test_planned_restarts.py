@@ -10,10 +10,10 @@ from rdzv_engine.history.job_totals import Notes
 from rdzv_engine.node.orders import WorkersSaved
 from rdzv_engine.runs import changes
 from rdzv_engine.runs.present import look
-from tests.engine.node.test_stories import Play
+from tests.engine.node.story_player import StoryPlayer
 
 
-class Run(Play):
+class FailingRun(StoryPlayer):
     """Three members, with room for more. Those that are ``asking`` have a ``leave_notice`` of a minute."""
 
     def __init__(self, asking: str = "abc") -> None:
@@ -21,17 +21,17 @@ class Run(Play):
         self.do("run 1:5 drain_stragglers=1 leave_timeout=5", "a b c: join", "wait 20")
         for name in asking:
             self.nodes[name].tell(WorkersSaved(would_within=60.0))
-        self.hall.settle()
+        self.cluster.settle()
 
     def do(self, *lines: str) -> None:
         for line in lines:
             list(self.line(line))
 
     def rdzv_restart(self, notice: float = 0.0) -> None:
-        self.announced = changes.restart(self.hall.back_door, "it is wanted", notice)
+        self.announced = changes.restart(self.cluster.back_door, "it is wanted", notice)
 
     def rdzv_drain(self, notice: float | None = None) -> None:
-        self.announced = changes.drain(self.hall.back_door, "run", "host-c", "it is loud", notice)
+        self.announced = changes.drain(self.cluster.back_door, "run", "host-c", "it is loud", notice)
 
     def run_out_of_time(self, node) -> None:
         node.tell(WorkersSaved(out_of_time=True))
@@ -70,7 +70,7 @@ each_restart = pytest.mark.parametrize("restart", PLANNED.values(), ids=PLANNED)
 @each_restart
 @pytest.mark.parametrize("meanwhile", MEANWHILE.values(), ids=MEANWHILE)
 def test_the_restart_begins_with_the_last_save(restart, meanwhile):
-    run = Run()
+    run = FailingRun()
     run.do(*restart, *meanwhile, "c: save", "wait 45")
     assert run.told == SAVES
     run.do("b: save")
@@ -80,7 +80,7 @@ def test_the_restart_begins_with_the_last_save(restart, meanwhile):
 @each_restart
 @pytest.mark.parametrize(("asking", "told"), [("", AT_ONCE), ("a", SAVES)])
 def test_only_a_job_that_asks_for_notices_waits(restart, asking, told):
-    run = Run(asking)
+    run = FailingRun(asking)
     run.do(*restart)
     assert run.told == told
     assert sum(isinstance(event, NodesWaiting) for event in run.nodes["a"].events) == ("new" in run.nodes)
@@ -90,14 +90,14 @@ def test_only_a_job_that_asks_for_notices_waits(restart, asking, told):
     "fault", [("c: fail KeyError",), ("c: leave",), ("c: die", "a: see_dead c"), ("a b c: stall step=3 seconds=60",)]
 )
 def test_a_fault_gives_no_notice_although_a_node_waits(fault):
-    run = Run()
+    run = FailingRun()
     run.do("new: join", "wait 5", *fault, "wait 1")
     assert run.told == AT_ONCE
 
 
 @each_restart
 def test_a_soft_notice_ends_when_all_members_are_out_of_time(restart):
-    run = Run()
+    run = FailingRun()
     run.do(*restart, "wait 60", "a b: run_out_of_time", "wait 100", "a: begin_to_write", "c: save")
     run.do("c: run_out_of_time", "wait 100")
     assert run.told == SAVES
@@ -123,11 +123,11 @@ def test_a_soft_notice_ends_when_all_members_are_out_of_time(restart):
     ],
 )
 def test_a_hard_notice_replaces_a_soft_one_and_is_never_put_off(first, second, seconds):
-    run = Run()
+    run = FailingRun()
     run.do(first, "wait 10", second)
     workers = run.nodes["a"].session.follower.workers
     assert workers.is_notice_soft == (seconds == 290)
-    assert workers.is_notice_soft or workers.notice.deadline == pytest.approx(run.hall.now + seconds, abs=0.1)
+    assert workers.is_notice_soft or workers.notice.deadline == pytest.approx(run.cluster.now + seconds, abs=0.1)
     run.do(f"wait {seconds - 1}")
     assert run.told == SAVES
     run.do("wait 1.1")
@@ -145,7 +145,7 @@ def test_a_hard_notice_replaces_a_soft_one_and_is_never_put_off(first, second, s
     ],
 )
 def test_a_command_may_set_the_time(command, notice):
-    run = Run()
+    run = FailingRun()
     run.do(command)
     assert (run.announced and (run.announced.seconds, run.announced.soft)) == notice
     assert run.told == (SAVES if notice else AT_ONCE)
@@ -153,7 +153,7 @@ def test_a_command_may_set_the_time(command, notice):
 
 @pytest.mark.parametrize("notice", [*PLANNED.values(), ("c: give_notice 90",)], ids=[*PLANNED, "a preemption"])
 def test_rdzv_restart_ends_any_notice(notice):
-    run = Run()
+    run = FailingRun()
     run.do(*notice, "rdzv_restart")
     assert run.told == HAS_SAVED
 
@@ -168,30 +168,30 @@ def test_rdzv_restart_ends_any_notice(notice):
     ],
 )
 def test_hooks_hear_the_cause_of_the_restart(lines, cause):
-    run = Run()
+    run = FailingRun()
     run.do(*lines, "a b c: save")
     assert [event.cause for event in run.events(RoundDisturbed)] == [cause]
 
 
 @pytest.mark.parametrize(("minor", "told"), [(0, AT_ONCE), (7, SAVES)])
 def test_a_node_of_an_earlier_release_joins(minor, told):
-    run = Run()
+    run = FailingRun()
     run.do(f"new: join minor={minor}", "wait 16")
     assert run.told == told
 
 
 def test_the_overview_says_what_the_job_waits_for():
-    run = Run()
+    run = FailingRun()
     run.do("new: join", "wait 16", "a c: save")
-    sentence = look(run.hall.back_door).sentence
+    sentence = look(run.cluster.back_door).sentence
     assert "60 s to save, or longer while they write: waiting to join: host-new. Not saved yet: host-b." in sentence
 
 
 @pytest.mark.parametrize("restart", [["rdzv_drain"], ["c: give_notice 20"]])
 def test_hooks_hear_of_a_drain_as_of_a_preemption_and_of_no_loss(restart):
-    run = Run()
+    run = FailingRun()
     run.do(*restart, "a b c: save", "c: leave", "a b: join", "wait 20")
-    assert run.hall.register.round == 2
+    assert run.cluster.register.round == 2
     told = [event for event in run.nodes["a"].events if isinstance(event, NoticeGiven | MembersLost)]
     assert [(type(event), event.hosts) for event in told] == [(NoticeGiven, ("host-c",))]
 
@@ -206,13 +206,13 @@ def test_hooks_hear_of_a_drain_as_of_a_preemption_and_of_no_loss(restart):
     ],
 )
 def test_a_drain_by_hand_is_no_fault_of_its_host(lines, faults):
-    run = Run()
+    run = FailingRun()
     run.do(*lines, "a b c: save")
     assert Notes.of(run.events(NoticeGiven)).faults == faults
 
 
 def test_the_table_has_one_row_for_a_drained_host_and_names_a_spare():
-    run = Run()
+    run = FailingRun()
     run.do("rdzv_drain", "new: join")
-    rows = screen("run", look(run.hall.back_door))[3:]
+    rows = screen("run", look(run.cluster.back_door))[3:]
     assert [row[4:].split()[:2] for row in rows[2:]] == [["host-c", "draining"], ["host-new", "spare"]]

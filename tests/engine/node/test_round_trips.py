@@ -8,13 +8,12 @@ import pytest
 
 from rdzv_core.events import HostSilent, MembersLost
 from rdzv_engine.node.orders import Call, PeerHeard, PeerSilent
-from tests.engine.node.hall import Hall, Puppet
-from tests.engine.node.test_session import in_a_round, run_until, slow_down
+from tests.engine.node.sessions import SessionCluster, SessionNode, in_a_round, run_until, slow_down
 
 
 @pytest.fixture
-def hall() -> Hall:
-    return Hall()
+def cluster() -> SessionCluster:
+    return SessionCluster()
 
 
 @pytest.mark.parametrize(
@@ -24,118 +23,122 @@ def hall() -> Hall:
         (4.0, "announce roster publish keep_alive roster set_state_for announce set_state roster"),
     ],
 )
-def test_a_leader_does_not_read_what_it_has_just_seen(hall: Hall, seconds: float, calls: str):
-    a = hall.node("a")
-    slow_down(hall, a, seconds)
+def test_a_leader_does_not_read_what_it_has_just_seen(cluster: SessionCluster, seconds: float, calls: str):
+    a = cluster.node("a")
+    slow_down(cluster, a, seconds)
     joined = a.join(timeout=600)
     made: list[str] = []
     joined.add_done_callback(lambda _: made.extend(call.name for call in a.calls))
-    run_until(hall, a, joined.done)
+    run_until(cluster, a, joined.done)
     assert " ".join(made) == calls
 
 
 @pytest.mark.parametrize(("seconds", "goes_first"), [(1.0, True), (3.0, True), (4.0, True), (4.9, False)])
-def test_a_keep_alive_that_waits_for_the_round_is_still_in_time(hall: Hall, seconds: float, goes_first: bool):
-    leader, rank_0 = hall.node("z", 2, 2), hall.node("a", 2, 2)
+def test_a_keep_alive_that_waits_for_the_round_is_still_in_time(
+    cluster: SessionCluster, seconds: float, goes_first: bool
+):
+    leader, rank_0 = cluster.node("z", 2, 2), cluster.node("a", 2, 2)
     leader.join(timeout=600)
-    hall.settle()
+    cluster.settle()
     renewed, published = [], []
 
     def wait(call: Call) -> None:
         if call.name in ("announce", "keep_alive") and not published:
-            renewed.append(hall.now)
-        hall.now += seconds
+            renewed.append(cluster.now)
+        cluster.now += seconds
         if call.name == "set_state":
-            published.append(hall.now)
-        hall._push()
+            published.append(cluster.now)
+        cluster._push()
         leader.go()
 
     rank_0.before = wait
     joined = rank_0.join(timeout=600)
-    run_until(hall, rank_0, lambda: hall._push() or joined.done())
+    run_until(cluster, rank_0, lambda: cluster._push() or joined.done())
     assert joined.result(0).assignment.rank == 0
     assert ("page,set_state" in ",".join(call.name for call in rank_0.calls)) == goes_first
     assert max(later - earlier for earlier, later in pairwise([*renewed, published[0]])) < 15 - seconds / 2
 
 
-def far_from_the_store(hall: Hall, seconds: float) -> list[Puppet]:
+def far_from_the_store(cluster: SessionCluster, seconds: float) -> list[SessionNode]:
     """A round of three. The calls of the first two have taken so long for a while."""
-    nodes = in_a_round(hall, "a", "b", "c")
+    nodes = in_a_round(cluster, "a", "b", "c")
     for node in nodes[:2]:
-        slow_down(hall, node, seconds)
-    hall.advance(60.0)
+        slow_down(cluster, node, seconds)
+    cluster.advance(60.0)
     return nodes
 
 
-def times_of(hall: Hall, kind: type) -> list[float]:
-    return [at for at, event in hall.events if isinstance(event, kind)]
+def times_of(cluster: SessionCluster, kind: type) -> list[float]:
+    return [at for at, event in cluster.events if isinstance(event, kind)]
 
 
 @pytest.mark.parametrize(("seconds", "within"), [(0.15, 2.0), (0.3, 4.0)])
-def test_a_host_without_power_is_missed_also_if_the_store_is_far(hall: Hall, seconds: float, within: float):
-    a, _, c = far_from_the_store(hall, seconds)
-    c.over, began = True, hall.now
+def test_a_host_without_power_is_missed_also_if_the_store_is_far(
+    cluster: SessionCluster, seconds: float, within: float
+):
+    a, _, c = far_from_the_store(cluster, seconds)
+    c.over, began = True, cluster.now
     a.tell(PeerSilent("c", True))
-    hall.advance(6.0)
-    assert began + 1.4 <= times_of(hall, HostSilent)[0] < times_of(hall, MembersLost)[0] <= began + within
-    assert not hall.register.asked
+    cluster.advance(6.0)
+    assert began + 1.4 <= times_of(cluster, HostSilent)[0] < times_of(cluster, MembersLost)[0] <= began + within
+    assert not cluster.register.asked
 
 
-def test_the_node_that_withdraws_the_leader_takes_its_place_without_a_push(hall: Hall):
-    a, b, _ = in_a_round(hall, "a", "b", "c")
-    a.over, hall.pushes = True, False
+def test_the_node_that_withdraws_the_leader_takes_its_place_without_a_push(cluster: SessionCluster):
+    a, b, _ = in_a_round(cluster, "a", "b", "c")
+    a.over, cluster.pushes = True, False
     b.tell(PeerSilent("a", True))
-    hall.advance(1.5)
-    assert hall.register.reason == "lost: host-a (rank 0)"
+    cluster.advance(1.5)
+    assert cluster.register.reason == "lost: host-a (rank 0)"
     assert not b.count()["history"]
 
 
-def test_a_member_behind_a_slow_store_has_the_time_for_its_answer(hall: Hall):
-    a, _, c = far_from_the_store(hall, 0.7)
+def test_a_member_behind_a_slow_store_has_the_time_for_its_answer(cluster: SessionCluster):
+    a, _, c = far_from_the_store(cluster, 0.7)
     asked_at = []
 
     def answer_late(_: Call) -> None:
-        hall.now += 0.7
-        if hall.register.asked and not asked_at:
-            asked_at.append(hall.now - 0.7)
-        if c.over and asked_at and hall.now > asked_at[0] + 4 * 0.7:
+        cluster.now += 0.7
+        if cluster.register.asked and not asked_at:
+            asked_at.append(cluster.now - 0.7)
+        if c.over and asked_at and cluster.now > asked_at[0] + 4 * 0.7:
             c.over = False
             c.session.replica.read_soon()
-            run_until(hall, c, lambda: c.count()["announce"])
+            run_until(cluster, c, lambda: c.count()["announce"])
 
     a.before, c.over = answer_late, True
     a.tell(PeerSilent("c", True))
-    hall.advance(20.0)
+    cluster.advance(20.0)
     assert asked_at
-    assert not times_of(hall, HostSilent)
+    assert not times_of(cluster, HostSilent)
 
 
-def test_a_member_that_connects_again_while_its_answer_is_checked_stays(hall: Hall):
-    a, _, c = far_from_the_store(hall, 0.15)
+def test_a_member_that_connects_again_while_its_answer_is_checked_stays(cluster: SessionCluster):
+    a, _, c = far_from_the_store(cluster, 0.15)
     c.over = True
     a.tell(PeerSilent("c", True))
-    run_until(hall, a, lambda: hall.register.asked)
+    run_until(cluster, a, lambda: cluster.register.asked)
     a.before = lambda call: call.name == "roster" and a.tell(PeerHeard("c"))
-    hall.advance(3.0)
-    assert not times_of(hall, HostSilent)
+    cluster.advance(3.0)
+    assert not times_of(cluster, HostSilent)
 
 
-def test_nobody_is_asked_if_the_ttl_is_faster(hall: Hall):
-    a, _, _ = far_from_the_store(hall, 1.0)
-    revision = hall.register.revision
+def test_nobody_is_asked_if_the_ttl_is_faster(cluster: SessionCluster):
+    a, _, _ = far_from_the_store(cluster, 1.0)
+    revision = cluster.register.revision
     a.tell(PeerSilent("c", True))
-    hall.advance(10.0)
-    assert hall.register.revision == revision
+    cluster.advance(10.0)
+    assert cluster.register.revision == revision
 
 
-def test_members_that_return_one_by_one_after_an_outage_are_not_lost(hall: Hall):
-    nodes = in_a_round(hall, *"abcdefg")
+def test_members_that_return_one_by_one_after_an_outage_are_not_lost(cluster: SessionCluster):
+    nodes = in_a_round(cluster, *"abcdefg")
     for node in nodes:
         node.cut = True
-    hall.advance(20.0)
+    cluster.advance(20.0)
     for node in nodes[:-1]:
         node.cut = False
-        hall.advance(8.0)
-    assert not times_of(hall, MembersLost)
-    hall.advance(8.0)
-    assert hall.register.lost == 1
+        cluster.advance(8.0)
+    assert not times_of(cluster, MembersLost)
+    cluster.advance(8.0)
+    assert cluster.register.lost == 1

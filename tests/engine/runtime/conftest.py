@@ -4,11 +4,11 @@ from collections.abc import Iterator
 
 import pytest
 
-from tests.engine.runtime.party import Party
+from tests.engine.runtime.handlers import HandlerCluster
 
 
 @pytest.fixture
-def party() -> Iterator[Party]:
-    party = Party()
-    yield party
-    party.end()
+def cluster() -> Iterator[HandlerCluster]:
+    cluster = HandlerCluster()
+    yield cluster
+    cluster.end()

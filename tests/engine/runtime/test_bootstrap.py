@@ -27,17 +27,8 @@ from rdzv_engine.machine.register import Bootstrap
 from rdzv_engine.runtime.bootstrap import TCPBootstrap, shares_agent_store
 from rdzv_engine.runtime.handler import DynamicRendezvousHandler
 from rdzv_engine.runtime.localhost import check_own_address, own_address
-from tests.engine.runtime.party import PATIENT, RUN, SOON, Guest, Party
-
-HERE = "127.0.0.1"
-
-
-def assignment(number: int, rank: int = 0, round_id: str = "") -> Assignment:
-    return Assignment(life="life", round=number, round_id=round_id or f"id-{number}", rank=rank, world=2)
-
-
-def tcp(run_id: str = RUN, local_addr: str = HERE, store: Any = None, ports: range | None = None) -> TCPBootstrap:
-    return TCPBootstrap(run_id=run_id, local_addr=local_addr, timeout=SOON, store=store, ports=ports)
+from tests.engine.runtime.handlers import PATIENT, RUN, SOON, HandlerCluster, HandlerNode
+from tests.engine.runtime.tcp_stores import HERE, assignment, tcp
 
 
 @pytest.fixture
@@ -77,10 +68,10 @@ def test_the_store_of_one_node_answers_at_localhost_too_and_nowhere_else():
 
 
 @pytest.mark.needs_torch
-def test_the_port_after_master_port_stays_free_for_the_program(party: Party):
+def test_the_port_after_master_port_stays_free_for_the_program(cluster: HandlerCluster):
     own, options = "127.0.26.4", {"bootstrap_ports": "9500-9599", "last_call_timeout": 0.01}
     handler = DynamicRendezvousHandler.from_backend(
-        RUN, None, MemoryBackend(party.store, RUN), 1, 2, own, options=options
+        RUN, None, MemoryBackend(cluster.store, RUN), 1, 2, own, options=options
     )
     for _ in range(3):
         socket.create_server((own, handler.next_rendezvous().bootstrap_store_info.master_port + 1)).close()
@@ -88,7 +79,7 @@ def test_the_port_after_master_port_stays_free_for_the_program(party: Party):
 
 
 @pytest.mark.needs_torch
-def test_a_store_that_is_lost_before_workers_were_told_costs_a_round_and_no_more(party: Party, monkeypatch):
+def test_a_store_that_is_lost_before_workers_were_told_costs_a_round_and_no_more(cluster: HandlerCluster, monkeypatch):
     """With stores of their own for workers, rank 0 tells where by the round's store; it may die before it does."""
     monkeypatch.setenv("TORCH_DISABLE_SHARE_RDZV_TCP_STORE", "1")
 
@@ -105,25 +96,25 @@ def test_a_store_that_is_lost_before_workers_were_told_costs_a_round_and_no_more
         def connect(self, assignment: Assignment, address: Bootstrap) -> Any:
             return Dead() if assignment.round == 1 else super().connect(assignment, address)
 
-    guests = [party.guest(2, 2, HERE, stores=DiesInRound1(run_id=RUN, local_addr=HERE, timeout=SOON)) for _ in range(2)]
-    rounds: dict[Guest, int] = {}
+    nodes = [cluster.node(2, 2, HERE, stores=DiesInRound1(run_id=RUN, local_addr=HERE, timeout=SOON)) for _ in range(2)]
+    rounds: dict[HandlerNode, int] = {}
 
     def met() -> bool:
         return len(rounds) == 2 and len(set(rounds.values())) == 1
 
-    def meet(guest: Guest) -> RendezvousInfo:
+    def meet(node: HandlerNode) -> RendezvousInfo:
         """Join again when it is told to, as a launcher does: one may be seated anew before the other has given up."""
         while True:
-            info = guest.handler.next_rendezvous()
-            rounds[guest] = guest.handler._session.follower.stage.assignment.round
-            party.until("both are in a round", lambda: met() or guest.handler.num_nodes_waiting() > 0)
+            info = node.handler.next_rendezvous()
+            rounds[node] = node.handler._session.follower.stage.assignment.round
+            cluster.until("both are in a round", lambda: met() or node.handler.num_nodes_waiting() > 0)
             if met():
                 return info
 
-    assert {info.world_size for info in together([partial(meet, guest) for guest in guests])} == {2}
-    reasons = [event.reason for guest in guests for event in guest.events if isinstance(event, RoundGivenUp)]
+    assert {info.world_size for info in together([partial(meet, node) for node in nodes])} == {2}
+    reasons = [event.reason for node in nodes for event in node.events if isinstance(event, RoundGivenUp)]
     assert any("the TCPStore of round 1 could not be reached: Connection reset by peer" in reason for reason in reasons)
-    assert party.register.round >= 2
+    assert cluster.register.round >= 2
 
 
 @pytest.mark.needs_torch
@@ -175,21 +166,21 @@ def test_the_same_store_is_another_one_for_each_run_and_round():
 
 
 @pytest.mark.needs_torch
-def test_a_store_of_the_callers_is_used_in_place_of_rank_0s(party: Party):
+def test_a_store_of_the_callers_is_used_in_place_of_rank_0s(cluster: HandlerCluster):
     from torch.distributed import HashStore
 
     shared = HashStore()
-    (info,) = party.meet(party.guest(1, 1, HERE, stores=tcp(store=shared)))
+    (info,) = cluster.meet(cluster.node(1, 1, HERE, stores=tcp(store=shared)))
     info.store.set("key", "value")
     assert shared.num_keys() == 1
 
 
 @pytest.mark.needs_torch
-def test_handlers_meet_over_tcp_stores(party: Party):
-    guests = [party.guest(2, 2, HERE, stores=tcp()) for _ in range(2)]
+def test_handlers_meet_over_tcp_stores(cluster: HandlerCluster):
+    nodes = [cluster.node(2, 2, HERE, stores=tcp()) for _ in range(2)]
     ports = set()
     for _ in range(2):
-        infos = party.meet(*guests)
+        infos = cluster.meet(*nodes)
         assert not any(info.store.check(["key"]) for info in infos)
         infos[0].store.set("key", "value")
         assert infos[1].store.get("key") == b"value"
@@ -199,15 +190,15 @@ def test_handlers_meet_over_tcp_stores(party: Party):
 
 
 @pytest.mark.needs_torch
-def test_workers_may_be_told_to_open_a_store_of_their_own(party: Party, monkeypatch: pytest.MonkeyPatch):
+def test_workers_may_be_told_to_open_a_store_of_their_own(cluster: HandlerCluster, monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setenv("TORCH_DISABLE_SHARE_RDZV_TCP_STORE", "1")
-    guests = [party.guest(2, 2, HERE, stores=tcp()) for _ in range(2)]
-    infos = party.meet(*guests)
+    nodes = [cluster.node(2, 2, HERE, stores=tcp()) for _ in range(2)]
+    infos = cluster.meet(*nodes)
     told = {(i.bootstrap_store_info.master_addr, i.bootstrap_store_info.master_port) for i in infos}
     assert len(told) == 1, "all learn the same"
     ((_, port),) = told
-    assert port != party.register.bootstrap.port
-    assert not guests[0].handler.use_agent_store
+    assert port != cluster.register.bootstrap.port
+    assert not nodes[0].handler.use_agent_store
 
 
 # --- ports that a firewall lets through -----------------------------------------------------------------------
@@ -301,13 +292,13 @@ def test_stores_open_at_the_ports_that_were_allowed(free_ports: range):
 
 
 @pytest.mark.needs_torch
-def test_when_all_allowed_ports_are_taken_the_error_says_how_many_it_takes(free_ports: range, party: Party):
+def test_when_all_allowed_ports_are_taken_the_error_says_how_many_it_takes(free_ports: range, cluster: HandlerCluster):
     with ExitStack() as others:
         for port in free_ports[:2]:
             others.enter_context(listen_everywhere(port))
-        guest = party.guest(1, 1, HERE, stores=tcp(ports=free_ports[:2]))
+        node = cluster.node(1, 1, HERE, stores=tcp(ports=free_ports[:2]))
         with pytest.raises(RendezvousConnectionError) as told:
-            guest.joins().result(within=SOON)
+            node.joins().result(within=SOON)
     text = told.value.message
     assert f"no port of bootstrap_ports ({free_ports[0]}-{free_ports[1]}) is free on this machine" in text
     assert "Address already in use" in text
@@ -316,19 +307,21 @@ def test_when_all_allowed_ports_are_taken_the_error_says_how_many_it_takes(free_
 
 
 @pytest.mark.needs_torch
-def test_the_port_for_workers_is_an_allowed_one(free_ports: range, party: Party, monkeypatch: pytest.MonkeyPatch):
+def test_the_port_for_workers_is_an_allowed_one(
+    free_ports: range, cluster: HandlerCluster, monkeypatch: pytest.MonkeyPatch
+):
     monkeypatch.setenv("TORCH_DISABLE_SHARE_RDZV_TCP_STORE", "1")
-    (info,) = party.meet(party.guest(1, 1, HERE, stores=tcp(ports=free_ports)))
+    (info,) = cluster.meet(cluster.node(1, 1, HERE, stores=tcp(ports=free_ports)))
     assert info.bootstrap_store_info.master_port in free_ports
-    assert info.bootstrap_store_info.master_port != party.register.bootstrap.port
+    assert info.bootstrap_store_info.master_port != cluster.register.bootstrap.port
 
 
 @pytest.mark.needs_torch
-def test_the_option_reaches_the_stores(free_ports: range, party: Party):
+def test_the_option_reaches_the_stores(free_ports: range, cluster: HandlerCluster):
     handler = DynamicRendezvousHandler.from_backend(
         RUN,
         None,
-        MemoryBackend(party.store, RUN),
+        MemoryBackend(cluster.store, RUN),
         1,
         1,
         HERE,
@@ -339,12 +332,12 @@ def test_the_option_reaches_the_stores(free_ports: range, party: Party):
 
 
 @pytest.mark.parametrize(("said", "shares"), [(None, True), ("0", True), ("", True), ("true", True), ("1", False)])
-def test_use_agent_store_follows_torchs_switch(party: Party, monkeypatch: pytest.MonkeyPatch, said, shares):
+def test_use_agent_store_follows_torchs_switch(cluster: HandlerCluster, monkeypatch: pytest.MonkeyPatch, said, shares):
     monkeypatch.delenv("TORCH_DISABLE_SHARE_RDZV_TCP_STORE", raising=False)
     if said is not None:
         monkeypatch.setenv("TORCH_DISABLE_SHARE_RDZV_TCP_STORE", said)
     assert shares_agent_store() is shares
-    assert party.guest(1, 1).handler.use_agent_store is shares
+    assert cluster.node(1, 1).handler.use_agent_store is shares
 
 
 def test_without_torch_the_sentence_says_what_to_install(monkeypatch: pytest.MonkeyPatch):
@@ -357,11 +350,11 @@ def test_without_torch_the_sentence_says_what_to_install(monkeypatch: pytest.Mon
 # --- what this machine is called ------------------------------------------------------------------------------
 
 
-def test_a_local_addr_that_is_not_ours_is_refused_in_one_sentence(party: Party):
+def test_a_local_addr_that_is_not_ours_is_refused_in_one_sentence(cluster: HandlerCluster):
     """torch's store would take seconds to say so, in thirty lines."""
-    guest = party.guest(1, 1, "192.0.2.1", stores=tcp(local_addr="192.0.2.1"))
+    node = cluster.node(1, 1, "192.0.2.1", stores=tcp(local_addr="192.0.2.1"))
     with pytest.raises(RendezvousConnectionError) as told:
-        guest.joins().result(within=SOON)
+        node.joins().result(within=SOON)
     assert told.value.message.startswith("This machine cannot listen at its own address '192.0.2.1' (")
     assert "Give --local-addr an address of one of this machine's interfaces." in told.value.message
     assert told.value.permanent
@@ -473,22 +466,22 @@ def test_without_a_default_route_the_only_interface_has_the_own_address(dns, mon
 
 
 @pytest.mark.needs_torch
-def test_a_node_waits_for_the_name_of_its_store(party: Party, dns):
+def test_a_node_waits_for_the_name_of_its_store(cluster: HandlerCluster, dns):
     endpoint, options = at("zeta.example"), {**PATIENT, "store_outage_timeout": 600}
-    backend = MemoryBackend(party.store, RUN)
+    backend = MemoryBackend(cluster.store, RUN)
     handler = DynamicRendezvousHandler.from_backend(RUN, None, backend, 1, 1, endpoint=endpoint, options=options)
     try:
         joining = Waiting(handler.next_rendezvous)
-        party.until("it has asked", lambda: any("there is no route" in line for line in handler.story))
-        assert not party.records
+        cluster.until("it has asked", lambda: any("there is no route" in line for line in handler.story))
+        assert not cluster.records
         dns["zeta.example"] = HERE
         assert joining.result(within=SOON).bootstrap_store_info.master_addr == HERE
-        assert [record.addr for record in party.records.values()] == [HERE]
+        assert [record.addr for record in cluster.records.values()] == [HERE]
     finally:
         handler.leave("the test is over")
 
 
-def test_no_name_of_this_machine_is_looked_up(party: Party, monkeypatch: pytest.MonkeyPatch):
+def test_no_name_of_this_machine_is_looked_up(cluster: HandlerCluster, monkeypatch: pytest.MonkeyPatch):
     """A fully qualified name may take seconds to find, and may not be known to the others."""
 
     def slow(*args: Any) -> str:
@@ -496,5 +489,5 @@ def test_no_name_of_this_machine_is_looked_up(party: Party, monkeypatch: pytest.
 
     for name in ("getfqdn", "gethostname", "gethostbyname", "gethostbyaddr", "getnameinfo"):
         monkeypatch.setattr(socket, name, slow)
-    guest = party.guest(1, 1, options=PATIENT)
-    assert party.meet(guest)[0].world_size == 1
+    node = cluster.node(1, 1, options=PATIENT)
+    assert cluster.meet(node)[0].world_size == 1

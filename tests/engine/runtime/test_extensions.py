@@ -18,7 +18,7 @@ from rdzv_core.options import HANDLER_OPTIONS, Option, OptionError, read_options
 from rdzv_core.options.reading import for_plugins
 from rdzv_engine.node.orders import Finish, Leave, WorkersStalled
 from rdzv_engine.runs import opening
-from tests.core.hooks.test_hooks import hooks_of, plugin
+from tests.core.hooks.fake_plugins import hooks_of, plugin
 
 DEFAULTS = dict(read_options(HANDLER_OPTIONS))
 NEWER = [name for name in DEFAULTS if name not in BEFORE_BACKENDS]

@@ -21,7 +21,7 @@ from rdzv_core.options import Option, OptionError
 from rdzv_engine.node.reporter import LENGTH, Reporter
 from rdzv_engine.runtime.clock import Clock
 from rdzv_engine.wire import decode_record
-from tests.engine.runtime.party import RUN, SOON, Stores
+from tests.engine.runtime.handlers import RUN, SOON, Stores
 
 
 @pytest.fixture
@@ -43,7 +43,7 @@ def test_the_settings_have_the_callers_timeout_unless_an_option_changes_it(backe
     assert changed.timeout.join == timedelta(seconds=9)
 
 
-def test_a_handler_knows_what_it_was_told(backend: MemoryBackend):
+def test_a_handler_shows_its_settings(backend: MemoryBackend):
     handler = DynamicRendezvousHandler.from_backend(
         RUN, None, backend, 2, 4, "host-a", RendezvousTimeout(join=timedelta(seconds=7)), 1.5, 4
     )
@@ -72,7 +72,7 @@ def test_each_handler_is_a_node_of_its_own(backend: MemoryBackend):
         ((RUN, None, 2, 1), "must be greater than or equal to the minimum number of nodes (2)"),
     ],
 )
-def test_what_cannot_be_is_refused_at_birth(backend: MemoryBackend, arguments, sentence: str):
+def test_invalid_arguments_are_refused_when_the_handler_is_created(backend: MemoryBackend, arguments, sentence: str):
     run_id, store, low, high = arguments
     with pytest.raises(ValueError, match=r".") as refused:
         DynamicRendezvousHandler.from_backend(run_id, store, backend, low, high, "host-a")
@@ -84,7 +84,7 @@ def test_an_unknown_option_is_refused_with_its_neighbour(backend: MemoryBackend)
         DynamicRendezvousHandler.from_backend(RUN, None, backend, 1, 1, options={"last_cal_timeout": 3})
 
 
-def test_a_bare_register_is_lifted(backend: MemoryBackend):
+def test_a_level_1_backend_is_wrapped_for_level_2(backend: MemoryBackend):
     register = MemoryRegister(MemoryStore(), RUN)
     handler = DynamicRendezvousHandler.from_backend(RUN, None, register, 1, 1, "host-a", stores=Stores())
     assert isinstance(handler.backend, RegisterCoordination)
@@ -92,7 +92,7 @@ def test_a_bare_register_is_lifted(backend: MemoryBackend):
     assert handler.backend is backend
 
 
-def test_a_creator_reads_the_options_and_tells_what_is_doubtful(backend: MemoryBackend, caplog):
+def test_a_creator_reads_the_options_and_warns_of_likely_mistakes(backend: MemoryBackend, caplog):
     caplog.set_level(logging.INFO, "rdzv_core")
     handler = create_handler(
         None, backend, parameters(last_call_timeout="900", join_timeout=900, keep_alive_interval="2")
@@ -144,7 +144,7 @@ def test_the_local_address_is_found_by_the_endpoint():
             joining.result(within=SOON)
 
 
-def test_an_endpoint_that_no_other_machine_can_reach_is_doubted(backend: MemoryBackend, caplog):
+def test_an_endpoint_that_no_other_machine_can_reach_gives_a_warning(backend: MemoryBackend, caplog):
     endpoint: Endpoint = parse_endpoint("", default_port=6379, allow_empty=True)
     create_handler(None, backend, RendezvousParameters("memory", "", RUN, 1, 1), endpoint=endpoint)
     create_handler(None, backend, RendezvousParameters("memory", "", RUN, 1, 2, "10.0.0.7"), endpoint=endpoint)

@@ -57,7 +57,7 @@ def test_a_killed_process_is_found_once_and_a_living_one_is_not(folder: Path):
     mine.close()
 
 
-def test_who_leaves_takes_its_file_along(folder: Path):
+def test_a_node_that_leaves_removes_its_lock_file(folder: Path):
     files = LockFiles("run", "me", folder)
     files.find_dead()
     files.close()

@@ -191,7 +191,7 @@ def test_the_end_of_an_old_connection_is_no_death_if_there_is_a_new_one(rank_0):
         rank_0.reports("b")
 
 
-def test_who_says_goodbye_has_not_died(launcher, rank_0, way):
+def test_a_peer_that_says_goodbye_has_not_died(launcher, rank_0, way):
     leaver, mover, killed = launcher("a"), launcher("b"), launcher("c")
     for member in (leaver, mover, killed):
         member.joins(way.port)

@@ -12,7 +12,7 @@ from rdzv_warm import hooks as warm
 
 from rdzv_core import RendezvousHandlerRegistry, RendezvousParameters, RendezvousVetoError
 from rdzv_core.options import HANDLER_OPTIONS, Option, OptionError, read_options
-from tests.core.hooks.test_hooks import hooks_of, plugin
+from tests.core.hooks.fake_plugins import hooks_of, plugin
 
 DEPTH = Option(name="switch_depth", kind="integer", default=1, sentence="Levels.")
 

@@ -16,7 +16,7 @@ from rdzv_core.errors import RendezvousConnectionError
 from rdzv_core.kit import interfaces
 from rdzv_engine.machine.register import Bootstrap
 from rdzv_engine.runtime import bootstrap, reach
-from tests.engine.runtime.test_bootstrap import HERE, assignment, tcp
+from tests.engine.runtime.tcp_stores import HERE, assignment, tcp
 
 REFUSED = ConnectionRefusedError(errno.ECONNREFUSED, "Connection refused")
 

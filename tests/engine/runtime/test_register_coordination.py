@@ -234,7 +234,7 @@ def test_only_who_watched_may_bury(store: MemoryStore):
     assert {n.id for n in decode(store.peek(RUN)).nodes} == {"watcher", "newcomer"}
 
 
-def test_who_is_dead_for_me_stays_dead_and_learns_it(store: MemoryStore):
+def test_an_expired_node_stays_expired_and_learns_it(store: MemoryStore):
     """A frozen machine sends keep-alives again, as if no time had passed; the others go on taking it for dead."""
     frozen, judge = Machine(store), Machine(store)
     frozen.announce("frozen")
@@ -317,7 +317,7 @@ class Doubtful(MemoryRegister):
 @pytest.mark.parametrize(
     ("fate", "writes"), [("lost", 2), ("unanswered", 1), ("late", 3)], ids=["lost", "unanswered", "late"]
 )
-def test_an_unsure_write_is_looked_up_by_its_word(store: MemoryStore, fate: str, writes: int):
+def test_an_unanswered_write_is_found_by_its_stamp(store: MemoryStore, fate: str, writes: int):
     """Applied once, told truly, whatever became of it; the late one was written twice and won once."""
     register = Doubtful(store, [fate])
     machine = Machine(store, register=register)
@@ -355,14 +355,14 @@ def test_an_unsure_write_that_was_overwritten_is_not_made_again(store: MemorySto
     assert register.writes == 1
 
 
-def test_doubt_that_does_not_end_is_told(store: MemoryStore):
+def test_repeated_unanswered_writes_raise_with_maybe_applied(store: MemoryStore):
     machine = Machine(store, register=Doubtful(store, ["lost", "lost"]))
     with pytest.raises(RendezvousConnectionError) as caught:
         machine.backend.set_state(b"mine")
     assert caught.value.maybe_applied
 
 
-def test_doubt_is_told_when_the_look_fails_too(store: MemoryStore):
+def test_an_unanswered_write_raises_if_the_next_read_fails_too(store: MemoryStore):
     class CutAfterwards(Doubtful):
         def get_state(self):
             if self.writes:
@@ -375,7 +375,7 @@ def test_doubt_is_told_when_the_look_fails_too(store: MemoryStore):
     assert caught.value.maybe_applied
 
 
-def test_a_crowd_ends_in_a_sentence_not_in_a_hang(store: MemoryStore):
+def test_too_many_writers_give_an_error_and_no_hang(store: MemoryStore):
     class AlwaysOvertaken(MemoryRegister):
         def set_state(self, state, token=None):
             self._store.poke(RUN, encode(msgspec.structs.replace(EMPTY, writes=("another",))))

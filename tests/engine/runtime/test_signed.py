@@ -13,7 +13,7 @@ from rdzv_core.backend import CoordinationBackend
 from rdzv_core.errors import RendezvousConnectionError, RendezvousStateError
 from rdzv_engine.runtime.signed import SignedBackend
 from rdzv_engine.wire import SIGNATURE_LENGTH
-from tests.engine.runtime.party import BRISK, PATIENT, Party
+from tests.engine.runtime.handlers import BRISK, PATIENT, HandlerCluster
 
 LONG = 1000.0
 
@@ -27,12 +27,12 @@ def store() -> MemoryStore:
     return MemoryStore()
 
 
-def test_nodes_with_the_key_meet_and_a_stranger_stays_alone(party: Party, caplog: pytest.LogCaptureFixture):
+def test_nodes_with_the_key_meet_and_a_stranger_stays_alone(cluster: HandlerCluster, caplog: pytest.LogCaptureFixture):
     """The stranger is refused only after a TTL."""
     with_key = {"options": BRISK, "run_key": "s3cret", "last_call_timeout": 0.1}
-    first = party.guest(2, 3, **with_key)
-    stranger = party.guest(2, 3, options=BRISK)
-    second = party.guest(2, 3, **with_key)
+    first = cluster.node(2, 3, **with_key)
+    stranger = cluster.node(2, 3, options=BRISK)
+    second = cluster.node(2, 3, **with_key)
     joins = [first.joins()]
     eventually("the first leads", lambda: "LeaderChanged" in first.kinds())
     waits = stranger.joins()
@@ -45,10 +45,10 @@ def test_nodes_with_the_key_meet_and_a_stranger_stays_alone(party: Party, caplog
     assert "s3cret" not in caplog.text
 
 
-def test_a_node_with_another_key_that_came_first_does_not_keep_the_others_apart(party: Party):
+def test_a_node_with_another_key_that_came_first_does_not_keep_the_others_apart(cluster: HandlerCluster):
     """It holds the leader lease, and can read nobody but itself."""
     brisk = {"keep_alive_interval": 0.5, "keep_alive_max_attempt": 20, "last_call_timeout": 0.1}
-    odd, *others = (party.guest(2, 2, options=PATIENT, **brisk, run_key=key) for key in ("odd", "key", "key"))
+    odd, *others = (cluster.node(2, 2, options=PATIENT, **brisk, run_key=key) for key in ("odd", "key", "key"))
     refused = odd.joins()
     eventually("it leads", lambda: "LeaderChanged" in odd.kinds())
     joins = [other.joins() for other in others]
@@ -101,17 +101,17 @@ def test_a_signature_is_short(store: MemoryStore):
     assert len(held) == SIGNATURE_LENGTH + len(b"state") <= 15
 
 
-def test_the_key_may_be_in_a_file(party: Party, tmp_path: Path):
+def test_the_key_may_be_in_a_file(cluster: HandlerCluster, tmp_path: Path):
     path = tmp_path / "key"
     path.write_text("s3cret\n")
-    one = party.guest(2, 2, run_key_file=str(path))
-    other = party.guest(2, 2, run_key="s3cret")
-    assert {info.world_size for info in party.meet(one, other)} == {2}
+    one = cluster.node(2, 2, run_key_file=str(path))
+    other = cluster.node(2, 2, run_key="s3cret")
+    assert {info.world_size for info in cluster.meet(one, other)} == {2}
     path.write_text("\n")
     with pytest.raises(ValueError, match=r"the file .* is empty"):
-        party.guest(1, 1, run_key_file=str(path))
+        cluster.node(1, 1, run_key_file=str(path))
     with pytest.raises(ValueError, match=r"'run_key_file': cannot read .*none' .No such file or directory"):
-        party.guest(1, 1, run_key_file=str(tmp_path / "none"))
+        cluster.node(1, 1, run_key_file=str(tmp_path / "none"))
 
 
 def test_one_of_two_nodes_with_another_key_is_named_as_a_cause():

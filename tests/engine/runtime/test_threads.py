@@ -9,50 +9,50 @@ import pytest
 from rdzv_core.errors import RendezvousClosedError
 from rdzv_engine.node.orders import Leave, Look, Nudge
 from rdzv_engine.runtime.promises import Reply
-from tests.engine.runtime.party import BRISK, SOON, Party
+from tests.engine.runtime.handlers import BRISK, SOON, HandlerCluster
 
 ASLEEP = {"keep_alive_interval": 1000.0}
 """The session's own thread does not wake by itself during a test."""
 
 
-def resting_member(party: Party):
-    guests = [party.guest(2, 2, **ASLEEP) for _ in range(2)]
-    party.meet(*guests)
-    guest = next(guest for guest in guests if guest.handler._session.lease.tenure is None)
-    guest.handler.is_closed()
-    party.until("it sleeps", lambda: not guest.handler._runner._session_lock.locked())
-    return guest, guest.handler._runner
+def resting_member(cluster: HandlerCluster):
+    nodes = [cluster.node(2, 2, **ASLEEP) for _ in range(2)]
+    cluster.meet(*nodes)
+    node = next(node for node in nodes if node.handler._session.lease.tenure is None)
+    node.handler.is_closed()
+    cluster.until("it sleeps", lambda: not node.handler._runner._session_lock.locked())
+    return node, node.handler._runner
 
 
-def hang_once(guest) -> tuple[threading.Event, list[threading.Thread]]:
+def hang_once(node) -> tuple[threading.Event, list[threading.Thread]]:
     """Its next connection to rank 0 hangs until the event is set. The list gets the thread."""
-    connect, goes_on, hanging = guest.stores.connect, threading.Event(), []
+    connect, goes_on, hanging = node.stores.connect, threading.Event(), []
 
     def hang(*given):
-        guest.stores.connect = connect
+        node.stores.connect = connect
         hanging.append(threading.current_thread())
         goes_on.wait(2 * SOON)
         return connect(*given)
 
-    guest.stores.connect = hang
+    node.stores.connect = hang
     return goes_on, hanging
 
 
 @pytest.fixture
-def hanging_watcher(party: Party, monkeypatch):
+def hanging_watcher(cluster: HandlerCluster, monkeypatch):
     """Repeats rounds until a watcher connects: it does not if the push finds the session busy."""
     monkeypatch.setattr("rdzv_engine.node.waiting.WaitReports.report", lambda _: ())  # its timer would wake the session
-    first, second = (party.guest(2, 2, join=1000.0, bootstrap_timeout=1000.0, **ASLEEP) for _ in range(2))
+    first, second = (cluster.node(2, 2, join=1000.0, bootstrap_timeout=1000.0, **ASLEEP) for _ in range(2))
     leading = first.joins()
-    party.seen(first)
-    party.meet(second)
+    cluster.seen(first)
+    cluster.meet(second)
     leading.result(within=SOON)
     for _ in range(100):
         goes_on, hanging = hang_once(second)
         joining = second.joins()
-        party.until("it is back", lambda: party.register.waiting)
+        cluster.until("it is back", lambda: cluster.register.waiting)
         first.joins().result(within=SOON)
-        (thread,) = party.until("it connects", hanging.copy)
+        (thread,) = cluster.until("it connects", hanging.copy)
         if thread.name == "rdzv-register":
             return first, second, joining, goes_on
         goes_on.set()
@@ -60,51 +60,51 @@ def hanging_watcher(party: Party, monkeypatch):
     raise AssertionError("the thread that reads the push never connects")
 
 
-def test_a_node_whose_watcher_hangs_at_rank_0_still_sees_the_register(party: Party, hanging_watcher):
+def test_a_node_whose_watcher_hangs_at_rank_0_still_sees_the_register(cluster: HandlerCluster, hanging_watcher):
     first, _, joining, goes_on = hanging_watcher
     first.handler.set_closed()
     with pytest.raises(RendezvousClosedError):
         joining.result(within=SOON)
     goes_on.set()
-    party.until("each node has one watcher", lambda: party.threads().count("rdzv-register") == 2)
+    cluster.until("each node has one watcher", lambda: cluster.threads().count("rdzv-register") == 2)
 
 
-def test_a_connection_that_hangs_does_not_delay_the_next_round(party: Party, hanging_watcher):
+def test_a_connection_that_hangs_does_not_delay_the_next_round(cluster: HandlerCluster, hanging_watcher):
     first, second, joining, goes_on = hanging_watcher
-    party.lose(first)
-    third = party.guest(2, 2, **ASLEEP).joins()
+    cluster.lose(first)
+    third = cluster.node(2, 2, **ASLEEP).joins()
     assert {joining.result(within=SOON).rank, third.result(within=SOON).rank} == {0, 1}
     assert second.handler.round == first.handler.round + 1
     goes_on.set()
 
 
-def test_the_thread_that_brings_news_runs_the_session_and_a_users_thread_never_does(party: Party):
-    guest, runner = resting_member(party)
-    get_state, readers = guest.line.get_state, set()
-    guest.line.get_state = lambda: readers.add(threading.current_thread()) or get_state()
-    guest.handler.is_closed()
+def test_the_thread_that_brings_news_runs_the_session_and_a_users_thread_never_does(cluster: HandlerCluster):
+    node, runner = resting_member(cluster)
+    get_state, readers = node.backend.get_state, set()
+    node.backend.get_state = lambda: readers.add(threading.current_thread()) or get_state()
+    node.handler.is_closed()
     assert readers
     assert threading.current_thread() not in readers
-    party.until(
+    cluster.until(
         "this thread reads", lambda: runner._deliver(Look(SOON, Reply())) or threading.current_thread() in readers
     )
 
 
-def test_a_time_that_was_set_in_another_thread_is_kept(party: Party):
-    guest, runner = resting_member(party)
-    keep_alive, is_sent = guest.line.keep_alive, threading.Event()
-    guest.line.keep_alive = lambda *args, **kwargs: is_sent.set() or keep_alive(*args, **kwargs)
+def test_a_time_that_was_set_in_another_thread_is_kept(cluster: HandlerCluster):
+    node, runner = resting_member(cluster)
+    keep_alive, is_sent = node.backend.keep_alive, threading.Event()
+    node.backend.keep_alive = lambda *args, **kwargs: is_sent.set() or keep_alive(*args, **kwargs)
     runner._deliver(Nudge())
     assert is_sent.wait(SOON)
 
 
-def test_a_session_that_ends_in_another_thread_is_closed(party: Party):
-    _, runner = resting_member(party)
+def test_a_session_that_ends_in_another_thread_is_closed(cluster: HandlerCluster):
+    _, runner = resting_member(cluster)
     runner._deliver(Leave("it is time", SOON))
     assert runner.join(SOON)
 
 
-def test_rounds_go_on_while_no_thread_can_be_started_for_a_task_or_a_watcher(party: Party, monkeypatch):
+def test_rounds_go_on_while_no_thread_can_be_started_for_a_task_or_a_watcher(cluster: HandlerCluster, monkeypatch):
     start = threading.Thread.start
 
     def refuse(thread):
@@ -112,8 +112,8 @@ def test_rounds_go_on_while_no_thread_can_be_started_for_a_task_or_a_watcher(par
             raise RuntimeError("can't start new thread")
         start(thread)
 
-    guests = [party.guest(2, 2, options=BRISK) for _ in range(2)]
+    nodes = [cluster.node(2, 2, options=BRISK) for _ in range(2)]
     with monkeypatch.context() as patch:
         patch.setattr(threading.Thread, "start", refuse)
-        assert [info.rank for info in party.meet(*guests)] == [0, 1]
-    party.until("each node has its watcher", lambda: party.threads().count("rdzv-register") == 2)
+        assert [info.rank for info in cluster.meet(*nodes)] == [0, 1]
+    cluster.until("each node has its watcher", lambda: cluster.threads().count("rdzv-register") == 2)

@@ -303,7 +303,7 @@ def test_only_the_failure_of_an_older_node_is_judged_by_its_words(minor, evidenc
     )
 
 
-def test_what_a_terminal_would_obey_does_not_get_into_logs():
+def test_control_characters_do_not_get_into_logs():
     """Neither as an escape of JSON nor as it is; and what only looks like one stays."""
     addr = "\x1b[2Jgpu\r\n\u202eb \x9b31m \\x1b"
     record = Record(node_id="n1", seq=1, addr=addr, pid=1, local_id=0, min_nodes=1, max_nodes=1, attrs={"a\n": "\x07"})
@@ -354,7 +354,7 @@ def test_all_that_hooks_may_say_of_a_node_fits_into_its_record(character: str, n
         (Page(round_id="", ranks={}), r"length >= 1 - at `\$\.round_id`"),
     ],
 )
-def test_what_no_reader_would_accept_is_the_error_of_who_writes_it(value: Any, because: str):
+def test_a_value_that_no_reader_accepts_fails_at_its_writer(value: Any, because: str):
     with pytest.raises(RendezvousStateError, match=because) as refused:
         ENCODERS[type(value)](value)
     assert "that this node would write could not be read by the others" in str(refused.value)

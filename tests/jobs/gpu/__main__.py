@@ -100,21 +100,28 @@ def play_all(arguments: argparse.Namespace, folder: Path, heading: str, backend:
 def main() -> int:
     arguments = parse()
     start_clean(keep=(*OF_THE_MACHINE, SWITCH) if arguments.on == GPU else ("TMPDIR", "CXX", "CUDA_HOME"))
+
     has_case = any(case.name in arguments.only and arguments.on in case.runs_on for case in CASES)
-    if why := obstacle(arguments.on) if has_case else f"None of these cases runs on {arguments.on}.":
+    why = obstacle(arguments.on) if has_case else f"None of these cases runs on {arguments.on}."
+    if why:
         print(f"Nothing was tested. {why}", file=sys.stderr)
         return 2
-    heading, backends = versions(arguments.on), [arguments.backend]
+
+    heading = versions(arguments.on)
+    backends = [arguments.backend]
     folder = Path(tempfile.mkdtemp(prefix="rdzv-gpu-"))
     print(f"Running the cases on {arguments.on} ...", file=sys.stderr)
     if arguments.on == FAKE:
         library = build(Path(sys.modules["torch"].__file__).parents[1], folder)
         os.environ.update(LD_PRELOAD=str(library), CUDA_VISIBLE_DEVICES="0,1")
         has_both = getattr(sys.modules["torch.distributed.distributed_c10d"], "_NCCL_LEGACY_AVAILABLE", True)
-        backends = [*BACKENDS] if has_both and not arguments.backend else backends
+        if has_both and not arguments.backend:
+            backends = [*BACKENDS]
+
     with get_context("fork").Pool(len(backends)) as pool:  # most of the time, a case waits
         tables = pool.map(partial(play_all, arguments, folder, heading), backends)
     print("\n\n".join(text for text, _ in tables))
+
     if all(is_right for _, is_right in tables):
         shutil.rmtree(folder)
         return 0

@@ -18,7 +18,7 @@ from pathlib import Path
 
 from tests.jobs.fork_server import ForkServer
 from tests.jobs.launcher import CONF, Job, Node
-from tests.jobs.looking import history
+from tests.jobs.queries import history
 
 GOOD, BAD = "127.0.0.1", "127.0.0.2"
 """The hosts of rank 0, and of rank 1, which has the fault."""

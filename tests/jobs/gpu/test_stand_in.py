@@ -10,12 +10,12 @@ from pathlib import Path
 
 import pytest
 
+from tests.dist.copies import copy_tree
 from tests.dist.outside import run
-from tests.dist.test_built_in import copy_tree
 from tests.jobs.fork_server import ForkServer
 from tests.jobs.gpu.cases import CASES, STAND_IN, Case, Scene
 from tests.jobs.gpu.report import Result, anonymous, play, table
-from tests.jobs.test_warm import NO_PAUSES
+from tests.jobs.snippets import NO_PAUSES
 from tests.tiers import before_release
 
 DETAILS = {

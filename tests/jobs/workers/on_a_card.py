@@ -94,8 +94,20 @@ def replay_for_ever(card: Gpu, progress: Progress) -> None:
         time.sleep(PACE)
 
 
+def meet_fault(fault: str, card: StandIn | Gpu, outputs: torch.Tensor, *, is_bad: bool) -> None:
+    if fault in ("timeout", "model"):
+        card.shorten_timeout()
+    if is_bad:
+        if fault == "ecc":
+            card.break_card(outputs)
+        misbehave(fault, card)
+    suffer(fault, card, outputs)
+
+
 def main() -> None:
-    arguments, progress, signals = parse(), Progress(), []
+    arguments = parse()
+    progress = Progress()
+    signals = []
     resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
     if not arguments.plain:
         from rdzv_core import worker
@@ -103,34 +115,36 @@ def main() -> None:
         signal.signal(signal.SIGTERM, lambda number, _: signals.append(number))
     if arguments.nccl == "unrecorded":  # the launcher would refuse these
         os.environ.update(TORCH_FR_BUFFER_SIZE="0", TORCH_NCCL_TRACE_BUFFER_SIZE="0")
+
     card = (StandIn if arguments.stand_in else Gpu)(arguments.card, arguments.folder)
     if arguments.nccl == "graph":
         replay_for_ever(card, progress)
     if arguments.large:
         card.take_most_memory()
-    trigger, checkpoint = arguments.folder / "fault", arguments.folder / "checkpoint"
+
+    trigger = arguments.folder / "fault"  # the test creates this file when the fault is due
+    checkpoint = arguments.folder / "checkpoint"
     is_bad = arguments.card == 1 and progress.life == 0
     samples = Samples(trigger if is_bad and arguments.fault == "loader" else None, progress)
     loader = DataLoader(samples, num_workers=1, multiprocessing_context="fork")
     weights = torch.ones(WIDTH, WIDTH, device=card.device)
 
-    for step, batch in enumerate(loader, int(checkpoint.read_text()) + 1 if checkpoint.exists() else 0):
-        news = [is_bad and trigger.exists(), not arguments.plain and worker.notice() is not None]
+    first_step = int(checkpoint.read_text()) + 1 if checkpoint.exists() else 0
+    for step, batch in enumerate(loader, first_step):
+        # All ranks must act at the same step, so they add up what each has seen.
+        sees_trigger = is_bad and trigger.exists()
+        sees_notice = not arguments.plain and worker.notice() is not None
+        news = [sees_trigger, sees_notice]
         outputs = (batch.to(card.device) @ weights).flatten()
         is_due, must_save = card.add_up(torch.tensor(news, dtype=torch.float32).to(card.device))
         progress.say("step", step=step, life=progress.life)
+
         if must_save:
             if arguments.card == 0:
                 checkpoint.write_text(str(step))
             worker.saved(wait=True)
-        if is_due and arguments.fault in ("timeout", "model"):
-            card.shorten_timeout()
-        if is_due and is_bad and arguments.fault == "ecc":
-            card.break_card(outputs)
-        if is_due and is_bad:
-            misbehave(arguments.fault, card)
         if is_due:
-            suffer(arguments.fault, card, outputs)
+            meet_fault(arguments.fault, card, outputs, is_bad=is_bad)
         if arguments.nccl == "transfers":
             card.pass_around(outputs)
         if is_due and arguments.fault == "save":

@@ -41,12 +41,25 @@ def compute(layer: torch.nn.Module, labels: torch.Tensor, steps_done: int) -> to
     """Return the loss of a batch."""
     progress.say("step" if layer.training else "evaluation", step=steps_done + 1)
     if layer.training:
-        time.sleep(3600 if at_first("hangs") and steps_done == HANG_AFTER else 0.6 if at_first("slow") else 0.1)
+        spend_time_on_step(steps_done)
     else:
-        time.sleep(LONG_SECONDS if at_first("long pauses") and steps_done == EVALUATE_EVERY else 0.1)
-        while at_first("held evaluation") and steps_done == EVALUATE_EVERY and not (FOLDER / "go on").exists():
-            time.sleep(0.02)
+        spend_time_on_evaluation(is_first=steps_done == EVALUATE_EVERY)
     return layer(labels).sum()
+
+
+def spend_time_on_step(steps_done: int) -> None:
+    if at_first("hangs") and steps_done == HANG_AFTER:
+        time.sleep(3600)
+    time.sleep(0.6 if at_first("slow") else 0.1)
+
+
+def spend_time_on_evaluation(*, is_first: bool) -> None:
+    is_long = is_first and at_first("long pauses")
+    time.sleep(LONG_SECONDS if is_long else 0.1)
+
+    if is_first and at_first("held evaluation"):
+        while not (FOLDER / "go on").exists():
+            time.sleep(0.02)
 
 
 def with_lightning() -> None:

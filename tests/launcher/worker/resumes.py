@@ -19,7 +19,8 @@ from rdzv_core.worker import huggingface
 from rdzv_core.worker import lightning as for_lightning
 
 EPOCHS = 2
-seen, said = [], []
+seen = []  # the step and the samples of each batch
+said = []  # what rdzv-core has logged
 
 
 class Listener(logging.Handler):
@@ -54,8 +55,11 @@ class Module(lightning.LightningModule):
 def with_lightning(folder, step, *, batch=4, parts=1, samples=48, callback=True, saves="steps", schedule=None):
     when = {"steps": {"every_n_train_steps": 1}, "epochs": {}, "validations": {"save_on_train_epoch_end": False}}[saves]
     callbacks = [ModelCheckpoint(folder, "{step}", save_top_k=-1, **when)]
-    callbacks += [GradientAccumulationScheduler({1: schedule})] if schedule else []
-    callbacks += [for_lightning.RendezvousCallback()] if callback else []
+    if schedule:
+        callbacks.append(GradientAccumulationScheduler({1: schedule}))
+    if callback:
+        callbacks.append(for_lightning.RendezvousCallback())
+
     trainer = lightning.Trainer(
         accelerator="cpu",
         max_epochs=EPOCHS,
@@ -101,8 +105,12 @@ def play(trainer, step, before, changes):
         seen.clear()
         train(Path(folder), None, **before)
         calm = Counter(number for _, batch in seen for number in batch)
-        seen[:], said[:] = [(done, batch) for done, batch in seen if done < step], []
+
+        # Go back to the checkpoint of that step, and train from there with the changes.
+        seen[:] = [(done, batch) for done, batch in seen if done < step]
+        said.clear()
         train(Path(folder), step, **(before | changes))
+
     resumed = Counter(number for _, batch in seen for number in batch if number in calm)
     return {"repeated": (resumed - calm).total(), "left_out": (calm - resumed).total(), "said": list(said)}
 

@@ -6,10 +6,10 @@ from rdzv_testing.memory import MemoryRegister, MemoryStore
 
 from rdzv_core.kit.register_coordination import RegisterCoordination
 from rdzv_core.kit.register_coordination.value import EMPTY, Register, decode, encode
-from tests.testing.conformance import test_memory
+from tests.testing.conformance.in_memory import MemoryBackDoor, MemoryConformance
 
 
-class AdapterBackDoor(test_memory.MemoryBackDoor):
+class AdapterBackDoor(MemoryBackDoor):
     """Reads and edits the one value in the store, as another client with its own hands would."""
 
     def __init__(self, store: MemoryStore) -> None:
@@ -29,7 +29,7 @@ class AdapterBackDoor(test_memory.MemoryBackDoor):
         self.store.poke(run_id, encode(msgspec.structs.replace(value, register=register)))
 
 
-class TestRegisterCoordination(test_memory.TestMemoryBackend):
+class TestRegisterCoordination(MemoryConformance):
     late_notice = None  # nothing expires in a bare register: each client must watch a record for a TTL
 
     @pytest.fixture

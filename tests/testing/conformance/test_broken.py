@@ -1,4 +1,4 @@
-"""The laws are seen to bite: each backend on the shelf is caught by the law that it breaks, and no law is idle."""
+"""Each broken backend fails the law that it breaks, and each law catches one."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from rdzv_testing.memory import MemoryBackend, MemoryStore
 from rdzv_core import RendezvousHandler, RendezvousParameters, open_handler, rendezvous_handler_registry
 from rdzv_core.backend import CoordinationBackend
 from rdzv_core.errors import RendezvousConnectionError
-from tests.testing.conformance.broken import SHELF, Door
+from tests.testing.conformance.broken.flaws import FLAWS, FlawBackDoor
 
 TRIES = 10
 """A flaw that shows for a moment passes unseen if this machine stands still at that moment."""
@@ -50,7 +50,7 @@ def verdict(name: str, kind: type[MemoryBackend]) -> BaseException | None:
             "open_backend": lambda make=open_backend: make,
             "backend": lambda make=open_backend: make("law"),
             "other": lambda make=open_backend: make("law"),
-            "back_door": lambda store=store: getattr(kind, "door", Door)(store),
+            "back_door": lambda store=store: getattr(kind, "door", FlawBackDoor)(store),
             "endpoint": lambda: "memory",
             "options": dict,
         }
@@ -68,9 +68,9 @@ def verdict(name: str, kind: type[MemoryBackend]) -> BaseException | None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("name", SHELF)
+@pytest.mark.parametrize("name", FLAWS)
 def test_each_flaw_is_caught_by_its_law(name: str):
-    flaw = SHELF[name]
+    flaw = FLAWS[name]
     assert any(verdict(flaw.law, flaw.backend) for _ in range(TRIES)), f"{flaw.law} is green on {name}"
 
 
@@ -89,7 +89,7 @@ def test_each_flaw_is_caught_by_its_law(name: str):
         "test_two_nodes_meet_at_the_endpoint",
     ],
 )
-def test_the_shelf_breaks_nothing_by_itself(law: str):
+def test_a_backend_without_a_flaw_passes_the_same_laws(law: str):
     assert verdict(law, MemoryBackend) is None
 
 
@@ -143,4 +143,4 @@ def test_a_child_that_uses_a_connection_of_its_parent_is_caught(law: str, method
 
 def test_each_law_catches_something():
     laws = {name for name in dir(CoordinationConformance) if name.startswith("test_")}
-    assert laws == {flaw.law for flaw in SHELF.values()} | set(FORK_LAWS)
+    assert laws == {flaw.law for flaw in FLAWS.values()} | set(FORK_LAWS)

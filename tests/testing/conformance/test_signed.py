@@ -7,10 +7,10 @@ from rdzv_testing.memory import MemoryBackend
 
 from rdzv_engine.runtime.signed import SignedBackend
 from rdzv_engine.wire import SIGNATURE_LENGTH
-from tests.testing.conformance import test_memory
+from tests.testing.conformance.in_memory import MemoryBackDoor, MemoryConformance
 
 
-class SignedBackDoor(test_memory.MemoryBackDoor):
+class SignedBackDoor(MemoryBackDoor):
     """Belongs to somebody who knows the key."""
 
     def read_register(self, run_id: str) -> bytes | None:
@@ -22,7 +22,7 @@ class SignedBackDoor(test_memory.MemoryBackDoor):
         super().write_register(run_id, signer._sign("the register", state))
 
 
-class TestSignedBackend(test_memory.TestMemoryBackend):
+class TestSignedBackend(MemoryConformance):
     @pytest.fixture
     def make_backend(self, store):
         return lambda run_id: SignedBackend(MemoryBackend(store, run_id), run_id, "key")

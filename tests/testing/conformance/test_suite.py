@@ -64,7 +64,7 @@ def run_project(tmp_path: Path, declared: str, *options: str) -> Reports:
     return reports
 
 
-def test_an_undeclared_power_is_not_used_and_that_is_told(tmp_path: Path):
+def test_a_law_that_needs_an_undeclared_power_is_skipped_with_a_reason(tmp_path: Path):
     reports = run_project(tmp_path, "pass")
     skipped = {name for name, outcome in reports.outcomes.items() if outcome == "skipped"}
     assert skipped == {

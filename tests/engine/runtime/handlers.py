@@ -32,7 +32,7 @@ PATIENT = {
     "scale_up_delay": 0.1,
     "bootstrap_timeout": 60.0,
 }
-"""For a minute nobody is taken for dead, and no round begins without a guest that is late."""
+"""For a minute nobody is taken for dead, and no round begins without a node that is late."""
 
 BRISK = {**PATIENT, "keep_alive_interval": 0.5, "keep_alive_max_attempt": 20}
 """An outage is noticed soon, since keep-alives are frequent; and nobody is taken for dead for 10 s."""
@@ -41,7 +41,7 @@ ports = itertools.count(20_000)
 
 
 class Stores:
-    """Stands in for rank 0's TCPStore, and keeps account."""
+    """Stands in for rank 0's TCPStore, and notes each call."""
 
     def __init__(self) -> None:
         self.hosted: list[Assignment] = []
@@ -66,8 +66,8 @@ class Stores:
         self.closed += 1
 
 
-class Line(MemoryBackend):
-    """A connection that can be cut for this node alone; what goes through it is noted."""
+class FaultyBackend(MemoryBackend):
+    """One node's client of the store. With ``cut`` its calls meet an outage, and with ``fault`` they raise that."""
 
     def __init__(self, store: MemoryStore, run_id: str) -> None:
         super().__init__(store, run_id)
@@ -83,12 +83,14 @@ class Line(MemoryBackend):
         return super()._enter()
 
 
-class Guest:
+class HandlerNode:
     """One handler, with all that it was made of."""
 
-    def __init__(self, handler: DynamicRendezvousHandler, line: Line, stores: Any, events: list[Event]) -> None:
+    def __init__(
+        self, handler: DynamicRendezvousHandler, backend: FaultyBackend, stores: Any, events: list[Event]
+    ) -> None:
         self.handler = handler
-        self.line = line
+        self.backend = backend
         self.stores = stores
         self.events = events
 
@@ -108,15 +110,15 @@ class Guest:
         return found[-1]
 
 
-class Party:
+class HandlerCluster:
     """Makes handlers of one run, and looks into their store by the back door."""
 
     def __init__(self) -> None:
         self.store = MemoryStore()
-        self.guests: list[Guest] = []
-        self._strangers = set(threading.enumerate())
+        self.nodes: list[HandlerNode] = []
+        self._earlier_threads = set(threading.enumerate())
 
-    def guest(
+    def node(
         self,
         min_nodes: int,
         max_nodes: int,
@@ -127,16 +129,18 @@ class Party:
         observers: Observers | None = None,
         stores: Any = None,
         **more: Any,
-    ) -> Guest:
-        line, stores, events = Line(self.store, RUN), stores or Stores(), list[Event]()
+    ) -> HandlerNode:
+        """Add a node that has not joined yet. ``more`` are further options."""
+        backend = FaultyBackend(self.store, RUN)
+        stores = stores or Stores()
         options = {**options, **more}
         handler = DynamicRendezvousHandler.from_backend(
             RUN,
             None,
-            line,
+            backend,
             min_nodes,
             max_nodes,
-            addr or f"host-{len(self.guests)}",
+            addr or f"host-{len(self.nodes)}",
             RendezvousTimeout(
                 join=timedelta(seconds=join),
                 last_call=timedelta(seconds=options.pop("last_call_timeout")),
@@ -146,16 +150,19 @@ class Party:
             options={"close_timeout": SOON, **options},
             stores=stores,
         )
+
+        events: list[Event] = []
         handler.observe(Observers(events=events.append))
         if observers is not None:
             handler.observe(observers)
-        guest = Guest(handler, line, stores, events)
-        self.guests.append(guest)
-        return guest
 
-    def meet(self, *guests: Guest) -> list[RendezvousInfo]:
-        """All join; their parts, by guest."""
-        joining = [guest.joins() for guest in guests]
+        node = HandlerNode(handler, backend, stores, events)
+        self.nodes.append(node)
+        return node
+
+    def meet(self, *nodes: HandlerNode) -> list[RendezvousInfo]:
+        """Let these nodes join at once, and return their results."""
+        joining = [node.joins() for node in nodes]
         return [waiting.result(within=SOON) for waiting in joining]
 
     @property
@@ -179,26 +186,27 @@ class Party:
     def until(self, what: str, look: Callable[[], Any]) -> Any:
         return eventually(what, look, within=SOON)
 
-    def seen(self, guest: Guest) -> Record:
-        """The guest's record, as soon as it is there."""
-        return self.until("a record", lambda: self.records.get(guest.handler.node_id))
+    def seen(self, node: HandlerNode) -> Record:
+        """The node's record, as soon as it is there."""
+        return self.until("a record", lambda: self.records.get(node.handler.node_id))
 
-    def lose(self, guest: Guest) -> None:
-        """Cut a guest off, and drop its record as if a TTL had passed since; the guest does not know."""
-        guest.line.cut = True
-        MemoryBackend(self.store, RUN).withdraw(guest.handler.node_id, self.seen(guest).seq, SOON)
+    def lose(self, node: HandlerNode) -> None:
+        """Cut a node off, and drop its record as if a TTL had passed since; the node does not know."""
+        node.backend.cut = True
+        MemoryBackend(self.store, RUN).withdraw(node.handler.node_id, self.seen(node).seq, SOON)
 
     def end(self) -> None:
-        """Everybody goes, and no thread of theirs stays."""
+        """Let all nodes leave, and check that none of their threads stays."""
         self.store.mend()
-        for guest in self.guests:
-            guest.line.cut, guest.line.fault = False, None
-            guest.handler.post_leave("the test is over", 1.0)
-        for guest in self.guests:
-            guest.handler.leave("the test is over", 1.0)
+        for node in self.nodes:
+            node.backend.cut = False
+            node.backend.fault = None
+            node.handler.post_leave("the test is over", 1.0)
+        for node in self.nodes:
+            node.handler.leave("the test is over", 1.0)
         self.until("no thread is left", lambda: not self.threads())
 
     def threads(self) -> list[str]:
-        """Threads of ours that began with this party; other tests of this process may have theirs."""
-        ours = (thread for thread in threading.enumerate() if thread not in self._strangers)
+        """Threads of ours that began with this cluster; other tests of this process may have theirs."""
+        ours = (thread for thread in threading.enumerate() if thread not in self._earlier_threads)
         return [thread.name for thread in ours if thread.name.startswith("rdzv-")]

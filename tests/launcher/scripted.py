@@ -15,7 +15,7 @@ from rdzv_testing.suite import eventually
 
 from rdzv_launcher.proc import processes
 
-OBEYS = """import os, signal, sys
+PROGRAM = """import os, signal, sys
 def wait():
     while True: signal.pause()
 def fork(then=wait, first=lambda: None):
@@ -54,7 +54,7 @@ def end(pid: int, number: int = signal.SIGKILL) -> None:
     await_end(pid)
 
 
-class Puppet:
+class ScriptedProcess:
     """A Python that runs each line that it gets, and is blocked in a read otherwise.
 
     ``process`` is what the test has started, and ``pid`` is the Python, which may be below a ``wrapper``. With a
@@ -67,9 +67,11 @@ class Puppet:
         self._stack = stack
         self.error_file = str(folder / f"error-{rank}.json")
         variables = {"TORCHELASTIC_RUN_ID": "job", "RANK": str(rank), "TORCHELASTIC_ERROR_FILE": self.error_file}
+        flags = ["-S"] if rank is None else []  # it saves most of the start, but a worker needs our package
+
         with (folder / "log").open("a") as log:
             self.process = subprocess.Popen(
-                [*wrapper, sys.executable, *["-S"] * (rank is None), "-c", OBEYS],  # -S saves most of the start
+                [*wrapper, sys.executable, *flags, "-c", PROGRAM],
                 cwd=folder,
                 env=os.environ | variables,
                 text=True,
@@ -80,6 +82,7 @@ class Puppet:
             )
         stack.enter_context(self.process)
         stack.callback(self.process.kill)
+
         self.pid = self.process.pid
         if wrapper:
             self.pid = self.own(self.get("os.getpid()"))

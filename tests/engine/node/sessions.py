@@ -49,7 +49,7 @@ from rdzv_engine.wire import decode_register
 RUN = "job-7"
 
 
-class Hall:
+class SessionCluster:
     """A store, a clock, and the sessions that meet there. Nothing moves but by ``settle`` and ``advance``."""
 
     def __init__(self) -> None:
@@ -58,8 +58,9 @@ class Hall:
         self.back_door = MemoryBackend(self.store, RUN)
         self.changes: set[Change] = set()
         self.store.on_change(lambda _, change: self.changes.add(change))
-        self.nodes: list[Puppet] = []
+        self.nodes: list[SessionNode] = []
         self.pushes = True
+        """Whether a change of the store wakes the nodes."""
         self.history_ttl = 0.0
         self.events: list[tuple[float, Event]] = []
         """Of all nodes, in order, with their times."""
@@ -75,22 +76,24 @@ class Hall:
         data = self.store.peek(RUN)
         return None if data is None else decode_register(data)
 
-    def node(self, name: str, low: int = 1, high: int = 1, **settings: Any) -> Puppet:
-        node = Puppet(self, name, low, high, **settings)
+    def node(self, name: str, low: int = 1, high: int = 1, **settings: Any) -> SessionNode:
+        """Add a node with ``--nnodes=low:high``."""
+        node = SessionNode(self, name, low, high, **settings)
         self.nodes.append(node)
         return node
 
     def settle(self) -> None:
-        """Let everybody do what there is to do at this moment."""
+        """Run all nodes until none has anything to do at this time."""
         for _ in range(10_000):
             self._push()
-            due = [n for n in self.nodes if not n.over and (n.session.inbox or n.sleeps_until <= self.now)]
+            due = [node for node in self.nodes if node.is_due]
             if not due:
                 return
             due[0].go()
         raise AssertionError("the sessions do not come to rest")
 
     def _push(self) -> None:
+        """Tell the nodes of changes in the store, as their watchers would."""
         changes, self.changes = self.changes, set()
         if not self.pushes:
             return
@@ -111,34 +114,45 @@ class Hall:
         until = self.now + seconds
         self.settle()
         while True:
-            wakings = [n.sleeps_until for n in self.nodes if not n.over]
+            wakings = [node.sleeps_until for node in self.nodes if not node.over]
             expiry = self.store.next_expiry()
-            self.now = max(self.now, min([until, *wakings, *([expiry] if expiry is not None else [])]))
+            if expiry is not None:
+                wakings.append(expiry)
+            self.now = max(self.now, min([until, *wakings]))
+
             self.store.sweep()
             self.settle()
             if self.now >= until:
                 return
 
 
-class Puppet:
-    """A session on strings."""
+class SessionNode:
+    """One session, and a driver that runs it only when the test says so. Its attributes inject faults."""
 
-    def __init__(self, hall: Hall, name: str, low: int, high: int, **settings: Any) -> None:
-        self.hall = hall
-        self.backend = MemoryBackend(hall.store, RUN)
+    def __init__(self, cluster: SessionCluster, name: str, low: int, high: int, **settings: Any) -> None:
+        self.cluster = cluster
+        self.backend = MemoryBackend(cluster.store, RUN)
         self.events: list[Event] = []
         rules = Rules(min_nodes=low, max_nodes=high, interval=settings.pop("interval", 5.0), ttl=15.0)
         policy = settings.pop("policy", Policy(last_call=1.0, regroup=0.5))
         self.session = Session(
             Record(node_id=name, seq=0, addr=f"host-{name}", pid=1, local_id=0, min_nodes=low, max_nodes=high),
             SessionSettings(run_id=RUN, backend="memory", rules=rules, policy=policy, **settings),
-            clock=hall,
+            clock=cluster,
             chance=Random(name),
             emit=self._emit,
         )
         self.steps = self.session.run()
-        self.sleeps_until = hall.now
-        self.watches = self.cut = self.deaf = self.over = False
+        self.sleeps_until = cluster.now
+        self.watches = False
+        """It watches the roster, as a leader does."""
+
+        self.cut = False
+        """Each call of the store fails."""
+        self.deaf = False
+        """Its calls work, but no change of the store wakes it."""
+        self.over = False
+        """Its session has ended. Set this to kill the node."""
         self.connect_error: Exception | None = None
         self.connects = True
         self.hosted: list[Host] = []
@@ -152,14 +166,22 @@ class Puppet:
         self._answer: Any = None
         self._error: RendezvousError | None = None
 
+    @property
+    def is_due(self) -> bool:
+        if self.over:
+            return False
+        return bool(self.session.inbox) or self.sleeps_until <= self.cluster.now
+
     def _emit(self, event: Event) -> None:
         self.events.append(event)
-        self.hall.events.append((self.hall.now, event))
-        if isinstance(event, RunClosed) and event.by == event.node_id and self.hall.history_ttl:
-            self.backend.remember(json.dumps(event.to_dict()).encode(), self.hall.history_ttl)
+        self.cluster.events.append((self.cluster.now, event))
+
+        has_closed_the_run = isinstance(event, RunClosed) and event.by == event.node_id
+        if has_closed_the_run and self.cluster.history_ttl:
+            self.backend.remember(json.dumps(event.to_dict()).encode(), self.cluster.history_ttl)
 
     def go(self) -> None:
-        """Obey until it sleeps."""
+        """Execute the orders of the session until it sleeps."""
         while True:
             try:
                 order = self.steps.throw(self._error) if self._error is not None else self.steps.send(self._answer)
@@ -172,14 +194,7 @@ class Puppet:
                     self.sleeps_until = float("inf") if until is None else until
                     return
                 case Call():
-                    self.calls.append(order)
-                    try:
-                        self.before(order)
-                        if self.cut:
-                            raise RendezvousConnectionError("The cable is cut.")
-                        self._answer = getattr(self.backend, order.name)(*order.args, **order.kwargs)
-                    except RendezvousError as error:
-                        self._error = error
+                    self._call_store(order)
                 case FindDead():
                     self._answer, self.dead = self.dead, frozenset()  # each is found once
                 case WatchRoster():
@@ -193,6 +208,16 @@ class Puppet:
                     self.session.inbox.append(
                         Connected(assignment.round_id, f"store of {assignment.round_id}", self.connect_error)
                     )
+
+    def _call_store(self, order: Call) -> None:
+        self.calls.append(order)
+        try:
+            self.before(order)
+            if self.cut:
+                raise RendezvousConnectionError("The cable is cut.")
+            self._answer = getattr(self.backend, order.name)(*order.args, **order.kwargs)
+        except RendezvousError as error:
+            self._error = error
 
     def describe(self, **fields: Any) -> None:
         """Change what its record says."""
@@ -216,3 +241,39 @@ class Puppet:
         counted = Counter(call.name for call in self.calls)
         self.calls.clear()
         return counted
+
+
+def in_a_round(cluster: SessionCluster, *names: str, low: int = 1, **settings: Any) -> list[SessionNode]:
+    """Return new nodes that have formed a round. The first one leads, and their counts of calls are 0."""
+    nodes = [cluster.node(name, low, len(names), **settings) for name in names]
+    joins = [node.join() for node in nodes]
+    cluster.advance(2.0)
+    assert [promise.result(0).assignment.rank for promise in joins] == list(range(len(names)))
+    for node in nodes:
+        node.count()
+    return nodes
+
+
+def slow_down(cluster: SessionCluster, node: SessionNode, seconds: float, only: str = "") -> None:
+    """Let each call of this node take so long, or ``only`` those whose name begins so."""
+
+    def wait(call: Call) -> None:
+        if call.name.startswith(only):
+            cluster.now += seconds
+
+    node.before = wait
+
+
+def run_until(cluster: SessionCluster, node: SessionNode, is_done: Callable[[], object]) -> None:
+    """Drive one node. On a slow store it always has something to do, so the cluster would never settle."""
+    for _ in range(100):
+        if is_done():
+            return
+        if not node.session.inbox:
+            cluster.now = max(cluster.now, node.sleeps_until)
+        node.go()
+    raise AssertionError(node.session.reporter.story)
+
+
+def fields_of(register: Register) -> dict[str, Any]:
+    return {name: getattr(register, name) for name in register.__dataclass_fields__}

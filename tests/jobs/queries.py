@@ -1,4 +1,4 @@
-"""What the tests of torchrun share: questions about the nodes of a job, and what happens in several tests."""
+"""Questions about the nodes of a torchrun job, and waits for an answer."""
 
 from __future__ import annotations
 
@@ -6,11 +6,10 @@ import io
 import json
 from collections.abc import Sequence
 from contextlib import redirect_stdout
-from pathlib import Path
 from typing import Any
 
 from rdzv_core.command import main
-from tests.jobs.launcher import Job, MakeJob, Node
+from tests.jobs.launcher import Job, Node
 
 
 def rdzv(endpoint: str, backend: str, *arguments: str) -> str:
@@ -26,7 +25,7 @@ def history(endpoint: str, run_id: str, backend: str) -> list[dict[str, Any]]:
 
 
 def rounds(node: Node) -> list[tuple[int, int]]:
-    """Rank and world of each life of the node's worker."""
+    """Rank and world of each *life* of the node's worker: the time from one start to its end."""
     return [(line["rank"], line["world"]) for line in node.progress("begun")]
 
 
@@ -43,11 +42,15 @@ def steps_in(node: Node, life: int) -> int:
 def wait_for_world(job: Job, world: int, *names: str) -> None:
     """Wait until the named nodes step together in a world of this size."""
 
-    def there() -> bool:
-        latest = [(job.nodes[n], rounds(job.nodes[n])) for n in names]
-        return all(r and r[-1][1] == world and steps_in(node, len(r) - 1) > 0 for node, r in latest)
+    def has_made_a_step(name: str) -> bool:
+        lives = rounds(job.nodes[name])
+        if not lives:
+            return False
+        _, its_world = lives[-1]
+        return its_world == world and steps_in(job.nodes[name], len(lives) - 1) > 0
 
-    job.wait(there, f"{', '.join(names)} at work in a world of {world}")
+    job.wait(lambda: all(map(has_made_a_step, names)), f"{', '.join(names)} at work in a world of {world}")
+
     ranks = sorted(rounds(job.nodes[name])[-1][0] for name in names)
     assert ranks == list(range(world)) or len(names) < world
 
@@ -58,15 +61,6 @@ def work_in_one_round(nodes: Sequence[Node]) -> bool:
     if len({(line["master"], line["world"]) for line in lines}) != 1:
         return False
     return sorted(line["rank"] for line in lines) == list(range(lines[0]["world"])) == list(range(len(nodes)))
-
-
-def three_at_work(make: MakeJob, **settings: object) -> Job:
-    """A job of three nodes, of which two would do."""
-    job = make("2:3", **settings)
-    for name in "abc":
-        job.start(name)
-    wait_for_world(job, 3, *"abc")
-    return job
 
 
 def last_to_say(job: Job, words: str) -> Node | None:
@@ -105,17 +99,13 @@ def others(job: Job, *nodes: Node) -> list[str]:
     return [node.name for node in job.nodes.values() if node not in nodes]
 
 
-def replace_a_killed_node(make: MakeJob, end: Path, **settings: object) -> None:
-    """What this project is for: three nodes train, one is killed, the others go on, and a new one comes in."""
-    job = three_at_work(make, arguments=[f"--until={end}"], **settings)
-    victim = first_but_the_host(job)
-    survivors = others(job, victim)
+def wait_for_log(job: Job, node: Node, words: str) -> None:
+    job.wait(lambda: words in node.log(), f"'{words}' on {node.name}")
 
-    victim.kill()
-    wait_for_world(job, 2, *survivors)
-    job.start("new")
-    wait_for_world(job, 3, *survivors, "new")
-    assert {job.nodes[name].progress("begun")[-1]["round"] for name in (*survivors, "new")} == {3}
 
-    end.touch()
-    job.expect_to_end_well(*survivors, "new")
+def wait_until_all_say(job: Job, words: str) -> None:
+    job.wait(lambda: all(words in node.log() for node in job.nodes.values()), f"'{words}' in each log")
+
+
+def wait_for_history(job: Job, words: str) -> None:
+    job.wait(lambda: words in str(history(job.endpoint, job.run_id, job.backend)), f"'{words}' in the history")

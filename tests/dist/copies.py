@@ -1,0 +1,23 @@
+"""Copies this tree and this environment, so that a test can install the one into the other."""
+
+from __future__ import annotations
+
+import shutil
+from pathlib import Path
+
+from scripts.project_files import project_files
+from tests.compat.releases import SITE, make_environment
+from tests.dist.outside import ROOT
+
+OFFLINE = ("--no-index", "--no-deps", "--no-build-isolation")
+
+
+def copy_tree(tree: Path) -> None:
+    for name in project_files():
+        (tree / name).parent.mkdir(parents=True, exist_ok=True)
+        shutil.copy(ROOT / name, tree / name)
+
+
+def without_the_core(folder: Path) -> Path:
+    """Return a Python that has all other libraries and plugins of the tests."""
+    return make_environment(folder, [path for path in SITE.iterdir() if "rdzv_core" not in path.name])
