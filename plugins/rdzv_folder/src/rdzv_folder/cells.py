@@ -1,6 +1,6 @@
 """Keys with compare-and-set and a TTL, made of folders. There is no lock.
 
-The name of a head (:mod:`.names`) also has the key's TTL, the id of the client that wrote it, a *version*, which is
+The name of a head (:mod:`.names`) includes the key's TTL, the id of the client that wrote it, a *version*, which is
 about the time of the write in nanoseconds, and a *trail*: a random stamp for each of the last writes, newest first. In
 this module, ``value`` is the name of a stored value, and ``content`` is its bytes.
 
