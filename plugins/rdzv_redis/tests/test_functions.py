@@ -157,7 +157,7 @@ def test_a_release_with_the_same_name_and_another_source_is_replaced(admin, own_
 
 def test_a_changed_script_needs_a_decision_on_the_name_of_the_library():
     digest = hashlib.sha256(lua.library().source.encode()).hexdigest()[:12]
-    assert digest == "9962f33eb4ed", (
+    assert digest == "694905d3ac84", (
         "The source of the Redis functions has changed. If the scripts now behave differently, choose a new "
         f"_LIBRARY_NAME in rdzv_redis/lua.py, and put the old one ({lua.library().name}) first in _RELEASED_LIBRARIES, "
         "unless it was never released. If they behave as before, keep the name, so that administrators need not "

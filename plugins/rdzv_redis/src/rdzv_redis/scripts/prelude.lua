@@ -1,9 +1,5 @@
 -- What all scripts share.
 --
--- The *register* is the one value of a run that all nodes share. A *record* is the value that a node writes about
--- itself; it expires unless the node sends keep-alives. The *roster* is the list of the live records. A node numbers
--- its requests with `seq`, so that a late one does no harm. A *tombstone* keeps the `seq` of a node that has withdrawn.
---
 -- The stored data:
 --
 -- * Times are the server's (TIME), in whole milliseconds. Clients' clocks are never used.
@@ -66,7 +62,7 @@ local function allow_oom(nodes)
   redis.call('HDEL', nodes, '')
 end
 
--- Lua itself writes numbers above 10^14 as 1.0e+15.
+-- Lua itself keeps only 14 digits of a number, and writes 10^15 as 1e+15.
 local function decimal(number)
   return string.format('%.0f', number)
 end
