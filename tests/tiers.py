@@ -1,4 +1,4 @@
-"""Moves single cases of a parametrized test out of CI. CONTRIBUTING.md says what belongs in each tier."""
+"""Moves single cases of a parametrized test out of CI. tests/README.md says what belongs in each tier."""
 
 from __future__ import annotations
 

@@ -47,7 +47,7 @@ from tests.launcher.parts import hash_stores
 from tests.launcher.scenes import said, scene
 from tests.wiring import OPTIONS, Row, options_read_by, require_rows, shell
 
-pytestmark = [pytest.mark.needs_torch, pytest.mark.usefixtures("no_thread_stays", "told")]
+pytestmark = [pytest.mark.needs_torch, pytest.mark.usefixtures("no_thread_stays", "leaves")]
 
 ALWAYS = "--rdzv-backend=memory --rdzv-id=job --local-addr=127.0.0.1 last_call_timeout=0.001 lock_files=false"
 """The start of each command line. A later word wins."""

@@ -20,7 +20,7 @@ import rdzv_core
 from rdzv_core.kit.servers import free_port
 from rdzv_core.options import option_table
 
-pytestmark = [pytest.mark.needs_torch, pytest.mark.usefixtures("told")]  # the fixture restores the signal handlers
+pytestmark = [pytest.mark.needs_torch, pytest.mark.usefixtures("leaves")]  # the fixture restores the signal handlers
 
 TORCH = "torch.distributed.elastic.rendezvous"
 MODULES = {
