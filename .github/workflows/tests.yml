@@ -123,3 +123,18 @@ jobs:
       - run: >-
           .venv/bin/python -m pytest -m "not before_release and not exhaustive"
           tests/library tests/testing/test_proxy.py tests/testing/conformance/test_new_backend.py
+
+  # CI always plays the same schedules. This job draws new ones, and prints their seeds.
+  simulator:
+    name: new seeds of the simulator
+    if: github.event_name == 'schedule' || github.event_name == 'workflow_dispatch'
+    runs-on: ubuntu-latest
+    timeout-minutes: 45
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          persist-credentials: false
+      - uses: actions/setup-python@v6
+        with:
+          python-version: "3.12"
+      - run: make simulate PYTHON=python TORCH=no ARGS=--new-seeds
