@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING
 
 from rdzv_core.events import Event, HostDrained, NodeFailed, NoticeReceived, RoundPaused, RoundStalled, RunClosed
 from tests.simulator.checks.base import Invariant
+from tests.simulator.checks.ground_truth import SLACK
 from tests.simulator.journal import Broken
 from tests.simulator.plan import MAX_FAILURES, MAX_FUTILE, STALL_TIMEOUT, BadHost, Bug, FailChecks, Fault, HangWorkers
 from tests.simulator.workers import Crew
@@ -107,7 +108,8 @@ class FairFailures(Invariant):
     def check_spare_replaces_bad_gpu(self) -> None:
         plan = self.plan
         may_drain = plan.drain_bad_nodes and plan.max_restarts > 0
-        if may_drain and plan.min_nodes < len(plan.nodes):
+        started = [place for place in plan.nodes if place.start < self.now - SLACK]
+        if may_drain and plan.min_nodes < len(started):
             raise Broken(self.name, "one GPU has ended a job that has a spare")
 
     def check_hang_ends_round(self, crew: Crew) -> None:

@@ -30,10 +30,6 @@ class Final(Invariant):
         super().__init__(world)
         self._have_seen_end: set[Node] = set()
 
-    def on_event(self, node: Node, event: Event) -> None:
-        if isinstance(event, RunClosed):
-            self._have_seen_end.add(node)
-
     def on_write(self, write: Write) -> None:
         self.check_no_life_follows_close_by_hand(write)
         if write.replaces_end:
@@ -55,6 +51,10 @@ class Final(Invariant):
 
     def on_return(self, node: Node, joined: Joined) -> None:
         self.check_no_return_after_end(node, joined.assignment)
+
+    def on_event(self, node: Node, event: Event) -> None:
+        if isinstance(event, RunClosed):
+            self._have_seen_end.add(node)
 
     def on_end(self) -> None:
         self.has_judged = any(end.round and not self._may_be_lost(life) for life, end in self.truth.closed.items())
