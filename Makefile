@@ -1,5 +1,5 @@
 # `make` alone lists the common targets, and `make help` lists all.
-# Only test-hosts and test-cluster need root.
+# Only test-hosts, test-cluster and chaos need root.
 #
 # Give these on make's command line. A shell may have a BACKEND or a VENV that means something else.
 # PYTHON=python3.12   the Python to make .venv with (3.10 or newer; default: found on PATH, or the one in use)
@@ -189,7 +189,7 @@ test-exhaustive: venv servers conda ## Not in CI: each server version and settin
 fuzz: venv ## Not in CI: fuzz each parser of external data with EXAMPLES random inputs
 	RDZV_FUZZ_EXAMPLES=$(EXAMPLES) $(PYTEST) $(SPREAD) -m fuzz --timeout 0 $(ARGS)
 
-chaos: venv servers ## Not in CI: 800 random faults on real jobs: kill -9, SIGSTOP, backend outages; and a restart storm (40 minutes)
+chaos: venv servers ## Not in CI: overlapping faults on real stores and jobs, and a restart storm; needs root (about an hour)
 	$(PYTEST) $(SPREAD) -m chaos --timeout 1800 $(ARGS)
 
 verdicts: trainers ## Not in CI: accuracy of bad-host detection on healthy and faulty jobs (30 minutes)

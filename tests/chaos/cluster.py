@@ -84,7 +84,7 @@ class Cluster:
         return work_in_one_round(nodes) and all(node.progress()[-1]["at"] > since for node in nodes)
 
 
-class HandlerCluster(Cluster):
+class ProgramCluster(Cluster):
     """Five nodes that run ``node.py``, perhaps with a planted ``bug``."""
 
     def __init__(self, job: Job, store: Store, lot: random.Random, bug: str = "") -> None:

@@ -12,7 +12,7 @@ import pytest
 
 from tests.chaos import faults
 from tests.chaos.checker import violations
-from tests.chaos.cluster import HandlerCluster
+from tests.chaos.cluster import ProgramCluster
 from tests.chaos.schedule import BURSTS_FOR_ALL_KINDS, Schedule, during, replace_nodes_calmly, wait_for_store
 from tests.jobs.launcher import FEWER_AT_FIRST, TTL
 
@@ -30,9 +30,9 @@ def start(store, make_job):
     """Start a cluster, and wait for its first full round."""
     with ExitStack() as ends:
 
-        def start(nnodes: str, seed: object = 0, bug: str = "", **conf: object) -> HandlerCluster:
+        def start(nnodes: str, seed: object = 0, bug: str = "", **conf: object) -> ProgramCluster:
             job = make_job(nnodes, backend=store.backend, endpoint="", conf=CONF | conf)
-            cluster = HandlerCluster(job, store, random.Random(f"{type(store).__name__} {seed}"), bug)
+            cluster = ProgramCluster(job, store, random.Random(f"{type(store).__name__} {seed}"), bug)
             ends.enter_context(cluster.noting_stalls())
             cluster.fill()
             cluster.wait_until_whole()
@@ -41,7 +41,7 @@ def start(store, make_job):
         yield start
 
 
-def disturb_and_judge(cluster: HandlerCluster, seconds: float) -> None:
+def disturb_and_judge(cluster: ProgramCluster, seconds: float) -> None:
     schedule = Schedule(cluster)
     waits = []
     deadline = time.monotonic() + seconds
@@ -69,12 +69,12 @@ def disturb_and_judge(cluster: HandlerCluster, seconds: float) -> None:
     print(summary)
 
 
-def judge(cluster: HandlerCluster) -> None:
+def judge(cluster: ProgramCluster) -> None:
     found = violations(cluster.observations())
     assert not found, "\n".join(f"{rule}: {text}" for rule, text in found.items())
 
 
-def wait_for_rounds(cluster: HandlerCluster, sizes: list[int]) -> None:
+def wait_for_rounds(cluster: ProgramCluster, sizes: list[int]) -> None:
     """Wait until rounds with these numbers of nodes have been at work at the same time."""
     for _ in range(2):  # the second time, each node has made a step after all had begun
         now = time.monotonic()
@@ -117,7 +117,7 @@ class TestTwoRanks0:
         judge(cluster)
 
 
-def split_in_two(cluster: HandlerCluster) -> None:
+def split_in_two(cluster: ProgramCluster) -> None:
     """Cut off two nodes with the store's first host, until both sides have a complete round."""
     began = time.monotonic()
     with during(cluster, faults.separate(cluster.store, [0, 2], server=0)):

@@ -129,5 +129,6 @@ def test_no_name_of_a_plugin_is_in_the_core():
         if not {"compat", "_old"} & {*file.with_suffix("").parts}
         for line in (ROOT / file).read_text().splitlines()
         if name.search(line) and not line.endswith("# names of torch")
+        if not line.lstrip().startswith(">>> from rdzv_testing.memory import ")  # an example needs some store
     ]
     assert not found, "\n".join(found)

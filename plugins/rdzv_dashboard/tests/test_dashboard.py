@@ -172,6 +172,7 @@ def test_a_run_that_has_ended_stays_with_its_bad_hosts(dashboard: Dashboard, red
     } <= {*get(dashboard, "/metrics")[1].splitlines()}
 
 
+@pytest.mark.needs_torch
 def test_a_third_node_of_a_run_of_two_is_a_spare(dashboard, join):
     for member in [join("job"), join("job")]:
         member.result()

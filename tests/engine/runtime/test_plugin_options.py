@@ -98,6 +98,7 @@ def test_a_plugin_of_an_earlier_release_still_gets_warm_workers(create, monkeypa
 
 
 @pytest.mark.parametrize("has_launcher", [False, True])
+@pytest.mark.needs_torch
 def test_an_option_that_needs_a_launcher_warns_once_without_one(create, caplog, has_launcher: bool):
     handler = create(hooks_of(warm=warm), ready_file="ready", warm_workers=True, exit_timeout=0, leave_notice=0)
     if has_launcher:
