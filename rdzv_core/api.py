@@ -237,7 +237,7 @@ class RendezvousHandler(HandlerBase):
 
     @abstractmethod
     def shutdown(self) -> bool:
-        """Leave the run, and close it if its job has ended. The handler cannot join again.
+        """End the job for all nodes if this node is in its current round, and leave. The handler cannot join again.
 
         Returns:
             Whether that succeeded.
@@ -258,7 +258,11 @@ RendezvousHandlerCreator: TypeAlias = Callable[[RendezvousParameters], Rendezvou
 @fields_as_properties
 @dataclass(frozen=True, init=False, eq=False)
 class RendezvousInfo(InfoBase):
-    """This node's place in a completed round. A subclass may add attributes, and override these with properties."""
+    """This node's place in a completed round. A subclass may add attributes, and override these with properties.
+
+    It also unpacks as ``store, rank, world_size``. While a program holds it or its ``store``, the node stays in the
+    run, even without its handler.
+    """
 
     store: Any = field(repr=False)
     """The round's own store; torch's agents communicate through it."""

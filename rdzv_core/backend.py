@@ -13,8 +13,8 @@ has the other words.
 
 A member raises :class:`rdzv_core.RendezvousConnectionError` if the store cannot be reached or does not answer, with
 ``maybe_applied`` if a write may have reached it, and :class:`rdzv_core.RendezvousStateError` if the stored data cannot
-be read. Programming errors pass unchanged. Each call has a deadline of its own, well below the keep-alive interval,
-unless it takes a ``timeout``.
+be read. It lets programming errors pass: the handler logs them, and fails a join that is waiting. Each call has a
+deadline of its own, well below the keep-alive interval, unless it takes a ``timeout``.
 
 All times are durations in seconds. The core never compares the clocks of two machines.
 """

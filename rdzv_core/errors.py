@@ -45,8 +45,10 @@ class RendezvousError(Exception):
     messages: please report both.
 
     Under torchrun and ``elastic_launch``, the error is also an instance of torch's class of the same name. So an
-    ``except`` clause may name either class. An error that ends torchrun is printed without its
-    traceback, and some errors have their own exit code. Set ``LOGLEVEL=DEBUG`` to see the traceback and ``story``.
+    ``except`` clause may name either class. If you call a handler yourself, only our class catches it.
+
+    An error that ends torchrun is printed without its traceback, and some errors have their own exit code. Set
+    ``LOGLEVEL=DEBUG`` to see the traceback and ``story``.
 
     Each argument is also an attribute. ``run_id``, ``node_id`` and ``backend`` are None if unknown.
 
@@ -155,7 +157,8 @@ class RendezvousStateError(RendezvousError):
     """The stored state cannot be read, or contradicts this node's options.
 
     If an option differs, such as ``--nnodes`` or the keep-alive interval, the message shows both values. Give all nodes
-    the same value, or use a different run id. If another program writes to the same keys, change ``key_prefix``.
+    the same value, or use a different run id. If another program writes to the same keys, change the backend's
+    ``key_prefix``, if it has one.
     """
 
 

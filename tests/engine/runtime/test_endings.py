@@ -411,6 +411,26 @@ def test_no_thread_outlives_the_handler(cluster: HandlerCluster):
     cluster.until("all threads are gone", lambda: not cluster.threads())
 
 
+@pytest.mark.parametrize(
+    ("earlier", "warns"),
+    [("result is held", True), ("all is dropped", False), ("handler is held", False), ("has left", False)],
+)
+def test_a_handler_warns_if_the_result_of_an_earlier_one_keeps_its_place(cluster, caplog, earlier, warns):
+    held = [cluster.node(1, 1).handler.next_rendezvous()]
+    if earlier == "has left":
+        cluster.nodes[0].handler.leave("it is replaced", SOON)
+    if earlier != "handler is held":
+        cluster.nodes.clear()
+    if earlier == "all is dropped":
+        held.clear()
+
+    successor = cluster.node(1, 1)
+    successor.joins()
+    cluster.seen(successor)
+    held.clear()
+    assert ("first call its leave()" in caplog.text) == warns
+
+
 def test_a_dropped_handler_withdraws_its_node(cluster: HandlerCluster):
     node = cluster.node(1, 1)
     cluster.meet(node)

@@ -135,7 +135,7 @@ class DynamicRendezvousHandler(RendezvousHandler, Extensible):
         # Options that the user has set, but only a launcher implements. The first join warns of them.
         self._options_without_launcher = changed_launcher_options(options)
 
-        self._lifetime = Lifetime(runner)
+        self._lifetime = Lifetime(runner, self, run=f"{runner.backend.name} {endpoint} {settings.run_id}")
 
     @classmethod
     def from_backend(
@@ -278,7 +278,7 @@ class DynamicRendezvousHandler(RendezvousHandler, Extensible):
         """Join the rendezvous, and block until a round has completed with this node.
 
         Args:
-            timeout: Seconds to wait; None for ``join_timeout``.
+            timeout: Seconds to wait; None for ``join_timeout``. The time as a spare does not count.
 
         Returns:
             This node's rank, the number of nodes, and a store that they share.
@@ -290,10 +290,12 @@ class DynamicRendezvousHandler(RendezvousHandler, Extensible):
             RendezvousConnectionError: The store could not be reached.
             RendezvousStateError: What is stored cannot be read, or the run uses other settings.
             RendezvousVetoError: A hook keeps this node out.
+            RendezvousError: The backend has raised an error of another class, or this is a child of ``fork()``.
         """
         self._refuse_after_shutdown()
         self._last_join_succeeded = False
         self._warn_of_options_without_launcher()
+        self._warn_of_predecessor()
         join_timeout = self._settings.timeout.join.total_seconds() if timeout is None else timeout
         self._checks.before_join(join_timeout, self.is_closed)
 
@@ -641,6 +643,16 @@ class DynamicRendezvousHandler(RendezvousHandler, Extensible):
         if self._is_shut_down:
             text = f"This node has left run '{self.get_run_id()}'; make a new handler to join again."
             raise self._session.reporter.add_context(RendezvousClosedError(text))
+
+    def _warn_of_predecessor(self) -> None:
+        # This only warns, because a program may mean to run several nodes, and keep only their results.
+        if not self.round and self._lifetime.has_predecessor:
+            logger.warning(
+                "run '%s': This process still holds the result of an earlier handler, so that node stays in the run. "
+                "The new node may wait for it for ever. To replace a handler, first call its leave(), or delete its "
+                "result and its store.",
+                self.get_run_id(),
+            )
 
     def _warn_of_options_without_launcher(self) -> None:
         """Warn once of each option that the user has set, and that only a launcher implements."""

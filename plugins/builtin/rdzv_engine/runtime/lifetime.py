@@ -14,14 +14,31 @@ LEAVE_SECONDS = 2.0
 
 _runners: weakref.WeakSet[Runner] = weakref.WeakSet()
 
+_without_handler: weakref.WeakValueDictionary[str, Lifetime] = weakref.WeakValueDictionary()
+"""By run, a node of this process that only a result or a store still holds."""
+
 
 class Lifetime:
-    """Keeps a node in its run until this object is freed. The node's own threads must never hold it."""
+    """Keeps a node in its run until this object is freed. The node's own threads must never hold it.
 
-    def __init__(self, runner: Runner) -> None:
+    Args:
+        runner: The node.
+        handler: Its first holder.
+        run: The backend, the endpoint and the id of its run.
+    """
+
+    def __init__(self, runner: Runner, handler: object, run: str) -> None:
+        self._run = run
         self._finalizer = weakref.finalize(self, _withdraw_dropped, runner)
         self._finalizer.atexit = False  # _withdraw_all_at_exit() acts then, because it also waits for the store
         _runners.add(runner)
+
+        weakref.finalize(handler, _note_dropped_handler, weakref.ref(self), weakref.ref(runner), run)
+
+    @property
+    def has_predecessor(self) -> bool:
+        """Whether this process has another node in the same run, which can neither join again nor leave."""
+        return self._run in _without_handler
 
     def share_with(self, holder: object) -> None:
         """Keep the node for at least as long as ``holder`` lives."""
@@ -33,6 +50,15 @@ class Lifetime:
     def end(self) -> None:
         """Let go of a node that has left."""
         self._finalizer.detach()
+
+
+def _note_dropped_handler(weak_lifetime: weakref.ref[Lifetime], weak_runner: weakref.ref[Runner], run: str) -> None:
+    lifetime = weak_lifetime()
+    runner = weak_runner()
+    if lifetime is None or runner is None:
+        return  # they have gone with the handler
+    if runner.is_running:
+        _without_handler.setdefault(run, lifetime)
 
 
 def _withdraw_dropped(runner: Runner) -> None:

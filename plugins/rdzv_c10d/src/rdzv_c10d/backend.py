@@ -42,6 +42,7 @@ class C10dRendezvousBackend(RendezvousBackend, Unpicklable):
     """
 
     name = "c10d"
+    """Its name in our registry. Under torchrun it is ``rdzv-c10d``."""
     options = C10D_OPTIONS
 
     def __new__(cls, store: Any = None, run_id: str = "", *_: Any, **__: Any) -> Any:
