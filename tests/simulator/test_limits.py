@@ -10,7 +10,7 @@ from dataclasses import replace
 import pytest
 
 from tests.simulator.histories import fall_back_to_first_job
-from tests.simulator.plan import BadHost, NextJob, NodePlan, Partition, Plan, PowerOff, Rollback, SlowStore
+from tests.simulator.plan import BadHost, NextJob, NodePlan, Partition, Pause, Plan, PowerOff, Rollback, SlowStore
 from tests.simulator.world import World
 
 THREE_NODES = Plan(seed=1, nodes=(NodePlan(),) * 3, min_nodes=2, max_nodes=3, work=70.0)
@@ -81,3 +81,22 @@ def test_a_node_whose_join_outlasts_its_record_restarts_the_job_again_and_again(
     faults = (SlowStore(at=6.269, seconds=300.0, delay=delay, node=1),)
     world = played(Plan(seed=70, nodes=nodes, min_nodes=1, max_nodes=4, join_timeout=400.0, work=150.0, faults=faults))
     assert (len(world.truth.rounds) > 4) == keeps_restarting
+
+
+@pytest.mark.parametrize(("after", "is_refused"), [(0.1, True), (16.0, False)])
+def test_a_job_that_dies_before_its_first_round_may_keep_the_next_out_for_a_ttl(after: float, is_refused: bool):
+    """The first leader is cut off before it can form the round, and its lease ends before the others' records."""
+    nodes = (NodePlan(), NodePlan(start=12.0), NodePlan(start=12.0))
+    next_job = NextJob(at=14.0, end="suspend", after=after, frozen_for=60.0, is_overridden=True)
+    faults = (Partition(at=1.0, seconds=13.0, nodes=(0,)),)
+    world = played(replace(THREE_NODES, nodes=nodes, max_nodes=2, next_job=next_job, faults=faults))
+    assert any("different arguments" in node.agent.outcome for node in world.second_job.nodes) == is_refused
+
+
+def test_a_node_with_a_new_key_is_refused_if_it_is_frozen_until_its_join_times_out():
+    next_job = NextJob(at=5.0, end="kill", second_key="two")
+    faults = (Pause(at=10.0, seconds=125.0, node=0),)
+    world = played(
+        replace(THREE_NODES, nodes=(NodePlan(),), min_nodes=1, max_nodes=1, next_job=next_job, faults=faults)
+    )
+    assert "another run key" in world.by_id["n0.1"].agent.outcome

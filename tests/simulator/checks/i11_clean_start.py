@@ -1,12 +1,12 @@
 """I11 Clean start: when no node of a run lives, the next job is not refused. With another command it begins in round 1.
 
 The nodes of the next job must agree on their rules. Exceptions: a record of a dead node looks alive if a loss of data
-brings it back, or if the network delivers its keep-alive late.
+brings it back, if the network delivers its keep-alive late, or if it still gets a rank in the first round of its job.
+And a new node may itself be frozen or cut off until its join times out.
 """
 
 from __future__ import annotations
 
-import math
 from typing import TYPE_CHECKING
 
 from rdzv_core.errors import RendezvousStateError
@@ -59,6 +59,8 @@ class CleanStart(Invariant):
     def check_node_is_not_refused(self, node: Node, error: BaseException) -> None:
         if self._had_late_sign_of_life() or not self._agree_on_rules():
             return
+        if self._has_dead_job_just_begun() or self._has_timed_out_in_trouble(node):
+            return
         if isinstance(error, RendezvousStateError):
             raise Broken(self.name, f"{node} is kept out, and no node of the first job lives: {error}")
 
@@ -72,7 +74,18 @@ class CleanStart(Invariant):
         return all(place.min_nodes is None for place in self.plan.nodes)
 
     def _had_late_sign_of_life(self) -> bool:
+        """Whether a record of the first job was just renewed: by a late request, or by a node between two pauses."""
         second_job = self.world.second_job
         since = max(second_job.began_at, self.now - WINDOW)
-        dead = self.truth.ended_at.keys() - second_job.nodes
-        return any(self.truth.renewed_at.get(node, -math.inf) >= since for node in dead)
+        old_nodes = self.truth.renewed_at.keys() - second_job.nodes
+        return any(self.truth.renewed_at[node] >= since for node in old_nodes)
+
+    def _has_dead_job_just_begun(self) -> bool:
+        """Whether the first job's first round has formed after its nodes had gone, from records that were left."""
+        latest = self.truth.latest
+        if latest is None or latest.register.round != 1:
+            return False
+        return latest.at >= max(self.world.second_job.began_at, self.now - WINDOW)
+
+    def _has_timed_out_in_trouble(self, node: Node) -> bool:
+        return self.now - node.agent.since >= self.plan.join_timeout and node.was_unwell_within(WINDOW)
