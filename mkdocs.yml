@@ -124,5 +124,6 @@ nav:
       - docs/internals/decisions/README.md
       - docs/internals/releasing.md
       - CONTRIBUTING.md
+      - tests/README.md
       - benchmarks/README.md
       - benchmarks/results.md

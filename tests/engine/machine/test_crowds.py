@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import cProfile
+import gc
 
 import pytest
 
@@ -10,6 +11,7 @@ from tests.engine.machine.crowds import SITUATIONS, Crowd, lead, show
 
 
 def count_calls(work, view) -> int:
+    gc.collect()  # or the finalizers of earlier tests' garbage could run within the count
     profile = cProfile.Profile()
     profile.runcall(work, view)
     return sum(entry.callcount for entry in profile.getstats())
@@ -18,5 +20,6 @@ def count_calls(work, view) -> int:
 @pytest.mark.parametrize("work", [lead, show])
 @pytest.mark.parametrize("name", SITUATIONS)
 def test_four_times_the_nodes_take_four_times_the_calls(name, work):
+    work(SITUATIONS[name](Crowd(48)))  # the first call in a process also imports modules and compiles patterns
     small, large = (count_calls(work, SITUATIONS[name](Crowd(size))) for size in (96, 384))
     assert 2 * small < large < 4.5 * small
