@@ -178,7 +178,7 @@ test-trainers: trainers programs test-oldest-trainers ## All jobs with these and
 steady: venv servers ## Run `make test` RUNS times on a busy machine and list every test that failed
 	@sh scripts/steady.sh $(RUNS)
 
-simulate: venv ## Run 10,000 random fault schedules in the simulator
+simulate: venv ## Play the random faults of 10,000 seeds in the simulator
 	$(RUN) -m tests.simulator --schedules 10000 --processes 2 $(ARGS)
 
 test-exhaustive: venv servers conda ## Not in CI: each server version and setting, each way to install, each upgrade

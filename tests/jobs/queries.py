@@ -90,7 +90,7 @@ def first_but_the_host(job: Job) -> Node:
 
 
 def with_rank(job: Job, rank: int) -> Node:
-    """The node of this rank in the last round."""
+    """The first node whose last worker had this rank, even a dead one. Ask before you kill a node or start a spare."""
     return next(node for node in job.nodes.values() if rounds(node)[-1][0] == rank)
 
 

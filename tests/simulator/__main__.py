@@ -88,7 +88,10 @@ def _seeds(options: argparse.Namespace) -> range:
 
     first = random.SystemRandom().choice(NEW_SEEDS) if options.new_seeds else options.first
     count = options.schedules
-    print(f"Seeds {first} to {first + count - 1}. Repeat with: --first {first} --schedules {count}", file=sys.stderr)
+    print(
+        f"Seeds {first} to {first + count - 1}. To repeat them, keep the other options, and give --first {first}.",
+        file=sys.stderr,
+    )
     return range(first, first + count)
 
 
