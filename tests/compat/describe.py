@@ -10,6 +10,7 @@ from contextlib import suppress
 from importlib import import_module
 from importlib.metadata import distributions
 from importlib.util import find_spec
+from itertools import pairwise
 from typing import Any
 
 CORE = ("backend", "discovery", "endpoint", "errors", "events", "hooks", "options", "registry", "runs", "servers")
@@ -42,6 +43,13 @@ def parameters(thing: Any) -> list[tuple[str, int, bool]] | None:
     return None
 
 
+def stored_attributes(function: Any) -> Iterator[str]:
+    """Yield ``x`` for each ``self.x = ...``. With ``self.part.x = ...``, it belongs to another object."""
+    for before, step in pairwise(dis.Bytecode(function)):
+        if step.opname == "STORE_ATTR" and before.opname != "LOAD_ATTR":
+            yield step.argval
+
+
 def members(kind: type) -> set[str]:
     """The public members of a class, also those that only its instances have."""
     names = set(dir(kind))
@@ -49,7 +57,7 @@ def members(kind: type) -> set[str]:
         if base.__module__.startswith("rdzv_"):
             names.update(inspect.get_annotations(base))
             if inspect.isfunction(base.__init__):
-                names.update(step.argval for step in dis.Bytecode(base.__init__) if step.opname == "STORE_ATTR")
+                names.update(stored_attributes(base.__init__))
     return {name for name in names if not name.startswith("_")}
 
 
