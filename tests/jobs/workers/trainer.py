@@ -41,16 +41,16 @@ def compute(layer: torch.nn.Module, labels: torch.Tensor, steps_done: int) -> to
     """Return the loss of a batch."""
     progress.say("step" if layer.training else "evaluation", step=steps_done + 1)
     if layer.training:
-        spend_time_on_step(steps_done)
+        time.sleep(seconds_of_step(steps_done))
     else:
         spend_time_on_evaluation(is_first=steps_done == EVALUATE_EVERY)
     return layer(labels).sum()
 
 
-def spend_time_on_step(steps_done: int) -> None:
+def seconds_of_step(steps_done: int) -> float:
     if at_first("hangs") and steps_done == HANG_AFTER:
-        time.sleep(3600)
-    time.sleep(0.6 if at_first("slow") else 0.1)
+        return 3600
+    return 0.6 if at_first("slow") else 0.1
 
 
 def spend_time_on_evaluation(*, is_first: bool) -> None:
