@@ -91,7 +91,7 @@ test: lint servers ## Lint and the quick tests (a few minutes)
 	$(PYTEST) $(SPREAD) $(QUICK) $(ARGS)
 
 test-all: venv servers ## The rest of what CI runs, after `make test`
-	$(PYTEST) -m alone $(filter --require-needs,$(ARGS))
+	$(PYTEST) -m alone $$(grep -rl mark.alone --include='test_*.py' tests plugins) $(filter --require-needs,$(ARGS))
 	$(MAKE) -j2 test-slow simulate-meanwhile SEEDS='--schedules 1000'
 
 test-slow: docs conda trainers programs test-hiredis

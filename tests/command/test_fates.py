@@ -56,6 +56,7 @@ def node(backend: str, endpoint: str) -> Iterator[Callable]:
         handler.leave("the test is over")
 
 
+@pytest.mark.before_release
 def test_a_run_whose_nodes_were_killed_is_lost(backend: str, endpoint: str, rdzv):
     with subprocess.Popen([sys.executable, "-c", NODE, backend, endpoint], stdin=subprocess.PIPE) as process:
         try:

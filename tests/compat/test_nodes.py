@@ -107,6 +107,7 @@ def test_a_killed_node_of_the_other_release_is_noticed_without_a_ttl(start, job,
     end_well(job, survivor)
 
 
+@pytest.mark.before_release
 @pytest.mark.parametrize("store", ["redis"])
 @pytest.mark.parametrize(("stays", "is_cut_off"), [(LATEST, TODAY), (TODAY, LATEST)])
 def test_a_member_of_the_other_release_that_is_cut_off_is_vouched_for(start, job, stays, is_cut_off):
@@ -132,6 +133,7 @@ def test_both_releases_read_what_the_other_writes_to_a_level_1_register(start, j
     end_well(job, *nodes)
 
 
+@pytest.mark.before_release
 @pytest.mark.parametrize("store", ["c10d", "c10d in a file", exhaustive("redis"), exhaustive("etcd")])
 @pytest.mark.parametrize("commit", [*map(before_release, RELEASES[:2]), *map(exhaustive, RELEASES[2:-1]), LATEST])
 def test_a_job_starts_again_on_what_killed_nodes_of_a_release_left(start, job, commit):
@@ -144,6 +146,7 @@ def test_a_job_starts_again_on_what_killed_nodes_of_a_release_left(start, job, c
     end_well(job, new)
 
 
+@pytest.mark.before_release
 @pytest.mark.parametrize("store", ["redis", exhaustive("etcd"), exhaustive("c10d")])
 @pytest.mark.parametrize(("node_of", "command_of"), [(LATEST, TODAY), (TODAY, LATEST)])
 def test_the_command_shows_and_restarts_a_run_of_the_other_release(start, release, job, node_of, command_of):
@@ -214,6 +217,7 @@ def test_a_job_runs_with_earlier_plugins_on_the_core_of_today(start, job, commit
     end_well(job, *nodes)
 
 
+@pytest.mark.before_release
 @pytest.mark.parametrize("store", ["redis"])
 @pytest.mark.parametrize("commit", [before_release(RELEASES[1]), *map(exhaustive, RELEASES[2:-1]), LATEST])
 def test_an_earlier_dashboard_has_its_commands_on_the_core_of_today(start, release, job, commit):
@@ -372,6 +376,7 @@ LOOKS_UP = "e4cf1cd4"
 """The last release that names a run after the name of a typed address."""
 
 
+@pytest.mark.before_release
 @pytest.mark.needs_namespaces
 @pytest.mark.parametrize("store", ["redis"])
 @pytest.mark.parametrize(

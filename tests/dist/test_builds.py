@@ -61,6 +61,7 @@ def test_a_build_neither_writes_into_the_clone_nor_ships_an_earlier_build(projec
     assert modules == (["rdzv_redis/__init__.py"] if kind == "wheel" else [])
 
 
+@pytest.mark.before_release
 @pytest.mark.slow
 @pytest.mark.timeout(600)
 def test_nodes_install_at_once_from_a_clone_that_they_cannot_write(tmp_path):

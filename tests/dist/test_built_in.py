@@ -40,6 +40,7 @@ def test_the_tests_of_the_core_pass_without_the_built_in_plugins(alone):
 TORCHRUN = "-m torch.distributed.run --rdzv-id=job {} --no-python touch started"
 
 
+@pytest.mark.before_release
 @pytest.mark.needs_torch
 @pytest.mark.parametrize(
     ("words", "variables", "part"),
@@ -58,6 +59,7 @@ def test_a_missing_part_is_named_and_no_worker_starts(alone, tmp_path, words, va
     assert not (tmp_path / "started").exists()
 
 
+@pytest.mark.before_release
 @pytest.mark.needs_torch
 def test_a_job_on_torchs_own_backend_does_not_need_them(alone, tmp_path):
     run(alone[1], *TORCHRUN.format("--standalone --rdzv-conf=theirs=1").split(), cwd=tmp_path, RDZV_ID="theirs")
@@ -95,6 +97,7 @@ rdzv_core.torchrun.entry.create_handler_for_torchrun()
 """
 
 
+@pytest.mark.before_release
 def test_mypy_sees_the_types_of_the_installed_wheel(tmp_path):
     copy_tree(tmp_path / "tree")
     python = make_environment(tmp_path, [])

@@ -131,6 +131,7 @@ def planned(pip, *words: str) -> dict[str, dict]:
     return {one["metadata"]["name"].replace("-", "_"): one["download_info"] for one in report["install"]}
 
 
+@pytest.mark.before_release
 @pytest.mark.slow
 @pytest.mark.needs_torch
 @pytest.mark.timeout(600)
@@ -138,6 +139,7 @@ def test_each_extra_comes_from_the_download(pip):
     assert set(planned(pip, f".[{','.join(project(ROOT)['optional-dependencies'])}]")) == {"rdzv_core", *PLUGINS}
 
 
+@pytest.mark.before_release
 @pytest.mark.slow
 def test_the_wheel_that_pip_builds_has_no_path(pip, tmp_path):
     pip("wheel", *OFFLINE, "--no-deps", f"--wheel-dir={tmp_path}", ".[redis]")
@@ -146,6 +148,7 @@ def test_the_wheel_that_pip_builds_has_no_path(pip, tmp_path):
     assert set(re.findall(r"Requires-Dist: rdzv-\w+(..)", text)) == {"=="}
 
 
+@pytest.mark.before_release
 @pytest.mark.slow
 def test_an_editable_core_takes_the_plugin_from_the_download_again(pip):
     pip("install", *OFFLINE, "--no-compile", "-e", ".[redis]")
@@ -157,6 +160,7 @@ def test_a_plugin_is_editable_if_the_command_says_so(pip):
     assert planned(pip, ".[redis]", "-e", "plugins/rdzv_redis")["rdzv_redis"]["dir_info"] == {"editable": True}
 
 
+@pytest.mark.before_release
 @pytest.mark.slow
 @pytest.mark.parametrize(
     "plugins",

@@ -37,6 +37,7 @@ def test_one_failed_worker_restarts_all_and_the_job_ends_well(make):
         assert [world for _, world in rounds(node)] == [2, 2]
 
 
+@pytest.mark.before_release
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT])
 def test_survivors_of_a_stopped_launcher_go_on_without_a_restart(make, end, number):
     """It says that it leaves: the TTL is longer than the test. And nobody closes the run."""

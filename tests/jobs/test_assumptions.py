@@ -88,6 +88,7 @@ def test_a_torchrun_that_has_moved_is_noticed(monkeypatch):
     assert "Option 'fail_when_drained' cannot work" in changed.refusals({"fail_when_drained": True})[0]
 
 
+@pytest.mark.before_release
 @pytest.mark.slow
 def test_each_change_of_the_launcher_is_noticed():
     program = """if True:
@@ -102,6 +103,7 @@ def test_each_change_of_the_launcher_is_noticed():
     assert python("", "-c", program, *NOTICED).stdout.splitlines() == [*NOTICED.values()]
 
 
+@pytest.mark.before_release
 @pytest.mark.slow
 def test_a_hang_and_a_failure_are_noticed_whatever_the_agent_calls_its_methods(endpoint):
     program = """if True:

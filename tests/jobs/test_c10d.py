@@ -166,6 +166,7 @@ def test_a_host_that_hangs_is_replaced_and_joins_again_when_it_goes_on(c10d_job,
     job.expect_to_end_well()
 
 
+@pytest.mark.before_release
 @pytest.mark.parametrize("seed", [1, 2, *(pytest.param(seed, marks=pytest.mark.chaos) for seed in range(3, 51))])
 def test_scaled_up_and_down_with_a_node_lost_at_any_moment(c10d_job, end, seed):
     """1 -> 2 -> 3 -> 2: who is lost, host or not, how, and when, is drawn by lot."""

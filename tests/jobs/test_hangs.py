@@ -244,6 +244,7 @@ def test_the_program_sees_what_it_would_see_without_the_option(tmp_path):
     assert seen == [[seen[0][0], False], [seen[0][0], True]]
 
 
+@pytest.mark.before_release
 @pytest.mark.parametrize(
     "way", ["shell", before_release("warm"), exhaustive("script"), exhaustive("module"), exhaustive("spawn")]
 )

@@ -38,6 +38,7 @@ def trains_on(job, servers, end):
     assert [node.lives() for node in job.nodes.values()] == [1, 1]
 
 
+@pytest.mark.before_release
 @pytest.mark.parametrize("kind", KINDS)
 def test_the_primary_is_killed_while_nodes_train(kind, make, end):
     with kind() as servers:

@@ -164,6 +164,7 @@ def test_lightning_begins_the_epoch_again_at_the_same_size(start_usual: Callable
     expect_warning(job, "abd", 240)
 
 
+@pytest.mark.before_release
 def test_the_last_line_remembers_an_earlier_resume(start_usual: Callable[..., Job]):
     job = start_usual("transformers", "2:3", "ab", 20, 30)
     job.start("c")

@@ -82,6 +82,7 @@ def typed_on(lan: Lan, host: str, shape: str) -> tuple[dict[str, str], list[str]
     return variables, [*words[first:], str(WORKERS / "snippet.py"), PROGRAM, *stamp]
 
 
+@pytest.mark.before_release
 @pytest.mark.parametrize(
     ("shape", "way"),
     [

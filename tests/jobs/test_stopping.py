@@ -512,6 +512,7 @@ def test_after_sigterm_it_waits_for_a_replacement(run, victim):
 # --- the same model ----------------------------------------------------------------------------------------------
 
 
+@pytest.mark.before_release
 @pytest.mark.parametrize("moment", ["step", "saves"])
 @pytest.mark.parametrize("fault", [Node.kill, preempt, crash_worker])
 def test_a_job_ends_with_the_same_model(make_job: MakeJob, endpoint: str, fault, moment):

@@ -24,6 +24,7 @@ for distribution in distributions(path=sys.argv[1:2]):
 """
 
 
+@pytest.mark.before_release
 @pytest.mark.slow
 def test_every_entry_point_loads_from_what_the_dockerfile_copies(tmp_path):
     """setuptools builds a wheel even if a module is missing."""

@@ -61,6 +61,7 @@ ON_A_RUNNER = {"needs_git", "needs_torch", "needs_etcd_server", "needs_redis_ser
 """What each job of tests.yml has, also those without root."""
 
 
+@pytest.mark.before_release
 @pytest.mark.slow
 @pytest.mark.needs_torch
 @pytest.mark.parametrize(("target", "more"), [("test-compat", {"needs_history"}), ("test-torch", set())])

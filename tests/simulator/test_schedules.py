@@ -40,6 +40,7 @@ def test_every_invariant_holds_under_faults_of_any_kind(first: int):
             assert_invariants_hold(plan)
 
 
+@pytest.mark.before_release
 @pytest.mark.slow
 @pytest.mark.parametrize("kind", sorted(KINDS))
 def test_every_invariant_holds_under_each_kind_of_fault(kind: str):

@@ -199,6 +199,7 @@ print("end", file=sys.stderr, flush=True)
 """
 
 
+@pytest.mark.before_release
 @pytest.mark.slow
 @pytest.mark.parametrize("how", ["blocking", "polling"])
 def test_nothing_is_printed_to_stderr_while_nodes_wait_and_when_they_leave(how):

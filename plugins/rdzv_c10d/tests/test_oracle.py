@@ -195,6 +195,7 @@ def with_store(seed: int) -> object:
     return pytest.param(seed, store, marks=[] if seed in SEEDS[:2] else pytest.mark.before_release)
 
 
+@pytest.mark.before_release
 @pytest.mark.parametrize(("seed", "open_store"), [with_store(seed) for seed in SEEDS], indirect=["open_store"])
 def test_the_same_calls_have_the_same_results(open_store, seed, monkeypatch):
     # Else torch's rank 0 publishes its address in the first round only, and a later node waits for it in vain.
@@ -215,6 +216,7 @@ def test_the_same_calls_have_the_same_results(open_store, seed, monkeypatch):
     pytest.fail(f"{low}:{high} nodes\n{report}")
 
 
+@pytest.mark.before_release
 def test_the_scripts_cover_every_kind_of_step():
     kinds = {step[0] for seed in SEEDS for step in script(seed)[2]}
     assert kinds == {"meet", "waiting", "late", "rejoin", "close", "closed?", "end"}

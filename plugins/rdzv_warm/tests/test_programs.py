@@ -176,6 +176,7 @@ def compare(imports: str) -> tuple[float, str]:
     return 1 - (warm_seconds - ahead) / cold_seconds, where
 
 
+@pytest.mark.before_release
 @pytest.mark.parametrize("name", [name if name == IN_CI else before_release(name) for name in PROGRAMS])
 def test_nine_tenths_of_the_imports_run_ahead_and_give_the_same_worker(name, tmp_path: Path, monkeypatch):
     monkeypatch.chdir(tmp_path)

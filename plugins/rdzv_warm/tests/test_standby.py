@@ -597,6 +597,7 @@ def test_standbys_give_way_and_end_when_memory_is_short(monkeypatch: pytest.Monk
         assert kept.take(0, command(), (1, 2)) is None
 
 
+@pytest.mark.before_release
 @slow
 @pytest.mark.needs_torch
 def test_an_import_that_initialises_cuda_ends_all_standbys(caplog):

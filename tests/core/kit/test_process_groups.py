@@ -95,6 +95,7 @@ def work(kind: str, endpoint: str, run_id: str, rank: int) -> None:
     dist.destroy_process_group()
 
 
+@pytest.mark.before_release
 @pytest.mark.slow
 @pytest.mark.timeout(300)
 def test_four_processes_form_a_gloo_group(where, run_id):

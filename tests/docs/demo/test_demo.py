@@ -79,6 +79,7 @@ def test_the_demo_tells_its_story_and_ends_well(start, tmp_path):
     assert said.endswith("\ndemo: ok\n")
 
 
+@pytest.mark.before_release
 def test_ctrl_c_ends_everything(start, tmp_path):
     process = start("--json", f"--folder={tmp_path}")
     diary = tmp_path / "node-a.jsonl"

@@ -112,6 +112,7 @@ def test_what_another_program_has_written_is_a_state_error(connect, server):
     back_door.wipe("run")
 
 
+@pytest.mark.before_release
 @pytest.mark.slow
 @pytest.mark.needs_torch
 @pytest.mark.timeout(240)

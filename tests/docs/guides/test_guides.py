@@ -12,6 +12,7 @@ from tests.tiers import before_release
 pytestmark = [pytest.mark.slow, pytest.mark.needs_torch, pytest.mark.timeout(600)]
 
 
+@pytest.mark.before_release
 @pytest.mark.parametrize(
     "heading", ["A preemption", *map(before_release, ["A host that keeps failing", "A slow host", "Warm workers"])]
 )
@@ -20,6 +21,7 @@ def test_a_fault_to_try(reader, heading):
     reader.follow("examples/faults/README.md", heading)
 
 
+@pytest.mark.before_release
 def test_the_page_on_hangs(reader):
     reader.follow("docs/hangs.md", "Try it")
 

@@ -24,28 +24,33 @@ def reader(reader: Reader) -> Reader:
     return reader
 
 
+@pytest.mark.before_release
 def test_nodes_are_missing(reader):
     reader.play("Log", f"$ {TORCHRUN} --nnodes=2 {IDLE}")
     reader.play("Log of the other node", f"$ {TORCHRUN.replace('my-job', 'my_job')} --nnodes=2 {IDLE}")
     reader.follow(PAGE, "Nodes are missing")
 
 
+@pytest.mark.before_release
 def test_it_has_enough_nodes(reader):
     reader.play("Log", f"$ {TORCHRUN} --nnodes=1:2 {IDLE}")
     reader.follow(PAGE, "It has enough nodes")
 
 
+@pytest.mark.before_release
 def test_the_node_is_a_spare(reader):
     reader.play("Log", f"$ {TORCHRUN} --nnodes=1 {IDLE}\n... Round 1 begins ...")
     reader.play("Log of the other node", f"$ {TORCHRUN} --nnodes=1 {IDLE}")
     reader.follow(PAGE, "The node is a spare")
 
 
+@pytest.mark.before_release
 def test_the_store_does_not_answer(reader):
     reader.play("Log", f"$ torchrun --rdzv-backend=redis --rdzv-endpoint=127.0.0.1:{free_port()} --rdzv-id=my-job x.py")
     reader.follow(PAGE, "The backend does not answer")
 
 
+@pytest.mark.before_release
 def test_it_restarts_again_and_again(reader):
     command = f"{TORCHRUN} --max-restarts=100 --rdzv-conf=max_rounds_without_progress=5 bug.py"
     reader.play("Log", f"$ {command}")
@@ -53,15 +58,18 @@ def test_it_restarts_again_and_again(reader):
     reader.play("Log", "$ echo $?\n70")
 
 
+@pytest.mark.before_release
 def test_it_starts_from_step_0(reader):
     reader.play("Log", f"$ {TORCHRUN} --max-restarts=1 examples/faults/forgetful.py")
     reader.follow(PAGE, "It starts from step 0")
 
 
+@pytest.mark.before_release
 def test_the_backend_is_not_registered(reader):
     reader.follow(PAGE, "The backend is not registered")
 
 
+@pytest.mark.before_release
 def test_it_exited(reader):
     reader.play("Log", f"$ {TORCHRUN} bug.py")
     reader.follow(PAGE, "It exited with N")

@@ -40,6 +40,7 @@ def command(*arguments: str, **environment: str) -> subprocess.CompletedProcess[
     return subprocess.run(words, cwd=root, env=os.environ | environment, capture_output=True, text=True, timeout=500)
 
 
+@pytest.mark.before_release
 @pytest.mark.slow
 @pytest.mark.needs_torch
 @pytest.mark.timeout(600)
@@ -63,6 +64,7 @@ def test_each_detail_belongs_to_a_case():
     assert DETAILS.keys() | IN_CI <= {case.name for case in PLAYABLE}
 
 
+@pytest.mark.before_release
 @pytest.mark.slow
 @pytest.mark.needs_torch
 @pytest.mark.timeout(600)
@@ -73,6 +75,7 @@ def test_the_command_plays_the_first_case_and_says_that_it_used_no_gpu():
     assert f"| {CASES[0].name} | right |" in done.stdout
 
 
+@pytest.mark.before_release
 @pytest.mark.slow
 @pytest.mark.needs_torch
 def test_without_gpus_the_command_says_so_and_fails():

@@ -80,11 +80,13 @@ def results(tmp_path_factory: pytest.TempPathFactory) -> dict[str, Any]:
     return json.loads(answer.read_text())
 
 
+@pytest.mark.before_release
 @pytest.mark.parametrize("name", RIGHT)
 def test_a_right_resume_gets_no_warning(results: dict[str, Any], name: str):
     assert results[name] == {"repeated": 0, "left_out": 0, "said": []}
 
 
+@pytest.mark.before_release
 @pytest.mark.parametrize("name", SPOILT)
 def test_the_warning_has_the_true_numbers(results: dict[str, Any], name: str):
     _, step, before, changes = SPOILT[name]
@@ -97,6 +99,7 @@ def test_the_warning_has_the_true_numbers(results: dict[str, Any], name: str):
         assert sum(map(int, re.findall(rf"{words} about (\d+)", said))) == results[name][kind], said
 
 
+@pytest.mark.before_release
 def test_an_epoch_with_another_number_of_steps_is_warned_of(results: dict[str, Any]):
     (said,) = results["drops"]["said"]
     assert int(re.search(r"repeats about (\d+)", said)[1]) == pytest.approx(results["drops"]["repeated"], abs=2)
