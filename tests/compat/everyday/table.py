@@ -66,7 +66,7 @@ def cover_all_pairs(candidates: list[Sequence], begin_with: list[Sequence]) -> l
     return chosen
 
 
-IN_CI = [
+HAND_PICKED = [
     Sequence("sigkill", "other_arguments", "at_once", "two_nodes", "override", "redis"),
     Sequence("ctrl_c", "other_arguments", "at_once", "two_nodes", "option", "folder"),
     Sequence("sigterm", "same_command", "after_ttl", "two_nodes", "override", "etcd_v2"),
@@ -77,5 +77,5 @@ IN_CI = [
     Sequence("sigterm", "same_command", "at_once", "one_node", "option", "redis"),  # a requeue
 ]
 ALL = [each for each in map(Sequence._make, product(*AXES.values())) if each.is_possible]
-WITH_ALL_PAIRS = cover_all_pairs(ALL, begin_with=IN_CI)
-"""`make test-release` plays those that CI does not."""
+WITH_ALL_PAIRS = cover_all_pairs(ALL, begin_with=HAND_PICKED)
+"""`make test-release` plays these."""

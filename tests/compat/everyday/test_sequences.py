@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from tests.compat.everyday.differences import Allowed
-from tests.compat.everyday.table import ALL, IN_CI, TORCH, WITH_ALL_PAIRS, Sequence
+from tests.compat.everyday.table import ALL, HAND_PICKED, TORCH, WITH_ALL_PAIRS, Sequence
 from tests.compat.releases import MARKS
 
 ALLOWED = [
@@ -32,8 +32,6 @@ def with_marks(sequence: Sequence) -> object:
     marks = []
     if sequence not in WITH_ALL_PAIRS:
         marks.append(pytest.mark.exhaustive)
-    elif sequence not in IN_CI:
-        marks.append(pytest.mark.before_release)
     if "k8s" in sequence:
         marks.append(pytest.mark.needs_conda("kubernetes"))
     return pytest.param(sequence, id=str(sequence), marks=marks)
@@ -51,5 +49,5 @@ def test_a_script_sees_what_it_saw_before(differences_in, sequence):
 @pytest.mark.timeout(0)  # its sequence may be the last to be played; each of their waits has a deadline
 @pytest.mark.parametrize("allowed", ALLOWED, ids=range(len(ALLOWED)))
 def test_each_allowed_difference_still_occurs(differences_in, allowed):
-    found = (each for sequence in IN_CI if allowed.applies_to(sequence) for each in differences_in(sequence))
-    assert any(map(allowed.explains, found)), "Delete this entry, or add a sequence that shows it to IN_CI."
+    found = (each for sequence in HAND_PICKED if allowed.applies_to(sequence) for each in differences_in(sequence))
+    assert any(map(allowed.explains, found)), "Delete this entry, or add a sequence that shows it to HAND_PICKED."
