@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import threading
 import uuid
 from collections.abc import Iterator
 
@@ -10,7 +11,7 @@ from rdzv_etcd import EtcdServer
 from rdzv_redis import RedisServer
 
 from rdzv_core.kit.servers import free_port
-from tests.library.runs import BACKENDS, Run
+from tests.library.runs import BACKENDS, SOON, Run
 
 
 @pytest.fixture(scope="module")
@@ -21,8 +22,14 @@ def redis_endpoint() -> Iterator[str]:
 
 @pytest.fixture(scope="module")
 def etcd_endpoint() -> Iterator[str]:
+    earlier_threads = set(threading.enumerate())
     with EtcdServer() as server:
         yield server.endpoint
+
+    # A watch of the v2 API outlasts its handler. It now logs errors for a few seconds, which a later test must not see.
+    for thread in set(threading.enumerate()) - earlier_threads:
+        if thread.name == "rdzv-etcd-v2":
+            thread.join(SOON)
 
 
 @pytest.fixture(params=BACKENDS)
