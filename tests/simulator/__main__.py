@@ -89,7 +89,7 @@ def _seeds(options: argparse.Namespace) -> range:
     first = random.SystemRandom().choice(NEW_SEEDS) if options.new_seeds else options.first
     count = options.schedules
     print(
-        f"Seeds {first} to {first + count - 1}. Repeat with your other options, and: --first {first} --schedules {count}",
+        f"Seeds {first} to {first + count - 1}. Repeat with your options, and --first {first} --schedules {count}",
         file=sys.stderr,
     )
     return range(first, first + count)
