@@ -209,6 +209,7 @@ def test_nodes_meet_on_the_functions_that_a_release_has_installed(start, release
     end_well(job, *nodes)
 
 
+@pytest.mark.before_release
 @pytest.mark.parametrize("store", STORES)
 @pytest.mark.parametrize("commit", [LATEST, *map(exhaustive, RELEASES[:-1])])
 def test_a_job_runs_with_earlier_plugins_on_the_core_of_today(start, job, commit):

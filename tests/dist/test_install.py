@@ -145,6 +145,7 @@ def test_the_example_of_two_nodes_trains(shell, tmp_path):
     assert re.search(r"^step 400 of 400 on 4 workers: 9\d% ", said, flags=re.MULTILINE), said
 
 
+@pytest.mark.before_release
 @pytest.mark.slow
 @pytest.mark.needs_history
 @pytest.mark.needs_torch

@@ -125,6 +125,7 @@ def test_a_job_without_restarts_grows(make, end):
     job.expect_to_end_well()
 
 
+@pytest.mark.before_release
 def test_nodes_that_were_all_killed_meet_again_at_once(make, end):
     """The TTL is longer than the test: the kernel tells that their processes have died."""
     settings = {"run_id": f"again-{uuid.uuid4().hex[:8]}", "conf": {**CONF, "keep_alive_interval": 100}}

@@ -420,6 +420,7 @@ def has_ended(process: psutil.Process) -> bool:
     return True
 
 
+@pytest.mark.before_release
 @pytest.mark.parametrize(
     "parent",
     [

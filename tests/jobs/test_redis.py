@@ -39,6 +39,7 @@ def redis_job(make_job: MakeJob, server: RedisServer) -> MakeJob:
 # --- a launcher is told to stop, or a node dies ------------------------------------------------------------------
 
 
+@pytest.mark.before_release
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT])
 @pytest.mark.parametrize("victim", ["first", "second"])
 def test_a_launcher_stopped_in_its_first_wait_leaves_at_once(redis_job, number, victim):

@@ -37,6 +37,7 @@ def test_the_files_of_the_project_are_the_same_with_and_without_a_repository(com
     assert project_files(root) == OURS
 
 
+@pytest.mark.before_release
 @pytest.mark.slow
 @pytest.mark.parametrize("has_git", [True, False])
 def test_a_download_checks_its_texts_and_says_what_it_leaves_out(has_git, tmp_path):

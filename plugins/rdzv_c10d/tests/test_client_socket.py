@@ -83,6 +83,7 @@ print(time.monotonic())
 """
 
 
+@pytest.mark.before_release
 @pytest.mark.slow
 @pytest.mark.timeout(180)
 @pytest.mark.parametrize("ending", ["shutdown", "no shutdown"])

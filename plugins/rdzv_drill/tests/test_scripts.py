@@ -196,6 +196,7 @@ RELATED = {
 }
 
 
+@pytest.mark.before_release
 @pytest.mark.parametrize(("words", "part", "detail"), (REPORTED | RELATED).values(), ids=REPORTED | RELATED)
 def test_a_fault_is_named_without_a_step_to_kill_at(drill, words, part, detail):
     verdict = drill(words, "trainer.py")

@@ -50,6 +50,7 @@ def _custom_resources(server):
     eventually("they are served", lambda: {*CUSTOM_KINDS} <= {*server.shell("kubectl api-resources || true").split()})
 
 
+@pytest.mark.before_release
 @pytest.mark.parametrize("name", sorted(path.name for path in EXAMPLES.glob("*.yaml")))
 def test_a_manifest_is_accepted(namespace, name):
     assert namespace.kubectl(*CHECK, given=(EXAMPLES / name).read_text()).count("\n") == len(manifest(name))

@@ -112,6 +112,7 @@ class TestOnValkey(RedisLaws):
         return valkey
 
 
+@pytest.mark.before_release
 @pytest.mark.slow
 class TestOnRedisWithResp2(RedisLaws):
     connections = 2
@@ -140,6 +141,7 @@ MAY_NOT_LIST = dict.fromkeys(
 )
 
 
+@pytest.mark.before_release
 @pytest.mark.slow
 class TestBehindTlsAsGuardedUser(RedisLaws):
     weaknesses = MAY_NOT_LIST
@@ -227,6 +229,7 @@ class TestBehindSentinels(RedisLaws):
         return servers.url()
 
 
+@pytest.mark.before_release
 class TestOnACluster(TestBehindSentinels):
     client = redis.RedisCluster
     connections = 2  # one after the other: to the node that is asked for the way, and to the primary
