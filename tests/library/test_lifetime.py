@@ -8,7 +8,7 @@ import psutil
 import pytest
 from rdzv_testing.suite import eventually
 
-from tests.library.runs import SOON, Run, meet
+from tests.library.runs import SOON, Run, meet, start_joins
 
 pytestmark = pytest.mark.needs_torch
 
@@ -36,6 +36,35 @@ def test_a_node_stays_while_its_program_holds_a_part_of_it(run: Run, backend: st
         return other.num_nodes_waiting() > 0
 
     eventually("the other member sees that it has left", has_left, within=SOON, every=0.1)
+
+
+def test_a_new_handler_takes_the_place_of_one_that_only_its_result_holds(run: Run):
+    """A notebook runs its cell again."""
+    handler = run.unheld_handler(1, 1)
+    old_result = handler.next_rendezvous()
+
+    (handler,) = run.handlers(1, 1, 1)
+    (new_result,) = meet([handler])
+
+    assert old_result.world_size == new_result.world_size == 1
+
+
+@pytest.mark.parametrize("backend", ["redis"])
+@pytest.mark.parametrize("kept_because", ["its handler is held", "it is in another run"])
+def test_a_new_handler_leaves_other_nodes_of_its_process_alone(run: Run, kept_because: str):
+    handler = run.unheld_handler(1, 1)
+    _result = handler.next_rendezvous()
+    runner = handler._runner
+    if kept_because == "its handler is held":
+        (new_handler,) = run.handlers(1, 1, 1)
+    else:
+        (new_handler,) = run.handlers(1, 1, 1, run_id="another")
+        del handler
+
+    start_joins([new_handler])
+    eventually("the new node is in the store", lambda: new_handler._session.presence.is_announced, within=SOON)
+
+    assert runner.session.leaving is None
 
 
 @pytest.mark.before_release

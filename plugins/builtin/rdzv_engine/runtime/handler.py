@@ -103,7 +103,8 @@ class DynamicRendezvousHandler(RendezvousHandler, Extensible):
 
     One instance is one node: it has an id of its own, and threads that start with the first call. The node withdraws at
     :meth:`shutdown`, at :meth:`leave`, and when the process ends. It also withdraws when the program no longer holds
-    the handler, a result of :meth:`next_rendezvous`, or the TCPStore of such a result.
+    the handler, a result of :meth:`next_rendezvous`, or the TCPStore of such a result. Without its handler, it also
+    withdraws when a new handler of this process joins the run.
 
     Only a launcher that supervises workers needs :meth:`finish`, :meth:`give_notice` and the ``report_`` methods.
 
@@ -295,7 +296,8 @@ class DynamicRendezvousHandler(RendezvousHandler, Extensible):
         self._refuse_after_shutdown()
         self._last_join_succeeded = False
         self._warn_of_options_without_launcher()
-        self._warn_of_predecessor()
+        if not self.round:
+            self._lifetime.withdraw_predecessors()
         join_timeout = self._settings.timeout.join.total_seconds() if timeout is None else timeout
         self._checks.before_join(join_timeout, self.is_closed)
 
@@ -643,16 +645,6 @@ class DynamicRendezvousHandler(RendezvousHandler, Extensible):
         if self._is_shut_down:
             text = f"This node has left run '{self.get_run_id()}'; make a new handler to join again."
             raise self._session.reporter.add_context(RendezvousClosedError(text))
-
-    def _warn_of_predecessor(self) -> None:
-        # This only warns, because a program may mean to run several nodes, and keep only their results.
-        if not self.round and self._lifetime.has_predecessor:
-            logger.warning(
-                "run '%s': This process still holds the result of an earlier handler, so that node stays in the run. "
-                "The new node may wait for it for ever. To replace a handler, first call its leave(), or delete its "
-                "result and its store.",
-                self.get_run_id(),
-            )
 
     def _warn_of_options_without_launcher(self) -> None:
         """Warn once of each option that the user has set, and that only a launcher implements."""

@@ -1,10 +1,11 @@
-"""Withdraws a node whose program has not done so: when the program drops it, and when the process ends."""
+"""Withdraws a node for its program: when that drops or replaces it, and when the process ends."""
 
 from __future__ import annotations
 
 import atexit
 import weakref
 from contextlib import suppress
+from typing import NamedTuple
 
 from rdzv_engine.node.orders import Leave
 from rdzv_engine.runtime.runner import Runner
@@ -12,10 +13,14 @@ from rdzv_engine.runtime.runner import Runner
 LEAVE_SECONDS = 2.0
 """Seconds that leaving may take when the process is about to end."""
 
-_runners: weakref.WeakSet[Runner] = weakref.WeakSet()
 
-_without_handler: weakref.WeakValueDictionary[str, Lifetime] = weakref.WeakValueDictionary()
-"""By run, a node of this process that only a result or a store still holds."""
+class _Origin(NamedTuple):
+    run: str
+    handler: weakref.ref[object]
+
+
+_origins: weakref.WeakKeyDictionary[Runner, _Origin] = weakref.WeakKeyDictionary()
+"""All nodes of this process."""
 
 
 class Lifetime:
@@ -31,14 +36,16 @@ class Lifetime:
         self._run = run
         self._finalizer = weakref.finalize(self, _withdraw_dropped, runner)
         self._finalizer.atexit = False  # _withdraw_all_at_exit() acts then, because it also waits for the store
-        _runners.add(runner)
+        _origins[runner] = _Origin(run, weakref.ref(handler))
 
-        weakref.finalize(handler, _note_dropped_handler, weakref.ref(self), weakref.ref(runner), run)
+    def withdraw_predecessors(self) -> None:
+        """Withdraw each node of this process and this run that has no handler any more.
 
-    @property
-    def has_predecessor(self) -> bool:
-        """Whether this process has another node in the same run, which can neither join again nor leave."""
-        return self._run in _without_handler
+        Such a node can neither join again nor leave, so a new node might wait for it for ever.
+        """
+        in_this_run = [runner for runner in _list_running() if _origins[runner].run == self._run]
+        without_handler = [runner for runner in in_this_run if _origins[runner].handler() is None]
+        _withdraw_and_wait(without_handler, "its handler was replaced")
 
     def share_with(self, holder: object) -> None:
         """Keep the node for at least as long as ``holder`` lives."""
@@ -52,13 +59,9 @@ class Lifetime:
         self._finalizer.detach()
 
 
-def _note_dropped_handler(weak_lifetime: weakref.ref[Lifetime], weak_runner: weakref.ref[Runner], run: str) -> None:
-    lifetime = weak_lifetime()
-    runner = weak_runner()
-    if lifetime is None or runner is None:
-        return  # they have gone with the handler
-    if runner.is_running:
-        _without_handler.setdefault(run, lifetime)
+def _list_running() -> list[Runner]:
+    runners = [reference() for reference in _origins.keyrefs()]  # a copy, because other threads may add nodes
+    return [runner for runner in runners if runner is not None and runner.is_running]
 
 
 def _withdraw_dropped(runner: Runner) -> None:
@@ -67,11 +70,14 @@ def _withdraw_dropped(runner: Runner) -> None:
         runner.post(Leave("its handler was dropped", LEAVE_SECONDS))
 
 
+def _withdraw_and_wait(runners: list[Runner], reason: str) -> None:
+    """Let these nodes leave at the same time, and then wait for each."""
+    for runner in runners:
+        runner.post(Leave(reason, LEAVE_SECONDS))
+    for runner in runners:
+        runner.join(LEAVE_SECONDS)
+
+
 @atexit.register
 def _withdraw_all_at_exit() -> None:
-    """Withdraw all nodes of this process. They leave at the same time, and then this waits for each."""
-    running = [runner for runner in _runners if runner.is_running]
-    for runner in running:
-        runner.post(Leave("its process ended", LEAVE_SECONDS))
-    for runner in running:
-        runner.join(LEAVE_SECONDS)
+    _withdraw_and_wait(_list_running(), "its process ended")

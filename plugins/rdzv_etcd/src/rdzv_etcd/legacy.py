@@ -65,10 +65,9 @@ class EtcdRendezvousHandler(DynamicRendezvousHandler):
             )
             return info
 
-        # The node must stay for as long as the program holds the result. An EtcdStore cannot hold it: none is freed.
-        result = replace(info, store=store)
-        vars(result)["_handler"] = self
-        return result
+        # Change the frozen result in place: this very object keeps the node in its run, and a copy would not.
+        vars(info).update(vars(replace(info, store=store)))
+        return info
 
 
 class _LegacyBackend(EtcdRendezvousBackend):
