@@ -98,8 +98,9 @@ def with_transformers(folder, loader, release, seen, *, notice_every=1, **argume
         def on_save(self, _args, state, *_, **__):
             seen["saves"].append(state.global_step)
 
+    arguments.setdefault("save_strategy", "no")
     settings = TrainingArguments(
-        str(folder), max_steps=STEPS, save_strategy="no", use_cpu=True, report_to=[], disable_tqdm=True, **arguments
+        str(folder), max_steps=STEPS, use_cpu=True, report_to=[], disable_tqdm=True, **arguments
     )
     ours = callback_class("huggingface", release)(notice_every=notice_every)
     ShardedTrainer(Model(1, 1), settings, None, loader.dataset, [ROW] * 2, callbacks=[Saves(), ours]).train()

@@ -25,6 +25,7 @@ pytestmark = [
 STREAM = {"stream": True}
 VALIDATES = {"val_check_interval": 3}
 EVALUATES = {"eval_strategy": "steps", "eval_steps": 3}
+KEEPS_BEST_EPOCH = {**EVALUATES, "save_strategy": "epoch", "metric_for_best_model": "loss"}
 
 # The trainer, the batches of each shard, the step of the notice, settings, and the steps after which the workers save.
 SCENES = [
@@ -47,6 +48,9 @@ SCENES = [
     ("transformers", [3, 5], 2, {}, [2]),
     ("transformers", [3, 5], 3, {}, [4]),
     ("transformers", [5, 3], 3, EVALUATES, [4]),
+    ("transformers", [3, 3], 3, KEEPS_BEST_EPOCH, [3]),
+    ("transformers", [3, 3], 1, {**KEEPS_BEST_EPOCH, "eval_steps": 1}, [3]),
+    ("transformers", [5, 5], 3, KEEPS_BEST_EPOCH, [4]),  # a checkpoint of step 3 could become the best
     ("transformers", [3, 6], 6, {}, [6]),  # both epochs end there
     ("transformers", [1, 5], 1, {}, [3]),  # the limit of two postponements
     ("transformers", [3, 5], 1, {"notice_every": 3}, [4]),
@@ -92,6 +96,7 @@ def test_even_shards_save_where_0_1_16_does_also_beside_it(tmp_path):
     trainings = [
         *product(["lightning"], [{}, STREAM, VALIDATES, {"val_check_interval": 1}, {"notice_every": 2}]),
         *product(["transformers"], [{}, STREAM, EVALUATES, {"eval_strategy": "epoch"}, {"notice_every": 2}]),
+        ("transformers", KEEPS_BEST_EPOCH),
     ]
 
     def play_with(*releases: str) -> list[tuple[dict[str, Any], ...]]:

@@ -239,6 +239,15 @@ class Training:
         self._checked_step = step
         return Answer.SAVE if notices else Answer.GO_ON
 
+    def are_all_busy(self, step: int, device: Any, is_busy: bool) -> bool:
+        """Return whether a check is due, and all workers put it off. All call it in place of :meth:`check`."""
+        if self.assumes_even_shards:
+            return is_busy
+        if not self._is_running or not self._owes_check(step):
+            return False
+        [busy_workers] = _sums_of_all([is_busy], device)
+        return busy_workers == _count_workers()
+
     def confirm_save(self, device: Any, *, was_busy: bool) -> Answer:
         """Return ``SAVE`` if the checkpoint for a notice is still good. All workers call it before their next step.
 
