@@ -28,7 +28,7 @@ import time
 from concurrent.futures import Future, ThreadPoolExecutor
 from dataclasses import asdict, dataclass
 from multiprocessing.connection import Connection
-from typing import Any
+from typing import Any, NamedTuple
 
 import psutil
 import redis
@@ -37,12 +37,15 @@ from rdzv_redis import RedisRendezvousBackend, RedisServer
 from benchmarks.rounds.beside_torch import leave_the_network
 from benchmarks.rounds.handlers import NoStores
 from rdzv_core import DynamicRendezvousHandler
+from rdzv_core.api import Observers
 from rdzv_core.errors import RendezvousError
+from rdzv_core.events import Event, NodeJoining, RoundDecided
 from rdzv_core.kit.limits import available_memory
 from rdzv_engine.node.orders import Call, Connect, Connected, FindDead, Join, Message, Sleep, StateSeen
 
 DEADLINE = 300.0
 USUAL_FILES = 1024
+JOINS_BETWEEN_TIMERS = 100
 BYTES_OF_A_FORK = 12_000_000
 
 
@@ -54,6 +57,9 @@ class Row:
     round: int
     """Its number in the run. A gap shows that a round was given up."""
     seconds: float
+    """Until all nodes have their rank. Most of it is the time that a few processes need to let so many nodes join."""
+    after_last_s: float
+    """From when the last node begins to join until the leader has written the round."""
     leader_cpu_s: float
     client_cpu_us: int
     server_cpu_us: int
@@ -61,6 +67,30 @@ class Row:
     connections: float
     client_kb: int
     server_kb: int
+
+
+class Result(NamedTuple):
+    """What one process has seen of a round. The processes of a host share the monotonic clock."""
+
+    ranks: list[int]
+    cpu: float
+    memory: int
+    round: int
+    last_arrival: float
+    written_at: float
+
+
+class Moments:
+    """When the last node of this process began to join, and when one of them last wrote a round."""
+
+    last_arrival = -math.inf
+    written_at = -math.inf
+
+    def note(self, event: Event) -> None:
+        if isinstance(event, NodeJoining):
+            self.last_arrival = time.monotonic()
+        elif isinstance(event, RoundDecided):
+            self.written_at = time.monotonic()
 
 
 class Driven:
@@ -104,20 +134,29 @@ class Driven:
         return seen is not None
 
 
+def run_timers(nodes: list[Driven]) -> None:
+    now = time.monotonic()
+    for node in nodes:
+        if node.wake_at <= now:
+            node.take()
+
+
 def meet_driven(nodes: list[Driven]) -> list[int]:
     """The first node that still waits blocks; when it hears news, the others read theirs. Returns the ranks."""
     promises = {node: Future() for node in nodes}
-    for node, promise in promises.items():
+    for number, (node, promise) in enumerate(promises.items()):
+        # Letting all nodes join can take longer than the TTL. Without keep-alives, the first records would expire,
+        # and the leader would rightly wait for these nodes to come back.
+        if number % JOINS_BETWEEN_TIMERS == 0:
+            run_timers(nodes)
         node.take(Join(DEADLINE, promise))
         node.hear(0.0)
+
     while waiting := [node for node, promise in promises.items() if not promise.done()]:
         if waiting[0].hear(0.2):
             for node in waiting[1:]:
                 node.hear(0.0)
-        now = time.monotonic()
-        for node in nodes:
-            if node.wake_at <= now:
-                node.take()
+        run_timers(nodes)
     return [promise.result().assignment.rank for promise in promises.values()]
 
 
@@ -148,6 +187,9 @@ def serve(pipe: Connection, endpoint: str, mine: range, nodes: int, given: argpa
         )
         for index in mine
     ]
+    moments = Moments()
+    for handler in handlers:
+        handler.observe(Observers(events=moments.note))
     driven = [] if is_whole or 0 in mine else [Driven(handler) for handler in handlers]
     threads = ThreadPoolExecutor(len(mine))
     pipe.send("ready")
@@ -158,7 +200,9 @@ def serve(pipe: Connection, endpoint: str, mine: range, nodes: int, given: argpa
         else:
             infos = [*threads.map(DynamicRendezvousHandler.next_rendezvous, handlers)]  # they hold the connections
             ranks = [info.rank for info in infos]
-        pipe.send((ranks, time.process_time() - cpu, psutil.Process().memory_info().rss - before, handlers[0].round))
+        cpu = time.process_time() - cpu
+        memory = psutil.Process().memory_info().rss - before
+        pipe.send(Result(ranks, cpu, memory, handlers[0].round, moments.last_arrival, moments.written_at))
 
 
 def measure(server: RedisServer, nodes: int, given: argparse.Namespace) -> list[Row]:
@@ -191,7 +235,7 @@ def one_round(admin: redis.Redis, pipes: list[Connection], nodes: int, number: i
         pipe.send(True)
     if not all(pipe.poll(max(0.0, began + DEADLINE - time.monotonic())) for pipe in pipes):
         raise TimeoutError(f"Not all nodes have returned from round {number} within {DEADLINE:g} s.")
-    ranks, cpu, memory, rounds = zip(*(pipe.recv() for pipe in pipes), strict=True)
+    ranks, cpu, memory, rounds, arrivals, writes = zip(*(pipe.recv() for pipe in pipes), strict=True)
     seconds, after = time.monotonic() - began, admin.info()
     if sorted(rank for share in ranks for rank in share) != [*range(nodes)]:
         raise AssertionError(f"the ranks of round {number} are not 0 to {nodes - 1}")
@@ -203,6 +247,7 @@ def one_round(admin: redis.Redis, pipes: list[Connection], nodes: int, number: i
         nodes=nodes,
         round=rounds[0],
         seconds=round(seconds, 2),
+        after_last_s=round(max(writes) - max(arrivals), 3),
         leader_cpu_s=round(cpu[0], 2),
         client_cpu_us=round(1e6 * sum(cpu[1:]) / nodes),
         server_cpu_us=round(1e6 * per_node("used_cpu_sys", "used_cpu_user")),
