@@ -113,6 +113,13 @@ def test_an_unchanged_command_survives_the_loss_of_node_0(job, launcher, store, 
     assert new.progress("begun")[0]["master"] != job.endpoint
 
 
+def test_the_store_may_have_the_port_of_the_master(job):
+    job.environment |= {"RDZV_OVERRIDE": f"c10d://{job.endpoint}", "RDZV_CONNECT_TIMEOUT": "60"}
+    start(job, "first", STATIC, 0, "--no-python", "true")
+    start(job, "other", STATIC, 1, "--no-python", "true", RDZV_IS_HOST="false")
+    job.expect_to_end_well("first", "other")
+
+
 def test_variables_allow_a_range_and_restarts_and_win_over_ids_that_differ(job):
     job.environment |= {"RDZV_NNODES": "1:2", "RDZV_MAX_RESTARTS": "1", "RDZV_LAST_CALL_TIMEOUT": "120"}
     first, other = (start(job, name, STATIC, rank, PET_RDZV_ID=name) for rank, name in enumerate(["first", "other"]))

@@ -10,6 +10,7 @@ from unittest.mock import Mock
 import pytest
 
 from rdzv_core import rendezvous_handler_registry
+from rdzv_core.endpoint import Address
 from rdzv_core.events import RoundCompleted
 from rdzv_core.kit.servers import free_port
 from rdzv_core.options import HANDLER_OPTIONS, OptionError, read_options
@@ -411,6 +412,20 @@ def test_only_a_static_node_0_with_a_late_name_opens_its_port_everywhere(backend
     with watching_for_callers(override.master, is_static_node_0=override.is_static_node_0):
         assert is_open(port) == listens_everywhere
     assert not is_open(port)
+
+
+@pytest.mark.parametrize(
+    ("host", "port", "is_shared"),
+    [
+        ("late", 29400, True),
+        ("LATE", 29400, True),
+        ("me", 29400, True),
+        ("late", 6379, False),
+        ("elsewhere", 29400, False),  # pods may wait for the master's port, which has the same default
+    ],
+)
+def test_only_a_store_in_the_masters_place_needs_its_port(host, port, is_shared):
+    assert Master.read("late:29400").shares_port_with(Address(host=host, port=port)) == is_shared
 
 
 def test_a_busy_port_of_a_master_with_a_late_name_is_no_error(caplog):

@@ -129,6 +129,13 @@ class Master:
                     found.append(own_address)
         return found
 
+    def shares_port_with(self, store: Address) -> bool:
+        """Whether a store at that address needs the port that this machine would open for the master."""
+        if store.port != self.port:
+            return False
+        stores_host = Master.read(str(store))
+        return stores_host.typed == self.typed or stores_host.is_this_machine
+
     @property
     def is_this_machine(self) -> bool:
         """Whether a connection to the typed host stays on this machine."""

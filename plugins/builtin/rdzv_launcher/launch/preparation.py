@@ -75,6 +75,10 @@ def _listen_at_master(handler: DynamicRendezvousHandler, override: Override, sta
     if override.master.port in ports_for_rounds:  # the user has set this port aside for the TCPStores of the rounds
         return None
 
+    stores = handler.endpoint.addresses if handler.endpoint is not None else ()
+    if any(override.master.shares_port_with(store) for store in stores):  # as with c10d://node0:29500
+        return None
+
     # With several nodes, the TCPStore of a round may be on any of them, so there is no relay. We only log a warning
     # if a program connects to the typed port.
     if handler.settings.max_nodes > 1:
