@@ -285,7 +285,8 @@ def count_all_reduces(trainer, settings):
     """In a process group of one worker, only the callback makes any."""
     with mock.patch("torch.distributed.all_reduce", wraps=torch.distributed.all_reduce) as all_reduce:
         end = play(trainer, settings, "never")["end"]
-    return {"all_reduces": all_reduce.call_count, "steps": len([name for name in end["batches"] if "step" in name])}
+    steps = [name for name in end["batches"] if "step" in name]
+    return {"all_reduces": all_reduce.call_count, "steps": len(steps), "epochs": len(end["epochs"])}
 
 
 gc.freeze()  # Transformers collects all garbage before each training

@@ -109,12 +109,16 @@ def with_transformers(folder, loader, release, seen, *, notice_every=1, **argume
 def play(folder, trainer, lengths, notice_in, settings):
     """Only rank 1 gets the notice, in the step ``notice_in``."""
     rank = dist.get_rank()
-    seen = {"steps": 0, "saves": [], "waits": False, "asked_in": 0}
+    seen = {"steps": 0, "saves": [], "waits": False, "asked_in": 0, "timed": []}
 
     def notice():
         seen["asked_in"] = seen["steps"]
         has_come = notice_in is not None and seen["steps"] >= notice_in
         return "a notice" if has_come and rank == 1 else None
+
+    def progress(step=None, *, work=0.0, **_):
+        if work:
+            seen["timed"].append(step)
 
     def saved(*, wait):
         seen["waits"] = wait
@@ -124,7 +128,7 @@ def play(folder, trainer, lengths, notice_in, settings):
     loader = DataLoader(Stream(rows) if settings.pop("stream", False) else rows)
     release = settings.pop("releases", ["today", "today"])[rank]
     train = with_lightning if trainer == "lightning" else with_transformers
-    with mock.patch.multiple(worker, notice=notice, saved=saved), suppress(Restart):
+    with mock.patch.multiple(worker, notice=notice, progress=progress, saved=saved), suppress(Restart):
         train(folder, loader, release, seen, **settings)
     return seen
 

@@ -162,7 +162,8 @@ def test_an_old_lightning_gets_a_warning_and_trains(results: dict[str, Any]):
 @pytest.mark.parametrize("scene", COUNTED)
 def test_a_step_of_several_batches_costs_at_most_two_all_reduces(results: dict[str, Any], scene: str):
     count = results[scene]["count"]
-    assert count["steps"] < count["all_reduces"] <= 2 * count["steps"]
+    between_epochs = count["epochs"] - 1 if scene.startswith("transformers") else 0  # it checks again there
+    assert count["steps"] < count["all_reduces"] - between_epochs <= 2 * count["steps"]
 
 
 @pytest.mark.parametrize(("trainer", "last_step"), [("lightning", "step 9"), ("transformers", "step 10")])

@@ -26,6 +26,7 @@ STREAM = {"stream": True}
 VALIDATES = {"val_check_interval": 3}
 EVALUATES = {"eval_strategy": "steps", "eval_steps": 3}
 KEEPS_BEST_EPOCH = {**EVALUATES, "save_strategy": "epoch", "metric_for_best_model": "loss"}
+CHECKS_BETWEEN_EPOCHS = ("transformers", [3, 3], None, {"notice_every": 3}, [])
 
 # The trainer, the batches of each shard, the step of the notice, settings, and the steps after which the workers save.
 SCENES = [
@@ -57,6 +58,7 @@ SCENES = [
     ("transformers", [3, 5], 3, STREAM, [3, 4]),  # the end of a stream is not foreseen
     ("transformers", [1, 5], 1, STREAM, [1, 2, 3]),
     ("transformers", [3, 5], 8, {}, []),
+    CHECKS_BETWEEN_EPOCHS,
 ]
 
 
@@ -88,6 +90,12 @@ def test_no_worker_asks_for_a_notice_after_its_last_step(results):
     """The launcher would restart the finished job."""
     at_the_end = [both for scene, both in zip(SCENES, results, strict=True) if scene[2] == 8]
     assert [seen["asked_in"] for both in at_the_end for seen in both] == [7] * 4
+
+
+def test_the_first_step_of_an_epoch_is_timed(results):
+    """It may be the only one that is due. Without its time, a slow node would never be found."""
+    both = results[SCENES.index(CHECKS_BETWEEN_EPOCHS)]
+    assert [seen["timed"] for seen in both] == [[4, 5, 6, 7, 8]] * 2  # each step reports the latest time
 
 
 @pytest.mark.before_release
