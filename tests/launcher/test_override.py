@@ -415,17 +415,19 @@ def test_only_a_static_node_0_with_a_late_name_opens_its_port_everywhere(backend
 
 
 @pytest.mark.parametrize(
-    ("host", "port", "is_shared"),
+    ("typed", "host", "port", "is_shared"),
     [
-        ("late", 29400, True),
-        ("LATE", 29400, True),
-        ("me", 29400, True),
-        ("late", 6379, False),
-        ("elsewhere", 29400, False),  # pods may wait for the master's port, which has the same default
+        ("node1", "NODE1", 29400, True),
+        ("late", "late.svc", 29400, True),
+        ("late", "me", 29400, True),
+        ("late", "late", 6379, False),
+        # Pods may wait for the master's port, which has the same default as that of a store elsewhere.
+        ("late", "192.0.2.1", 29400, False),
+        ("node1", "late", 29400, False),
     ],
 )
-def test_only_a_store_in_the_masters_place_needs_its_port(host, port, is_shared):
-    assert Master.read("late:29400").shares_port_with(Address(host=host, port=port)) == is_shared
+def test_only_a_store_in_the_masters_place_needs_its_port(typed, host, port, is_shared):
+    assert Master.read(f"{typed}:29400").shares_port_with(Address(host=host, port=port)) == is_shared
 
 
 def test_a_busy_port_of_a_master_with_a_late_name_is_no_error(caplog):

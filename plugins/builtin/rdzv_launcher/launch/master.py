@@ -130,11 +130,12 @@ class Master:
         return found
 
     def shares_port_with(self, store: Address) -> bool:
-        """Whether a store at that address needs the port that this machine would open for the master."""
+        """Whether a store at that address may need the port that this machine would open for the master."""
         if store.port != self.port:
             return False
         stores_host = Master.read(str(store))
-        return stores_host.typed == self.typed or stores_host.is_this_machine
+        are_both_unknown = not self.addresses and not stores_host.addresses  # two late names may be of one pod
+        return stores_host.typed == self.typed or stores_host.is_this_machine or are_both_unknown
 
     @property
     def is_this_machine(self) -> bool:
