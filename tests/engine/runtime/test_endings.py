@@ -412,11 +412,12 @@ def test_no_thread_outlives_the_handler(cluster: HandlerCluster):
 
 
 @pytest.mark.parametrize(
-    ("earlier", "warns"),
-    [("result is held", True), ("all is dropped", False), ("handler is held", False), ("has left", False)],
+    ("earlier", "stays"),
+    [("result is held", False), ("all is dropped", False), ("handler is held", True), ("has left", False)],
 )
-def test_a_handler_warns_if_the_result_of_an_earlier_one_keeps_its_place(cluster, caplog, earlier, warns):
+def test_a_handler_replaces_an_earlier_node_unless_that_still_has_its_handler(cluster, earlier, stays):
     held = [cluster.node(1, 1).handler.next_rendezvous()]
+    earlier_id = cluster.nodes[0].handler.node_id
     if earlier == "has left":
         cluster.nodes[0].handler.leave("it is replaced", SOON)
     if earlier != "handler is held":
@@ -427,8 +428,7 @@ def test_a_handler_warns_if_the_result_of_an_earlier_one_keeps_its_place(cluster
     successor = cluster.node(1, 1)
     successor.joins()
     cluster.seen(successor)
-    held.clear()
-    assert ("first call its leave()" in caplog.text) == warns
+    assert (earlier_id in cluster.records) == stays
 
 
 def test_a_dropped_handler_withdraws_its_node(cluster: HandlerCluster):
