@@ -62,6 +62,16 @@ def test_only_the_history_keeps_a_frozen_node_out_of_the_next_job(has_history: b
     assert len({formed.register.life for formed in own_rounds}) == lives
 
 
+@pytest.mark.parametrize(("arrival", "round_then"), [(11.0, 2), (16.0, 1)])
+def test_a_new_node_restarts_the_round_only_until_the_record_of_a_cut_off_member_expires(arrival, round_then):
+    nodes = (NodePlan(start=1.5), NodePlan(start=1.9), NodePlan(start=1.0), NodePlan(start=arrival))
+    plan = replace(THREE_NODES, nodes=nodes, max_nodes=4, last_call=6.0, scale_up_delay=15.0, leave_notice=20.0)
+    world = World(replace(plan, faults=(Partition(at=13.0, seconds=50.0, nodes=(0,)),)))
+    world.play_until(60.0)
+    assert world.register.round == round_then
+    assert world.play().ok
+
+
 def test_a_failure_during_a_notice_need_not_name_its_host():
     nodes = (NodePlan(start=1.473), NodePlan(), NodePlan())
     plan = replace(THREE_NODES, seed=103720, nodes=nodes, last_call=1.0, leave_notice=20.0, work=20.0)

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from rdzv_core.events import Event, HostSilent, LeaderGaveWay, MembersLost
+from rdzv_core.events import Event, HostSilent, LeaderGaveWay, MembersLost, NodesWaiting
 from tests.simulator.checks.base import Invariant
 from tests.simulator.checks.ground_truth import LONG_WINDOW
 from tests.simulator.journal import Broken
@@ -46,6 +46,8 @@ class FairLosses(Invariant):
         match event:
             case HostSilent():
                 self.check_live_host_is_not_silent(node, self.world.by_id[event.dead])
+            case NodesWaiting() if all(member.node_id in self.world.live_ids for member in self._members()):
+                self._must_go_on = None  # rule 8 keeps new nodes out only while the record of a member is missing
             case MembersLost():
                 self.check_cut_off_member_stays(node)
             case LeaderGaveWay():
@@ -69,7 +71,7 @@ class FairLosses(Invariant):
     def check_cut_off_member_stays(self, reporter: Node) -> None:
         if self._must_go_on is None or self.truth.only_fault is None:
             return
-        members = [node for node in self.world.by_id.values() if node.agent.crew is self._must_go_on]
+        members = self._members()
         if reporter in members and all(member.agent.is_in_round for member in members):
             raise Broken(self.name, f"{reporter} takes a member for lost that has only lost its store")
 
@@ -79,3 +81,6 @@ class FairLosses(Invariant):
         match delays:
             case [SlowStore(node=None)]:
                 raise Broken(self.name, f"{leader} gives way, and the store is as slow for all others")
+
+    def _members(self) -> list[Node]:
+        return [node for node in self.world.by_id.values() if node.agent.crew is self._must_go_on]
