@@ -46,7 +46,7 @@ class FairLosses(Invariant):
         match event:
             case HostSilent():
                 self.check_live_host_is_not_silent(node, self.world.by_id[event.dead])
-            case NodesWaiting() if all(member.node_id in self.world.live_ids for member in self._members()):
+            case NodesWaiting() if self._must_go_on is not None and self._all_members_have_records():
                 self._must_go_on = None  # rule 8 keeps new nodes out only while the record of a member is missing
             case MembersLost():
                 self.check_cut_off_member_stays(node)
@@ -81,6 +81,9 @@ class FairLosses(Invariant):
         match delays:
             case [SlowStore(node=None)]:
                 raise Broken(self.name, f"{leader} gives way, and the store is as slow for all others")
+
+    def _all_members_have_records(self) -> bool:
+        return all(member.node_id in self.world.live_ids for member in self._members())
 
     def _members(self) -> list[Node]:
         return [node for node in self.world.by_id.values() if node.agent.crew is self._must_go_on]

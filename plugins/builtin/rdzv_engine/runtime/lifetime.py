@@ -11,7 +11,7 @@ from rdzv_engine.node.orders import Leave
 from rdzv_engine.runtime.runner import Runner
 
 LEAVE_SECONDS = 2.0
-"""Seconds that leaving may take when the process is about to end."""
+"""Seconds that such a withdrawal may take. It is short, because a new handler or the end of the process waits."""
 
 
 class _Origin(NamedTuple):

@@ -76,7 +76,7 @@ def _listen_at_master(handler: DynamicRendezvousHandler, override: Override, sta
         return None
 
     stores = handler.endpoint.addresses if handler.endpoint is not None else ()
-    if any(override.master.shares_port_with(store) for store in stores):  # the URL names the master
+    if any(override.master.shares_port_with(store) for store in stores):  # the job's store needs this port
         return None
 
     # With several nodes, the TCPStore of a round may be on any of them, so there is no relay. We only log a warning
