@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 import socket
+from contextlib import ExitStack
 from types import SimpleNamespace
 from unittest.mock import Mock
 
@@ -19,7 +20,7 @@ from rdzv_launcher.launch import master, schedulers
 from rdzv_launcher.launch.job_identity import with_arguments
 from rdzv_launcher.launch.master import Master, watching_for_callers
 from rdzv_launcher.launch.override import read_override
-from rdzv_launcher.launch.preparation import warn_of_moved_rank_0
+from rdzv_launcher.launch.preparation import _listen_at_master, warn_of_moved_rank_0
 from rdzv_launcher.launch.run_search import choose_run
 from rdzv_launcher.rules.signs import Signs
 from rdzv_launcher.watchers.interface import Round
@@ -396,6 +397,15 @@ def is_open(port: int) -> bool:
         return probe.connect_ex(("127.0.0.2", port)) == 0
 
 
+def opens_port_everywhere(override, stores=(), use_agent_store=True) -> bool:
+    handler = Mock(options={"bootstrap_ports": None}, use_agent_store=use_agent_store)
+    handler.endpoint.addresses = stores
+    handler.settings.max_nodes = 2
+    with ExitStack() as stack:
+        _listen_at_master(handler, override, stack)
+        return is_open(override.master.port)
+
+
 @pytest.mark.parametrize(
     ("backend", "rank", "host", "listens_everywhere"),
     [
@@ -409,20 +419,35 @@ def is_open(port: int) -> bool:
 def test_only_a_static_node_0_with_a_late_name_opens_its_port_everywhere(backend, rank, host, listens_everywhere):
     port = free_port()
     override = read_override(typed(backend, endpoint=f"{host}:{port}", rank=rank), STORE)
-    with watching_for_callers(override.master, is_static_node_0=override.is_static_node_0):
-        assert is_open(port) == listens_everywhere
+    assert opens_port_everywhere(override) == listens_everywhere
     assert not is_open(port)
+
+
+@pytest.mark.parametrize(
+    ("stores_host", "has_same_port", "use_agent_store", "listens_everywhere"),
+    [
+        pytest.param("late", False, True, True, id="a store on another port"),
+        pytest.param("late", True, True, False, id="a store with the master's name"),
+        pytest.param("late.svc", True, True, False, id="a store with another late name"),
+        pytest.param("192.0.2.1", True, True, False, id="a store behind a Service"),
+        pytest.param("192.0.2.1", False, False, False, id="a worker opens the TCPStore"),
+    ],
+)
+def test_a_late_master_leaves_its_port_to_the_job(stores_host, has_same_port, use_agent_store, listens_everywhere):
+    port = free_port()
+    override = read_override(typed("static", endpoint=f"late:{port}", rank=0), STORE)
+    store = Address(host=stores_host, port=port if has_same_port else 6379)
+    assert opens_port_everywhere(override, [store], use_agent_store) == listens_everywhere
 
 
 @pytest.mark.parametrize(
     ("typed", "host", "port", "is_shared"),
     [
         ("node1", "NODE1", 29400, True),
-        ("late", "late.svc", 29400, True),
         ("late", "me", 29400, True),
         ("late", "late", 6379, False),
         # Pods may wait for the master's port, which has the same default as that of a store elsewhere.
-        ("late", "192.0.2.1", 29400, False),
+        ("node1", "192.0.2.1", 29400, False),
         ("node1", "late", 29400, False),
     ],
 )
@@ -433,7 +458,7 @@ def test_only_a_store_in_the_masters_place_needs_its_port(typed, host, port, is_
 def test_a_busy_port_of_a_master_with_a_late_name_is_no_error(caplog):
     with socket.create_server(("127.0.0.1", 0)) as other:
         port = other.getsockname()[1]
-        with watching_for_callers(Master.read(f"not-known-yet:{port}"), is_static_node_0=True):
+        with watching_for_callers(Master.read(f"not-known-yet:{port}"), may_listen_everywhere=True):
             assert not is_open(port)
     assert not caplog.messages
 

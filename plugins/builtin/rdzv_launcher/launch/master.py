@@ -130,12 +130,11 @@ class Master:
         return found
 
     def shares_port_with(self, store: Address) -> bool:
-        """Whether a store at that address may need the port that this machine would open for the master."""
+        """Whether a store at that address has the master's port, on the typed host or on this machine."""
         if store.port != self.port:
             return False
         stores_host = Master.read(str(store))
-        are_both_unknown = not self.addresses and not stores_host.addresses  # two late names may be of one pod
-        return stores_host.typed == self.typed or stores_host.is_this_machine or are_both_unknown
+        return stores_host.typed == self.typed or stores_host.is_this_machine
 
     @property
     def is_this_machine(self) -> bool:
@@ -232,14 +231,15 @@ def _addresses_without_bridges() -> list[str]:
 
 
 @contextmanager
-def watching_for_callers(master: Master, *, is_static_node_0: bool = False) -> Iterator[None]:
+def watching_for_callers(master: Master, *, may_listen_everywhere: bool = False) -> Iterator[None]:
     """If the master is this machine, listen at its port, and warn of a program that connects to it.
 
     Such a *caller* expects torch's TCPStore there, which ``RDZV_OVERRIDE`` has replaced.
+    With ``may_listen_everywhere``, a master whose name is not known yet counts as this machine.
     """
     with ExitStack() as stack:
         selector = stack.enter_context(selectors.DefaultSelector())
-        for listener in _open_listeners(master, is_static_node_0=is_static_node_0):
+        for listener in _open_listeners(master, may_listen_everywhere=may_listen_everywhere):
             stack.enter_context(listener)
             listener.setblocking(False)
             selector.register(listener, selectors.EVENT_READ, data=listener)
@@ -250,7 +250,7 @@ def watching_for_callers(master: Master, *, is_static_node_0: bool = False) -> I
         yield
 
 
-def _open_listeners(master: Master, *, is_static_node_0: bool) -> Iterator[socket.socket]:
+def _open_listeners(master: Master, *, may_listen_everywhere: bool) -> Iterator[socket.socket]:
     host = master.typed or "localhost"  # an empty host means localhost
     addresses = {*master.addresses, *_resolve(host)}
     for address in addresses:
@@ -258,7 +258,7 @@ def _open_listeners(master: Master, *, is_static_node_0: bool) -> Iterator[socke
             yield socket.create_server((address, master.port), family=_family_of(address))
 
     # DNS may learn a pod's name only after its start, and the other pods may wait for this port before they start.
-    if not addresses and is_static_node_0:
+    if not addresses and may_listen_everywhere:
         with suppress(OSError):  # the port is in use
             yield listen_everywhere(master.port)
 

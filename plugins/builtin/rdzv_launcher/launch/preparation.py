@@ -82,7 +82,10 @@ def _listen_at_master(handler: DynamicRendezvousHandler, override: Override, sta
     # With several nodes, the TCPStore of a round may be on any of them, so there is no relay. We only log a warning
     # if a program connects to the typed port.
     if handler.settings.max_nodes > 1:
-        stack.enter_context(watching_for_callers(override.master, is_static_node_0=override.is_static_node_0))
+        # A store behind a Service or a late name may be on this node too. So may a TCPStore that a worker opens.
+        job_may_need_port = any(store.port == override.master.port for store in stores) or not handler.use_agent_store
+        may_listen_everywhere = override.is_static_node_0 and not job_may_need_port
+        stack.enter_context(watching_for_callers(override.master, may_listen_everywhere=may_listen_everywhere))
         return None
 
     # If the workers do not use the agent's TCPStore, one of them opens its own, and may want the typed port for it.
