@@ -446,6 +446,7 @@ def test_a_late_master_leaves_its_port_to_the_job(stores_host, has_same_port, us
         ("node1", "NODE1", 29400, True),
         ("late", "me", 29400, True),
         ("late", "late", 6379, False),
+        ("late", "192.0.2.1", 29400, False),
         # Pods may wait for the master's port, which has the same default as that of a store elsewhere.
         ("node1", "192.0.2.1", 29400, False),
         ("node1", "late", 29400, False),
