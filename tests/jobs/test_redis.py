@@ -19,7 +19,7 @@ from rdzv_testing.proxy import FaultProxy
 
 from rdzv_core.command import main
 from tests.jobs.launcher import CONF, FEWER_AT_FIRST, TTL, MakeJob, Node
-from tests.jobs.queries import others, rounds, wait_for_world, with_rank
+from tests.jobs.queries import others, rounds, wait_for_log, wait_for_world, with_rank
 from tests.jobs.scenarios import three_at_work
 
 pytestmark = [pytest.mark.needs_torch, pytest.mark.slow, pytest.mark.timeout(240)]
@@ -214,6 +214,42 @@ def test_a_server_that_stands_still_for_longer_than_the_ttl_declares_nobody_dead
     assert rounds(job.nodes["spare"]) == []
     end.touch()
     job.expect_to_end_well()
+
+
+WAITS_TO_STORE_END = "The job has succeeded. Waiting up to 600 s"
+
+
+def test_a_spare_does_not_repeat_a_job_that_has_succeeded_during_an_outage(redis_job, server, end):
+    job = redis_job("1", worker="alone", arguments=[f"--until={end}"], conf={**CONF, "close_timeout": 600})
+    with FaultProxy(server.host, server.port) as way:
+        job.endpoint = way.endpoint
+        member = job.start("a")
+        wait_for_world(job, 1, "a")
+        spare = job.start("spare")
+        wait_for_log(job, spare, "is a spare")
+
+        way.die()
+        end.touch()
+        wait_for_log(job, member, WAITS_TO_STORE_END)
+        job.let_pass(TTL)
+        way.revive()
+        job.expect_to_end_well()
+    assert rounds(spare) == []
+
+
+@pytest.mark.parametrize("leave_notice", [0, 600])
+def test_sigterm_ends_the_wait_to_store_a_success_and_keeps_the_status(redis_job, server, end, leave_notice):
+    conf = {**CONF, "close_timeout": 600, "leave_notice": leave_notice}
+    job = redis_job("1", worker="alone", arguments=[f"--until={end}"], conf=conf)
+    member = job.start("a")
+    wait_for_world(job, 1, "a")
+    server.stop()
+    end.touch()
+    wait_for_log(job, member, WAITS_TO_STORE_END)
+
+    member.signal(signal.SIGTERM)
+    assert job.statuses() == {"a": 0}
+    assert "Succeeded after" in member.log().splitlines()[-1]
 
 
 @pytest.mark.parametrize("rank", [0, 1])

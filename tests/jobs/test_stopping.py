@@ -228,6 +228,49 @@ signal.signal(signal.SIGTERM, save); ready(); life or wait_for("never")
     assert KILLS not in first.log()
 
 
+SAVES_AFTER_ITS_STEP = """
+if life:
+    print("RESUMES FROM", sorted(path.name for path in Path().glob("shard-*")), flush=True)
+    sys.exit()
+signal.signal(signal.SIGTERM, lambda *_: Path(f"signalled-{rank}").touch())
+ready(); wait_for(f"signalled-{rank}"); wait_for(f"step-{rank}"); Path(f"shard-{rank}").touch()
+"""
+PEER_MAY_SAVE = "The workers of a node that leaves may still be saving"
+
+
+@pytest.mark.parametrize(("leaver", "conf", "status"), [(0, {}, 1), (1, {"fail_when_drained": True}, 143)])
+def test_all_ranks_save_after_one_nodes_sigterm_and_the_next_round_finds_that(run, leaver, conf, status):
+    job, *nodes = run(SAVES_AFTER_ITS_STEP, "1:2", conf={"kill_timeout": 0.1, **conf}, max_restarts=0)
+    leaving = nodes.pop(leaver)
+    (survivor,) = nodes
+    leaving.signal(signal.SIGTERM)
+    wait_for_log(job, survivor, PEER_MAY_SAVE)
+
+    (job.folder / f"step-{1 - leaver}").touch()
+    job.wait((job.folder / f"shard-{1 - leaver}").exists, "the survivor's shard")
+    job.let_pass(1)  # a next round that did not wait would begin now
+    (job.folder / f"step-{leaver}").touch()
+
+    assert job.statuses() == {leaving.name: status, survivor.name: 0}
+    assert "RESUMES FROM ['shard-0', 'shard-1']" in survivor.log()
+    assert KILLS not in survivor.log()
+
+
+@pytest.mark.parametrize("is_killed", [False, True], ids=["its worker ends", "it is killed"])
+def test_a_blocked_survivor_waits_only_while_the_workers_of_the_leaving_node_live(run, is_killed):
+    job, survivor, leaving = run(SAVES_AFTER_ITS_STEP, "1:2", conf={"kill_timeout": 0.1})
+    leaving.signal(signal.SIGTERM)
+    wait_for_log(job, survivor, PEER_MAY_SAVE)
+    if is_killed:
+        leaving.kill()
+    else:
+        (job.folder / "step-1").touch()
+
+    job.expect_to_end_well(survivor.name)
+    assert f"{KILLS} 0" in survivor.log()
+    assert "not ended 30 s after SIGTERM" not in survivor.log()
+
+
 def test_the_next_workers_start_when_the_whole_session_of_a_crashed_one_has_ended(run):
     program = """
 import fcntl

@@ -119,3 +119,41 @@ def test_a_shutdown_is_over_in_seconds_when_the_store_is_away(cluster: HandlerCl
     handler.next_rendezvous()
     cluster.store.cut()
     assert Waiting(handler.shutdown).result(within=SOON) is False
+
+
+# --- the store is away when the job succeeds -------------------------------------------------------------------
+
+WAITS = "for the backend to store that"
+GIVES_UP = "Stop any spare"
+
+
+@pytest.fixture
+def succeed(cluster: HandlerCluster, monkeypatch: pytest.MonkeyPatch):
+    """Let the only node of a job finish, and begin to leave. The store is cut before or after it has the end."""
+    monkeypatch.setattr(leaving, "SHUTDOWN_SECONDS", 0.1)
+
+    def start(close_timeout: float, *, is_end_stored: bool = False) -> Waiting:
+        launcher = torchrun_handler(cluster, 1, 1, stores=hash_stores(), close_timeout=close_timeout)
+        launcher.next_rendezvous()
+        handler = launcher._handler
+        if not is_end_stored:
+            cluster.store.cut()
+        handler.finish()
+        cluster.until("the end", lambda: handler.news.closed if is_end_stored else handler.outcome)
+        cluster.store.cut()
+        return Waiting(lambda: launcher._leaving.after_success("the workers have finished"))
+
+    return start
+
+
+def test_a_launcher_gives_the_end_up_after_close_timeout(succeed, caplog):
+    assert succeed(0.3).result(within=SOON) is False
+    assert WAITS in caplog.text
+    assert GIVES_UP in caplog.text
+
+
+def test_it_does_not_wait_for_a_store_that_has_gone_after_the_end(succeed, caplog):
+    """A node may host the store, and exit first."""
+    succeed(600.0, is_end_stored=True).result(within=SOON)
+    assert WAITS not in caplog.text
+    assert GIVES_UP not in caplog.text

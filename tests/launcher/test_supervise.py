@@ -103,6 +103,7 @@ CHANGES = st.fixed_dictionaries(
         "restarts_left": st.integers(0, 1),
         "sigterm_at": st.just(0.0),
         "notice_ends_at": st.floats(0, 100),
+        "is_peer_stopping": st.booleans(),
         "wrote_at": st.floats(0, 100),
         "store_error": st.just(NAMED["away"]),
         **dict.fromkeys(("gone", "is_planned", "has_notice", "has_ranks", "hosts_store"), st.booleans()),

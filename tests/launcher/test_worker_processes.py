@@ -15,7 +15,7 @@ from rdzv_testing.suite import eventually
 from rdzv_engine.for_launcher import News, Restart
 from rdzv_launcher.proc import processes
 from rdzv_launcher.rules.signs import NEVER
-from rdzv_launcher.rules.supervise import Limits, Rejoin, ReportEnd, Terminate, Work
+from rdzv_launcher.rules.supervise import Kill, Limits, Rejoin, ReportEnd, Terminate, Work
 from rdzv_launcher.sampling.sampler import WorkerSampler
 from rdzv_launcher.worker.board import Sigterm, find_board
 from tests.launcher.scenes import OPTIONS
@@ -284,6 +284,14 @@ def test_workers_that_exit_with_0_after_sigterm_are_reported_as_failed_and_resta
     assert "status 0 after SIGTERM" in handler.report_workers.call_args.args[0].failure.text
 
 
+def test_the_log_claims_no_kill_if_the_last_process_has_just_ended(launch, start_process, caplog):
+    node = launch(worker := start_process())
+    end(worker.pid)
+    supervision = Supervision(Mock(news=News()), Limits(), Mock(), None, lambda: None)
+    supervision._carry_out(Kill(after=0), node.workers)
+    assert "Killing" not in caplog.text
+
+
 def test_a_crash_is_reported_before_the_launcher_looks_for_saves(launch, start_process):
     node, handler = launch(crashes := start_process(), start_process()), Mock(news=News(), notice=None)
     supervision = Supervision(handler, Limits(), Mock(), Mock(samplers=node.samplers), lambda: None)
@@ -343,6 +351,19 @@ def test_each_process_gets_the_signal_of_the_launcher(launch, start_process, cap
     node.context._close(death_sig=signal.SIGHUP, timeout=60)
     assert not any(map(processes.is_alive, (worker.process.pid, worker.pid, child)))
     assert "Killing" not in caplog.text
+
+
+def test_the_node_leaves_when_its_workers_have_ended_also_if_it_asks_later(launch, start_process):
+    node = launch(worker := start_process())
+    was_alive = []
+
+    def leave():
+        was_alive.append(processes.is_alive(worker.pid))
+
+    node.workers.call_when_closed(leave)
+    node.context.close()
+    node.workers.call_when_closed(leave)  # as after SIGUSR1
+    assert was_alive == [False, False]
 
 
 def test_also_if_the_wrapper_had_ended_before_the_launcher_first_looked(launch, start_process):

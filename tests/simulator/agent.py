@@ -18,6 +18,7 @@ from rdzv_engine.node.orders import (
     Finish,
     Join,
     Joined,
+    LeaveLater,
     WorkersEnded,
     WorkersSaved,
     WorkersStalled,
@@ -473,15 +474,24 @@ class Agent:
         self.node.post(LeaveOrder(reason, LEAVE_SECONDS, kind))
 
     def leave(self, reason: str) -> None:
-        """SIGTERM: withdraw at once; the workers are stopped a moment later."""
+        """SIGTERM without ``leave_notice``: the node counts as lost at once, and withdraws after its workers."""
         if self.state in ("leaving", "gone"):
             return
         self.outcome = self.outcome or reason
         self.could_close = False
         self.was_preempted = True
         self._note_own_loss()
-        self._leave(reason, "preempted")
-        self.world.agenda.after(self.world.chance.uniform(0.0, 0.5), self._stop_workers)
+
+        seconds = self.world.chance.uniform(0.0, max(0.5, self.world.plan.slow_stop))
+        self.world.agenda.after(seconds, self._stop_workers)
+        if not self._is_supervised or self._notice_ends_at < math.inf:
+            self._leave(reason, "preempted")
+            return
+
+        leave = LeaveOrder(reason, LEAVE_SECONDS, "preempted")
+        self._enter("leaving")
+        self.node.post(LeaveLater(leave, self._limits.shutdown_timeout))
+        self.world.agenda.after(seconds, self.node.happen, self.node.post, leave)
 
     def session_ended(self) -> None:
         """The session is over, and with it the process."""
