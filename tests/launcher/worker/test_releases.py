@@ -1,0 +1,57 @@
+"""What a callback learns of another worker from the counts in their store. ``test_shards.py`` has real old ones."""
+
+from __future__ import annotations
+
+import itertools
+from unittest import mock
+
+import pytest
+
+pytestmark = pytest.mark.needs_torch
+
+# What each release adds to which key, in a job of two workers.
+COUNTS = {
+    "no callback": {},
+    "0.1.14": {"": 1},
+    "0.1.15": {"/finish": 1, "": 1},
+    "0.1.16": {"/0.1.16": 1, "": 3},
+    "0.1.17": {"/0.1.17": 1, "/0.1.16": 1, "": 3},
+}
+
+
+@pytest.fixture
+def all_reduce():
+    with mock.patch("torch.distributed.all_reduce") as all_reduce:
+        yield all_reduce
+
+
+def begin_second_step_beside(other: str) -> None:
+    import torch
+
+    from rdzv_launcher.worker import training
+
+    store = torch.distributed.HashStore()
+    for suffix, count in COUNTS[other].items():
+        store.add(f"rdzv/callbacks/0{suffix}", count)
+
+    with (
+        mock.patch.multiple(training, _store=lambda: store, _has_peers=lambda: True, _trainings=itertools.count()),
+        mock.patch.multiple(torch.distributed, get_world_size=lambda: 2, get_rank=lambda: 1),
+    ):
+        loop = training.Training(pause=60, notice_every=1)
+        loop.prepare()
+        loop.step(1)
+        loop.begin_forward(1, torch.device("cpu"))
+
+
+@pytest.mark.parametrize("other", ["0.1.14", "0.1.15", "0.1.16"])
+def test_an_older_callback_is_refused_before_any_collective(all_reduce, other):
+    with pytest.raises(RuntimeError, match=r"rank 1 .* another worker has 0\.1\.16 or before\. Upgrade"):
+        begin_second_step_beside(other)
+    assert not all_reduce.called
+
+
+@pytest.mark.parametrize(("other", "all_reduces"), [("0.1.17", 1), ("no callback", 0)])
+def test_the_last_release_and_a_worker_without_a_callback_are_accepted(all_reduce, other, all_reduces):
+    begin_second_step_beside(other)
+    assert all_reduce.call_count == all_reduces
