@@ -61,6 +61,7 @@ __all__ = [
     "StartedOver",
     "StoreBack",
     "StoreLost",
+    "StoreUnreadable",
     "TrainingChanged",
     "fan_out",
     "log_events",

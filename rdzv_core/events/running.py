@@ -233,6 +233,20 @@ class StoreBack(Event):
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
+class StoreUnreadable(Event):
+    """The store answers, but this member cannot read or use its data. Sent once in a round."""
+
+    level = logging.WARNING
+    template = (
+        "This node cannot use the data in the {backend} backend; its workers keep running, but may miss a restart: "
+        "{error}"
+    )
+
+    error: str
+    """What is wrong with the data."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
 class NewsRelayed(Event):
     """This node cannot reach the store, and another has told it that its round or its job ends."""
 

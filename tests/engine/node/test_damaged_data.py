@@ -14,6 +14,7 @@ from rdzv_core.events import (
     NodeSuperseded,
     RecordIgnored,
     RoundGivenUp,
+    StoreUnreadable,
 )
 from rdzv_engine.machine.record import Claim, Record
 from rdzv_engine.node.orders import (
@@ -162,6 +163,37 @@ def test_an_unreadable_register_fails_each_call(cluster: SessionCluster):
     cluster.advance(3.0)
     assert a.session.has_withdrawn
     assert a.over
+
+
+@pytest.mark.parametrize("pushes", [True, False])
+def test_each_member_warns_of_an_unreadable_register_once_in_a_round(cluster: SessionCluster, pushes: bool):
+    nodes = in_a_round(cluster, "a", "b")
+    cluster.pushes = pushes
+    for number in (1, 2):
+        assert cluster.register.round == number
+        readable = cluster.store.peek(RUN)
+        cluster.store.poke(RUN, b"not ours")
+        cluster.advance(200.0)
+        for node in nodes:
+            warnings = [event for event in node.events if isinstance(event, StoreUnreadable)]
+            assert len(warnings) == number
+            assert "register in the backend cannot be read" in warnings[-1].log_line
+            assert node.session.follower.waiting == 0, "its workers go on"
+
+        cluster.store.poke(RUN, readable)
+        cluster.advance(10.0)
+        for node in nodes:
+            node.join()
+        cluster.advance(30.0)
+
+
+def test_a_new_node_gets_an_error_for_an_unreadable_register_and_no_warning(cluster: SessionCluster):
+    cluster.store.poke(RUN, b"not ours")
+    node = cluster.node("a")
+    joined = node.join()
+    cluster.advance(10.0)
+    assert isinstance(joined.exception(0), RendezvousStateError)
+    assert not any(isinstance(event, StoreUnreadable) for event in node.events)
 
 
 def test_a_node_that_closes_an_old_round_after_a_loss_of_data_does_not_end_the_newer_one(cluster: SessionCluster):
