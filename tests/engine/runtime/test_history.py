@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import threading
+from unittest.mock import Mock
 
 import pytest
 from rdzv_testing.conformance import Waiting, eventually
@@ -153,3 +154,23 @@ def test_a_sign_of_life_replaces_the_one_before(backend: MemoryBackend, monkeypa
     history(NodeLeft(**ABOUT, reason="SIGTERM"))
     history.close()
     assert [b"SIGTERM" in entry for entry in backend.history()] == [False, False, True]
+
+
+@pytest.mark.parametrize("broken", ["remember", "history", "replace_entry", "origin"])
+def test_the_writer_outlives_a_stray_exception_and_warns_once(backend: MemoryBackend, monkeypatch, caplog, broken: str):
+    monkeypatch.setattr("rdzv_engine.history.witness.SHORTEST_PAUSE", 0.01)
+    failing = Mock(side_effect=OSError("The disk is gone."))
+    history = History(backend, 600.0, origin=failing if broken == "origin" else str)
+
+    with monkeypatch.context() as patch:
+        if broken != "origin":
+            patch.setattr(backend, broken, failing)
+        history(completed(0))
+        history(JoinVetoed(**ABOUT, reason="it is unfit"))
+        history(JoinVetoed(**ABOUT, reason="it is still unfit"))
+        eventually("the writer has tried again", lambda: failing.call_count >= 2)
+
+    history(CLOSED)
+    history.close()
+    assert CLOSED in read_history(backend)
+    assert caplog.text.count("OSError: The disk is gone.") == 1
