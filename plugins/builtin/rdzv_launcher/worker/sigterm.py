@@ -53,10 +53,17 @@ def defer_sigterm(board: Board, is_released: Callable[[], bool] = lambda: False)
     threading.Thread(target=_deliver, args=(board, reader, is_released), name="rdzv-sigterm", daemon=True).start()
 
 
+def defer_after_handler() -> None:
+    """Defer SIGTERM if a trainer has removed its handler, which had kept :func:`defer_sigterm` from acting."""
+    board = find_board()  # a new object, for which defer_sigterm() has no cached result
+    if board is not None:
+        defer_sigterm(board)
+
+
 def withhold_from_handler() -> None:
     """Wrap the present handler of SIGTERM, so that it is not called for a signal that is a notice.
 
-    The handler of a trainer would stop the training without saving.
+    The handler of a trainer would stop the training before our callback has saved.
     """
     board = find_board()
     handler = signal.getsignal(signal.SIGTERM)
