@@ -6,6 +6,7 @@ tests/dist installs it into a fresh environment, and runs a job.
 from __future__ import annotations
 
 import re
+import shutil
 import subprocess
 import sys
 from pathlib import Path
@@ -171,3 +172,14 @@ def test_nothing_is_overwritten(tmp_path: Path, capsys: pytest.CaptureFixture[st
     assert main(["new-backend", "my-store", str(tmp_path)]) == 1
     assert f"The file {tmp_path}/pyproject.toml exists, so nothing was written" in capsys.readouterr().err
     assert [path.name for path in tmp_path.iterdir()] == ["pyproject.toml"]
+
+
+def test_a_backend_in_the_clone_gets_neither_our_pytest_settings_nor_our_conftest(tmp_path: Path):
+    shutil.copy(ROOT / "pyproject.toml", tmp_path)
+    (tmp_path / "conftest.py").write_text("raise SystemExit('This is the conftest of the clone.')")
+    project = tmp_path / "rdzv-mystore"
+    assert main(["new-backend", "mystore", str(project)]) == 0
+
+    done = run(project, "-m", "pytest", "--collect-only")
+    assert done.returncode == 0, done.stdout + done.stderr
+    assert f"rootdir: {project}\n" in done.stdout
