@@ -15,7 +15,7 @@ jobs:
 
   # Most torchrun jobs are among the slow tests, which no push runs.
   slow-tests:
-    runs-on: ubuntu-latest
+    runs-on: ubuntu-24.04
     timeout-minutes: 90
     strategy:
       fail-fast: false
@@ -31,12 +31,12 @@ jobs:
       - uses: actions/setup-python@v6
         with:
           python-version: "3.11"
-      # As root, for the jobs in network namespaces. The image has the conda that installs further servers.
+      # As root, for the jobs in network namespaces. Further servers need conda, which images after 24.04 lack.
       - run: sudo git config --system --add safe.directory "$GITHUB_WORKSPACE"
       - run: sudo env "PATH=$PATH:$CONDA/bin" make ${{ matrix.verb }} PYTHON=python TORCH=yes ARGS=--require-needs
 
   build:
-    runs-on: ubuntu-latest
+    runs-on: ubuntu-24.04
     permissions:
       contents: read
     outputs:
@@ -58,7 +58,7 @@ jobs:
             projects="$projects,\"${folder##*/}\""
           done
           echo "projects=[${projects#,}]" >>"$GITHUB_OUTPUT"
-      - uses: actions/upload-artifact@v5
+      - uses: actions/upload-artifact@v6
         with:
           name: dist
           path: dist/
@@ -66,7 +66,7 @@ jobs:
   # Only this job can publish, and it runs no code of the project.
   publish:
     needs: [tests, slow-tests, build]
-    runs-on: ubuntu-latest
+    runs-on: ubuntu-24.04
     strategy:
       fail-fast: false
       matrix:
@@ -75,7 +75,7 @@ jobs:
     permissions:
       id-token: write # the index trusts this workflow's identity, so no secret is stored
     steps:
-      - uses: actions/download-artifact@v6
+      - uses: actions/download-artifact@v7
         with:
           name: dist
           path: all/

@@ -31,6 +31,25 @@ def test_a_pull_request_runs_the_slow_tests_as_root():
     assert re.match("sudo .* make test-all ", job["steps"][-1]["run"])
 
 
+FIRST_ON_NODE_24 = {
+    "checkout": 5,
+    "deploy-pages": 5,
+    "download-artifact": 7,
+    "setup-python": 6,
+    "upload-artifact": 6,
+    "upload-pages-artifact": 5,
+}
+"""The first major version of each action that does not need Node 20."""
+
+
+@pytest.mark.parametrize("workflow", sorted(ROOT.glob(".github/workflows/*.yml")), ids=lambda path: path.name)
+def test_a_workflow_needs_nothing_that_github_has_removed(workflow: Path):
+    text = workflow.read_text()
+    assert set(re.findall(r"runs-on: (ubuntu\S+)", text)) == {"ubuntu-24.04"}, "later images have no conda"
+    for action, major in re.findall(r"uses: actions/(\S+)@v(\d+)", text):
+        assert int(major) >= FIRST_ON_NODE_24[action], action
+
+
 def plan(target: str) -> str:
     """Return the commands that a target would run."""
     return subprocess.check_output(["make", "--dry-run", target], cwd=ROOT, text=True)
