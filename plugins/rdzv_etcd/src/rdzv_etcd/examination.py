@@ -19,7 +19,11 @@ _FAULTS = {
     "block at the 251st watch with TLS": ((3, 4, 20), (3, 5, 5)),
     "crash when a read times out on a slow disk": ((3, 4, 23), (3, 5, 7)),
     "revoke the leases of live nodes when its leader stalls": ((3, 4, 31), (3, 5, 13)),
+    "show the keys of other users in a watch": ((3, 5, 33), (3, 6, 14), (3, 7, 1)),  # GHSA-xg4h-6gfc-h4m8
 }
+
+_UPGRADE = "Install at least etcd 3.5.33, 3.6.14 or 3.7.1, depending on the series"
+"""These releases have none of the faults above."""
 
 
 def examine(gateway: Gateway, target: Target) -> Iterator[Finding]:
@@ -57,7 +61,7 @@ def examine_leases(target: Target, gateway: Gateway | None = None) -> Iterator[F
         level="warning",
         check="leases",
         text="Everybody who reaches etcd can renew the leases of your nodes, and so make a dead one look alive.",
-        advice="Install etcd 3.4.42, 3.5.28, 3.6.9 or newer. Or start it with --client-cert-auth, and set ssl_cert.",
+        advice=f"{_UPGRADE}. Or start it with --client-cert-auth, and set ssl_cert.",
     )
 
 
@@ -100,7 +104,7 @@ def _examine_server(gateway: Gateway) -> Finding:
 
     faults = [fault for fault, fixes in _FAULTS.items() if _has_fault(version, fixes)]
     if faults:
-        advice = f"Install etcd 3.5.28 or newer, or 3.4.42 or newer: this version can {'; '.join(faults)}."
+        advice = f"{_UPGRADE}: this version can {'; '.join(faults)}."
         return Finding(level="warning", check="server", text=text, advice=advice)
     return Finding(level="ok", check="server", text=text)
 
