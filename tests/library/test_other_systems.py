@@ -66,6 +66,52 @@ def test_on_windows_each_way_to_a_handler_gives_one_clear_error(program: str):
     assert "RendezvousError: The backends of rdzv-core do not run on Windows" in stderr.splitlines()[-1]
 
 
+def test_on_windows_each_of_our_backends_is_refused():
+    done = run_as_on_windows("""
+for name in ("c10d", "static", "etcd", "etcd-v2", "etcd-v3", "folder", "k8s", "redis"):
+    params.backend = name
+    try:
+        rdzv_core.get_rendezvous_handler(params)
+    except rdzv_core.RendezvousError as error:
+        print(error)
+""")
+    assert done.stdout.count("do not run on Windows") == 8, done.stderr
+
+
+PORTABLE_PLUGIN = {
+    "portable-1.dist-info/METADATA": "Name: portable\nVersion: 1",
+    "portable-1.dist-info/entry_points.txt": """
+[rdzv_core.backends]
+plain = portable.creators:create
+lazy = portable:create
+""",
+    "portable/__init__.py": """
+def __getattr__(name):
+    from rdzv_core.kit.lazy import load
+    return load(globals(), name, {"create": "creators"})
+""",
+    "portable/creators.py": """
+from types import SimpleNamespace
+def create(params):
+    return SimpleNamespace(get_backend=lambda: params.backend)
+""",
+}
+
+
+def test_on_windows_a_plugin_with_its_own_handler_works(tmp_path, monkeypatch):
+    for name, text in PORTABLE_PLUGIN.items():
+        (tmp_path / name).parent.mkdir(exist_ok=True)
+        (tmp_path / name).write_text(text)
+    monkeypatch.setenv("PYTHONPATH", str(tmp_path))
+
+    done = run_as_on_windows("""
+for name in ("lazy", "plain"):
+    params.backend = name
+    print(rdzv_core.get_rendezvous_handler(params).get_backend())
+""")
+    assert (done.stdout, done.stderr) == ("lazy\nplain\n", "")
+
+
 def test_on_windows_a_script_can_call_the_worker_module():
     done = run_as_on_windows("from rdzv_core import worker; worker.progress(1); print(worker.notice())")
     assert (done.stdout, done.stderr) == ("None\n", "")
