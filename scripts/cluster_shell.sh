@@ -20,7 +20,8 @@ git add --all
 if [ -z "${PYTHON:-}" ] && /usr/bin/python3.11 -c 'import ensurepip' 2>/dev/null; then
     export PYTHON=/usr/bin/python3.11 # the one on PATH may be in root's home
 fi
-make venv servers "$@" # now, because the proxy below leads nowhere
+# Install now, because the proxy below leads nowhere. With hard links, chown would also give uv's cache away.
+UV_LINK_MODE=copy make venv servers "$@"
 
 as_user=
 if [ "$(id -u)" = 0 ]; then
