@@ -43,6 +43,15 @@ def test_the_torchrun_of_this_python_is_not_started(put_on_path, backend, name):
     assert found.text.endswith(f"knows --rdzv-backend={name}.")
 
 
+@pytest.mark.parametrize("quote", ["", '"', "'"])
+@pytest.mark.parametrize(("python", "is_ours"), [(sys.executable, True), (f"{sys.executable}3.99", False)])
+def test_a_script_whose_shell_starts_python_is_recognised(put_on_path, tmp_path, quote, python, is_ours):
+    """pip and uv write one if the path is long, or has a blank."""
+    start = f"""#!/bin/sh\n'''exec' {quote}{python}{quote} "$0" "$@"\n' '''\n"""
+    put_on_path(f"{start}from torch.distributed.run import main\n")
+    assert torchrun._runs_in_this_python(str(tmp_path / "torchrun")) == is_ours
+
+
 @pytest.mark.slow
 def test_a_wrapper_is_asked_whatever_the_variables_of_the_job_say(put_on_path, monkeypatch):
     put_on_path(f'#!/bin/sh\nexec {WORKS} "$@"\n')
