@@ -18,7 +18,6 @@ def test_the_command_torchrun_replaces_a_killed_node(job_over_any_store, end):
     replace_a_killed_node(job_over_any_store, end, fork_server=None, worker="alone")
 
 
-@pytest.mark.xdist_group("forks")  # one process pays for the fork server
 @pytest.mark.parametrize("job_over_any_store", ["etcd-v3", "rdzv-c10d"], indirect=True)
 def test_a_killed_node_is_replaced_and_the_job_ends_well(job_over_any_store, end):
     replace_a_killed_node(job_over_any_store, end, worker="alone")

@@ -9,7 +9,7 @@ import pytest
 from rdzv_core.command import main
 from tests.jobs.queries import wait_for_world
 
-pytestmark = [pytest.mark.needs_torch, pytest.mark.xdist_group("forks")]
+pytestmark = pytest.mark.needs_torch
 
 
 def test_a_signed_job_loses_its_first_node_and_the_commands_work(make_job, tmp_path, end, monkeypatch, capsys):
