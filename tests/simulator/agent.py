@@ -484,7 +484,10 @@ class Agent:
 
         seconds = self.world.chance.uniform(0.0, max(0.5, self.world.plan.slow_stop))
         self.world.agenda.after(seconds, self._stop_workers)
-        if not self._is_supervised or self._notice_ends_at < math.inf:
+
+        # A launcher that does not know the processes of its workers withdraws at once, and so does one with a notice.
+        knows_workers = self._is_supervised and self.world.chance.random() < 0.5
+        if not knows_workers or self._notice_ends_at < math.inf:
             self._leave(reason, "preempted")
             return
 
