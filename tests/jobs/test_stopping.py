@@ -245,6 +245,9 @@ def test_all_ranks_save_after_one_nodes_sigterm_and_the_next_round_finds_that(ru
     (survivor,) = nodes
     leaving.signal(signal.SIGTERM)
     wait_for_log(job, survivor, PEER_MAY_SAVE)
+    if status == 1:  # the launcher ends as torch's does, which outlives a second signal
+        job.let_pass(1)
+        leaving.signal(signal.SIGTERM)
 
     (job.folder / f"step-{1 - leaver}").touch()
     job.wait((job.folder / f"shard-{1 - leaver}").exists, "the survivor's shard")

@@ -116,13 +116,22 @@ def test_after_a_signal_to_save_the_node_stays_until_the_others_have_it_too(leav
     assert leaves.reasons == ["its launcher got SIGUSR1"]
 
 
-def test_a_sigterm_that_comes_twice_at_once_does_not_end_the_notice(cluster: HandlerCluster, monkeypatch):
-    times = [0.0, 0.002, 5.0]
-    handler = TorchrunHandler(cluster.node(1, 1, leave_notice=60).handler, "redis", clock=lambda: times.pop(0))
+@pytest.mark.usefixtures("leaves")  # it restores the handlers
+@pytest.mark.parametrize("options", [{}, {"fail_when_drained": True}, {"leave_notice": 60}], ids=str)
+def test_a_sigterm_that_comes_twice_at_once_counts_once(cluster: HandlerCluster, monkeypatch, clock: Mock, options):
+    handler = TorchrunHandler(cluster.node(1, 1, **options).handler, "redis")
     monkeypatch.setattr(type(handler._rounds), "state_of_workers", "HEALTHY")
-    assert [handler._take_sigterm() for _ in range(2)] == [True, True]
-    with pytest.raises(SignalException):
-        handler._take_sigterm()
+    as_torch_installs_them()
+    handler._signals.wrap()
+
+    raised_at = []
+    for now in (0.0, 0.002, 5.0):
+        clock.return_value = now
+        try:
+            kill(signal.SIGTERM)
+        except SignalException:
+            raised_at.append(now)
+    assert raised_at == ([5.0] if "leave_notice" in options else [0.0, 5.0])
 
 
 def test_torchs_handlers_are_wrapped_once_and_anew_when_they_are_installed_anew(leaves: LeaveRecorder):
