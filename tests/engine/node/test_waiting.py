@@ -20,6 +20,8 @@ from rdzv_engine.machine.record import Record
 from rdzv_engine.machine.rules import Policy
 from rdzv_engine.node.orders import (
     Abandon,
+    Leave,
+    LeaveLater,
 )
 from rdzv_engine.wire import encode_record
 from tests.engine.node.sessions import SessionCluster, in_a_round
@@ -36,6 +38,21 @@ def test_a_node_that_waits_says_for_whom_after_a_second_and_then_each_minute(clu
         (("host-a", "host-b"), 239),
     ]
     assert [(event.here, event.present) for event in told[1]] == [(2, ()), (2, ())], "only the leader has their names"
+
+
+def test_a_node_says_that_it_waits_for_a_stopping_leader_and_then_for_its_replacement(cluster: SessionCluster):
+    leader, member = cluster.node("a", 2, 2), cluster.node("b", 2, 2)
+    leader.join()
+    member.join()
+    cluster.advance(2.0)
+
+    leader.tell(LeaveLater(Leave("its launcher got SIGTERM", 2.0, "preempted"), seconds=10.0))
+    member.join(timeout=300.0)
+    cluster.advance(13.0)
+
+    first, second = (event.log_line for event in member.events if isinstance(event, RoundAwaited))
+    assert "waits for the workers of a node that leaves" in first
+    assert "A lost node needs a replacement" in second
 
 
 def last_calls(node) -> list[tuple[int, int | None]]:

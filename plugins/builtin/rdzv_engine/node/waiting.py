@@ -53,7 +53,8 @@ class WaitReports:
         """When :meth:`report` has something to say."""
         self._had_loss = False
         self._was_last_call = False
-        """These two keep what :meth:`report` found the previous time, so that it notices a change."""
+        self._was_peer_stopping = False
+        """These three keep what :meth:`report` found the previous time, so that it notices a change."""
 
     def report(self) -> Steps[None]:
         """Say what this node waits for: after a second, again after a loss or in the last call, and each minute."""
@@ -83,7 +84,7 @@ class WaitReports:
             yield from self._report_round(time_left=stage.join.due(now) - now)
 
     def _note_changes(self, now: float) -> bool:
-        """Note a new loss of a member, or a new last call. Return whether to report ``FIRST_REPORT`` from now."""
+        """Note a new reason for the wait. Return whether to report ``FIRST_REPORT`` from now."""
         has_loss = self._has_loss
         is_new_loss = has_loss and not self._had_loss
         self._had_loss = has_loss
@@ -92,8 +93,11 @@ class WaitReports:
         is_new_last_call = is_last_call and not self._was_last_call
         self._was_last_call = is_last_call
 
+        has_peer_gone = self._was_peer_stopping and not self._is_peer_stopping  # until now, the store has counted it
+        self._was_peer_stopping = self._is_peer_stopping
+
         # A loss starts the report's timer anew, as a new wait does, even if a report is nearly due.
-        if is_new_loss:
+        if is_new_loss or has_peer_gone:
             return True
 
         # A last call never puts a report off: a report that is nearly due tells of the last call anyway.
@@ -113,6 +117,11 @@ class WaitReports:
         """The last round that this node was in has lost a member."""
         register = self._replica.stored
         return register is not None and register.lost > 0 and register.round_id == self._follower.stage.last_round_id
+
+    @property
+    def _is_peer_stopping(self) -> bool:
+        register = self._replica.stored
+        return register is not None and register.stopping
 
     @property
     def _last_call_until(self) -> float | None:
@@ -168,6 +177,7 @@ class WaitReports:
             patience=time_left,  # until the join times out
             after_loss=self._has_loss,
             last_call=self._last_call(node_count),
+            is_peer_stopping=self._is_peer_stopping,
         )
 
     def _report_finish(self) -> Steps[None]:
