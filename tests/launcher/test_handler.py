@@ -3,11 +3,15 @@
 from __future__ import annotations
 
 import importlib.util
+import logging
 import signal
+from unittest.mock import Mock
 
 import pytest
 from rdzv_testing.suite import Waiting
 
+from rdzv_core.api import Observers
+from rdzv_launcher.log import log_of
 from tests.engine.runtime.handlers import SOON, HandlerCluster
 from tests.launcher.parts import hash_stores, torchrun_handler
 
@@ -119,6 +123,20 @@ def test_a_shutdown_is_over_in_seconds_when_the_store_is_away(cluster: HandlerCl
     handler.next_rendezvous()
     cluster.store.cut()
     assert Waiting(handler.shutdown).result(within=SOON) is False
+
+
+def test_after_a_signal_the_last_line_comes_before_torchs_traceback(cluster: HandlerCluster, monkeypatch, caplog):
+    monkeypatch.setattr(leaving, "SHUTDOWN_SECONDS", SOON)
+    caplog.set_level(logging.INFO, "rdzv_core")
+    launcher = torchrun_handler(cluster, 1, 1, stores=hash_stores())
+    launcher._handler.observe(Observers(events=log_of(launcher._handler)))
+    launcher.next_rendezvous()
+    rounds = Mock(agent=None)
+
+    leaving.leave_at_signal(launcher._handler, rounds, "its launcher got SIGTERM", "preempted")
+    (when_workers_have_ended,) = rounds.current.workers.call_when_closed.call_args.args
+    when_workers_have_ended()
+    assert "This node leaves the run: its launcher got SIGTERM." in caplog.text
 
 
 # --- the store is away when the job succeeds -------------------------------------------------------------------

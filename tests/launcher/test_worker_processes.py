@@ -353,17 +353,17 @@ def test_each_process_gets_the_signal_of_the_launcher(launch, start_process, cap
     assert "Killing" not in caplog.text
 
 
-def test_the_node_leaves_when_its_workers_have_ended_also_if_it_asks_later(launch, start_process):
+def test_the_node_leaves_when_its_workers_have_ended_and_learns_if_it_asks_too_late(launch, start_process):
     node = launch(worker := start_process())
     was_alive = []
 
     def leave():
         was_alive.append(processes.is_alive(worker.pid))
 
-    node.workers.call_when_closed(leave)
+    assert node.workers.call_when_closed(leave)
     node.context.close()
-    node.workers.call_when_closed(leave)  # as after SIGUSR1
-    assert was_alive == [False, False]
+    assert was_alive == [False]
+    assert not node.workers.call_when_closed(leave)  # as after SIGUSR1
 
 
 def test_also_if_the_wrapper_had_ended_before_the_launcher_first_looked(launch, start_process):
