@@ -245,7 +245,7 @@ def test_all_ranks_save_after_one_nodes_sigterm_and_the_next_round_finds_that(ru
     (survivor,) = nodes
     leaving.signal(signal.SIGTERM)
     wait_for_log(job, survivor, PEER_MAY_SAVE)
-    if status == 1:  # the launcher ends as torch's does, which outlives a second signal
+    if status == 1:  # with fail_when_drained, a second SIGTERM would end the launcher, and cut the save off
         job.let_pass(1)
         leaving.signal(signal.SIGTERM)
 

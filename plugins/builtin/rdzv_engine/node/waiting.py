@@ -93,7 +93,8 @@ class WaitReports:
         is_new_last_call = is_last_call and not self._was_last_call
         self._was_last_call = is_last_call
 
-        has_peer_gone = self._was_peer_stopping and not self._is_peer_stopping  # until now, the store has counted it
+        # The store counts a stopping member as present. Only when it has gone does the count show a missing node.
+        has_peer_gone = self._was_peer_stopping and not self._is_peer_stopping
         self._was_peer_stopping = self._is_peer_stopping
 
         # A loss starts the report's timer anew, as a new wait does, even if a report is nearly due.
