@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import replace
+from itertools import product
 
 import pytest
 
@@ -10,7 +11,7 @@ from rdzv_engine.machine.bad_nodes import cause_of_end
 from rdzv_engine.machine.causes import failure_cause, stall_cause
 from rdzv_engine.machine.record import Record
 from rdzv_engine.machine.register import Register
-from rdzv_engine.machine.report import Evidence, Place, Stall
+from rdzv_engine.machine.report import Evidence, Place, Stall, abridged
 from rdzv_engine.machine.rules import Policy, Rules
 from rdzv_engine.machine.view import View
 from rdzv_engine.wire import read_failure
@@ -87,6 +88,10 @@ def test_the_first_host_to_meet_a_fault_of_most_is_not_blamed(error, checks, hos
         ("WAITED ABORTED", "", "h1 aborted"),
         ("WAITED UNEXPLAINED", "", "h1 failed first"),
         ("WAITED OWN_ERROR", "h1", "h1 failed"),
+        ("UNEXPLAINED ABORTED", "", "h1 aborted: any; the workers on h0 failed: any; either may be the cause"),
+        ("ABORTED UNEXPLAINED", "", "h0 aborted: any; the workers on h1 failed: any; either may be the cause"),
+        ("HIDDEN ABORTED ABORTED", "", "h1 and 1 more aborted"),
+        ("ABORTED OWN_ERROR", "h1", "h1 failed"),
         ("OUT_OF_MEMORY -", "", "h0 ran out of memory"),
         ("OWN_ERROR OUT_OF_MEMORY - - -", "", "h1 ran out of memory"),
         ("PROGRAM UNEXPLAINED", "", "h0 failed with an error of the program"),
@@ -105,8 +110,63 @@ def test_without_a_recorded_error_the_first_to_fail_is_named_and_not_blamed():
     first, second = members([{"failure": BARE, "evidence": Evidence.UNEXPLAINED}] * 2)
     cause = failure_cause([second, replace(first, addr="h9")], 1)
     assert cause.reason.startswith("the workers on h9 failed first")
-    assert "the log of that node has the traceback" in cause.reason
+    assert "the log of that node has the error" in cause.reason
     assert cause.node is None
+
+
+def test_no_order_is_claimed_for_exits_in_the_same_moment():
+    first, second, late = members([{"failure": BARE, "evidence": Evidence.UNEXPLAINED}] * 3)
+    second = replace(second, report=replace(second.report, lasted=0.1))
+    assert failure_cause([first, second, late], 1).reason.startswith("the workers on h0 and 1 more failed together")
+
+
+def failing(kinds: list[str]) -> list[Record]:
+    """Each kind is ``EVIDENCE``, ``EVIDENCE/APPARENT``, or ``-`` for a member that has not failed."""
+
+    def report(rank: int, evidence: str, apparent: str = "") -> dict:
+        shown = Evidence[apparent] if apparent else None
+        return {"failure": f"rank {rank}", "symptom": "status", "evidence": Evidence[evidence], "apparent": shown}
+
+    return members({} if kind == "-" else report(rank, *kind.split("/")) for rank, kind in enumerate(kinds))
+
+
+@pytest.mark.parametrize(
+    ("kinds", "host", "words"),
+    [
+        ("UNEXPLAINED/LOST_PEER UNEXPLAINED/OWN_ERROR", "", "h1 failed: rank 1"),
+        ("UNEXPLAINED/LOST_PEER UNEXPLAINED", "", "h1 failed: rank 1"),  # sys.exit(1) after a NaN
+        ("UNEXPLAINED UNEXPLAINED/OWN_ERROR", "", "h1 failed: rank 1"),  # beside an older node
+        ("ABORTED UNEXPLAINED/OWN_ERROR", "", "h1 failed: rank 1"),  # NCCL's watchdog has aborted the waiter
+        ("- UNEXPLAINED/LOST_PEER", "h1", "h1 lost a peer: rank 1"),
+        ("- UNEXPLAINED/OUT_OF_MEMORY", "h1", "h1 ran out of memory: rank 1"),
+        ("OWN_ERROR UNEXPLAINED/CARD_FAULT", "h0", "h0 failed: rank 0; the workers on h1 failed: rank 1"),
+    ],
+)
+def test_the_default_hooks_choose_the_words(kinds, host, words):
+    cause = failure_cause(failing(kinds.split()), 1)
+    assert (cause.host, cause.reason) == (host, f"the workers on {words}")
+
+
+def test_the_default_hooks_change_no_verdict():
+    def verdict(*kinds: str) -> tuple:
+        cause = failure_cause(failing([*kinds]), 1)
+        return cause.host, cause.symptom, cause.suspects, cause.is_card_fault
+
+    for first, second, shown in product(Evidence.__members__, repeat=3):
+        assert verdict(first, f"{second}/{shown}", "-") == verdict(first, second, "-")
+        assert verdict(first, second, f"LOST_PEER/{shown}") == verdict(first, second, "-")  # it has not exited yet
+
+
+@pytest.mark.parametrize(
+    ("text", "size", "kept"),
+    [
+        ("add `import rdzv_core.worker`", 29, "add `import rdzv_core.worker`"),
+        ("add `import rdzv_core.worker`", 28, "add `import ..."),
+        ("no " + "/path" * 9, 37, "no " + "/path" * 6 + "..."),
+    ],
+)
+def test_a_reason_is_cut_between_words(text, size, kept):
+    assert abridged(text, size) == abridged(kept, size) == kept
 
 
 @pytest.mark.parametrize(

@@ -15,7 +15,7 @@ from rdzv_engine.machine.causes import Cause, failure_cause, stall_cause
 from rdzv_engine.machine.hangs import collect_standstills
 from rdzv_engine.machine.record import Record
 from rdzv_engine.machine.register import Drain, Failure, Ledger, Register, Restart, Unfit
-from rdzv_engine.machine.report import shortened
+from rdzv_engine.machine.report import abridged, shortened
 from rdzv_engine.machine.rules import Policy
 from rdzv_engine.machine.view import NodeGroups, View
 
@@ -29,8 +29,12 @@ KEPT_FAILURES = 20
 KEPT_TEXT = 150
 """The ledger keeps so many failures, and so many bytes of each: all nodes read it."""
 
+LATEST_TEXT = 400
+"""Bytes of the latest failure, which the last line of a job without progress quotes."""
+
 NAMED_CAUSES = 5
-"""So many failures fit into the reason of a closed run."""
+CAUSES_TEXT = 780
+"""So many failures, and so many bytes of them, fit into the reason of a closed run."""
 
 _SIGNS_OF_SAME_FAILURE = 2
 """In so many ways a failure must resemble an earlier one. A second bad host may well resemble it in one by chance."""
@@ -207,8 +211,8 @@ def next_ledger(register: Register, view: View, cause: Cause | None, policy: Pol
         return replace(ledger, hangs=0)
 
     blamed = name_of(cause.node, view) if cause.node else ""
-    new_failure = Failure(name=blamed, reason=shortened(cause.reason, KEPT_TEXT))
-    failures = (*ledger.failures, new_failure)
+    earlier = [replace(failure, reason=abridged(failure.reason, KEPT_TEXT)) for failure in ledger.failures]
+    failures = (*earlier, Failure(name=blamed, reason=abridged(cause.reason, LATEST_TEXT)))
 
     is_futile = not _has_progressed(register, view, policy)
     is_futile_hang = is_futile and register.restart_kind is Restart.STALL
@@ -325,7 +329,7 @@ def describe_lack_of_progress(ledger: Ledger) -> str:
     for failure in reversed(failures_since_progress):
         last_reasons.setdefault(failure.name, failure.reason)
     named_reasons = list(last_reasons.values())[:NAMED_CAUSES]
-    causes = "; ".join(named_reasons)
+    causes = abridged("; ".join(named_reasons), CAUSES_TEXT)
 
     rounds = "1 round has" if ledger.futile == 1 else f"{ledger.futile} rounds have"
     have_all_hung = ledger.hangs >= ledger.futile

@@ -7,7 +7,7 @@ evidence, and never who was first.
 from __future__ import annotations
 
 from collections.abc import Sequence, Sized
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from rdzv_engine.machine.error_kinds import is_of_gloo
 from rdzv_engine.machine.hangs import Standstills, collect_standstills
@@ -24,6 +24,11 @@ _BLAMELESS = {
     Evidence.OUT_OF_MEMORY: "ran out of memory",
 }
 """The failures that never count against a host, and what a reason says of each."""
+
+SAME_MOMENT = 0.2
+"""Seconds within which the order of two exits is unknown. A launcher looks at its workers ten times a second."""
+
+_HOW_TO_SEE_IT = "(with Hydra or a wrapper, add `import rdzv_core.worker` to see it here)"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -48,6 +53,29 @@ class Cause:
 
 def failure_cause(members: Sequence[Record], round_number: int) -> Cause | None:
     """Say whose workers have failed in the round, and blame a host if the evidence allows. None if none has failed."""
+    verdict = _judge_failures(members, round_number)
+    if verdict is None:
+        return None
+
+    # An exception that only the default hooks have recorded changes the reason, but never who is blamed.
+    by_texts = _judge_failures([_as_shown(record) for record in members], round_number)
+    assert by_texts is not None
+
+    # The reason must name the blamed host, because it may become the reason of a drain.
+    if verdict.node is not None and verdict.node.report.failure not in by_texts.reason:
+        return replace(verdict, reason=f"{verdict.reason}; {by_texts.reason}")
+    return replace(verdict, reason=by_texts.reason)
+
+
+def _as_shown(record: Record) -> Record:
+    """Return the record as if the text of its failure counted as evidence."""
+    report = record.report
+    if report.apparent is None:
+        return record
+    return replace(record, report=replace(report, evidence=report.apparent, symptom=report.failure))
+
+
+def _judge_failures(members: Sequence[Record], round_number: int) -> Cause | None:
     failed = [record for record in members if record.report_on(round_number).failure]
     if not failed:
         return None
@@ -57,17 +85,21 @@ def failure_cause(members: Sequence[Record], round_number: int) -> Cause | None:
 
     # Of several suspects, pick the same host in each round, so that its failures add up.
     node = min(suspects, key=lambda record: record.addr)
-    failure = node.report.failure
-    who = f"the workers on {node.addr}"
-    if len(suspects) > 1:
-        who += f" and {len(suspects) - 1} more"
 
     # An abort is usually blameless, because NCCL's watchdog aborts workers that only wait. gloo has no such watchdog,
     # so in a job with gloo the worker that has aborted is the cause.
     if strongest is Evidence.ABORTED and _have_all_others_lost_gloo(node, members, round_number):
-        return Cause(reason=f"{who} failed: {failure}", node=node, symptom=node.report.symptom)
+        return Cause(reason=_describe(suspects, "failed"), node=node, symptom=node.report.symptom)
+
+    # An abort may have made the others exit, or NCCL's watchdog may have aborted a worker that waited for them.
+    # The times do not tell: an abort is seen late if it writes a core dump.
+    aborted = [record for record in failed if record.report.evidence is Evidence.ABORTED]
+    if aborted and strongest in (Evidence.HIDDEN, Evidence.UNEXPLAINED):
+        abort = _describe(aborted, "aborted")
+        return Cause(reason=f"{abort}; {_describe(suspects, 'failed')}; either may be the cause")
+
     if strongest in _BLAMELESS:
-        return Cause(reason=f"{who} {_BLAMELESS[strongest]}: {failure}")
+        return Cause(reason=_describe(suspects, _BLAMELESS[strongest]))
 
     # UNEXPLAINED is an error status without a recorded exception. Such a worker may be the victim of another one, so
     # its host is blamed only if all other failures are clearly those of victims.
@@ -80,14 +112,21 @@ def failure_cause(members: Sequence[Record], round_number: int) -> Cause | None:
     is_card_fault = strongest is Evidence.CARD_FAULT
     if not _are_few(suspects, members):
         verdict = "no single host is the cause" if is_card_fault else "the program is the likely cause"
-        return Cause(reason=f"{who} failed, so {verdict}: {failure}")
+        return Cause(reason=_describe(suspects, f"failed, so {verdict}"))
     return Cause(
-        reason=f"{who} failed: {failure}",
+        reason=_describe(suspects, "failed"),
         node=node,
         symptom=node.report.symptom,
         suspects=len(suspects),
         is_card_fault=is_card_fault,
     )
+
+
+def _describe(failed: Sequence[Record], verb: str) -> str:
+    """Say what the workers of these members did, and quote the failure of one."""
+    node = min(failed, key=lambda record: record.addr)
+    others = f" and {len(failed) - 1} more" if len(failed) > 1 else ""
+    return f"the workers on {node.addr}{others} {verb}: {node.report.failure}"
 
 
 def _have_all_others_lost_gloo(node: Record, members: Sequence[Record], round_number: int) -> bool:
@@ -98,9 +137,11 @@ def _have_all_others_lost_gloo(node: Record, members: Sequence[Record], round_nu
 
 def _name_first_to_fail(suspects: Sequence[Record]) -> Cause:
     """Tell people which log to read. Who failed first is too weak as evidence, so no host is blamed."""
-    first = min(suspects, key=lambda record: (record.report.lasted, record.addr))
-    advice = "the log of that node has the traceback (to get the cause here, add `import rdzv_core.worker`)"
-    return Cause(reason=f"the workers on {first.addr} failed first: {first.report.failure}; {advice}")
+    earliest = min(record.report.lasted for record in suspects)
+    first = [record for record in suspects if record.report.lasted <= earliest + SAME_MOMENT]
+    if len(first) > 1:
+        return Cause(reason=f"{_describe(first, 'failed together')}; their logs have the error {_HOW_TO_SEE_IT}")
+    return Cause(reason=f"{_describe(first, 'failed first')}; the log of that node has the error {_HOW_TO_SEE_IT}")
 
 
 def stall_cause(members: Sequence[Record], round_number: int, *, has_all_reports: bool = True) -> Cause | None:

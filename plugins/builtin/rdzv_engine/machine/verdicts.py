@@ -12,6 +12,7 @@ from dataclasses import dataclass, replace
 
 from rdzv_engine.machine.abilities import Ability
 from rdzv_engine.machine.bad_nodes import (
+    KEPT_TEXT,
     allowed_restarts,
     cause_of_end,
     cause_of_loss,
@@ -37,7 +38,7 @@ from rdzv_engine.machine.register import (
     Restart,
     Unfit,
 )
-from rdzv_engine.machine.report import Notice
+from rdzv_engine.machine.report import Notice, abridged
 from rdzv_engine.machine.rules import Policy
 from rdzv_engine.machine.view import NodeGroups, View
 
@@ -406,7 +407,7 @@ def _drain_cause(
 
     if not _can_do_without(node, candidates, register, policy):
         return None
-    reason = f"it has ended {rounds}; last, {ledger.failures[-1].reason}"
+    reason = f"it has ended {rounds}; last, {abridged(cause.reason, KEPT_TEXT)}"
     drained[drain.name] = Exclusion(reason=reason, kind=DrainKind.FAILURES)
 
     # A second bad host may need as many failures as this one before it is found. Lower the counts of rounds without

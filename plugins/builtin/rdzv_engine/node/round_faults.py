@@ -72,8 +72,8 @@ class RoundFaults:
         reporting = view.reporting
 
         # From OWN_ERROR upwards, a worker has raised an error of its own, and has not just lost or awaited a peer.
-        failures = (record.report for record in reporting if record.report.failure)
-        if any(report.evidence >= Evidence.OWN_ERROR for report in failures):
+        failures = (record.report.worker_failure for record in reporting if record.report.failure)
+        if any(max(failure.evidence, failure.shown) >= Evidence.OWN_ERROR for failure in failures):
             cause = failure_cause(view.unfinished, self.number)  # among the live members that have not finished
             if cause is not None:
                 # Name the host only for a fault of its GPU. Any other error may still follow from the loss of a peer.

@@ -140,7 +140,8 @@ class Workers:
 
 def _is_urgent(report: Report, written: Report) -> bool:
     """Whether the leader needs the report before this node's next join. Stopping the other workers may take long."""
-    return report.failure != written.failure or report.final != written.final or report.stopped != written.stopped
+    is_failure_new = report.worker_failure != written.worker_failure
+    return is_failure_new or report.final != written.final or report.stopped != written.stopped
 
 
 def _updated(report: Report, news: WorkerNews, *, lasted: float, restart: Restart | None) -> Report:
@@ -195,12 +196,20 @@ def _with_end(report: Report, news: WorkersEnded, *, lasted: float, restart: Res
 
 
 def _with_failure(report: Report, failure: WorkerFailure, *, final: bool) -> Report:
-    """Keep the failure that says most; of equal ones, the first."""
-    if not report.failure or failure.evidence > report.evidence:
-        text = storable(failure.text) or "?"  # an empty text would mean that nothing has failed
-        symptom = storable(failure.symptom, LONGEST_SYMPTOM)
-        report = replace(report, failure=text, evidence=failure.evidence, symptom=symptom)
-    return replace(report, final=final or report.final)
+    """Add a failure to the one that the report may have."""
+    text = storable(failure.text) or "?"  # an empty text would mean that nothing has failed
+    failure = replace(failure, text=text, symptom=storable(failure.symptom, LONGEST_SYMPTOM))
+    if report.failure:
+        failure = report.worker_failure.combined_with(failure)
+
+    return replace(
+        report,
+        failure=failure.text,
+        evidence=failure.evidence,
+        symptom=failure.symptom,
+        apparent=failure.apparent,
+        final=final or report.final,
+    )
 
 
 def _with_save(report: Report, news: WorkersSaved) -> Report:

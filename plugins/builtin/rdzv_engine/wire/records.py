@@ -72,7 +72,8 @@ def encode_record(record: Record) -> bytes:
 def _encode_report(report: Report) -> dict[str, str]:
     """Return an attribute with JSON for each field that does not have its default."""
     evidence, kind = _STORED_EVIDENCE[report.evidence]
-    data = codec.encode(report, ReportForm, MAX_RECORD, "report", evidence=evidence, kind=kind)
+    apparent = None if report.apparent is None else int(report.apparent)
+    data = codec.encode(report, ReportForm, MAX_RECORD, "report", evidence=evidence, kind=kind, apparent=apparent)
 
     attrs = {}
     for name, value in msgspec.json.decode(data).items():
@@ -114,6 +115,8 @@ def _decode_report(fields: Mapping[str, str]) -> Report:
         # this node does not know. Then the number alone decides.
         by_number_alone = _READ_EVIDENCE[stored.evidence, ""]
         stored.evidence = _READ_EVIDENCE.get((stored.evidence, stored.kind), by_number_alone)
+        if stored.apparent not in _STORED_EVIDENCE:  # it may be a number of a later release
+            stored.apparent = None
         return codec.convert(stored, Report, "report")
     except RendezvousStateError:
         return NO_REPORT
