@@ -3,7 +3,7 @@
 import os
 import time
 
-import rdzv_core.worker  # noqa: F401 (lets the launcher see this script's exceptions)
+import rdzv_core.worker  # noqa: F401 (lets this script's exceptions count against a host)
 
 if os.environ.get("BROKEN"):
     raise RuntimeError("CUDA error: uncorrectable ECC error encountered")

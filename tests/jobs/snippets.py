@@ -31,3 +31,10 @@ def wait_for(name):
 def ready():
     print("READY", flush=True)
 """
+
+
+LOSES_ITS_PEER = """
+wait_for(f"failing-{life}")
+raise RuntimeError("[gloo/transport/tcp/pair.cc:547] Connection closed by peer")
+"""
+"""After ``HEAD``: fails as a victim does, when another worker has made that file."""

@@ -17,7 +17,7 @@ from rdzv_redis import RedisServer
 
 from rdzv_core.kit.servers import free_port
 from tests.jobs.fork_server import ForkServer
-from tests.jobs.launcher import CONF, TRAINERS, Job, Node, python_path
+from tests.jobs.launcher import CONF, TRAINERS, WORKERS, Job, Node, python_path
 from tests.jobs.queries import last_to_say, rdzv, steps_in, wait_for_world
 
 pytestmark = [
@@ -215,3 +215,19 @@ def test_the_command_of_the_page_for_torchx_trains_on_two_nodes(tmp_path):
         with suppress(ProcessLookupError):
             os.killpg(shell.pid, signal.SIGTERM)
     assert {path.name for path in tmp_path.glob("rank-*")} == {"rank-0-of-2-in-round-1", "rank-1-of-2-in-round-1"}
+
+
+@pytest.mark.before_release
+@pytest.mark.parametrize("package", ["lightning", "transformers"])
+@pytest.mark.parametrize("callback", ["callback", "no callback"])
+def test_each_last_line_has_the_exception_of_a_trainer(make_job, endpoint, tmp_path, package, callback):
+    job = make_job("2", backend="redis", endpoint=endpoint, conf={**CONF, "keep_alive_interval": 20}, patience=300)
+    job.worker = str(WORKERS / "trainer")  # by its path, so that each worker is a new Python
+    for name, host, trait in (("a", "127.0.0.1", "healthy"), ("b", "127.0.0.2", "raises")):
+        job.local_addr = host
+        job.start(name, package, str(tmp_path), callback, trait, PYTHONPATH=python_path(TRAINERS))
+
+    assert job.statuses() == {"a": 1, "b": 1}
+    for node in job.nodes.values():
+        assert re.search(r"Failed: .*127.0.0.2 failed: rank 1 .*\(ValueError: sample 7 has no label\)", node.log())
+    assert f"Rank 1 raised its exception at {WORKERS}/trainer.py:" in job.nodes["b"].log()

@@ -164,7 +164,7 @@ def judge(tmp_path, monkeypatch):
         reader = Stderr(rank, "")
         log.write_text("\n".join(lines))
         if error is not None:
-            evidence._write_error(error)
+            evidence._write_error(error, evidence._error_file())
         return exits.describe_failure(rank, -signal.SIGABRT, error_file, reader).evidence
 
     return judge

@@ -19,6 +19,7 @@ ROOT = Path(__file__).parents[2]
 IN_SECONDS = {
     "overhead.busy_host": "--runs=2 --processes=1 --workers=1 --seconds=1",  # a second restart of a launcher would fail
     "overhead.imports": "--runs=1",
+    "overhead.worker_start": "--runs=1",
     "overhead.large_node": "--runs=1 --workers=2 --layers=1 --seconds=1",
     "recovery.bursts": "--schedules=1",
     "recovery.next_step": "--runs=1 --variants=cold --chart={folder}/chart.svg",

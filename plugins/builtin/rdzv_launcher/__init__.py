@@ -16,7 +16,7 @@
 
 ``log`` chooses which events get a line, and sums the job up in the last one. ``run_switching`` takes a launcher to
 another run if its id is taken. ``comparison`` warns if the members differ. ``custom_handler`` serves a backend with its
-own protocol.
+own protocol. ``default_hooks`` runs in each Python worker.
 
 This package is private. It reaches the engine only through ``rdzv_engine.for_launcher``. The leader judges the reports
 of all nodes, in ``rdzv_engine/machine``.
@@ -29,6 +29,7 @@ The shared words are in ``docs/internals/glossary.md``. This package adds:
   *wrapper*, such as a shell, may be above it. Processes in the worker's session are *attached*, and the others are
   *daemons*.
 * *Our module* is ``rdzv_core.worker``. A *pause* is a time without steps that the program has announced through it.
+* The *default hooks* record the uncaught exception of a script that lacks our module. That exception is only shown.
 * A *move* is a sign that the job gets on: a step, a collective, or the end of the program. Signs of *work* are weaker:
   CPU time, reads, writes and traffic.
 * A *sample* is what our thread in a worker has last seen of its collectives and its main thread.

@@ -507,7 +507,7 @@ def test_it_declines_if_a_file_was_edited_or_added(start, file: str):
         ({"train": ""}, {"NCCL_DEBUG": "INFO"}, "the variable NCCL_DEBUG has changed"),
         ({"train": "import missing"}, {}, "has failed: ModuleNotFoundError"),
         ({"train": "try: import missing\nexcept KeyError: pass"}, {}, "has failed: ModuleNotFoundError"),
-        ({"train": "(("}, {}, r"ended with status 1 \(SyntaxError"),
+        ({"train": "(("}, {}, r"has failed \(SyntaxError"),
         ({"train": "import json", "json": ""}, {}, "json.py has the name of a module of Python"),
         ({"train": "import library"}, {}, "an import has started a process"),
         ({"train": "import torch", "torch": ""}, {}, "cannot import torch._dynamo"),

@@ -69,6 +69,7 @@ def test_defaults():
         "segment": None,
         "hang_timeout": None,
         "stall_timeout": None,
+        "record_exceptions": True,
         "drain_bad_nodes": False,
         "max_node_failures": 0,
         "max_rounds_without_progress": 0,

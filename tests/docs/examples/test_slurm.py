@@ -260,6 +260,12 @@ def test_a_job_that_needs_all_its_nodes_returns_to_the_queue_when_one_is_down(cl
     cluster.finishes()
 
 
+def test_sigterm_before_the_time_limit_is_a_notice(cluster):
+    cluster.start("fixed", "--time=3", "--signal=TERM@120")
+    cluster.ends_with(143)
+    assert cluster.scene.count("saved") == 2
+
+
 def test_a_task_saves_before_its_time_limit_and_alone_returns_to_the_queue(cluster):
     cluster.submit("requeue", "--array=1-2", "--nodes=1")
     until("both train", lambda: cluster.scene.count("trains") == 2)

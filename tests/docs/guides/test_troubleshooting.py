@@ -12,7 +12,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.needs_torch, pytest.mark.timeout(600
 PAGE = "docs/troubleshooting.md"
 TORCHRUN = "torchrun --rdzv-backend=folder --rdzv-endpoint=./rdzv --local-addr=127.0.0.1 --rdzv-id=my-job"
 IDLE = "--no-python sleep 600"
-BUG = "import rdzv_core.worker\nraise ValueError('sample 4711 has no label')"
+BUG = "raise ValueError('sample 4711 has no label')"
 
 
 @pytest.fixture

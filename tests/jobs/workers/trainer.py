@@ -40,6 +40,8 @@ def collate(samples: list[dict[str, torch.Tensor]]) -> dict[str, torch.Tensor]:
 def compute(layer: torch.nn.Module, labels: torch.Tensor, steps_done: int) -> torch.Tensor:
     """Return the loss of a batch."""
     progress.say("step" if layer.training else "evaluation", step=steps_done + 1)
+    if "raises" in TRAITS and steps_done == 2:
+        raise ValueError("sample 7 has no label")
     if layer.training:
         time.sleep(seconds_of_step(steps_done))
     else:
@@ -65,7 +67,6 @@ def spend_time_on_evaluation(*, is_first: bool) -> None:
 def with_lightning() -> None:
     """Train until this process is stopped."""
     lightning = importlib.import_module(PACKAGE)
-    create_ours = callback_class("lightning", RELEASE)
 
     class Model(lightning.LightningModule):
         def __init__(self):
@@ -91,7 +92,7 @@ def with_lightning() -> None:
         saver(FOLDER, every_n_train_steps=4, save_last=True),
     ]
     file = None if "no file" in TRAITS else FOLDER / ("last.ckpt" if "last.ckpt" in TRAITS else "notice.ckpt")
-    ours = [] if "no callback" in TRAITS else [create_ours(file, pause=PAUSE)]
+    ours = [] if "no callback" in TRAITS else [callback_class("lightning", RELEASE)(file, pause=PAUSE)]
     trainer = lightning.Trainer(
         accelerator="cpu",
         strategy="ddp",
@@ -113,7 +114,7 @@ def with_transformers() -> None:
     """Train until this process is stopped."""
     from transformers import Trainer, TrainerCallback, TrainingArguments
 
-    create_ours = callback_class("huggingface", RELEASE)
+    ours = [] if "no callback" in TRAITS else [callback_class("huggingface", RELEASE)()]
 
     class Model(torch.nn.Module):
         def __init__(self):
@@ -131,7 +132,7 @@ def with_transformers() -> None:
         str(FOLDER), use_cpu=True, eval_strategy="steps", eval_steps=EVALUATE_EVERY, disable_tqdm=True, report_to=[]
     )
     arguments.dataloader_num_workers = LOADERS
-    trainer = Trainer(Model(), arguments, collate, DATA, EVALUATION, callbacks=[create_ours(), Later()])
+    trainer = Trainer(Model(), arguments, collate, DATA, EVALUATION, callbacks=[*ours, Later()])
     trainer.train(resume_from_checkpoint=any(FOLDER.glob("checkpoint-*")))
 
 

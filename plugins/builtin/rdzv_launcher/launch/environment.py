@@ -1,4 +1,4 @@
-"""The variables of the workers: those that load our module, and those that a fork server would not pass on.
+"""The variables of the workers: those that load our code, and those that a fork server would not pass on.
 
 A worker is *watched* if it runs our module ``worker``, which reports its progress to the launcher for ``hang_timeout``.
 """
@@ -14,7 +14,9 @@ from typing import Any
 
 from rdzv_core.kit.interfaces import GLOO_VARIABLE
 from rdzv_launcher import worker
+from rdzv_launcher.launch.script import is_interpreter
 from rdzv_launcher.private_torch import assumptions
+from rdzv_launcher.private_torch.agent import has_no_python_flag
 
 PREFIXES = ("RDZV_", "TORCH_TCPSTORE_", GLOO_VARIABLE)
 """How the names of the variables begin that the launcher may set for a round."""
@@ -60,14 +62,19 @@ def pass_variables(spec: Any, *, is_watched: bool = False) -> None:
 
 
 @contextmanager
-def entering_workers(spec: Any) -> Iterator[None]:
-    """Within the block, set the variables that make the workers of torch's ``WorkerSpec`` watched.
+def entering_workers(spec: Any, *, is_watched: bool, records_exceptions: bool) -> Iterator[None]:
+    """Within the block, set the variables that bring our code into the workers of torch's ``WorkerSpec``.
 
-    They make each worker import our module, and turn on torch's flight recorder, which counts the collectives.
+    With ``is_watched``, each worker imports our module, and torch's flight recorder counts its collectives.
+    With ``records_exceptions``, a Python script gets the default hooks.
     """
-    variables = assumptions.recorder_variables()
-    if not callable(spec.entrypoint):  # a function gets our module from pass_variables() instead
-        variables["PYTHONPATH"] = _python_path_with_our_site()
+    variables = assumptions.recorder_variables() if is_watched else {}
+
+    # A function gets our module from pass_variables(), and torch records its exceptions.
+    if not callable(spec.entrypoint):
+        # A wrapper gets no hooks, because it may start Pythons that are allowed to fail.
+        is_python = is_interpreter(spec.get_entrypoint_name()) and not has_no_python_flag()
+        variables |= site_variables(is_watched=is_watched, has_hooks=records_exceptions and is_python)
 
     old_values = {name: os.environ.get(name) for name in variables}
     os.environ.update(variables)
@@ -80,12 +87,23 @@ def entering_workers(spec: Any) -> Iterator[None]:
                 os.environ[name] = old_value
 
 
-def _python_path_with_our_site() -> str:
-    """Put the folder of our ``sitecustomize`` first. Python imports that module when it starts."""
+def site_variables(*, is_watched: bool, has_hooks: bool) -> dict[str, str]:
+    """Return the variables with which a child runs our ``sitecustomize``; none if that would have nothing to do."""
+    words = []
+    if is_watched:
+        words.append("watch")
+    if has_hooks:
+        words += ["hooks", f"launcher={os.getpid()}"]
+    if not words:
+        return {}
+
     paths = [str(files(worker) / "site")]
-    if inherited := os.environ.get("PYTHONPATH"):
+    inherited = os.environ.get("PYTHONPATH")
+    if inherited:
         paths.append(inherited)
-    return os.pathsep.join(paths)
+    elif inherited is not None:  # as an entry, the empty text would stand for the working directory
+        words.append("empty-path")
+    return {"PYTHONPATH": os.pathsep.join(paths), "_RDZV_SITE": " ".join(words)}
 
 
 def _read_our_variables() -> dict[str, str]:

@@ -43,10 +43,10 @@ def prepare_launch(
         relay = _listen_at_master(handler, override, stack)
         override.apply_to(agent, keeps_port=relay is not None)
 
-    # hang_timeout needs our module in each worker, which environment variables bring about. They are set before the
-    # plugins start, so that standbys inherit them too.
-    if handler.options["hang_timeout"]:
-        stack.enter_context(entering_workers(spec))
+    # These variables are set before the plugins start, so that standbys inherit them too.
+    is_watched = bool(handler.options["hang_timeout"])
+    records_exceptions = handler.options["record_exceptions"]
+    stack.enter_context(entering_workers(spec, is_watched=is_watched, records_exceptions=records_exceptions))
 
     if has_set_exit_barrier_timeout(agent):
         logger.warning(

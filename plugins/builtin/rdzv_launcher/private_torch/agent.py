@@ -49,6 +49,11 @@ def is_standalone() -> bool:
     return bool(getattr(_find(Namespace), "standalone", False))
 
 
+def has_no_python_flag() -> bool:
+    """Return whether torchrun runs with ``--no-python``."""
+    return bool(getattr(_find(Namespace), "no_python", False))
+
+
 def typed_node_rank() -> int | None:
     """Return torchrun's ``--node-rank``; None if the user has given none, and the backend does not use the default."""
     arguments = _find(Namespace)

@@ -132,6 +132,8 @@ def last_line(handler: DynamicRendezvousHandler, own_reason: str = "") -> str:
 
     log = log_of(handler)
     sentences = [f"Failed: {reason.rstrip('.')}."]
+    if origin := log.describe_origin(reason):
+        sentences.append(origin)
     if log.hidden_stderr:
         sentences.append(log.hidden_stderr)
 

@@ -29,6 +29,7 @@ from rdzv_launcher.rules.supervise import Ending, Exit, Rejoin, Work, costs_rest
 from rdzv_launcher.sampling.monitor import Monitor
 from rdzv_launcher.supervisor.logs import cut_temporary_logs, prune_temporary_logs
 from rdzv_launcher.supervisor.supervision import Supervision, limits_of
+from rdzv_launcher.supervisor.worker_failures import combine
 from rdzv_launcher.supervisor.worker_processes import WorkerProcesses, failures_in
 from rdzv_launcher.watchers.interface import Round, Watcher
 
@@ -337,4 +338,4 @@ def agents_failure() -> WorkerFailure | None:
     result = torch_agent.last_result()
     if not result:
         return None
-    return max(failures_in(result), key=lambda failure: failure.evidence, default=None)
+    return combine(failures_in(result))

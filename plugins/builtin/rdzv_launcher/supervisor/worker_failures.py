@@ -2,7 +2,8 @@
 
 The leader compares the evidence of all nodes to find the cause, and to decide whether that counts against a host.
 
-If a program imports our module, each uncaught exception is written to the error file.
+If a program imports our module, each uncaught exception is written to the error file. The default hooks write another
+file, whose exception is shown, but is no evidence: a script that has asked for nothing must lose no host by it.
 """
 
 from __future__ import annotations
@@ -10,7 +11,9 @@ from __future__ import annotations
 import json
 import re
 import signal
+from collections.abc import Iterable
 from contextlib import suppress
+from functools import partial, reduce
 from pathlib import Path
 from typing import NamedTuple
 
@@ -23,7 +26,8 @@ from rdzv_engine.for_launcher import (
     judge_status,
 )
 from rdzv_launcher.supervisor.stderr import Stderr
-from rdzv_launcher.worker.evidence import EXIT_SUFFIX, LATE_SUFFIX
+from rdzv_launcher.watchers.places import is_of_program
+from rdzv_launcher.worker.evidence import DISPLAY_SUFFIX, EXIT_SUFFIX, LATE_SUFFIX
 
 KERNEL_COUNTERS = Path("/proc/vmstat")
 
@@ -31,15 +35,21 @@ _KILLED = (-signal.SIGKILL, 128 + signal.SIGKILL)
 """The status of a process that SIGKILL has ended, and the one that a shell passes on for it."""
 
 _LOADER_KILLED = "is killed by signal: Killed"
-"""What a DataLoader raises when one of its processes has got SIGKILL."""
+"""What a DataLoader raises when one of its processes has got SIGKILL. A second exception may wrap it."""
 
 _LONGEST_ERROR = 200
 """Characters of an error's line that are kept."""
 
-_FRAME = re.compile(r'\s+File "(.*)", line \d')
-"""A frame of a traceback, such as ``  File "train.py", line 18, in main``. Its group is the file."""
+_FRAME = re.compile(r'\s+File "(.*)", line (\d+)')
+"""A frame of a traceback, such as ``  File "train.py", line 18, in main``. Its groups are file and line."""
 _IN_GROUP = re.compile(r"^ +\| ", re.MULTILINE)
 """The margin that Python prints before each line of an ``ExceptionGroup``."""
+
+_PASSED_ON = re.compile(r"\S+: Caught \w+ in ")
+"""How torch begins an error that it passes on from a process or a thread, such as one of a DataLoader."""
+
+_NO_EVIDENCE = WorkerFailure(text="", evidence=Evidence.LOST_PEER, symptom="")
+"""A leader blames the same host with this failure as without it."""
 
 _BETWEEN_EXCEPTIONS = re.compile(
     r"^(?:.*Traceback \(most recent call last\):|During handling of the above .*|The above exception was .*)$",
@@ -74,7 +84,56 @@ def describe_failure(
         lacked_memory: The kernel has killed some process of this host for memory while the worker ran.
         records_exceptions: Its program has imported our module, so no uncaught exception is missing from the file.
     """
+    judge = partial(_judge, rank, status, stderr, lacked_memory=lacked_memory, records_exceptions=records_exceptions)
+
     exceptions = _find_exceptions(error_file, status)
+    failure = judge(exceptions, error_file)
+    if exceptions:
+        return failure
+
+    uncaught = recorded_exceptions(error_file + DISPLAY_SUFFIX)
+    if not uncaught:
+        return failure
+    if status is None and not records_exceptions:  # without the default hooks, nobody would know of this failure yet
+        failure = _NO_EVIDENCE
+    return failure.shown_as(judge(uncaught, error_file + DISPLAY_SUFFIX))
+
+
+def combine(failures: Iterable[WorkerFailure]) -> WorkerFailure | None:
+    """Return one failure that says most about the cause of these; None if there is none."""
+    listed = list(failures)
+    return reduce(WorkerFailure.combined_with, listed) if listed else None
+
+
+def find_recorded(error_file: str) -> str:
+    """Return the worker's error file if it is readable, or else that of the default hooks; empty if neither is."""
+    return next((file for file in (error_file, error_file + DISPLAY_SUFFIX) if any(read_error_file(file))), "")
+
+
+def locate_exception(error_file: str) -> str:
+    """Return where a worker has raised its exception, such as ``/src/train.py:18``; empty if that is unknown."""
+    traceback = read_error_file(find_recorded(error_file) or error_file + EXIT_SUFFIX).traceback
+    frames = [frame for frame in map(_FRAME.match, _IN_GROUP.sub("", traceback).splitlines()) if frame]
+    if not frames:
+        return ""
+
+    # The program's own line says more than one inside a library.
+    own_frames = [frame for frame in frames if is_of_program(frame[1])]
+    file, line = (own_frames or frames)[-1].groups()
+    return f"{file}:{line}"
+
+
+def _judge(
+    rank: int,
+    status: int | None,
+    stderr: Stderr | None,
+    exceptions: list[Raised],
+    error_file: str,
+    *,
+    lacked_memory: bool,
+    records_exceptions: bool,
+) -> WorkerFailure:
+    """Judge a worker whose ``error_file`` has these ``exceptions``. See :func:`describe_failure` for the rest."""
     if exceptions:
         evidence, line = _judge_exceptions(exceptions, error_file)
     else:
@@ -89,17 +148,26 @@ def describe_failure(
 
     # The kernel kills for memory with SIGKILL. If it hits a process of the DataLoader, the worker raises an error that
     # says so. If it hits the worker itself, there is no error line, and only the status shows the signal.
-    was_loader_killed = _LOADER_KILLED in line
+    is_own_error = evidence is Evidence.OWN_ERROR
+    was_loader_killed = is_own_error and any(_LOADER_KILLED in exception.lines[0] for exception in exceptions)
     was_worker_killed = not line and status in _KILLED
     was_killed = was_loader_killed or was_worker_killed
     if lacked_memory and was_killed:
         evidence = Evidence.OUT_OF_MEMORY
 
     how = _describe_status(status)
-    error = mask_secrets(line)[:_LONGEST_ERROR]
-    if not error:
+    if not line:
         return WorkerFailure(text=f"rank {rank} {how}", evidence=evidence, symptom=how)
-    return WorkerFailure(text=f"rank {rank} {how} ({error})", evidence=evidence, symptom=error)
+
+    # People need the original error of a DataLoader. But that names another file in each round, so drains compare
+    # the line with which torch has wrapped it.
+    has_original = _PASSED_ON.match(line) and len(exceptions) > 1
+    shown_line = exceptions[1].lines[0] if has_original else line
+    return WorkerFailure(text=f"rank {rank} {how} ({_quote(shown_line)})", evidence=evidence, symptom=_quote(line))
+
+
+def _quote(line: str) -> str:
+    return mask_secrets(line)[:_LONGEST_ERROR]
 
 
 def _find_exceptions(error_file: str, status: int | None) -> list[Raised]:

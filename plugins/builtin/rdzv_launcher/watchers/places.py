@@ -67,6 +67,11 @@ def describe_fetch(stacks: str) -> str:
     return "" if is_idle else _describe(inside_loop)
 
 
+def is_of_program(file: str) -> bool:
+    """Whether a source file belongs to the user's program, and not to Python or to an installed package."""
+    return not _STANDARD_LIBRARY.search(file) and not _PACKAGE.search(file)
+
+
 def may_wait(innermost: Frame, source: str | None) -> bool:
     """Guess whether a worker waits for others in this frame. Without the line of its ``source``, assume so."""
     return source is None or bool(_WAITING_FILE.search(innermost.file) or _WAITING_LINE.search(source))

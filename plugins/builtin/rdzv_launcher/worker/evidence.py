@@ -35,6 +35,9 @@ this file counts only if the status shows a failure."""
 LATE_SUFFIX = ".late"
 """Likewise, for an empty file which says that NCCL's watchdog had given up before the exception."""
 
+DISPLAY_SUFFIX = ".uncaught"
+"""Likewise, for the error file of the default hooks. The launcher shows that exception, and decides nothing by it."""
+
 
 # --- exceptions ----------------------------------------------------------------------------------------------
 
@@ -52,7 +55,7 @@ def record_uncaught_exceptions(then: Callable[[], None]) -> None:
     cause_of_exit: BaseException | None = None
 
     def record(kind: type[BaseException], error: BaseException, trace: TracebackType | None) -> None:
-        _write_error(error)
+        _write_error(error, _error_file())
         previous_hook(kind, error, trace)
         ends_program = _uncaught() is error  # a program may also call the hook itself, and go on
         if ends_program:
@@ -72,14 +75,14 @@ def record_uncaught_exceptions(then: Callable[[], None]) -> None:
 
         uncaught = _uncaught()
         if uncaught is not None:  # record it here too, because the program may have replaced our sys.excepthook
-            _write_error(uncaught)
+            _write_error(uncaught, _error_file())
             then()
             return
 
         # The program may have called sys.exit() with a failure status while it handled an exception.
         cause = _skip_exit_requests(cause_of_exit)
         if isinstance(cause, Exception):  # a KeyboardInterrupt or a SystemExit is no error
-            _write_error(cause, EXIT_SUFFIX)
+            _write_error(cause, _error_file(), EXIT_SUFFIX)
 
     sys.excepthook = record
     sys.exit = note_exit
@@ -89,6 +92,14 @@ def record_uncaught_exceptions(then: Callable[[], None]) -> None:
     register = getattr(threading, "_register_atexit", atexit.register)
     with suppress(RuntimeError):  # the shutdown has begun
         register(record_at_shutdown)
+
+
+def record_for_display() -> None:
+    """For the default hooks: write the exception that has ended the program, if any."""
+    error = _uncaught()
+    path = _error_file()
+    if error is not None and path and not os.path.exists(path):  # @record or our module may have written it
+        _write_error(error, path + DISPLAY_SUFFIX)
 
 
 def _uncaught() -> BaseException | None:
@@ -108,14 +119,19 @@ def _skip_exit_requests(error: BaseException | None) -> BaseException | None:
     return error
 
 
-def _write_error(error: BaseException, suffix: str = "") -> None:
-    """Write torchrun's error file, with a suffix after its name.
+def _error_file() -> str:
+    """Return the path of torchrun's error file; empty if torchrun wants none."""
+    path = os.environ.get("TORCHELASTIC_ERROR_FILE", "")
+    return "" if path == os.devnull else path
+
+
+def _write_error(error: BaseException, path: str, suffix: str = "") -> None:
+    """Write the error file at ``path``, with a suffix after its name.
 
     A failure to write is ignored, because it must not keep the program's own exception from being printed.
     """
-    path = os.environ.get("TORCHELASTIC_ERROR_FILE")
-    if not path or path == os.devnull:
-        return  # torchrun wants no error file
+    if not path:
+        return
     with suppress(OSError):  # a cleaner may have emptied the temporary folder
         Path(path).parent.mkdir(parents=True, exist_ok=True)
 

@@ -243,6 +243,9 @@ class Guards:
             self._guard(self._note_code_file, getattr(arguments[0], "co_filename", None))
         elif event == "import":
             self._guard(self._judge_import, arguments[0], arguments[1])
+        elif event == "sys.excepthook":  # a hook may wait for the round, whose worker would then die of an old error
+            error = arguments[2]
+            self._guard(self._standby.decline, f"its standby has failed ({type(error).__name__})")
 
     def _note_code_file(self, file: str | None) -> None:
         if file and not file.startswith("<"):

@@ -1,0 +1,222 @@
+"""The default hooks, in real Pythons. Each program runs with and without them, and must not show a difference."""
+
+from __future__ import annotations
+
+import os
+import resource
+import shutil
+import signal
+import subprocess
+import sys
+import venv
+from pathlib import Path
+
+import pytest
+
+from rdzv_engine.machine.report import Evidence
+from rdzv_launcher.launch.environment import site_variables
+from rdzv_launcher.supervisor.worker_failures import combine, describe_failure, locate_exception
+
+pytestmark = [pytest.mark.needs_torch, pytest.mark.skipif(sys.platform != "linux", reason="needs /proc")]
+
+ERROR_FILE = "errors/error.json"
+HEAD = "import atexit, os, subprocess, sys\n"
+RAISES = "raise KeyError('loss')"
+KEY_ERROR = "rank 3 exited with status 1 (KeyError: 'loss')"
+
+
+@pytest.fixture(autouse=True)
+def _folder(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("TORCHELASTIC_ERROR_FILE", str(tmp_path / ERROR_FILE))
+
+
+def run(program: str, *command: str, has_hooks: bool = True) -> tuple[int, str, str]:
+    shutil.rmtree("errors", ignore_errors=True)
+    Path("errors").mkdir()
+    Path("train.py").write_text(HEAD + program)
+    done = subprocess.run(
+        command or [sys.executable, "-u", "train.py"],
+        env=os.environ | site_variables(is_watched=False, has_hooks=has_hooks),
+        preexec_fn=lambda: resource.setrlimit(resource.RLIMIT_CORE, (0, 0)),
+        capture_output=True,
+        text=True,
+        timeout=100,
+    )
+    return done.returncode, done.stdout, done.stderr
+
+
+def compare(program: str, *command: str) -> str:
+    """Require the same output, status and evidence as without the hooks. Return the text of the failure, if any."""
+    plain = run(program, *command, has_hooks=False)
+    status = plain[0]
+    before = describe_failure(3, status, ERROR_FILE)
+
+    assert run(program, *command) == plain
+    failure = describe_failure(3, status, ERROR_FILE)
+    assert (failure.evidence, failure.symptom) == (before.evidence, before.symptom)
+    return failure.text if status or failure != before else ""
+
+
+LOOKS_AROUND = """
+import signal, threading
+print(sys.path, sorted(os.environ.items()), sys.modules.get("sitecustomize"), sys.exit)
+print(threading.active_count(), signal.getsignal(signal.SIGTERM), os.listdir("/proc/self/fd"))
+print(sys.excepthook is sys.__excepthook__)
+print(sorted(set(sys.modules) - {"faulthandler", "rdzv_launcher", "rdzv_launcher.default_hooks"}))
+"""
+
+
+@pytest.mark.parametrize("path", [None, "", ":own", "own", "own:"])
+def test_a_healthy_script_sees_nothing(monkeypatch, path):
+    Path("own").mkdir()
+    Path("own/sitecustomize.py").write_text("print('my own')")
+    monkeypatch.delenv("PYTHONPATH", raising=False)
+    if path is not None:
+        monkeypatch.setenv("PYTHONPATH", path)
+    assert compare(LOOKS_AROUND) == ""
+
+
+PROGRAMS = {
+    "exception": (RAISES, KEY_ERROR),
+    "clean-up": (f"try: {RAISES}\nfinally: print('cleaned')", KEY_ERROR),
+    "own hook": (f"sys.excepthook = lambda *_: print('mine')\n{RAISES}", KEY_ERROR),
+    "hook that exits": (
+        f"old = sys.excepthook\nsys.excepthook = lambda *a: (old(*a), os._exit(1))\n{RAISES}",
+        KEY_ERROR,
+    ),
+    "other folder": (f"os.chdir('/')\n{RAISES}", KEY_ERROR),
+    "our module": (f"import rdzv_core.worker\n{RAISES}", KEY_ERROR),
+    "secret": ("raise OSError('HF_TOKEN=abcdef123456')", "rank 3 exited with status 1 (OSError: HF_TOKEN=***)"),
+    "long text": ("raise OSError('no ' * 9999)", f"rank 3 exited with status 1 ({('OSError: ' + 'no ' * 99)[:200]})"),
+    "exit after NaN": ("print('NaN'); sys.exit(1)", "rank 3 exited with status 1"),
+    "caught": (f"try: {RAISES}\nexcept KeyError: sys.excepthook(*sys.exc_info())", ""),
+    "console": ("import code; code.InteractiveInterpreter().runsource('1 / 0')", ""),
+    "thread": ("import threading; threading.Thread(target=lambda: 1 / 0).start()", ""),
+    "child": ("subprocess.run([sys.executable, '-c', '1 / 0'])", ""),
+    "fork": (f"if not os.fork(): {RAISES}\nos.wait()", ""),
+    "full disk": (
+        f"import resource as r; r.setrlimit(r.RLIMIT_FSIZE, (0, 0))\n{RAISES}",
+        "rank 3 exited with status 1",
+    ),
+    "fault of ours": (f"sys.modules['rdzv_launcher.worker.evidence'] = None\n{RAISES}", "rank 3 exited with status 1"),
+}
+
+
+@pytest.mark.parametrize(("program", "text"), PROGRAMS.values(), ids=PROGRAMS)
+def test_only_the_exception_that_ends_the_worker_is_shown(program, text):
+    assert compare(program) == text
+
+
+def test_a_module_records_its_exception():
+    assert compare(RAISES, sys.executable, "-m", "train") == KEY_ERROR
+
+
+def test_an_isolated_python_and_its_children_record_nothing():
+    program = f"subprocess.run([sys.executable, '-c', '1 / 0'])\n{RAISES}"
+    assert compare(program, sys.executable, "-I", "train.py") == "rank 3 exited with status 1"
+
+
+def test_a_python_without_our_package_runs_as_before():
+    venv.create("other", symlinks=True)
+    assert compare(LOOKS_AROUND + RAISES, "other/bin/python", "train.py") == "rank 3 exited with status 1"
+
+
+@pytest.mark.slow
+def test_torchs_record_keeps_its_file():
+    program = (
+        f"from torch.distributed.elastic.multiprocessing.errors import record\n@record\ndef main(): {RAISES}\nmain()"
+    )
+    assert compare(program) == KEY_ERROR
+    assert os.listdir("errors") == ["error.json"]
+
+
+@pytest.mark.parametrize("program", [RAISES, "import json; json.loads('')", "(("])
+def test_the_place_is_the_programs_own_line(program):
+    run(program)
+    assert locate_exception(ERROR_FILE).endswith("/train.py:2")
+
+
+def test_a_worker_that_has_not_exited_gives_no_evidence():
+    run(RAISES)
+    failure = describe_failure(3, None, ERROR_FILE)
+    assert (failure.evidence, failure.symptom, failure.shown) == (Evidence.LOST_PEER, "", Evidence.OWN_ERROR)
+
+
+@pytest.mark.parametrize("order", [list, reversed])
+def test_a_node_shows_the_abort_and_not_its_victim(order):
+    run("raise RuntimeError('[gloo/transport/tcp/pair.cc:547] Connection closed by peer')")
+    failure = combine(order([describe_failure(0, 1, ERROR_FILE), describe_failure(1, -signal.SIGABRT, "")]))
+    assert (failure.text, failure.evidence) == ("rank 1 was killed by SIGABRT", Evidence.UNEXPLAINED)
+
+
+LOADS = """
+from torch.utils.data import DataLoader
+list(DataLoader(["0007.jpg"], num_workers=1, multiprocessing_context="fork", collate_fn=lambda names: {}))
+"""
+
+
+@pytest.mark.slow
+def test_a_loaders_error_shows_its_text_and_keeps_its_symptom():
+    run(LOADS.format("open(names[0])"))
+    os.rename(ERROR_FILE + ".uncaught", ERROR_FILE)  # as with our module
+    failure = describe_failure(3, 1, ERROR_FILE)
+    assert failure.text.endswith("(FileNotFoundError: [Errno 2] No such file or directory: '0007.jpg')")
+    assert failure.symptom == "FileNotFoundError: Caught FileNotFoundError in DataLoader worker process 0."
+
+
+@pytest.mark.slow
+def test_a_loader_that_is_killed_for_memory_is_shown_so():
+    run(LOADS.format("os.kill(os.getpid(), 9)"))
+    failure = describe_failure(3, 1, ERROR_FILE, lacked_memory=True)
+    assert (failure.evidence, failure.shown) == (Evidence.UNEXPLAINED, Evidence.OUT_OF_MEMORY)
+
+
+@pytest.mark.parametrize(
+    ("crash", "number"), [("import ctypes; ctypes.string_at(0)", signal.SIGSEGV), ("os.abort()", signal.SIGABRT)]
+)
+def test_a_native_crash_prints_only_its_own_thread(crash, number):
+    status, _, printed = run(f"import threading as t; t.Thread(target=t.Event().wait).start()\n{crash}")
+    assert status == -number
+    assert 'train.py", line 3' in printed
+    assert "threading.py" not in printed
+
+
+BUSY_JAVA = """
+public class Busy {
+    static volatile Object kept;
+    static {
+        new Thread(() -> { while (true) kept = new byte[256]; }).start();
+        new Thread(() -> { while (kept != Busy.class) {} }).start();
+    }
+}
+"""
+"""Each garbage collection stops the second thread with a SIGSEGV."""
+
+WITH_JVM = """
+import struct
+from ctypes import *
+options = (c_char_p * 4)(b"-Djava.class.path=.", None, b"-Xmx64m", None)
+jni = POINTER(POINTER(c_void_p))()
+arguments = struct.pack("iiPP", 0x10008, 2, addressof(options), 0)
+CDLL(sys.argv[1]).JNI_CreateJavaVM(byref(c_void_p()), byref(jni), arguments)
+find_class = CFUNCTYPE(c_void_p, c_void_p, c_char_p)(jni[0][6])
+assert find_class(jni, b"Busy")
+libc = CDLL(None)
+libc["__cxa_atexit"](libc.sleep, 2, None)  # as the destructors of a large library
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.needs_java
+def test_a_worker_with_a_jvm_ends_well_and_its_real_crash_ends_too():
+    Path("Busy.java").write_text(BUSY_JAVA)
+    subprocess.run(["javac", "Busy.java"], check=True)
+    library = Path(shutil.which("javac")).resolve().parents[1] / "lib/server/libjvm.so"
+    command = sys.executable, "train.py", str(library)
+    assert run(WITH_JVM, *command) == (0, "", "")
+
+    crashes = (
+        "libc['__cxa_atexit'](libc.strlen, None, None); sys.modules['rdzv_launcher.default_hooks']._LONGEST_EXIT = 1"
+    )
+    assert run(WITH_JVM + crashes, *command)[0] == -signal.SIGPROF
