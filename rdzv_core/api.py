@@ -425,6 +425,8 @@ class Observers:
     """Orders the members of each round that this node forms as the leader."""
     after_join: Callable[[str, str, JoinedRound], str | None] | None = None
     """Like ``before_join``, when the round is complete."""
+    last_step: Callable[[], tuple[int, float] | None] | None = None
+    """Returns the last step of the training and its ``time.monotonic()``, or None. ``rdzv show`` has that of rank 0."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

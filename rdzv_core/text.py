@@ -247,6 +247,19 @@ def show_duration(seconds: float) -> str:
     return f"{hours} h {minutes} min" if hours else f"{minutes} min"
 
 
+def show_age(moment: str, now: float) -> str:
+    """Return the time since ``moment``, such as ``45s``, ``12m``, ``5h`` or ``3d``; empty if it is unknown."""
+    then = read_time(moment)
+    if then is None:
+        return ""
+
+    seconds = max(0, int(now - then))  # the two times come from different clocks
+    for unit, length in (("d", 86400), ("h", 3600), ("m", 60)):
+        if seconds >= 2 * length:
+            return f"{seconds // length}{unit}"
+    return f"{seconds}s"
+
+
 def some(names: Sequence[str], most: int) -> str:
     """List the first ``most`` names, and count the rest."""
     more = f" and {len(names) - most} more" if len(names) > most else ""

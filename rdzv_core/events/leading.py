@@ -62,6 +62,8 @@ class RoundDecided(Event):
     """Seconds since this leader first saw that the round before must end."""
     short: float = 0.0
     """The part of ``idle`` during which there were too few nodes."""
+    joined_names: tuple[str, ...] = ()
+    """The host names of ``joined``, in the same order; none if they would take too much room."""
 
     @property
     def changes(self) -> str:

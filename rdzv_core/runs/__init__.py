@@ -2,11 +2,13 @@
 
 from rdzv_engine.runs import (
     Account,
+    Attention,
     Cost,
     JobStopped,
     NodeOverview,
     Overview,
     look,
+    needs_attention,
     note_namesake,
     open_run,
     read_account,
@@ -20,11 +22,13 @@ from rdzv_engine.runs import (
 
 __all__ = [
     "Account",
+    "Attention",
     "Cost",
     "JobStopped",
     "NodeOverview",
     "Overview",
     "look",
+    "needs_attention",
     "note_namesake",
     "open_run",
     "read_account",

@@ -44,6 +44,7 @@ VALUES: dict[str, Any] = {
     "joined": ("gpu-c",),
     "left": (),
     "joined_ids": ("n3",),
+    "joined_names": ("gpu-c.example",),
     "keep": 330.0,
     "by": "n9",
     "life": "6b1d",
@@ -134,7 +135,8 @@ class TestEveryEvent:
         if kind is events.JobDiffers:
             elsewhere |= {"rank", "round"}  # its reason names the round
         if kind is events.RoundDecided:
-            elsewhere |= {"round", "world", "joined", "joined_ids", "keep", "addr"}  # its reason names the first two
+            elsewhere |= {"round", "world", "keep", "addr"}  # its reason names the first two
+            elsewhere |= {"joined", "joined_ids", "joined_names"}
         for field in dataclasses.fields(kind):
             if field.name not in ABOUT and field.name not in elsewhere:
                 assert str(getattr(event, field.name)) in event.sentence

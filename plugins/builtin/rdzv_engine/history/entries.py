@@ -49,6 +49,10 @@ class JobStopped(Event):
     """This member has left at Ctrl-C, before the job had ended."""
     origin: str = ""
     """With ``RDZV_OVERRIDE``: what this member has typed, unless it has left."""
+    step: int | None = None
+    """The last step that the workers of this member have reported; None if they report none."""
+    step_at: str = ""
+    """When they reported it, in UTC."""
 
 
 KINDS: tuple[type[Event], ...] = (

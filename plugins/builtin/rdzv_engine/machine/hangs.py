@@ -153,6 +153,8 @@ class Delay:
     is_idle: bool
     """The delay is complete, and no rank shows a sign of work."""
     reason: str
+    is_announced: bool = False
+    """A rank is in a pause that its program has announced."""
 
 
 def find_delay(members: Sequence[Record], round_number: int, *, has_all_reports: bool = True) -> Delay | None:
@@ -178,6 +180,7 @@ def find_delay(members: Sequence[Record], round_number: int, *, has_all_reports:
         is_complete=is_job_still,  # all members have reported, so no further report will add to this delay
         is_idle=is_job_still and not standstills.shows_work,
         reason=f"{situation}. No restart, because {_explain_no_restart(standstills)}",
+        is_announced=any(position.sign == Position.PAUSE for _, position in standstills.positions),
     )
 
 

@@ -7,10 +7,11 @@ import re
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 
-from rdzv_core.text import count_nodes, some
+from rdzv_core._old.pickles import GainsFields
+from rdzv_core.text import count_nodes, show_age, some
 from rdzv_engine.machine.bad_nodes import stragglers
 from rdzv_engine.machine.causes import Cause, stall_cause
-from rdzv_engine.machine.hangs import find_delay
+from rdzv_engine.machine.hangs import Delay, find_delay
 from rdzv_engine.machine.jobs import of_one_job
 from rdzv_engine.machine.missing_nodes import NAMED, describe_nnodes
 from rdzv_engine.machine.record import Record, most_common_nnodes, split_by_nnodes
@@ -27,7 +28,7 @@ _LABELS = {"success": "succeeded", "failed": "failed", "closed": "closed", "ende
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class NodeOverview:
+class NodeOverview(GainsFields):
     """One node of a run."""
 
     state: str
@@ -44,7 +45,9 @@ class NodeOverview:
     trouble: str = ""
     """What is wrong with a live node: ``failed``, ``stalled``, ``slow``, or ``draining`` until it has left."""
     reason: str = ""
-    """Explains ``trouble``, or why the node is kept out."""
+    """Explains ``trouble``, why the node is kept out, or that others wait for it."""
+    hostname: str = ""
+    """What its host calls itself; empty if that is unknown."""
 
     @property
     def label(self) -> str:
@@ -53,7 +56,7 @@ class NodeOverview:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Overview:
+class Overview(GainsFields):
     """One run."""
 
     state: str
@@ -70,11 +73,38 @@ class Overview:
     """How it has ended: ``success``, ``failed``, ``ended``, ``closed`` by hand, or ``gave up`` waiting."""
     since: str = ""
     """When it ended or was lost, in UTC; empty if that is unknown."""
+    remark: str = ""
+    """For a list: the one thing to know beside its label; empty if there is none."""
+    step: int | None = None
+    """The last step that the node of rank 0 has reported, up to a minute late; None if unknown, or after the end."""
+    step_at: str = ""
+    """When that step was reported, in UTC."""
+    delayed_seconds: float = 0.0
+    """For how long ranks have waited or stood still, without an announced pause. It needs ``hang_timeout``."""
+    crashes: int = 0
+    """In a crash loop: how many rounds in a row have crashed. Otherwise 0."""
+    waiting_nodes: int = 0
+    """How many nodes wait while no round runs. If the run is ``closed``, they belong to its next job."""
+    usable_nodes: int = 0
+    """How many live nodes could be in its next round."""
+    min_nodes: int = 0
+    """How many a round needs; 0 if no node is here for one."""
+
+    @property
+    def missing_nodes(self) -> int:
+        """How many more nodes must come before it can run."""
+        return 0 if self.state == "running" else max(0, self.min_nodes - self.usable_nodes)
 
     @property
     def label(self) -> str:
-        """The state for a list: of a job that is over, how it has ended."""
+        """The state for a list: of a job that is over, how it has ended, unless the next one waits."""
+        if self.state == "closed" and self.waiting_nodes:
+            return "waiting"
         return _LABELS.get(self.outcome, self.state)
+
+    def show_step(self, now: float) -> str:
+        """For a list: the step and its age at ``now``, such as ``1,200 (45s ago)``; empty without a step."""
+        return "" if self.step is None else f"{self.step:,} ({show_age(self.step_at, now)} ago)"
 
     @property
     def alive(self) -> int:
@@ -145,6 +175,14 @@ class Past:
     """The job has stopped at Ctrl-C."""
     command: str = ""
     """The checksum of the job's command."""
+    hostnames: Mapping[str, str] = field(default_factory=dict)
+    """Of earlier members, by node id and by address."""
+    step: int | None = None
+    step_at: str = ""
+    crashes: int = 0
+    """These three are as in :class:`Overview`."""
+    last_error: str = ""
+    """That of a crash loop."""
 
 
 def overview(view: View, past: Past | None = None) -> Overview:
@@ -162,13 +200,40 @@ def overview(view: View, past: Past | None = None) -> Overview:
     elif not view.records:
         run = _describe_run_without_nodes(view, past)
     else:
-        run = _describe_live_run(view)
+        run = _with_crash_loop(_describe_live_run(view), past)
 
     # When the register has expired, and no new job has come, only the history knows the drains.
     has_expired = register is None and not view.records
     drained = past.drained if has_expired else _list_drained(view)
-    run = replace(run, kept_out=(*drained, *past.unfit))
+    run = replace(run, nodes=_with_names(run.nodes, past), kept_out=_with_names((*drained, *past.unfit), past))
+
+    if run.state != "running":  # a node that waits beside a round is a spare
+        run = replace(run, waiting_nodes=len([node for node in run.nodes if node.state == "waiting"]))
+    if run.state in ("running", "restarting", "lost", "stopped"):  # no sign of life has the last step before an end
+        run = replace(run, step=past.step, step_at=past.step_at)
+    if run.state == "running" and not run.remark:
+        run = replace(run, remark=_remark_on_running(run, past))
     return replace(run, sentence=" ".join([run.sentence, *_remarks(run, past)]))
+
+
+def _with_names(nodes: Sequence[NodeOverview], past: Past) -> tuple[NodeOverview, ...]:
+    """Add the host names of nodes whose records are gone."""
+    return tuple(
+        node if node.hostname else replace(node, hostname=past.hostnames.get(node.node_id or node.host, ""))
+        for node in nodes
+    )
+
+
+def _with_crash_loop(run: Overview, past: Past) -> Overview:
+    if not past.crashes or run.missing_nodes:
+        return run
+    return replace(run, crashes=past.crashes, remark=f"{past.crashes} crashes in a row. Last, {past.last_error}.")
+
+
+def _remark_on_running(run: Overview, past: Past) -> str:
+    if slow := [node.host for node in run.nodes if node.trouble == "slow"]:
+        return f"Slow: {some(slow, NAMED)}."
+    return " ".join(f"Warning: {sentence}" for sentence in past.warnings.values())
 
 
 def _remarks(run: Overview, past: Past) -> list[str]:
@@ -205,15 +270,37 @@ def _describe_live_run(view: View) -> Overview:
     nodes = _list_nodes(view, states)
 
     if register is None or not register.round_id:  # the nodes wait for their first round
-        sentence = _describe_barrier(view, groups.at_barrier, _rules_of_most_nodes(view))
-        return Overview(state="waiting", sentence=sentence, nodes=nodes)
+        rules = _rules_of_most_nodes(view)
+        sentence = _describe_barrier(view, groups.at_barrier, rules)
+        return _with_counts(Overview(state="waiting", sentence=sentence, remark=sentence, nodes=nodes), view, rules)
     nodes = _with_troubles(nodes, view, register)
 
     # During a notice the round goes on, even if members have dropped out.
     is_intact = not register.must_restart and not groups.has_dropouts
     if is_intact or has_time_to_save(view, groups):
-        return _describe_running_round(view, register, groups, nodes)
-    return Overview(state="restarting", sentence=_describe_restart(view, register, groups), nodes=nodes)
+        return _with_counts(_describe_running_round(view, register, groups, nodes), view, register.rules)
+
+    sentence = _describe_restart(view, register, groups)
+    run = Overview(state="restarting", sentence=sentence, remark=sentence, nodes=nodes)
+    run = _with_counts(run, view, register.rules)
+    if run.missing_nodes and register.reason and register.unfit is not Unfit.MOST:
+        shortage = f"It has {run.usable_nodes} of at least {count_nodes(run.min_nodes)}"
+        return replace(run, remark=f"{shortage} ({register.reason}).")
+    return run
+
+
+def _with_counts(run: Overview, view: View, rules: Rules) -> Overview:
+    """Add how many nodes the next round needs, and how many it could have."""
+    groups = group_nodes(view, overstayed=False)
+
+    # An unfit member stays in its round until it passes its checks.
+    unfit = {record.node_id for record in groups.in_round if record.report_on(view.round).unfit}
+    leaving = {node.node_id for node in run.nodes if node.trouble == "draining"}
+    unusable = unfit | leaving
+
+    candidates = [record for record in groups.available(rules) if record.node_id not in unusable]
+    usable = of_one_job(candidates, rules.min_nodes, view.register, view.members or ())
+    return replace(run, usable_nodes=len(usable) + groups.cut_off, min_nodes=rules.min_nodes)
 
 
 def _describe_running_round(
@@ -230,8 +317,7 @@ def _describe_running_round(
 
     # A delay: ranks wait or stand still, but the evidence is too weak for a restart.
     if delay := find_delay(view.live_members, register.round, has_all_reports=view.has_all_reports):
-        capitalized = delay.reason[0].upper() + delay.reason[1:]
-        sentences.append(f"{capitalized}.")
+        sentences.append(_as_sentence(delay.reason))
     if groups.at_barrier:
         sentences.append(f"Waiting for a place: {_name_hosts(groups.at_barrier)}.")
 
@@ -243,7 +329,22 @@ def _describe_running_round(
         if unsaved:
             sentences.append(f"Not saved yet: {_name_hosts(unsaved)}.")
 
-    return Overview(state="running", sentence=" ".join(sentences), nodes=nodes)
+    run = Overview(state="running", sentence=" ".join(sentences), nodes=nodes)
+    return run if delay is None or delay.is_announced else _with_delay(run, delay)
+
+
+def _with_delay(run: Overview, delay: Delay) -> Overview:
+    """Mark the run as delayed, and the node for which the others wait."""
+    awaited = delay.node.node_id if delay.node else ""
+    nodes = tuple(
+        replace(node, reason=node.reason or "other ranks wait for it") if node.node_id == awaited else node
+        for node in run.nodes
+    )
+    return replace(run, nodes=nodes, delayed_seconds=delay.seconds, remark=_as_sentence(delay.reason))
+
+
+def _as_sentence(reason: str) -> str:
+    return f"{reason[:1].upper()}{reason[1:].rstrip('.')}."
 
 
 def _describe_restart(view: View, register: Register, groups: NodeGroups) -> str:
@@ -362,14 +463,27 @@ def _describe_closed_run(view: View, closed: Closed, past: Past) -> Overview:
     sentence = _describe_end(closed)
     if leaving:
         sentence += f" These have not left yet: {_name_hosts(leaving)}."
-    if next_job.records:
-        barrier = _describe_barrier(next_job, next_job.records, _rules_of_most_nodes(next_job))
-        sentence += f" It starts again. {barrier}"
 
     states = {record.node_id: "leaving" for record in leaving}
     states |= {record.node_id: "waiting" for record in next_job.records}
     nodes = _list_nodes(next_job, states, leaving)
-    return Overview(state="closed", sentence=sentence, nodes=nodes, outcome=closed.outcome, since=closed.at)
+    run = Overview(state="closed", sentence=sentence, nodes=nodes, outcome=closed.outcome, since=closed.at)
+    if not next_job.records:
+        return _with_remark_on_end(run, closed, past)
+
+    rules = _rules_of_most_nodes(next_job)
+    remark = f"It starts again. {_describe_barrier(next_job, next_job.records, rules)}"
+    return _with_counts(replace(run, sentence=f"{sentence} {remark}", remark=remark), next_job, rules)
+
+
+def _with_remark_on_end(run: Overview, end: Closed, past: Past) -> Overview:
+    """Say that a later job has not begun, or else why this one has failed."""
+    if past.gave_up_at:
+        remark = f"Nodes that came later formed no round, and gave up at {past.gave_up_at}."
+        return replace(run, sentence=f"{run.sentence} {remark}", remark=remark)
+    if end.outcome in ("failed", GAVE_UP):
+        return replace(run, remark=_as_sentence(end.reason))
+    return run
 
 
 def _describe_run_without_nodes(view: View, past: Past) -> Overview:
@@ -395,10 +509,8 @@ def _describe_recorded_end(view: View, past: Past, end: Closed) -> Overview:
     if end.outcome == GAVE_UP:  # the members that stopped waiting have no record either, but were not lost
         nodes = tuple(node if node.node_id in past.gone else replace(node, state="stopped") for node in nodes)
 
-    sentence = _describe_end(end)
-    if past.gave_up_at:
-        sentence += f" Nodes that came later formed no round, and gave up at {past.gave_up_at}."
-    return Overview(state="ended", sentence=sentence, nodes=nodes, outcome=end.outcome, since=end.at)
+    run = Overview(state="ended", sentence=_describe_end(end), nodes=nodes, outcome=end.outcome, since=end.at)
+    return _with_remark_on_end(run, end, past)
 
 
 def _describe_lost_run(view: View, past: Past) -> Overview:
@@ -448,6 +560,7 @@ def _list_nodes(view: View, states: Mapping[str, str], leaving: Sequence[Record]
             host=record.addr,
             node_id=record.node_id,
             pid=record.pid,
+            hostname=record.hostname,
         )
         for record in (*leaving, *view.records)
     ]
@@ -469,7 +582,7 @@ def _list_drained(view: View) -> list[NodeOverview]:
         host = view.hosts[name] if is_node_id else name
         node_id = name if is_node_id else ""
         node = NodeOverview(state="drained", rank=None, host=host, node_id=node_id, pid=None, reason=exclusion.reason)
-        drained.append(node)
+        drained.append(replace(node, hostname=exclusion.hostname))
     return drained
 
 

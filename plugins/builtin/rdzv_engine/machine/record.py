@@ -73,6 +73,8 @@ class Record:
     lags: bool = False
     """This node's keep-alives have been slow of late, so it may not stay informed as a leader (rule 11)."""
     report: Report = NO_REPORT
+    hostname: str = ""
+    """What its host calls itself. It is only shown: ``addr`` identifies the host."""
 
     def has_ability(self, ability: Ability) -> bool:
         """Whether this node's release is new enough for that."""

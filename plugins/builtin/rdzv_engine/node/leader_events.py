@@ -28,6 +28,9 @@ from rdzv_engine.node.reporter import Reporter
 from rdzv_engine.node.round_faults import RoundFaults
 from rdzv_engine.node.settings import SessionSettings
 
+LONGEST_NAMES = 20_000
+"""Characters of all host names in one event. A backend may keep only 200 kB of history."""
+
 
 class LeaderEvents:
     """Turns what one leader sees and writes into events."""
@@ -160,6 +163,7 @@ class LeaderEvents:
             reason=register.reason,
             joined=view.hosts_of(joined),
             joined_ids=tuple(joined),
+            joined_names=_hostnames(joined, view),
             left=tuple(sorted(view.hosts_of(left))),
             addr=view.hosts.get(self._node_id, ""),
             keep=self._settings.keep,  # the seconds for which the register outlives the leader's last keep-alive
@@ -173,3 +177,10 @@ class LeaderEvents:
             self._faults_round_id = register.round_id
             self._faults = RoundFaults(register.round, self._reporter)
         return self._faults
+
+
+def _hostnames(node_ids: Sequence[str], view: View) -> tuple[str, ...]:
+    """Return the host names of these live nodes, for the history. People need them when the records are gone."""
+    by_id = {record.node_id: record.hostname for record in view.records}
+    names = tuple(by_id.get(node_id, "") for node_id in node_ids)
+    return names if 0 < sum(map(len, names)) <= LONGEST_NAMES else ()

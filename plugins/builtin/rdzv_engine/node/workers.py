@@ -318,10 +318,11 @@ def _merged_positions(positions: Iterable[Position]) -> list[Position]:
     return list(by_key.values())
 
 
-def _most_telling_first(position: Position) -> tuple[bool, bool, int]:
+def _most_telling_first(position: Position) -> tuple[bool, bool, bool, int]:
     """Sort key: a process in an odd state, such as stopped, comes first. One whose counts are unknown comes last."""
     has_normal_state = not position.state
-    return has_normal_state, position.mute, position.rank
+    has_no_pause = position.sign != Position.PAUSE  # a merged position must keep that sign
+    return has_normal_state, position.mute, has_no_pause, position.rank
 
 
 def _added(first: Position, second: Position) -> Position:

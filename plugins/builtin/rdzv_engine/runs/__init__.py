@@ -7,6 +7,7 @@ from rdzv_core.errors import visible
 from rdzv_engine.history.entries import JobStopped
 from rdzv_engine.machine.overview import NodeOverview, Overview
 from rdzv_engine.runs.account import Account, Cost, read_account
+from rdzv_engine.runs.attention import Attention, needs_attention
 from rdzv_engine.runs.namesakes import note_namesake, read_namesakes
 from rdzv_engine.runs.opening import open_run
 from rdzv_engine.runs.past import read_events, read_history, sentences
@@ -14,11 +15,13 @@ from rdzv_engine.runs.present import look, rewrite
 
 __all__ = [
     "Account",
+    "Attention",
     "Cost",
     "JobStopped",
     "NodeOverview",
     "Overview",
     "look",
+    "needs_attention",
     "note_namesake",
     "open_run",
     "read_account",

@@ -42,10 +42,13 @@ def restart(backend: CoordinationBackend, reason: str, notice: float = 0.0) -> N
     return _running_notice(rewrite(backend, change))
 
 
-def drain(backend: CoordinationBackend, run: str, name: str, reason: str, notice: float | None) -> Notice | None:
+def drain(
+    backend: CoordinationBackend, run: str, name: str, reason: str, notice: float | None, hostname: str = ""
+) -> Notice | None:
     """Keep a host or a node out. If it is a member, :func:`restart` the others.
 
     Without a time for the ``notice``, the workers get the soft notice of any planned restart.
+    ``hostname`` is remembered for the address ``name``.
 
     Raises:
         ValueError: The list of such names is full, or a node is too old for a notice.
@@ -63,7 +66,7 @@ def drain(backend: CoordinationBackend, run: str, name: str, reason: str, notice
         others = room_to_drain(without_name, view)  # the names to keep; None if no room can be made
         if others is None:
             raise ValueError(f"Run '{run}' keeps {MOST_NAMES} hosts out already. --undo lets one join again.")
-        changes: dict[str, Any] = {"drained": {**others, name: Exclusion(reason=reason)}}
+        changes: dict[str, Any] = {"drained": {**others, name: Exclusion(reason=reason, hostname=hostname)}}
 
         # The job must restart only if the name stands for members that run workers. A spare just leaves.
         named_nodes = nodes_named(name, overview(view).nodes)

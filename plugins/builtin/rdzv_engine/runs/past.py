@@ -10,8 +10,9 @@ when it has joined (``RoundCompleted``).
 from __future__ import annotations
 
 import re
+import sys
 from collections import Counter
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from itertools import chain, pairwise
 
@@ -34,7 +35,7 @@ from rdzv_core.events import (
     StartedOver,
     TrainingChanged,
 )
-from rdzv_core.text import count_nodes, some
+from rdzv_core.text import count_nodes, read_time, some
 from rdzv_engine.history.entries import JobStopped, decode_event
 from rdzv_engine.history.job_totals import TOGETHER, Notes
 from rdzv_engine.machine.missing_nodes import NAMED
@@ -200,6 +201,36 @@ def hosts_of(events: Iterable[Event]) -> dict[str, str]:
         if isinstance(event, RoundDecided):
             hosts.update(zip(event.joined_ids, event.joined, strict=False))  # older versions wrote no ids
     return {node_id: visible(host) for node_id, host in hosts.items() if host}
+
+
+def hostnames_of(events: Iterable[Event]) -> dict[str, str]:
+    """The host name of each member that a history knows, by its node id and by its address."""
+    names: dict[str, str] = {}
+    for event in events:
+        if isinstance(event, RoundDecided):
+            names.update(zip(event.joined_ids, event.joined_names, strict=False))
+            names.update(zip(event.joined, event.joined_names, strict=False))
+    return {key: visible(name) for key, name in names.items()}
+
+
+def find_last_step(entries: Iterable[bytes], live_ids: Collection[str]) -> tuple[int | None, str]:
+    """Return the last step in the signs of life of the latest job, and its time; None and no text if they have none."""
+    signs: list[JobStopped] = []
+    for event in map(decode_event, entries):
+        if isinstance(event, RoundDecided):  # the sign of a node that has gone may be that of an earlier job
+            signs = [sign for sign in signs if sign.node_id in live_ids]
+        elif isinstance(event, JobStopped) and _has_step(event):
+            signs.append(event)
+
+    if not signs:
+        return None, ""
+    last = max(signs, key=lambda sign: sign.step_at)
+    return last.step, visible(last.step_at)
+
+
+def _has_step(sign: JobStopped) -> bool:
+    """A history may hold any number, and Prometheus would refuse all metrics for a huge one."""
+    return sign.step is not None and 0 <= sign.step <= sys.maxsize and read_time(sign.step_at) is not None
 
 
 def sentences(events: Sequence[Event]) -> list[str]:

@@ -20,11 +20,12 @@ from rdzv_core.errors import RendezvousError, RendezvousStateError
 from rdzv_core.events import Event, RoundDecided
 from rdzv_core.kit.key_value import FIRST_KEEP
 from rdzv_core.text import read_time
-from rdzv_engine.machine.overview import Overview, overview
+from rdzv_engine.machine.overview import Overview, Past, overview
 from rdzv_engine.machine.register import Register, page_count, rewritten
 from rdzv_engine.machine.view import View
 from rdzv_engine.node.node_lists import readable_records
-from rdzv_engine.runs.past import hosts_of, past_of, read_events
+from rdzv_engine.runs.crash_loops import find_crash_loop
+from rdzv_engine.runs.past import find_last_step, hostnames_of, hosts_of, past_of, read_events
 from rdzv_engine.runtime.signed import SignedBackend
 from rdzv_engine.wire import SIGNATURE_LENGTH, decode_page, decode_register, encode_register
 
@@ -54,6 +55,7 @@ def look(backend: CoordinationBackend, *, history: Callable[[], Sequence[bytes]]
     except RendezvousStateError as error:
         return Overview(state="unreadable", sentence=str(error), nodes=())
 
+    entries: Sequence[bytes] = ()
     events: tuple[Event, ...] = ()
     lost_at = ""  # when a leader was last heard of; shown if the run turns out to have no nodes
     with suppress(RendezvousError):  # the present is worth showing without the past
@@ -85,8 +87,19 @@ def look(backend: CoordinationBackend, *, history: Callable[[], Sequence[bytes]]
 
     hosts = hosts_of(events) | {record.node_id: record.addr for record in view.records}
     present = replace(view, hosts=hosts)
-    past = replace(past_of(events), lost_at=lost_at)
+    past = replace(_read_past(entries, events, view), lost_at=lost_at)
     return overview(present, past)
+
+
+def _read_past(entries: Sequence[bytes], events: Sequence[Event], view: View) -> Past:
+    """Return what the history adds to the ``view``. Only its ``entries`` have the signs of life of a live job."""
+    step, step_at = find_last_step(entries, {record.node_id for record in view.records})
+    past = replace(past_of(events), hostnames=hostnames_of(events), step=step, step_at=step_at)
+    if view.register is None:
+        return past
+
+    crashes, last_error = find_crash_loop(events, view.register, time.time())
+    return replace(past, crashes=crashes, last_error=last_error)
 
 
 def _explain_key(backend: CoordinationBackend, entries: Sequence[bytes]) -> str:

@@ -6,13 +6,14 @@ import itertools
 import logging
 import os
 import re
+import socket
 import sys
 from random import Random, SystemRandom
 from typing import Any
 
 from rdzv_core.backend import CoordinationBackend, RendezvousBackend
 from rdzv_core.endpoint import Endpoint
-from rdzv_core.errors import RendezvousError
+from rdzv_core.errors import RendezvousError, visible
 from rdzv_core.events import fan_out
 from rdzv_core.kit.register_coordination import RegisterCoordination
 from rdzv_core.kit.register_coordination.backoff import POLL_INTERVAL
@@ -82,6 +83,7 @@ def build_runner(
         node_id=node_id,
         seq=0,  # the version of the record; the store has none yet
         addr=local_addr,
+        hostname=visible(socket.gethostname()),
         pid=os.getpid(),
         local_id=next(_local_ids),  # tells the nodes of one process apart
         rank_hint=values["rank_hint"],

@@ -16,6 +16,12 @@ class Clock:
         return _text_of(time.time_ns() // 1_000_000)
 
 
+def time_of_day(moment: float) -> str:
+    """Return an earlier ``time.monotonic()`` as text, in UTC and whole seconds."""
+    age = time.monotonic() - moment
+    return f"{_text_of_second(int(time.time() - age))} UTC"
+
+
 @lru_cache(maxsize=1)  # one turn of a session asks several times
 def _text_of(millisecond: int) -> str:
     return f"{_text_of_second(millisecond // 1000)}.{millisecond % 1000:03} UTC"

@@ -5,6 +5,8 @@ Older nodes look for these words, so they must stay. Only this module reads them
 
 from __future__ import annotations
 
+import re
+
 from rdzv_engine.machine.register import DrainKind, Exclusion, Restart
 from rdzv_engine.wire.forms import LONGEST_LINE
 
@@ -14,6 +16,9 @@ _DRAIN_PREFIXES = {DrainKind.FAILURES: "it has ended ", DrainKind.SLOWNESS: "the
 
 _UNREACHABLE_WORDS = "no connection to rank 0"
 """Anywhere in a stored reason of this kind."""
+
+_NAMED_DRAIN = re.compile(r"host (\S+): (.*)")
+"""The stored reason of a drain with a host name. An older leader keeps these words, and would drop a new field."""
 
 
 def encode_restart_reason(reason: str, kind: Restart | None) -> str:
@@ -37,11 +42,16 @@ def decode_restart_kind(reason: str) -> Restart | None:
 
 def encode_exclusion(exclusion: Exclusion) -> str:
     """Return the reason of a drain with the words of its kind."""
+    if exclusion.hostname:
+        return f"host {exclusion.hostname}: {exclusion.reason}"
     return _with_prefix(_DRAIN_PREFIXES.get(exclusion.kind, ""), exclusion.reason)
 
 
 def decode_exclusion(reason: str) -> Exclusion:
     """Return the stored reason of a drain with its kind."""
+    if named := _NAMED_DRAIN.fullmatch(reason):
+        return Exclusion(hostname=named[1], reason=named[2])
+
     for kind, prefix in _DRAIN_PREFIXES.items():
         if reason.startswith(prefix):
             return Exclusion(reason=reason, kind=kind)

@@ -22,6 +22,9 @@ minor version under the key ``rdzv``, and each other field under a key such as `
 
 _FIELD_PREFIX = f"{OWN_ATTRIBUTE}."
 
+_HOSTNAME = "rdzv-host"
+"""It lacks that prefix, because older leaders would decode a report for each record."""
+
 _REPORT_DEFAULTS = msgspec.structs.asdict(ReportForm())
 
 _STORED_EVIDENCE = {
@@ -60,6 +63,8 @@ def encode_record(record: Record) -> bytes:
     # A field with its default value is not stored.
     if record.minor:
         attrs[OWN_ATTRIBUTE] = str(record.minor)
+    if record.hostname:
+        attrs[_HOSTNAME] = record.hostname
     if record.tls:
         attrs[f"{_FIELD_PREFIX}tls"] = "true"
     if record.lags:  # the node's keep-alives have been slow
@@ -101,7 +106,15 @@ def decode_record(data: bytes) -> Record:
     if report.failure:
         report = _complete_older_report(report, minor)
 
-    return replace(record, attrs=_without_own_attributes(attrs), minor=minor, tls=tls, lags=lags, report=report)
+    return replace(
+        record,
+        attrs=_without_own_attributes(attrs),
+        minor=minor,
+        tls=tls,
+        lags=lags,
+        report=report,
+        hostname=attrs.get(_HOSTNAME, ""),
+    )
 
 
 def _decode_report(fields: Mapping[str, str]) -> Report:
@@ -159,4 +172,5 @@ def read_failure(text: str) -> WorkerFailure:
 
 
 def _without_own_attributes(attrs: Mapping[str, str]) -> dict[str, str]:
-    return {key: text for key, text in attrs.items() if key != OWN_ATTRIBUTE and not key.startswith(_FIELD_PREFIX)}
+    reserved = (OWN_ATTRIBUTE, _HOSTNAME)
+    return {key: text for key, text in attrs.items() if key not in reserved and not key.startswith(_FIELD_PREFIX)}

@@ -16,6 +16,7 @@ from rdzv_launcher.sampling.memory import SharedMemory
 from rdzv_launcher.sampling.sampler import WorkerSampler
 from rdzv_launcher.watchers import places
 from rdzv_launcher.watchers.interface import Action, Emit, Round, Say, Scene, Watcher
+from rdzv_launcher.watchers.last_step import LastStep
 from rdzv_launcher.worker.board import Notice
 from rdzv_launcher.worker.samples import Awaited
 
@@ -33,13 +34,14 @@ CALM_INTERVAL = 1.0
 
 def create_watchers(handler: DynamicRendezvousHandler) -> list[Watcher]:
     """Return the watchers of a launcher. From now on, they hear its events."""
-    created = [kind(handler.options) for kind in watchers.BUILT_IN]
+    last_step = LastStep(handler.options)
+    created = [*(kind(handler.options) for kind in watchers.BUILT_IN), last_step]
 
     def forward(event: Event) -> None:
         for watcher in created:
             watcher.hear(event)
 
-    handler.observe(Observers(events=forward))
+    handler.observe(Observers(events=forward, last_step=last_step.read))
     return created
 
 

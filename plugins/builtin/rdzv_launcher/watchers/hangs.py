@@ -37,7 +37,7 @@ So a rank that never comes to ``init_process_group()`` is behind the ranks that 
 """
 
 _SIGN_TEXTS = {
-    "paused_until": "it has announced a pause",
+    "paused_until": Position.PAUSE,
     "debugged": "it is in a debugger",
     "counted": "it takes part in collectives",
     "stepped": "it reports steps",
