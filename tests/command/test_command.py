@@ -8,6 +8,7 @@ import subprocess
 import sys
 from collections.abc import Iterator
 from pathlib import Path
+from socket import gethostname
 from types import SimpleNamespace
 from unittest.mock import Mock
 
@@ -15,7 +16,8 @@ import pytest
 from rdzv_testing.suite import Waiting, eventually
 
 from rdzv_command.parser import make_parser
-from rdzv_command.screen import run_table, screen
+from rdzv_command.run_list import list_for_pipe
+from rdzv_command.screen import screen
 from rdzv_core import DynamicRendezvousHandler, __version__
 from rdzv_core.api import RendezvousParameters
 from rdzv_core.command import main
@@ -95,7 +97,10 @@ def test_a_run_from_its_first_node_to_its_end(endpoint: str, join, capsys: pytes
 
     capsys.readouterr()
     assert main(["drain", RUN, "gpu-9", "--endpoint", endpoint, "--yes"]) == 1
-    assert capsys.readouterr().err == f"rdzv: Run '{RUN}' has no node 'gpu-9'. Its hosts are: 127.0.0.1.\n"
+    assert (
+        capsys.readouterr().err
+        == f"rdzv: Run '{RUN}' has no node 'gpu-9'. Its hosts are: 127.0.0.1 ({gethostname()}).\n"
+    )
     *_, last = shown()["nodes"]
     assert rdzv("drain", RUN, last["node_id"], "--reason=a fan is loud", "--yes")[0] == 0
     for handler in join.handlers:
@@ -313,7 +318,7 @@ def test_a_change_without_a_round_says_that_it_did_nothing(tmp_path, capsys, wor
 def test_only_a_terminal_gets_lines_that_break_between_words(monkeypatch, is_terminal):
     monkeypatch.setattr(sys.stdout, "isatty", lambda: is_terminal)
     monkeypatch.setenv("COLUMNS", "30")
-    lines = screen("job", Overview(state="lost", sentence="All nodes are lost: gpu-node-07, gpu-node-08.", nodes=()))
+    lines = screen("job", Overview(state="ended", sentence="All nodes are lost: gpu-node-07, gpu-node-08.", nodes=()))
     broken = ["Run 'job': All nodes are lost:", "  gpu-node-07, gpu-node-08."]
     assert lines == (broken if is_terminal else [" ".join(map(str.strip, broken))])
 
@@ -321,5 +326,5 @@ def test_only_a_terminal_gets_lines_that_break_between_words(monkeypatch, is_ter
 def test_one_long_run_id_does_not_widen_the_other_rows():
     run = Overview(state="lost", sentence="", nodes=()), None
     long_id = "sweep-" * 20
-    lines = run_table({"job-7": run, long_id: run})
+    lines = list_for_pipe({"job-7": run, long_id: run}, now=0.0)
     assert lines == ["RUN    STATE  NODES", "job-7  lost   0", f"{long_id}  lost   0"]

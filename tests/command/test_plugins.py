@@ -37,6 +37,7 @@ memory = stranger:create
 ram+tls = stranger:create
 [rdzv_core.commands]
 greet = stranger:greet
+status = stranger:greet
 broken = stranger:missing
 """
 
@@ -47,6 +48,7 @@ broken = stranger:missing
         ("--json list --endpoint RAM+TLS://h", 0, "endpoint 'RAM+TLS://h'\n[]"),
         ("list --backend memory", 0, "endpoint ''"),
         ("greet ann", 0, "hello ann"),
+        ("status ann", 0, "hello ann"),
         ("--help", 0, "Greet 100% of somebody"),
         ("broken", 1, "rdzv: 'broken' of stranger 1.0 (stranger:missing) cannot be imported"),
     ],

@@ -7,14 +7,15 @@ import os
 import socket
 import sys
 from argparse import ArgumentParser, ArgumentTypeError, Namespace
+from collections.abc import Sequence
 
 from rdzv_command.namesakes import find_successors, look_with_namesakes
 from rdzv_command.parser import Action, add_store_arguments
-from rdzv_command.screen import print_lines
+from rdzv_command.screen import echo, print_lines
 from rdzv_core.backend import CoordinationBackend
 from rdzv_core.options import Option
 from rdzv_core.runs import NodeOverview, Overview, open_run, visible
-from rdzv_core.text import clean, count_nodes, show_duration
+from rdzv_core.text import clean, count_nodes, counted, show_duration, some
 from rdzv_engine.for_command import drain, nodes_named, restart, undo_drain
 
 NOTICE = Option(
@@ -23,6 +24,8 @@ NOTICE = Option(
     minimum=0,
     sentence="the time for all workers to save first, such as 60s; 0 for none",
 )
+
+NAMED_HOSTS = 8
 
 LONGEST_REASON = 200
 """Characters of ``--reason`` that are stored. All nodes read them with each decision of the leader."""
@@ -41,20 +44,21 @@ def _restart(args: Namespace) -> None:
         if overview.state != "running":
             raise ValueError(f"Nothing was restarted, because no round is running. {overview.sentence}")
 
-        _confirm(
-            args, f"Restart the workers of run '{args.run}' on {count_nodes(len(overview.nodes))}? {overview.sentence}"
-        )
+        question = f"Restart the workers of run '{echo(args.run)}' on {count_nodes(len(overview.nodes))}?"
+        _confirm(args, f"{question} {overview.sentence}")
         notice = restart(handler.backend, f"{_who()} ran `rdzv restart`", args.notice)
 
     # Without a notice, the restart has begun at once.
     save_first = f"get up to {show_duration(notice.seconds)} to save, and then " if notice else ""
-    _say(f"The workers of run '{args.run}' {save_first}restart in a new round.")
+    _say(f"The workers of run '{echo(args.run)}' {save_first}restart in a new round.")
 
 
 def drain_command(parser: ArgumentParser) -> Action:
     """Declare ``rdzv drain``."""
     _add_arguments(parser)
-    parser.add_argument("node", metavar="NODE", type=clean, help="a host or a node id, as in `rdzv show`; or a pod")
+    parser.add_argument(
+        "node", metavar="NODE", type=clean, help="an address, a host name or a node id, as in `rdzv show`; or a pod"
+    )
     parser.add_argument("--reason", type=visible, help="the reason, shown in the logs of all nodes")
 
     either = parser.add_mutually_exclusive_group()
@@ -93,42 +97,97 @@ def _has_round(overview: Overview) -> bool:
 
 def _let_back_in(args: Namespace, backend: CoordinationBackend, overview: Overview) -> None:
     name = _complete_pod_name(args.node, overview.kept_out)
+    if named := _find_by_hostname(name, overview.kept_out):
+        name = named.host
 
     # A node that has failed its health checks is kept out too, but not by a drain.
     drained = [node for node in nodes_named(name, overview.kept_out) if node.state == "drained"]
     if not drained:
-        raise ValueError(f"Run '{args.run}' has not drained '{name}'.")
+        raise ValueError(f"Run '{echo(args.run)}' has not drained '{echo(args.node)}'.")
 
     undo_drain(backend, *(node.node_id or node.host for node in drained))
-    _say(f"'{name}' may join run '{args.run}' again. Start its launcher if it has exited.")
+    _say(f"'{name}' may join run '{echo(args.run)}' again. Start its launcher if it has exited.")
 
 
 def _take_out(args: Namespace, backend: CoordinationBackend, overview: Overview) -> str:
     """Drain the host or node that the user has named. Return the message that says what happens now."""
     name = _complete_pod_name(args.node, overview.nodes)
+    hostname = ""
+    if named := _find_by_hostname(name, overview.nodes):
+        name, hostname = named.host, named.hostname
+
     nodes = nodes_named(name, overview.nodes)
     if not nodes:
-        hosts = sorted({node.host for node in overview.nodes if node.host})
-        raise ValueError(f"Run '{args.run}' has no node '{name}'. Its hosts are: {', '.join(hosts) or 'none'}.")
+        raise ValueError(
+            f"Run '{echo(args.run)}' has no node '{echo(name)}'. Its hosts are: {_list_hosts(overview.nodes)}."
+        )
 
-    question = f"Take '{name}' out of run '{args.run}', with {len(nodes)} of its {len(overview.nodes)} nodes?"
-    _confirm(args, f"{question} {overview.sentence}")
+    who = f"'{name}' ({hostname})" if hostname else f"'{name}'"
+    shortage = _describe_shortage(nodes, overview)
+    question = f"Take {who} out of run '{echo(args.run)}', with {len(nodes)} of its {len(overview.nodes)} nodes?"
+    _confirm(args, f"{question} {overview.sentence}{shortage}")
 
     reason = f"{_who()} ran `rdzv drain`"
     if args.reason:
         reason += f" ({args.reason[:LONGEST_REASON]})"
-    notice = drain(backend, args.run, name, reason, args.notice)
+    notice = drain(backend, echo(args.run), name, reason, args.notice, hostname)
 
+    verb = "stop" if shortage else "restart without it"
     runs_workers = any(node.state == "running" for node in nodes)
     if not runs_workers:
         effect = "It runs no workers, so none restart."
     elif notice is None:  # the restart has begun at once
-        effect = "The workers restart without it."
+        effect = f"The workers {verb}."
     elif notice.soft:
         effect = f"All workers get {show_duration(notice.seconds)} to save, or up to 5 min while they write or pause."
     else:
-        effect = f"All workers get up to {show_duration(notice.seconds)} to save, and then restart without it."
-    return f"'{name}' leaves run '{args.run}', and is kept out until `rdzv drain --undo`. {effect}"
+        effect = f"All workers get up to {show_duration(notice.seconds)} to save, and then {verb}."
+    return (
+        f"{who} leaves run '{echo(args.run)}', and is kept out until `rdzv drain --undo`. {effect}{shortage} "
+        "The drain is forgotten when the job ends, or has had no nodes for some minutes (330 s by default)."
+    )
+
+
+def _describe_shortage(drained: Sequence[NodeOverview], overview: Overview) -> str:
+    """Return a warning to append if too few nodes remain without these; otherwise nothing."""
+    leaving = [node for node in drained if node.state != "lost" and node.trouble != "draining"]
+    remaining = max(0, overview.usable_nodes - len(leaving))
+    missing = overview.min_nodes - remaining
+
+    disturbs_nobody = overview.state == "running" and all(node.rank is None for node in drained)
+    if missing <= 0 or disturbs_nobody:
+        return ""
+    if not remaining:
+        return " No node remains, so the job stops until you start it again."
+    return (
+        f" Too few nodes remain: {remaining} of at least {overview.min_nodes}. "
+        f"The job will wait for {counted(missing, 'more node')} until its join_timeout, and then give up."
+    )
+
+
+def _find_by_hostname(name: str, nodes: Sequence[NodeOverview]) -> NodeOverview | None:
+    """Return a node on the host of this name, with or without its domain. None for an address, an id, or no match.
+
+    Raises:
+        ValueError: The name and an address do not stand for the same nodes.
+    """
+    if not name or nodes_named(name, nodes):
+        return None
+    named = [node for node in nodes if name in (node.hostname, node.hostname.partition(".")[0])]
+    if not named:
+        return None
+
+    addresses = {node.host for node in named}
+    affected = [node for node in nodes if node.host in addresses and node.hostname]
+    if len({(node.host, node.hostname) for node in affected}) > 1:
+        hosts = _list_hosts(affected)
+        raise ValueError(f"Nothing was changed, because '{name}' is ambiguous: {hosts}. Give an address or a node id.")
+    return named[0]
+
+
+def _list_hosts(nodes: Sequence[NodeOverview]) -> str:
+    hosts = {node.host if node.hostname in ("", node.host) else f"{node.host} ({node.hostname})" for node in nodes}
+    return some(sorted(hosts - {""}), NAMED_HOSTS) or "none"
 
 
 def _complete_pod_name(name: str, nodes: tuple[NodeOverview, ...]) -> str:
@@ -154,7 +213,7 @@ def _close(args: Namespace) -> None:
         if not _can_be_closed(overview):
             raise ValueError(overview.sentence)  # it says that the run is over, or unknown
 
-        _confirm(args, f"End run '{args.run}' on {count_nodes(len(overview.nodes))}? {overview.sentence}")
+        _confirm(args, f"End run '{echo(args.run)}' on {count_nodes(len(overview.nodes))}? {overview.sentence}")
         handler.set_closed(f"closed by {_who()} with `rdzv close`")
         handler.leave("`rdzv close` has finished")  # ends the handler's threads, which set_closed() has started
 
@@ -162,12 +221,12 @@ def _close(args: Namespace) -> None:
         effect = "Its workers get exit_timeout (20 s by default) to end by themselves, and are then stopped."
     else:
         effect = f"It had no live node. {overview.sentence}"
-    _say(f"Run '{args.run}' is closed. {effect}")
+    _say(f"Run '{echo(args.run)}' is closed. {effect}")
 
 
 def _can_be_closed(overview: Overview) -> bool:
     if overview.state == "closed":
-        return any(node.state == "waiting" for node in overview.nodes)  # these belong to the next job with this id
+        return overview.waiting_nodes > 0  # these belong to the next job with this id
     return overview.state not in ("unknown", "ended", "unfit")
 
 
@@ -180,9 +239,13 @@ def free_command(parser: ArgumentParser) -> Action:
 def _free(args: Namespace) -> None:
     with open_run(args.endpoint, args.run, args.backend) as handler:
         overview, _ = look_with_namesakes(handler.backend)
-        _confirm(args, f"Delete the stored data of run '{args.run}'? {overview.sentence}")
+        _confirm(args, f"Delete the stored data of run '{echo(args.run)}'? {overview.sentence}")
         handler.backend.forget()
-    _say(f"Run '{args.run}' and its history are deleted.")
+
+    if overview.state == "unknown":
+        _say(f"The backend knew no such run: '{echo(args.run)}'. `rdzv list --all` has the ids.")
+    else:
+        _say(f"Run '{echo(args.run)}' and its history are deleted.")
 
 
 def _look_before_change(args: Namespace, backend: CoordinationBackend) -> Overview:
@@ -195,7 +258,7 @@ def _look_before_change(args: Namespace, backend: CoordinationBackend) -> Overvi
     if successors := find_successors(args, overview, namesakes):
         names = " and ".join(f"'{visible(run)}'" for run in successors)
         raise ValueError(
-            f"Nothing was changed: run '{args.run}' is lost, but a job with this id runs as {names}. "
+            f"Nothing was changed: run '{echo(args.run)}' is lost, but a job with this id runs as {names}. "
             "To change that job, give its full id."
         )
     return overview
@@ -226,7 +289,7 @@ def _confirm(args: Namespace, question: str) -> None:
         raise ValueError("This command needs confirmation, but there is no terminal: add --yes.")
 
     try:
-        agreed = input(f"{question} [y/N] ").strip().lower() in ("y", "yes")
+        agreed = input(f"{visible(question)} [y/N] ").strip().lower() in ("y", "yes")
     except EOFError:  # Ctrl-D
         sys.stdout.write("\n")
         agreed = False

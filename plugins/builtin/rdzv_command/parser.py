@@ -33,6 +33,9 @@ OWN = {
 }
 """The core's commands, each with the module that has its function ``NAME_command``, and its help."""
 
+_ALIASES = {"show": ("status",)}
+"""A plugin's command of the same name takes precedence."""
+
 # These options may also stand before the command.
 _FLAGS = ("--json", "--yes")
 _OPTIONS_WITH_VALUE = ("--endpoint", "--backend")
@@ -119,15 +122,17 @@ def make_parser(chosen: str) -> ArgumentParser:
 
     # All commands are listed for the help. Only the chosen one declares its arguments, which may import much.
     commands = parser.add_subparsers(title="commands", required=True, metavar="COMMAND")
+    plugins = _plugins(chosen)
     for name, (module_name, summary) in OWN.items():
-        subparser = commands.add_parser(name, help=summary, description=f"{summary}.")
-        if name == chosen:
+        aliases = [alias for alias in _ALIASES.get(name, ()) if alias not in plugins]
+        subparser = commands.add_parser(name, aliases=aliases, help=summary, description=f"{summary}.")
+        if chosen in (name, *aliases):
             module = import_module(f"{__package__}.{module_name}")
             declare_own = getattr(module, f"{name}_command")
             subparser.set_defaults(do=declare_own(subparser))
 
     # A plugin's command is a function that declares its arguments. Its docstring is the help.
-    for name, declare in _plugins(chosen).items():
+    for name, declare in plugins.items():
         description = (declare.__doc__ or "").strip()
         summary = description.partition("\n")[0].rstrip(".")
         escaped_summary = summary.replace("%", "%%")  # argparse formats a help with %
@@ -146,6 +151,9 @@ def _plugins(chosen: str) -> dict[str, Callable[[ArgumentParser], Action]]:
     names = [name for name in discovery.names(COMMANDS) if name not in OWN]
     if chosen in names:
         return {chosen: discovery.load(COMMANDS, chosen)}
+
+    if any(chosen in aliases for aliases in _ALIASES.values()):
+        return {}
 
     # The word may be the command of one of our own plugins that is not installed. Then say how to install it.
     if hint := Installation.read().hint(chosen):

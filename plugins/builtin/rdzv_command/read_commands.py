@@ -16,12 +16,23 @@ from typing import Any
 
 from rdzv_command.namesakes import find_successors, if_readable, look_with_namesakes, name_namesakes
 from rdzv_command.parser import Action, add_store_arguments
-from rdzv_command.screen import account_lines, print_json, print_lines, run_table, screen
+from rdzv_command.run_list import list_for_pipe, list_for_terminal
+from rdzv_command.screen import account_lines, echo, print_json, print_lines, screen
 from rdzv_core.backend import CoordinationBackend
 from rdzv_core.errors import RendezvousConnectionError, RendezvousError, visible
 from rdzv_core.events import Event
 from rdzv_core.kit.dialling import in_thread
-from rdzv_core.runs import Account, Overview, look, open_run, read_account, read_events, read_namesakes, sentences
+from rdzv_core.runs import (
+    Account,
+    Overview,
+    look,
+    needs_attention,
+    open_run,
+    read_account,
+    read_events,
+    read_namesakes,
+    sentences,
+)
 
 WATCH_INTERVAL = 1.0
 """Seconds between two reads of ``rdzv watch``."""
@@ -45,12 +56,19 @@ def list_command(parser: ArgumentParser) -> Action:
 
 
 def _list(args: Namespace) -> None:
-    runs = _read_runs(args)
+    try:
+        runs = _read_runs(args)
+    finally:
+        _show_progress(args, "")
 
     if args.json:
         print_json([_as_list_element(run, overview) for run, (overview, _account) in runs.items()])
+    elif runs and sys.stdout.isatty():
+        sys.stdout.writelines(f"{line}\n" for line in list_for_terminal(runs, time.time()))
+        if not args.all:
+            print_lines(["Add --all for the runs that have ended earlier."])
     elif runs:
-        print_lines(run_table(runs))
+        print_lines(list_for_pipe(runs, time.time()))
     else:
         hint = "" if args.all else "; --all lists those that have ended"
         sys.stderr.write(f"rdzv: there are no runs{hint}\n")
@@ -58,7 +76,19 @@ def _list(args: Namespace) -> None:
 
 def _as_list_element(run: str, overview: Overview) -> dict[str, Any]:
     """Return a run for ``rdzv list --json``. It has the number of nodes in place of their list."""
-    return {"run": run, **asdict(overview), "nodes": len(overview.nodes)}
+    return {**_as_json(run, overview), "nodes": len(overview.nodes)}
+
+
+def _as_json(run: str, overview: Overview) -> dict[str, Any]:
+    attention = needs_attention(overview, time.time())
+    return {"run": run, **asdict(overview), "attention": asdict(attention) if attention else None}
+
+
+def _show_progress(args: Namespace, text: str) -> None:
+    """Replace the line of progress on a terminal. Reading a week of ended runs may take minutes."""
+    if args.all and sys.stderr.isatty():
+        sys.stderr.write(f"{_CLEAR_REST_OF_LINE}{text}\r")
+        sys.stderr.flush()
 
 
 def _read_runs(args: Namespace) -> dict[str, _ListedRun]:
@@ -74,7 +104,9 @@ def _read_runs(args: Namespace) -> dict[str, _ListedRun]:
             ended_ids = ()
 
         runs = {}
-        for run in sorted({*current_ids, *ended_ids}):
+        ids = sorted({*current_ids, *ended_ids})
+        for number, run in enumerate(ids, 1):
+            _show_progress(args, f"Reading run {number:,} of {len(ids):,}")
             overview, account = _read_listed_run(args, run, handler.backend)
 
             # An id may have a history only because namesakes have noted themselves in it. That is no run to list.
@@ -112,7 +144,7 @@ def _show(args: Namespace) -> int:
             overview = replace(overview, sentence=overview.sentence + _describe_listing_error(handler.backend))
 
     if args.json:
-        print_json({"run": run, **asdict(overview)})
+        print_json(_as_json(run, overview))
     else:
         sys.stdout.write("\n".join(screen(run, overview)) + "\n")
     return 1 if overview.state in ("unknown", "unreadable") else 0
@@ -126,7 +158,7 @@ def _look_at_meant_run(args: Namespace, backend: CoordinationBackend) -> tuple[s
         return args.run, overview
 
     run, successor = successors.popitem()
-    return run, replace(successor, sentence=f"{successor.sentence} It is shown because run '{args.run}' is lost.")
+    return run, replace(successor, sentence=f"{successor.sentence} It is shown because run '{echo(args.run)}' is lost.")
 
 
 def _describe_listing_error(store: CoordinationBackend) -> str:
@@ -207,7 +239,7 @@ def _history(args: Namespace) -> int:
     elif overview.state == "unreadable":  # say why, for example that the run has another key
         sys.stderr.write(f"rdzv: {overview.sentence}\n")
     else:
-        sys.stderr.write(f"rdzv: there is no history of run '{args.run}', or the backend keeps none\n")
+        sys.stderr.write(f"rdzv: there is no history of run '{echo(args.run)}', or the backend keeps none\n")
 
     if namesakes := read_namesakes(entries):
         sys.stdout.flush()  # or this line would come first if both streams go to one file

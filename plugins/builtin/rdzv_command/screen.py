@@ -6,21 +6,21 @@ import json
 import math
 import shutil
 import sys
-from collections.abc import Iterable, Mapping, Sequence
-from itertools import compress
-from textwrap import TextWrapper, shorten
+import time
+from collections.abc import Iterable, Sequence
+from textwrap import TextWrapper
 
 from rdzv_core.errors import visible
-from rdzv_core.runs import Account, NodeOverview, Overview
+from rdzv_core.runs import Account, NodeOverview, Overview, needs_attention
+from rdzv_core.text import mask_secrets
 
 MOST_NODES = 30
 """The most nodes that ``rdzv show`` lists, if the terminal has room; nodes that need attention come first."""
 
-WIDEST_RUN_ID = 48
-"""In ``rdzv list``, a longer id moves the rest of its own row, and not that of the others."""
 
-LONGEST_SENTENCE = 160
-"""Characters about one run in ``rdzv list``."""
+def echo(typed: str) -> str:
+    """Return a typed word for a message. It may be a URL with a password, in the place of a run id."""
+    return visible(mask_secrets(typed))
 
 
 def screen(run: str, overview: Overview) -> list[str]:
@@ -64,21 +64,44 @@ def print_lines(lines: Iterable[str]) -> None:
 
 def _describe_run(run: str, overview: Overview, most_nodes: int) -> list[str]:
     """Return a sentence about the run, and a table of at most ``most_nodes`` of its nodes."""
-    headline = f"Run '{visible(run)}': {overview.sentence}"
+    headline = f"Run '{echo(run)}': {overview.sentence} {describe_step(overview)}".rstrip()
     nodes = overview.rows  # the nodes of the run, and then those that are kept out of it
     if not nodes:
-        return [headline]
+        return [headline, *_advise(overview)]
 
     # Choose the nodes that need attention most, but show them in their original order, which is by rank.
     most_urgent = sorted(nodes, key=_urgency)[:most_nodes]
     shown = sorted(most_urgent, key=nodes.index)
 
-    reason_head = "REASON" if any(node.reason for node in shown) else ""
-    head = ("RANK", "HOST", "STATE", "NODE", "PID", reason_head)
-    lines = [headline, "", *table(head, [_node_row(node) for node in shown])]
+    lines = [headline, "", *_node_table(shown)]
     if len(nodes) > len(shown):
         lines.append(f"and {len(nodes) - len(shown)} more")
-    return lines
+    return [*lines, *_advise(overview)]
+
+
+def describe_step(overview: Overview) -> str:
+    """Return the sentence on the last reported step; empty without one."""
+    return "" if overview.step is None else f"Step {overview.step:,} was reported at {overview.step_at}."
+
+
+def _advise(overview: Overview) -> list[str]:
+    """Return the lines that say what to do. A program gets none, because it would take them for rows of the table."""
+    attention = needs_attention(overview, time.time())
+    if attention is None or not sys.stdout.isatty():
+        return []
+    count = f", {overview.crashes} crashes in a row" if overview.crashes else ""
+    return ["", f"Attention ({attention.kind}{count}): {attention.advice}"]
+
+
+def _node_table(nodes: Sequence[NodeOverview]) -> list[str]:
+    rows = [_node_cells(node) for node in nodes]
+    head = ["RANK", "HOST", "STATE", "NODE", "PID"]
+    if any(row["REASON"] for row in rows):
+        head.append("REASON")
+    if any(row["HOSTNAME"] for row in rows):
+        place = head.index("STATE") if sys.stdout.isatty() else len(head)  # programs count the columns
+        head.insert(place, "HOSTNAME")
+    return table(tuple(head), [tuple(row[name] for name in head) for row in rows])
 
 
 def _urgency(node: NodeOverview) -> tuple[bool, bool]:
@@ -87,53 +110,16 @@ def _urgency(node: NodeOverview) -> tuple[bool, bool]:
     return not has_problem, node.state == "running"
 
 
-def _node_row(node: NodeOverview) -> tuple[str, ...]:
-    rank = "" if node.rank is None else str(node.rank)
-    pid = "" if node.pid is None else str(node.pid)
-    return rank, node.host, node.label, node.node_id, pid, node.reason
-
-
-def run_table(runs: Mapping[str, tuple[Overview, Account | None]]) -> list[str]:
-    """Return the lines of ``rdzv list``: the runs that have nodes, and then the others; newest first."""
-    newest_first = sorted(runs, key=lambda run: _recency(*runs[run]), reverse=True)
-    rows = [_run_row(run, *runs[run]) for run in newest_first]
-    head = ("RUN", "STATE", "NODES", "LENGTH", "RESTARTS", "TIME LOST", "ENDED (UTC)", "")
-
-    # A column that is empty in all rows is left out.
-    is_used = [any(column) for column in zip(*rows, strict=True)]
-    used_head = tuple(compress(head, is_used))
-    used_rows = [tuple(compress(row, is_used)) for row in rows]
-    return table(used_head, used_rows, WIDEST_RUN_ID)
-
-
-def _recency(overview: Overview, account: Account | None) -> tuple[bool, str]:
-    """A key for sorting: whether the run has live nodes, and when it has ended, or else begun."""
-    began = account.began if account else ""
-    return overview.alive > 0, overview.since or began or ""
-
-
-def _run_row(run: str, overview: Overview, account: Account | None) -> tuple[str, ...]:
-    figures = account.row if account else ("", "", "")
-    ended = visible(overview.since[: len("2026-01-02 03:04")])
-    return visible(run), overview.label, _size_of(overview, account), *figures, ended, _remark_on(overview)
-
-
-def _size_of(overview: Overview, account: Account | None) -> str:
-    """The number of live nodes; for a job that has ended, the number that it had."""
-    if overview.state == "unreadable":
-        return ""  # it may have nodes, so 0 would be wrong
-    if overview.alive:
-        return str(overview.alive)
-    if account and account.nodes:
-        return str(account.nodes)
-    return "0"
-
-
-def _remark_on(overview: Overview) -> str:
-    has_ended = bool(overview.since) and not overview.alive
-    if has_ended and overview.label in ("succeeded", "lost", "stopped"):
-        return ""  # the other columns say it all
-    return shorten(overview.sentence, LONGEST_SENTENCE, placeholder=" ...")
+def _node_cells(node: NodeOverview) -> dict[str, str]:
+    return {
+        "RANK": "" if node.rank is None else str(node.rank),
+        "HOST": node.host,
+        "HOSTNAME": "" if node.hostname == node.host else node.hostname,
+        "STATE": node.label,
+        "NODE": node.node_id,
+        "PID": "" if node.pid is None else str(node.pid),
+        "REASON": node.reason,
+    }
 
 
 def account_lines(account: Account) -> list[str]:

@@ -1,0 +1,173 @@
+"""Lays out ``rdzv list``. A terminal gets what a person needs first. A pipe gets one line for each run."""
+
+from __future__ import annotations
+
+import os
+import shutil
+from collections.abc import Mapping
+from itertools import compress
+from textwrap import shorten, wrap
+
+from rdzv_command.screen import describe_step, table
+from rdzv_core.runs import Account, Overview, needs_attention, visible
+from rdzv_core.text import show_age, some
+
+WIDEST_RUN_ID = 48
+"""In a pipe, a longer id moves the rest of its own row, and not that of the others."""
+
+LONGEST_SENTENCE = 160
+"""Characters about one run in a pipe."""
+
+
+WIDEST_ID_ON_TERMINAL = 24
+"""Columns are left out to make room for an id of so many characters. An id that does not fit gets its own line."""
+
+REMARK_LINES = 3
+
+_DISPENSABLE = ("TIME LOST", "RESTARTS", "AGE", "STEP", "NODES", "ENDED")
+"""The columns that a narrow terminal leaves out, in this order."""
+
+_GAP = "  "
+_RED, _GREEN, _YELLOW = 31, 32, 33
+_COLOURS = {"running": _GREEN, "succeeded": _GREEN, "waiting": _YELLOW, "restarting": _YELLOW}
+"""Of runs that need no attention."""
+
+Runs = Mapping[str, tuple[Overview, Account | None]]
+
+
+# --- a terminal ----------------------------------------------------------------------------------------------
+
+
+def list_for_terminal(runs: Runs, now: float) -> list[str]:
+    """Return the lines for a person: the runs that need attention first, each with its reason."""
+    columns = shutil.get_terminal_size().columns
+    attentions = {run: needs_attention(overview, now) for run, (overview, _) in runs.items()}
+    ordered = sorted(runs, key=lambda run: (bool(attentions[run]), _recency(*runs[run])), reverse=True)
+    rows = {run: _cells(run, *runs[run], now) for run in ordered}
+    widths = _choose_columns(list(rows.values()), columns)
+
+    lines = _lay_out({name: name for name in widths}, widths, colour=None)
+    for run, row in rows.items():
+        overview, _ = runs[run]
+        attention = attentions[run]
+        lines += _lay_out(row, widths, colour=_RED if attention else _COLOURS.get(overview.label))
+
+        remark = attention.reason if attention else overview.remark
+        width = max(columns - len(_GAP), 10)
+        parts = wrap(remark, width, max_lines=REMARK_LINES, placeholder=" ...", break_on_hyphens=False)
+        lines += [_GAP + part for part in parts]
+
+    # In a long list, the first rows have scrolled away.
+    if troubled := [visible(run) for run in ordered if attentions[run]]:
+        summary = f"Attention: {some(troubled, 10)}. `rdzv show RUN` says what to do."
+        lines += ["", *wrap(summary, columns, break_on_hyphens=False)]
+    return lines
+
+
+def _cells(run: str, overview: Overview, account: Account | None, now: float) -> dict[str, str]:
+    """Return the texts of a run by their columns."""
+    attention = needs_attention(overview, now)
+    is_new_job = overview.label == "waiting"
+    if is_new_job:  # the summary and the end are those of the job before
+        account = None
+
+    _, restarts, time_lost = account.row if account else ("", "", "")
+    since_end = "" if is_new_job else show_age(overview.since, now)
+    return {
+        "RUN": visible(run),
+        "STATE": attention.kind if attention else overview.label,
+        "NODES": _size_of(overview, account),
+        "STEP": overview.show_step(now),
+        "RESTARTS": restarts,
+        "TIME LOST": time_lost,
+        "AGE": show_age(account.began or "", now) if account else "",
+        "ENDED": f"{since_end} ago" if since_end else "",
+    }
+
+
+def _choose_columns(rows: list[dict[str, str]], room: int) -> dict[str, int]:
+    """Return the width of each column that is used, and fits into so many characters."""
+    used = [name for name in rows[0] if name != "RUN" and any(row[name] for row in rows)]
+    widths = {name: max(len(name), *(len(row[name]) for row in rows)) for name in used}
+    lengths_of_ids = [len("RUN"), *(len(row["RUN"]) for row in rows)]
+
+    def widest_id(limit: int) -> int:
+        return max((length for length in lengths_of_ids if length <= limit), default=0)
+
+    def room_for_id() -> int:
+        return room - sum(width + len(_GAP) for width in widths.values())
+
+    for name in _DISPENSABLE:
+        if room_for_id() < widest_id(WIDEST_ID_ON_TERMINAL):
+            widths.pop(name, None)
+    return {"RUN": widest_id(room_for_id()), **widths}
+
+
+def _lay_out(row: Mapping[str, str], widths: Mapping[str, int], colour: int | None) -> list[str]:
+    """Return the one or two lines of a row. An id is never cut, because people copy it."""
+    cells = {name: row[name].ljust(width) for name, width in widths.items()}
+    if colour and _may_use_colour():
+        cells["STATE"] = f"\x1b[{colour}m{cells['STATE']}\x1b[0m"
+
+    lines = []
+    fits = len(row["RUN"]) <= widths["RUN"] and row["RUN"].isascii()  # other letters may take two columns
+    if not fits:
+        lines.append(row["RUN"])
+        cells["RUN"] = " " * widths["RUN"]
+    return [*lines, _GAP.join(cells.values()).rstrip()]
+
+
+def _may_use_colour() -> bool:
+    return not os.environ.get("NO_COLOR") and os.environ.get("TERM") != "dumb"
+
+
+# --- a pipe --------------------------------------------------------------------------------------------------
+
+
+def list_for_pipe(runs: Runs, now: float) -> list[str]:
+    """Return the lines for a program: the runs that have nodes, and then the others; newest first."""
+    newest_first = sorted(runs, key=lambda run: _recency(*runs[run]), reverse=True)
+    rows = [_run_row(run, *runs[run], now) for run in newest_first]
+    head = ("RUN", "STATE", "NODES", "LENGTH", "RESTARTS", "TIME LOST", "ENDED (UTC)", "")
+
+    # A column that is empty in all rows is left out.
+    is_used = [any(column) for column in zip(*rows, strict=True)]
+    used_head = tuple(compress(head, is_used))
+    used_rows = [tuple(compress(row, is_used)) for row in rows]
+    return table(used_head, used_rows, WIDEST_RUN_ID)
+
+
+def _recency(overview: Overview, account: Account | None) -> tuple[bool, str]:
+    """A key for sorting: whether the run has live nodes, and when it has ended, or else begun."""
+    began = account.began if account else ""
+    return overview.alive > 0, overview.since or began or ""
+
+
+def _run_row(run: str, overview: Overview, account: Account | None, now: float) -> tuple[str, ...]:
+    figures = account.row if account else ("", "", "")
+    ended = visible(overview.since[: len("2026-01-02 03:04")])
+    return visible(run), overview.label, _size_of(overview, account), *figures, ended, _remark_on(overview, now)
+
+
+def _size_of(overview: Overview, account: Account | None) -> str:
+    """The number of live nodes; for a job that has ended, the number that it had."""
+    if overview.state == "unreadable":
+        return ""  # it may have nodes, so 0 would be wrong
+    if overview.alive:
+        return str(overview.alive)
+    if account and account.nodes:
+        return str(account.nodes)
+    return "0"
+
+
+def _remark_on(overview: Overview, now: float) -> str:
+    has_ended = bool(overview.since) and not overview.alive
+    if has_ended and overview.label in ("succeeded", "lost", "stopped"):
+        return overview.remark  # the other columns say the rest
+
+    parts = [shorten(overview.sentence, LONGEST_SENTENCE, placeholder=" ...")]
+    attention = needs_attention(overview, now)
+    if attention and attention.kind != overview.label:
+        reason = shorten(attention.reason, 2 * LONGEST_SENTENCE, placeholder=" ...")
+        parts.append(f"Attention ({attention.kind})" + ("." if reason in parts[0] else f": {reason}"))
+    return " ".join([*parts, describe_step(overview)]).rstrip()

@@ -1,0 +1,320 @@
+"""Which runs need attention, each beside the healthy run that looks most like it; and how the command shows them."""
+
+from __future__ import annotations
+
+import json
+import pickle
+import re
+import sys
+import time
+from contextlib import nullcontext
+from dataclasses import astuple, replace
+from unittest.mock import Mock
+
+import pytest
+from rdzv_testing.memory import MemoryBackend, MemoryStore
+
+from rdzv_command.run_list import list_for_pipe, list_for_terminal
+from rdzv_core.command import main
+from rdzv_core.events import JoinGivenUp, NodeFailed, RoundDecided, RunClosed
+from rdzv_core.runs import JobStopped, NodeOverview, Overview, look, needs_attention, read_account
+from rdzv_engine.history.entries import encode_event
+from rdzv_engine.machine.abilities import MINOR
+from rdzv_engine.machine.record import Record
+from rdzv_engine.machine.register import Closed, Ledger, Page, Register, Restart, Unfit
+from rdzv_engine.machine.report import Position, Report, Stall, Standstill
+from rdzv_engine.machine.rules import Rules
+from rdzv_engine.node.node_lists import publish
+from rdzv_engine.wire import decode_register, encode_record, encode_register
+
+NOW = 1_800_000_000
+ERROR = "the workers on 10.0.0.1 failed: rank 1 exited with status 1 (KeyError: 'loss')"
+
+
+@pytest.fixture(autouse=True)
+def _clock(monkeypatch):
+    monkeypatch.setattr("rdzv_engine.runs.present.time", Mock(time=lambda: NOW))
+    monkeypatch.delenv("NO_COLOR", raising=False)
+    monkeypatch.setenv("TERM", "xterm")
+
+
+def ago(seconds: float) -> str:
+    return time.strftime("%Y-%m-%d %H:%M:%S UTC", time.gmtime(NOW - seconds))
+
+
+def about(seconds: float, node_id: str = "n0") -> dict:
+    return {"run_id": "job", "node_id": node_id, "backend": "memory", "at": ago(seconds)}
+
+
+def node(number: int, **fields) -> Record:
+    same = {"seq": 1, "pid": 7, "local_id": 0, "min_nodes": 2, "max_nodes": 3, "minor": MINOR}
+    record = Record(node_id=f"n{number}", addr=f"10.0.0.{number}", hostname=f"gpu-{number}.example", **same)
+    return replace(record, **fields)
+
+
+PAIR = (node(0), node(1))
+
+
+def store(records=PAIR, events=(), *, round=1, world=2, **fields) -> MemoryBackend:
+    """A run whose members are n0, n1 and so on. With round 0 it has no register."""
+    backend = MemoryBackend(MemoryStore(), "job")
+    if round:
+        (call,) = publish(Page(round_id="r", ranks={f"n{rank}": rank for rank in range(world)}), 600.0)
+        backend.publish(*call.args)
+        same = {"life": "l", "revision": 1, "write_id": "w", "round_id": "r"}
+        rules = Rules(min_nodes=2, max_nodes=3, interval=5, ttl=15)
+        backend.set_state(encode_register(Register(**same, rules=rules, round=round, world=world, **fields)))
+    for record in records:
+        backend.announce(record.node_id, 1, encode_record(record), 600.0, lead=False)
+    for event in events:
+        backend.remember(encode_event(event), 600.0)
+    return backend
+
+
+def decided(number: int, seconds: float, **fields) -> RoundDecided:
+    return RoundDecided(**about(seconds), round=number, round_id=f"r{number}", world=2, reason="", **fields)
+
+
+def crashed(*ages: float, idle: float = 0.0, **fields) -> MemoryBackend:
+    """Rounds have begun so many seconds ago. All but the last have crashed."""
+    events = [decided(1, ages[0])]
+    for number, age in enumerate(ages[1:], 2):
+        events += [NodeFailed(**about(age), round=number - 1, host="", reason=ERROR), decided(number, age, idle=idle)]
+    return store(events=events, **{"round": len(ages), **fields})
+
+
+def reporting(*reports: dict, **fields) -> MemoryBackend:
+    records = [node(number, report=Report(round=1, **report)) for number, report in enumerate(reports)]
+    return store(records, world=len(records), **fields)
+
+
+def delayed(sign: str) -> MemoryBackend:
+    positions = Position(rank=0, waits=True, begun={"0": 2}), Position(rank=1, works=True, sign=sign, begun={"0": 1})
+    return reporting(*({"standstill": Standstill(seconds=700, positions=(position,))} for position in positions))
+
+
+def ended(outcome: str, seconds: float, records=(), *later) -> MemoryBackend:
+    end = {"by": "n0", "outcome": outcome, "reason": ERROR}
+    return store(records, [RunClosed(**about(seconds), **end), *later], closed=Closed(**end, at=ago(seconds)))
+
+
+def sign(step: int, seconds: float, node_id: str = "n0") -> JobStopped:
+    return JobStopped(**about(0, node_id), round=1, reason="", step=step, step_at=ago(seconds))
+
+
+CRASHING = {"waiting": 1, "trouble": Restart.FAILURE, "reason": ERROR}
+TIMEOUT = JoinGivenUp(**about(5), error="RendezvousTimeoutError", reason="1 of 2 came", waited=900)
+RUNS = {
+    "healthy": (store, ""),
+    "with a spare": (lambda: store([*PAIR, node(2)]), ""),
+    "a step of a day": (lambda: store(events=[decided(1, 90000), sign(1234567, 86400)]), ""),
+    "stale lock": (lambda: delayed("it runs Python code"), "delayed"),
+    "announced pause": (lambda: delayed("it has announced a pause"), ""),
+    "waits for a pause": (lambda: reporting({}, {"stall": Stall(rank=1, step=5, seconds=99)}), ""),
+    "straggler": (lambda: reporting({"pace": 1}, {"pace": 1}, {"pace": 2}), "slow"),
+    "two crashes": (lambda: crashed(30, 20, 10), ""),
+    "third crash": (lambda: crashed(30, 20, 10, **CRASHING), "crash loop"),
+    "loop in a round": (lambda: crashed(40, 30, 20, 10), "crash loop"),
+    "loop in backoff": (lambda: crashed(260, 195, 130, 64, idle=60, pause=60, **CRASHING), "crash loop"),
+    "loop with a late history": (lambda: crashed(260, 195, 130, 65, idle=60, round=5), "crash loop"),
+    "loop that loads long": (lambda: crashed(3600, 2700, 1800, 900), "crash loop"),
+    "recovered": (lambda: crashed(260, 195, 130, 65, idle=60, ledger=Ledger(streak=3)), ""),
+    "recovered, one more crash": (lambda: crashed(9030, 9020, 9010, 9000, **CRASHING), ""),
+    "a crash each day": (lambda: crashed(260000, 170000, 86000, 5), ""),
+    "lacks a node": (lambda: store([node(0)], round=0), "waiting"),
+    "last call": (lambda: store(round=0), ""),
+    "lost a node": (lambda: store([node(0)], lost=1, reason="lost"), "waiting"),
+    "a spare replaces it": (lambda: store([node(0), node(2)], lost=1, reason="lost"), ""),
+    "all unfit": (lambda: reporting(*[{"unfit": "no disk"}] * 2, restart=True, unfit=Unfit.MOST), "waiting"),
+    "succeeded": (lambda: ended("success", 9, [node(0)]), ""),
+    "resubmitted": (lambda: ended("success", 9, [node(5, after="l")]), "waiting"),
+    "late spare": (lambda: ended("success", 999, (), TIMEOUT), ""),
+    "failed": (lambda: ended("failed", 9), "failed"),
+    "failed last week": (lambda: ended("failed", 500000), ""),
+    "closed by hand": (lambda: ended("closed", 9), ""),
+    "gave up": (lambda: store((), [TIMEOUT], round=0), "gave up"),
+    "killed": (lambda: store(()), "lost"),
+}
+
+
+def seen(name: str) -> Overview:
+    return look(RUNS[name][0]())
+
+
+@pytest.mark.parametrize("name", RUNS)
+def test_only_a_troubled_run_needs_attention(name):
+    attention = needs_attention(seen(name), NOW)
+    assert (attention.kind if attention else "") == RUNS[name][1]
+
+
+@pytest.mark.parametrize(
+    ("name", "fields"),
+    [
+        ("stale lock", {"state": "running", "delayed_seconds": 700}),
+        ("loop in backoff", {"state": "restarting", "remark": f"4 crashes in a row. Last, {ERROR}."}),
+        ("resubmitted", {"state": "closed", "outcome": "success", "label": "waiting", "waiting_nodes": 1}),
+        ("lost a node", {"state": "restarting", "remark": "It has 1 of at least 2 nodes (lost)."}),
+        ("with a spare", {"waiting_nodes": 0, "usable_nodes": 3}),
+        ("late spare", {"remark": f"Nodes that came later formed no round, and gave up at {ago(5)}."}),
+    ],
+)
+def test_the_overview_has_the_facts(name, fields):
+    assert {field: getattr(seen(name), field) for field in fields} == fields
+
+
+@pytest.mark.parametrize(
+    ("events", "step"),
+    [
+        ([decided(1, 9)], None),
+        ([sign(7, 20), decided(2, 9)], 7),
+        pytest.param([sign(7, 20, "gone"), decided(1, 9)], None, id="an earlier job"),
+        pytest.param([sign(3, 2), sign(7, 20, "n1")], 3, id="resumed at a lower step"),
+        ([sign(10**400, 2)], None),
+    ],
+)
+def test_the_step_is_the_latest_of_this_job(events, step):
+    assert look(store(events=events)).step == step
+
+
+@pytest.mark.parametrize(
+    ("value", "old_fields"),
+    [
+        (Overview(state="closed", sentence="", nodes=()), 6),
+        (NodeOverview(state="lost", rank=0, host="a", node_id="n", pid=1), 7),
+    ],
+)
+def test_a_pickle_without_the_new_fields_loads(monkeypatch, value, old_fields):
+    monkeypatch.setattr(type(value), "__getstate__", lambda self: list(astuple(self)[:old_fields]))
+    assert pickle.loads(pickle.dumps(value)) == value
+
+
+# --- the list
+
+
+def all_runs() -> dict:
+    backends = {name: make() for name, (make, _) in RUNS.items()} | {"sweep-" * 6: store()}
+    return {name: (look(backend), read_account(backend.history(), NOW)) for name, backend in backends.items()}
+
+
+@pytest.mark.parametrize("columns", [40, 80, 200])
+def test_a_terminal_gets_the_troubled_runs_first_and_no_broken_row(monkeypatch, columns):
+    monkeypatch.setenv("COLUMNS", str(columns))
+    coloured = list_for_terminal(all_runs(), NOW)
+    colours = re.findall(r"\x1b\[(3\d)m", "".join(coloured))
+    troubled = sum(bool(kind) for _, kind in RUNS.values())
+    assert colours[:troubled].count("31") == colours.count("31") == troubled
+
+    monkeypatch.setenv("NO_COLOR", "1")
+    plain = list_for_terminal(all_runs(), NOW)
+    assert [re.sub(r"\x1b\[\d+m", "", line).rstrip() for line in coloured] == plain
+    assert max(map(len, plain)) <= columns
+    assert ("1,234,567 (24h ago)" in str(plain)) == (columns >= 80)
+
+
+@pytest.mark.parametrize(
+    ("name", "row"),
+    [
+        ("stale lock", r"job +running +2 +Round 1 runs on 2 nodes.*Attention \(delayed\)"),
+        ("resubmitted", "job +waiting "),
+        ("late spare", "job +succeeded .*gave up"),
+        ("a step of a day", "job +running .*Step 1,234,567 was reported at"),
+    ],
+)
+def test_a_pipe_keeps_its_columns(name, row):
+    _, line = list_for_pipe({"job": (seen(name), None)}, NOW)
+    assert re.match(row, line)
+
+
+# --- the commands
+
+
+@pytest.fixture
+def rdzv(monkeypatch, capsys):
+    def rdzv(backend: MemoryBackend, *words: str, status: int = 0) -> str:
+        for module in ("read_commands", "change_commands"):
+            monkeypatch.setattr(f"rdzv_command.{module}.open_run", lambda *_: nullcontext(Mock(backend=backend)))
+        assert main(words) == status
+        return "".join(capsys.readouterr())
+
+    return rdzv
+
+
+def drained(backend: MemoryBackend) -> list[str]:
+    return [*decode_register(backend.get_state()[0]).drained]
+
+
+def test_status_shows_names_and_advice(rdzv, monkeypatch):
+    backend = delayed("it computes")
+    assert json.loads(rdzv(backend, "status", "job", "--json"))["attention"]["kind"] == "delayed"
+    assert rdzv(backend, "status", "job").endswith("7    other ranks wait for it  gpu-1.example\n")
+
+    monkeypatch.setattr(sys.stdout, "isatty", lambda: True)
+    assert re.search(r"10.0.0.1 +gpu-1.example +running.*restart`", rdzv(backend, "status", "job"), re.DOTALL)
+
+
+def test_a_list_of_all_runs_shows_its_progress_on_a_terminal(rdzv, monkeypatch):
+    assert "Reading" not in rdzv(store(), "list", "--all")
+    monkeypatch.setattr(sys.stderr, "isatty", lambda: True)
+    assert rdzv(store(), "list", "--all").endswith("Reading run 1 of 1\r\x1b[K\r")
+
+
+def test_a_lost_node_keeps_its_name():
+    first = decided(1, 9, joined=("10.0.0.0", "10.0.0.1"), joined_ids=("n0", "n1"), joined_names=("a", "b"))
+    assert [node.hostname for node in look(store([node(0)], [first])).nodes] == ["gpu-0.example", "b"]
+
+
+@pytest.mark.parametrize("name", ["gpu-1", "gpu-1.example"])
+def test_a_name_drains_its_address_and_undoes_that_without_a_history(rdzv, name):
+    backend = store()
+    assert "forgotten when" in rdzv(backend, "drain", "job", name, "--yes")
+    assert drained(backend) == ["10.0.0.1"]
+
+    backend.withdraw("n1", 2, 60.0)
+    rdzv(backend, "drain", "job", name, "--undo")
+    assert drained(backend) == []
+
+
+@pytest.mark.parametrize("shared", [{"hostname": "gpu-0.example"}, {"hostname": "gpu-0.other"}, {"addr": "10.0.0.0"}])
+def test_an_ambiguous_name_drains_nobody(rdzv, shared):
+    backend = store([node(0), node(1, **shared)])
+    assert "ambiguous" in rdzv(backend, "drain", "job", "gpu-0", "--yes", status=1)
+    assert drained(backend) == []
+
+
+@pytest.mark.parametrize(
+    ("others", "hosts", "must_wait"),
+    [
+        ([], ["gpu-1"], True),
+        ([node(2)], ["gpu-1"], False),
+        ([node(2)], ["gpu-2"], False),
+        ([node(2)], ["gpu-1", "gpu-1"], False),
+        ([node(2)], ["gpu-2", "gpu-1"], True),
+        ([node(2)], ["gpu-0", "gpu-1"], True),
+        ([node(2, min_nodes=3)], ["gpu-1"], True),
+    ],
+)
+def test_question_and_answer_warn_of_a_drain_below_the_minimum(rdzv, monkeypatch, others, hosts, must_wait):
+    backend, ask = store([*PAIR, *others]), Mock(return_value="y")
+    monkeypatch.setattr("builtins.input", ask)
+    monkeypatch.setattr(sys.stdin, "isatty", lambda: True)
+    *_, answer = [rdzv(backend, "drain", "job", host) for host in hosts]
+
+    warning = "will wait for 1 more node until its join_timeout"
+    assert (warning in ask.call_args.args[0]) == (warning in answer) == must_wait
+    assert not (must_wait and "restart without it" in answer)
+
+
+def test_a_long_list_of_hosts_is_shortened(rdzv):
+    assert rdzv(store(map(node, range(200))), "drain", "job", "typo", status=1).endswith(" and 192 more.\n")
+
+
+def test_free_says_whether_it_knew_the_run(rdzv):
+    backend = ended("failed", 9)
+    assert "are deleted" in rdzv(backend, "free", "job", "--yes")
+    assert "no such run" in rdzv(backend, "free", "job", "--yes")
+
+
+@pytest.mark.parametrize(("line", "status"), [("show", 0), ("history", 1), ("drain x", 1), ("restart --yes", 0)])
+def test_a_typed_run_id_is_masked_and_escaped(rdzv, line, status):
+    command, *rest = line.split()
+    assert "redis://:***@host/?[2J" in rdzv(store(), command, "redis://:hunter2@host/\x1b[2J", *rest, status=status)
