@@ -8,11 +8,14 @@ import time
 from collections.abc import Callable, Iterator
 from http.client import HTTPConnection
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
-from urllib.parse import urlencode
+from unittest.mock import Mock
+from urllib.parse import urlencode, urlsplit
 
 import pytest
 import rdzv_dashboard.store
+from rdzv_dashboard.exporter import exporting
 from rdzv_dashboard.server import Dashboard
 from rdzv_dashboard.store import FRESH, Store
 from rdzv_redis import RedisRendezvousBackend, RedisServer
@@ -143,10 +146,15 @@ def test_a_page_sees_a_run_begin(dashboard, redis: RedisServer, join, run: str, 
     assert float(values.pop(f'rdzv_job_seconds{{run="{label}"}}')) > 0
     assert values.pop(f'rdzv_run_state{{run="{label}",state="running",outcome=""}}') == "1"
     assert values.pop("rdzv_runs_complete") == "1"
-    assert values == {
-        f'rdzv_{name}{{run="{label}"}}': value
-        for name, value in {"nodes": "2", "rounds_total": "1", "lost_nodes": "0"}.items()
-    }
+    assert values.pop(f'rdzv_nodes{{run="{label}"}}') == "2"
+    assert values.pop(f'rdzv_rounds_total{{run="{label}"}}') == "1"
+    assert {*map(float, values.values())} == {0}
+    assert {
+        f'rdzv_lost_nodes{{run="{label}"}}',
+        f'rdzv_faults{{run="{label}",cause="failure"}}',
+        f'rdzv_restarts{{run="{label}",cause="loss"}}',
+        f'rdzv_host_failures{{run="{label}",host="127.0.0.1",kind="lost"}}',
+    } <= values.keys()
 
 
 def test_a_run_that_has_ended_stays_with_its_bad_hosts(dashboard: Dashboard, redis: RedisServer):
@@ -201,6 +209,7 @@ def test_a_damaged_run_hides_no_other(dashboard: Dashboard, redis: RedisServer, 
     assert status == 200
     assert 'rdzv_nodes{run="good"} 1' in metrics
     assert ('rdzv_nodes{run="bad"}' in metrics) == ('rdzv_rounds_total{run="bad"}' in metrics) == is_readable
+    assert any('run="bad"' in line and line.endswith(" 0") for line in metrics.splitlines()) == is_readable
 
 
 def test_an_unreachable_store_is_reported_until_it_is_back(dashboard: Dashboard, redis: RedisServer, monkeypatch):
@@ -277,6 +286,37 @@ def test_an_invalid_port_gives_a_clear_error(port: int):
         Dashboard(Store(None, None), port)
 
 
+def test_a_survey_stays_complete_while_the_next_reading_is_under_way(dashboard, redis: RedisServer, monkeypatch):
+    monkeypatch.setattr(rdzv_dashboard.store, "FRESH", 0.0)
+    crowd(redis, "job", range(1))
+    read = eventually("it is read", lambda: dashboard.store.survey().runs)["job"]
+
+    may_read = threading.Event()
+    monkeypatch.setattr(rdzv_dashboard.store, "read_run", lambda _: may_read.wait(PATIENCE) and read)
+    monkeypatch.setattr(rdzv_dashboard.store, "PATIENCE", 0.1)
+    assert dashboard.store.survey().is_complete
+    monkeypatch.setattr(rdzv_dashboard.store, "monotonic", lambda: time.monotonic() + rdzv_dashboard.store.LONGEST_GAP)
+    assert not dashboard.store.survey().is_complete
+    may_read.set()
+
+
+def test_the_further_address_serves_only_metrics_and_no_error(dashboard: Dashboard, monkeypatch):
+    with exporting(dashboard.store, "127.0.0.1:0") as url:
+        exporter = SimpleNamespace(server_address=("127.0.0.1", urlsplit(url).port))
+        assert get(exporter, "/metrics", Host="head.example") == get(dashboard, "/metrics")
+        for path in ("/", "/events", "/page.js", "/timeline.svg?run=job", "/metrics/../events"):
+            assert get(exporter, path)[0] == 404
+
+        monkeypatch.setattr(dashboard.store, "survey", Mock(side_effect=ValueError("redis.internal refuses ann")))
+        assert get(exporter, "/metrics") == (503, "The backend cannot be read.\n")
+
+
+@pytest.mark.parametrize("address", ["", "7399", "127.0.0.1", "127.0.0.1:70000", "::1:7399", "http://127.0.0.1:7399"])
+def test_an_invalid_address_for_metrics_gives_a_clear_error(address: str):
+    with pytest.raises(ValueError, match="must be HOST:PORT"), exporting(Store(None, None), address):
+        pass
+
+
 def test_a_run_of_1000_nodes(dashboard: Dashboard, redis: RedisServer):
     crowd(redis, "big", range(1000))
     pages = [watch(dashboard, "big") for _ in range(10)]
@@ -293,12 +333,34 @@ def test_a_browser_sees_a_node_join(dashboard: Dashboard, redis: RedisServer, tm
     try:
         eventually("the run is listed", lambda: browser.evaluate("document.querySelector('#runs a')?.textContent"))
         browser.evaluate("document.querySelector('#runs a').click()")
-        rows = "document.querySelectorAll('#nodes tbody tr').length"
+        rows = "document.querySelectorAll('details:not([open]) tbody tr').length"
         eventually("its nodes are shown", lambda: browser.evaluate(rows), until=lambda shown: shown == 1000)
         crowd(redis, EVIL, range(1000, 1001))
         eventually("the new node is shown", lambda: browser.evaluate(rows), until=lambda shown: shown == 1001)
         assert browser.evaluate("document.getElementById('name').textContent") == EVIL
         assert browser.evaluate("document.images.length") == 1, "only the timeline"
         assert browser.evaluate("document.title") != "stolen"
+    finally:
+        browser.close()
+
+
+@pytest.mark.slow
+@pytest.mark.needs_chromium
+@pytest.mark.needs_torch
+def test_a_troubled_run_comes_first_on_a_phone_and_the_focus_stays(dashboard, redis, join, tmp_path: Path):
+    for member in [join("healthy"), join("healthy")]:
+        member.result()
+    browser = Browser(dashboard.url, tmp_path)
+    try:
+        browser.do("Emulation.setDeviceMetricsOverride", width=360, height=740, deviceScaleFactor=1, mobile=True)
+        first = "document.querySelector('#runs a')"
+        eventually("the run is listed", lambda: browser.evaluate(f"{first}?.textContent"))
+        browser.evaluate(f"{first}.focus()")
+
+        crowd(redis, "waits" * 20, range(1))
+        eventually("the new run is first", lambda: browser.evaluate(f"{first}.textContent") != "healthy")
+        assert "It waits for 1999 more" in browser.evaluate("document.body.innerText")
+        assert browser.evaluate("document.activeElement.textContent") == "healthy"
+        assert browser.evaluate("document.getElementById('runs').scrollWidth") <= 360
     finally:
         browser.close()

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 from pathlib import Path
+from unittest import mock
 
 import pytest
 
@@ -25,6 +26,15 @@ def listens_at(line):
     return first_call("socketserver.ThreadingTCPServer.__init__", main, line).args[0]
 
 
+def also_listens_at(line):
+    with (
+        mock.patch("rdzv_dashboard.server.Dashboard"),
+        mock.patch("socketserver.ThreadingTCPServer.__init__", side_effect=OSError) as listen,
+    ):
+        main(line)
+    return [call.args[0] for call in listen.call_args_list]
+
+
 def picture_goes_to(line):
     if "<svg" in printed(main, line):
         return ["standard output"]
@@ -36,6 +46,7 @@ FLAGS = {
         Row(STORE, lambda line: opened(line).endpoint, "./store", given="--backend=folder"),
         Row("--backend=mine", lambda line: opened(line).backend, "mine", given=STORE),
         Row("--port=7001", listens_at, ("127.0.0.1", 7001), given=STORE),
+        Row("--metrics-address=[::1]:7002", also_listens_at, [("::1", 7002)], given=STORE),
     ],
     "timeline": [
         Row(STORE, lambda line: opened(line).endpoint, "./store", given=f"--backend=folder {RUN}"),

@@ -3,7 +3,7 @@
 - ``store`` reads the runs, and caches them for all pages.
 - ``server`` is the web server. The browser gets ``page.html``, ``page.css`` and ``page.js`` from it.
 - ``phases`` turns a history into rounds and waits, and ``timeline`` draws those.
-- ``metrics`` writes the text for Prometheus.
+- ``metrics`` writes the text for Prometheus, and ``exporter`` serves it to other hosts. ``alerts.yml`` has its rules.
 
 Functions import what takes long, because ``rdzv --help`` imports this module.
 
@@ -14,9 +14,12 @@ from __future__ import annotations
 
 import sys
 from argparse import ArgumentParser
+from contextlib import ExitStack
 from pathlib import Path
 
 from rdzv_core.command import Action, add_store_arguments
+from rdzv_core.errors import visible
+from rdzv_core.text import mask_secrets
 from rdzv_dashboard.timeline import draw
 
 __all__ = ["serve", "timeline"]
@@ -33,7 +36,10 @@ def dashboard_command(parser: ArgumentParser) -> Action:
     """Show the runs on a store in a browser, and to Prometheus."""
     add_store_arguments(parser)
     parser.add_argument("--port", type=int, default=7398, help="its port on this machine (default: %(default)s)")
-    return lambda given: serve(given.endpoint, given.backend, given.port)
+    parser.add_argument(
+        "--metrics-address", metavar="HOST:PORT", help="also serve only /metrics here, such as 0.0.0.0:7399"
+    )
+    return lambda given: serve(given.endpoint, given.backend, given.port, given.metrics_address)
 
 
 def timeline(endpoint: str | None, backend: str | None, run: str, output: str | None) -> None:
@@ -50,7 +56,7 @@ def timeline(endpoint: str | None, backend: str | None, run: str, output: str | 
     if not found.events:
         if found.overview.state == "unreadable":  # its data is damaged, or the key is wrong: the sentence says which
             raise ValueError(found.overview.sentence)
-        raise ValueError(f"The backend has no history of run '{run}'.")
+        raise ValueError(f"The backend has no history of run '{visible(mask_secrets(run))}'.")
 
     picture = draw(run, found.events, found.now, found.account)
     if output:
@@ -59,8 +65,9 @@ def timeline(endpoint: str | None, backend: str | None, run: str, output: str | 
         sys.stdout.write(picture + "\n")
 
 
-def serve(endpoint: str | None, backend: str | None, port: int) -> None:
-    """Show the runs on a store in a browser until Ctrl-C."""
+def serve(endpoint: str | None, backend: str | None, port: int, metrics_address: str | None = None) -> None:
+    """Show the runs on a store in a browser until Ctrl-C. ``metrics_address`` serves only the metrics."""
+    from rdzv_dashboard.exporter import exporting
     from rdzv_dashboard.server import Dashboard
     from rdzv_dashboard.store import ANY_RUN, Store
 
@@ -68,7 +75,10 @@ def serve(endpoint: str | None, backend: str | None, port: int) -> None:
     store.run(ANY_RUN)  # a trial read with a dummy id, so that a wrong endpoint fails the command and not a page
     store.survey()  # starts to read all runs in the background, for the first page
 
-    with Dashboard(store, port) as dashboard:
+    with Dashboard(store, port) as dashboard, ExitStack() as stack:
+        metrics_url = None if metrics_address is None else stack.enter_context(exporting(store, metrics_address))
         sys.stdout.write(f"The dashboard is at {dashboard.url}, for this machine only. Ctrl-C ends it.\n")
+        if metrics_url:
+            sys.stdout.write(f"The metrics are also at {metrics_url}, without a login.\n")
         sys.stdout.flush()
         dashboard.serve_forever()

@@ -6,12 +6,14 @@ from collections import Counter
 from collections.abc import Iterator
 
 from rdzv_core.events import RoundCompleted
-from rdzv_core.runs import Account, Cost, Overview
+from rdzv_core.runs import Account, Attention, Cost, Overview
 from rdzv_core.text import read_time
 from rdzv_dashboard.store import Run, Survey
 
 _Sample = tuple[str, dict[str, str], float]
 """The name of a metric, its labels, and its value."""
+
+CONTENT_TYPE = "text/plain; version=0.0.4"
 
 METRICS = {
     "rdzv_nodes": ("gauge", "Nodes that are alive."),
@@ -30,6 +32,12 @@ METRICS = {
     "rdzv_restarts": ("gauge", "The restarts of the job, by cause."),
     "rdzv_lost_seconds": ("gauge", "The time that the job has lost, by cause. Without steps, it is a lower bound."),
     "rdzv_repeated_steps": ("gauge", "Steps that the job has done twice."),
+    "rdzv_attention": ("gauge", "1 if the run needs attention for this kind of trouble."),
+    "rdzv_delayed_seconds": ("gauge", "For how long ranks have waited or stood still, without an announced pause."),
+    "rdzv_crashes_in_a_row": ("gauge", "The crashes of a crash loop; 0 if the job is in none."),
+    "rdzv_waiting_nodes": ("gauge", "Nodes that wait while no round runs, also for the next job with this id."),
+    "rdzv_step": ("gauge", "The last reported step."),
+    "rdzv_step_timestamp_seconds": ("gauge", "When that step was reported."),
     "rdzv_runs_complete": (
         "gauge",
         "0 while the dashboard still reads the backend, so runs may be missing or outdated.",
@@ -40,6 +48,14 @@ METRICS = {
 HOST_FAULTS = {"loss": "lost", "failure": "failed", "hang": "stalled"}
 """For each cause that a host can be blamed for, the label ``kind`` of ``rdzv_host_failures``."""
 
+_FAULTS = ("loss", "failure", "hang", "notice", "outage")
+CAUSES = {
+    "rdzv_faults": _FAULTS,
+    "rdzv_restarts": (*_FAULTS, "other", "unknown"),
+    "rdzv_lost_seconds": (*_FAULTS, "other", "unknown", "waiting"),
+}
+"""The causes that each of these metrics can have."""
+
 
 def metrics(survey: Survey) -> str:
     """Write the metrics of all runs in the text format of Prometheus."""
@@ -49,19 +65,48 @@ def metrics(survey: Survey) -> str:
     }
     lines_by_metric["rdzv_runs_complete"].append(f"rdzv_runs_complete {survey.is_complete:d}")
     for run_id, run in survey.runs.items():
-        for name, labels, value in _samples(run):
-            lines_by_metric[name].append(_format_sample(name, {"run": run_id, **labels}, value))
+        samples = [*_zeros(run), *_samples(run)]  # a later value replaces the zero of its series
+        values = {(name, _format_labels({"run": run_id, **labels})): value for name, labels, value in samples}
+        for (name, pairs), value in values.items():
+            lines_by_metric[name].append(f"{name}{{{pairs}}} {value}")
     return "".join(f"{line}\n" for lines in lines_by_metric.values() for line in lines)
 
 
-def _format_sample(name: str, labels: dict[str, str], value: float) -> str:
-    pairs = ",".join(f'{key}="{_escaped(label)}"' for key, label in labels.items())
-    return f"{name}{{{pairs}}} {value}"
+def _format_labels(labels: dict[str, str]) -> str:
+    return ",".join(f'{key}="{_escaped(label)}"' for key, label in labels.items())
+
+
+def _zeros(run: Run) -> Iterator[_Sample]:
+    """Yield the series of a live run with 0. Prometheus sees no increase in a series that begins with 1."""
+    overview, _, account = run
+    if not overview.alive:
+        return
+    for kind in Attention.KINDS:
+        yield "rdzv_attention", {"kind": kind}, 0
+
+    if account is None and overview.state != "waiting":
+        return  # its history is missing, so its faults are unknown
+    if account is None or account.rounds == 1:
+        yield "rdzv_repeated_steps", {}, 0
+
+    costs = account.causes if account else {}
+    for name, causes in CAUSES.items():
+        for cause in causes:
+            cost = costs.get(cause, Cost())
+            is_unknown = name == "rdzv_lost_seconds" and cost.restarts and cost.seconds is None
+            if not is_unknown:
+                yield name, {"cause": cause}, 0
+
+    for host in ("", *(node.host for node in overview.nodes)):
+        for kind in HOST_FAULTS.values():
+            yield "rdzv_host_failures", {"host": host, "kind": kind}, 0
 
 
 def _samples(run: Run) -> Iterator[_Sample]:
     overview, events, account = run
     yield "rdzv_run_state", {"state": overview.state, "outcome": overview.outcome}, 1
+    if attention := run.attention:
+        yield "rdzv_attention", {"kind": attention.kind}, 1
     if overview.state == "unreadable":
         # The run may be healthy, and only use a secret run key that the dashboard was not given. Zeros in the other
         # metrics would raise a false alarm.
@@ -76,6 +121,14 @@ def _samples(run: Run) -> Iterator[_Sample]:
     ended_at = read_time(overview.since)
     if ended_at:  # a run that goes on, or whose end is unknown, has no such time
         yield "rdzv_run_end_timestamp_seconds", {}, ended_at
+
+    if overview.alive:
+        yield "rdzv_delayed_seconds", {}, overview.delayed_seconds
+        yield "rdzv_crashes_in_a_row", {}, overview.crashes
+        yield "rdzv_waiting_nodes", {}, overview.waiting_nodes
+    if overview.step is not None:
+        yield "rdzv_step", {}, overview.step
+        yield "rdzv_step_timestamp_seconds", {}, read_time(overview.step_at) or 0.0
 
     yield from _bad_node_samples(overview)
     if account is not None:

@@ -5,39 +5,86 @@ const run = new URLSearchParams(location.search).get("run") ?? "";
 const query = "?" + new URLSearchParams({ run });
 const element = (id) => document.getElementById(id);
 
-function fill(table, rows) {
-  element(table).tBodies[0].replaceChildren(
-    ...rows.map((cells) => {
-      const row = document.createElement("tr");
-      for (const cell of cells) row.insertCell().append(cell ?? "");
-      return row;
-    }),
-  );
-}
+const MOST_NODES = 16; // a larger run has its healthy nodes folded
 
-function link(run) {
-  const created = document.createElement("a");
-  created.href = "?" + new URLSearchParams({ run });
-  created.append(run);
+function create(tag, properties, ...children) {
+  const created = Object.assign(document.createElement(tag), properties);
+  created.append(...children);
   return created;
 }
 
-function badge(state) {
-  const created = document.createElement("span");
-  created.className = `state ${state.replace(" ", "-")}`;
-  created.append(state);
-  return created;
+// Writing the same text again would clear the user's selection.
+function setText(id, text) {
+  if (element(id).textContent !== text) element(id).textContent = text;
 }
 
-function runRow([run, state, nodes, sentence, ...figures]) {
-  const shown = badge(state);
-  shown.title = sentence;
-  if (state === "unreadable") {
-    const reason = document.createElement("small");
-    reason.textContent = sentence;
-    shown.append(reason);
+const row = (cells) => create("tr", {}, ...cells.map((cell) => create("td", {}, cell ?? "")));
+
+// A remark gets a row of its own, across all columns.
+function withRemark(cells, remark) {
+  if (!remark) return [row(cells)];
+  return [row(cells), create("tr", { className: "remark" }, create("td", { colSpan: cells.length }, remark))];
+}
+
+// Change only the cells that differ, so that focus and selection stay.
+function fill(id, rows) {
+  const table = element(id);
+  const body = table.tBodies[0];
+  const focused = body.contains(document.activeElement) ? document.activeElement : null;
+
+  const oldRows = [...body.rows];
+  rows.forEach((wanted, index) => {
+    for (const cell of wanted.cells) cell.dataset.label = table.tHead.rows[0].cells[cell.cellIndex].textContent;
+    if (index < oldRows.length) update(oldRows[index], wanted);
+    else body.append(wanted);
+  });
+  for (const unused of oldRows.slice(rows.length)) unused.remove();
+
+  // The focused run has moved to another row.
+  if (focused && !focused.isConnected) {
+    [...body.querySelectorAll("a")].find((link) => link.href === focused.href)?.focus({ preventScroll: true });
   }
-  return [link(run), shown, nodes, ...figures];
+}
+
+function update(shown, wanted) {
+  if (shown.className !== wanted.className) return shown.replaceWith(wanted);
+  [...wanted.cells].forEach((cell, index) => {
+    if (!shown.cells[index].isEqualNode(cell)) shown.cells[index].replaceWith(cell);
+  });
+}
+
+function badge(state, attention) {
+  const label = attention?.kind ?? state;
+  return create("span", { className: `state ${label.replace(" ", "-")} ${attention ? "attention" : ""}` }, label);
+}
+
+function runRows([run, state, nodes, sentence, length, restarts, lost, ended, { attention, remark, step }]) {
+  const link = create("a", { href: "?" + new URLSearchParams({ run }) }, run);
+  const shown = Object.assign(badge(state, attention), { title: sentence });
+  return withRemark([link, shown, nodes, step, length, restarts, lost, ended], attention?.reason ?? remark);
+}
+
+function nodeRows([rank, host, state, id, pid, reason, hostname]) {
+  const name = hostname && hostname !== host ? `${hostname} (${host})` : host;
+  return withRemark([name, badge(state), rank, id, pid], reason);
+}
+
+function showNodes(nodes) {
+  const isTroubled = ([, , state, , , reason]) => Boolean(reason) || state === "lost";
+  const troubled = nodes.filter(isTroubled);
+  const ordered = [...troubled, ...nodes.filter((node) => !isTroubled(node))];
+  const visible = nodes.length > MOST_NODES ? Math.min(troubled.length, MOST_NODES) : nodes.length;
+  const folded = ordered.slice(visible);
+
+  element("here").hidden = !nodes.length;
+  element("nodes").hidden = !visible;
+  fill("nodes", ordered.slice(0, visible).flatMap(nodeRows));
+
+  const counts = new Map();
+  for (const [, , state] of folded) counts.set(state, (counts.get(state) ?? 0) + 1);
+  element("fold").hidden = !folded.length;
+  setText("count", [...counts].map(([state, count]) => `${count} ${state}`).join(", "));
+  fill("folded", folded.flatMap(nodeRows));
 }
 
 function draw() {
@@ -49,7 +96,7 @@ function showAccount(account) {
   element("account").hidden = !account;
   element("summary").textContent = account?.sentence ?? "";
   element("causes").hidden = !account?.causes.length;
-  fill("causes", account?.causes ?? []);
+  fill("causes", account?.causes.map(row) ?? []);
   element("remarks").textContent = account?.remarks.join("\n") ?? "";
 }
 
@@ -65,22 +112,23 @@ function showAllRuns(content) {
   element("list").hidden = false;
   element("none").hidden = content.runs.length > 0 || content.note !== ""; // with a note, runs may only be missing
   element("note").textContent = content.note;
-  fill("runs", content.runs.map(runRow));
+  fill("runs", content.runs.flatMap(runRows));
 }
 
 function showRun(content) {
   element("one").hidden = false;
-  document.title = element("name").textContent = content.run;
-  element("state").replaceChildren(badge(content.state));
-  element("sentence").textContent = content.sentence;
+  document.title = content.run;
+  setText("name", content.run);
+  element("state").replaceChildren(badge(content.state, content.attention));
+  setText("sentence", content.attention?.kind === "crash loop" ? content.attention.reason : content.sentence);
+  setText("step", content.step && `Last reported step: ${content.step}`);
+  setText("advice", content.attention?.advice ?? "");
+  showNodes(content.nodes);
 
   element("timeline").hidden = !content.history.length;
   drawIfChanged(content);
   showAccount(content.account);
-
-  element("here").hidden = !content.nodes.length;
-  fill("nodes", content.nodes.map(([rank, host, state, ...rest]) => [rank, host, badge(state), ...rest]));
-  fill("history", content.history.reverse());
+  fill("history", content.history.reverse().map(row));
 }
 
 // After an error, the page keeps what it showed before.

@@ -9,6 +9,7 @@ import json
 import re
 import time
 from contextlib import suppress
+from dataclasses import asdict
 from http.server import BaseHTTPRequestHandler
 from importlib.resources import files
 from itertools import islice
@@ -16,8 +17,8 @@ from socketserver import ThreadingTCPServer
 from typing import Any
 from urllib.parse import parse_qs
 
-from rdzv_core.runs import sentences
-from rdzv_dashboard.metrics import metrics
+from rdzv_core.runs import NodeOverview, sentences
+from rdzv_dashboard.metrics import CONTENT_TYPE, metrics
 from rdzv_dashboard.store import FRESH, Run, Store
 from rdzv_dashboard.timeline import draw
 
@@ -89,7 +90,7 @@ class _Request(BaseHTTPRequestHandler):
             found = store.run(run)
             return 200, SVG, draw(run, found.events, found.now, found.account)
         if path == "/metrics":
-            return 200, "text/plain; version=0.0.4", metrics(store.survey())  # the version of Prometheus' text format
+            return 200, CONTENT_TYPE, metrics(store.survey())
         return 404, "text/plain", "There is no such page.\n"
 
     def _stream(self, run: str) -> None:
@@ -114,14 +115,15 @@ class _Request(BaseHTTPRequestHandler):
         runs, is_complete = self.server.store.survey()
         notes = [] if is_complete else ["Still reading the backend: runs may be missing or outdated."]
         if len(runs) > MOST_ROWS:
-            notes.append(f"These are the newest {MOST_ROWS:,} of {len(runs):,} runs. `rdzv list --all` lists all.")
+            notes.append(f"These are the first {MOST_ROWS:,} of {len(runs):,} runs. `rdzv list --all` lists all.")
         rows = [_row(run, found) for run, found in islice(runs.items(), MOST_ROWS)]
         return {"runs": rows, "note": " ".join(notes)}
 
     def _describe_run(self, run: str) -> dict[str, Any]:
         """Return the JSON for the page of one run. The inner lists are the rows of its tables."""
-        overview, events, account = self.server.store.run(run)
-        nodes = [[node.rank, node.host, node.label, node.node_id, node.pid, node.reason] for node in overview.rows]
+        found = self.server.store.run(run)
+        overview, events, account = found
+        nodes = [_node_row(node) for node in overview.rows]
         history = [[event.at, sentence] for event, sentence in zip(events, sentences(events), strict=True)]
         summary = None
         if account:  # a run without a history has none
@@ -133,6 +135,7 @@ class _Request(BaseHTTPRequestHandler):
             "nodes": nodes,
             "history": history,
             "account": summary,
+            **_describe_status(found),
         }
 
     def _answer(self, status: int, kind: str, text: str) -> None:
@@ -152,12 +155,27 @@ class _Request(BaseHTTPRequestHandler):
         """Say nothing: there is a request each second."""
 
 
+def _node_row(node: NodeOverview) -> list[object]:
+    return [node.rank, node.host, node.label, node.node_id, node.pid, node.reason, node.hostname]
+
+
+def _describe_status(found: Run) -> dict[str, object]:
+    """Return what both the list and the page of a run say of its trouble and its step."""
+    overview = found.overview
+    attention = found.attention
+    step = overview.show_step(time.time())
+    return {"attention": asdict(attention) if attention else None, "remark": overview.remark, "step": step}
+
+
 def _row(run: str, found: Run) -> list[object]:
     """Return the cells of a run in the list of all runs."""
     overview, _, account = found
     length, restarts, lost_time = account.row if account else ("", "", "")
     ended_at = overview.since[: len("2026-01-02 03:04")]  # to the minute
-    return [run, overview.label, _node_count(found), overview.sentence, length, restarts, lost_time, ended_at]
+    figures = [length, restarts, lost_time, ended_at]
+    if overview.label == "waiting":  # they are those of the job before
+        figures = [""] * len(figures)
+    return [run, overview.label, _node_count(found), overview.sentence, *figures, _describe_status(found)]
 
 
 def _node_count(found: Run) -> int | str:

@@ -18,7 +18,7 @@ from rdzv_core.backend import CoordinationBackend
 from rdzv_core.errors import RendezvousError
 from rdzv_core.events import Event, RoundCompleted
 from rdzv_core.kit.dialling import in_thread
-from rdzv_core.runs import Account, Overview, look, open_run, read_account, read_events
+from rdzv_core.runs import Account, Attention, Overview, look, needs_attention, open_run, read_account, read_events
 
 FRESH = 1.0
 """Seconds in which nothing is read again."""
@@ -27,7 +27,7 @@ PATIENCE = 0.5
 """Seconds for which the list of all runs waits for the store. Then it answers from what is known."""
 
 LONGEST_GAP = 300.0
-"""Seconds after which a listing is outdated: a new job may have begun and ended under the id of an ended run."""
+"""Seconds after which a reading is outdated: a new job may have begun and ended under the id of an ended run."""
 
 ANY_RUN = "rdzv"
 """A backend is always opened for one run. This id serves for questions about the whole store."""
@@ -49,18 +49,23 @@ class Run(NamedTuple):
         return time() if self.overview.alive else None
 
     @property
-    def recency(self) -> tuple[bool, str]:
-        """A sort key that is greatest for runs with nodes, and then for the run that ended, or else began, last."""
+    def attention(self) -> Attention | None:
+        """Why somebody should look at it now; None if nobody need."""
+        return needs_attention(self.overview, time())
+
+    @property
+    def urgency(self) -> tuple[bool, bool, str]:
+        """A sort key that is greatest for runs that need attention, then for those with nodes, then for the newest."""
         has_nodes = self.overview.alive > 0
         began = self.account.began if self.account else ""
-        return has_nodes, self.overview.since or began or ""
+        return self.attention is not None, has_nodes, self.overview.since or began or ""
 
 
 class Survey(NamedTuple):
     """All runs, as far as they are known. Of its events, each has only the last ``RoundCompleted``."""
 
     runs: dict[str, Run]
-    """Those that have nodes, and then the others; newest first."""
+    """The most urgent first."""
     is_complete: bool
     """False while runs may be missing or outdated."""
 
@@ -79,6 +84,12 @@ class _Task:
         self._future: Future[None] | None = None
         self.error: ValueError | None = None
         """The error of the last attempt; None if that succeeded."""
+        self._succeeded_at = -math.inf
+
+    @property
+    def is_up_to_date(self) -> bool:
+        """Whether the last finished attempt has succeeded lately. The next one may be under way."""
+        return self.error is None and monotonic() < self._succeeded_at + LONGEST_GAP
 
     def start(self) -> Future[None]:
         """Begin the work, unless it is under way or its pause is not over. Return the latest attempt."""
@@ -98,6 +109,7 @@ class _Task:
             duration = monotonic() - began
             pause = self._pause_factor * duration
             self._next_start = began + max(FRESH, duration + pause)  # even quick work is done only once in FRESH
+            self._succeeded_at = monotonic()
             self.error = None
 
 
@@ -155,7 +167,7 @@ class Store:
         if error := self._listing.error:
             raise error.with_traceback(None)
         readings = [reader.start() for reader in self._readers]
-        unfinished_readers = wait(readings, timeout=time_per_step).not_done
+        wait(readings, timeout=time_per_step)
 
         # The background threads go on changing these attributes, so read each only once.
         is_recent = self._is_listing_recent()
@@ -163,9 +175,7 @@ class Store:
         known = self._known.copy()
 
         has_read_all = all(run in known for run in listed)
-        has_reader_failed = any(reader.error for reader in self._readers)
-        have_readers_succeeded = not has_reader_failed and not unfinished_readers
-        is_complete = is_recent and has_read_all and have_readers_succeeded
+        is_complete = is_recent and has_read_all and all(reader.is_up_to_date for reader in self._readers)
         return Survey(_runs_to_show(listed, known), is_complete)
 
     def _is_listing_recent(self) -> bool:
@@ -255,7 +265,7 @@ def _runs_to_show(listed: dict[str, bool], known: dict[str, Run]) -> dict[str, R
             # under another id.
             continue
         shown.append(run)
-    shown.sort(key=lambda run: known[run].recency, reverse=True)
+    shown.sort(key=lambda run: known[run].urgency, reverse=True)
     return {run: known[run] for run in shown}
 
 
