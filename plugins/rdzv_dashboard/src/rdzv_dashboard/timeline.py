@@ -246,8 +246,8 @@ def _add_row(
 def _row_name(hosts: Sequence[str]) -> str:
     """Return a name that is short enough for the space to the left of the bars."""
     if len(hosts) == 1:
-        return _shorten(hosts[0], most=23)
-    return f"{_shorten(hosts[0], most=12)} and {len(hosts) - 1} more"
+        return _shorten(hosts[0], most=26)
+    return f"{_shorten(hosts[0], most=16)} and {len(hosts) - 1} more"
 
 
 def _add_bar(svg: Element, phase: Phase, x: _Scale, y: int, height: int) -> None:
