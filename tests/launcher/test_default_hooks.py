@@ -88,7 +88,15 @@ PROGRAMS = {
     "other folder": (f"os.chdir('/')\n{RAISES}", KEY_ERROR),
     "our module": (f"import rdzv_core.worker\n{RAISES}", KEY_ERROR),
     "secret": ("raise OSError('HF_TOKEN=abcdef123456')", "rank 3 exited with status 1 (OSError: HF_TOKEN=***)"),
-    "long text": ("raise OSError('no ' * 9999)", f"rank 3 exited with status 1 ({('OSError: ' + 'no ' * 99)[:200]})"),
+    "long text": (
+        "raise OSError('no ' * 9999)",
+        f"rank 3 exited with status 1 ({('OSError: ' + 'no ' * 99)[:197]}...)",
+    ),
+    "no text": ("assert False", "rank 3 exited with status 1 (AssertionError)"),
+    "text below": (r"raise ImportError('\nNo spm.')", "rank 3 exited with status 1 (ImportError: No spm.)"),
+    "list below": (r"raise OSError('Errors:\n\tno bias')", "rank 3 exited with status 1 (OSError: Errors: no bias)"),
+    "interrupt": ("raise KeyboardInterrupt", "rank 3 was killed by SIGINT"),
+    "pickled hook": ("import pickle; assert pickle.loads(pickle.dumps(sys.excepthook)) is sys.excepthook", ""),
     "exit after NaN": ("print('NaN'); sys.exit(1)", "rank 3 exited with status 1"),
     "caught": (f"try: {RAISES}\nexcept KeyError: sys.excepthook(*sys.exc_info())", ""),
     "console": ("import code; code.InteractiveInterpreter().runsource('1 / 0')", ""),
@@ -106,6 +114,22 @@ PROGRAMS = {
 @pytest.mark.parametrize(("program", "text"), PROGRAMS.values(), ids=PROGRAMS)
 def test_only_the_exception_that_ends_the_worker_is_shown(program, text):
     assert compare(program) == text
+
+
+def test_a_file_with_the_name_of_a_module_of_python_does_not_run():
+    Path("json.py").write_text("print('it runs')")
+    assert compare(RAISES) == KEY_ERROR
+
+
+@pytest.mark.skipif(sys.version_info < (3, 11), reason="needs ExceptionGroup")
+def test_a_group_shows_its_member():
+    assert compare(f"try: {RAISES}\nexcept KeyError as e: error = e\nraise ExceptionGroup('', [error])") == KEY_ERROR
+
+
+@pytest.mark.slow
+def test_a_process_of_torch_shows_its_own_error():
+    run(f"import torch.multiprocessing as mp\ndef main(_): {RAISES}\nmp.start_processes(main, start_method='fork')")
+    assert describe_failure(3, 1, ERROR_FILE).text == KEY_ERROR
 
 
 def test_a_module_records_its_exception():
@@ -170,6 +194,7 @@ def test_a_loader_that_is_killed_for_memory_is_shown_so():
     run(LOADS.format("os.kill(os.getpid(), 9)"))
     failure = describe_failure(3, 1, ERROR_FILE, lacked_memory=True)
     assert (failure.evidence, failure.shown) == (Evidence.UNEXPLAINED, Evidence.OUT_OF_MEMORY)
+    assert "killed by signal" in failure.text
 
 
 @pytest.mark.parametrize(

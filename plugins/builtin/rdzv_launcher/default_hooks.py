@@ -19,21 +19,20 @@ _STDERR = 2
 _LONGEST_EXIT = 600
 """Seconds of CPU time that a worker with a JVM may use after its last exit function."""
 
+# A worker that skips sitecustomize passes the variable on to its children, so it names the launcher.
+_is_worker = f"launcher={os.getppid()}" in os.environ.get("_RDZV_SITE", "").split()
+_worker_pid = os.getpid() if _is_worker else None
+_previous_hook = sys.excepthook
+_path_at_start = sys.path.copy()
+
 
 def _install_hooks() -> None:
     """Record the exception that ends this process, and print the Python stack of a crash in native code."""
-    worker_pid = os.getpid()
-    previous_hook = sys.excepthook
-
-    def record_and_print(kind: "type[BaseException]", error: BaseException, trace: "TracebackType | None") -> None:
-        _call_quietly(_record, worker_pid)
-        previous_hook(kind, error, trace)
-
     # Libraries such as exceptiongroup compare these two, and change their output if the program has a hook.
-    if previous_hook is sys.__excepthook__:
-        sys.__excepthook__ = record_and_print
-    sys.excepthook = record_and_print
-    atexit.register(_call_quietly, _record, worker_pid)  # the program may replace our hook, as rich does
+    if _previous_hook is sys.__excepthook__:
+        sys.__excepthook__ = _record_and_print
+    sys.excepthook = _record_and_print
+    atexit.register(_call_quietly, _record)  # the program may replace our hook, as rich does
 
     if not faulthandler.is_enabled():
         # Reading the stack of a running thread can turn a SIGABRT into a SIGSEGV, which counts against the host.
@@ -41,12 +40,30 @@ def _install_hooks() -> None:
         atexit.register(_call_quietly, _keep_handlers_of_jvm)
 
 
-def _record(worker_pid: int) -> None:
-    is_fork = os.getpid() != worker_pid
-    if hasattr(sys, "last_value") and not is_fork:  # Python sets it for an uncaught exception
+def _record_and_print(kind: "type[BaseException]", error: BaseException, trace: "TracebackType | None") -> None:
+    """This is no closure, because a program may pickle an object that remembers ``sys.excepthook``."""
+    _call_quietly(_record)
+    _previous_hook(kind, error, trace)
+
+
+def _record() -> None:
+    if os.getpid() != _worker_pid:  # a fork or a child
+        return
+
+    # After a KeyboardInterrupt, Python ends itself with SIGINT. An import can make it forget that, and exit with 1.
+    error = getattr(sys, "last_value", None)
+    if error is None or isinstance(error, KeyboardInterrupt):
+        return
+
+    # A file beside the script, such as tokenize.py, must not run in the place of a module of Python.
+    path_of_program = sys.path
+    sys.path = [*_path_at_start, *path_of_program]
+    try:
         from rdzv_launcher.worker.evidence import record_for_display
 
         record_for_display()
+    finally:
+        sys.path = path_of_program
 
 
 def _keep_handlers_of_jvm() -> None:
@@ -77,15 +94,14 @@ def _keep_handlers_of_jvm() -> None:
     signal.setitimer(signal.ITIMER_PROF, _LONGEST_EXIT)
 
 
-def _call_quietly(function: "Callable[..., object]", *arguments: object) -> None:
+def _call_quietly(function: "Callable[[], None]") -> None:
     """A fault of ours must change neither the worker's output nor its exit status."""
     try:  # noqa: SIM105 - contextlib takes milliseconds to import
-        function(*arguments)
+        function()
     except Exception:  # noqa: S110
         pass
 
 
 # The import installs them, because a standby would wait for its round at a call in sitecustomize.
-# A worker that skips sitecustomize passes the variable on to its children, so it names the launcher.
-if f"launcher={os.getppid()}" in os.environ.get("_RDZV_SITE", "").split():
+if _is_worker:
     _install_hooks()

@@ -25,6 +25,8 @@ class Raised:
     """As Python prints it. The first begins with the type."""
     file: str = ""
     """Where it was raised; empty if that is unknown."""
+    details: tuple[str, ...] = ()
+    """All lines after the first, also the indented ones. They are only shown."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

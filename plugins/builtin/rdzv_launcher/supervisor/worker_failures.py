@@ -45,8 +45,15 @@ _FRAME = re.compile(r'\s+File "(.*)", line (\d+)')
 _IN_GROUP = re.compile(r"^ +\| ", re.MULTILINE)
 """The margin that Python prints before each line of an ``ExceptionGroup``."""
 
-_PASSED_ON = re.compile(r"\S+: Caught \w+ in ")
-"""How torch begins an error that it passes on from a process or a thread, such as one of a DataLoader."""
+_WRAPPER = re.compile(
+    r"\S+: Caught \w+ in "  # from a process or a thread of a DataLoader
+    r"|RuntimeError: DataLoader worker .* exited unexpectedly"
+    r"|\S*(ProcessRaisedException|ExceptionGroup):"
+)
+"""The first line of an exception that only passes another one on."""
+
+_SHOWN_DETAILS = 3
+"""So many further lines are shown of a message whose first line ends with a colon."""
 
 _NO_EVIDENCE = WorkerFailure(text="", evidence=Evidence.LOST_PEER, symptom="")
 """A leader blames the same host with this failure as without it."""
@@ -159,15 +166,27 @@ def _judge(
     if not line:
         return WorkerFailure(text=f"rank {rank} {how}", evidence=evidence, symptom=how)
 
-    # People need the original error of a DataLoader. But that names another file in each round, so drains compare
-    # the line with which torch has wrapped it.
-    has_original = _PASSED_ON.match(line) and len(exceptions) > 1
-    shown_line = exceptions[1].lines[0] if has_original else line
-    return WorkerFailure(text=f"rank {rank} {how} ({_quote(shown_line)})", evidence=evidence, symptom=_quote(line))
+    # The shown text may name another file in each round, so drains compare the plain line.
+    shown = mask_secrets(_explain(line, exceptions))
+    if len(shown) > _LONGEST_ERROR:
+        shown = shown[: _LONGEST_ERROR - len("...")] + "..."
+    symptom = mask_secrets(line)[:_LONGEST_ERROR]
+    return WorkerFailure(text=f"rank {rank} {how} ({shown})", evidence=evidence, symptom=symptom)
 
 
-def _quote(line: str) -> str:
-    return mask_secrets(line)[:_LONGEST_ERROR]
+def _explain(line: str, exceptions: list[Raised]) -> str:
+    """Return what people need to read of an error. Its first ``line`` may only wrap or announce the real text."""
+    if not exceptions or line != exceptions[0].lines[0]:
+        return line  # it was chosen for a known phrase
+
+    error, *printed = exceptions
+    if _WRAPPER.match(line):
+        error = next((original for original in printed if not _WRAPPER.match(original.lines[0])), error)
+
+    first = error.lines[0].rstrip()
+    if not first.endswith(":"):
+        return first
+    return " ".join([first, *error.details[:_SHOWN_DETAILS]]).removesuffix(":")
 
 
 def _find_exceptions(error_file: str, status: int | None) -> list[Raised]:
@@ -269,7 +288,9 @@ def _parse_exception(text: str) -> Raised | None:
     for line in lines[:start_of_message]:
         if frame := _FRAME.match(line):
             file = frame[1]
-    return Raised(name=name, lines=message, file=file)
+
+    details = tuple(line.strip() for line in lines[start_of_message + 1 :] if line.strip())
+    return Raised(name=name, lines=message, file=file, details=details)
 
 
 def read_error_file(file: str) -> RecordedError:
