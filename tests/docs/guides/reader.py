@@ -17,6 +17,7 @@ import os
 import re
 import shutil
 import subprocess
+import sys
 import time
 import uuid
 from collections.abc import Callable, Iterator
@@ -37,12 +38,19 @@ PATIENCE = 300.0
 LOOKS = ("rdzv show ", "rdzv history ", "rdzv list ")
 """Commands that only read. A reader who was too early types them again."""
 
+ON_A_TERMINAL = (
+    f"COLUMNS=9999 LINES=99 NO_COLOR=1 '{sys.executable}' -c "
+    "'import os, pty, sys; sys.exit(os.waitstatus_to_exitcode(pty.spawn(sys.argv[1:])))' "
+)
+"""Goes before such a command, because a pipe gets another layout. No line is broken."""
+
 VARYING = re.compile(
     r"""
     \d{4}-\d\d-\d\d\ \d\d:\d\d(:\d\d([.,]\d+)?)?  # a time
     | \b\d+(\.\d+)?\ (s|min|times)\b              # a measurement
     | \b[0-9a-f]{12}\b(\ \d+)?                    # the id of a node; in a table, with its process id
-    | (?<=step\ )[1-9][\d,]*                      # any step but 0
+    | (?<=127\.0\.0\.\d\ )\S+(?=\ (running|slow)\ )  # the name of a host in a table
+    | (?<=[Ss]tep\ )[1-9][\d,]*                   # any step but 0
     | (?<=loss\ )\d\.\d+                          # it depends on the processor
     | (?<=[\ (])/[\w./-]*/                        # the folder of a file
     """,
@@ -107,6 +115,8 @@ class Terminal:
         assert self.shell.stdin is not None
         self._typed, self.last_command = self._typed + 1, command
         self._read = dict.fromkeys(self._read, len(self.lines()))
+        if f"{command.strip()} ".startswith(LOOKS):
+            command = ON_A_TERMINAL + command
         prompt = f"last=$?; echo >>'{self._prompts}'; (exit $last)"
         self.shell.stdin.write(f"{{ {command}\n}} </dev/null\n{prompt}\n".encode())
         self.shell.stdin.flush()
