@@ -6,7 +6,6 @@ import itertools
 import logging
 import os
 import re
-import socket
 import sys
 from random import Random, SystemRandom
 from typing import Any
@@ -83,7 +82,7 @@ def build_runner(
         node_id=node_id,
         seq=0,  # the version of the record; the store has none yet
         addr=local_addr,
-        hostname=visible(socket.gethostname()),
+        hostname=visible(os.uname().nodename),
         pid=os.getpid(),
         local_id=next(_local_ids),  # tells the nodes of one process apart
         rank_hint=values["rank_hint"],
