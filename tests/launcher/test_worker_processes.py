@@ -5,19 +5,22 @@ from __future__ import annotations
 import importlib.util
 import os
 import signal
+import time
 from functools import partial
+from pathlib import Path
 from types import SimpleNamespace
 from unittest.mock import Mock
 
 import pytest
 from rdzv_testing.suite import eventually
 
+from rdzv_core.errors import RendezvousConnectionError
 from rdzv_engine.for_launcher import News, Restart
 from rdzv_launcher.proc import processes
 from rdzv_launcher.rules.signs import NEVER
 from rdzv_launcher.rules.supervise import Kill, Limits, Rejoin, ReportEnd, Terminate, Work
 from rdzv_launcher.sampling.sampler import WorkerSampler
-from rdzv_launcher.worker.board import Sigterm, find_board
+from rdzv_launcher.worker.board import Notice, Sigterm, find_board
 from tests.launcher.scenes import OPTIONS
 from tests.launcher.scripted import SHELL, ScriptedProcess, await_end, await_state, end
 
@@ -301,6 +304,69 @@ def test_a_crash_is_reported_before_the_launcher_looks_for_saves(launch, start_p
     node.workers.look_at_processes = Mock()
     assert supervision._decide(supervision._collect_facts(99, node.workers, 1)) == ReportEnd(work=Work.FAILED)
     node.workers.look_at_processes.assert_not_called()
+
+
+def test_a_save_is_seen_when_the_backend_has_been_away_for_too_long(launch, start_process):
+    node, handler = launch(worker := start_process()), Mock(news=News(), notice=None)
+    handler.num_nodes_waiting.side_effect = RendezvousConnectionError("It is away.")
+    supervision = Supervision(handler, Limits(), Mock(), None, lambda: None)
+    supervision._collect_facts(99, node.workers, 1)
+    worker.do("file = open('model', 'wb')")
+    assert supervision._collect_facts(100, node.workers, 1).wrote_at == 100
+
+
+# --- workers that differ -------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize(
+    ("line", "are_unaware"), [("pass", True), ("worker.notice()", False), ("worker.saved()", False)]
+)
+def test_one_worker_may_hear_of_a_notice_for_all(launch, start_process, line, are_unaware):
+    node = launch(asks := start_process(rank=0), other := start_process(rank=1))
+    asks.do("worker.notice()")
+    node.memory.post(Notice("a node joins", time.monotonic() + 600))
+    asks.do(line)
+    exits(asks, 0)
+    exits(other, 0)
+    assert (node.look(has_notice=True), node.workers.are_unaware) == (Work.FINISHED, are_unaware)
+
+
+def test_sigterm_for_the_last_worker_counts_although_another_has_finished(launch, start_process):
+    node = launch(exports := start_process(rank=0), finishes := start_process(rank=1))
+    exits(finishes, 0)
+    node.look()
+    exports.do(EXITS_WITH_0)
+    end(exports.pid, signal.SIGTERM)
+    assert (node.look(), node.workers.died_of_sigterm) == (Work.FINISHED, True)
+
+
+def test_the_time_for_orphans_counts_from_the_last_crash(launch, start_process):
+    node = launch(*(workers := (start_process(), start_process())))
+    for worker in workers:
+        worker.fork()
+        exits(worker, 1)
+        node.look()
+        assert node.workers.orphaned_at == node.now
+
+
+def test_one_living_program_keeps_the_whole_timeout(launch, start_process, clock):
+    node = launch(stays := start_process(*SHELL), ends := start_process(*SHELL))
+    stays.do(IGNORES)
+    clock.tick = lambda: await_end(ends.pid)
+    node.context._close(death_sig=signal.SIGTERM, timeout=30)
+    assert clock.now == 30
+
+
+@pytest.mark.parametrize(("suffix", "has_error"), [("", True), (".uncaught", False)])
+def test_one_recorded_exception_is_evidence_unless_the_default_hooks_wrote_it(launch, start_process, suffix, has_error):
+    raises = start_process()
+    raises.error_file += "-of-rank-1"
+    node = launch(start_process(), raises)
+    Path(raises.error_file + suffix).write_text('{"message": {"message": "KeyError: 7"}}')
+    assert (node.workers.has_error, node.workers.failure().text) == (
+        has_error,
+        "rank 1 raised an exception (KeyError: 7)",
+    )
 
 
 # --- what a large node costs ---------------------------------------------------------------------------------

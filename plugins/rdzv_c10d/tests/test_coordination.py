@@ -432,3 +432,20 @@ def test_the_store_keeps_only_the_newest_entries_of_the_history(open_backend, st
         backend.remember(entry, LONG)
     assert backend.history() == (b"c", b"d")
     assert [peek(store, keys.history_entry(number)) for number in (1, 2, 3, 4)] == [None, None, b"c", b"d"]
+
+
+@pytest.mark.parametrize("records", [[b"new"], []], ids=["announced again", "withdrawn"])
+def test_a_late_entry_of_the_log_does_not_replace_a_newer_one(open_backend, server, monkeypatch, records):
+    node, leader, held = open_backend(), open_backend(), []
+    leader.announce("leader", 1, b"", LONG)
+    with monkeypatch.context() as patch:
+        patch.setattr(node, "_write_entry", lambda _, *entry: held.append(entry))
+        node.announce("a", 1, b"old", LONG)
+
+    if records:
+        node.announce("a", 2, b"new", LONG)
+    else:
+        node.withdraw("a", 2, LONG)
+    leader.roster()
+    node._write_entry(open_client(server.port), *held[0])
+    assert [entry.record for entry in leader.roster().records if entry.node_id == "a"] == records

@@ -1,0 +1,118 @@
+"""News that comes late, or from a store that lags, must not replace what is newer."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+from rdzv_engine.machine.register import Closed, page_index, rewritten
+from rdzv_engine.node.orders import Connected, RosterSeen, StateSeen, WorkersPaced
+from rdzv_engine.wire import encode_register
+from tests.engine.node.sessions import in_a_round
+
+
+def test_a_slow_leader_does_not_use_the_pages_of_other_members(cluster):
+    leader, leaves, comes = (cluster.node(name, 2, 2) for name in "abc")
+
+    def replace_a_node(call):
+        if call.name == "publish" and not leaves.over:
+            cluster.now += 3
+            leaves.leave()
+            leaves.go()
+            comes.join()
+            comes.go()
+
+    leader.before = replace_a_node
+    leader.join()
+    cluster.advance(0.1)
+    leaves.join()
+    cluster.advance(10)
+    assert (cluster.register.round, [*leader.session.lease.tenure.members.ranks]) == (1, ["a", "c"])
+
+
+def test_each_process_and_release_looks_for_a_node_on_the_same_page():
+    assert [page_index(node_id, 1000) for node_id in ("a", "abc", "123456789")] == [907, 578, 262]  # by CRC-32
+
+
+def test_a_leader_keeps_the_newer_of_two_records_of_one_round(cluster):
+    leader, member = in_a_round(cluster, "a", "b")
+    rosters = []
+    for pace in (1.0, 2.0):
+        member.tell(WorkersPaced(pace))
+        cluster.settle()
+        rosters.append(cluster.back_door.roster())
+
+    tenure = leader.session.lease.tenure
+    tenure.saw_roster(rosters[0], cluster.now + 1)
+    assert tenure.records[1].report.pace == 2.0
+
+
+def test_a_leader_ignores_a_roster_from_before_its_last_one(cluster):
+    leader, member = in_a_round(cluster, "a", "b")
+    old = cluster.back_door.roster()
+    member.leave()
+    cluster.settle()
+
+    tenure = leader.session.lease.tenure
+    tenure.saw_roster(old, cluster.now - 1)
+    assert [record.node_id for record in tenure.records] == ["a"]
+
+
+def test_an_old_push_omits_no_live_member_although_another_has_withdrawn(cluster):
+    leader, _, leaves = in_a_round(cluster, "a", "b", "c")
+    cluster.advance(30)
+    leaves.leave()
+    leader.join()
+    cluster.advance(4)
+
+    roster = cluster.back_door.roster()
+    leader.tell(RosterSeen(replace(roster, version=None, records=roster.records[:1]), cluster.now))
+    cluster.advance(0.9)
+    assert cluster.register.round == 1, "the workers of b still run"
+
+
+def test_a_late_connection_to_the_last_round_does_not_complete_the_next(cluster):
+    (node,) = in_a_round(cluster, "a")
+    old_id = cluster.register.round_id
+    node.connects = False
+    join = node.join()
+    cluster.advance(2)
+
+    node.tell(Connected(old_id, "old store", None))
+    node.tell(Connected(cluster.register.round_id, "new store", None))
+    cluster.settle()
+    assert join.result(0).store == "new store"
+
+
+def test_a_late_push_does_not_take_a_restart_back(cluster):
+    _, member = in_a_round(cluster, "a", "b")
+    replica, old = member.session.replica, cluster.back_door.get_state()
+    replica.adopt(encode_register(rewritten(cluster.register, "w", restart=True)), "newer")
+    replica.saw(StateSeen(*old))
+    assert (replica.stored.restart, replica.is_due) == (True, True)
+
+
+def test_a_peer_confirms_a_restart_that_came_just_before_the_store_went(cluster):
+    _, member = in_a_round(cluster, "a", "b")
+    replica, restart = member.session.replica, rewritten(cluster.register, "w", restart=True)
+    replica.saw(StateSeen(encode_register(restart), "newer"))
+    replica.hear(restart)
+    assert replica.believe_peers()
+
+
+def test_the_newest_register_of_the_peers_counts_in_any_order(cluster):
+    _, member = in_a_round(cluster, "a", "b")
+    older = rewritten(cluster.register, "w1")
+    replica = member.session.replica
+    replica.hear(rewritten(older, "w2", restart=True))
+    replica.hear(older)
+    assert (replica.believe_peers(), replica.stored.restart) == (True, True)
+
+
+def test_a_close_by_hand_outlasts_a_failover_to_another_round(cluster):
+    (node,) = in_a_round(cluster, "a")
+    replica = node.session.replica
+    closed = rewritten(cluster.register, "w", closed=Closed(by="ann", outcome="closed", reason="enough", at="noon"))
+    replica.adopt(encode_register(closed), "old primary")
+    replica.remember()
+    replica.adopt(encode_register(replace(cluster.register, round_id="another")), "new primary")
+    assert replica.known == closed
