@@ -25,6 +25,7 @@ from tests.tiers import before_release
 pytestmark = [pytest.mark.needs_torch, pytest.mark.slow, pytest.mark.timeout(240)]
 
 OUTAGE_TIMEOUT = 5
+QUOTA = 2_000_000
 
 REPORTS_STEPS = """
 import itertools, os, time
@@ -63,9 +64,13 @@ def etcd_store(_folder: Path) -> Iterator[Store]:
             return loads(answer.read())
 
     def fill() -> None:
+        # etcd refuses a plain put that would exceed its quota, and may then stay below it. It would still take our
+        # records, because it counts no bytes for a nested transaction. So fill it with those, until it refuses them.
+        put = {"request_put": {"key": key, "value": b64encode(bytes(100_000)).decode()}}
         with pytest.raises(urllib.error.HTTPError):
-            for _ in range(100):
-                ask("kv/put", key=key, value=b64encode(bytes(100_000)).decode())
+            for _ in range(1000):
+                ask("kv/txn", success=[{"request_txn": {"success": [put]}}])
+        assert int(ask("maintenance/status")["dbSize"]) >= QUOTA
 
     def free() -> None:
         ask("kv/compaction", revision=ask("kv/deleterange", key=key)["header"]["revision"], physical=True)
@@ -74,7 +79,7 @@ def etcd_store(_folder: Path) -> Iterator[Store]:
             ask("maintenance/alarm", **{**alarm, "action": "DEACTIVATE"})
 
     key = b64encode(b"of another program").decode()
-    with EtcdServer(arguments=["--quota-backend-bytes=2000000"]) as server:
+    with EtcdServer(arguments=[f"--quota-backend-bytes={QUOTA}"]) as server:
         yield Store("etcd-v3", server.endpoint, fill, free)
 
 
