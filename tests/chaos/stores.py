@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import shutil
 import socket
+import threading
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Iterator
 from contextlib import ExitStack, contextmanager
@@ -85,6 +86,11 @@ class Store:
 class ProxyAtServer(FaultProxy):
     """Listens on the server's address, so that the network lies between a node and its proxy."""
 
+    held_writes: list[tuple[ProxyAtServer, bytes]] | None = None
+    """While this list is empty, it takes the next write of the register. Its node then reaches the server no more."""
+
+    _holding = threading.Lock()
+
     def __init__(self, server: ProgramServer, port: int) -> None:
         super().__init__(server.host, server.port)
         self._listener.close()
@@ -94,6 +100,13 @@ class ProxyAtServer(FaultProxy):
     @property
     def host(self) -> str:
         return self._listener.getsockname()[0]
+
+    def _forward_request(self, pipe, data: bytes) -> None:
+        with self._holding:  # all proxies share the list
+            if self.held_writes == [] and b'"write_id"' in data:
+                self.held_writes.append((self, data))
+                self.drop_requests = True
+        super()._forward_request(pipe, data)
 
 
 class ConfiguredRedis(RedisServer):

@@ -14,6 +14,8 @@ from tests.chaos import faults
 from tests.chaos.checker import violations
 from tests.chaos.cluster import ProgramCluster
 from tests.chaos.schedule import BURSTS_FOR_ALL_KINDS, Schedule, during, replace_nodes_calmly, wait_for_store
+from tests.chaos.stale_write import deliver_stale_write
+from tests.chaos.stores import Redis
 from tests.jobs.launcher import FEWER_AT_FIRST, TTL
 
 pytestmark = [pytest.mark.needs_torch, pytest.mark.needs_namespaces, pytest.mark.timeout(600)]
@@ -50,6 +52,8 @@ def disturb_and_judge(cluster: ProgramCluster, seconds: float) -> None:
         waits.append(cluster.wait_until_whole())
         if len(waits) % 3 == 0:
             replace_nodes_calmly(cluster)
+            if isinstance(cluster.store, Redis):
+                deliver_stale_write(cluster)
         judge(cluster)
 
     seen = cluster.observations()
@@ -85,6 +89,12 @@ def wait_for_rounds(cluster: ProgramCluster, sizes: list[int]) -> None:
 @on_each_store
 def test_the_promises_hold_for_a_minute(start):
     disturb_and_judge(start("3:4", "release"), 60)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("store", ["redis"], indirect=True)
+def test_a_stale_write_is_refused(start):
+    deliver_stale_write(start("3:4"))
 
 
 @pytest.mark.chaos
