@@ -2,7 +2,7 @@
 
     python -m benchmarks.recovery.next_step [--script trainer] [--like-nccl] [--spare] [--before CHECKOUT] [--json]
 
-The chart shows all jobs in the file of --keep: run it once for each, with --chart docs/recovery.svg.
+The chart shows all jobs in the file of --keep: run it once for each, with --chart FILE.
 
 The variants take turns: torch's own c10d, and Redis with cold and with warm workers.
 All options have their defaults, but torch also runs with its shortest timeouts.

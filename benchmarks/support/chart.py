@@ -44,6 +44,24 @@ def stacked_bars(
     return _picture(height, shapes)
 
 
+def grouped_bars(title: str, groups: Mapping[str, Mapping[str, float]]) -> str:
+    """Draw a named bar for the seconds of each member of each group."""
+    scale = (WIDTH - LEFT - 130) / max(max(bars.values()) for bars in groups.values())
+    shapes = [_text(MARGIN, 28, title, "bold")]
+
+    y = 28 + LINE
+    for group, bars in groups.items():
+        shapes.append(_text(MARGIN, y, group))
+        for (name, seconds), colour in zip(bars.items(), COLOURS, strict=False):
+            width = scale * seconds
+            shapes += [_box(LEFT, y - 13, width, 16, colour), _text(LEFT + width + 6, y, f"{seconds:.1f} s, {name}")]
+            y += 20
+        y += MARGIN
+
+    height = y - MARGIN
+    return _picture(height, [_box(0, 0, WIDTH, height, "white"), *shapes])
+
+
 def lines(title: str, series: Mapping[str, Mapping[float, float | None]], x_name: str) -> str:
     """Draw a line for each name, through its seconds at each x. A value of None is a cross at the top."""
     left = 60

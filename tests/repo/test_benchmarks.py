@@ -22,6 +22,7 @@ IN_SECONDS = {
     "overhead.worker_start": "--runs=1",
     "overhead.large_node": "--runs=1 --workers=2 --layers=1 --seconds=1",
     "recovery.bursts": "--schedules=1",
+    "recovery.new_round": "--runs=1 --faults=power --variants=ours --chart={folder}/chart.svg",
     "recovery.next_step": "--runs=1 --variants=cold --chart={folder}/chart.svg",
     "rounds.beside_torch": "--nodes=2 --processes=1 --rounds=1",
     "rounds.crowd": "--nodes=3 --rounds=1",
@@ -43,6 +44,7 @@ LONGER = {
 """`make test-release` only asks these for their help. `make test-exhaustive` runs them."""
 SMALLEST = IN_SECONDS | LONGER
 NEEDS = {
+    "recovery.new_round": [pytest.mark.needs_namespaces],
     "recovery.power": [pytest.mark.needs_namespaces],
 }
 

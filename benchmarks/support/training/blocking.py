@@ -1,0 +1,27 @@
+"""All-reduces in each step. A lost peer blocks it until the collective's timeout, unless it may ``fail`` at once."""
+
+import datetime
+import os
+import signal
+import sys
+import time
+
+import torch
+import torch.distributed as dist
+from progress import Progress
+
+timeout, at_closed_connection = float(sys.argv[1]), sys.argv[2]
+signal.signal(signal.SIGTERM, signal.SIG_DFL)  # a fork has the handler of its launcher
+progress = Progress()
+dist.init_process_group("gloo", timeout=datetime.timedelta(seconds=timeout))
+
+while True:
+    deadline = time.monotonic() + timeout
+    try:
+        dist.all_reduce(torch.ones(1))
+    except RuntimeError:
+        if at_closed_connection != "fail":  # gloo notices a closed connection, and NCCL often does not
+            time.sleep(max(0.0, deadline - time.monotonic()))
+        os._exit(1)
+    progress.say("step")
+    time.sleep(0.2)
