@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import replace
 from typing import Any
-from unittest.mock import patch
+from unittest.mock import Mock, patch
 
 from msgspec import structs
 
@@ -16,6 +16,7 @@ from rdzv_core.events import RoundCompleted, RunClosed
 from rdzv_engine.machine.register import Bootstrap, Closed, Page, Register, rewritten
 from rdzv_engine.node.orders import Call
 from rdzv_engine.wire import encode_page, encode_record, encode_register
+from tests.simulator.checks.i4_no_overlap import NoOverlap
 from tests.simulator.journal import Journal
 from tests.simulator.node import Node
 from tests.simulator.plan import Fault, GiveNotice, NextJob, NodePlan, OutsideWrite, Plan
@@ -115,6 +116,15 @@ def fall_back_to_first_job(jobs: int) -> World:
     world.fall_back(snapshot)
     world.play_until(60.0)
     return world
+
+
+@fires("check_leader_has_not_seen_member")
+def _a_round_overlaps_long_after_a_restart_was_called_off() -> None:
+    world = World(Plan(seed=0, nodes=(NodePlan(), NodePlan()), min_nodes=2, max_nodes=2, work=100.0, leave_timeout=5.0))
+    world.play_until(20.0)
+    world.truth.latest.told_at = 1.0
+    write(world, reason="the restart is called off")
+    NoOverlap(world).on_new_round(Mock(node=world.nodes[0], **{"request.believed_live": frozenset({"n1.0"})}))
 
 
 # --- what nodes report ---------------------------------------------------------------------------------------

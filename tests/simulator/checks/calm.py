@@ -58,7 +58,7 @@ class Calm(Invariant):
             return
 
         formed = self.truth.rounds[register.round_id]
-        if formed.told_at is not None:
+        if formed.was_told:
             return  # the store has lost the first write of this restart
         if formed.leader is not write.node and self._may_have_overstayer(register):
             return  # only the leader that formed the round can tell that node from a new one

@@ -9,8 +9,8 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from rdzv_core.events import Event, RoundDisturbed
-from rdzv_launcher.rules.supervise import LEADER_SECONDS
 from tests.simulator.checks.base import Invariant
+from tests.simulator.checks.bounds import LEADER_SECONDS
 from tests.simulator.checks.ground_truth import SLACK, WINDOW, Write
 from tests.simulator.journal import Broken
 from tests.simulator.plan import Fault, GiveNotice

@@ -9,8 +9,8 @@ from typing import TYPE_CHECKING
 from rdzv_engine.machine.record import Record
 from rdzv_engine.machine.register import Closed, Register
 from rdzv_engine.node.orders import Joined
-from rdzv_engine.node.presence import stretch_for
 from rdzv_engine.wire import decode_page
+from tests.simulator.checks.bounds import stretch_for
 from tests.simulator.plan import Fault, SlowStore
 
 if TYPE_CHECKING:
@@ -82,7 +82,9 @@ class Round:
     leader: Node
     at: float
     told_at: float | None = None
-    """When the register first told its members to restart, or was closed."""
+    """Since when the register has told its members to restart, or has been closed."""
+    was_told: bool = False
+    """It has done so at any time."""
     returned: dict[Node, Joined] = field(default_factory=dict)
 
 
@@ -219,8 +221,11 @@ class GroundTruth:
 
         formed = self.rounds[after.round_id]
         is_over = after.must_restart or after.closed is not None
-        if is_over and formed.told_at is None:
+        if not is_over:
+            formed.told_at = None  # a restart may be called off, and must then excuse no later overlap
+        elif formed.told_at is None:
             formed.told_at = now
+            formed.was_told = True
 
     def note_close(self, register: Register) -> None:
         """A node or a person has closed a life."""

@@ -9,8 +9,8 @@ from typing import TYPE_CHECKING
 
 from rdzv_engine.machine.record import Record
 from rdzv_engine.machine.register import Register
-from rdzv_engine.node.leading import STALE
 from tests.simulator.checks.base import Invariant
+from tests.simulator.checks.bounds import STALE
 from tests.simulator.checks.ground_truth import WINDOW, Write
 from tests.simulator.journal import Broken
 from tests.simulator.plan import CALL_SECONDS

@@ -10,9 +10,9 @@ from typing import TYPE_CHECKING
 
 from rdzv_engine.machine.follow import Assignment
 from rdzv_engine.machine.register import Register
-from rdzv_engine.node.leading import STALE
 from rdzv_engine.node.orders import Joined
 from tests.simulator.checks.base import Invariant
+from tests.simulator.checks.bounds import STALE
 from tests.simulator.checks.ground_truth import SLACK, WINDOW, Write
 from tests.simulator.journal import Broken
 from tests.simulator.plan import CALL_SECONDS

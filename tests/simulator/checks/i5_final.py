@@ -3,7 +3,8 @@
 A job whose members have all finished is closed, and does not run again. ``shutdown()`` closes only the node's own
 round. Only what the store had lost replaces an end, and never a close by hand.
 
-Exception: an end binds nobody who cannot know it, because the store has lost it, or it has expired (rule 10).
+Exceptions: an end binds nobody who cannot know it, because the store has lost it, or it has expired (rule 10).
+A finished job may stay open if a member has left without reaching the store within ``close_timeout`` (``could_close``).
 """
 
 from __future__ import annotations
@@ -89,7 +90,7 @@ class Final(Invariant):
         if may_be_lost and self.truth.lost_data_within(WINDOW):
             return  # the store may show the open register again, and then no node reads the history
 
-        keep = self.world.settings_of(0).keep
+        keep = self.plan.store_outage_timeout + 2 * self.plan.ttl
         may_have_expired = end.is_closed_by_hand or self.now > self.truth.last_close_at + keep
         may_be_gone = may_be_lost or may_have_expired
         if not may_be_gone or self.world.has_end_in_history(end.life):

@@ -1,0 +1,23 @@
+"""The times that the documentation promises. They are not imported, or a wrong value would move its own check."""
+
+from __future__ import annotations
+
+STALE = 2.0
+"""Seconds: no leader writes from an older roster (rule 3)."""
+
+HOLD_INTERVALS = 2.0
+"""Keep-alive intervals that a leader waits after a loss of data (rule 13)."""
+
+LAG = 0.25
+"""The part of an interval above which a keep-alive is slow (rule 11)."""
+
+LEADER_SECONDS = 2.0
+"""Seconds that a launcher waits for the leader after the end of a notice (rule 19)."""
+
+_STRETCHES = ((0.7, 1), (1.0, 2), (2.0, 4))
+"""The table in slow-stores.md: up to so many intervals for a keep-alive, and the factor for the node's TTL."""
+
+
+def stretch_for(seconds: float, interval: float) -> int:
+    """Return the factor for TTL and interval after a keep-alive that took so long."""
+    return next((factor for intervals, factor in _STRETCHES if seconds <= intervals * interval), 8)
