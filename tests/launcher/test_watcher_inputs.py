@@ -145,3 +145,10 @@ def test_an_outage_lasts_from_the_last_step_of_any_worker_to_the_first(recounts,
     list(downtime.end(scene(9, Signs(calls=1, stepped=3, step=7), Signs(calls=1, stepped=5, recounts=recounts))))
     (event,) = look(downtime, 30, Signs(calls=2, stepped=29, first_step=5, step=6), Signs(calls=1, stepped=25))
     assert (event.facts["outage"], event.facts["repeated"]) == (20, repeated)
+
+
+def test_the_furthest_worker_shows_that_the_job_has_not_started_over():
+    resumes = begun(Resumes)
+    list(resumes.end(scene(1, Signs(first_step=1, step=50, calls=50))))
+    resumes.begin(Round(number=2))
+    assert look(resumes, 2, Signs(first_step=1, step=2, calls=2), Signs(first_step=51, step=52, calls=2)) == []

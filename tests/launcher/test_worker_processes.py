@@ -357,6 +357,29 @@ def test_one_living_program_keeps_the_whole_timeout(launch, start_process, clock
     assert clock.now == 30
 
 
+def test_the_likeliest_cause_comes_first_in_torchs_report(launch, start_process):
+    node = launch(victim := start_process(), killed := start_process())
+    exits(victim, 1)
+    end(killed.pid)
+    node.look()
+    assert [*node.workers.result().failures] == [1, 0]
+
+
+def test_one_program_that_outlives_its_wrapper_keeps_the_node_at_work(launch, start_process):
+    node = launch(wrapped := start_process(*SHELL, rank=0), finishes := start_process())
+    wrapped.do("worker.progress(1)")
+    end(wrapped.process.pid, signal.SIGUSR1)
+    exits(finishes, 0)
+    assert node.look() is Work.RUNNING
+
+
+def test_after_a_failure_one_function_that_has_not_returned_may_still_save(launch, start_process):
+    node = launch(fails := start_process(), start_process(), start_process())
+    node.context._return_values = {1: None}
+    exits(fails, 1)
+    assert (node.look(), node.workers.has_workers) == (Work.FAILED, True)
+
+
 @pytest.mark.parametrize(("suffix", "has_error"), [("", True), (".uncaught", False)])
 def test_one_recorded_exception_is_evidence_unless_the_default_hooks_wrote_it(launch, start_process, suffix, has_error):
     raises = start_process()
