@@ -200,7 +200,7 @@ def all_runs() -> dict:
 def test_a_terminal_gets_the_troubled_runs_first_and_no_broken_row(monkeypatch, columns):
     monkeypatch.setenv("COLUMNS", str(columns))
     coloured = list_for_terminal(all_runs(), NOW)
-    colours = re.findall(r"\x1b\[(3\d)m", "".join(coloured))
+    colours = re.findall(r"\x1b\[(3\d)m", "".join(coloured[: coloured.index("")]))
     troubled = sum(bool(kind) for _, kind in RUNS.values())
     assert colours[:troubled].count("31") == colours.count("31") == troubled
 
@@ -208,6 +208,7 @@ def test_a_terminal_gets_the_troubled_runs_first_and_no_broken_row(monkeypatch, 
     plain = list_for_terminal(all_runs(), NOW)
     assert [re.sub(r"\x1b\[\d+m", "", line).rstrip() for line in coloured] == plain
     assert max(map(len, plain)) <= columns
+    assert "  delayed: stale lock" in plain[-20:]
     assert ("1,234,567 (24h ago)" in str(plain)) == (columns >= 80)
 
 

@@ -66,7 +66,7 @@ def _list(args: Namespace) -> None:
     elif runs and sys.stdout.isatty():
         sys.stdout.writelines(f"{line}\n" for line in list_for_terminal(runs, time.time()))
         if not args.all:
-            print_lines(["Add --all for the runs that have ended earlier."])
+            print_lines(["Add --all for jobs that ended some minutes ago or earlier, also failed ones."])
     elif runs:
         print_lines(list_for_pipe(runs, time.time()))
     else:

@@ -9,7 +9,7 @@ from itertools import compress
 from textwrap import shorten, wrap
 
 from rdzv_command.screen import describe_step, table
-from rdzv_core.runs import Account, Overview, needs_attention, visible
+from rdzv_core.runs import Account, Attention, Overview, needs_attention, visible
 from rdzv_core.text import show_age, some
 
 WIDEST_RUN_ID = 48
@@ -23,6 +23,7 @@ WIDEST_ID_ON_TERMINAL = 24
 """Columns are left out to make room for an id of so many characters. An id that does not fit gets its own line."""
 
 REMARK_LINES = 3
+NAMED_RUNS = 10
 
 _DISPENSABLE = ("TIME LOST", "RESTARTS", "AGE", "STEP", "NODES", "ENDED")
 """The columns that a narrow terminal leaves out, in this order."""
@@ -50,18 +51,36 @@ def list_for_terminal(runs: Runs, now: float) -> list[str]:
     for run, row in rows.items():
         overview, _ = runs[run]
         attention = attentions[run]
-        lines += _lay_out(row, widths, colour=_RED if attention else _COLOURS.get(overview.label))
+        lines += _lay_out(row, widths, _choose_colour(overview, attention))
 
         remark = attention.reason if attention else overview.remark
         width = max(columns - len(_GAP), 10)
         parts = wrap(remark, width, max_lines=REMARK_LINES, placeholder=" ...", break_on_hyphens=False)
         lines += [_GAP + part for part in parts]
 
-    # In a long list, the first rows have scrolled away.
-    if troubled := [visible(run) for run in ordered if attentions[run]]:
-        summary = f"Attention: {some(troubled, 10)}. `rdzv show RUN` says what to do."
-        lines += ["", *wrap(summary, columns, break_on_hyphens=False)]
+    return [*lines, *_sum_up({run: attention for run in ordered if (attention := attentions[run])}, columns)]
+
+
+def _sum_up(troubled: Mapping[str, Attention], columns: int) -> list[str]:
+    """Name the troubled runs again, by kind. In a long list, their rows have scrolled away."""
+    if not troubled:
+        return []
+
+    lines = ["", *wrap("These need attention. `rdzv show RUN` says what to do.", columns)]
+    for kind in Attention.KINDS:
+        if runs := [visible(run) for run, attention in troubled.items() if attention.kind == kind]:
+            text = f"{_GAP}{kind}: {some(runs, NAMED_RUNS)}"
+            parts = wrap(text, columns, subsequent_indent=2 * _GAP, break_on_hyphens=False, break_long_words=False)
+            lines += [_paint(part, _RED) for part in parts]
     return lines
+
+
+def _choose_colour(overview: Overview, attention: Attention | None) -> int | None:
+    if attention:
+        return _RED
+    if overview.label == "succeeded" and overview.remark:  # a later job has not begun, or only a spare came late
+        return _YELLOW
+    return _COLOURS.get(overview.label)
 
 
 def _cells(run: str, overview: Overview, account: Account | None, now: float) -> dict[str, str]:
@@ -106,8 +125,7 @@ def _choose_columns(rows: list[dict[str, str]], room: int) -> dict[str, int]:
 def _lay_out(row: Mapping[str, str], widths: Mapping[str, int], colour: int | None) -> list[str]:
     """Return the one or two lines of a row. An id is never cut, because people copy it."""
     cells = {name: row[name].ljust(width) for name, width in widths.items()}
-    if colour and _may_use_colour():
-        cells["STATE"] = f"\x1b[{colour}m{cells['STATE']}\x1b[0m"
+    cells["STATE"] = _paint(cells["STATE"], colour)
 
     lines = []
     fits = len(row["RUN"]) <= widths["RUN"] and row["RUN"].isascii()  # other letters may take two columns
@@ -117,8 +135,9 @@ def _lay_out(row: Mapping[str, str], widths: Mapping[str, int], colour: int | No
     return [*lines, _GAP.join(cells.values()).rstrip()]
 
 
-def _may_use_colour() -> bool:
-    return not os.environ.get("NO_COLOR") and os.environ.get("TERM") != "dumb"
+def _paint(text: str, colour: int | None) -> str:
+    is_plain = os.environ.get("NO_COLOR") or os.environ.get("TERM") == "dumb"
+    return text if is_plain or colour is None else f"\x1b[{colour}m{text}\x1b[0m"
 
 
 # --- a pipe --------------------------------------------------------------------------------------------------
@@ -165,9 +184,9 @@ def _remark_on(overview: Overview, now: float) -> str:
     if has_ended and overview.label in ("succeeded", "lost", "stopped"):
         return overview.remark  # the other columns say the rest
 
-    parts = [shorten(overview.sentence, LONGEST_SENTENCE, placeholder=" ...")]
+    parts = [shorten(overview.sentence, LONGEST_SENTENCE, placeholder=" ..."), describe_step(overview)]
     attention = needs_attention(overview, now)
     if attention and attention.kind != overview.label:
         reason = shorten(attention.reason, 2 * LONGEST_SENTENCE, placeholder=" ...")
         parts.append(f"Attention ({attention.kind})" + ("." if reason in parts[0] else f": {reason}"))
-    return " ".join([*parts, describe_step(overview)]).rstrip()
+    return " ".join(part for part in parts if part)

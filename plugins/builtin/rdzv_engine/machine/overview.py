@@ -330,11 +330,14 @@ def _describe_running_round(
             sentences.append(f"Not saved yet: {_name_hosts(unsaved)}.")
 
     run = Overview(state="running", sentence=" ".join(sentences), nodes=nodes)
-    return run if delay is None or delay.is_announced else _with_delay(run, delay)
+    return run if delay is None else _with_delay(run, delay)
 
 
 def _with_delay(run: Overview, delay: Delay) -> Overview:
     """Mark the run as delayed, and the node for which the others wait."""
+    if delay.is_announced:
+        return replace(run, remark="A rank has announced a pause.")  # or its old step would look like a hang
+
     awaited = delay.node.node_id if delay.node else ""
     nodes = tuple(
         replace(node, reason=node.reason or "other ranks wait for it") if node.node_id == awaited else node
