@@ -19,7 +19,7 @@ from datetime import timedelta
 from typing import TYPE_CHECKING, Any, ClassVar, Protocol, TypeAlias, runtime_checkable
 
 from rdzv_core._like_torch import HandlerBase, InfoBase, fields_as_properties, replace_none_with_defaults
-from rdzv_core._old.names import restore_fields
+from rdzv_core._old.pickles import GainsFields, restore_fields
 from rdzv_core.errors import (
     RendezvousClosedError,
     RendezvousConnectionError,
@@ -412,7 +412,7 @@ class RendezvousSettings:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Observers:
+class Observers(GainsFields):
     """Callbacks of a handler."""
 
     events: EventSink | None = None

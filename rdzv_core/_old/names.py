@@ -70,13 +70,6 @@ def renamed_field(old: str, new: str) -> Callable[[Class], Class]:
     return decorate
 
 
-def restore_fields(self: Any, state: dict[str, Any] | list[Any]) -> None:
-    """The ``__setstate__`` of a frozen dataclass that had slots. Its earlier pickles list the values of its fields."""
-    pairs = state.items() if isinstance(state, dict) else zip(self.__dataclass_fields__, state, strict=False)
-    for name, value in pairs:
-        object.__setattr__(self, name, value)
-
-
 def upgrade_register(stored: bytes) -> bytes:
     """Rename the fields that the first release wrote into the shared value of a level-1 backend."""
     for old, new in _STORED_FIELDS.items():

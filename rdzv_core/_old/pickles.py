@@ -21,3 +21,10 @@ class GainsFields:
             if field is not None and field.default is not MISSING:
                 return field.default
             return object.__getattribute__(self, name)  # raises the usual AttributeError
+
+
+def restore_fields(self: Any, state: dict[str, Any] | list[Any]) -> None:
+    """The ``__setstate__`` of a frozen dataclass that had slots. Its earlier pickles list the values of its fields."""
+    pairs = state.items() if isinstance(state, dict) else zip(self.__dataclass_fields__, state, strict=False)
+    for name, value in pairs:
+        object.__setattr__(self, name, value)
