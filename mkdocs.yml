@@ -66,6 +66,7 @@ nav:
       - docs/tutorial.md
       - docs/resumable.md
       - docs/launchers.md
+      - docs/override.md
       - docs/slurm.md
       - docs/kubernetes.md
       - docs/fault-tolerance.md
@@ -115,6 +116,7 @@ nav:
       - docs/internals/wire.md
       - docs/internals/inside-torch.md
       - docs/internals/supervision.md
+      - docs/internals/limits.md
       - docs/internals/override.md
       - docs/internals/hang-detection.md
       - docs/internals/resume-checks.md

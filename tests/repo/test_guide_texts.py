@@ -35,6 +35,7 @@ def test_each_page_that_the_sources_name_exists():
 @pytest.mark.parametrize(
     ("page", "place"),
     [
+        ("guarantees", 'id="two-ranks-0-can-run-at-once"'),
         ("launchers", "RDZV_OVERRIDE"),
         ("resumable", "\n## Checkpoints\n"),
         ("resumable", "\n## Random numbers\n"),
