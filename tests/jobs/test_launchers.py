@@ -1,4 +1,4 @@
-"""Commands that ask for torch's own rendezvous, as ``docs/launchers.md`` prints them, with ``RDZV_OVERRIDE``."""
+"""Commands that ask for torch's own rendezvous, as ``docs/override.md`` prints them, with ``RDZV_OVERRIDE``."""
 
 from __future__ import annotations
 
@@ -27,7 +27,8 @@ from tests.tiers import before_release
 
 pytestmark = [pytest.mark.needs_torch, pytest.mark.slow, pytest.mark.timeout(600)]
 
-PAGE = (Path(__file__).parents[2] / "docs" / "launchers.md").read_text().replace("\\\n", "")
+DOCS = Path(__file__).parents[2] / "docs"
+PAGE = ((DOCS / "override.md").read_text() + (DOCS / "launchers.md").read_text()).replace("\\\n", "")
 STEPS = 200
 WITH_TRAINERS = (pytest.mark.needs_trainers,)
 AS_A_CHILD = [sys.executable, "-c", "import subprocess, sys; subprocess.run(sys.argv[1:], check=True)"]
