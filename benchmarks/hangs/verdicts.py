@@ -123,10 +123,10 @@ class Trial:
     ) -> None:
         self._about = program, scenario, seed
         self._began = time.monotonic()
-        chance = random.Random(f"{program} {scenario} {seed}")
-        self._host = chance.choice(HOSTS)
+        rng = random.Random(f"{program} {scenario} {seed}")
+        self._host = rng.choice(HOSTS)
         folder = Path(tempfile.mkdtemp(prefix=f"{program}-{scenario.replace(' ', '-')}-", dir=logs))
-        plan = {"scenario": scenario, "host": self._host, "hosts": len(HOSTS), "seed": chance.randrange(10**6)}
+        plan = {"scenario": scenario, "host": self._host, "hosts": len(HOSTS), "seed": rng.randrange(10**6)}
         plan |= {"epochs": 4, "steps": 27} if scenario in LONG else {"epochs": 3, "steps": 6}
         environment = {
             "VERDICTS_PLAN": json.dumps({**plan, "folder": str(folder), "calls": calls, "hang_timeout": HANG_TIMEOUT}),

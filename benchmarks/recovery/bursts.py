@@ -24,8 +24,8 @@ WAITS = {"fixed": (RECONNECT_SECONDS, 0.5), "default": (ALONE_SECONDS, None)}
 
 def restarts(deaths: int, waits: str, seed: int) -> tuple[int, int, int]:
     """Play one job. Return how many more rounds formed, how many restarts followed, and how many torch counted."""
-    chance, (reconnect, regroup) = Random(seed), WAITS[waits]
-    crashes = tuple(Crash(at=AT + chance.random(), node=node) for node in chance.sample(range(NODES), deaths))
+    rng, (reconnect, regroup) = Random(seed), WAITS[waits]
+    crashes = tuple(Crash(at=AT + rng.random(), node=node) for node in rng.sample(range(NODES), deaths))
     nodes = (NodePlan(),) * NODES
     plan = Plan(seed=seed, nodes=nodes, min_nodes=2, max_nodes=NODES, regroup=regroup, work=6, faults=crashes)
     with patch("tests.simulator.node.RECONNECT_SECONDS", reconnect):

@@ -49,12 +49,12 @@ class Event:
 
 
 def draw(given: argparse.Namespace) -> Iterator[Event]:
-    chance, nodes = random.Random(given.seed), list(range(FEWEST))
+    rng, nodes = random.Random(given.seed), list(range(FEWEST))
     for new in range(FEWEST, FEWEST + given.events):
-        is_join = len(nodes) == FEWEST or (len(nodes) < MOST and chance.random() < 0.5)
-        node = new if is_join else chance.choice(nodes[1:])
+        is_join = len(nodes) == FEWEST or (len(nodes) < MOST and rng.random() < 0.5)
+        node = new if is_join else rng.choice(nodes[1:])
         nodes = sorted(set(nodes) ^ {node})
-        yield Event(after_steps=chance.randint(1, given.save_every), is_join=is_join, node=node)
+        yield Event(after_steps=rng.randint(1, given.save_every), is_join=is_join, node=node)
 
 
 def start(job: Job, node: int) -> None:

@@ -6,7 +6,7 @@ from random import SystemRandom
 
 __all__ = ["Backoff"]
 
-_CHANCE = SystemRandom()  # training programs give every node the same seed
+_RNG = SystemRandom()  # training programs give every node the same seed
 
 
 class Backoff:
@@ -27,7 +27,7 @@ class Backoff:
         """Return the seconds to wait before the next try."""
         limit = self._limit
         self._limit = min(2 * limit, self._longest)
-        return _CHANCE.uniform(limit / 2, limit)
+        return _RNG.uniform(limit / 2, limit)
 
     def reset(self) -> None:
         """Begin with the first pause again. Call it after a success."""

@@ -191,7 +191,7 @@ class Agent:
         self._has_counted = False
         self._enter("running")
         self.crew = self.world.job.crew(joined.assignment.round_id, joined.assignment.world)
-        self.world.agenda.after(self.world.chance.uniform(0.02, 0.3), self.node.happen, self._spawn, self.crew)
+        self.world.agenda.after(self.world.rng.uniform(0.02, 0.3), self.node.happen, self._spawn, self.crew)
 
     def _spawn(self, crew: Crew) -> None:
         if self.state == "running" and self.crew is crew:
@@ -239,7 +239,7 @@ class Agent:
         out_of_time_at = self._notice_ends_at
         if not crew.hangs:
             is_slow = plan.slow_save and self.node.place == 0
-            self.writes_until = agenda.now + (plan.slow_save if is_slow else self.world.chance.uniform(0.1, 8.0))
+            self.writes_until = agenda.now + (plan.slow_save if is_slow else self.world.rng.uniform(0.1, 8.0))
             agenda.at(self.writes_until, self.node.happen, self._saved, crew)
             out_of_time_at = max(out_of_time_at, self.writes_until + max(plan.exit_timeout, plan.leave_notice))
 
@@ -262,7 +262,7 @@ class Agent:
             return
         if self._is_supervised and self._inputs() != self._seen:
             self._looking = True
-            self.world.agenda.after(self.world.chance.random() * MONITOR_INTERVAL, self.node.happen, self._monitor)
+            self.world.agenda.after(self.world.rng.random() * MONITOR_INTERVAL, self.node.happen, self._monitor)
 
     @property
     def _is_supervised(self) -> bool:
@@ -373,7 +373,7 @@ class Agent:
         self._report_evidence()
         self._stop_workers()
         if self._has_processes:
-            seconds = self.world.chance.uniform(0.02, max(0.3, self.world.plan.slow_stop))
+            seconds = self.world.rng.uniform(0.02, max(0.3, self.world.plan.slow_stop))
             self.world.agenda.after(seconds, self.node.happen, self._processes_ended, self.crew)
 
     def _processes_ended(self, crew: Crew) -> None:
@@ -482,11 +482,11 @@ class Agent:
         self.was_preempted = True
         self._note_own_loss()
 
-        seconds = self.world.chance.uniform(0.0, max(0.5, self.world.plan.slow_stop))
+        seconds = self.world.rng.uniform(0.0, max(0.5, self.world.plan.slow_stop))
         self.world.agenda.after(seconds, self._stop_workers)
 
         # A launcher that does not know the processes of its workers withdraws at once, and so does one with a notice.
-        knows_workers = self._is_supervised and self.world.chance.random() < 0.5
+        knows_workers = self._is_supervised and self.world.rng.random() < 0.5
         if not knows_workers or self._notice_ends_at < math.inf:
             self._leave(reason, "preempted")
             return

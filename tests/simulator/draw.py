@@ -62,37 +62,37 @@ def draw(seed: int, *, nodes: int | None = None, faults: int | None = None, kind
         faults: How many faults; 1 to 4 if not said.
         kinds: Of which kinds; a random subset of :data:`KINDS` if not said.
     """
-    chance = Random(f"plan {seed}")
-    count = chance.randint(2, 5) if nodes is None else nodes
-    number = chance.choice((1, 1, 2, 2, 3, 4)) if faults is None else faults
-    min_nodes = chance.randint(1, count)
-    max_nodes = max(min_nodes, count + chance.choice((-1, 0, 0, 0, 1)))
+    rng = Random(f"plan {seed}")
+    count = rng.randint(2, 5) if nodes is None else nodes
+    number = rng.choice((1, 1, 2, 2, 3, 4)) if faults is None else faults
+    min_nodes = rng.randint(1, count)
+    max_nodes = max(min_nodes, count + rng.choice((-1, 0, 0, 0, 1)))
     if number and not kinds:
-        kinds = _some_kinds(chance)
+        kinds = _some_kinds(rng)
 
     plan = Plan(
         seed=seed,
-        nodes=tuple(NodePlan(start=_start(chance, place, min_nodes)) for place in range(count)),
+        nodes=tuple(NodePlan(start=_start(rng, place, min_nodes)) for place in range(count)),
         min_nodes=min_nodes,
         max_nodes=max_nodes,
-        last_call=chance.choice((1.0, 6.0)),
-        placement=chance.choice(("sorted", "sorted", "stable")),
-        work=chance.choice((5.0, 30.0, 50.0, 70.0)),
-        uneven=chance.choice((0.0, 0.0, 15.0)),
-        collective=chance.choice(("fail", "hang", "independent")),
-        max_restarts=chance.choice((0, 3, 100, 100)),
-        leave_timeout=chance.choice((12.0, 60.0)),
-        restart_on_node_loss=chance.choice(("always", "always", "always", "if_possible", "never")),
+        last_call=rng.choice((1.0, 6.0)),
+        placement=rng.choice(("sorted", "sorted", "stable")),
+        work=rng.choice((5.0, 30.0, 50.0, 70.0)),
+        uneven=rng.choice((0.0, 0.0, 15.0)),
+        collective=rng.choice(("fail", "hang", "independent")),
+        max_restarts=rng.choice((0, 3, 100, 100)),
+        leave_timeout=rng.choice((12.0, 60.0)),
+        restart_on_node_loss=rng.choice(("always", "always", "always", "if_possible", "never")),
     )
     for _ in range(number):
-        plan = KINDS[chance.choice(kinds or ())](chance, plan)
+        plan = KINDS[rng.choice(kinds or ())](rng, plan)
 
     # Draw a new option last, so that each seed keeps its faults.
-    plan = replace(plan, peer_connections=chance.random() < 0.7, drain_bad_nodes=chance.random() < 0.6)
-    plan = replace(plan, finish_timeout=chance.choice((None, None, None, 0.0, 5.0)))
-    plan = replace(plan, regroup=chance.choice((None, None, 0.5)), has_history=chance.random() < 0.7)
-    plan = replace(plan, leave_notice=chance.choice((0.0, 0.0, 5.0, 20.0)))
-    return replace(plan, slow_save=chance.choice((0.0, 30.0, 60.0, 400.0)) if plan.leave_notice else 0.0)
+    plan = replace(plan, peer_connections=rng.random() < 0.7, drain_bad_nodes=rng.random() < 0.6)
+    plan = replace(plan, finish_timeout=rng.choice((None, None, None, 0.0, 5.0)))
+    plan = replace(plan, regroup=rng.choice((None, None, 0.5)), has_history=rng.random() < 0.7)
+    plan = replace(plan, leave_notice=rng.choice((0.0, 0.0, 5.0, 20.0)))
+    return replace(plan, slow_save=rng.choice((0.0, 30.0, 60.0, 400.0)) if plan.leave_notice else 0.0)
 
 
 def draw_extra(seed: int) -> list[Plan]:
@@ -104,26 +104,26 @@ def draw_extra(seed: int) -> list[Plan]:
     if seed % 3:
         return []
 
-    chance = Random(f"extra plan {seed}")
+    rng = Random(f"extra plan {seed}")
     plan = draw(seed, nodes=3, faults=0)
-    plan = replace(plan, nodes=(NodePlan(),) * 3, min_nodes=chance.randint(1, 2), max_nodes=3, uneven=0.0)
-    bad_place, away_place = chance.sample(range(3), 2)
+    plan = replace(plan, nodes=(NodePlan(),) * 3, min_nodes=rng.randint(1, 2), max_nodes=3, uneven=0.0)
+    bad_place, away_place = rng.sample(range(3), 2)
 
-    at = round(chance.uniform(1.0, 6.0), 3)
+    at = round(rng.uniform(1.0, 6.0), 3)
     bad_nodes = (
         PowerOff(at=at, node=bad_place),
         HangWorkers(at=at, node=bad_place),
         BadHost(at=at, seconds=5.0, node=bad_place),
         GiveNotice(at=at, seconds=5.0, node=bad_place),
     )
-    seconds = round(chance.uniform(16.0, 22.0), 3)
+    seconds = round(rng.uniform(16.0, 22.0), 3)
     absences = (
         Pause(at=18.0, seconds=seconds, node=away_place),
         Partition(at=18.0, seconds=seconds, nodes=(away_place,)),
     )
-    faults = (chance.choice(bad_nodes), chance.choice(absences))
+    faults = (rng.choice(bad_nodes), rng.choice(absences))
 
-    plan = _next_job(chance.choice(("signal", "kill", "power")))(chance, plan)
+    plan = _next_job(rng.choice(("signal", "kill", "power")))(rng, plan)
     assert plan.next_job is not None
     next_job = replace(plan.next_job, at=50.0, after=min(plan.next_job.after, 25.0))
     return [replace(plan, faults=faults, next_job=next_job)]
@@ -140,63 +140,63 @@ def crowd(seed: int, nodes: int) -> Plan:
     )
 
 
-def _some_kinds(chance: Random) -> list[str]:
+def _some_kinds(rng: Random) -> list[str]:
     """With few kinds, one strikes several times. A draw from all kinds rarely gives that."""
-    return chance.sample([*KINDS], chance.choice((1, 2, 3, len(KINDS), len(KINDS))))
+    return rng.sample([*KINDS], rng.choice((1, 2, 3, len(KINDS), len(KINDS))))
 
 
-def _start(chance: Random, place: int, min_nodes: int) -> float:
-    if place < min_nodes or chance.random() < 0.6:
-        return round(chance.uniform(0.0, 2.0), 3)
-    return round(chance.uniform(2.0, 50.0), 3)
+def _start(rng: Random, place: int, min_nodes: int) -> float:
+    if place < min_nodes or rng.random() < 0.6:
+        return round(rng.uniform(0.0, 2.0), 3)
+    return round(rng.uniform(2.0, 50.0), 3)
 
 
 # --- one fault ------------------------------------------------------------------------------------------------
 
 
-def _at(chance: Random) -> float:
+def _at(rng: Random) -> float:
     """Early faults meet the first round while it forms, later ones meet it while it runs."""
-    return round(chance.choice((chance.uniform(0.0, 8.0), chance.uniform(0.0, FAULTY_FOR))), 3)
+    return round(rng.choice((rng.uniform(0.0, 8.0), rng.uniform(0.0, FAULTY_FOR))), 3)
 
 
-def _short_or_long(chance: Random) -> float:
+def _short_or_long(rng: Random) -> float:
     """Shorter than a TTL, about one, or longer."""
-    return round(chance.choice((chance.uniform(0.5, 6.0), chance.uniform(6.0, 20.0), chance.uniform(20.0, 45.0))), 3)
+    return round(rng.choice((rng.uniform(0.5, 6.0), rng.uniform(6.0, 20.0), rng.uniform(20.0, 45.0))), 3)
 
 
-def _place(chance: Random, plan: Plan) -> int:
-    return chance.randrange(len(plan.nodes))
+def _place(rng: Random, plan: Plan) -> int:
+    return rng.randrange(len(plan.nodes))
 
 
-def _places(chance: Random, plan: Plan) -> tuple[int, ...]:
+def _places(rng: Random, plan: Plan) -> tuple[int, ...]:
     count = len(plan.nodes)
-    return tuple(sorted(chance.sample(range(count), chance.randint(1, count))))
+    return tuple(sorted(rng.sample(range(count), rng.randint(1, count))))
 
 
-def _back_after(chance: Random) -> float | None:
-    return chance.choice((None, round(chance.uniform(0.5, 5.0), 3), round(chance.uniform(5.0, 30.0), 3)))
+def _back_after(rng: Random) -> float | None:
+    return rng.choice((None, round(rng.uniform(0.5, 5.0), 3), round(rng.uniform(5.0, 30.0), 3)))
 
 
-def _odds(chance: Random) -> float:
-    return chance.choice((0.0, 0.1, 0.5))
+def _odds(rng: Random) -> float:
+    return rng.choice((0.0, 0.1, 0.5))
 
 
-def _delay(chance: Random) -> float:
+def _delay(rng: Random) -> float:
     """Above one interval, nodes stretch their TTL."""
-    return round(chance.choice((chance.uniform(0.1, 2.0), chance.uniform(0.1, 8.0))), 3)
+    return round(rng.choice((rng.uniform(0.1, 2.0), rng.uniform(0.1, 8.0))), 3)
 
 
-def _bad_network(chance: Random, plan: Plan) -> BadNetwork:
+def _bad_network(rng: Random, plan: Plan) -> BadNetwork:
     return BadNetwork(
-        at=_at(chance),
-        seconds=_short_or_long(chance),
-        nodes=_places(chance, plan),
-        lose_request=_odds(chance),
-        lose_reply=_odds(chance),
-        duplicate=_odds(chance),
-        late=_odds(chance),
-        slow=_odds(chance),
-        lose_push=_odds(chance),
+        at=_at(rng),
+        seconds=_short_or_long(rng),
+        nodes=_places(rng, plan),
+        lose_request=_odds(rng),
+        lose_reply=_odds(rng),
+        duplicate=_odds(rng),
+        late=_odds(rng),
+        slow=_odds(rng),
+        lose_push=_odds(rng),
     )
 
 
@@ -251,83 +251,83 @@ _DRAW: dict[type[Fault], Callable[[Random, Plan], Fault]] = {
 
 
 def _one(kind: type[Fault]) -> Callable[[Random, Plan], Plan]:
-    return lambda chance, plan: replace(plan, faults=(*plan.faults, _DRAW[kind](chance, plan)))
+    return lambda rng, plan: replace(plan, faults=(*plan.faults, _DRAW[kind](rng, plan)))
 
 
 # --- faults that belong together  ------------------------------------------------------------------------
 
 
-def _flapping(chance: Random, plan: Plan) -> Plan:
+def _flapping(rng: Random, plan: Plan) -> Plan:
     """A newcomer that crashes again and again."""
-    start = round(chance.uniform(5.0, 20.0), 3)
-    flaps = chance.randint(2, 6)
+    start = round(rng.uniform(5.0, 20.0), 3)
+    flaps = rng.randint(2, 6)
     return replace(plan, nodes=(*plan.nodes, NodePlan(start=start, flaps=flaps)))
 
 
-def _other_rules(chance: Random, plan: Plan) -> Plan:
+def _other_rules(rng: Random, plan: Plan) -> Plan:
     """A node that was started with other rules."""
-    start = round(chance.uniform(0.0, 20.0), 3)
+    start = round(rng.uniform(0.0, 20.0), 3)
     return replace(plan, nodes=(*plan.nodes, NodePlan(start=start, min_nodes=plan.min_nodes + 1)))
 
 
-def _another_life(chance: Random, plan: Plan) -> Plan:
+def _another_life(rng: Random, plan: Plan) -> Plan:
     """All but one vanish for so long that every key expires, then others start; the one may wake in the new life."""
-    at = round(chance.uniform(2.0, 20.0), 3)
+    at = round(rng.uniform(2.0, 20.0), 3)
     outage = plan.store_outage_timeout + 2 * plan.ttl
-    gone = outage + chance.uniform(1.0, 20.0)
-    asleep = chance.randrange(len(plan.nodes))
+    gone = outage + rng.uniform(1.0, 20.0)
+    asleep = rng.randrange(len(plan.nodes))
     faults: list[Fault] = [
-        Crash(at=round(at + 0.1 * place, 3), node=place, back_after=round(gone + chance.uniform(0.0, 2.0), 3))
+        Crash(at=round(at + 0.1 * place, 3), node=place, back_after=round(gone + rng.uniform(0.0, 2.0), 3))
         for place in range(len(plan.nodes))
         if place != asleep
     ]
-    faults.append(Pause(at=at, seconds=round(gone + chance.uniform(0.0, 20.0), 3), node=asleep))
+    faults.append(Pause(at=at, seconds=round(gone + rng.uniform(0.0, 20.0), 3), node=asleep))
     return replace(plan, work=max(plan.work, 50.0), faults=(*plan.faults, *faults))
 
 
-def _lost_with_a_death(chance: Random, plan: Plan) -> Plan:
+def _lost_with_a_death(rng: Random, plan: Plan) -> Plan:
     """The store loses data about when a node dies."""
-    at = round(chance.uniform(8.0, 40.0), 3)
-    loss: Fault = chance.choice((LosePages(at=at), LoseRegister(at=at), Wipe(at=at), Rollback(at=at, lost=5.0)))
-    near = round(at + chance.uniform(-6.0, 6.0), 3)
-    death: Fault = chance.choice(
-        (Crash(at=near, node=_place(chance, plan)), Pause(at=near, seconds=20.0, node=_place(chance, plan)))
+    at = round(rng.uniform(8.0, 40.0), 3)
+    loss: Fault = rng.choice((LosePages(at=at), LoseRegister(at=at), Wipe(at=at), Rollback(at=at, lost=5.0)))
+    near = round(at + rng.uniform(-6.0, 6.0), 3)
+    death: Fault = rng.choice(
+        (Crash(at=near, node=_place(rng, plan)), Pause(at=near, seconds=20.0, node=_place(rng, plan)))
     )
     return replace(plan, faults=(*plan.faults, loss, death))
 
 
-def _late_shutdown(chance: Random, plan: Plan) -> Plan:
+def _late_shutdown(rng: Random, plan: Plan) -> Plan:
     """A node whose workers have failed for good takes its time to say so, and others re-form meanwhile."""
-    node = _place(chance, plan)
-    at = round(chance.uniform(8.0, 30.0), 3)
+    node = _place(rng, plan)
+    at = round(rng.uniform(8.0, 30.0), 3)
     others = [p for p in range(len(plan.nodes)) if p != node]
-    leaver = chance.choice(others) if others else node
+    leaver = rng.choice(others) if others else node
     faults: tuple[Fault, ...] = (
-        SlowShutdown(at=at - 1.0, node=node, seconds=round(chance.uniform(5.0, 40.0), 3)),
+        SlowShutdown(at=at - 1.0, node=node, seconds=round(rng.uniform(5.0, 40.0), 3)),
         FailWorkers(at=at, node=node),
-        Crash(at=round(at + chance.uniform(0.0, 3.0), 3), node=leaver, back_after=chance.choice((None, 1.0))),
+        Crash(at=round(at + rng.uniform(0.0, 3.0), 3), node=leaver, back_after=rng.choice((None, 1.0))),
     )
-    if chance.random() < 0.5:
+    if rng.random() < 0.5:
         bad = BadNetwork(at=at, seconds=50.0, nodes=(node,), slow=0.5, lose_push=0.8)
         return replace(plan, max_restarts=0, faults=(*plan.faults, *faults, bad))
-    return replace(plan, max_restarts=chance.choice((0, plan.max_restarts)), faults=(*plan.faults, *faults))
+    return replace(plan, max_restarts=rng.choice((0, plan.max_restarts)), faults=(*plan.faults, *faults))
 
 
-def _uneven_end(chance: Random, plan: Plan) -> Plan:
+def _uneven_end(rng: Random, plan: Plan) -> Plan:
     """Some nodes have ended when another, which has not, is lost or fails."""
-    node = _place(chance, plan)
-    at = round(plan.work + chance.uniform(-20.0, 5.0), 3)
-    kind = chance.choice((Crash, Crash, FailWorkers, Leave))
+    node = _place(rng, plan)
+    at = round(plan.work + rng.uniform(-20.0, 5.0), 3)
+    kind = rng.choice((Crash, Crash, FailWorkers, Leave))
     return replace(plan, uneven=40.0, faults=(*plan.faults, kind(at=max(3.0, at), node=node)))
 
 
-def _stuck_launcher(chance: Random, plan: Plan) -> Plan:
+def _stuck_launcher(rng: Random, plan: Plan) -> Plan:
     """A launcher is stuck while others want to re-form."""
-    at = round(chance.uniform(5.0, 20.0), 3)
-    node = _place(chance, plan)
+    at = round(rng.uniform(5.0, 20.0), 3)
+    node = _place(rng, plan)
     others = [p for p in range(len(plan.nodes)) if p != node]
-    cause = chance.choice((Crash, Leave, FailWorkers))(at=at + 2.0, node=chance.choice(others))
-    deaf = Deaf(at=at, seconds=round(chance.uniform(10.0, 90.0), 3), node=node)
+    cause = rng.choice((Crash, Leave, FailWorkers))(at=at + 2.0, node=rng.choice(others))
+    deaf = Deaf(at=at, seconds=round(rng.uniform(10.0, 90.0), 3), node=node)
     return replace(
         plan,
         min_nodes=min(plan.min_nodes, max(1, len(plan.nodes) - 2)),
@@ -338,43 +338,43 @@ def _stuck_launcher(chance: Random, plan: Plan) -> Plan:
     )
 
 
-def _old_roster(chance: Random, plan: Plan) -> Plan:
+def _old_roster(rng: Random, plan: Plan) -> Plan:
     """A member is back from the dead just after a leader, which is then stopped, has decided without it."""
-    at = round(chance.uniform(8.0, 20.0), 3)
-    node = _place(chance, plan)
-    away = Partition(at=at, seconds=round(chance.uniform(15.5, 17.5), 3), nodes=(node,))
-    stop = PauseDecider(at=at, seconds=round(chance.uniform(6.0, 9.8), 3))
+    at = round(rng.uniform(8.0, 20.0), 3)
+    node = _place(rng, plan)
+    away = Partition(at=at, seconds=round(rng.uniform(15.5, 17.5), 3), nodes=(node,))
+    stop = PauseDecider(at=at, seconds=round(rng.uniform(6.0, 9.8), 3))
     return replace(
         plan,
         min_nodes=1,
         work=70.0,
-        collective=chance.choice(("hang", "independent")),
+        collective=rng.choice(("hang", "independent")),
         restart_on_node_loss="always",
         faults=(*plan.faults, away, stop),
     )
 
 
-def _forgotten_member(chance: Random, plan: Plan) -> Plan:
+def _forgotten_member(rng: Random, plan: Plan) -> Plan:
     """A failover drops the last member's arrival, and the round that formed with it, but not the leader's record."""
     *first, _ = plan.nodes
-    last = round(chance.uniform(20.0, 35.0), 3)
+    last = round(rng.uniform(20.0, 35.0), 3)
     nodes = (*(replace(node, start=min(node.start, 2.0)) for node in first), NodePlan(start=last))
-    fall_back = Rollback(at=round(last + chance.uniform(0.2, 4.0), 3), lost=5.0)
+    fall_back = Rollback(at=round(last + rng.uniform(0.2, 4.0), 3), lost=5.0)
     faults = (*plan.faults, fall_back)
     return replace(plan, nodes=nodes, min_nodes=len(nodes), max_nodes=len(nodes), work=50.0, faults=faults)
 
 
-def _no_pages(chance: Random, plan: Plan) -> Plan:
+def _no_pages(rng: Random, plan: Plan) -> Plan:
     """Newcomers come after the pages of members were lost."""
-    at = round(chance.uniform(8.0, 20.0), 3)
-    extra = tuple(NodePlan(start=round(at + chance.uniform(0.0, 10.0), 3)) for _ in range(chance.randint(1, 2)))
+    at = round(rng.uniform(8.0, 20.0), 3)
+    extra = tuple(NodePlan(start=round(at + rng.uniform(0.0, 10.0), 3)) for _ in range(rng.randint(1, 2)))
     return replace(plan, nodes=(*plan.nodes, *extra), work=100.0, faults=(*plan.faults, LosePages(at=at)))
 
 
-def _lost_race_of_a_shutdown(chance: Random, plan: Plan) -> Plan:
+def _lost_race_of_a_shutdown(rng: Random, plan: Plan) -> Plan:
     """A node closes its round as the others, tired of waiting for it, form another, and does not hear of it."""
-    node = _place(chance, plan)
-    at = round(chance.uniform(8.0, 20.0), 3)
+    node = _place(rng, plan)
+    at = round(rng.uniform(8.0, 20.0), 3)
     return replace(
         plan,
         min_nodes=min(plan.min_nodes, max(1, len(plan.nodes) - 1)),
@@ -386,102 +386,100 @@ def _lost_race_of_a_shutdown(chance: Random, plan: Plan) -> Plan:
         faults=(
             *plan.faults,
             BadNetwork(at=at - 1.0, seconds=40.0, nodes=(node,), lose_push=1.0),
-            SlowShutdown(at=at - 1.0, node=node, seconds=round(chance.uniform(12.0, 20.0), 3)),
+            SlowShutdown(at=at - 1.0, node=node, seconds=round(rng.uniform(12.0, 20.0), 3)),
             FailWorkers(at=at, node=node),
-            Leave(
-                at=round(at + 0.5, 3), node=chance.choice([p for p in range(len(plan.nodes)) if p != node] or [node])
-            ),
+            Leave(at=round(at + 0.5, 3), node=rng.choice([p for p in range(len(plan.nodes)) if p != node] or [node])),
         ),
     )
 
 
-def _newcomer_at_the_end(chance: Random, plan: Plan) -> Plan:
+def _newcomer_at_the_end(rng: Random, plan: Plan) -> Plan:
     """A newcomer has come to stay at about the moment at which the workers succeed."""
-    members = min(len(plan.nodes), chance.choice((1, 1, 2)))
-    start = plan.last_call + plan.work - plan.scale_up_delay + chance.uniform(-0.1, 0.7)
+    members = min(len(plan.nodes), rng.choice((1, 1, 2)))
+    start = plan.last_call + plan.work - plan.scale_up_delay + rng.uniform(-0.1, 0.7)
     nodes = (*(NodePlan() for _ in range(members)), NodePlan(start=round(max(start, plan.last_call + 1.0), 3)))
     faults = tuple(f for f in plan.faults if (getattr(f, "node", 0) or 0) < len(nodes))
     return replace(plan, nodes=nodes, min_nodes=members, max_nodes=members + 1, uneven=0.0, faults=faults)
 
 
-def _spares(chance: Random, plan: Plan) -> Plan:
+def _spares(rng: Random, plan: Plan) -> Plan:
     """A full round that runs for longer than the join timeout, and nodes that wait for a place in it."""
     count = len(plan.nodes)
-    extra = tuple(NodePlan(start=round(chance.uniform(5.0, 20.0), 3)) for _ in range(chance.randint(1, 2)))
+    extra = tuple(NodePlan(start=round(rng.uniform(5.0, 20.0), 3)) for _ in range(rng.randint(1, 2)))
     return replace(
         plan,
         nodes=(*plan.nodes, *extra),
         max_nodes=max(plan.min_nodes, count),
         join_timeout=40.0,
-        work=chance.choice((60.0, 120.0)),
+        work=rng.choice((60.0, 120.0)),
     )
 
 
-def _too_few(chance: Random, plan: Plan) -> Plan:
+def _too_few(rng: Random, plan: Plan) -> Plan:
     """A join times out at about the moment at which the last node comes."""
     *first, _ = plan.nodes
-    timeout = round(chance.uniform(15.0, 40.0), 3)
+    timeout = round(rng.uniform(15.0, 40.0), 3)
     starts = [NodePlan(start=0.0) for _ in first]
-    late = round(timeout - plan.last_call + chance.uniform(-0.03, 0.0), 4)
+    late = round(timeout - plan.last_call + rng.uniform(-0.03, 0.0), 4)
     nodes = (*starts, NodePlan(start=max(0.0, late)))
     return replace(plan, nodes=nodes, min_nodes=len(nodes), max_nodes=len(nodes) + 1, join_timeout=timeout)
 
 
-def _leaving(chance: Random, plan: Plan) -> Plan:
+def _leaving(rng: Random, plan: Plan) -> Plan:
     """Nodes leave one after the other, and come back."""
     at = 10.0
     faults = []
-    for _ in range(chance.randint(1, 4)):
-        at = round(at + chance.uniform(0.0, 15.0), 3)
-        leaver = chance.choice((_first_place(plan), _place(chance, plan)))
-        faults.append(Leave(at=at, node=leaver, back_after=_back_after(chance)))
+    for _ in range(rng.randint(1, 4)):
+        at = round(at + rng.uniform(0.0, 15.0), 3)
+        leaver = rng.choice((_first_place(plan), _place(rng, plan)))
+        faults.append(Leave(at=at, node=leaver, back_after=_back_after(rng)))
     return replace(plan, work=45.0, faults=(*plan.faults, *faults))
 
 
-def _run_again(chance: Random, plan: Plan) -> Plan:
+def _run_again(rng: Random, plan: Plan) -> Plan:
     """Launchers run in a loop until they succeed; their workers fail for good a few times."""
     at = 5.0
     faults = []
-    for _ in range(chance.randint(1, 3)):
-        at = round(at + chance.uniform(1.0, 20.0), 3)
-        faults.append(FailWorkers(at=at, node=_place(chance, plan)))
+    for _ in range(rng.randint(1, 3)):
+        at = round(at + rng.uniform(1.0, 20.0), 3)
+        faults.append(FailWorkers(at=at, node=_place(rng, plan)))
     return replace(
         plan,
-        again_after=round(chance.uniform(0.1, 5.0), 3),
-        slow_stop=chance.choice((0.0, 0.0, 5.0, 30.0)),
-        max_restarts=chance.choice((0, 0, 1)),
-        closes_at_once=chance.random() < 0.5,
+        again_after=round(rng.uniform(0.1, 5.0), 3),
+        slow_stop=rng.choice((0.0, 0.0, 5.0, 30.0)),
+        max_restarts=rng.choice((0, 0, 1)),
+        closes_at_once=rng.random() < 0.5,
         faults=(*plan.faults, *faults),
     )
 
 
-def _few_restarts(chance: Random, plan: Plan) -> Plan:
+def _few_restarts(rng: Random, plan: Plan) -> Plan:
     """A job with a spare has fewer restarts than it takes to drain a host. A card fails, or the program does."""
-    at = round(chance.uniform(10.0, 20.0), 3)
+    at = round(rng.uniform(10.0, 20.0), 3)
     count = len(plan.nodes)
-    fault = chance.choice((BadHost(at=at, seconds=60.0, node=0, card=True), Bug(at=at, seconds=60.0)))
+    fault = rng.choice((BadHost(at=at, seconds=60.0, node=0, card=True), Bug(at=at, seconds=60.0)))
     nodes = (*(NodePlan() for _ in range(count)), NodePlan(start=1.0))
     faults = (*plan.faults, fault)
     return replace(plan, nodes=nodes, min_nodes=count, max_nodes=count, max_restarts=1, work=50.0, faults=faults)
 
 
-def _run_twice(chance: Random, plan: Plan) -> Plan:
+def _run_twice(rng: Random, plan: Plan) -> Plan:
     """The same command again, right after the job has ended."""
-    return replace(plan, reruns=chance.randint(1, 2), work=min(plan.work, 30.0))
+    return replace(plan, reruns=rng.randint(1, 2), work=min(plan.work, 30.0))
 
 
 def _next_job(end: str) -> Callable[[Random, Plan], Plan]:
     """A second job under the same run id: at once, after the records of the first, or after its register."""
 
-    def add(chance: Random, plan: Plan) -> Plan:
+    def add(rng: Random, plan: Plan) -> Plan:
         job = NextJob(
-            at=round(max(node.start for node in plan.nodes) + chance.uniform(0.5, 15.0), 3),
+            at=round(max(node.start for node in plan.nodes) + rng.uniform(0.5, 15.0), 3),
             end=end,
-            spread=chance.choice((0.0, 1.0, 5.0)),
-            after=chance.choice((0.1, 0.1, 5.0, 25.0, 100.0)),
-            has_same_command=chance.random() < 0.3,
-            is_overridden=chance.random() < 0.5,
-            frozen_for=chance.choice((0.0, 0.0, 25.0, 55.0)),
+            spread=rng.choice((0.0, 1.0, 5.0)),
+            after=rng.choice((0.1, 0.1, 5.0, 25.0, 100.0)),
+            has_same_command=rng.random() < 0.3,
+            is_overridden=rng.random() < 0.5,
+            frozen_for=rng.choice((0.0, 0.0, 25.0, 55.0)),
         )
         own = Random(f"{plan.seed}/keys")
         first, second = own.choice((("", ""), ("", ""), ("one", "one"), ("one", "two"), ("one", ""), ("", "two")))
@@ -499,24 +497,24 @@ def _next_job(end: str) -> Callable[[Random, Plan], Plan]:
     return add
 
 
-def _cut_off_then_gone(chance: Random, plan: Plan) -> Plan:
+def _cut_off_then_gone(rng: Random, plan: Plan) -> Plan:
     """A node loses only its store. Later it freezes, dies or fails, or another does."""
-    at = round(chance.uniform(8.0, 20.0), 3)
-    node = _place(chance, plan)
-    then = chance.uniform(10.0, 30.0)
+    at = round(rng.uniform(8.0, 20.0), 3)
+    node = _place(rng, plan)
+    then = rng.uniform(10.0, 30.0)
     later = round(at + then, 3)
-    other = chance.choice((node, node, _place(chance, plan)))
+    other = rng.choice((node, node, _place(rng, plan)))
     endings = (kind(at=later, node=other) for kind in (PowerOff, Crash, FailWorkers))
-    second = chance.choice((Pause(at=later, node=other, seconds=40.0), *endings))
+    second = rng.choice((Pause(at=later, node=other, seconds=40.0), *endings))
     return replace(plan, work=90.0, faults=(*plan.faults, Partition(at=at, seconds=50.0, nodes=(node,)), second))
 
 
-def _left_behind(chance: Random, plan: Plan) -> Plan:
+def _left_behind(rng: Random, plan: Plan) -> Plan:
     """A node loses only its store, and its workers need nobody. The others restart, or somebody closes the run."""
-    at = round(chance.uniform(8.0, 20.0), 3)
-    node = _place(chance, plan)
-    later = round(at + chance.uniform(0.0, 20.0), 3)
-    news = chance.choice((FailWorkers(at=later, node=_place(chance, plan)), OutsideWrite(at=later, close=True)))
+    at = round(rng.uniform(8.0, 20.0), 3)
+    node = _place(rng, plan)
+    later = round(at + rng.uniform(0.0, 20.0), 3)
+    news = rng.choice((FailWorkers(at=later, node=_place(rng, plan)), OutsideWrite(at=later, close=True)))
     faults = *plan.faults, Partition(at=at, seconds=50.0, nodes=(node,)), news
     return replace(plan, min_nodes=1, work=70.0, collective="independent", faults=faults)
 
@@ -526,71 +524,71 @@ def _first_place(plan: Plan) -> int:
     return min(range(len(plan.nodes)), key=lambda place: plan.nodes[place].start)
 
 
-def _back_after_the_end(chance: Random, plan: Plan) -> Plan:
+def _back_after_the_end(rng: Random, plan: Plan) -> Plan:
     """A node reaches nobody, or is frozen, until ``closed_ttl`` after the others have ended the job, or much longer."""
-    at = round(chance.uniform(8.0, 12.0), 3)
-    node = _place(chance, plan)
-    seconds = round(chance.uniform(50.0, 58.0), 3)
+    at = round(rng.uniform(8.0, 12.0), 3)
+    node = _place(rng, plan)
+    seconds = round(rng.uniform(50.0, 58.0), 3)
     unplugged = Partition(at=at, seconds=seconds, nodes=(node,)), SilentLink(at=at, seconds=seconds, node=node)
-    away = chance.choice((unplugged, unplugged, (Pause(at=at, seconds=3 * seconds, node=node),)))
-    end = chance.choice(((), (OutsideWrite(at=at + 2.0, close=True),)))
+    away = rng.choice((unplugged, unplugged, (Pause(at=at, seconds=3 * seconds, node=node),)))
+    end = rng.choice(((), (OutsideWrite(at=at + 2.0, close=True),)))
     return replace(plan, min_nodes=1, work=15.0, faults=(*plan.faults, *away, *end))
 
 
-def _stays_slow(chance: Random, plan: Plan) -> Plan:
+def _stays_slow(rng: Random, plan: Plan) -> Plan:
     """The store is slow for minutes, for all or for one node. Meanwhile something happens to a node."""
-    at = round(chance.uniform(0.0, 20.0), 3)
-    node = chance.choice((None, _first_place(plan), _place(chance, plan)))
-    slow = SlowStore(at=at, seconds=300.0, delay=_delay(chance), node=node)
-    kind = chance.choice((PowerOff, PowerOff, Crash, Leave, FailWorkers))
-    then = kind(at=round(at + chance.uniform(0.0, 40.0), 3), node=_place(chance, plan))
+    at = round(rng.uniform(0.0, 20.0), 3)
+    node = rng.choice((None, _first_place(plan), _place(rng, plan)))
+    slow = SlowStore(at=at, seconds=300.0, delay=_delay(rng), node=node)
+    kind = rng.choice((PowerOff, PowerOff, Crash, Leave, FailWorkers))
+    then = kind(at=round(at + rng.uniform(0.0, 40.0), 3), node=_place(rng, plan))
     return replace(plan, work=150.0, join_timeout=400.0, faults=(*plan.faults, slow, then))
 
 
-def _one_way(chance: Random, plan: Plan) -> Plan:
+def _one_way(rng: Random, plan: Plan) -> Plan:
     """The leader's requests reach the store, and get no answers. Meanwhile a host loses power."""
-    at = round(chance.uniform(8.0, 20.0), 3)
+    at = round(rng.uniform(8.0, 20.0), 3)
     deaf = Partition(at=at, seconds=55.0, nodes=(_first_place(plan),), way="replies")
-    dark = PowerOff(at=round(at + chance.uniform(0.0, 20.0), 3), node=_place(chance, plan))
+    dark = PowerOff(at=round(at + rng.uniform(0.0, 20.0), 3), node=_place(rng, plan))
     return replace(plan, work=90.0, faults=(*plan.faults, deaf, dark))
 
 
-def _unplugged(chance: Random, plan: Plan) -> Plan:
+def _unplugged(rng: Random, plan: Plan) -> Plan:
     """For a while one node reaches nobody, or the whole network stalls."""
-    at = _at(chance)
-    seconds = _short_or_long(chance)
-    node = _place(chance, plan)
-    cut = Partition(at=at, seconds=seconds, nodes=chance.choice(((node,), tuple(range(len(plan.nodes))))))
+    at = _at(rng)
+    seconds = _short_or_long(rng)
+    node = _place(rng, plan)
+    cut = Partition(at=at, seconds=seconds, nodes=rng.choice(((node,), tuple(range(len(plan.nodes))))))
     return replace(plan, faults=(*plan.faults, cut, *(SilentLink(at=at, seconds=seconds, node=n) for n in cut.nodes)))
 
 
-def _failover(chance: Random, plan: Plan) -> Plan:
+def _failover(rng: Random, plan: Plan) -> Plan:
     """The primary is gone for some seconds, and the replica that follows it lacks its last writes."""
-    at = 1.0 + _at(chance)
-    seconds = round(chance.uniform(1.0, 12.0), 3)
-    behind = Rollback(at=at, lost=chance.choice((0.01, 0.1, 1.0)))
+    at = 1.0 + _at(rng)
+    seconds = round(rng.uniform(1.0, 12.0), 3)
+    behind = Rollback(at=at, lost=rng.choice((0.01, 0.1, 1.0)))
     return replace(plan, faults=(*plan.faults, Stall(at=at, seconds=seconds, drop=True), behind))
 
 
-def _old_primary(chance: Random, plan: Plan) -> Plan:
+def _old_primary(rng: Random, plan: Plan) -> Plan:
     """One node is cut off together with the old primary, and writes to it. The others go on, on a replica."""
-    at = round(chance.uniform(8.0, 25.0), 3)
-    seconds = round(chance.uniform(5.0, 18.0), 3)
-    node = _place(chance, plan)
+    at = round(rng.uniform(8.0, 25.0), 3)
+    seconds = round(rng.uniform(5.0, 18.0), 3)
+    node = _place(rng, plan)
     others = tuple(place for place in range(len(plan.nodes)) if place != node)
     faults = (
         Partition(at=at, seconds=seconds, nodes=others),
         *(SilentLink(at=at, seconds=seconds, node=other) for other in others),
         FailWorkers(at=at + 1.0, node=node),
         Rollback(at=at + seconds, lost=seconds),
-        Partition(at=at + seconds - 0.01, seconds=_short_or_long(chance), nodes=(node,)),
+        Partition(at=at + seconds - 0.01, seconds=_short_or_long(rng), nodes=(node,)),
     )
     return replace(plan, faults=(*plan.faults, *faults))
 
 
-def _closed_after_failover(chance: Random, plan: Plan) -> Plan:
+def _closed_after_failover(rng: Random, plan: Plan) -> Plan:
     """A failover drops a restart, and somebody closes the run before a node is back."""
-    at = round(chance.uniform(10.0, 25.0), 3)
+    at = round(rng.uniform(10.0, 25.0), 3)
     faults = (
         OutsideWrite(at=at, restart=True),
         Partition(at=at + 2.0, seconds=3.0, nodes=tuple(range(len(plan.nodes)))),
@@ -600,12 +598,12 @@ def _closed_after_failover(chance: Random, plan: Plan) -> Plan:
     return replace(plan, faults=(*plan.faults, *faults))
 
 
-def _last_seconds(chance: Random, plan: Plan) -> Plan:
+def _last_seconds(rng: Random, plan: Plan) -> Plan:
     """Any fault, at about the moment at which the workers of the first round succeed."""
     starts = sorted(node.start for node in plan.nodes)
     begins = min([starts[plan.min_nodes - 1] + plan.last_call, *starts[plan.max_nodes - 1 :]])
-    fault = _DRAW[chance.choice((Crash, Leave, Preempt, FailWorkers, chance.choice([*_DRAW])))](chance, plan)
-    at = round(begins + plan.work + chance.choice((chance.uniform(-3.0, 0.0), chance.uniform(0.0, 0.8))), 3)
+    fault = _DRAW[rng.choice((Crash, Leave, Preempt, FailWorkers, rng.choice([*_DRAW])))](rng, plan)
+    at = round(begins + plan.work + rng.choice((rng.uniform(-3.0, 0.0), rng.uniform(0.0, 0.8))), 3)
     return replace(plan, faults=(*plan.faults, replace(fault, at=at)))
 
 

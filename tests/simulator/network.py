@@ -33,9 +33,9 @@ class Network:
         full: How many faults keep the store full.
     """
 
-    def __init__(self, world: World, chance: Random) -> None:
+    def __init__(self, world: World, rng: Random) -> None:
         self.world = world
-        self.chance = chance
+        self.rng = rng
         self.stalled = False
         self.full = 0
         self._drops_while_stalled = False
@@ -125,11 +125,11 @@ class Network:
 
     def latency(self, node: Node) -> float:
         """Seconds for one way."""
-        chance = self.chance.random
+        rng = self.rng.random
         bad = self._bad_networks.get(node.place)
-        if bad is not None and bad.slow and chance() < bad.slow:
-            return 2.0 * chance()
-        return 0.0005 + 0.003 * chance() * chance()
+        if bad is not None and bad.slow and rng() < bad.slow:
+            return 2.0 * rng()
+        return 0.0005 + 0.003 * rng() * rng()
 
     def reaches(self, node: Node) -> bool:
         """Whether the node's requests reach the store, and answers the node."""
@@ -150,12 +150,12 @@ class Network:
     def loses_push(self, node: Node) -> bool:
         """Whether this push to the node gets lost."""
         bad = self._bad_networks.get(node.place)
-        return bad is not None and self.chance.random() < bad.lose_push
+        return bad is not None and self.rng.random() < bad.lose_push
 
     def duplicates_push(self, node: Node) -> bool:
         """Whether this push to the node comes twice."""
         bad = self._bad_networks.get(node.place)
-        return bad is not None and self.chance.random() < bad.duplicate
+        return bad is not None and self.rng.random() < bad.duplicate
 
     # --- calls -------------------------------------------------------------------------------------------
 
@@ -183,18 +183,18 @@ class Network:
             self._give_up(node, number)
 
     def _is_lost_or_late(self, bad: BadNetwork, node: Node, number: int, call: Call, request: Request | None) -> bool:
-        chance = self.chance
+        rng = self.rng
         agenda = self.world.agenda
-        if chance.random() < bad.lose_request:
+        if rng.random() < bad.lose_request:
             self._give_up(node, number)
             return True
         if call.name in WRITES:
-            if chance.random() < bad.late:
-                agenda.after(chance.uniform(CALL_SECONDS, bad.tail), self._arrive, node, NO_ANSWER, call, request)
+            if rng.random() < bad.late:
+                agenda.after(rng.uniform(CALL_SECONDS, bad.tail), self._arrive, node, NO_ANSWER, call, request)
                 self._give_up(node, number)
                 return True
-            if chance.random() < bad.duplicate:
-                agenda.after(chance.uniform(0.0, bad.tail), self._arrive, node, NO_ANSWER, call, request)
+            if rng.random() < bad.duplicate:
+                agenda.after(rng.uniform(0.0, bad.tail), self._arrive, node, NO_ANSWER, call, request)
         return False
 
     def _give_up(self, node: Node, number: int) -> None:
@@ -226,7 +226,7 @@ class Network:
         if call.name == "publish" and self._pauses:
             world.pause(node, self._pauses.pop())
         bad = self._bad_networks.get(node.place)
-        lost = bad is not None and self.chance.random() < bad.lose_reply
+        lost = bad is not None and self.rng.random() < bad.lose_reply
         if lost or node.place in self._partitions:
             self._give_up(node, number)
             return

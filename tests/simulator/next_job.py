@@ -88,7 +88,7 @@ class SecondJob:
 
         for node in world.nodes:
             if plan.end in FAULT_BY_END and node not in self.frozen:
-                at = now + world.chance.uniform(0.0, plan.spread)
+                at = now + world.rng.uniform(0.0, plan.spread)
                 schedule(world, FAULT_BY_END[plan.end](at=at, node=node.place))
         if plan.end == "close":
             schedule(world, OutsideWrite(at=now, close=True))

@@ -71,8 +71,8 @@ class Node:
         """It was started with the same ``--nnodes`` as the rest."""
         self.key = world.second_job.key
         self.backend = world.client(self.key)
-        self.clock = NodeClock(world.agenda, origin=world.chance.uniform(0.0, 1e5))
-        self.chance = Random(f"{plan.seed}/{self.node_id}")
+        self.clock = NodeClock(world.agenda, origin=world.rng.uniform(0.0, 1e5))
+        self.rng = Random(f"{plan.seed}/{self.node_id}")
 
         self.alive = True
         self.paused = False
@@ -108,7 +108,7 @@ class Node:
             ),
             settings,
             clock=self.clock,
-            chance=self.chance,
+            rng=self.rng,
             emit=self._remember,
         )
         self.session.reporter.add_listener(world.guarded(self._emit))
@@ -370,7 +370,7 @@ class PeerNetwork:
             self.hang_next -= 1
             self.world.truth.disturb(self.world.agenda.now + self.world.plan.bootstrap_timeout)
             return
-        self.world.agenda.after(self.world.chance.uniform(0.001, 0.02), node.happen, self._opened, node, order)
+        self.world.agenda.after(self.world.rng.uniform(0.001, 0.02), node.happen, self._opened, node, order)
 
     def _opened(self, node: Node, order: Host) -> None:
         if self.fail_next:
@@ -385,7 +385,7 @@ class PeerNetwork:
 
     def connect(self, node: Node, order: Connect) -> None:
         """Connect to a store, a moment later; to one that is gone, in vain."""
-        self.world.agenda.after(self.world.chance.uniform(0.001, 0.02), node.happen, self._reach, node, order)
+        self.world.agenda.after(self.world.rng.uniform(0.001, 0.02), node.happen, self._reach, node, order)
 
     def _reach(self, node: Node, order: Connect) -> None:
         server = self.servers.get(order.address)
@@ -428,7 +428,7 @@ class PeerNetwork:
             if rank == 0 or node not in (member, rank_0):
                 continue
             for end, other, reports in ((rank_0, member, True), (member, rank_0, rank <= REPORTERS)):
-                noticed = self.world.chance.uniform(3.0, 4.0)
+                noticed = self.world.rng.uniform(3.0, 4.0)
                 if noticed < seconds:
                     self.world.agenda.after(noticed, end.happen, end.post, PeerSilent(other.node_id, reports))
                 if noticed < seconds < math.inf:
@@ -462,5 +462,5 @@ class PeerNetwork:
             self.world.agenda.after(0.001, other.happen, other.post, PeerTold(known))
 
     def _report(self, reporter: Node, dead: Node) -> None:
-        delay = self.world.chance.uniform(0.001, 2 * RECONNECT_SECONDS)
+        delay = self.world.rng.uniform(0.001, 2 * RECONNECT_SECONDS)
         self.world.agenda.after(delay, reporter.happen, reporter.post, PeerDied(dead.node_id))

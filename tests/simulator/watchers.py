@@ -54,7 +54,7 @@ class _Watcher:
         if self._on:
             self._turn += 1
             self.blocked = False
-            wait = self.node.world.network.chance.uniform(0.1, 1.0)
+            wait = self.node.world.network.rng.uniform(0.1, 1.0)
             self.node.world.agenda.after(wait, self._ask, self._turn)
 
     def _ask(self, turn: int) -> None:
@@ -128,7 +128,7 @@ class StateWatcher(_Watcher):
             world.transcript.pushed(self.node, state)
         self.node.post(StateSeen(state, self._token))
         if world.network.duplicates_push(self.node):
-            world.agenda.after(world.network.chance.uniform(0.0, 5.0), self.node.post, StateSeen(state, self._token))
+            world.agenda.after(world.network.rng.uniform(0.0, 5.0), self.node.post, StateSeen(state, self._token))
 
     def _nudge_soon(self) -> None:
         """Nudge the session, but once in a while only."""

@@ -21,9 +21,9 @@ COLLECTIVE_TIMEOUT = 60.0
 class Workload:
     """The work of the whole run. What one round has done need not be done by the next."""
 
-    def __init__(self, agenda: Agenda, chance: Random, *, work: float, uneven: float, collective: str) -> None:
+    def __init__(self, agenda: Agenda, rng: Random, *, work: float, uneven: float, collective: str) -> None:
         self.agenda = agenda
-        self.chance = chance
+        self.rng = rng
         self.work = work
         self.uneven = uneven
         self.collective = collective
@@ -65,15 +65,15 @@ class Crew:
         job = self.job
         self._running.append(agent)
         if job.agenda.now < job.bad_until.get(agent.node.place, 0.0) or self._meets_bug(agent):
-            job.agenda.after(job.chance.uniform(0.4, 2.0), self._raise, agent)
+            job.agenda.after(job.rng.uniform(0.4, 2.0), self._raise, agent)
         if self.broken:
             self._fail_as_victim(agent)
         elif len(self._running) + self._ended == self.world:
             self.began = job.agenda.now
-            early = job.chance.randrange(self.world)
+            early = job.rng.randrange(self.world)
             for number, member in enumerate(self._running):
-                ahead = job.uneven * job.chance.random() if number == early else 0.0
-                seconds = max(SHORTEST_WORK, job.work - ahead) + job.chance.uniform(0.0, 0.3)
+                ahead = job.uneven * job.rng.random() if number == early else 0.0
+                seconds = max(SHORTEST_WORK, job.work - ahead) + job.rng.uniform(0.0, 0.3)
                 job.agenda.after(seconds, self._succeed, member)
         elif len(self._running) == 1:
             job.agenda.after(COLLECTIVE_TIMEOUT, self._time_out_start)
@@ -132,7 +132,7 @@ class Crew:
     def _fail_as_victim(self, agent: Agent) -> None:
         job = self.job
         hangs = job.collective == "hang"
-        job.agenda.after(COLLECTIVE_TIMEOUT if hangs else job.chance.uniform(0.1, 2.0), self._exit, agent)
+        job.agenda.after(COLLECTIVE_TIMEOUT if hangs else job.rng.uniform(0.1, 2.0), self._exit, agent)
 
     def fail(self, agent: Agent) -> None:
         """A worker of this node fails."""

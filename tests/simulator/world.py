@@ -86,7 +86,7 @@ class World:
         if transcript is not None:
             transcript.agenda = self.agenda
 
-        self.chance = Random(f"{plan.seed}/world")
+        self.rng = Random(f"{plan.seed}/world")
         self.store = MemoryStore(now=lambda: self.agenda.now, rng=Random(f"{plan.seed}/store"))
         self.backend = make_backend(self.store, self.run_id)
         self.snapshots: dict[Rollback, Snapshot] = {}
@@ -128,7 +128,7 @@ class World:
 
         self.to_start = 0
         self._reruns_left = dict.fromkeys(range(len(plan.nodes)), plan.reruns)
-        self._addresses = self.chance.sample(range(10, 10 + 10 * len(plan.nodes)), len(plan.nodes))
+        self._addresses = self.rng.sample(range(10, 10 + 10 * len(plan.nodes)), len(plan.nodes))
         self._rules = Rules(min_nodes=plan.min_nodes, max_nodes=plan.max_nodes, interval=plan.interval, ttl=plan.ttl)
         self._settings = self._make_settings(self._rules)
         self.second_job = SecondJob(self)
@@ -191,12 +191,12 @@ class World:
         node = self._start(place)
         if flaps > 0:
             self.to_start += 1
-            self.agenda.after(self.chance.uniform(0.5, 9.0), self._flap, node, flaps)
+            self.agenda.after(self.rng.uniform(0.5, 9.0), self._flap, node, flaps)
 
     def _flap(self, node: Node, flaps: int) -> None:
         node.kill()
         node.agent.died(orphans=False)
-        self.agenda.after(self.chance.uniform(0.1, 3.0), self._start_as_planned, node.place, flaps - 1)
+        self.agenda.after(self.rng.uniform(0.1, 3.0), self._start_as_planned, node.place, flaps - 1)
 
     def start_again(self, *, is_beside: bool) -> None:
         """Start a second job at all free places. If it ``is_beside`` a suspended one, all places are free."""
@@ -206,7 +206,7 @@ class World:
         self.last_fault = max(self.last_fault, self.agenda.now)
         for place in range(len(self.plan.nodes)):
             self.to_start += 1
-            self.agenda.after(self.chance.uniform(0.0, 2.0), self._start_if_vacant, place)
+            self.agenda.after(self.rng.uniform(0.0, 2.0), self._start_if_vacant, place)
 
     def spawn(self, place: int) -> None:
         """Start a new node at a place, unless one runs there, or the job is over."""
@@ -256,7 +256,7 @@ class World:
             delay = plan.again_after
         elif self._reruns_left[place]:
             self._reruns_left[place] -= 1
-            delay = self.chance.uniform(0.1, 5.0)
+            delay = self.rng.uniform(0.1, 5.0)
         else:
             return
         if delay is not None:

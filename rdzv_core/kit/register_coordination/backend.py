@@ -75,14 +75,14 @@ class RegisterCoordination(Unpicklable, CoordinationBackend):
         self._monotonic = monotonic
         self._closed = threading.Event()
         self._wait = wait or self._closed.wait
-        self._chance = chance or random.SystemRandom()
+        self._rng = chance or random.SystemRandom()
         self._deadline = deadline
         self._largest = largest
         self._poll_interval = poll_interval
         self._leases_given_up: int | None = None  # the count in the value, as wait_state() last reported it
         self._lock = threading.Lock()  # guards _expiry
         self._expiry = ExpiryTracker()
-        self._backoff = Backoff(self._chance)
+        self._backoff = Backoff(self._rng)
 
     @property
     def name(self) -> str:
@@ -112,7 +112,7 @@ class RegisterCoordination(Unpicklable, CoordinationBackend):
         Return None after the timeout, if the register is lost, or as soon as a leader gives up its lease. The caller
         can then take the free lease with a keep-alive.
         """
-        pace = Pace(self._chance, self._poll_interval)
+        pace = Pace(self._rng, self._poll_interval)
         end = self._monotonic() + timeout
         value = self._read().value
         if self._leases_given_up is None:  # leases that were given up before the first wait are no news
@@ -177,7 +177,7 @@ class RegisterCoordination(Unpicklable, CoordinationBackend):
 
     def roster(self, seen: Hashable | None = None, timeout: float = 0.0) -> Roster | None:
         """Read the live records. Poll while their version is ``seen``."""
-        pace = Pace(self._chance, self._poll_interval)
+        pace = Pace(self._rng, self._poll_interval)
         end = self._monotonic() + timeout
         while True:
             roster = _roster(self._read().value)
@@ -353,7 +353,7 @@ class RegisterCoordination(Unpicklable, CoordinationBackend):
         return value.with_lifetime(keep, stamp, of_register=renews_register, of_groups=groups)
 
     def _new_stamp(self) -> str:
-        return f"{self._chance.getrandbits(64):016x}"
+        return f"{self._rng.getrandbits(64):016x}"
 
     def _encode(self, value: Value) -> bytes:
         stored = encode(value)

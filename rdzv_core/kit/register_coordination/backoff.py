@@ -24,8 +24,8 @@ class Backoff:
     The window is a multiple of the measured round trip. It is kept between operations, since a busy store stays busy.
     """
 
-    def __init__(self, chance: random.Random) -> None:
-        self._chance = chance
+    def __init__(self, rng: random.Random) -> None:
+        self._rng = rng
         self._round_trip = 0.0  # a moving average, in seconds; 0 before the first
         self._window = 0.0  # in round trips
 
@@ -45,14 +45,14 @@ class Backoff:
         longest_window = LONGEST_WINDOW / max(self._round_trip, 1e-6)
         grown_window = max(self._window * GROWTH, FIRST_WINDOW)
         self._window = min(grown_window, longest_window)
-        return self._chance.uniform(0.0, self._window * self._round_trip)
+        return self._rng.uniform(0.0, self._window * self._round_trip)
 
 
 class Pace:
     """The pauses between the polls of one wait. They begin at a tenth of ``longest`` seconds, and grow to it."""
 
-    def __init__(self, chance: random.Random, longest: float) -> None:
-        self._chance = chance
+    def __init__(self, rng: random.Random, longest: float) -> None:
+        self._rng = rng
         self._longest = longest
         self._step = longest / 10
 
@@ -60,4 +60,4 @@ class Pace:
         """Return the seconds until the next poll."""
         step = self._step
         self._step = min(step * 1.5, self._longest)
-        return step * self._chance.uniform(0.6, 1.0)
+        return step * self._rng.uniform(0.6, 1.0)

@@ -139,7 +139,7 @@ class SessionNode:
             Record(node_id=name, seq=0, addr=f"host-{name}", pid=1, local_id=0, min_nodes=low, max_nodes=high),
             SessionSettings(run_id=RUN, backend="memory", rules=rules, policy=policy, **settings),
             clock=cluster,
-            chance=Random(name),
+            rng=Random(name),
             emit=self._emit,
         )
         self.steps = self.session.run()

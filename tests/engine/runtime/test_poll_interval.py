@@ -23,7 +23,7 @@ def test_a_longer_interval_lowers_the_count_of_reads(wait, seconds, fewest, most
     """One wait of a watcher, on a clock that only its pauses move."""
     register, pauses = MemoryRegister(MemoryStore(), "job"), []
     backend = handler_on(register, **({"store_poll_interval": seconds} if seconds else {})).backend
-    backend._monotonic, backend._wait, backend._chance = lambda: sum(pauses), pauses.append, Random(1)
+    backend._monotonic, backend._wait, backend._rng = lambda: sum(pauses), pauses.append, Random(1)
     version = backend.roster().version
     register.reads = 0
     assert (backend.wait_state(None, WATCH_SECONDS) if wait == "register" else backend.roster(version, 60)) is None

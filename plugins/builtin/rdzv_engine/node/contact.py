@@ -57,9 +57,9 @@ _LAG_POINTS = 2
 class Contact:
     """Remembers which calls the store has answered."""
 
-    def __init__(self, rules: Rules, chance: Random) -> None:
+    def __init__(self, rules: Rules, rng: Random) -> None:
         self._rules = rules
-        self._chance = chance
+        self._rng = rng
         self.outage_since: float | None = None
         """When the current outage began, with its first failed call; None if the last call was answered."""
         self.trouble_since: float | None = None
@@ -174,7 +174,7 @@ class Contact:
 
     def retry_within(self, seconds: float, now: float) -> None:
         """Pause for half to all of ``seconds``, at random, so that not all nodes retry at the same moment."""
-        self.retry_at = now + self._chance.uniform(0.5, 1.0) * seconds
+        self.retry_at = now + self._rng.uniform(0.5, 1.0) * seconds
 
     def retry_by(self, at: float) -> None:
         """The pause must end by then."""

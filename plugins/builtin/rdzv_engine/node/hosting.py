@@ -22,9 +22,9 @@ from rdzv_engine.node.reporter import Reporter
 class Hosting:
     """Knows the store that this node opens as rank 0."""
 
-    def __init__(self, replica: Replica, chance: Random, reporter: Reporter) -> None:
+    def __init__(self, replica: Replica, rng: Random, reporter: Reporter) -> None:
         self._replica = replica
-        self._chance = chance
+        self._rng = rng
         self._reporter = reporter
         self._hosted: Hosted | None = None
         """The store that this node has ordered last. It has no address until it is open."""
@@ -66,7 +66,7 @@ class Hosting:
 
     def _publish_address(self, address: Bootstrap) -> Steps[bool]:
         assert self._replica.stored is not None
-        register = rewritten(self._replica.stored, random_id(self._chance), bootstrap=address)
+        register = rewritten(self._replica.stored, random_id(self._rng), bootstrap=address)
         is_written = yield from self._replica.write(register)
         if not is_written:  # another node has written first
             self._replica.read_soon(GRACE)

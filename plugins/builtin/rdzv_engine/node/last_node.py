@@ -20,7 +20,7 @@ LAST = "last-"
 """Begins the ``write_id`` of the node that checks whether all members have left."""
 
 
-def note_if_last(replica: Replica, presence: Presence, chance: Random, keep: float) -> Steps[None]:
+def note_if_last(replica: Replica, presence: Presence, rng: Random, keep: float) -> Steps[None]:
     """After this node has withdrawn from an open run: if all members have withdrawn, write that they are lost.
 
     ``keep`` is the number of seconds for which the store is to keep the register after that.
@@ -39,7 +39,7 @@ def note_if_last(replica: Replica, presence: Presence, chance: Random, keep: flo
     # If many nodes leave together, each of them gets here, and would read all pages. So in a round with several pages,
     # they first compete for one write, and only the winner goes on.
     if page_count(register.world) > 1:
-        marked = rewritten(register, LAST + random_id(chance))
+        marked = rewritten(register, LAST + random_id(rng))
         if register.write_id.startswith(LAST):
             return  # another node has won already
         has_won = yield from _write(marked, replica, presence, keep)
@@ -52,7 +52,7 @@ def note_if_last(replica: Replica, presence: Presence, chance: Random, keep: flo
     members_without_record = view.gone
     withdrawn_members = view.withdrawn.intersection(members_without_record)
     if len(withdrawn_members) == register.world:
-        all_lost = rewritten(register, random_id(chance), lost=register.world, reason="all members have left")
+        all_lost = rewritten(register, random_id(rng), lost=register.world, reason="all members have left")
         yield from _write(all_lost, replica, presence, keep)
 
 

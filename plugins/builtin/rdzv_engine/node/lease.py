@@ -24,10 +24,10 @@ from rdzv_engine.node.settings import SessionSettings
 class Lease:
     """Begins and ends tenures as the store gives the lease to this node, and says when the leader is to decide."""
 
-    def __init__(self, settings: SessionSettings, *, clock: Clock, chance: Random, reporter: Reporter) -> None:
+    def __init__(self, settings: SessionSettings, *, clock: Clock, rng: Random, reporter: Reporter) -> None:
         self._settings = settings
         self._clock = clock
-        self._chance = chance
+        self._rng = rng
         self._reporter = reporter
         self.tenure: Tenure | None = None
         """What this node does as leader; None while it does not lead."""
@@ -101,7 +101,7 @@ class Lease:
         self._reporter.note("leads the run now")
         self._reporter.emit(LeaderChanged, leads=True)
         self.tenure = Tenure(
-            self._settings, clock=self._clock, chance=self._chance, reporter=self._reporter, members=self._members
+            self._settings, clock=self._clock, rng=self._rng, reporter=self._reporter, members=self._members
         )
         self.tenure.hosts |= self.hosts
 

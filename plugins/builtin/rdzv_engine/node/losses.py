@@ -80,7 +80,7 @@ class Losses:
         replica: Replica,
         contact: Contact,
         clock: Clock,
-        chance: Random,
+        rng: Random,
         reporter: Reporter,
     ) -> None:
         self._ttl = settings.rules.ttl
@@ -91,7 +91,7 @@ class Losses:
         self._contact = contact
         """Knows when a call of the store last failed, and its ``delay``: the seconds that a call takes."""
         self._clock = clock
-        self._chance = chance
+        self._rng = rng
         self._reporter = reporter
         self._has_looked_on_this_host = False
 
@@ -340,7 +340,7 @@ class Losses:
             if not is_write_needed:
                 return False
 
-            changed = rewritten(register, random_id(self._chance), asked=asked)
+            changed = rewritten(register, random_id(self._rng), asked=asked)
             is_written = yield from self._replica.write(changed)
             if is_written:
                 return True

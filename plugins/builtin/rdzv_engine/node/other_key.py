@@ -36,10 +36,10 @@ MEMBERS_PER_PAUSE = 64
 class OtherKey:
     """Waits until the other job has no node, and then replaces its register with a closed one of this node's key."""
 
-    def __init__(self, settings: SessionSettings, *, clock: Clock, chance: Random, reporter: Reporter) -> None:
+    def __init__(self, settings: SessionSettings, *, clock: Clock, rng: Random, reporter: Reporter) -> None:
         self._settings = settings
         self._clock = clock
-        self._chance = chance
+        self._rng = rng
         self._reporter = reporter
 
         self._since = clock.monotonic()
@@ -140,7 +140,7 @@ class OtherKey:
         return Register(
             life=theirs.life,  # so that the next life names theirs as the one before it
             revision=1,
-            write_id=random_id(self._chance),
+            write_id=random_id(self._rng),
             rules=self._settings.rules,
             # If their job has ended, say so. If it has not, its nodes may return and write their register again.
             after=theirs.life if theirs.closed else "",

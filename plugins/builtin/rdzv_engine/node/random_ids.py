@@ -5,6 +5,6 @@ from __future__ import annotations
 from random import Random
 
 
-def random_id(chance: Random) -> str:
+def random_id(rng: Random) -> str:
     """Return 48 random bits as text. That is enough to tell apart the jobs, rounds and writes of one run."""
-    return f"{chance.getrandbits(48):012x}"
+    return f"{rng.getrandbits(48):012x}"

@@ -32,7 +32,7 @@ class Requests:
         presence: Presence,
         follower: Follower,
         clock: Clock,
-        chance: Random,
+        rng: Random,
         reporter: Reporter,
     ) -> None:
         self._settings = settings
@@ -43,7 +43,7 @@ class Requests:
         self._follower = follower
         """Acts on the register, and knows the round that this node is in."""
         self._clock = clock
-        self._chance = chance
+        self._rng = rng
         self._reporter = reporter
         self.pending: dict[Close | Look, float] = {}
         """Each request with its deadline."""
@@ -113,6 +113,6 @@ class Requests:
         closed = Closed(by=self._reporter.node_id, outcome=close.outcome, reason=reason, at=self._clock.wall())
 
         if register is None:  # the store has lost it, or the run has never had one
-            first = Register(life=random_id(self._chance), revision=0, write_id="", rules=self._settings.rules)
+            first = Register(life=random_id(self._rng), revision=0, write_id="", rules=self._settings.rules)
             register = self._replica.known or first
-        return closing(register, random_id(self._chance), closed)
+        return closing(register, random_id(self._rng), closed)

@@ -26,12 +26,12 @@ class Restorer:
     """Writes the register and the pages again, unless the history says that their life has ended."""
 
     def __init__(
-        self, settings: SessionSettings, *, replica: Replica, lease: Lease, chance: Random, reporter: Reporter
+        self, settings: SessionSettings, *, replica: Replica, lease: Lease, rng: Random, reporter: Reporter
     ) -> None:
         self._settings = settings
         self._replica = replica
         self._lease = lease
-        self._chance = chance
+        self._rng = rng
         self._reporter = reporter
         self.recorded_end: Closed | None = None
         """How this node's life has ended, if the stored register does not show that any more."""
@@ -91,7 +91,7 @@ class Restorer:
         if stored is not None and stored.life == known.life:
             revision = max(revision, stored.revision + 1)
 
-        register = replace(known, revision=revision, write_id=random_id(self._chance))
+        register = replace(known, revision=revision, write_id=random_id(self._rng))
         is_written = yield from self._replica.write(register)
         if is_written:  # the event names the revision that was restored, even if it was written with a higher number
             self._reporter.emit(RegisterRepublished, revision=known.revision)

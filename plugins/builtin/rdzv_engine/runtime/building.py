@@ -95,7 +95,7 @@ def build_runner(
         record,
         _session_settings(run_id, backend.name, min_nodes, max_nodes, values),
         clock=clock,
-        chance=_own_random_generator(),
+        rng=_own_random_generator(),
         emit=fan_out(history) if history else fan_out(),
     )
 
