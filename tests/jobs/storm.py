@@ -84,7 +84,7 @@ class Storm:
 
     def black_out(self) -> None:
         """Play the outages of all nodes, each with a fault after it. They end the veteran, so they come last."""
-        for episode in (Storm.all_hosts_die, Storm.host_dies, Storm.all_hosts_get_sigterm, Storm.card_fails):
+        for episode in (Storm.all_hosts_die, Storm.host_dies, Storm.all_hosts_get_sigterm, Storm.gpu_fails):
             self._play(episode)
 
     def _play(self, episode: Callable[[Storm], None]) -> None:
@@ -270,7 +270,7 @@ class Storm:
         self._count("failure", node)
         self._restarts("failure")
 
-    def card_fails(self) -> None:
+    def gpu_fails(self) -> None:
         (node,) = self._members()
         self._order(f"raise-{self._worker_of(node).rank}")
         self._count("failure", node)
@@ -368,13 +368,13 @@ class Storm:
         self._await_spare()
         self.host_dies()
 
-    def card_fails_before_the_first_step(self) -> None:
+    def gpu_fails_before_the_first_step(self) -> None:
         """The second failure is followed by a pause, unless a drain comes between."""
         self._order("hold", ahead=1)
-        self.card_fails()
+        self.gpu_fails()
         self._await_workers(0)
         self._await_spare()
-        self.card_fails()
+        self.gpu_fails()
         (self.job.folder / "steps" / str(self.round - 1) / "hold").unlink()
 
     def worker_is_killed_while_the_store_is_away(self) -> None:
@@ -408,7 +408,7 @@ EPISODES = (
     Storm.host_freezes,
     Storm.spare_dies,
     Storm.worker_is_killed,
-    Storm.card_fails,
+    Storm.gpu_fails,
     Storm.worker_hangs,
     Storm.launcher_gets_sigterm,
     Storm.owner_restarts,
@@ -419,6 +419,6 @@ EPISODES = (
     Storm.host_dies_in_its_notice,
     Storm.host_dies_beside_a_failure,
     Storm.host_dies_while_workers_start,
-    Storm.card_fails_before_the_first_step,
+    Storm.gpu_fails_before_the_first_step,
     Storm.worker_is_killed_while_the_store_is_away,
 )

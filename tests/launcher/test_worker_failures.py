@@ -53,7 +53,7 @@ def slow(*values: object) -> object:
         (OURS, CALLED_BACK, Evidence.OWN_ERROR, "RuntimeError: Connection reset by peer"),
         (OURS, "raise KeyError(1) from MemoryError()", Evidence.OUT_OF_MEMORY, "MemoryError"),
         (OURS, "{}['loss']  # CUDA out of memory", Evidence.OWN_ERROR, "KeyError: 'loss'"),
-        (OURS, f"raise RuntimeError('in step 4:\\n{ECC}')", Evidence.CARD_FAULT, ECC),
+        (OURS, f"raise RuntimeError('in step 4:\\n{ECC}')", Evidence.GPU_FAULT, ECC),
         slow(TORCHS, WRAPPED, Evidence.LOST_PEER, "RuntimeError: Connection reset by peer"),
         slow(TORCHS, "import torch; torch.empty(2**60, dtype=torch.int8)", Evidence.OUT_OF_MEMORY, "RuntimeError: "),
     ],
@@ -110,7 +110,7 @@ def test_in_a_shared_file_a_worker_gets_only_its_own_line_of_this_round(log):
         )
         file.write("[rank4]: half a line" + watchdog(5, ECC))
     kinds = [exits.describe_failure(0, -signal.SIGABRT, "", one).evidence.name for one in workers]
-    assert kinds == ["WAITED", "ABORTED", "CARD_FAULT", "CARD_FAULT", "ABORTED", "ABORTED"]
+    assert kinds == ["WAITED", "ABORTED", "GPU_FAULT", "GPU_FAULT", "ABORTED", "ABORTED"]
 
 
 def test_nothing_is_taken_from_a_pipe(log):
@@ -174,7 +174,7 @@ def judge(tmp_path, monkeypatch):
 @pytest.mark.parametrize(("case", "rank"), FAILING_RANKS.items())
 @pytest.mark.parametrize("recording", RECORDINGS)
 def test_the_first_error_of_the_watchdog_decides(judge, recording, case, rank, error):
-    kind = Evidence.CARD_FAULT if case == "ecc-error" else Evidence.WAITED
+    kind = Evidence.GPU_FAULT if case == "ecc-error" else Evidence.WAITED
     assert judge(rank, RECORDINGS[recording][case]["stderr"], error) is kind
 
 
@@ -185,7 +185,7 @@ def test_the_first_error_of_the_watchdog_decides(judge, recording, case, rank, e
             0, ["[rank0]: ValueError: no step"], ValueError("no step"), Evidence.OWN_ERROR, id="it came first"
         ),
         pytest.param(1, [], ValueError("no step"), Evidence.OWN_ERROR, id="another rank has waited"),
-        pytest.param(0, [], RuntimeError(ECC), Evidence.CARD_FAULT, id="no empty result explains it"),
+        pytest.param(0, [], RuntimeError(ECC), Evidence.GPU_FAULT, id="no empty result explains it"),
     ],
 )
 @pytest.mark.parametrize("recording", RECORDINGS)

@@ -42,7 +42,7 @@ MONITOR_INTERVAL = 0.1
 LEAVE_SECONDS = 2.0
 
 CRASH = WorkerFailure(text="it crashed", evidence=Evidence.OWN_ERROR, symptom="it crashed")
-BAD_CARD = WorkerFailure(text="ECC error", evidence=Evidence.CARD_FAULT, symptom="ECC error")
+BAD_GPU = WorkerFailure(text="ECC error", evidence=Evidence.GPU_FAULT, symptom="ECC error")
 LOST_PEER = WorkerFailure(text="Connection closed by peer", evidence=Evidence.LOST_PEER, symptom="closed")
 
 
@@ -397,7 +397,7 @@ class Agent:
         assert self.crew is not None
         failure = None
         if self in self.crew.raised:
-            failure = BAD_CARD if self.node.place in self.world.job.bad_cards else CRASH
+            failure = BAD_GPU if self.node.place in self.world.job.bad_gpus else CRASH
         elif self._work is Work.FAILED:
             failure = LOST_PEER
 

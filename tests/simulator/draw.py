@@ -454,10 +454,10 @@ def _run_again(rng: Random, plan: Plan) -> Plan:
 
 
 def _few_restarts(rng: Random, plan: Plan) -> Plan:
-    """A job with a spare has fewer restarts than it takes to drain a host. A card fails, or the program does."""
+    """A job with a spare has fewer restarts than it takes to drain a host. A GPU fails, or the program does."""
     at = round(rng.uniform(10.0, 20.0), 3)
     count = len(plan.nodes)
-    fault = rng.choice((BadHost(at=at, seconds=60.0, node=0, card=True), Bug(at=at, seconds=60.0)))
+    fault = rng.choice((BadHost(at=at, seconds=60.0, node=0, gpu=True), Bug(at=at, seconds=60.0)))
     nodes = (*(NodePlan() for _ in range(count)), NodePlan(start=1.0))
     faults = (*plan.faults, fault)
     return replace(plan, nodes=nodes, min_nodes=count, max_nodes=count, max_restarts=1, work=50.0, faults=faults)

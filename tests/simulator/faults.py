@@ -132,8 +132,8 @@ def _strike_job(world: World, fault: Fault) -> None:
             world.peers.fail_next += 1
         case BadHost(node=place):
             world.job.bad_until[place] = max(world.job.bad_until.get(place, 0.0), until)
-            if fault.card:
-                world.job.bad_cards.add(place)
+            if fault.gpu:
+                world.job.bad_gpus.add(place)
             _strike(world, FailWorkers(at=fault.at, node=place))
         case Bug():
             world.job.bug = fault

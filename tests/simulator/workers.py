@@ -29,7 +29,7 @@ class Workload:
         self.collective = collective
         self.bad_until: dict[int, float] = {}
         """By place: until when its workers fail soon after each start."""
-        self.bad_cards: set[int] = set()
+        self.bad_gpus: set[int] = set()
         self.bug: Bug | None = None
         self.unfit_until: dict[int, float] = {}
         """By place: until when its checks fail."""

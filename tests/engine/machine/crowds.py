@@ -87,7 +87,7 @@ def stalls(rank: int) -> Report:
 
 
 def fails(rank: int) -> Report:
-    return Report(failure="a rank exited", evidence=Evidence.LOST_PEER if rank else Evidence.CARD_FAULT, allowed=3)
+    return Report(failure="a rank exited", evidence=Evidence.LOST_PEER if rank else Evidence.GPU_FAULT, allowed=3)
 
 
 def vouches(rank: int) -> Report | None:

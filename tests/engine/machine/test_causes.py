@@ -95,9 +95,9 @@ def test_the_first_host_to_meet_a_fault_of_most_is_not_blamed(error, checks, hos
         ("OUT_OF_MEMORY -", "", "h0 ran out of memory"),
         ("OWN_ERROR OUT_OF_MEMORY - - -", "", "h1 ran out of memory"),
         ("PROGRAM UNEXPLAINED", "", "h0 failed with an error of the program"),
-        ("OUT_OF_MEMORY OWN_ERROR CARD_FAULT", "h2", "h2 failed"),
+        ("OUT_OF_MEMORY OWN_ERROR GPU_FAULT", "h2", "h2 failed"),
         ("OWN_ERROR OWN_ERROR", "", "the program is the likely cause"),
-        ("CARD_FAULT CARD_FAULT", "", "no single host"),
+        ("GPU_FAULT GPU_FAULT", "", "no single host"),
     ],
 )
 def test_the_kind_of_an_error_decides_whether_it_counts_against_a_host(kinds, host, words):
@@ -139,7 +139,7 @@ def failing(kinds: list[str]) -> list[Record]:
         ("ABORTED UNEXPLAINED/OWN_ERROR", "", "h1 failed: rank 1"),  # NCCL's watchdog has aborted the waiter
         ("- UNEXPLAINED/LOST_PEER", "h1", "h1 lost a peer: rank 1"),
         ("- UNEXPLAINED/OUT_OF_MEMORY", "h1", "h1 ran out of memory: rank 1"),
-        ("OWN_ERROR UNEXPLAINED/CARD_FAULT", "h0", "h0 failed: rank 0; the workers on h1 failed: rank 1"),
+        ("OWN_ERROR UNEXPLAINED/GPU_FAULT", "h0", "h0 failed: rank 0; the workers on h1 failed: rank 1"),
     ],
 )
 def test_the_default_hooks_choose_the_words(kinds, host, words):
@@ -150,7 +150,7 @@ def test_the_default_hooks_choose_the_words(kinds, host, words):
 def test_the_default_hooks_change_no_verdict():
     def verdict(*kinds: str) -> tuple:
         cause = failure_cause(failing([*kinds]), 1)
-        return cause.host, cause.symptom, cause.suspects, cause.is_card_fault
+        return cause.host, cause.symptom, cause.suspects, cause.is_gpu_fault
 
     for first, second, shown in product(Evidence.__members__, repeat=3):
         assert verdict(first, f"{second}/{shown}", "-") == verdict(first, second, "-")

@@ -12,7 +12,7 @@ CONTAINED = "AcceleratorError: CUDA error: Invalid access of peer GPU memory ove
 NCCL = "DistBackendError: NCCL error in: NCCLUtils.cpp:94, unhandled cuda error\nLast error:\n"
 
 ANYWHERE = {
-    Evidence.CARD_FAULT: [
+    Evidence.GPU_FAULT: [
         "RuntimeError: CUDA error: uncorrectable ECC error encountered",
         "AcceleratorError: CUDA error: uncorrectable NVLink error detected during the execution",
         NCCL + "Cuda failure 214 'uncorrectable ECC error encountered'",
@@ -111,7 +111,7 @@ def test_each_phrase_has_an_example():
     assert not [phrase for sign in SIGNS for phrase in sign.phrases if not any(phrase in text for text in examples)]
 
 
-@pytest.mark.parametrize("kind", [Evidence.CARD_FAULT, Evidence.OUT_OF_MEMORY, Evidence.PROGRAM])
+@pytest.mark.parametrize("kind", [Evidence.GPU_FAULT, Evidence.OUT_OF_MEMORY, Evidence.PROGRAM])
 def test_a_collective_that_fails_in_the_clean_up_does_not_hide_a_known_error(kind):
     first, then = ANYWHERE[kind][0], ANYWHERE[Evidence.LOST_PEER][0]
     assert judge_exception([raised(then), raised(first)]) == (kind, first)
@@ -120,7 +120,7 @@ def test_a_collective_that_fails_in_the_clean_up_does_not_hide_a_known_error(kin
 @pytest.mark.parametrize(
     ("line", "kind"),
     [
-        ("CUDA error: uncorrectable ECC error encountered", Evidence.CARD_FAULT),
+        ("CUDA error: uncorrectable ECC error encountered", Evidence.GPU_FAULT),
         ("CUDA error: out of memory", Evidence.OUT_OF_MEMORY),
         ("CUDA error: device-side assert triggered", Evidence.PROGRAM),
         ("CUDA error: an illegal memory access was encountered", Evidence.OWN_ERROR),

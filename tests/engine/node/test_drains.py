@@ -37,7 +37,7 @@ def test_the_same_error_on_a_second_host_is_a_bad_sample_if_it_comes_in_one_step
     assert run.drained == drained
 
 
-def test_a_card_fault_is_never_the_programs_although_it_comes_back_on_the_same_rank():
+def test_a_gpu_fault_is_never_the_programs_although_it_comes_back_on_the_same_rank():
     run = FailingRun("abcde")
     for host in "bbbccc":
         run.end_round(host, error="RuntimeError: CUDA error: uncorrectable ECC error encountered")
@@ -90,7 +90,7 @@ def test_a_rank_with_more_to_do_costs_one_host():
     assert run.drained == ["a"]
 
 
-CARD = "RuntimeError: CUDA error: uncorrectable ECC error encountered"
+GPU_ERROR = "RuntimeError: CUDA error: uncorrectable ECC error encountered"
 EITHER = "RuntimeError: CUDA error: unspecified launch failure"
 
 
@@ -107,14 +107,14 @@ def use_up_restarts(run: FailingRun, hosts: str, error: str, steps, allowed: int
 @pytest.mark.parametrize(
     ("names", "failures", "hosts", "error", "steps", "allowed", "drained"),
     [
-        ("ab", 3, "b", CARD, [0], 1, ["b"]),
+        ("ab", 3, "b", GPU_ERROR, [0], 1, ["b"]),
         ("ab", 3, "bb", EITHER, [10, 20], 1, ["b"]),
         ("ab", 3, "bb", EITHER, [10, 10], 1, []),  # no progress
         ("ab", 3, "ab", EITHER, [10, 20], 1, []),  # it moves
         ("ab", 3, "bb", "OutOfMemoryError: CUDA out of memory", [10, 20], 1, []),
-        ("ab", 3, "b", CARD, [10], 0, []),  # no restart was wanted
-        ("ab", 0, "b", CARD, [10], 1, []),  # no drain was wanted
-        ("b", 3, "b", CARD, [10], 1, []),  # no node would be left
+        ("ab", 3, "b", GPU_ERROR, [10], 0, []),  # no restart was wanted
+        ("ab", 0, "b", GPU_ERROR, [10], 1, []),  # no drain was wanted
+        ("b", 3, "b", GPU_ERROR, [10], 1, []),  # no node would be left
     ],
 )
 def test_who_is_drained_when_no_restart_is_left(names, failures, hosts, error, steps, allowed, drained):
@@ -124,13 +124,13 @@ def test_who_is_drained_when_no_restart_is_left(names, failures, hosts, error, s
     assert (run.cluster.register.closed is None) == bool(drained)
 
 
-@pytest.mark.parametrize(("error", "drained"), [(CARD, ["b", "c"]), (EITHER, ["b"])])
+@pytest.mark.parametrize(("error", "drained"), [(GPU_ERROR, ["b", "c"]), (EITHER, ["b"])])
 def test_a_rare_bug_costs_one_host_and_then_ends_the_job(error, drained):
     run = FailingRun("abcd", "max_node_failures=3 failure_window=1")
     use_up_restarts(run, "bb", error, [10, 20])
     use_up_restarts(run, "cc", error, [30, 40])
     assert run.drained == drained
-    assert (run.cluster.register.closed is None) == (error == CARD)
+    assert (run.cluster.register.closed is None) == (error == GPU_ERROR)
 
 
 def test_no_pause_while_a_node_of_an_older_release_is_here():

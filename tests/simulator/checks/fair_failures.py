@@ -69,7 +69,7 @@ class FairFailures(Invariant):
                 self._pauses.setdefault(number, seconds)
                 self.check_few_restarts_get_few_pauses(fault)
                 self.check_first_restart_is_immediate(number)
-            case RunClosed(outcome="failed"), BadHost(card=True):
+            case RunClosed(outcome="failed"), BadHost(gpu=True):
                 self.check_spare_replaces_bad_gpu()
             case HostDrained(host=host), _:
                 self.check_drain_is_not_early(host, fault)
@@ -97,7 +97,7 @@ class FairFailures(Invariant):
             raise Broken(self.name, f"{host} has ended {self._failures} rounds, and the job goes on with it")
 
     def check_drain_is_not_early(self, host: str, fault: Fault) -> None:
-        is_gpu_fault = isinstance(fault, BadHost) and fault.card
+        is_gpu_fault = isinstance(fault, BadHost) and fault.gpu
         if is_gpu_fault and self._failures > self.plan.max_restarts:
             return  # the job would fail otherwise
 

@@ -1,8 +1,6 @@
 """Which node is bad: it ends many rounds, is slow, or is unfit (rules 17, 18 and 21). ``causes`` judges one round.
 
 Each verdict follows from the reports and the register alone, so a new leader comes to the same one.
-
-A *card fault* is a fault of a GPU, which no program can cause.
 """
 
 from __future__ import annotations
@@ -56,7 +54,7 @@ def cause_of_end(view: View, policy: Policy) -> Cause | None:
 
     # A fault that most hosts share, such as a lost folder, may look like that of one host: the first worker hits it,
     # and the others wait for that worker. The health checks after the round show the difference.
-    blames_host = cause.node is not None and not cause.is_card_fault
+    blames_host = cause.node is not None and not cause.is_gpu_fault
     if blames_host and _are_most_unfit(view):
         return Cause(reason=f"most hosts have failed their checks, so no single host is the cause: {cause.reason}")
 
@@ -82,7 +80,7 @@ def _has_come_back(cause: Cause, drain: Drain, register: Register, view: View) -
     """Whether ``cause`` is the same failure for which a host was drained, so that the program is its likely cause."""
     if cause.node is None:  # no host is blamed anyway
         return False
-    if cause.is_card_fault:  # no program can cause it
+    if cause.is_gpu_fault:  # no program can cause it
         return False
     if cause.suspects < drain.suspects:  # fewer hosts have it now, so the drain has helped
         return False
@@ -113,7 +111,7 @@ def has_used_up_restarts(cause: Cause, view: View, policy: Policy) -> bool:
     final_reports = [record.report for record in view.reporting if record.report.final]
     if not any(report.allowed for report in final_reports):
         return False
-    if cause.is_card_fault:
+    if cause.is_gpu_fault:
         return True
 
     # Any other error may be a bug in the program. The host is to blame only if it was blamed the last time too, and

@@ -42,7 +42,7 @@ class Cause:
     """Its error, or where it hangs."""
     suspects: int = 1
     """Against how many members there is such evidence."""
-    is_card_fault: bool = False
+    is_gpu_fault: bool = False
     """It is a fault of a GPU, which no program can have caused."""
 
     @property
@@ -109,16 +109,16 @@ def _judge_failures(members: Sequence[Record], round_number: int) -> Cause | Non
             return _name_first_to_fail(suspects)
 
     # A failure on many hosts points to the program, unless it is a GPU fault.
-    is_card_fault = strongest is Evidence.CARD_FAULT
+    is_gpu_fault = strongest is Evidence.GPU_FAULT
     if not _are_few(suspects, members):
-        verdict = "no single host is the cause" if is_card_fault else "the program is the likely cause"
+        verdict = "no single host is the cause" if is_gpu_fault else "the program is the likely cause"
         return Cause(reason=_describe(suspects, f"failed, so {verdict}"))
     return Cause(
         reason=_describe(suspects, "failed"),
         node=node,
         symptom=node.report.symptom,
         suspects=len(suspects),
-        is_card_fault=is_card_fault,
+        is_gpu_fault=is_gpu_fault,
     )
 
 

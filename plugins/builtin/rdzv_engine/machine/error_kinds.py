@@ -66,7 +66,7 @@ _BROKEN_CONNECTION = (
 
 SIGNS = (
     Sign(
-        kind=Evidence.CARD_FAULT,
+        kind=Evidence.GPU_FAULT,
         phrases=("uncorrectable ECC error encountered", "uncorrectable NVLink error detected"),
         types=("RuntimeError", "AcceleratorError", "DistBackendError"),  # others may quote the error of another rank
     ),
@@ -132,7 +132,7 @@ SIGNS = (
         types=("RuntimeError",),
         folders=("/torch/distributed/", "/torch/autograd/", "/torch/nn/parallel/"),
     ),
-    # The card or the program, such as "Invalid access of peer GPU memory over nvlink or a hardware error".
+    # The GPU or the program, such as "Invalid access of peer GPU memory over nvlink or a hardware error".
     Sign(kind=Evidence.OWN_ERROR, phrases=("CUDA error: ", "CUDA driver error: ")),
     Sign(kind=Evidence.HIDDEN, types=("DistBackendError",)),  # any end of the connection may be the cause
 )

@@ -400,7 +400,7 @@ def _drain_cause(
     elif has_used_up_restarts(cause, view, policy):
         rounds = "more rounds than --max-restarts allows"
         # Any error but a GPU fault may be a bug in the program. Remember it, so that it drains no second host.
-        if not cause.is_card_fault:
+        if not cause.is_gpu_fault:
             ledger = replace(ledger, tried=drain.symptom)
     else:
         return None

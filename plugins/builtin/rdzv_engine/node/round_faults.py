@@ -77,7 +77,7 @@ class RoundFaults:
             cause = failure_cause(view.unfinished, self.number)  # among the live members that have not finished
             if cause is not None:
                 # Name the host only for a fault of its GPU. Any other error may still follow from the loss of a peer.
-                host = cause.host if cause.is_card_fault else ""
+                host = cause.host if cause.is_gpu_fault else ""
                 self._crash = (host, cause.reason)
 
         for record in reporting:

@@ -36,7 +36,7 @@ _STORED_EVIDENCE = {
     Evidence.OWN_ERROR: (2, ""),
     Evidence.PROGRAM: (2, "program"),
     Evidence.OUT_OF_MEMORY: (2, "memory"),
-    Evidence.CARD_FAULT: (2, "card"),
+    Evidence.GPU_FAULT: (2, "card"),
 }
 """The *evidence* says how strongly a worker's failure points to its own host. A report stores it in two fields: a
 number (``evidence``) and a word (``kind``). Nodes of minor version 3 know no words, and refuse any number above 2."""

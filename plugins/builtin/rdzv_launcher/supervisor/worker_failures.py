@@ -148,7 +148,7 @@ def _judge(
 
     # After an error of NCCL's watchdog, the program runs on with empty results, and may raise anything. So an error in
     # the watchdog's log replaces the evidence found above, unless that is a GPU fault.
-    if stderr is not None and evidence is not Evidence.CARD_FAULT:
+    if stderr is not None and evidence is not Evidence.GPU_FAULT:
         exception_line = exceptions[0].lines[0] if exceptions else ""
         if watchdog_verdict := _judge_watchdog(stderr, exception_line):
             evidence, line = watchdog_verdict

@@ -4,7 +4,7 @@ A *counter* says how many collectives a process group has begun. A *status* come
 the numbers of the last collective that was enqueued and of the last that has completed. A *transfer* is a ``send`` or a
 ``recv``. torch has two backends for NCCL: the older one is called ``nccl``, and the newer one ``nccl2``.
 
-This module never imports torch, and makes no call that reaches a GPU. Such a call would hang with the card, and would
+This module never imports torch, and makes no call that reaches a GPU. Such a call would hang with the GPU, and would
 spoil the capture of a CUDA graph.
 """
 

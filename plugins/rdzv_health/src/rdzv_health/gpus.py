@@ -17,12 +17,12 @@ import pynvml as nvml
 
 _UNSUPPORTED = (
     nvml.NVML_ERROR_NOT_SUPPORTED,
-    nvml.NVML_ERROR_INVALID_ARGUMENT,  # a link that this card does not have
+    nvml.NVML_ERROR_INVALID_ARGUMENT,  # a link that this GPU does not have
     nvml.NVML_ERROR_FUNCTION_NOT_FOUND,
     nvml.NVML_ERROR_ARGUMENT_VERSION_MISMATCH,
     nvml.NVML_ERROR_NO_PERMISSION,
 )
-"""The errors that mean no fault: this card, driver or user cannot answer the question."""
+"""The errors that mean no fault: this GPU, driver or user cannot answer the question."""
 _PID_NAMESPACE_OF_HOST = 0xEFFFFFFC
 """The inode of the host's PID namespace, which is fixed: Linux's PROC_PID_INIT_INO."""
 _STARTING = (nvml.NVML_GPU_FABRIC_STATE_NOT_STARTED, nvml.NVML_GPU_FABRIC_STATE_IN_PROGRESS)
@@ -66,7 +66,7 @@ def check(expected: int, least_links: int | None = None) -> tuple[int, str]:
 
 
 def _link_states(gpu: Any) -> dict[int, bool]:
-    """Return for the number of each NVLink that the card has whether it is active."""
+    """Return for the number of each NVLink that the GPU has whether it is active."""
     states = {}
     for link in range(nvml.NVML_NVLINK_MAX_LINKS):
         state = _query(nvml.nvmlDeviceGetNvLinkState, gpu, link)
@@ -87,7 +87,7 @@ def _missing_links(
     """Describe each GPU that has too few active NVLinks.
 
     Args:
-        links: For each GPU, whether each of its NVLink ports is active. A card without NVLink has an empty list.
+        links: For each GPU, whether each of its NVLink ports is active. A GPU without NVLink has an empty list.
         expected: How many GPUs the job needs.
         least: How many active NVLinks the user requires of each GPU; None if the user has set no number.
         has_switch: Some GPU of this node is connected to an NVLink switch.
@@ -96,7 +96,7 @@ def _missing_links(
     for index, states in links.items():
         active = states.count(True)
         if least is not None:
-            # A card without NVLink, such as one for the display, is no fault if the job has enough others.
+            # A GPU without NVLink, such as one for the display, is no fault if the job has enough others.
             is_extra = not states and len(gpus_with_links) >= expected
             needed = 0 if is_extra else least
         elif active > 0 or has_switch:
@@ -104,7 +104,7 @@ def _missing_links(
             gpus_of_same_kind = [other for other in links.values() if len(other) == len(states)]
             needed = max(other.count(True) for other in gpus_of_same_kind)
         else:
-            # Without a switch, NVLink needs a bridge between two cards. It is no fault if none is fitted.
+            # Without a switch, NVLink needs a bridge between two GPUs. It is no fault if none is fitted.
             needed = 0
 
         if active < needed:
@@ -120,7 +120,7 @@ def _permanent_faults(gpu: Any) -> Iterator[str]:
         yield f"has uncorrectable memory errors ({errors})"
 
     remapped_rows = _query(nvml.nvmlDeviceGetRemappedRows, gpu)
-    if not remapped_rows:  # this card cannot replace bad rows of its memory
+    if not remapped_rows:  # this GPU cannot replace bad rows of its memory
         return
     *_, is_pending, has_failed = remapped_rows  # the first two values count the rows
     if has_failed:
@@ -142,7 +142,7 @@ def _temporary_faults(gpu: Any) -> Iterator[str]:
 
 
 def _query(function: Callable[..., Any], *arguments: Any) -> Any:
-    """Call a function of NVML. Return None if the card or the driver lacks this feature."""
+    """Call a function of NVML. Return None if the GPU or the driver lacks this feature."""
     try:
         return function(*arguments)
     except nvml.NVMLError as error:
@@ -171,7 +171,7 @@ def _visible_gpus() -> Iterator[int]:
 def _has_uuid(index: int, beginnings: tuple[str, ...]) -> bool:
     try:
         uuid: str = nvml.nvmlDeviceGetUUID(nvml.nvmlDeviceGetHandleByIndex(index))
-    except nvml.NVMLError:  # the card does not answer; if it is this job's, check() reports too few GPUs
+    except nvml.NVMLError:  # the GPU does not answer; if it is this job's, check() reports too few GPUs
         return False
     return uuid.startswith(beginnings)
 
@@ -194,7 +194,7 @@ def _is_foreign(pid: int) -> bool:
 
 
 def _fabric_info(gpu: Any) -> Any:
-    """Return NVML's struct about the GPU's fabric. It is all zeros if the card has no fabric."""
+    """Return NVML's struct about the GPU's fabric. It is all zeros if the GPU has no fabric."""
     info = nvml.c_nvmlGpuFabricInfoV_t()
     is_lacking = _query(nvml.nvmlDeviceGetGpuFabricInfoV, gpu, ctypes.byref(info)) is None
     # Old drivers have only the older call. pynvml may lack that call, since CUDA 14 removes it.
