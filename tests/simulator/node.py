@@ -161,14 +161,14 @@ class Node:
         self._step(None, None)
         self.state_watcher.arm()
         if self.world.plan.peer_connections:
-            self._plead()
+            self._send_heartbeat()
 
-    def _plead(self) -> None:
+    def _send_heartbeat(self) -> None:
         """As the thread of the connections does, whatever the session waits for."""
-        plea = self.session.cut_off_members.own_plea(self.stage, self.clock.monotonic())
-        if plea is not None:
-            self.world.peers.send(self, PeerCutOff(self.node_id, plea))
-        self.world.agenda.after(self.session.cut_off_members.pause, self.happen, self._plead)
+        heartbeat = self.session.cut_off_members.own_heartbeat(self.stage, self.clock.monotonic())
+        if heartbeat is not None:
+            self.world.peers.send(self, PeerCutOff(self.node_id, heartbeat))
+        self.world.agenda.after(self.session.cut_off_members.pause, self.happen, self._send_heartbeat)
 
     def happen(self, do: Callable[..., None], *args: Any) -> None:
         """Let something happen to this node, now, or when it goes on; never if it is dead."""
@@ -446,12 +446,12 @@ class PeerNetwork:
     def _is_silent(self, node: Node) -> bool:
         return self.silent_until.get(node.node_id, 0) > self.world.agenda.now
 
-    def send(self, node: Node, plea: PeerCutOff) -> None:
-        """Carry a plea to the node's peers. Each answers with its news; only the first ranks note the plea."""
+    def send(self, node: Node, heartbeat: PeerCutOff) -> None:
+        """Carry a heartbeat to the node's peers. Each answers with its news; only the first ranks note it."""
         for other in self.peers_of(node):
             self.world.agenda.after(0.001, other.happen, self.tell, other, node)
             if self._rank_0_of.get(other.node_id, (0,))[0] <= REPORTERS:
-                self.world.agenda.after(0.001, other.happen, other.post, plea)
+                self.world.agenda.after(0.001, other.happen, other.post, heartbeat)
 
     def tell(self, node: Node, other: Node) -> None:
         """Carry the register that a node knows to another, once."""

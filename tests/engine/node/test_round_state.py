@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from rdzv_engine.machine.report import Notice, Report
-from rdzv_engine.node.orders import Finish, PeerCutOff, Plea, WorkersEnded, WorkersPaced, WorkersSaved
+from rdzv_engine.node.orders import Finish, PeerCutOff, PeerHeartbeat, WorkersEnded, WorkersPaced, WorkersSaved
 from rdzv_engine.node.workers import Deadline
 from rdzv_engine.runs import rewrite
 from rdzv_engine.wire import decode_record
@@ -78,13 +78,13 @@ def test_rank_0_vouches_only_within_its_round_and_also_without_its_store(cluster
     old_id = cluster.register.round_id
     next_round(cluster, *nodes)
     first = nodes[0]
-    first.tell(PeerCutOff("b", Plea(old_id, (1,))))
-    first.tell(PeerCutOff("c", Plea(cluster.register.round_id, (2,))))
+    first.tell(PeerCutOff("b", PeerHeartbeat(old_id, (1,))))
+    first.tell(PeerCutOff("c", PeerHeartbeat(cluster.register.round_id, (2,))))
     cluster.settle()
     assert stored_record(cluster, "a").report.vouches == (2,)
 
-    plea = first.session.cut_off_members.own_plea(first.session.follower.stage, now=cluster.now + 10)
-    assert plea.ranks == (0, 2)
+    heartbeat = first.session.cut_off_members.own_heartbeat(first.session.follower.stage, now=cluster.now + 10)
+    assert heartbeat.ranks == (0, 2)
 
 
 def test_a_member_that_has_once_survived_a_loss_of_data_still_finds_its_end_in_the_history(cluster):

@@ -78,7 +78,9 @@ def test_slow_keep_alives_are_rarer_and_last_longer_until_one_is_fast(cluster: S
 
     def wait(call: Call) -> None:
         if call.name in ("keep_alive", "announce"):  # the second one says that it lags
-            assert len(sent) < 2 or a.session.cut_off_members.own_plea(a.session.follower.stage, cluster.now) is None
+            assert (
+                len(sent) < 2 or a.session.cut_off_members.own_heartbeat(a.session.follower.stage, cluster.now) is None
+            )
             sent.append((cluster.now, call.args[-1]))
             assert len(sent) < 10, "it has time for nothing else"
             assert len(sent) != 5 or a.session.contact.at_risk_after < 15, "this one may shorten the TTL unanswered"

@@ -16,7 +16,7 @@ from rdzv_testing.suite import eventually
 from rdzv_core.kit.tcp_store import listen_everywhere
 from rdzv_engine.machine.follow import Assignment
 from rdzv_engine.machine.register import Bootstrap
-from rdzv_engine.node.orders import Plea
+from rdzv_engine.node.orders import PeerHeartbeat
 from rdzv_engine.runtime.peers import GOODBYE, Peers
 
 
@@ -29,7 +29,7 @@ class Launcher:
         self.reported: list[str] = []
         self.silent: list[tuple[str, bool]] = []
         self.heard: list[str] = []
-        self.pleas: list[tuple[str, Plea]] = []
+        self.heartbeats: list[tuple[str, PeerHeartbeat]] = []
         self.news = b""
         self.told: list[bytes] = []
         self.peers.share_news(lambda: self.news, self.told.append)
@@ -37,7 +37,7 @@ class Launcher:
             self.reported.append,
             lambda *said: self.silent.append(said),
             self.heard.append,
-            lambda *said: self.pleas.append(said),
+            lambda *said: self.heartbeats.append(said),
         )
 
     def joins(self, port: int, rank: int = 1, round: int = 1) -> None:
@@ -276,34 +276,34 @@ def test_a_reset_is_a_suspicion_on_both_ends_until_the_connection_is_back(launch
     assert (member.silent, member.heard, member.reported) == ([("rank 0", False)], ["rank 0"], [])
 
 
-def test_a_plea_reaches_rank_0_and_is_no_goodbye(launcher, rank_0, way):
+def test_a_heartbeat_reaches_rank_0_and_is_no_goodbye(launcher, rank_0, way):
     member = launcher("a")
     to_say = []
-    member.peers.plead_with(lambda: to_say.pop() if to_say else None, 0.01)
+    member.peers.send_heartbeats_with(lambda: to_say.pop() if to_say else None, 0.01)
     member.joins(way.port)
     member.meets("rank 0")
-    to_say += [Plea("r1", (1,))] * 2
-    eventually("both pleas have come", lambda: rank_0.pleas == [("a", Plea("r1", (1,)))] * 2)
+    to_say += [PeerHeartbeat("r1", (1,))] * 2
+    eventually("both heartbeats have come", lambda: rank_0.heartbeats == [("a", PeerHeartbeat("r1", (1,)))] * 2)
     way.refuse = True
     way.cut(reset=False)
     rank_0.reports("a")
 
 
-def test_an_older_release_gets_no_plea_because_it_would_take_it_for_a_goodbye(launcher, rank_0):
-    rank_0.peers.plead_with(lambda: Plea("r1", (0,)), 0.01)
+def test_an_older_release_gets_no_heartbeat_because_it_would_take_it_for_a_goodbye(launcher, rank_0):
+    rank_0.peers.send_heartbeats_with(lambda: PeerHeartbeat("r1", (0,)), 0.01)
     port, member = rank_0.peers.listen("127.0.0.1"), launcher("a")
     with socket.create_connection(("127.0.0.1", port), timeout=30) as older, older.makefile("rb") as lines:
         older.sendall(b"old\n")
         rank_0.meets("old")
         member.joins(port)
-        eventually("today's node has got pleas", lambda: len(member.pleas) > 1)
+        eventually("today's node has got heartbeats", lambda: len(member.heartbeats) > 1)
         rank_0.peers.close()
         assert [lines.readline(), lines.readline()] == [b"rank 0  \n", GOODBYE]
 
 
-def test_a_plea_is_answered_with_each_news_once_and_a_silent_member_gets_it_only_at_the_goodbye(launcher, rank_0):
+def test_a_heartbeat_is_answered_with_each_news_once_and_a_silent_member_gets_it_only_at_the_goodbye(launcher, rank_0):
     cut_off, other = launcher("a"), launcher("b")
-    cut_off.peers.plead_with(lambda: Plea("r1", (1,)), 0.01)
+    cut_off.peers.send_heartbeats_with(lambda: PeerHeartbeat("r1", (1,)), 0.01)
     for member in (cut_off, other):
         member.joins(rank_0.peers.listen("127.0.0.1"))
     rank_0.meets("a", "b")
@@ -315,12 +315,12 @@ def test_a_plea_is_answered_with_each_news_once_and_a_silent_member_gets_it_only
     assert (cut_off.told, other.told, other.reported) == ([b"quiet", b"restart"], [b"restart"], [])
 
 
-def test_a_member_that_has_pleaded_hears_of_the_next_round_at_once(launcher, rank_0):
-    member, pleas, rank_0.news = launcher("a"), [], b"quiet"
-    member.peers.plead_with(lambda: pleas.pop() if pleas else None, 0.01)
+def test_a_member_that_has_sent_a_heartbeat_hears_of_the_next_round_at_once(launcher, rank_0):
+    member, heartbeats, rank_0.news = launcher("a"), [], b"quiet"
+    member.peers.send_heartbeats_with(lambda: heartbeats.pop() if heartbeats else None, 0.01)
     member.joins(port := rank_0.peers.listen("127.0.0.1"))
     member.meets("rank 0")
-    pleas.append(Plea("r1", (1,)))
+    heartbeats.append(PeerHeartbeat("r1", (1,)))
     eventually("it has heard", lambda: member.told)
     rank_0.news = b"next"
     rank_0.joins(port, rank=0, round=2)
@@ -336,11 +336,11 @@ def test_a_member_that_goes_to_another_rank_0_tells_the_last_one(launcher, rank_
     eventually("it has heard", lambda: rank_0.told == [b"next"])
 
 
-def test_a_release_that_knows_only_pleas_gets_no_news(rank_0):
+def test_a_release_that_knows_only_heartbeats_gets_no_news(rank_0):
     rank_0.news, port = b"restart", rank_0.peers.listen("127.0.0.1")
     with socket.create_connection(("127.0.0.1", port), timeout=30) as older, older.makefile("rb") as lines:
         older.sendall(b"old \nplea r1 1\n")
-        eventually("its plea has come", lambda: rank_0.pleas)
+        eventually("its heartbeat has come", lambda: rank_0.heartbeats)
         rank_0.peers.close()
         assert [lines.readline(), lines.readline()] == [b"rank 0  \n", GOODBYE]
 

@@ -63,8 +63,8 @@ class NoZombies(Invariant):
             return
 
         self.has_judged = True
-        first_plea = node.session.contact.at_risk_after + node.session.cut_off_members.pause
-        if untold_for > first_plea + CALL_SECONDS + SLACK + self.truth.delay:
+        first_heartbeat = node.session.contact.at_risk_after + node.session.cut_off_members.pause
+        if untold_for > first_heartbeat + CALL_SECONDS + SLACK + self.truth.delay:
             raise Broken(self.name, f"{node} runs its workers, and its peer knows that their round is over")
 
     def _only_peer_knows_end_of_round(self, node: Node) -> bool:
@@ -93,7 +93,7 @@ class NoZombies(Invariant):
     def check_only_live_members_are_vouched_for(self, node: Node) -> None:
         is_wrong = any(member.paused or not member.alive for member in self._vouched_for_by(node))
 
-        # One interval for the last plea, and another if rank 0 has passed it on.
+        # One interval for the last heartbeat, and another if rank 0 has passed it on.
         if self._vouching.seconds_with_store(node, holds=is_wrong) > self.plan.interval + self.truth.time_to_learn:
             raise Broken(self.name, f"{node} vouches for a member that has died or is frozen")
 

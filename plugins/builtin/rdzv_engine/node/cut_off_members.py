@@ -1,38 +1,38 @@
 """Keeps members in their round that live, but cannot reach the store (rule 8).
 
-Such a member sends a *plea* on its direct connection to rank 0, again and again. Rank 0 then *vouches* for it: it lists
-the member's rank in its own record, so that the leader does not count the member as lost. If rank 0 itself is cut off,
-the next ranks vouch for it. An open connection alone proves nothing: the kernel keeps it open for a frozen launcher.
+Such a member sends a peer heartbeat on its direct connection to rank 0. Rank 0 then lists the member's rank in
+``vouches`` of its own record, so that the leader does not count the member as lost. If rank 0 itself is cut off, the
+next ranks vouch for it. An open connection alone proves nothing: the kernel keeps it open for a frozen launcher.
 """
 
 from __future__ import annotations
 
 from rdzv_engine.machine.report import MOST_VOUCHED
 from rdzv_engine.node.contact import Contact
-from rdzv_engine.node.orders import PeerCutOff, Plea
+from rdzv_engine.node.orders import PeerCutOff, PeerHeartbeat
 from rdzv_engine.node.settings import SessionSettings
 from rdzv_engine.node.stage import Stage
 
-PLEAS_PER_INTERVAL = 2.5
-"""A member repeats its plea so often in a keep-alive interval, and a plea holds for one interval."""
+HEARTBEATS_PER_INTERVAL = 2.5
+"""A member sends so many peer heartbeats in a keep-alive interval. Each holds for one interval."""
 
 
 class CutOffMembers:
-    """The pleas that this node has heard, and its own."""
+    """The peer heartbeats that this node has heard, and its own."""
 
     def __init__(self, settings: SessionSettings, contact: Contact) -> None:
         self._settings = settings
         self._contact = contact
-        self._heard: dict[str, tuple[Plea, float]] = {}
-        """By the id of the sender: its last plea, and until when that holds."""
+        self._heard: dict[str, tuple[PeerHeartbeat, float]] = {}
+        """By the id of the sender: its last heartbeat, and until when that holds."""
 
     @property
     def pause(self) -> float:
-        """Seconds between two calls of :meth:`own_plea`."""
-        return self._settings.rules.interval / PLEAS_PER_INTERVAL
+        """Seconds between two calls of :meth:`own_heartbeat`."""
+        return self._settings.rules.interval / HEARTBEATS_PER_INTERVAL
 
-    def own_plea(self, stage: Stage, now: float) -> Plea | None:
-        """Return the plea that this node must send now, or None.
+    def own_heartbeat(self, stage: Stage, now: float) -> PeerHeartbeat | None:
+        """Return the heartbeat that this node must send now, or None.
 
         Another thread calls this, because the session may be waiting for the store.
         """
@@ -42,7 +42,7 @@ class CutOffMembers:
         if stage.own_report.failure:
             return None  # its workers have failed, so the round restarts; without the store it cannot join the next
 
-        # Plead from shortly before the record expires, until this node has given up on the store.
+        # Send heartbeats from shortly before the record expires, until this node has given up on the store.
         since_keep_alive = now - self._contact.kept_alive_at
         gives_up_after = self._settings.store_outage_timeout + self._settings.rules.ttl
         is_record_at_risk = since_keep_alive > self._contact.at_risk_after
@@ -50,36 +50,38 @@ class CutOffMembers:
         if not is_record_at_risk or has_given_up:
             return None
 
-        # Rank 0 cannot write its record now, so it also pleads for the members that it vouches for.
+        # Rank 0 cannot write its record now, so its heartbeat also names the members that it vouches for.
         others = stage.own_report.vouches if assignment.rank == 0 else ()
-        return Plea(assignment.round_id, (assignment.rank, *others))
+        return PeerHeartbeat(assignment.round_id, (assignment.rank, *others))
 
     def take(self, message: PeerCutOff, now: float) -> None:
         """Another member has said that it lives."""
         has_room = len(self._heard) < MOST_VOUCHED
         if message.node_id in self._heard or has_room:
-            self._heard[message.node_id] = message.plea, now + self._settings.rules.interval
+            self._heard[message.node_id] = message.heartbeat, now + self._settings.rules.interval
 
     def forget(self, node_id: str) -> None:
         """The connection to that member has ended, or is silent."""
         self._heard.pop(node_id, None)
 
     def ranks(self, stage: Stage, now: float) -> tuple[int, ...]:
-        """Drop the pleas that have expired, and return the ranks for which this node vouches now."""
+        """Drop the heartbeats that have expired, and return the ranks for which this node vouches now."""
         if not self._heard:  # the usual case
             return ()
-        self._heard = {node_id: (plea, until) for node_id, (plea, until) in self._heard.items() if now < until}
+        self._heard = {
+            node_id: (heartbeat, until) for node_id, (heartbeat, until) in self._heard.items() if now < until
+        }
 
         assignment = stage.member_of
         if assignment is None:
             return ()  # only a member can vouch
 
         ranks: set[int] = set()
-        for plea, _ in self._heard.values():
-            if plea.round_id == assignment.round_id:  # in another round, the same rank is another node
-                ranks.update(plea.ranks)
+        for heartbeat, _ in self._heard.values():
+            if heartbeat.round_id == assignment.round_id:  # in another round, the same rank is another node
+                ranks.update(heartbeat.ranks)
         return tuple(sorted(ranks)[:MOST_VOUCHED])  # a record has no room for more
 
     def wake_at(self) -> float | None:
-        """When the next plea expires."""
+        """When the next heartbeat expires."""
         return min((until for _, until in self._heard.values()), default=None)

@@ -9,13 +9,14 @@ this node then asks through the store whether the other one lives.
 Both ends send lines:
 
 - The *greeting* comes first, and has the node's id.
-- A *plea* says that some members live, but cannot reach the store. It keeps them from counting as lost.
-- *News* is the sender's register. It answers a plea, and comes before a goodbye, unless this connection has had it
+- A peer heartbeat (``plea ...``) says that some members live, but cannot reach the store. It keeps them from counting
+  as lost.
+- *News* is the sender's register. It answers a heartbeat, and comes before a goodbye, unless this connection has had it
   already.
 - The *goodbye* says that the sender closes the connection, and has not died.
 
 Older releases take any line after the greeting for a goodbye. So the end of a greeting says what its sender
-understands: one blank after the id stands for pleas, and two blanks for pleas and news.
+understands: one blank after the id stands for heartbeats, and two blanks for heartbeats and news.
 """
 
 from __future__ import annotations
@@ -39,7 +40,7 @@ from rdzv_core.kit.limits import MORE_FILES, files_of_rank_0, raise_file_limit
 from rdzv_core.kit.tcp_store import BACKLOG, listen_at
 from rdzv_engine.machine.follow import Assignment
 from rdzv_engine.machine.register import Bootstrap
-from rdzv_engine.node.orders import Plea
+from rdzv_engine.node.orders import PeerHeartbeat
 from rdzv_engine.runtime.forks import keep_from_children, may_be_inherited
 
 logger = logging.getLogger("rdzv_core.dynamic")
@@ -80,11 +81,11 @@ REPORTERS = 3
 
 GOODBYE = b"bye\n"
 
-_TAKES_PLEAS = b" \n"
+_TAKES_HEARTBEATS = b" \n"
 _TAKES_NEWS = b"  \n"
-"""How the greeting of such a node ends. One that takes news takes pleas too."""
+"""How the greeting of such a node ends. One that takes news takes heartbeats too."""
 
-_PLEA = re.compile(rb"plea (\w{1,64})((?: \d{1,9})+)\n")
+_HEARTBEAT = re.compile(rb"plea (\w{1,64})((?: \d{1,9})+)\n")
 """The id of a round, and the ranks that live, as in ``plea 3f9a1c 4 17``."""
 
 _NEWS = re.compile(rb"news (\S+)\n")
@@ -121,9 +122,9 @@ class Peers:
         self._node_id = node_id
         self._ports = ports
 
-        # Until the owner sets the callbacks, nothing is reported, and neither pleas nor news are sent.
+        # Until the owner sets the callbacks, nothing is reported, and neither heartbeats nor news are sent.
         self.report_to(died=_ignore)
-        self.plead_with(own_plea=lambda: None, pause=math.inf)
+        self.send_heartbeats_with(own_heartbeat=lambda: None, pause=math.inf)
         self.share_news(own_news=lambda: b"", on_news=_ignore)
 
         self._has_warned = False
@@ -139,7 +140,7 @@ class Peers:
         self._serving: set[asyncio.Task[None]] = set()  # asyncio itself holds only weak references to tasks
         self._suspects: set[str] = set()  # nodes that were reported as silent
         self._connected: dict[str, asyncio.StreamWriter] = {}  # by node id
-        self._takes_pleas: set[asyncio.StreamWriter] = set()
+        self._takes_heartbeats: set[asyncio.StreamWriter] = set()
         self._last_news: dict[asyncio.StreamWriter, bytes] = {}  # the last news sent on each connection that takes news
 
         # As rank 0: the ended connection of each member that may still connect again, by node id.
@@ -160,7 +161,7 @@ class Peers:
         died: Callable[[str], None],
         silent: Callable[[str, bool], None] = _ignore,
         heard: Callable[[str], None] = _ignore,
-        cut_off: Callable[[str, Plea], None] = _ignore,
+        cut_off: Callable[[str, PeerHeartbeat], None] = _ignore,
     ) -> None:
         """Set the callbacks. Each gets the id of the other node, in the thread of the connections.
 
@@ -168,17 +169,17 @@ class Peers:
             died: Its process has died.
             silent: It does not answer. Called on both ends; the flag says whether this node should check on it.
             heard: It was silent, and is connected again.
-            cut_off: It has sent a plea. Rank 0 gets the pleas of all members, and ranks 1 to 3 get those of rank 0.
+            cut_off: It has sent a heartbeat. Rank 0 gets those of all members, and ranks 1 to 3 get those of rank 0.
         """
         self._on_died = died
         self._on_silent = silent
         self._on_heard = heard
-        self._on_plea = cut_off
+        self._on_heartbeat = cut_off
 
-    def plead_with(self, own_plea: Callable[[], Plea | None], pause: float) -> None:
-        """Ask ``own_plea`` every ``pause`` seconds, and send what it returns. Call this before the first round."""
-        self._own_plea = own_plea
-        self._plea_pause = pause
+    def send_heartbeats_with(self, own_heartbeat: Callable[[], PeerHeartbeat | None], pause: float) -> None:
+        """Send what ``own_heartbeat`` returns, every ``pause`` seconds. Call this before the first round."""
+        self._own_heartbeat = own_heartbeat
+        self._heartbeat_pause = pause
 
     def share_news(self, own_news: Callable[[], bytes], on_news: Callable[[bytes], None]) -> None:
         """Send what ``own_news`` returns, one word or nothing, to nodes that need it. ``on_news`` gets their news."""
@@ -254,9 +255,9 @@ class Peers:
 
     async def _run(self) -> None:
         """Serve until :meth:`close`, and then end all listeners and connections."""
-        pleading = asyncio.create_task(self._send_pleas())
+        heartbeat_task = asyncio.create_task(self._send_heartbeats())
         await self._stopping.wait()
-        pleading.cancel()
+        heartbeat_task.cancel()
 
         for listener in self._listeners.values():
             asyncio.get_running_loop().remove_reader(listener)
@@ -270,21 +271,21 @@ class Peers:
             task.cancel()  # a cancelled task says goodbye, and closes its connection
         await asyncio.gather(*tasks, return_exceptions=True)
 
-    async def _send_pleas(self) -> None:
-        """While this node cannot reach the store, repeat its plea to all connected nodes that understand pleas."""
-        while self._plea_pause < math.inf:  # an infinite pause means that the owner wants no pleas
-            await asyncio.sleep(self._plea_pause)
-            plea = self._own_plea()
-            if plea is None:
-                continue  # there is nothing to plead for at present
+    async def _send_heartbeats(self) -> None:
+        """While this node cannot reach the store, send heartbeats to all connected nodes that understand them."""
+        while self._heartbeat_pause < math.inf:  # an infinite pause means that the owner wants no heartbeats
+            await asyncio.sleep(self._heartbeat_pause)
+            heartbeat = self._own_heartbeat()
+            if heartbeat is None:
+                continue  # no heartbeat is needed at present
 
-            ranks = " ".join(map(str, plea.ranks))
-            line = f"plea {plea.round_id} {ranks}\n".encode()
-            for writer in self._takes_pleas:
+            ranks = " ".join(map(str, heartbeat.ranks))
+            line = f"plea {heartbeat.round_id} {ranks}\n".encode()
+            for writer in self._takes_heartbeats:
                 if writer.is_closing():
                     continue
                 if writer.transport.get_write_buffer_size():
-                    continue  # earlier data is still unsent; the next plea comes soon, so do not pile them up
+                    continue  # earlier data is still unsent; do not pile heartbeats up behind it
                 writer.write(line)
 
     def _send_news(self, writer: asyncio.StreamWriter) -> None:
@@ -339,8 +340,8 @@ class Peers:
         self._round = assignment.round
         self._rank = assignment.rank
 
-        # Nodes that were sent news before had pleaded, so they may still be without the store. Tell them of the new
-        # round, because they must stop their workers before the workers of this round start.
+        # Nodes that were sent news before had sent heartbeats, so they may still be without the store. Tell them of the
+        # new round, because they must stop their workers before the workers of this round start.
         cut_off_connections = [writer for writer, news in self._last_news.items() if news]
         for writer in cut_off_connections:
             self._send_news(writer)
@@ -492,7 +493,7 @@ class Peers:
             while self._handle_line(peer, writer, line):
                 line = await reader.readline()
 
-            # A whole line that is neither news nor a plea counts as a goodbye. If the other end has closed the
+            # A whole line that is neither news nor a heartbeat counts as a goodbye. If the other end has closed the
             # connection without one, readline() has returned bytes without a newline.
             end = _End.GOODBYE if line.endswith(b"\n") else _End.BROKEN
             return peer, end
@@ -512,8 +513,8 @@ class Peers:
 
     def _add_connection(self, peer: str, writer: asyncio.StreamWriter, greeting: bytes) -> None:
         """Note a node that has greeted, and which kinds of lines it understands."""
-        if greeting.endswith(_TAKES_PLEAS):
-            self._takes_pleas.add(writer)
+        if greeting.endswith(_TAKES_HEARTBEATS):
+            self._takes_heartbeats.add(writer)
         if greeting.endswith(_TAKES_NEWS):
             self._last_news[writer] = b""  # it takes news, and has had none yet
         self._connected[peer] = writer
@@ -527,24 +528,24 @@ class Peers:
     def _remove_connection(self, peer: str, writer: asyncio.StreamWriter) -> None:
         if self._connected.get(peer) is writer:  # the node may have a newer connection already
             del self._connected[peer]
-        self._takes_pleas.discard(writer)
+        self._takes_heartbeats.discard(writer)
         self._last_news.pop(writer, None)
 
     def _handle_line(self, peer: str, writer: asyncio.StreamWriter, line: bytes) -> bool:
-        """Act on news or a plea, and return True. Return False for any other line, which ends the connection."""
+        """Act on news or a heartbeat, and return True. Return False for any other line, which ends the connection."""
         if news := _NEWS.fullmatch(line):
             self._on_news(news[1])
             return True
 
-        if plea := _PLEA.fullmatch(line):
+        if heartbeat := _HEARTBEAT.fullmatch(line):
             self._send_news(writer)  # the sender cannot read the register itself
 
-            # Pass the plea on, so that this node says in the store that these members live. Rank 0 does so for all
-            # members. A plea of rank 0 reaches all members, and only ranks 1 to 3 pass it on, to spare the store.
+            # Pass the heartbeat on, so that this node says in the store that these members live. Rank 0 does so for all
+            # members. A heartbeat of rank 0 reaches all members, and only ranks 1 to 3 pass it on, to spare the store.
             if self._rank <= REPORTERS:
-                round_id = plea[1].decode()
-                ranks = tuple(int(rank) for rank in plea[2].split())
-                self._on_plea(peer, Plea(round_id, ranks))
+                round_id = heartbeat[1].decode()
+                ranks = tuple(int(rank) for rank in heartbeat[2].split())
+                self._on_heartbeat(peer, PeerHeartbeat(round_id, ranks))
             return True
 
         return False
