@@ -15,7 +15,7 @@ from rdzv_core.events import Event, RunClosed
 from rdzv_engine.machine.follow import Assignment
 from rdzv_engine.machine.record import Record
 from rdzv_engine.machine.register import Bootstrap, Register
-from rdzv_engine.node.leading import Tenure
+from rdzv_engine.node.leading import LeaderTerm
 from rdzv_engine.node.orders import (
     Call,
     Connect,
@@ -88,8 +88,8 @@ class Node:
         self.served_since: float | None = world.agenda.now
 
         self.mail: deque[Message] = deque()
-        self.leading: Tenure | None = None
-        """The last tenure of the lease; outlives it, since a leader that leaves decides once more."""
+        self.leading: LeaderTerm | None = None
+        """The last term of the lease; outlives it, since a leader that leaves decides once more."""
         self.led_at = -math.inf
         self.peer_trouble_at = -math.inf
         """When one of its connections to other nodes last ended, fell silent or came back."""
@@ -253,7 +253,7 @@ class Node:
                 self._sound.check_session_does_not_crash(self, crash)
             answer = None
             error = None
-            self._note_tenure()
+            self._note_term()
 
             match order:
                 case Sleep() if self.mail:
@@ -268,10 +268,10 @@ class Node:
                     answer = self._obey(order)
         self._settle()
 
-    def _note_tenure(self) -> None:
-        if self.session.lease.tenure is None:
+    def _note_term(self) -> None:
+        if self.session.lease.term is None:
             return
-        self.leading = self.session.lease.tenure
+        self.leading = self.session.lease.term
         self.led_at = self.world.agenda.now
         if self.world.transcript is not None:
             self.world.transcript.decided(self)

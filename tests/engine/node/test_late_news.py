@@ -26,7 +26,7 @@ def test_a_slow_leader_does_not_use_the_pages_of_other_members(cluster):
     cluster.advance(0.1)
     leaves.join()
     cluster.advance(10)
-    assert (cluster.register.round, [*leader.session.lease.tenure.members.ranks]) == (1, ["a", "c"])
+    assert (cluster.register.round, [*leader.session.lease.term.members.ranks]) == (1, ["a", "c"])
 
 
 def test_each_process_and_release_looks_for_a_node_on_the_same_page():
@@ -41,9 +41,9 @@ def test_a_leader_keeps_the_newer_of_two_records_of_one_round(cluster):
         cluster.settle()
         rosters.append(cluster.back_door.roster())
 
-    tenure = leader.session.lease.tenure
-    tenure.saw_roster(rosters[0], cluster.now + 1)
-    assert tenure.records[1].report.pace == 2.0
+    term = leader.session.lease.term
+    term.saw_roster(rosters[0], cluster.now + 1)
+    assert term.records[1].report.pace == 2.0
 
 
 def test_a_leader_ignores_a_roster_from_before_its_last_one(cluster):
@@ -52,9 +52,9 @@ def test_a_leader_ignores_a_roster_from_before_its_last_one(cluster):
     member.leave()
     cluster.settle()
 
-    tenure = leader.session.lease.tenure
-    tenure.saw_roster(old, cluster.now - 1)
-    assert [record.node_id for record in tenure.records] == ["a"]
+    term = leader.session.lease.term
+    term.saw_roster(old, cluster.now - 1)
+    assert [record.node_id for record in term.records] == ["a"]
 
 
 def test_an_old_push_omits_no_live_member_although_another_has_withdrawn(cluster):

@@ -39,7 +39,7 @@ def restart_store_empty(cluster: SessionCluster, leader: SessionNode, other: Ses
         leader.session.replica.read_soon()
         leader.go()
 
-    assert leader.session.lease.tenure is not None
+    assert leader.session.lease.term is not None
     assert not any(isinstance(event, RegisterRepublished) for event in leader.events)
 
 

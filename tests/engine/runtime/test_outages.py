@@ -227,7 +227,7 @@ def test_a_fault_of_ours_leaves_the_workers_alone_and_the_node_is_heard_of_again
 def test_a_leader_that_meets_a_fault_lets_another_lead(cluster: HandlerCluster, monkeypatch):
     nodes = [cluster.node(1, 3) for _ in range(3)]
     cluster.meet(*nodes)
-    (leader,) = [node for node in nodes if node.handler._session.lease.tenure is not None]
+    (leader,) = [node for node in nodes if node.handler._session.lease.term is not None]
     other, doomed = [node for node in nodes if node is not leader]
     monkeypatch.setattr("rdzv_engine.runtime.runner.FAULT_PAUSE", 0.1)
     monkeypatch.setattr(leader.handler._session, "_lead", lambda *_, **__: 1 / 0)

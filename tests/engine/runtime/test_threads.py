@@ -18,7 +18,7 @@ ASLEEP = {"keep_alive_interval": 1000.0}
 def resting_member(cluster: HandlerCluster):
     nodes = [cluster.node(2, 2, **ASLEEP) for _ in range(2)]
     cluster.meet(*nodes)
-    node = next(node for node in nodes if node.handler._session.lease.tenure is None)
+    node = next(node for node in nodes if node.handler._session.lease.term is None)
     node.handler.is_closed()
     cluster.until("it sleeps", lambda: not node.handler._runner._session_lock.locked())
     return node, node.handler._runner

@@ -42,7 +42,7 @@ class Sound(Invariant):
             "an address of a member": stage.address is not None and stage.join is None,
             "a claim without a rank": stage.claims and stage.assignment is None,
             "done, and waits for a round": stage.done and stage.join is not None,
-            "leads, and is not in the store": session.lease.tenure is not None and not session.presence.is_announced,
+            "leads, and is not in the store": session.lease.term is not None and not session.presence.is_announced,
             "a register without a token": is_readable and (replica.stored is None) != (replica.token is None),
             "waits for others, and is no member": session.follower.waiting > 0 and stage.member_of is None,
         }

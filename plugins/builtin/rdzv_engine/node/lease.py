@@ -14,7 +14,7 @@ from rdzv_engine.machine.record import able_to_lead
 from rdzv_engine.machine.register import Page
 from rdzv_engine.node.clock import Clock
 from rdzv_engine.node.contact import Contact
-from rdzv_engine.node.leading import Tenure
+from rdzv_engine.node.leading import LeaderTerm
 from rdzv_engine.node.orders import Steps, WatchRoster
 from rdzv_engine.node.replica import Replica
 from rdzv_engine.node.reporter import Reporter
@@ -22,17 +22,17 @@ from rdzv_engine.node.settings import SessionSettings
 
 
 class Lease:
-    """Begins and ends tenures as the store gives the lease to this node, and says when the leader is to decide."""
+    """Begins and ends leader terms as this node gets and loses the lease, and says when the leader is to decide."""
 
     def __init__(self, settings: SessionSettings, *, clock: Clock, rng: Random, reporter: Reporter) -> None:
         self._settings = settings
         self._clock = clock
         self._rng = rng
         self._reporter = reporter
-        self.tenure: Tenure | None = None
+        self.term: LeaderTerm | None = None
         """What this node does as leader; None while it does not lead."""
         self._members: Page | None = None
-        """What the last tenure knew of a round's members."""
+        """What the last term knew of a round's members."""
         self.hosts: dict[str, str] = {}
         """By id, the hosts of the dead nodes that this node has just withdrawn. If it becomes leader, it names them."""
         self._declines_until = 0.0
@@ -51,10 +51,10 @@ class Lease:
     @property
     def members(self) -> Page | None:
         """The members of a round, if this node leads or once led."""
-        return self.tenure.members if self.tenure is not None else self._members
+        return self.term.members if self.term is not None else self._members
 
     def forget_members(self) -> None:
-        """Drop the members that this node has kept from its last tenure."""
+        """Drop the members that this node has kept from its last term."""
         self._members = None
 
     @property
@@ -72,11 +72,11 @@ class Lease:
         """Before a keep-alive: give the lease up if this leader is too slow to stay informed, and another is faster."""
         rules = self._settings.rules
         now = self._clock.monotonic()
-        if self.tenure is None or not contact.lags:
+        if self.term is None or not contact.lags:
             self._faster_since = {}
             return
 
-        faster = able_to_lead(self.tenure.records, rules) - {self._reporter.node_id}  # the nodes that do not lag
+        faster = able_to_lead(self.term.records, rules) - {self._reporter.node_id}  # the nodes that do not lag
         # A node that was faster at the last call keeps its time. The time of any other begins now.
         self._faster_since = {node_id: self._faster_since.get(node_id, now) for node_id in faster}
 
@@ -93,25 +93,25 @@ class Lease:
         """A keep-alive was answered: this node holds the lease, or does not."""
         if not leads:
             yield from self.end("another node has the lease")
-        elif self.tenure is None:
+        elif self.term is None:
             self._begin()
         self._has_news = True
 
     def _begin(self) -> None:
         self._reporter.note("leads the run now")
         self._reporter.emit(LeaderChanged, leads=True)
-        self.tenure = Tenure(
+        self.term = LeaderTerm(
             self._settings, clock=self._clock, rng=self._rng, reporter=self._reporter, members=self._members
         )
-        self.tenure.hosts |= self.hosts
+        self.term.hosts |= self.hosts
 
     def end(self, why: str) -> Steps[None]:
         """Stop leading, if this node leads."""
-        if self.tenure is None:
+        if self.term is None:
             return
         yield WatchRoster(on=False)
-        self._members = self.tenure.members  # to publish them again if the store loses them
-        self.tenure = None
+        self._members = self.term.members  # to publish them again if the store loses them
+        self.term = None
 
         self._reporter.note(f"stops leading: {why}")
         self._reporter.emit(LeaderChanged, leads=False)
@@ -122,34 +122,34 @@ class Lease:
 
     def wake_at(self, replica: Replica) -> float | None:
         """When to decide next; None if nothing is to be decided."""
-        if self.tenure is None or not replica.is_read:
+        if self.term is None or not replica.is_read:
             return None
 
-        timer = self.tenure.wake_at
+        timer = self.term.wake_at
         if not self._is_news(replica):
             return timer
         return self._pause_until if timer is None else min(timer, self._pause_until)
 
     def is_due(self, replica: Replica) -> bool:
         """Whether this node leads and is to decide now."""
-        if self.tenure is None or not replica.is_read:
+        if self.term is None or not replica.is_read:
             return False
         if self._is_news(replica):
             return True
-        return self.tenure.wake_at is not None and self._clock.monotonic() >= self.tenure.wake_at
+        return self.term.wake_at is not None and self._clock.monotonic() >= self.term.wake_at
 
     def _is_news(self, replica: Replica) -> bool:
         return self._has_news or replica.changes != self._decided_on
 
     def decide(self, replica: Replica, *, is_informed: bool) -> Steps[tuple[str, ...]]:
         """Decide as leader; returns the members of a new round in order of rank, empty if there is none."""
-        assert self.tenure is not None
+        assert self.term is not None
         self._has_news = False
         self._decided_on = replica.changes
 
         began = self._clock.monotonic()
         try:
-            member_ids = yield from self.tenure.lead(replica, is_informed=is_informed)
+            member_ids = yield from self.term.lead(replica, is_informed=is_informed)
         except RendezvousConnectionError as error:
             self.decline(f"a decision could not be written: {error.message}")  # another node may be able to
             raise
@@ -161,36 +161,36 @@ class Lease:
         ended = self._clock.monotonic()
         self._pause_until = ended + (ended - began)
 
-        self._give_way_if_outvoted(self.tenure)
+        self._give_way_if_outvoted(self.term)
         return member_ids
 
-    def _give_way_if_outvoted(self, tenure: Tenure) -> None:
+    def _give_way_if_outvoted(self, term: LeaderTerm) -> None:
         """If most nodes have another ``--nnodes``, let one of them lead: under this node, no round might ever form.
 
         Raises:
             RendezvousStateError: This node was also outvoted when it last led, so giving way has not helped.
         """
         was_outvoted = self._was_outvoted
-        self._was_outvoted = tenure.decision.outvoted
-        if not tenure.decision.outvoted:
+        self._was_outvoted = term.decision.outvoted
+        if not term.decision.outvoted:
             return
 
         self.decline("most nodes use other settings")
         if was_outvoted:
             raise RendezvousStateError(
                 f"Run '{self._settings.run_id}' cannot start, because its nodes do not agree on --nnodes: "
-                f"{describe_nnodes(tenure.records)}. "
+                f"{describe_nnodes(term.records)}. "
                 "Start all nodes with the same --nnodes, or use another run id."
             )
 
     def resign(self, replica: Replica, *, is_informed: bool) -> Steps[None]:
         """Decide once more as if this node had left, and stop leading (rule 9)."""
-        tenure = self.tenure
-        assert tenure is not None
-        self.tenure = None
+        term = self.term
+        assert term is not None
+        self.term = None
 
         try:
-            yield from tenure.lead(replica, is_informed=is_informed, leaving=True)
+            yield from term.lead(replica, is_informed=is_informed, leaving=True)
         except RendezvousError as error:  # the node must still withdraw
             self._reporter.note(f"left without a last decision: {error.message}")
         yield WatchRoster(on=False)

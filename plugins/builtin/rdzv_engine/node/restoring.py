@@ -64,7 +64,7 @@ class Restorer:
         register = self._replica.stored
         if register is None or not register.rollcall:
             return
-        if self._lease.tenure is not None:
+        if self._lease.term is not None:
             return  # this node is the leader that misses them
         members = self._lease.members
         if members is None or members.round_id != register.round_id:

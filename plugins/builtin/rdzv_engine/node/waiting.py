@@ -127,12 +127,12 @@ class WaitReports:
     @property
     def _last_call_until(self) -> float | None:
         """When the last call ends; None if there is none. Only the leader knows it."""
-        return self._lease.tenure.decision.last_call_until if self._lease.tenure is not None else None
+        return self._lease.term.decision.last_call_until if self._lease.term is not None else None
 
     @property
     def _may_guess_last_call(self) -> bool:
         """This node does not lead, and the number of nodes alone says whether the run is in its last call."""
-        if self._lease.tenure is not None:
+        if self._lease.term is not None:
             return False
 
         register = self._replica.stored
@@ -160,7 +160,7 @@ class WaitReports:
     def _report_round(self, time_left: float) -> Steps[None]:
         """Say which nodes are there for the next round, and for how long this node still waits."""
         rules = self._settings.rules
-        records = self._lease.tenure.records if self._lease.tenure is not None else ()
+        records = self._lease.term.records if self._lease.term is not None else ()
         present, others = split_by_nnodes(records, rules)  # the others have another --nnodes, and do not count
 
         # Only the leader has the records. In a small run, the other nodes ask the store for their number.
