@@ -49,7 +49,7 @@ def etcd() -> Iterator[str]:
 
 @pytest.fixture
 def job(make_job, redis) -> Job:
-    """A job whose nodes have the variables of the page. Its typed master is ``job.endpoint``."""
+    """A job whose nodes have the variables of the page. Its ``--master-addr`` and port are ``job.endpoint``."""
     job = make_job("2", backend="", endpoint=f"127.0.0.1:{free_port()}", patience=180)
     path = os.pathsep.join([str(Path(sys.executable).parent), str(TRAINERS / "bin"), os.environ["PATH"]])
     job.environment = {"RDZV_OVERRIDE": redis, "RDZV_RUN_ID": job.run_id, "PATH": path, "PET_LOCAL_ADDR": "127.0.0.1"}

@@ -71,7 +71,7 @@ class Override:
     typed_endpoint: str
     master: Master
     may_take_master_port: bool
-    """With torch, this launcher might have listened at the typed master. Now no store does, so the port is free."""
+    """With torch, this launcher might have listened at ``--master-addr``. Now no store does, so the port is free."""
     is_static_node_0: bool = False
     """With torch, this launcher would be the master, wherever the typed name leads."""
     job: Job
@@ -127,19 +127,19 @@ class Override:
         return " ".join(sentences)
 
     def apply_to(self, torchs_agent: Any, *, keeps_port: bool = False) -> None:
-        """Give the agent the restarts of ``RDZV_MAX_RESTARTS``, and keep it from sending workers to the typed master.
+        """Give the agent the restarts of ``RDZV_MAX_RESTARTS``, and keep its workers away from ``--master-addr``.
 
         ``keeps_port`` means that this launcher forwards the typed port, on this machine, to the TCPStore of each round.
 
         Raises:
-            OptionError: The workers would still look for the typed master.
+            OptionError: The workers would still look for ``--master-addr``.
         """
         spec = torchs_agent.get_worker_group().spec
         if self.max_restarts is not None:
             spec.max_restarts = self.max_restarts
             torchs_agent._remaining_restarts = self.max_restarts
 
-        if keeps_port and self.master.is_this_machine:  # workers that connect to the typed master do reach the store
+        if keeps_port and self.master.is_this_machine:  # workers that connect to --master-addr do reach the store
             return
 
         address = f"tcp://{self.typed_endpoint}"
@@ -215,7 +215,7 @@ def _for_several_nodes(params: Any, variables: Mapping[str, str]) -> Override:
     parameters = RendezvousParameters(backend, endpoint, run_id, min_nodes, max_nodes, params.local_addr, **config)
 
     # By default, a node announces the address from which it reaches the store. But a shared store may be on another
-    # network than the one between the nodes, so we take the address that leads to the typed master. That is needless
+    # network than the one between the nodes, so we take the address that leads to --master-addr. That is needless
     # for an own store, which is at the master, and for a store on this machine, whose job stays on loopback.
     may_choose_address = not params.local_addr and not has_own_store
     if may_choose_address and not _is_on_this_machine(endpoint):

@@ -160,7 +160,7 @@ def warn_of_moved_rank_0(options: OptionValues, typed_rank: int | None, event: E
 def _hint_when_alone() -> EventSink:
     """Return an observer that says once, if this node waits alone, that the others may lack ``RDZV_OVERRIDE``.
 
-    A launcher without the variable waits at the typed master, and logs nothing that would show the mistake.
+    A launcher without the variable waits at ``--master-addr``, and logs nothing that would show the mistake.
     """
     has_hinted = False
 
