@@ -38,7 +38,7 @@ from rdzv_core.errors import RendezvousConnectionError
 
 from .commands import check_size, compare_and_set, peek
 from .connection import StoreConnection
-from .examination import examine_store
+from .diagnostics import examine_store
 from .keys import RunKeys
 from .options import C10D_OPTIONS
 from .reader import MembershipReader, read_many

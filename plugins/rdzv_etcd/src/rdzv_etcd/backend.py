@@ -25,7 +25,7 @@ from rdzv_core.backend import (
 from rdzv_core.errors import RendezvousConnectionError, RendezvousStateError
 from rdzv_core.kit.forks import PerProcess
 
-from .examination import examine, examine_leases
+from .diagnostics import examine, examine_leases
 from .gateway import (
     Compare,
     Delete,

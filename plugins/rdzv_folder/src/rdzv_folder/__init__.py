@@ -4,7 +4,7 @@
 * ``cells.py`` makes keys with compare-and-set out of folders; ``names.py`` has the stored format.
 * ``watching.py`` polls for changes, and ``sweeping.py`` deletes what has expired.
 * ``files.py`` has the file operations. ``access.py`` gives them a timeout, by running them in ``threads.py``.
-* ``mounts.py`` tells the kind of file system; ``examination.py`` has the checks of ``rdzv doctor``.
+* ``mounts.py`` tells the kind of file system; ``diagnostics.py`` has the checks of ``rdzv doctor``.
 
 torch imports this package in every launcher, whatever its backend. So it imports the rest when it is first used.
 

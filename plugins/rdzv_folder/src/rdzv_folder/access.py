@@ -17,7 +17,7 @@ from rdzv_core import RendezvousConnectionError
 from rdzv_core.kit.patience import Patience
 
 from .cells import Cells
-from .examination import UNTESTED, describe_mount
+from .diagnostics import UNTESTED, describe_mount
 from .files import Files, UnfitFolderError
 from .names import run_name
 from .options import CEPH_READ_TIMEOUT, READ_TIMEOUT

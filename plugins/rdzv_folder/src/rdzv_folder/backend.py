@@ -20,7 +20,7 @@ from rdzv_core.kit.key_value import HISTORY, LEASE, NODES, NOTHING, REGISTER, St
 
 from .access import Access
 from .cells import Cells, Sighting
-from .examination import examine
+from .diagnostics import examine
 from .mounts import Mount
 from .names import Head, group_of, run_name
 from .options import FOLDER_OPTIONS

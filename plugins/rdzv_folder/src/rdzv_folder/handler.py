@@ -10,7 +10,7 @@ from rdzv_core.events import Event, JoinGivenUp, RoundAwaited, RoundCompleted, R
 from rdzv_core.options import OptionValues
 
 from .backend import FolderBackend
-from .examination import doubt_on_sharing
+from .diagnostics import doubt_on_sharing
 from .options import FOLDER_OPTIONS, read_endpoint
 
 logger = logging.getLogger("rdzv_core.folder")

@@ -17,7 +17,7 @@ from rdzv_core.backend import (
 )
 
 from .api import Api
-from .examination import examine
+from .diagnostics import examine
 from .history import read_history, remember
 from .lease import Kind, Lease
 from .leases import Leases

@@ -12,7 +12,7 @@ Begin with ``creators`` and ``backend``. ``set_state()`` goes from there through
 * Connections: ``login`` opens one, ``stream`` shares it among threads, and ``loop`` runs it. ``redis_py`` holds what
   depends on the inner parts of redis-py.
 * Failover: ``sentinels`` and ``cluster`` find the primary; ``witnesses`` asks several servers for them.
-* Tools: ``server`` (a local server), and ``examination`` with ``failover_check`` (for ``rdzv doctor``).
+* Tools: ``server`` (a local server), and ``diagnostics`` with ``failover_check`` (for ``rdzv doctor``).
 
 Each name is fetched when it is first used: torch imports this package in every launcher, whatever its backend.
 

@@ -225,7 +225,7 @@ class RedisRendezvousBackend(Unpicklable, CoordinationBackend):
 
     def examine(self, nodes: int) -> Iterable[Finding]:
         """What ``rdzv doctor`` says about the server, its settings, and the user's rights."""
-        from .examination import examine
+        from .diagnostics import examine
 
         return examine(self._link, nodes)
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 from rdzv_etcd import EtcdRendezvousBackend
-from rdzv_etcd.examination import examine_leases
+from rdzv_etcd.diagnostics import examine_leases
 from rdzv_etcd.target import target_of
 
 from rdzv_core.command import main
