@@ -39,14 +39,14 @@ def test_links_inside_the_repository_lead_somewhere():
     assert not broken, "\n".join(broken)
 
 
-def test_make_verbs_that_texts_speak_of_exist():
-    verbs = set(re.findall(r"^([a-z-]+):", (ROOT / "Makefile").read_text(), flags=re.MULTILINE))
+def test_make_targets_that_texts_speak_of_exist():
+    targets = set(re.findall(r"^([a-z-]+):", (ROOT / "Makefile").read_text(), flags=re.MULTILINE))
     unknown = [
-        f"{name}: make {verb}"
+        f"{name}: make {target}"
         for name, text in tracked_texts().items()
         if name.endswith((".md", ".ci/run"))
-        for verb in re.findall(r"(?:^|`)make ([a-z][a-z-]*)", text, flags=re.MULTILINE)
-        if verb not in verbs
+        for target in re.findall(r"(?:^|`)make ([a-z][a-z-]*)", text, flags=re.MULTILINE)
+        if target not in targets
     ]
     assert not unknown, "\n".join(unknown)
 
