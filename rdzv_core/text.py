@@ -22,7 +22,7 @@ from pathlib import Path
 from unicodedata import category
 from urllib.parse import unquote
 
-from rdzv_core.tokens import MASK, mask_tokens
+from rdzv_core.masking import MASK, mask_tokens
 
 __all__ = [
     "clean",

@@ -13,7 +13,7 @@ from tests.repo.imports import read_imports
 from tests.repo.public import CONTRACT, FILES, NAMES, PACKAGES, ROOT
 
 PARTS = (
-    ("core._like_torch", "core._old", "core.tokens"),
+    ("core._like_torch", "core._old", "core.masking"),
     tuple(f"core.{name}" for name in CONTRACT),
     ("core.kit", "launcher.worker"),
     ("engine.machine", "engine.wire", "engine.history"),
@@ -36,7 +36,7 @@ PARTS = (
 
 WORLD = {"time", "threading", "socket", "os", "subprocess", "asyncio", "signal", "select", "queue"}
 PURE = {
-    ("core.text", "core.tokens", "core.errors", "engine.machine", "engine.wire", "launcher.rules"): WORLD
+    ("core.text", "core.masking", "core.errors", "engine.machine", "engine.wire", "launcher.rules"): WORLD
     | {"random", "logging"},
     ("core.endpoint", "core.options", "core.events", "core.backend", "engine.history"): WORLD | {"random"},
     ("launcher.watchers",): WORLD | {"random", "pathlib", "linecache", "datetime"},
