@@ -65,7 +65,7 @@ def view(*records: Record, members: dict[str, int] | None = None) -> View:
             "raise join_timeout.",
         ),
     ],
-    ids=["nobody", "alone", "one stays, one has gone", "enough", "other rules", "adrift"],
+    ids=["nobody", "alone", "one stays, one has gone", "enough", "other rules", "ignored"],
 )
 def test_it_says_who_came_who_stays_and_who_has_gone(seen: View, expected: str):
     assert describe_missing_nodes(seen, RULES) == expected

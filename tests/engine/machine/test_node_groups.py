@@ -33,7 +33,7 @@ def cases() -> list:
 
 def places(groups: NodeGroups, node_id: str) -> list[str]:
     found = [word for name, word in PLACES.items() if any(r.node_id == node_id for r in getattr(groups, name))]
-    return found or ["adrift"]
+    return found or ["ignored"]
 
 
 @pytest.mark.parametrize(("where", "said", "place"), cases())
