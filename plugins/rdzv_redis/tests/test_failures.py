@@ -69,7 +69,7 @@ def test_a_write_whose_answer_was_lost_and_that_was_overtaken_says_that_it_is_un
 
 
 @pytest.mark.parametrize(
-    ("call", "unsure"),
+    ("call", "may_have_run"),
     [
         (lambda b: b.set_state(b"state"), True),
         (lambda b: b.announce("n1", 1, b"", LONG), True),
@@ -83,13 +83,13 @@ def test_a_write_whose_answer_was_lost_and_that_was_overtaken_says_that_it_is_un
     ],
     ids=["set_state", "announce", "keep_alive", "withdraw", "publish", "forget", "get_state", "page", "roster"],
 )
-def test_a_server_that_falls_silent_is_noticed_in_time(connect, proxy, call, unsure):
+def test_a_server_that_falls_silent_is_noticed_in_time(connect, proxy, call, may_have_run):
     backend = connect(proxy.endpoint)
     backend.wait_state(None, 0.0)
     proxy.drop_replies = True
     with hasty(backend):
         error = fails(lambda: call(backend))
-    assert error.maybe_applied == unsure
+    assert error.maybe_applied == may_have_run
     proxy.mend()
     proxy.cut()
     call(backend)
@@ -121,7 +121,7 @@ def test_a_connection_that_went_stale_is_not_used(connect, proxy):
     proxy.cut()
     eventually("the cut has arrived", lambda: not backend._link._connections.get().stream.is_usable())
     _, attempt = backend._link.run("try", "forget", backend._keys.every, (), read=list)
-    assert not attempt.unsure
+    assert not attempt.may_have_run
 
 
 def test_a_connection_that_a_firewall_has_forgotten_is_replaced(connect, proxy):

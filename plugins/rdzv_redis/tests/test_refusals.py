@@ -125,10 +125,10 @@ def test_a_script_that_fails_halfway_may_have_written(text, may_have):
 
 
 @pytest.mark.parametrize("writes", [True, False])
-@pytest.mark.parametrize("unsure", [True, False])
-def test_a_lost_answer_says_whether_it_may_have_been_done(writes, unsure):
-    error = error_of(ConnectionResetError(), writes=writes, unsure=unsure)
-    assert error.maybe_applied == ("may have been applied" in str(error)) == (writes and unsure)
+@pytest.mark.parametrize("may_have_run", [True, False])
+def test_a_lost_answer_says_whether_it_may_have_been_done(writes, may_have_run):
+    error = error_of(ConnectionResetError(), writes=writes, may_have_run=may_have_run)
+    assert error.maybe_applied == ("may have been applied" in str(error)) == (writes and may_have_run)
 
 
 def test_a_refusal_does_not_repeat_what_it_was_asked():
@@ -138,4 +138,4 @@ def test_a_refusal_does_not_repeat_what_it_was_asked():
 
 
 def test_a_refusal_after_a_lost_answer_is_still_unsure():
-    assert error_of(Refusal("READONLY"), writes=True, unsure=True).maybe_applied
+    assert error_of(Refusal("READONLY"), writes=True, may_have_run=True).maybe_applied

@@ -172,7 +172,7 @@ class GatewayKeyspace:
         if reply.succeeded:
             return True
         current = reply.range(0).only  # the key as `otherwise` has read it; None if it is missing
-        if not reply.unsure:  # no earlier try of this request can have been applied
+        if not reply.maybe_applied:  # no earlier try of this request can have been applied
             return False
 
         # An answer was lost, and the request was sent again. Find out whether the first try was applied.
@@ -200,7 +200,7 @@ class GatewayKeyspace:
         """See :class:`Keyspace`."""
         reply = self._gateway.txn("delete a key", Txn([], then=[Delete(self._key(key))]))
         deleted_count = reply.replies[0]
-        return bool(deleted_count) or reply.unsure  # a try whose answer was lost may have deleted it
+        return bool(deleted_count) or reply.maybe_applied  # a try whose answer was lost may have deleted it
 
     def names(self) -> list[str]:
         """See :class:`Keyspace`."""

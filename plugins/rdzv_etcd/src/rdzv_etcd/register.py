@@ -91,7 +91,7 @@ class Register:
         watched_keys = reply.range(0).kvs  # a write that fails reads them instead
         found = {kv.key: kv for kv in watched_keys}
         current = self._register_in(found)
-        if not reply.unsure:  # no earlier try of this request can have been applied, so the token was simply wrong
+        if not reply.maybe_applied:  # no earlier try can have been applied, so the token was simply wrong
             return None if current is None else (*current, False)
 
         # An answer was lost, and the request was sent again. If the fence holds our word, the first try was applied.

@@ -26,7 +26,7 @@ class Attempt:
     what: str
     """What the call does, for errors."""
     writes: bool = False
-    unsure: bool = False
+    may_have_run: bool = False
     """A try that failed may have run on the server."""
     stream: Stream | None = None
     """The connection of the last try."""
@@ -52,7 +52,7 @@ class Attempt:
         if then is Then.BLAME_DATA:  # the server works, but a key of the run holds something else than it should
             return RendezvousStateError(text, backend="redis")
         return RendezvousConnectionError(
-            text, maybe_applied=self.writes and self.unsure, permanent=then is Then.GIVE_UP, backend="redis"
+            text, maybe_applied=self.writes and self.may_have_run, permanent=then is Then.GIVE_UP, backend="redis"
         )
 
     def _describe(self, failure: Exception) -> str:
@@ -74,7 +74,7 @@ class Attempt:
     def _describe_network_failure(self, failure: Exception) -> str:
         server = f"Redis at {self.where}"
         advice = " If it is only slow, raise read_timeout." if isinstance(failure, TimeoutError) else ""
-        was_never_sent = not self.unsure  # a network failure after the sending would have made the attempt unsure
+        was_never_sent = not self.may_have_run  # a network failure after the sending would have set it
         if was_never_sent:
             return (
                 f"Could not {self.what}: {server} was not reached ({failure}). Check that a server runs there, and "

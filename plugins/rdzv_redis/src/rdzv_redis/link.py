@@ -123,7 +123,7 @@ class Link(Unpicklable):
         repeatable: bool = True,
         replicas: int = 0,
     ) -> tuple[T, Attempt]:
-        """Run the script ``name``. Return what ``read`` makes of its reply, and the attempt, which may be unsure.
+        """Run the script ``name``. Return what ``read`` makes of its reply, and the attempt.
 
         A script that is not ``repeatable`` is retried only if it has surely not run. ``what`` says what it does, for
         errors. The call returns when so many ``replicas`` have the write.
@@ -137,12 +137,11 @@ class Link(Unpicklable):
                 reply = self._caller.call(stream, deadline, name, (len(keys), *keys, *arguments))
 
             if replicas:
-                was_unsure = attempt.unsure
-                # The primary has the write now, but a failover may still lose it. If WAIT raises, the attempt stays
-                # unsure.
-                attempt.unsure = True
+                may_have_run_before = attempt.may_have_run
+                # The primary has the write now, but a failover may still lose it. If WAIT raises, the flag stays set.
+                attempt.may_have_run = True
                 _wait_for_replicas(stream, deadline, replicas)
-                attempt.unsure = was_unsure
+                attempt.may_have_run = may_have_run_before
             return reply
 
         reply = self.call(attempt, exchange, repeatable=repeatable)
@@ -199,14 +198,14 @@ class Link(Unpicklable):
 
             pause = pauses.next()
             can_retry_help = then in (Then.RETRY, Then.RECONNECT)
-            is_retry_safe = repeatable or not attempt.unsure
+            is_retry_safe = repeatable or not attempt.may_have_run
             may_retry = can_retry_help and is_retry_safe
             if not may_retry or monotonic() + pause >= deadline:
                 raise attempt.error(failure, then) from failure
             self.pause(pause)
 
         text = f"This client of Redis at {self.target} was closed."
-        raise RendezvousConnectionError(text, maybe_applied=attempt.writes and attempt.unsure, backend="redis")
+        raise RendezvousConnectionError(text, maybe_applied=attempt.writes and attempt.may_have_run, backend="redis")
 
     def _try(self, attempt: Attempt, exchange: Callable[[Stream, float], T], deadline: float, listens: bool) -> T:
         """Make one try of a call."""
@@ -224,7 +223,7 @@ class Link(Unpicklable):
             return self._follow_ask(exchange, stream, deadline)
         except FAILURES as failure:
             if _may_have_run(failure):
-                attempt.unsure = True
+                attempt.may_have_run = True
             self._retire_after(failure, stream, listens)
             raise
 

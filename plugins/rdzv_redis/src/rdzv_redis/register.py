@@ -126,7 +126,7 @@ class Register:
             answer, attempt = run_script(arguments)
 
         has_won = answer is not None and answer[2]  # the answer is (state, token, has won)
-        may_have_won_earlier = attempt.unsure  # a try whose answer was lost may have run on the server
+        may_have_won_earlier = attempt.may_have_run  # a try whose answer was lost may have run on the server
         if may_have_won_earlier and not has_won:
             raise RendezvousConnectionError(
                 f"Redis at {self._link.target} did not answer a write to the register of run {self._keys.run_id!r}, "

@@ -197,8 +197,8 @@ class Subscription:
             self._subscribed.get().stream = None
             if self._link.closed:
                 raise Closed from None
-            # With `unsure`, the error says that the server stopped answering, and not that it was never reached.
-            attempt = Attempt(where=self._link, what=f"listen to {self._names[0]}", unsure=True)
+            # With `may_have_run`, the error says that the server stopped answering, and not that it was never reached.
+            attempt = Attempt(where=self._link, what=f"listen to {self._names[0]}", may_have_run=True)
             raise attempt.error(failure, next_step(failure)) from failure
 
     def discard(self) -> None:

@@ -71,7 +71,7 @@ def _error_in(reply: Json, status: int) -> Refusal | Broken:
         return refusal
 
     advice = f" ({refusal.advice})" if refusal.advice else ""
-    may_be_applied = refusal.remedy is Remedy.NEXT_MEMBER_UNSURE  # as after a timeout in etcd, or a change of leader
+    may_be_applied = refusal.remedy is Remedy.NEXT_MEMBER_MAYBE_APPLIED  # as after a timeout, or a change of leader
     return Broken(f"etcd says: {message}{advice}", sent=may_be_applied, is_from_etcd=True, is_busy=refusal.is_busy)
 
 

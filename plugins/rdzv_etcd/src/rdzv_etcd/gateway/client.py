@@ -1,8 +1,8 @@
 """The client of a cluster: tries the members in turn, logs in, and keeps deadlines. Any thread may use it.
 
 A call goes to the member that served the last one. If that member fails, the client moves on to the next, with all its
-watches, until the call's time is up. So a call may reach etcd twice, and must do no harm then; :attr:`TxnReply.unsure`
-says whether it may have. A forked child opens its own connections.
+watches, until the call's time is up. So a call may reach etcd twice, and must do no harm then;
+:attr:`TxnReply.maybe_applied` says whether it may have. A forked child opens its own connections.
 
 Each try on a member gets a *share* of the call's time. Here, the *token* is what a login returns. It goes with each
 request.
@@ -113,10 +113,10 @@ class Gateway(Unpicklable):
             writes: Whether it may change anything.
             repeatable: Whether it does no harm if it arrives twice. If not, a lost answer is an error.
         """
-        reply, unsure = self._call_with_unsure(
+        reply, maybe_applied = self._call_with_retries(
             what, "kv/txn", txn.json(), partial(TxnReply.read, txn), writes=writes, repeatable=repeatable
         )
-        return replace(reply, unsure=unsure)
+        return replace(reply, maybe_applied=maybe_applied)
 
     def grant(self, what: str, seconds: int) -> int:
         """Create a lease and return its id, which contains its length (:func:`seconds_of`).
@@ -212,10 +212,10 @@ class Gateway(Unpicklable):
 
     def _call(self, what: str, method: str, body: Json, read: Callable[[Json], _T], *, writes: bool) -> _T:
         """Call a method of the API, and return what ``read`` makes of its answer."""
-        result, _ = self._call_with_unsure(what, method, body, read, writes=writes, repeatable=True)
+        result, _ = self._call_with_retries(what, method, body, read, writes=writes, repeatable=True)
         return result
 
-    def _call_with_unsure(
+    def _call_with_retries(
         self, what: str, method: str, body: Json, read: Callable[[Json], _T], *, writes: bool, repeatable: bool
     ) -> tuple[_T, bool]:
         """Like :meth:`_call`, but also return whether an earlier try may have been applied."""
@@ -236,7 +236,7 @@ class Gateway(Unpicklable):
         # A login is slow, so the call's time starts again after each wait for it, but only up to this limit.
         latest_deadline = monotonic() + max(_LOGIN_TIMEOUTS * self.cluster.timeout, self._login_wait)
         failures: dict[int, Broken] = {}
-        unsure = False
+        maybe_applied = False
         backoff = Backoff(_FIRST_PAUSE, _LONGEST_PAUSE)
         while True:
             self._pool.check_open()
@@ -245,14 +245,14 @@ class Gateway(Unpicklable):
                 if self._login.is_needed(self.cluster):
                     self._wait_for_login(member, self._end_of_share(deadline))
                     deadline = min(latest_deadline, monotonic() + self.cluster.timeout)
-                return attempt(member, self._end_of_share(deadline)), unsure
+                return attempt(member, self._end_of_share(deadline)), maybe_applied
             except Broken as broken:
                 failures[member] = broken
                 if isinstance(broken, LoginPending):  # the member has not answered the login yet
                     deadline = min(latest_deadline, monotonic() + self.cluster.timeout)
                 if writes and broken.sent:
-                    unsure = True
-                if unsure:
+                    maybe_applied = True
+                if maybe_applied:
                     # Only this call can find out whether its write was applied. So if the caller is a torch store,
                     # keep trying for all the time that the store has.
                     deadline = max(deadline, self.patience.end)
@@ -263,13 +263,15 @@ class Gateway(Unpicklable):
                 self._pool.switch_away_from(member, broken)
 
                 hopeless = have_all_failed and all(failure.permanent for failure in failures.values())
-                might_apply_twice = unsure and not repeatable
+                might_apply_twice = maybe_applied and not repeatable
                 may_retry = not (hopeless or might_apply_twice)
                 if not may_retry or monotonic() + pause >= deadline:
-                    raise self._failure_error(what, failures, unsure=unsure, hopeless=hopeless) from broken
+                    raise self._failure_error(
+                        what, failures, maybe_applied=maybe_applied, hopeless=hopeless
+                    ) from broken
                 self.pause(pause)
             except Refusal as refusal:
-                if unsure:  # the refusal may be the effect of our own earlier try
+                if maybe_applied:  # the refusal may be the effect of our own earlier try
                     raise _RepeatedRefusal(refusal) from refusal
                 raise self._add_context(what, refusal) from refusal
 
@@ -277,7 +279,9 @@ class Gateway(Unpicklable):
         """Return when a try that begins now must end, so that the other members get their turn."""
         return min(deadline, monotonic() + self.cluster.share)
 
-    def _failure_error(self, what: str, failures: Mapping[int, Broken], *, unsure: bool, hopeless: bool) -> EtcdError:
+    def _failure_error(
+        self, what: str, failures: Mapping[int, Broken], *, maybe_applied: bool, hopeless: bool
+    ) -> EtcdError:
         """Return the error of a call that gives up. It names the members only if their reasons differ."""
         reasons = {broken.reason for broken in failures.values()}
         if len(reasons) == 1:
@@ -288,9 +292,9 @@ class Gateway(Unpicklable):
                 for member, broken in sorted(failures.items())
             )
 
-        advice = _advice_after(failures.values(), unsure=unsure, hopeless=hopeless)
+        advice = _advice_after(failures.values(), maybe_applied=maybe_applied, hopeless=hopeless)
         return EtcdError(
-            f"Could not {what} at etcd {self.cluster}: {why}.{advice}", maybe_applied=unsure, permanent=hopeless
+            f"Could not {what} at etcd {self.cluster}: {why}.{advice}", maybe_applied=maybe_applied, permanent=hopeless
         )
 
     def _add_context(self, what: str, refusal: Refusal) -> Refusal:
@@ -394,7 +398,7 @@ class Gateway(Unpicklable):
         except Broken as broken:
             if broken.is_busy:  # a timeout, or etcd says that it is overloaded
                 return math.inf
-            # Only this read was sent. The call that waits for it was not, and must not become unsure.
+            # Only this read was sent. The call that waits for it was not, and must not count as possibly applied.
             raise Broken(broken.reason, sent=False, is_from_etcd=broken.is_from_etcd) from broken
         return monotonic() - began
 
@@ -485,11 +489,11 @@ class _RepeatedRefusal(EtcdError):
         self.refusal = refusal
 
 
-def _advice_after(failures: Collection[Broken], *, unsure: bool, hopeless: bool) -> str:
+def _advice_after(failures: Collection[Broken], *, maybe_applied: bool, hopeless: bool) -> str:
     """Return the sentences that end the error of a call, with a blank before them."""
     if hopeless or any(broken.has_advice for broken in failures):
         return ""  # the reasons say what to do
-    if unsure:
+    if maybe_applied:
         return " The write may have been applied: read again before you retry."
     if any(broken.is_from_etcd or broken.sent for broken in failures):  # the network works
         return " Nothing was changed. Check that the cluster has a quorum and is not overloaded."

@@ -68,7 +68,7 @@ class Refusal(EtcdError):
     @property
     def is_busy(self) -> bool:
         """The member may be overloaded: it has refused the call for that, or has not finished it."""
-        return self.remedy is Remedy.NEXT_MEMBER_UNSURE or "too many requests" in self.said
+        return self.remedy is Remedy.NEXT_MEMBER_MAYBE_APPLIED or "too many requests" in self.said
 
     @property
     def is_too_large(self) -> bool:
@@ -93,7 +93,7 @@ class Refusal(EtcdError):
     @property
     def is_temporary(self) -> bool:
         """A retry may succeed, on this member or another."""
-        return self.remedy in (Remedy.NEXT_MEMBER, Remedy.NEXT_MEMBER_UNSURE)
+        return self.remedy in (Remedy.NEXT_MEMBER, Remedy.NEXT_MEMBER_MAYBE_APPLIED)
 
 
 class Broken(Exception):

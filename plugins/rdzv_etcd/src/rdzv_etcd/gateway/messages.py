@@ -209,7 +209,7 @@ class TxnReply:
     """One per step: the result of a range or an inner transaction, or the number of deleted keys."""
     revision: int = 0
     """The store's revision afterwards; only for the outermost transaction."""
-    unsure: bool = False
+    maybe_applied: bool = False
     """It was retried, and an earlier try may have been applied."""
 
     def range(self, step: int) -> RangeReply:

@@ -15,7 +15,7 @@ class Remedy(Enum):
 
     NEXT_MEMBER = auto()
     """Nothing was written. Retry, on the next member."""
-    NEXT_MEMBER_UNSURE = auto()
+    NEXT_MEMBER_MAYBE_APPLIED = auto()
     """The same, but a write may have been applied."""
     LOG_IN = auto()
     """Log in again, and retry."""
@@ -48,9 +48,9 @@ REFUSALS = (
     Known("proposal dropped", "3.4", Remedy.NEXT_MEMBER),
     Known("not supported for learner", "3.4", Remedy.NEXT_MEMBER, "it is a learner. Name the members that vote"),
     Known("corrupt cluster", "3.3", Remedy.NEXT_MEMBER, "its data is damaged. See 'etcdctl alarm list'"),
-    Known("leader changed", "3.3", Remedy.NEXT_MEMBER_UNSURE),
-    Known("request timed out", "3.3", Remedy.NEXT_MEMBER_UNSURE),
-    Known("server stopped", "3.3", Remedy.NEXT_MEMBER_UNSURE),
+    Known("leader changed", "3.3", Remedy.NEXT_MEMBER_MAYBE_APPLIED),
+    Known("request timed out", "3.3", Remedy.NEXT_MEMBER_MAYBE_APPLIED),
+    Known("server stopped", "3.3", Remedy.NEXT_MEMBER_MAYBE_APPLIED),
     # users
     Known("invalid auth token", "3.3", Remedy.LOG_IN),
     Known("revision in header is old", "3.3", Remedy.LOG_IN),
@@ -133,4 +133,4 @@ def remedy_by_code(code: int) -> Remedy:
         return Remedy.LOG_IN
     if code == _PERMISSION_DENIED:
         return Remedy.REPAIR
-    return Remedy.NEXT_MEMBER if code in _REJECTED else Remedy.NEXT_MEMBER_UNSURE
+    return Remedy.NEXT_MEMBER if code in _REJECTED else Remedy.NEXT_MEMBER_MAYBE_APPLIED

@@ -101,7 +101,7 @@ class Access:
             RendezvousConnectionError: No member answered in time, or etcd denied access.
         """
         deadline = monotonic() + self.timeout
-        unsure = False
+        maybe_applied = False
         backoff = Backoff(_FIRST_PAUSE, _LONGEST_PAUSE)
         failed: set[int] = set()
         while True:
@@ -117,13 +117,13 @@ class Access:
                 broken = as_broken(error, tls=self._clients[member].protocol == "https")
                 if broken is None:  # the member has not failed: this is etcd's answer about a key, or a bug
                     if is_refusal(error):
-                        raise Refused(unsure=unsure) from error
+                        raise Refused(maybe_applied=maybe_applied) from error
                     raise
 
                 if writes and broken.sent:
-                    unsure = True
+                    maybe_applied = True
                 # If the password or a certificate was renewed since this try began, the same member may accept it now.
-                has_new_credentials = not unsure and self._reload_files(files_version)
+                has_new_credentials = not maybe_applied and self._reload_files(files_version)
                 if has_new_credentials and monotonic() < deadline:
                     continue
 
@@ -134,10 +134,10 @@ class Access:
                 self._member = (member + 1) % len(self._clients)
 
                 hopeless = have_all_failed and broken.permanent
-                might_apply_twice = unsure and not repeatable
+                might_apply_twice = maybe_applied and not repeatable
                 may_retry = not (hopeless or might_apply_twice)
                 if not may_retry or monotonic() + pause >= deadline:
-                    raise self._failure_error(what, broken, unsure=unsure) from error
+                    raise self._failure_error(what, broken, maybe_applied=maybe_applied) from error
                 sleep(pause)
             finally:
                 # A node's threads may make a last call after close(). An EtcdStore with the same clients would keep
@@ -208,11 +208,11 @@ class Access:
         """Delete a key or a directory."""
         self.call(what, lambda client: client.delete(key, **condition), writes=True)
 
-    def _failure_error(self, what: str, broken: Broken, *, unsure: bool) -> RendezvousConnectionError:
-        advice = " The write may have been applied: read again before you retry." if unsure else ""
+    def _failure_error(self, what: str, broken: Broken, *, maybe_applied: bool) -> RendezvousConnectionError:
+        advice = " The write may have been applied: read again before you retry." if maybe_applied else ""
         return RendezvousConnectionError(
             f"Could not {what} at etcd {self.where}: {broken.reason}.{advice}",
-            maybe_applied=unsure,
+            maybe_applied=maybe_applied,
             permanent=broken.permanent,
             backend="etcd-v2",
         )

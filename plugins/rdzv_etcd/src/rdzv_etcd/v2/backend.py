@@ -149,7 +149,7 @@ class EtcdRendezvousBackend(CoordinationBackend, Unpicklable):
             current_state, current_token = current
             if current_token == word:  # our first try was applied and its answer lost, so only the retry was refused
                 return current_state, current_token, True
-        if refused.unsure:  # the answer to an earlier try was lost
+        if refused.maybe_applied:  # the answer to an earlier try was lost
             raise RendezvousConnectionError(
                 f"etcd did not answer a write to the register of run {self._run_id!r}, and now the register holds "
                 "another write or none. Ours may have been applied before that: read again before you retry.",

@@ -83,10 +83,10 @@ class V2Keyspace:
             if current is not None and current.value == text:
                 return True  # our first try was applied and its answer lost, so only the retry was refused
 
-            # "Unsure" means that the answer to an earlier try was lost. If the key has changed too, that try may have
-            # been applied before another client's write.
+            # With ``maybe_applied``, the answer to an earlier try was lost. If the key has changed too, that try may
+            # have been applied before another client's write.
             has_changed = current is None or current.modifiedIndex != version
-            if refused.unsure and has_changed:
+            if refused.maybe_applied and has_changed:
                 raise Overtaken from refused
             return False
         return True
@@ -96,7 +96,7 @@ class V2Keyspace:
         try:
             self._access.delete("delete a key", self._key(key))
         except Refused as refused:
-            return refused.unsure  # a try whose answer was lost may have deleted it
+            return refused.maybe_applied  # a try whose answer was lost may have deleted it
         return True
 
     def names(self) -> list[str]:

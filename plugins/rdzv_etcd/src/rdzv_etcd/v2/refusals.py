@@ -23,12 +23,12 @@ class Refused(Exception):
     """etcd refused the call: the key is missing, exists already, or has another value.
 
     Attributes:
-        unsure: Whether an earlier try of the call may have been applied.
+        maybe_applied: Whether an earlier try of the call may have been applied.
     """
 
-    def __init__(self, *, unsure: bool) -> None:
+    def __init__(self, *, maybe_applied: bool) -> None:
         super().__init__()
-        self.unsure = unsure
+        self.maybe_applied = maybe_applied
 
 
 def is_refusal(error: Exception) -> bool:
@@ -87,7 +87,7 @@ def _broken_by_answer(error: Exception) -> Broken | None:
 
     # Unless the table of etcd's refusals says that nothing was written, assume that a write may have been applied.
     known = look_up(message)
-    may_be_applied = known is None or known.remedy is Remedy.NEXT_MEMBER_UNSURE
+    may_be_applied = known is None or known.remedy is Remedy.NEXT_MEMBER_MAYBE_APPLIED
     return Broken(f"etcd says: {message}", sent=may_be_applied)
 
 
