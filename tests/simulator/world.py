@@ -29,7 +29,7 @@ from tests.simulator.journal import Broken
 from tests.simulator.network import Network
 from tests.simulator.next_job import SecondJob
 from tests.simulator.node import Node, PeerNetwork
-from tests.simulator.plan import MAX_FAILURES, MAX_FUTILE, Fault, Pause, Plan, Rollback
+from tests.simulator.plan import MAX_FAILURES, MAX_WITHOUT_PROGRESS, Fault, Pause, Plan, Rollback
 from tests.simulator.transcript import Transcript
 from tests.simulator.workers import Crew, Workload
 
@@ -473,7 +473,7 @@ class World:
                 placement=plan.placement,
                 restart_on_node_loss=plan.restart_on_node_loss,
                 max_node_failures=MAX_FAILURES * plan.drain_bad_nodes,
-                max_futile_rounds=MAX_FUTILE * plan.drain_bad_nodes,
+                max_rounds_without_progress=MAX_WITHOUT_PROGRESS * plan.drain_bad_nodes,
             ),
             bootstrap_timeout=plan.bootstrap_timeout,
             scale_up_delay=plan.scale_up_delay,

@@ -9,7 +9,7 @@ import sys
 from argparse import ArgumentParser, ArgumentTypeError, Namespace
 from collections.abc import Sequence
 
-from rdzv_command.namesakes import find_successors, look_with_namesakes
+from rdzv_command.namesakes import find_live_namesakes, look_with_namesakes
 from rdzv_command.parser import Action, add_store_arguments
 from rdzv_command.screen import echo, print_lines
 from rdzv_core.backend import CoordinationBackend
@@ -255,8 +255,8 @@ def _look_before_change(args: Namespace, backend: CoordinationBackend) -> Overvi
     command changes neither.
     """
     overview, namesakes = look_with_namesakes(backend)
-    if successors := find_successors(args, overview, namesakes):
-        names = " and ".join(f"'{visible(run)}'" for run in successors)
+    if live_namesakes := find_live_namesakes(args, overview, namesakes):
+        names = " and ".join(f"'{visible(run)}'" for run in live_namesakes)
         raise ValueError(
             f"Nothing was changed: run '{echo(args.run)}' is lost, but a job with this id runs as {names}. "
             "To change that job, give its full id."

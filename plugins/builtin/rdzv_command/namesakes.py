@@ -31,7 +31,7 @@ def name_namesakes(namesakes: Iterable[str]) -> str:
     return f"Other jobs with this id are these runs: {visible(', '.join(sorted(namesakes)))}."
 
 
-def find_successors(args: Namespace, overview: Overview, namesakes: Iterable[str]) -> dict[str, Overview]:
+def find_live_namesakes(args: Namespace, overview: Overview, namesakes: Iterable[str]) -> dict[str, Overview]:
     """If the run is lost, return its namesakes that have live nodes, by their full id.
 
     A killed job looks suspended, so it keeps its id. Its next submission then becomes such a namesake.
@@ -39,13 +39,13 @@ def find_successors(args: Namespace, overview: Overview, namesakes: Iterable[str
     if overview.state != "lost":
         return {}
 
-    successors = {}
+    live_namesakes = {}
     for run in namesakes:
         with open_run(args.endpoint, run, args.backend) as handler:
             namesake = look(handler.backend)
         if namesake.alive:
-            successors[run] = namesake
-    return successors
+            live_namesakes[run] = namesake
+    return live_namesakes
 
 
 def if_readable(history: Callable[[], tuple[bytes, ...]]) -> tuple[bytes, ...]:

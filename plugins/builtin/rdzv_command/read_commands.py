@@ -1,7 +1,4 @@
-"""The commands that read runs.
-
-If a run is lost, a namesake with live nodes is its *successor*.
-"""
+"""The commands that read runs."""
 
 from __future__ import annotations
 
@@ -14,7 +11,7 @@ from dataclasses import asdict, replace
 from functools import cache
 from typing import Any
 
-from rdzv_command.namesakes import find_successors, if_readable, look_with_namesakes, name_namesakes
+from rdzv_command.namesakes import find_live_namesakes, if_readable, look_with_namesakes, name_namesakes
 from rdzv_command.parser import Action, add_store_arguments
 from rdzv_command.run_list import list_for_pipe, list_for_terminal
 from rdzv_command.screen import account_lines, echo, print_json, print_lines, screen
@@ -151,14 +148,14 @@ def _show(args: Namespace) -> int:
 
 
 def _look_at_meant_run(args: Namespace, backend: CoordinationBackend) -> tuple[str, Overview]:
-    """Return id and state of the given run. If that is lost and has one successor, return those of the successor."""
+    """Return id and state of the given run. If that is lost and has one live namesake, return those of that one."""
     overview, namesakes = look_with_namesakes(backend)
-    successors = find_successors(args, overview, namesakes)
-    if len(successors) != 1:
+    live_namesakes = find_live_namesakes(args, overview, namesakes)
+    if len(live_namesakes) != 1:
         return args.run, overview
 
-    run, successor = successors.popitem()
-    return run, replace(successor, sentence=f"{successor.sentence} It is shown because run '{echo(args.run)}' is lost.")
+    run, namesake = live_namesakes.popitem()
+    return run, replace(namesake, sentence=f"{namesake.sentence} It is shown because run '{echo(args.run)}' is lost.")
 
 
 def _describe_listing_error(store: CoordinationBackend) -> str:

@@ -19,7 +19,7 @@ from rdzv_engine.node.leader_events import LeaderEvents
 from rdzv_engine.node.reporter import Reporter
 from rdzv_engine.node.settings import SessionSettings
 
-POLICY = Policy(placement="domain", max_node_failures=1, max_futile_rounds=9, drain_stragglers=True)
+POLICY = Policy(placement="domain", max_node_failures=1, max_rounds_without_progress=9, drain_stragglers=True)
 FRESH = WriteStamp(life="life", round_id="second", write_id="write", by="leader", at="")
 NOTICE = Notice(seconds=30, reason="SIGTERM")
 

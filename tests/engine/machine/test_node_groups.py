@@ -18,7 +18,7 @@ PLACES = {
     "back_at_barrier": "returned",
     "newcomers": "newcomer",
     "overstayers": "overstayer",
-    "done_for_good": "retired",
+    "done_without_rejoin": "retired",
 }
 
 

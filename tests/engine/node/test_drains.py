@@ -23,7 +23,7 @@ def test_a_bug_costs_one_host_at_most_and_ends_the_job(ranks, drained):
 
 @pytest.mark.parametrize("rank", [0, -1])
 def test_a_job_that_progresses_in_spite_of_its_bug_goes_on_beyond_the_window(rank):
-    run = FailingRun("abcd", "max_node_failures=3 max_futile_rounds=5 failure_window=12")
+    run = FailingRun("abcd", "max_node_failures=3 max_rounds_without_progress=5 failure_window=12")
     for step in range(20):
         run.end_round([run.members[rank]], step)
     assert len(run.members) == 3

@@ -12,7 +12,16 @@ from rdzv_core.events import Event, HostDrained, NodeFailed, NoticeReceived, Rou
 from tests.simulator.checks.base import Invariant
 from tests.simulator.checks.ground_truth import SLACK
 from tests.simulator.journal import Broken
-from tests.simulator.plan import MAX_FAILURES, MAX_FUTILE, STALL_TIMEOUT, BadHost, Bug, FailChecks, Fault, HangWorkers
+from tests.simulator.plan import (
+    MAX_FAILURES,
+    MAX_WITHOUT_PROGRESS,
+    STALL_TIMEOUT,
+    BadHost,
+    Bug,
+    FailChecks,
+    Fault,
+    HangWorkers,
+)
 from tests.simulator.workers import Crew
 
 if TYPE_CHECKING:
@@ -92,7 +101,7 @@ class FairFailures(Invariant):
     def check_drain_is_not_late(self, host: str) -> None:
         if not self.plan.drain_bad_nodes or self.plan.again_after is not None:
             return
-        most = MAX_FAILURES if self.plan.min_nodes < self._early_nodes else MAX_FUTILE
+        most = MAX_FAILURES if self.plan.min_nodes < self._early_nodes else MAX_WITHOUT_PROGRESS
         if self._failures > most:
             raise Broken(self.name, f"{host} has ended {self._failures} rounds, and the job goes on with it")
 

@@ -1,6 +1,6 @@
 """Checks what a launcher assumes about the installed torch, and about the system.
 
-An *assumption* is one private part of torch that the launcher uses. If it has changed, some options cannot work.
+If a private part of torch that the launcher uses has changed, some options cannot work.
 """
 
 from __future__ import annotations

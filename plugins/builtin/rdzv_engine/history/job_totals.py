@@ -207,7 +207,7 @@ class Notes(Struct, kw_only=True, omit_defaults=True):
     @property
     def faults(self) -> list[tuple[Cause, str]]:
         """Each fault with its host, which is empty if unknown. The first one counts as the cause of the restart."""
-        # The unnamed leaver counts only if no leaver is named. Otherwise it is likely one of the named ones.
+        # A leaving member without a name counts only if none is named. Otherwise it is likely one of the named ones.
         leavers = [host for node_id, host in self.leavers.items() if node_id]
         if not leavers:
             leavers = list(self.leavers.values())

@@ -1,7 +1,7 @@
 """Which member writes the signs of life of a job, and when.
 
 A killed job cannot say when it ended. So one member, the *witness*, keeps writing a ``JobStopped`` into the history in
-advance. That entry is a *sign of life*, and the last one tells when the job has stopped.
+advance. The last such sign of life tells when the job has stopped.
 """
 
 from __future__ import annotations

@@ -168,7 +168,7 @@ def _are_most_unfit(view: View) -> bool:
 
 def _majority_of_members(view: View) -> int:
     """How many make a majority of the members that may join the next round. A single member never does."""
-    members = [record for record in view.live_members if not record.is_done_for_good]
+    members = [record for record in view.live_members if not record.is_done_without_rejoin]
     return max(2, len(members) // 2 + 1)
 
 
@@ -212,8 +212,8 @@ def next_ledger(register: Register, view: View, cause: Cause | None, policy: Pol
     earlier = [replace(failure, reason=abridged(failure.reason, KEPT_TEXT)) for failure in ledger.failures]
     failures = (*earlier, Failure(name=blamed, reason=abridged(cause.reason, LATEST_TEXT)))
 
-    is_futile = not _has_progressed(register, view, policy)
-    is_futile_hang = is_futile and register.restart_kind is Restart.STALL
+    made_no_progress = not _has_progressed(register, view, policy)
+    hung_without_progress = made_no_progress and register.restart_kind is Restart.STALL
     have_workers_failed = allowed_restarts(view) > 0
 
     # cause_of_end() returns a symptom without a node only if the failure has come back after a drain. Keep that drain
@@ -226,8 +226,8 @@ def next_ledger(register: Register, view: View, cause: Cause | None, policy: Pol
     return replace(
         ledger,
         failures=failures[-KEPT_FAILURES:],
-        futile=ledger.futile + 1 if is_futile else ledger.futile,
-        hangs=ledger.hangs + 1 if is_futile_hang else 0,
+        futile=ledger.futile + 1 if made_no_progress else ledger.futile,
+        hangs=ledger.hangs + 1 if hung_without_progress else 0,
         streak=ledger.streak + 1 if have_workers_failed else ledger.streak,
         suspect=blamed or ledger.suspect,
         drain=drain,

@@ -1,7 +1,7 @@
-"""What a leader does when the store has lost data: it *holds*, that is, it decides nothing for a while (rule 13).
+"""What a leader does when the store has lost data: it holds its decisions back for a while (rule 13).
 
 The list of a round's members is stored apart from the register. If a node must write its record again during a round,
-it adds a claim. With a *roll call*, the leader asks all members to do that.
+it adds a claim. So the leader asks all members to do that.
 """
 
 from __future__ import annotations
@@ -49,16 +49,16 @@ def hold_after_data_loss(
     The wait is limited, because perhaps no node knows what was lost. ``cause`` comes from :func:`find_data_loss`.
     """
     why = f"holding: {cause}"
-    roll_call = _start_roll_call(view, stamp)
+    claim_request = _ask_for_claims(view, stamp)
 
-    # Each loss starts one hold. A new roll call starts one too, even for the same cause: the store may have lost the
-    # previous roll call, and the members need time to answer this one.
+    # Each loss starts one hold. A new request for claims starts one too, even for the same cause: the store may have
+    # lost the previous request, and the members need time to answer this one.
     is_new_loss = timers.hold is None or timers.hold.cause != cause
-    if is_new_loss or roll_call is not None:
+    if is_new_loss or claim_request is not None:
         # The awaited nodes may belong to a job with another keep-alive interval.
         awaited_rules = view.seen_job or rules
         hold = Hold(cause=cause, until=now + HOLD_INTERVALS * awaited_rules.interval)
-        return Decision(register=roll_call, wake_at=hold.until, timers=replace(timers, hold=hold), why=why)
+        return Decision(register=claim_request, wake_at=hold.until, timers=replace(timers, hold=hold), why=why)
 
     assert timers.hold is not None  # or the loss would be new
     if now < timers.hold.until:
@@ -66,8 +66,8 @@ def hold_after_data_loss(
     return None
 
 
-def _start_roll_call(view: View, stamp: WriteStamp) -> Register | None:
-    """Return the register with a roll call if the list of members is lost; None if it is not, or one has begun."""
+def _ask_for_claims(view: View, stamp: WriteStamp) -> Register | None:
+    """Return the register that asks for claims if the list of members is lost; None if it is not, or already asks."""
     register = view.register
     if register is None or not register.round_id:
         return None

@@ -1,7 +1,7 @@
 """When a leader acts on what the members report (rules 17, 19 and 21). :mod:`~rdzv_engine.machine.verdicts` says how.
 
-An *intervention* is a change to the register during a round: for a hang, a slow host, failed health checks, or the time
-that workers get to save.
+The leader changes the register during a round for a hang, a slow host, failed health checks, or the time that workers
+get to save.
 """
 
 from __future__ import annotations

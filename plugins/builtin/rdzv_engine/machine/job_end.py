@@ -91,7 +91,7 @@ def _ranks_to_list(view: View, groups: NodeGroups) -> set[int]:
     if not all_have_ability(view.records, Ability.ACCEPTS_NEW_FIELDS):  # an older node could not read the list
         return set()
 
-    still_here = (record.node_id for record in (*groups.in_round, *groups.done_for_good) if record.done)
+    still_here = (record.node_id for record in (*groups.in_round, *groups.done_without_rejoin) if record.done)
     finished = view.finished_and_left.union(still_here)
 
     rank_by_id = view.members or {}  # no rank is known if the store has lost the list of members

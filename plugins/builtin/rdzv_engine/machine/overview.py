@@ -275,7 +275,7 @@ def _describe_live_run(view: View) -> Overview:
         return _with_counts(Overview(state="waiting", sentence=sentence, remark=sentence, nodes=nodes), view, rules)
     nodes = _with_troubles(nodes, view, register)
 
-    # During a notice the round goes on, even if members have dropped out.
+    # During a notice the round goes on, even if members have failed or gone.
     is_intact = not register.must_restart and not groups.has_dropouts
     if is_intact or has_time_to_save(view, groups):
         return _with_counts(_describe_running_round(view, register, groups, nodes), view, register.rules)

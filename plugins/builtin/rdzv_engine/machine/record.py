@@ -108,7 +108,7 @@ class Record:
         return command if re.fullmatch(r"[0-9a-f]{8}", command) else ""
 
     @property
-    def is_done_for_good(self) -> bool:
+    def is_done_without_rejoin(self) -> bool:
         """It is done, and joins no other round. Older launchers and programs without a launcher behave so."""
         return self.done and not self.report.rejoins
 

@@ -58,7 +58,7 @@ class Policy:
     max_node_failures: int = 0
     """Failures within ``failure_window`` seconds after which a host is drained; 0 for never."""
     failure_window: float = 3600.0
-    max_futile_rounds: int = 0
+    max_rounds_without_progress: int = 0
     """Failed rounds without progress after which the run is closed; 0 for never."""
     outlasts_outages: bool = False
     """That limit waits until a fault has lasted for two minutes."""

@@ -319,7 +319,7 @@ def account_for_last_round(register: Register, view: View, candidates: Sequence[
     cause = cause_of_end(view, policy) or cause_of_loss(view)
     ledger = next_ledger(register, view, cause, policy)
 
-    has_limits = policy.max_node_failures or policy.max_futile_rounds or policy.max_hung_rounds
+    has_limits = policy.max_node_failures or policy.max_rounds_without_progress or policy.max_hung_rounds
     if not has_limits:  # no failure can cost a host or end the job, so only the pauses need a count
         return _with_streak_only(register, ledger)
     if ledger == Ledger():  # there is nothing to remember, so the register gets no ledger
@@ -355,7 +355,7 @@ def _must_give_up(ledger: Ledger, policy: Policy) -> bool:
     if has_hung_too_often:
         return True
 
-    is_at_limit = 0 < policy.max_futile_rounds <= ledger.futile
+    is_at_limit = 0 < policy.max_rounds_without_progress <= ledger.futile
     if not is_at_limit:
         return False
 
@@ -367,11 +367,11 @@ def _must_give_up(ledger: Ledger, policy: Policy) -> bool:
         return True
 
     # Rounds that end in a loss or a hang get no pauses. They must reach the limit by themselves, so that they do not
-    # cut a streak short. The ages in the ledger show whether the first futile round is long enough ago.
+    # cut a streak short. The ages in the ledger show whether the first round without progress is long enough ago.
     rounds_without_pause = ledger.futile - ledger.streak
     recent_failures = [failure for failure in ledger.failures if failure.age < OUTAGE]
     has_outlasted_outage = ledger.futile > len(recent_failures)
-    return rounds_without_pause >= policy.max_futile_rounds and has_outlasted_outage
+    return rounds_without_pause >= policy.max_rounds_without_progress and has_outlasted_outage
 
 
 def _drain_cause(
@@ -412,7 +412,7 @@ def _drain_cause(
 
     # A second bad host may need as many failures as this one before it is found. Lower the counts of rounds without
     # progress, so that the job is not given up before that.
-    limit = policy.max_futile_rounds or policy.max_hung_rounds
+    limit = policy.max_rounds_without_progress or policy.max_hung_rounds
     most_counted = max(0, limit - own_failures)
     ledger = replace(
         ledger,

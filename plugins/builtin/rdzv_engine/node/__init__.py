@@ -2,7 +2,6 @@
 
 The shared words are in ``docs/internals/glossary.md``. This package adds:
 
-* The *driver* runs the session, and carries out its orders.
 * The *stage* says where this node is: idle, waiting for a round, or in one. The *follower* moves it on.
 * The *replica* is this node's copy of the register.
 """

@@ -1,4 +1,4 @@
-"""The time, as the engine gets it from its driver."""
+"""The time, as the engine gets it from its runner."""
 
 from __future__ import annotations
 

@@ -1,7 +1,7 @@
 """The events that only the leader reports: what it has decided, and what it finds odd.
 
-* A *fault* is what ends a round early: a member is lost, its workers fail or hang, or it must leave.
-* A *delay* is a time in which ranks wait or the job does not move, but which is no reason for a restart.
+* A round ends early if a member is lost, its workers fail or hang, or it must leave.
+* A round is only delayed if ranks wait or the job does not move, without a reason for a restart.
 """
 
 from __future__ import annotations

@@ -1,7 +1,6 @@
 """What users wait for, besides a round: to close the run, and to know whether it is closed.
 
-A close *by hand* is one by ``set_closed()``. A close with ``only_own`` comes from ``shutdown()``, and applies only to
-the round that this node is in.
+A close with ``only_own`` comes from ``shutdown()``, and applies only to the round that this node is in.
 """
 
 from __future__ import annotations
@@ -84,7 +83,7 @@ class Requests:
                 resolve(close.promise, False)
                 return
 
-            # Any end satisfies shutdown(). A close by hand replaces another end, because only it keeps new nodes out.
+            # Any end satisfies shutdown(). set_closed() replaces another end, because only it keeps new nodes out.
             closed = register.closed if register is not None else None
             if closed is not None and (close.only_own or closed.by_hand):
                 yield from self._follower.react()  # so that this node emits the end before the caller goes on

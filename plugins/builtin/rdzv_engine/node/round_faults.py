@@ -1,7 +1,4 @@
-"""What one leader sees of the end of one round: each fault once, and how long the next round took to form.
-
-A *leaver* is a member that has given notice, or one that is drained.
-"""
+"""What one leader sees of the end of one round: each fault once, and how long the next round took to form."""
 
 from __future__ import annotations
 
@@ -28,10 +25,10 @@ class RoundFaults:
 
         self._reported: set[str] = set()
         """The ids of the members that were reported as lost, or as leaving."""
-        self._leavers: dict[str, str] = {}
-        """By id, why each leaver leaves."""
+        self._leaving_members: dict[str, str] = {}
+        """By id, why each member leaves that has given notice or is drained."""
         self._drained_by_hand: set[str] = set()
-        """The ids of the leavers that a person has drained."""
+        """The ids of the members that a person has drained."""
         self._has_reported_notice = False
         self._crash: tuple[str, str] | None = None
         """Host and reason of a failure of workers. It is kept because their node may be lost before the round ends."""
@@ -58,12 +55,12 @@ class RoundFaults:
             self._note_drained(register, register.notice.reason, view)
             # All nodes may give notice, one after the other. Report the first at once, and the rest at the restart.
             if register.must_restart or not self._has_reported_notice:
-                self._emit_leavers(view)
+                self._emit_leaving_members(view)
 
     def _skip_earlier_losses(self, register: Register, view: View) -> None:
         """Mark the members that are gone as reported, if an earlier leader has dealt with them."""
         are_all_counted = register.lost >= len(view.gone)  # that leader has written their loss
-        has_notice_ended = register.notice is not None and register.must_restart  # they may be leavers, and not lost
+        has_notice_ended = register.notice is not None and register.must_restart  # they may be leaving, and not lost
         if are_all_counted or has_notice_ended:
             self._reported.update(view.gone)
 
@@ -83,7 +80,7 @@ class RoundFaults:
         for record in reporting:
             notice = record.report.notice
             if notice is not None:
-                self._leavers[record.node_id] = f"{record.addr} leaves: {notice.reason}"
+                self._leaving_members[record.node_id] = f"{record.addr} leaves: {notice.reason}"
 
     def wrote(self, before: Register, register: Register, view: View, now: float) -> None:
         """This leader has replaced ``before`` with ``register``. Both name this round."""
@@ -98,7 +95,7 @@ class RoundFaults:
         # New nodes restart a healthy round at once, or after a notice. If no member leaves, a notice must be for them.
         restarts_for_new_nodes = register.planned and register.restart_kind is Restart.ADMISSION
         is_new_notice = register.notice is not None and before.notice is None
-        gives_notice_for_new_nodes = is_new_notice and not self._leavers
+        gives_notice_for_new_nodes = is_new_notice and not self._leaving_members
         if restarts_for_new_nodes or gives_notice_for_new_nodes:
             non_members = len(view.records) - len(view.live_members)
             self._emit(NodesWaiting, round=self.number, waiting=non_members)
@@ -154,19 +151,19 @@ class RoundFaults:
             exclusion = register.drain_reason(record.node_id, record.addr)
             if exclusion is None:
                 continue
-            self._leavers[record.node_id] = reason
+            self._leaving_members[record.node_id] = reason
             if exclusion.kind is DrainKind.REQUEST:
                 self._drained_by_hand.add(record.node_id)
 
-    def _emit_leavers(self, view: View) -> None:
-        new = [node_id for node_id in self._leavers if node_id not in self._reported]
+    def _emit_leaving_members(self, view: View) -> None:
+        new = [node_id for node_id in self._leaving_members if node_id not in self._reported]
         by_hand = [node_id for node_id in new if node_id in self._drained_by_hand]
         others = [node_id for node_id in new if node_id not in self._drained_by_hand]
         self._emit_notice(others, view, by_hand=False)
         self._emit_notice(by_hand, view, by_hand=True)
 
     def _emit_notice(self, node_ids: list[str], view: View, *, by_hand: bool) -> None:
-        """Report these leavers in one event, with the reason of the first."""
+        """Report these leaving members in one event, with the reason of the first."""
         if not node_ids:
             return
         self._reported.update(node_ids)
@@ -174,15 +171,15 @@ class RoundFaults:
         self._emit(
             NoticeGiven,
             round=self.number,
-            reason=self._leavers[node_ids[0]],
+            reason=self._leaving_members[node_ids[0]],
             node_ids=tuple(node_ids),
             hosts=view.hosts_of(node_ids),
             by_hand=by_hand,
         )
 
     def _emit_lost(self, register: Register, view: View, gone: tuple[str, ...], unnamed: int = 0) -> None:
-        """Report the members that are gone, each once. Leavers are not lost. Without ids, report ``unnamed`` many."""
-        self._emit_leavers(view)
+        """Report each member once that has gone without a notice or a drain. Without ids, report ``unnamed`` many."""
+        self._emit_leaving_members(view)
 
         new = [node_id for node_id in gone if node_id not in self._reported]
         lost = tuple(node_id for node_id in new if not register.drain_reason(node_id, view.hosts.get(node_id, "")))

@@ -3,8 +3,7 @@
 Several nodes write a history, so its events may come late or twice. A sign of life counts as the job's stop only if it
 turns out that no node was left after it.
 
-A round has two events: the leader's *decision* to form it (``RoundDecided``), and its *completion*, which rank 0 writes
-when it has joined (``RoundCompleted``).
+A round has two events. The leader writes ``RoundDecided``, and rank 0 writes ``RoundCompleted`` when it has joined.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
 """The engine's I/O: everything that waits, or that uses a clock, a thread, a socket or a store.
 
-The shared words are in ``docs/internals/glossary.md``. *Peers* are direct connections between the launchers of a round.
+The shared words are in ``docs/internals/glossary.md``.
 """
 
 from rdzv_core.errors import refuse_windows

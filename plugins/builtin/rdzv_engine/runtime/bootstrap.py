@@ -1,6 +1,6 @@
 """How the members of a round reach rank 0's store.
 
-Rank 0 opens a *new* TCPStore on another port for every round, also when it stays rank 0: restarted workers that met
+Rank 0 opens a new TCPStore on another port for every round, also when it stays rank 0: restarted workers that met
 the keys of the last round would hang. A store lives until the round after it is complete, since workers of other
 nodes may still be talking to it.
 """

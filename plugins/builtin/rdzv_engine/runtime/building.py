@@ -266,7 +266,7 @@ def _leader_policy(values: OptionValues, min_nodes: int, max_nodes: int) -> Poli
         segment=_read_segment(values, min_nodes, max_nodes),
         max_node_failures=values["max_node_failures"],
         failure_window=values["failure_window"],
-        max_futile_rounds=values["max_rounds_without_progress"],
+        max_rounds_without_progress=values["max_rounds_without_progress"],
         # A short outage of a service can fail many rounds quickly. So the default limit ends a job only after the
         # fault has lasted for two minutes.
         outlasts_outages=has_default_limit,

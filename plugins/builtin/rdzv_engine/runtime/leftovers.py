@@ -1,4 +1,4 @@
-"""Warns if an older launcher on this host has the same ``--node-rank``: a *leftover* of an earlier attempt, perhaps."""
+"""Warns if an older launcher on this host has the same ``--node-rank``. An earlier attempt may have left it."""
 
 from __future__ import annotations
 

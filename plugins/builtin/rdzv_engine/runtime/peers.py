@@ -8,14 +8,14 @@ this node then asks through the store whether the other one lives.
 
 Both ends send lines:
 
-- The *greeting* comes first, and has the node's id.
+- The handshake comes first, and has the node's id.
 - A peer heartbeat (``plea ...``) says that some members live, but cannot reach the store. It keeps them from counting
   as lost.
 - *News* is the sender's register. It answers a heartbeat, and comes before a goodbye, unless this connection has had it
   already.
-- The *goodbye* says that the sender closes the connection, and has not died.
+- ``bye`` says that the sender closes the connection, and has not died.
 
-Older releases take any line after the greeting for a goodbye. So the end of a greeting says what its sender
+Older releases take any line after the handshake for a goodbye. So the end of a handshake says what its sender
 understands: one blank after the id stands for heartbeats, and two blanks for heartbeats and news.
 """
 
@@ -64,14 +64,14 @@ PROBE_SECONDS = 1
 PROBES = 3
 """How many of them may be lost. So a connection ends 4 s after its last answer."""
 
-HURRY_SECONDS = 3.0
-"""For how long a member *hurries* after silence: it makes many short attempts to connect.
+FAST_RETRY_SECONDS = 3.0
+"""For how long a member makes many short attempts to connect after silence.
 
 TCP repeats a lost attempt only after a second, so a stall of the network would otherwise seem longer than it is.
 """
 
-HURRIED_INTERVAL = 0.15
-"""Seconds between two attempts to connect while a member hurries."""
+FAST_RETRY_INTERVAL = 0.15
+"""Seconds between two attempts to connect during :data:`FAST_RETRY_SECONDS`."""
 
 ACCEPT_PAUSE = 1.0
 """Seconds without new connections after one could not be accepted."""
@@ -83,7 +83,7 @@ GOODBYE = b"bye\n"
 
 _TAKES_HEARTBEATS = b" \n"
 _TAKES_NEWS = b"  \n"
-"""How the greeting of such a node ends. One that takes news takes heartbeats too."""
+"""How the handshake of such a node ends. One that takes news takes heartbeats too."""
 
 _HEARTBEAT = re.compile(rb"plea (\w{1,64})((?: \d{1,9})+)\n")
 """The id of a round, and the ranks that live, as in ``plea 3f9a1c 4 17``."""
@@ -400,7 +400,7 @@ class Peers:
         if have_several_ended:
             await asyncio.sleep(RECONNECT_SECONDS - ALONE_SECONDS)
 
-        # The greeting of a new connection removes the entry. If the new connection has ended too, its task has put in
+        # The handshake of a new connection removes the entry. If the new connection has ended too, its task has put in
         # another entry, and that task reports the member.
         has_connected_again = self._awaited.get(peer) is not ended
         if has_connected_again:
@@ -419,12 +419,12 @@ class Peers:
         target = (address.addr, address.peer_port)  # rank 0's host, and the port of its launcher
         backoff = Backoff(FIRST_PAUSE, LONGEST_PAUSE)
         pause = 0.0
-        hurry_until = 0.0
+        fast_retry_until = 0.0
 
         while True:
             began = monotonic()
-            is_hurried = began < hurry_until
-            timeout = HURRIED_INTERVAL if is_hurried else CONNECT_SECONDS
+            retries_fast = began < fast_retry_until
+            timeout = FAST_RETRY_INTERVAL if retries_fast else CONNECT_SECONDS
             try:
                 reader, writer = await asyncio.wait_for(asyncio.open_connection(*target), timeout)
             except ConnectionRefusedError:
@@ -451,14 +451,14 @@ class Peers:
                     pause = 0.0
                     backoff.reset()
 
-                    # After silence or a reset, rank 0 may suspect this node too, so hurry to show that it lives. A
+                    # After silence or a reset, rank 0 may suspect this node too, so retry fast to show that it lives. A
                     # plain close needs no suspicion: the next attempt is refused if rank 0 has died.
                     if end in (_End.SILENT, _End.RESET):
                         self._suspect_rank_0(peer, end)
-                        hurry_until = monotonic() + HURRY_SECONDS
+                        fast_retry_until = monotonic() + FAST_RETRY_SECONDS
 
-            if is_hurried:  # attempts begin at a fixed interval, however long each takes
-                await asyncio.sleep(began + HURRIED_INTERVAL - monotonic())
+            if retries_fast:  # attempts begin at a fixed interval, however long each takes
+                await asyncio.sleep(began + FAST_RETRY_INTERVAL - monotonic())
             else:
                 await asyncio.sleep(pause)
                 pause = backoff.next()
@@ -476,7 +476,7 @@ class Peers:
             self._on_died(node_id)
 
     async def _hold(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> tuple[str, _End]:
-        """Serve a connection until it ends. Return the other node's id, or "" without a greeting, and how it ended."""
+        """Serve a connection until it ends. Return the other node's id, or "" without a handshake, and how it ended."""
         peer = ""
         connection = writer.get_extra_info("socket")
         descriptor = connection.fileno()
@@ -485,9 +485,9 @@ class Peers:
         try:
             set_keep_alive(connection, idle=PROBE_SECONDS, interval=PROBE_SECONDS, probes=PROBES)
             writer.write(self._node_id.encode() + _TAKES_NEWS)
-            greeting = await reader.readline()
-            peer = greeting.decode("ascii", "replace").strip()
-            self._add_connection(peer, writer, greeting)
+            handshake = await reader.readline()
+            peer = handshake.decode("ascii", "replace").strip()
+            self._add_connection(peer, writer, handshake)
 
             line = await reader.readline()
             while self._handle_line(peer, writer, line):
@@ -511,11 +511,11 @@ class Peers:
             may_be_inherited(descriptor)
             writer.close()
 
-    def _add_connection(self, peer: str, writer: asyncio.StreamWriter, greeting: bytes) -> None:
+    def _add_connection(self, peer: str, writer: asyncio.StreamWriter, handshake: bytes) -> None:
         """Note a node that has greeted, and which kinds of lines it understands."""
-        if greeting.endswith(_TAKES_HEARTBEATS):
+        if handshake.endswith(_TAKES_HEARTBEATS):
             self._takes_heartbeats.add(writer)
-        if greeting.endswith(_TAKES_NEWS):
+        if handshake.endswith(_TAKES_NEWS):
             self._last_news[writer] = b""  # it takes news, and has had none yet
         self._connected[peer] = writer
 
