@@ -88,7 +88,7 @@ def test_a_process_that_has_got_the_id_of_a_member_is_not_signalled_and_is_no_me
     family = Family(stranger.pid)
     family.members[stranger.pid] = family.members[stranger.pid]._replace(started=1)
     family.kill()
-    assert family.heir(stranger.pid) is None
+    assert family.adopted_pid(stranger.pid) is None
     family.look()
     assert family.members == {}
     stranger.process.terminate()
@@ -112,15 +112,15 @@ def test_a_program_in_a_session_of_its_own_is_attached_once_it_is_included(start
     assert set(family.attached) == {worker.process.pid, worker.pid, loader}
 
 
-def test_the_heir_is_the_child_of_the_launcher_above_the_program(start_process):
+def test_the_adopted_pid_is_the_child_of_the_launcher_above_the_program(start_process):
     worker = start_process(*SHELL)
     program = worker.fork()
     family = found(worker.process.pid)
-    assert family.heir(program) == worker.process.pid
+    assert family.adopted_pid(program) == worker.process.pid
     end(worker.process.pid)
-    assert family.heir(program) == worker.pid
+    assert family.adopted_pid(program) == worker.pid
     end(worker.pid)
-    assert family.heir(program) == program
+    assert family.adopted_pid(program) == program
 
 
 def test_a_zombie_is_a_member_that_does_not_live(start_process):

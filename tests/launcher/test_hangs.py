@@ -204,7 +204,7 @@ def test_the_last_report_has_the_places_of_the_stacks_and_the_log_names_the_opti
     assert remedy in said(actions)
 
 
-@pytest.mark.parametrize(("signs", "reports"), [(still(), 1), (Signs(), 0), (still(blindness="no counters"), 0)])
+@pytest.mark.parametrize(("signs", "reports"), [(still(), 1), (Signs(), 0), (still(missing_data="no counters"), 0)])
 def test_a_stall_gets_the_counts_too_if_all_are_known(signs, reports):
     assert len(list(begun(Hangs, stall_timeout=10).explain(scene(50, still(), signs), {}))) == reports
 
@@ -215,12 +215,12 @@ def test_a_stall_gets_the_counts_too_if_all_are_known(signs, reports):
         (still(gaps=frozenset([Gap.BLOCKING_WAIT])), 1, "TORCH_NCCL_BLOCKING_WAIT"),
         (still(gaps=frozenset([Gap.CUDA_GRAPHS])), 1, "CUDA graphs"),
         (still(gaps=frozenset([Gap.TRANSFERS])), 1, "send and recv"),
-        (still(blindness="no counters"), 1, "newer torch"),
-        (still(blindness="no counters", gaps=frozenset([Gap.SEQUENCE_NUMBERS])), 1, "report the steps"),
-        (still(blindness="no counters", sampling_error="KeyError('pg')"), 101, "KeyError('pg')"),
-        (still(blindness="no counters", sampling_error="KeyError('pg')"), 101, "hang_timeout"),
+        (still(missing_data="no counters"), 1, "newer torch"),
+        (still(missing_data="no counters", gaps=frozenset([Gap.SEQUENCE_NUMBERS])), 1, "report the steps"),
+        (still(missing_data="no counters", sampling_error="KeyError('pg')"), 101, "KeyError('pg')"),
+        (still(missing_data="no counters", sampling_error="KeyError('pg')"), 101, "hang_timeout"),
         (still(raised_timeout=7200), 1, "raised the timeout"),
-        (still(blindness="no sample"), 101, "PYTHONPATH"),
+        (still(missing_data="no sample"), 101, "PYTHONPATH"),
     ],
 )
 def test_what_cannot_be_counted_is_said_once(signs, warns_at, word):

@@ -1,4 +1,4 @@
-"""What ``RDZV_OVERRIDE`` and its companions make of a launcher's parameters. ``test_launchers.py`` has the jobs."""
+"""What ``RDZV_OVERRIDE`` and its variables make of a launcher's parameters. ``test_launchers.py`` has the jobs."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from rdzv_core.options import HANDLER_OPTIONS, OptionError, read_options
 from rdzv_engine.machine.jobs import Job, compare
 from rdzv_launcher.launch import master, schedulers
 from rdzv_launcher.launch.job_identity import with_arguments
-from rdzv_launcher.launch.master import Master, watching_for_callers
+from rdzv_launcher.launch.master import Master, watching_for_clients
 from rdzv_launcher.launch.override import read_override
 from rdzv_launcher.launch.preparation import _listen_at_master, warn_of_moved_rank_0
 from rdzv_launcher.launch.run_search import choose_run
@@ -216,7 +216,7 @@ def test_one_node_may_have_its_option_in_the_command():
     assert read_override(typed(nodes=(1, 1), join_timeout="60", timeout=900), NAMED) is None
 
 
-def test_a_misspelled_companion_is_named(caplog):
+def test_a_misspelled_argument_variable_is_named(caplog):
     read_override(typed(), {**NAMED, "RDZV_MAX_RESTART": "3"})
     assert "did you mean RDZV_MAX_RESTARTS?" in caplog.text
 
@@ -459,7 +459,7 @@ def test_only_a_store_in_the_masters_place_needs_its_port(typed, host, port, is_
 def test_a_busy_port_of_a_master_with_a_late_name_is_no_error(caplog):
     with socket.create_server(("127.0.0.1", 0)) as other:
         port = other.getsockname()[1]
-        with watching_for_callers(Master.read(f"not-known-yet:{port}"), may_listen_everywhere=True):
+        with watching_for_clients(Master.read(f"not-known-yet:{port}"), may_listen_everywhere=True):
             assert not is_open(port)
     assert not caplog.messages
 

@@ -140,12 +140,12 @@ def test_half_a_sample_is_none_and_a_huge_one_loses_its_stack(share):
 
 
 @pytest.mark.parametrize(
-    ("changes", "blindness"), [(None, "no sample"), ({"is_readable": False, "begun": {}}, "no counters")]
+    ("changes", "missing_data"), [(None, "no sample"), ({"is_readable": False, "begun": {}}, "no counters")]
 )
-def test_a_worker_of_which_nothing_is_known_may_work_unless_it_is_stopped(watch, changes, blindness):
+def test_a_worker_of_which_nothing_is_known_may_work_unless_it_is_stopped(watch, changes, missing_data):
     watched = watch()
     signs = watched.look(50) if changes is None else watched.sample(50, **changes)
-    assert (signs.blindness, signs.unknown) == (blindness, 50)
+    assert (signs.missing_data, signs.unknown) == (missing_data, 50)
     watched.worker.process.send_signal(signal.SIGSTOP)
     await_state(watched.worker.pid, "T")
     assert (watched.look(60).state, watched.look(60).unknown) == (processes.STOPPED, 50)
@@ -160,7 +160,7 @@ def test_a_worker_is_known_again_when_an_error_of_its_thread_has_passed(watch):
     watched = watch()
     assert watched.sample(50, is_readable=False, begun={}, error="KeyError()").sampling_error == "KeyError()"
     signs = watched.sample(60)
-    assert (signs.sampling_error, signs.blindness, signs.unknown) == ("", None, 50)
+    assert (signs.sampling_error, signs.missing_data, signs.unknown) == ("", None, 50)
 
 
 FORK = "fork()"
@@ -176,7 +176,7 @@ TRAINS = "fork(first=lambda: open('/proc/self/comm', 'wb', 0).write(b'pt_nccl_wa
 def test_a_python_is_a_wrapper_only_if_it_has_no_torch_or_its_child_trains(watch, child, hides_at):
     watched = watch(*SHELL)
     await_state(watched.worker.own(watched.worker.get(child)), "S")
-    assert [stage for stage in Stage if watched.sample(50 + 10 * stage, stage=stage).blindness] == hides_at
+    assert [stage for stage in Stage if watched.sample(50 + 10 * stage, stage=stage).missing_data] == hides_at
 
 
 def test_the_kernel_tells_that_a_worker_waits_for_its_child(watch):
@@ -206,7 +206,7 @@ def test_a_sample_from_before_an_exec_is_none(watch):
     watched.sample(50)
     watched.worker.do("os.execvp('sh', ['sh', '-c', 'echo None; read line'])")
     signs = watched.look(60)
-    assert (signs.blindness, signs.unknown, signs.is_mute) == ("no sample", 60, False)
+    assert (signs.missing_data, signs.unknown, signs.is_mute) == ("no sample", 60, False)
 
 
 @pytest.mark.parametrize("call", ["execv({}, words)", "execve({}, words, os.environb)"])

@@ -282,7 +282,7 @@ def test_workers_that_exit_with_0_after_sigterm_are_reported_as_failed_and_resta
     supervision.workers = node.workers
     worker.do(EXITS_WITH_0)
     end(worker.pid, signal.SIGTERM)
-    supervision.steer(node.agent, node.ask_agent)
+    supervision.take_over(node.agent, node.ask_agent)
     assert (supervision.end, supervision.state.is_charged, handler.finish.called) == (Rejoin(), True, False)
     assert "status 0 after SIGTERM" in handler.report_workers.call_args.args[0].failure.text
 

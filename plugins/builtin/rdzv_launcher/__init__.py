@@ -23,15 +23,12 @@ of all nodes, in ``rdzv_engine/machine``.
 
 The shared words are in ``docs/internals/glossary.md``. This package adds:
 
-* The *supervisor* decides whether a launcher lets its workers run, stops them, joins again or exits.
 * A *watcher* answers one question about the workers, such as whether they hang. A *look* is one periodic check.
-* The *first* process of a family is the one that torch has started. The *program* is the one that trains, and a
-  *wrapper*, such as a shell, may be above it. Processes in the worker's session are *attached*, and the others are
-  *daemons*.
-* *Our module* is ``rdzv_core.worker``. A *pause* is a time without steps that the program has announced through it.
-* The *default hooks* record the uncaught exception of a script that lacks our module. That exception is only shown.
+* torch starts the first process of a family. The *program* is the one that trains, and a wrapper script may be above
+  it. Processes in the worker's session are *attached*, and the others are *daemons*.
+* A *pause* is a time without steps that the program has announced through ``rdzv_core.worker``.
+* The *default hooks* record the uncaught exception of a script that lacks the worker API. That exception is only shown.
 * A *move* is a sign that the job gets on: a step, a collective, or the end of the program. Signs of *work* are weaker:
   CPU time, reads, writes and traffic.
 * A *sample* is what our thread in a worker has last seen of its collectives and its main thread.
-* The *last line* of a launcher's log sums the job up, and says why it has failed.
 """

@@ -1,8 +1,8 @@
 """Builds our handler from torch's parameters, and wraps it for torch's agent.
 
-A *default id* is a run id that the user has not chosen for this job, so another job may have the same.
+If the user has not chosen a run id for this job, another job may have the same.
 
-*Our protocol* is that of ``DynamicRendezvousHandler``; a plugin may bring a handler with a protocol of its own.
+A plugin may bring a handler that is no ``DynamicRendezvousHandler``.
 """
 
 from __future__ import annotations
@@ -74,7 +74,7 @@ def build_by_name(params: Any, known: Collection[str]) -> Any:
     require_backend(params.backend, known)
     handler = build_handler(params, name=params.backend, backend=params.backend)
 
-    # build_handler() wraps a handler with our protocol in a class of torch. So a handler that is still an instance of
+    # build_handler() wraps a DynamicRendezvousHandler in a class of torch. So a handler that is still an instance of
     # our RendezvousHandler has a protocol of its own, and needs another wrapper.
     has_own_protocol = isinstance(handler, RendezvousHandler)
     return CustomHandler(handler) if has_own_protocol else handler

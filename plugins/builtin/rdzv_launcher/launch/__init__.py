@@ -3,7 +3,6 @@
 The shared words are in ``docs/internals/glossary.md``. This package adds:
 
 * The master is the host of ``--master-addr``, or of ``--rdzv-endpoint`` if the command has that.
-* A *companion* is a variable that replaces an argument of torchrun under the override, such as ``RDZV_NNODES``.
 * A *protection* is an option or a variable that asks for something that torch does not do for a job of one node, such
   as a timeout for hangs.
 * A job has its *own store* if it hosts the rendezvous at the master, as it would with torch. Other jobs share a store,

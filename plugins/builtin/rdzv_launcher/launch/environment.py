@@ -1,6 +1,6 @@
 """The variables of the workers: those that load our code, and those that a fork server would not pass on.
 
-A worker is *watched* if it runs our module ``worker``, which reports its progress to the launcher for ``hang_timeout``.
+A worker is *watched* if it runs the worker API, which reports its progress to the launcher for ``hang_timeout``.
 """
 
 from __future__ import annotations
@@ -45,7 +45,7 @@ class _WithVariables:
 def pass_variables(spec: Any, *, is_watched: bool = False) -> None:
     """If the workers of torch's ``WorkerSpec`` run a function, wrap it so that it gets the variables of this round.
 
-    With ``is_watched``, the wrapper also loads our module into the worker.
+    With ``is_watched``, the wrapper also loads the worker API into the worker.
     """
     function = spec.entrypoint
     if not callable(function):  # a program inherits the variables as they are now
@@ -65,12 +65,12 @@ def pass_variables(spec: Any, *, is_watched: bool = False) -> None:
 def entering_workers(spec: Any, *, is_watched: bool, records_exceptions: bool) -> Iterator[None]:
     """Within the block, set the variables that bring our code into the workers of torch's ``WorkerSpec``.
 
-    With ``is_watched``, each worker imports our module, and torch's flight recorder counts its collectives.
+    With ``is_watched``, each worker imports the worker API, and torch's flight recorder counts its collectives.
     With ``records_exceptions``, a Python script gets the default hooks.
     """
     variables = assumptions.recorder_variables() if is_watched else {}
 
-    # A function gets our module from pass_variables(), and torch records its exceptions.
+    # A function gets the worker API from pass_variables(), and torch records its exceptions.
     if not callable(spec.entrypoint):
         # A wrapper gets no hooks, because it may start Pythons that are allowed to fail.
         is_python = is_interpreter(spec.get_entrypoint_name()) and not has_no_python_flag()

@@ -12,7 +12,7 @@ from rdzv_core.hooks.manager import Hooks
 from rdzv_core.options import HANDLER_OPTIONS, Option, environment_name
 from rdzv_core.options.plugins import PLUGIN_OF, describe_missing_plugins
 from rdzv_launcher.launch.variables import (
-    COMPANIONS,
+    ARGUMENT_VARIABLES,
     DYNAMIC,
     OVERRIDE,
     STATIC,
@@ -33,7 +33,7 @@ def describe_ignored(backend: str, keys: Collection[str], environ: Mapping[str, 
     if OVERRIDE not in variables:  # otherwise it is turned off, or the log has said why it is not used
         if is_replaceable:
             yield from describe_misspelt(variables)
-        ignored += _find_our_variables(variables, plugin_options, with_companions=is_replaceable)
+        ignored += _find_our_variables(variables, plugin_options, with_argument_variables=is_replaceable)
     if not ignored:
         return
 
@@ -57,12 +57,12 @@ def _find_our_keys(keys: Collection[str], plugin_options: Collection[Option]) ->
 
 
 def _find_our_variables(
-    variables: Mapping[str, str], plugin_options: Collection[Option], *, with_companions: bool
+    variables: Mapping[str, str], plugin_options: Collection[Option], *, with_argument_variables: bool
 ) -> list[str]:
     """Return the variables that ask for something that torch does not do, such as a timeout for hangs."""
     our_names = {environment_name(name) for name in protecting_options(plugin_options)}
-    if with_companions:
-        our_names.update(COMPANIONS)
+    if with_argument_variables:
+        our_names.update(ARGUMENT_VARIABLES)
     return sorted(variables.keys() & our_names)
 
 

@@ -1,4 +1,4 @@
-"""Reads ``RDZV_OVERRIDE`` and its companions: what a launcher gets that has asked for torch's own rendezvous.
+"""Reads ``RDZV_OVERRIDE`` and related variables: what a launcher gets that has asked for torch's own rendezvous.
 
 ``rdzv_core_torchrun`` brings the launcher here, and ``docs/override.md`` describes the variables.
 

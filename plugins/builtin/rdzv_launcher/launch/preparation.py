@@ -16,7 +16,7 @@ from rdzv_engine.for_launcher import DynamicRendezvousHandler, Job, Relay
 from rdzv_launcher.launch.arguments import warn_of_idle_spare
 from rdzv_launcher.launch.environment import entering_workers
 from rdzv_launcher.launch.job_identity import complete_job
-from rdzv_launcher.launch.master import watching_for_callers
+from rdzv_launcher.launch.master import watching_for_clients
 from rdzv_launcher.launch.override import Override
 from rdzv_launcher.launch.plugins import enter_plugins
 from rdzv_launcher.launch.variables import OVERRIDE
@@ -85,7 +85,7 @@ def _listen_at_master(handler: DynamicRendezvousHandler, override: Override, sta
         # A store behind a Service or a late name may be on this node too. So may a TCPStore that a worker opens.
         job_may_need_port = any(store.port == override.master.port for store in stores) or not handler.use_agent_store
         may_listen_everywhere = override.is_static_node_0 and not job_may_need_port
-        stack.enter_context(watching_for_callers(override.master, may_listen_everywhere=may_listen_everywhere))
+        stack.enter_context(watching_for_clients(override.master, may_listen_everywhere=may_listen_everywhere))
         return None
 
     # If the workers do not use the agent's TCPStore, one of them opens its own, and may want the typed port for it.

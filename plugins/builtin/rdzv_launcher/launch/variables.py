@@ -1,4 +1,4 @@
-"""The names of ``RDZV_OVERRIDE`` and its companions, and the warnings for those that have no effect."""
+"""The names of ``RDZV_OVERRIDE`` and related variables, and the warnings for those that have no effect."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ RUN_ID = "RDZV_RUN_ID"
 NNODES = "RDZV_NNODES"
 MAX_RESTARTS = "RDZV_MAX_RESTARTS"
 
-COMPANIONS = {RUN_ID: "--rdzv-id", NNODES: "--nnodes", MAX_RESTARTS: "--max-restarts"}
+ARGUMENT_VARIABLES = {RUN_ID: "--rdzv-id", NNODES: "--nnodes", MAX_RESTARTS: "--max-restarts"}
 """Each with the option of torchrun that it replaces."""
 
 # The backends that RDZV_OVERRIDE replaces:
@@ -74,8 +74,8 @@ def protections(variables: Mapping[str, str], config: Mapping[str, object]) -> l
 
 
 def describe_misspelt(variables: Mapping[str, str]) -> Iterator[str]:
-    """Yield a warning for each misspelling of ``RDZV_OVERRIDE`` or a companion. The handler checks its own options."""
-    known = [OVERRIDE, *COMPANIONS]
+    """Yield a warning for each misspelled variable of the override. The handler checks its own options."""
+    known = [OVERRIDE, *ARGUMENT_VARIABLES]
     for name in variables:
         if not name.startswith("RDZV_") or name in known:
             continue
@@ -85,9 +85,9 @@ def describe_misspelt(variables: Mapping[str, str]) -> Iterator[str]:
 
 
 def warn_of_unused_variables(environ: Mapping[str, str]) -> None:
-    """Warn of each companion, in a launcher that names one of our backends. That one reads its own arguments."""
+    """Warn of each variable that replaces an argument. A launcher that names one of our backends ignores it."""
     variables = read_variables(environ)
-    for name, option in COMPANIONS.items():
+    for name, option in ARGUMENT_VARIABLES.items():
         if name in variables:
             text = "%s is not used: it applies only when %s replaces a backend. Use %s."
             logger.warning(text, name, OVERRIDE, option)

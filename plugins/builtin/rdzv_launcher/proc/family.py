@@ -67,7 +67,7 @@ class Family:
         if self.has_session and found.session != os.getsid(0):  # the launcher's session has other processes too
             self._sessions.add(found.session)
 
-    def heir(self, program: int) -> int | None:
+    def adopted_pid(self, program: int) -> int | None:
         """Return the child of the launcher that is ``program``, or has it below; None if that has gone."""
         found = processes.stat(program)
         member = self.members.get(program)

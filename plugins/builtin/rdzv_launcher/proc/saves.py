@@ -6,8 +6,8 @@ waits. A log says nothing either: a thread may write one while its worker hangs.
 A node may have a million descriptors and thousands of threads. So each look reads the counters of each process, and
 more only when that is worth it.
 
-A process or a file is *old* if it was there at the first look. An old file may be a log, so it shows a save only when
-its position moves. A new file shows one as long as it is open.
+A file that was already open at the first look may be a log, so it shows a save only when its position moves. A new file
+shows one as long as it is open.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """Counts the bytes on the TCP connections of some processes. The kernel's counts of reads and writes leave most out.
 
-The kernel lists all connections of the host through sock_diag, as for the command ``ss``. The *name* of a connection
-is what ``/proc`` shows for its descriptor: ``socket:[INODE]``.
+The kernel lists all connections of the host through sock_diag, as for the command ``ss``. ``/proc`` names the
+descriptor of a connection ``socket:[INODE]``, and so does this module.
 """
 
 from __future__ import annotations

@@ -110,7 +110,7 @@ class Signs(Struct, frozen=True, kw_only=True):
     """What is odd about its process, such as ``stopped by a signal``."""
     doers: Mapping[str, str] = {}
     """By sign of work: the process that showed it last."""
-    blindness: Literal["no sample", "no counters"] | None = None
+    missing_data: Literal["no sample", "no counters"] | None = None
     """Why it is ``unknown``."""
     sampling_error: str = ""
     """The exception that is the cause of ``no counters``, if any."""

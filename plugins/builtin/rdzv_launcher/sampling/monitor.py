@@ -25,11 +25,11 @@ logger = logging.getLogger("rdzv_core.torchrun")
 SUSPENDED_SECONDS = 5.0
 """If a check comes so much too late, the whole job was suspended, and its workers have not stalled."""
 
-CALM_SECONDS = 2.0
-"""Seconds without a change after which a job without timeouts is calm."""
+UNCHANGED_SECONDS = 2.0
+"""Seconds without a change after which a job without timeouts gets fewer scenes."""
 
-CALM_INTERVAL = 1.0
-"""Seconds between two scenes of a calm job. The agent's checks in between then cost almost nothing."""
+UNCHANGED_INTERVAL = 1.0
+"""Seconds between two scenes of an unchanged job. The agent's checks in between then cost almost nothing."""
 
 
 def create_watchers(handler: DynamicRendezvousHandler) -> list[Watcher]:
@@ -86,7 +86,7 @@ class Monitor:
         """The seconds in which the launcher had run or waited for a CPU, at the last check."""
 
         self._snapshot: object = None
-        """All that a scene depends on, at the last check. A job is *calm* if this has not changed for a while."""
+        """All that a scene depends on, at the last check."""
         self._changed_at = NEVER
         self._shown_at = NEVER
         """When the watchers last got a scene."""
@@ -111,8 +111,8 @@ class Monitor:
             self._timers_reset = now
         self._checked_at = now
 
-        # The watchers of a calm job would find nothing new, so they get fewer scenes.
-        if self._is_calm(now) and now < self._shown_at + CALM_INTERVAL:
+        # The watchers of an unchanged job would find nothing new, so they get fewer scenes.
+        if self._is_unchanged(now) and now < self._shown_at + UNCHANGED_INTERVAL:
             return
         self._shown_at = now
         scene = self._take_scene(self._round, now)
@@ -168,8 +168,8 @@ class Monitor:
         idle_seconds = now - self._checked_at - busy_seconds
         return idle_seconds > current.check_interval + SUSPENDED_SECONDS
 
-    def _is_calm(self, now: float) -> bool:
-        """Whether nothing has changed for :data:`CALM_SECONDS`, and no timer runs. It updates the snapshot too."""
+    def _is_unchanged(self, now: float) -> bool:
+        """Whether nothing has changed for :data:`UNCHANGED_SECONDS`, and no timer runs. It updates the snapshot too."""
         # With a timeout or a notice, the mere passing of time may make a watcher act.
         if self._has_timeout or self._handler.notice:
             self._snapshot = None
@@ -181,7 +181,7 @@ class Monitor:
         if snapshot != self._snapshot:
             self._changed_at = now
         self._snapshot = snapshot
-        return now >= self._changed_at + CALM_SECONDS
+        return now >= self._changed_at + UNCHANGED_SECONDS
 
     def _take_scene(self, current: Round, now: float, *, closely: bool = False) -> Scene:
         """Bring the signs up to date, and return them. ``closely`` reads the processes even if that is not due."""

@@ -1,7 +1,7 @@
 """Keeps the :class:`Signs` of one worker: from what it says, from its samples, and from what its processes do.
 
-- *Blindness* is the reason why the launcher cannot judge a worker at all: it has ``no sample`` of the program, or torch
-  has ``no counters`` that show which collectives are complete.
+- The launcher cannot judge a worker at all if it has ``no sample`` of the program, or if torch has ``no counters`` that
+  show which collectives are complete.
 - A *gap* is something that a program does and that torch's counters do not show, such as replaying CUDA graphs.
 - A sampled Python is ``STARTED`` until it imports torch, and ``JOINED`` once it has a process group.
 """
@@ -296,7 +296,7 @@ class WorkerSampler:
             pending=tuple(sample.pending),
             awaited=awaited,
             stack=stack,
-            blindness=_find_blindness(sample, is_replaced=is_replaced),
+            missing_data=_find_missing_data(sample, is_replaced=is_replaced),
             sampling_error=sample.error,
             gaps=known_gaps,
             doers=doers,
@@ -313,9 +313,9 @@ class WorkerSampler:
 
         # The worker can be judged only by a sample of the process that trains.
         if not self._is_of_training_process(sample, program):
-            self._update(blindness="no sample", is_mute=False)
+            self._update(missing_data="no sample", is_mute=False)
 
-        if not self.signs.blindness:
+        if not self.signs.missing_data:
             self._look_for_work(sample, now, connections)
         elif self.signs.state != processes.STOPPED:
             # The worker cannot be judged, and may be working. Only one that a signal has stopped is certainly idle.
@@ -329,7 +329,7 @@ class WorkerSampler:
     def _assume_work(self, sample: Sample | None, now: float) -> None:
         """Hold off ``hang_timeout``. Also hold off ``stall_timeout``, unless the worker's moves can be seen."""
         # Without a flight recorder, the counts still show when a collective begins.
-        shows_moves = sample is not None and sample.has_counts and self.signs.blindness == "no counters"
+        shows_moves = sample is not None and sample.has_counts and self.signs.missing_data == "no counters"
         if shows_moves:
             self._update(unmeasured=now)
         else:
@@ -461,7 +461,7 @@ def _find_awaited(sample: Sample, *, is_fresh: bool) -> Awaited:
     return Awaited.TASK if processes.waits_for_child(sample.pid) else Awaited.UNKNOWN
 
 
-def _find_blindness(sample: Sample, *, is_replaced: bool) -> Literal["no sample", "no counters"] | None:
+def _find_missing_data(sample: Sample, *, is_replaced: bool) -> Literal["no sample", "no counters"] | None:
     if is_replaced:
         return "no sample"  # this one is of the program before exec()
     if not sample.is_readable:

@@ -1,10 +1,10 @@
 """Follows the rounds of one of torch's agents, and connects each round with our supervisor.
 
-An agent is *steered* if it is torch's own, in a version that we know: our supervisor then decides when its workers
-stop. Any other agent decides that itself.
+If the agent is torch's own, in a version that we know, our supervisor decides when its workers stop. Any other agent
+decides that itself.
 
 Before they start workers, the agents tell each other how many they have, to compute the workers' ranks. If a member is
-lost in that exchange, the ranks are only *assumed*, and the round must restart.
+lost in that exchange, the ranks are only a guess, and the round must restart.
 """
 
 from __future__ import annotations
@@ -46,7 +46,7 @@ class Rounds:
         sigterm_at: Returns when the launcher got the SIGTERM that it outlives; None if it got none.
     """
 
-    is_steered = False
+    is_supervised = False
 
     def __init__(
         self,
@@ -99,8 +99,8 @@ class Rounds:
             self._monitor = Monitor(self._handler, self._watchers, run_id, spec.local_world_size)
             pass_variables(spec, is_watched=bool(self._handler.options["hang_timeout"]))
 
-        steered_agent = self.agent if self.is_steered else None
-        limits = limits_of(self._handler, steered_agent)
+        supervised_agent = self.agent if self.is_supervised else None
+        limits = limits_of(self._handler, supervised_agent)
         self.current = Supervision(self._handler, limits, self._store, self._monitor, self._sigterm_at)
         return self._store
 
@@ -128,7 +128,7 @@ class Rounds:
         if self._store is not None and not self._store.has_ranks:
             waiting = max(waiting, 1)
 
-        # An agent that is not steered makes no other regular call, so this is the time to look at its workers.
+        # An agent that is not supervised makes no other regular call, so this is the time to look at its workers.
         if self._monitor is not None:
             self._watch_workers()
             now = time.monotonic()
@@ -160,8 +160,8 @@ class Rounds:
 
     def end(self) -> None:
         """Before the next join: report how the workers have ended."""
-        # For a steered agent, the supervisor has reported that already.
-        must_report = self._monitor is not None and not self.is_steered
+        # For a supervised agent, the supervisor has reported that already.
+        must_report = self._monitor is not None and not self.is_supervised
         if must_report and (failure := agents_failure()):
             self._handler.report_workers(WorkersEnded(None, failure))
         self._forget_round()
@@ -222,10 +222,10 @@ class Rounds:
         )
 
 
-class SteeredRounds(Rounds):
+class SupervisedRounds(Rounds):
     """For torch's own agent, whose loop does what the supervisor says."""
 
-    is_steered = True
+    is_supervised = True
     _orphans: Orphans | None = None
     _last: Supervision | None = None
     """The round that has ended, until the next one has formed."""
@@ -259,7 +259,7 @@ class SteeredRounds(Rounds):
             return check(group)
 
         self._watch_workers()
-        supervision.steer(self.agent, partial(check, group))
+        supervision.take_over(self.agent, partial(check, group))
         end = supervision.end
         workers = supervision.workers
 

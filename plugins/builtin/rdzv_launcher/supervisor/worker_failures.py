@@ -2,8 +2,8 @@
 
 The leader compares the evidence of all nodes to find the cause, and to decide whether that counts against a host.
 
-If a program imports our module, each uncaught exception is written to the error file. The default hooks write another
-file, whose exception is shown, but is no evidence: a script that has asked for nothing must lose no host by it.
+If a program imports the worker API, each uncaught exception is written to the error file. The default hooks write
+another file, whose exception is shown, but is no evidence: a script that has asked for nothing must lose no host by it.
 """
 
 from __future__ import annotations
@@ -89,7 +89,7 @@ def describe_failure(
         error_file: Where it may have recorded an exception.
         stderr: Where NCCL's watchdog may have logged the cause.
         lacked_memory: The kernel has killed some process of this host for memory while the worker ran.
-        records_exceptions: Its program has imported our module, so no uncaught exception is missing from the file.
+        records_exceptions: Its program has imported the worker API, so no uncaught exception is missing from the file.
     """
     judge = partial(_judge, rank, status, stderr, lacked_memory=lacked_memory, records_exceptions=records_exceptions)
 
@@ -194,7 +194,7 @@ def _find_exceptions(error_file: str, status: int | None) -> list[Raised]:
     if exceptions := recorded_exceptions(error_file):
         return exceptions
 
-    # A program may print its exception itself, and call sys.exit(). Our module records that in a second file.
+    # A program may print its exception itself, and call sys.exit(). The worker API records that in a second file.
     # The program may have caught that exit, so the file counts only if the status shows a failure.
     if status is not None and status > 0:
         return recorded_exceptions(error_file + EXIT_SUFFIX)
@@ -205,8 +205,9 @@ def _judge_exceptions(exceptions: list[Raised], error_file: str) -> tuple[Eviden
     """Return the evidence of a worker's exceptions, and the line that shows it."""
     evidence, line = judge_exception(exceptions)
 
-    # OWN_ERROR is the answer for an exception that we do not know. Our module writes the second file if NCCL's watchdog
-    # had given up before the exception. The exception may then be a mere consequence, which hides the true cause.
+    # OWN_ERROR is the answer for an exception that we do not know. The worker API writes the second file if NCCL's
+    # watchdog had given up before the exception. The exception may then be a mere consequence, which hides the true
+    # cause.
     if evidence is Evidence.OWN_ERROR and Path(error_file + LATE_SUFFIX).exists():
         return Evidence.HIDDEN, line
     return evidence, line
@@ -223,8 +224,8 @@ def _judge_exit(status: int | None, stderr: Stderr | None, *, records_exceptions
         line = stderr.last_error()
         return judge_status(status, line), line
 
-    # Our module would have recorded an uncaught exception. So this program has probably caught one, and exited with 1.
-    # That exception may be a lost peer, so the failure is HIDDEN, which never counts against the host.
+    # The worker API would have recorded an uncaught exception. So this program has probably caught one, and exited with
+    # 1. That exception may be a lost peer, so the failure is HIDDEN, which never counts against the host.
     if status == 1 and records_exceptions:
         return Evidence.HIDDEN, ""
 

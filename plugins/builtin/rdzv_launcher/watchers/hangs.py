@@ -2,8 +2,8 @@
 
 The leader judges the reports of all nodes, in ``rdzv_engine/machine/hangs.py``.
 
-A worker *works* if it shows any sign of activity, such as running Python code or writing. That prevents a restart. A
-standstill is *overdue* if it has reached ``stall_timeout``.
+Any sign of work prevents a restart, such as running Python code or writing. A standstill is *overdue* if it has reached
+``stall_timeout``.
 """
 
 from __future__ import annotations
@@ -237,19 +237,19 @@ class Hangs(Watcher):
                     "If this lasts, only stall_timeout with reported steps ends a hang."
                 )
                 yield from self._say_once("sampling error", WARNING, text)
-        elif signs.blindness == "no counters" and not has_other_warning:
+        elif signs.missing_data == "no counters" and not has_other_warning:
             text = (
                 f"cannot work: the torch of rank {rank} does not tell which collectives are complete. Its "
                 "flight recorder is off, or this backend has one only in a newer torch. stall_timeout still "
                 "limits the time between two collectives, or between two steps if you report them."
             )
-            yield from self._say_once(signs.blindness, ERROR, text)
-        elif signs.blindness == "no sample" and had_time_to_start:
+            yield from self._say_once(signs.missing_data, ERROR, text)
+        elif signs.missing_data == "no sample" and had_time_to_start:
             text = (
                 f"has no effect so far: the launcher does not see the program of rank {rank}. A wrapper may have "
                 "replaced PYTHONPATH, or is itself written in Python. Then import rdzv_core.worker in the program."
             )
-            yield from self._say_once(signs.blindness, WARNING, text)
+            yield from self._say_once(signs.missing_data, WARNING, text)
 
     def _say_once(self, topic: object, level: int, text: str) -> Iterator[Action]:
         if topic not in self._warned:
@@ -274,12 +274,12 @@ def _quiet_seconds(signs: Signs, proof: Proof, scene: Scene) -> float:
 
 
 def _are_all_counts_known(scene: Scene) -> bool:
-    return all(signs.has_joined and not signs.blindness for signs in scene.at_work.values())
+    return all(signs.has_joined and not signs.missing_data for signs in scene.at_work.values())
 
 
 def _usable_counts(signs: Signs, scene: Scene) -> dict[str, int]:
     """Return how many collectives the worker has begun, by group; nothing if that does not show how far it is."""
-    if signs.blindness:
+    if signs.missing_data:
         return {}
     has_run_long_without_collective = signs.ran > signs.counted + UNCOUNTED_SECONDS
     if scene.round.world == 1 and has_run_long_without_collective:
@@ -295,7 +295,7 @@ def _describe_work(signs: Signs, since: float) -> str:
     if name is None:
         return "its timeout has just started"
 
-    if name == "unmeasured" and signs.blindness:
+    if name == "unmeasured" and signs.missing_data:
         name = "unknown"  # what is missing is its counts, and not its I/O
     process = signs.doers.get(name, "it")
     return _SIGN_TEXTS[name].format(process)

@@ -207,7 +207,7 @@ def _slot() -> memoryview[float] | None:
     if board.sigterm != Sigterm.ENDS:  # with leave_notice
         protect_fork_server()
 
-    # The process that trains *claims* the slot, by writing its process id there. With hang_timeout, the launcher makes
+    # The process that trains writes its process id into the slot to claim it. With hang_timeout, the launcher makes
     # each Python import this module, and a shell wrapper may start some that only help. So a Python that the launcher
     # has not started itself claims the slot only later, when it joins a process group.
     may_be_helper = False

@@ -1,7 +1,7 @@
 """Reads torch's counters of collectives in a worker. They are private: see ``private_torch/assumptions.py``.
 
-A *counter* says how many collectives a process group has begun. A *status* comes from torch's flight recorder, and has
-the numbers of the last collective that was enqueued and of the last that has completed. A *transfer* is a ``send`` or a
+Each process group counts the collectives that it has begun. A *status* comes from torch's flight recorder, and has the
+numbers of the last collective that was enqueued and of the last that has completed. A *transfer* is a ``send`` or a
 ``recv``. torch has two backends for NCCL: the older one is called ``nccl``, and the newer one ``nccl2``.
 
 This module never imports torch, and makes no call that reaches a GPU. Such a call would hang with the GPU, and would

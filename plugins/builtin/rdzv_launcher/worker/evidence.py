@@ -98,7 +98,7 @@ def record_for_display() -> None:
     """For the default hooks: write the exception that has ended the program, if any."""
     error = _uncaught()
     path = _error_file()
-    if error is not None and path and not os.path.exists(path):  # @record or our module may have written it
+    if error is not None and path and not os.path.exists(path):  # @record or the worker API may have written it
         _write_error(error, path + DISPLAY_SUFFIX)
 
 

@@ -1,4 +1,4 @@
-"""Lets the next Python import our module too, if a worker replaces its program with ``os.execv`` or the like.
+"""Lets the next Python import the worker API too, if a worker replaces its program with ``os.execv`` or the like.
 
 For that, the folder ``site`` with our ``sitecustomize.py`` goes back on ``PYTHONPATH``.
 """

@@ -1,10 +1,10 @@
 """Lets the processes of a DataLoader outlive a SIGTERM that is a notice, as their worker does.
 
-They are forks of the worker, or of its *fork server*: a new Python that multiprocessing starts, by default from
-Python 3.14 on. If that server dies, the worker takes all its processes for dead. So it must outlive the signal too.
+They are forks of the worker, or of multiprocessing's fork server, which is the default from Python 3.14 on. If that
+server dies, the worker takes all its processes for dead. So it must outlive the signal too.
 
 When a worker exits, multiprocessing sends SIGTERM to its processes and waits for them. They must not defer that signal.
-So the worker first sets its *exit flag*, one byte of shared memory.
+So the worker first sets a flag in shared memory, which says that it exits.
 """
 
 from __future__ import annotations
@@ -59,7 +59,8 @@ def protect_fork_server() -> None:
         return  # both names are private, so another version of Python may lack them
     ensure_running = server.ensure_running
 
-    # Our module is added only at the start of the server, because the program may set a list of its own until then.
+    # The module for the fork server is added only at the start of the server, because the program may set a list of its
+    # own until then.
     def ensure_running_with_our_module() -> None:
         _share_exit_flag(os.getpid())
         if _SERVERS_MODULE not in server._preload_modules:

@@ -3,8 +3,7 @@
 A worker may have several Python processes, such as a wrapper and the script. Their *stage* says how far each has got
 towards a process group, and only the furthest one writes samples.
 
-A *replay* is a run of a CUDA graph. torch's counters show neither replays nor transfers, so this module counts their
-calls.
+torch's counters show neither replays of CUDA graphs nor ``send`` and ``recv``, so this module counts their calls.
 """
 
 from __future__ import annotations
