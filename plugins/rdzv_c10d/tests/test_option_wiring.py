@@ -71,7 +71,7 @@ def seconds_until_the_second_node_hosts(conf):
 def seconds_between_looks_for_another_store(conf):
     node = source(conf, TWO_HOSTS)
     with patch.object(node._exiting, "wait", return_value=True) as wait:
-        node._look_for_rivals()
+        node._look_for_other_stores()
     return wait.call_args.args[0]
 
 

@@ -1,7 +1,7 @@
 """Creates the backend ``c10d`` and its handler from the parameters of a launcher.
 
-A *source* opens the clients of the store, and hosts the store if this node should. Its *stay* says how long a host that
-exits waits for the other nodes.
+A *source* opens the clients of the store, and hosts the store if this node should. A host that exits waits some time
+for the other nodes.
 """
 
 from __future__ import annotations

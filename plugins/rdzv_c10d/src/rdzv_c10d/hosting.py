@@ -1,21 +1,20 @@
 """Connects to the store at an endpoint, and hosts it if no other process does.
 
 With one address, the process that can listen there hosts the store. If several can, the first one hosts, and the others
-connect to it. The address may also be *translated*: a NAT or a Kubernetes Service leads it to a machine that does not
-have it. So a node of rank 0 opens a store *on trial*, and connects to the endpoint as all others do. If it arrives at
-its own store, it is the host. Otherwise it closes the store on trial.
+connect to it. A NAT or a Kubernetes Service may also lead the address to a machine that does not have it. So a node of
+rank 0 opens a store *on trial*, and connects to the endpoint as all others do. If it arrives at its own store, it is
+the host. Otherwise it closes the store on trial.
 
 With several addresses, a node connects to the first that answers. If none answers, the node of the first address hosts
 the store at once, that of the second after one ``failover_timeout``, and so on. Two nodes may do so at the same moment.
 So each looks for the other's store before it marks its own as *established*, and the earlier address wins. A store that
 is established wins against a new one. If two stores are established, :mod:`.merging` decides which one stays: a
-*lookout* thread compares the store in use with its *rivals* at the other addresses.
+background thread compares the store in use with those at the other addresses.
 
-A *probe* tests an address with a plain socket, and returns an error or None. It comes before torch's client, which may
-hang where no store is. The option ``is_host`` is True if this node must host, False if it must not, and None to decide
-by the address.
+A plain socket probes each address before torch's client, which may hang where no store is. The option ``is_host`` is
+True if this node must host, False if it must not, and None to decide by the address.
 
-TLS is *offered* if this node can derive a TLS key from a run key, and *required* if the user insists on TLS.
+A node offers TLS if it can derive a TLS key from a run key.
 """
 
 from __future__ import annotations
@@ -46,7 +45,7 @@ from .commands import peek
 from .detection import HostCheck, Machine, check_host
 from .hosted import STORE_TIMEOUT, HostedStore, Stay, files_of_host, host_store
 from .keys import RunKeys
-from .merging import Rivals
+from .merging import OtherStores
 from .probe import PROBE_TIMEOUT, probe_port, probe_store
 from .refusals import cannot_host, refusal_of_client, unreachable
 from .source import Source
@@ -116,7 +115,7 @@ class EndpointSource(Source):
         # Moving to another store of a list.
         self._sockets: WeakSet[ClientSocket] = WeakSet()
         self._store_is_fixed = False
-        self._lookout: threading.Thread | None = None
+        self._merge_thread: threading.Thread | None = None
         self._exiting = threading.Event()
 
     @property
@@ -234,7 +233,7 @@ class EndpointSource(Source):
 
     def _find_in_list(self) -> None:
         """Use a store that answers, or host one if none has answered for long enough. Otherwise raise."""
-        self._start_lookout()
+        self._start_merge_thread()
         began = monotonic()
 
         answering = []
@@ -312,7 +311,7 @@ class EndpointSource(Source):
                 return False
 
         self._hosted.server.set(ESTABLISHED, b"yes")  # any value will do: readers only check that the key exists
-        # This key tells the other nodes that the host gives way to a rival. A store without it counts as fixed.
+        # This key tells the other nodes that the host gives way to another store. A store without it counts as fixed.
         self._hosted.server.set(self._keys.host, random_word())
         self._disconnect_clients()
         return True
@@ -334,45 +333,47 @@ class EndpointSource(Source):
 
     # --- two stores
 
-    def _start_lookout(self) -> None:
-        if self._lookout is None:
-            self._lookout = threading.Thread(target=self._look_for_rivals, name="rdzv-c10d-lookout", daemon=True)
-            self._lookout.start()
-            # Exit handlers run in reverse order, and a hosted store registers its own later. So the lookout goes on
-            # while an exiting host waits for the other nodes.
-            atexit.register(self._stop_lookout)
+    def _start_merge_thread(self) -> None:
+        if self._merge_thread is None:
+            self._merge_thread = threading.Thread(
+                target=self._look_for_other_stores, name="rdzv-c10d-lookout", daemon=True
+            )
+            self._merge_thread.start()
+            # Exit handlers run in reverse order, and a hosted store registers its own later. So the merge thread goes
+            # on while an exiting host waits for the other nodes.
+            atexit.register(self._stop_merge_thread)
 
-    def _stop_lookout(self) -> None:
-        """End the lookout before the interpreter exits: a thread in a torch call would then abort the process."""
-        if self._lookout is not None and self._lookout.is_alive():
+    def _stop_merge_thread(self) -> None:
+        """End the thread before the interpreter exits: a thread in a torch call would then abort the process."""
+        if self._merge_thread is not None and self._merge_thread.is_alive():
             self._exiting.set()
-            self._lookout.join()
+            self._merge_thread.join()
 
-    def _look_for_rivals(self) -> None:
-        """The lookout's loop: move to the store at another address whenever that wins against the one in use."""
-        rivals = Rivals(self.target.addresses, self._keys, self._connect_client)
+    def _look_for_other_stores(self) -> None:
+        """Keep moving to the store at another address whenever that wins against the one in use."""
+        other_stores = OtherStores(self.target.addresses, self._keys, self._connect_client)
         while not self._exiting.wait(self.target.failover_timeout):
             # After close(), only a host has a reason to go on: other nodes still use its store.
             if self._closed and not self.hosts:
                 break
-            for rival in self.target.addresses:
+            for other_store in self.target.addresses:
                 own = self._address
                 # If a host gives way, its store stops and all its nodes move, so they need not look themselves. The
                 # host of a fixed store never gives way, so each of its nodes must look.
                 must_look = self.hosts or self._store_is_fixed
                 if not must_look or self._exiting.is_set():
                     continue
-                if rivals.wins(rival, own):
-                    self._move(own, rival)
-        atexit.unregister(self._stop_lookout)
+                if other_stores.wins(other_store, own):
+                    self._move(own, other_store)
+        atexit.unregister(self._stop_merge_thread)
 
-    def _move(self, own: Address, rival: Address) -> None:
+    def _move(self, own: Address, other_store: Address) -> None:
         with self._lock:
             if own != self._address:  # another thread has moved while the stores were compared
                 return
             what = "stops hosting" if self.hosts else "leaves"
-            logger.warning("run '%s' has a second store at %s: %s the one at %s", self._run_id, rival, what, own)
-            self._use_store(rival)
+            logger.warning("run '%s' has a second store at %s: %s the one at %s", self._run_id, other_store, what, own)
+            self._use_store(other_store)
             if self._hosted is not None:
                 self._hosted.stop()
                 self._hosted = None

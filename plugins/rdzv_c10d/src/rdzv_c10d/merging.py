@@ -1,8 +1,8 @@
 """Makes one store of two. A list of addresses can lead to two, after an outage or when a host that hung goes on.
 
-A host looks at the other addresses now and then. If another store has more nodes of the run, the host *gives way*: it
-stops its own store, and its nodes find the other one. This is no consensus: if both hosts give way, the next node in
-the list hosts a new store.
+A host looks at the other addresses now and then. If another store has more nodes of the run, the host stops its own
+store, and its nodes find the other one. This is no consensus: if both hosts give way, the next node in the list hosts a
+new store.
 
 A store is *fixed* if its host never gives way: ``rdzv serve``, a node of another run, or rdzv-c10d before 0.1.4. A
 fixed store wins against a store that is not fixed. Each of its nodes looks at the other addresses itself, since it may
@@ -65,7 +65,7 @@ class Census:
         return len([node_id for node_id, seq in self.seqs.items() if seq > other.seqs.get(node_id, -1)])
 
 
-class Rivals:
+class OtherStores:
     """Compares the stores at the addresses of a list.
 
     Args:
@@ -79,15 +79,15 @@ class Rivals:
         self._keys = keys
         self._connect = connect
 
-    def wins(self, rival: Address, own: Address) -> bool:
-        """Whether there is a store at ``rival`` that beats the one at ``own``. False if either cannot be read."""
-        if rival == own:
+    def wins(self, other_store: Address, own: Address) -> bool:
+        """Whether there is a store at ``other_store`` that beats the one at ``own``. False if either cannot be read."""
+        if other_store == own:
             return False
-        if probe_store(rival) is not None:  # the probe returns an error, so no store answers there
+        if probe_store(other_store) is not None:  # the probe returns an error, so no store answers there
             return False
 
         try:
-            theirs = self._take_census(rival)
+            theirs = self._take_census(other_store)
             if not theirs.seqs:  # a store without live nodes cannot win, so the store at ``own`` need not be read
                 return False
             ours = self._take_census(own)

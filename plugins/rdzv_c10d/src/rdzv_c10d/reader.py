@@ -1,11 +1,10 @@
 """Reads the membership of a run from the store, and marks silent nodes as dead.
 
-The writer of an entry of the log first takes its number from a counter, so an entry can be *missing* for a while.
+The writer of an entry of the log first takes its number from a counter, so an entry may appear after a later one.
 :mod:`.membership` has the rules.
 
-The *length* of the log is the value of its counter. The reader's *position* is the highest number that it has looked
-at. The log may be shortened or replaced between two reads. A reader notices that by reading its *last entry* again:
-the highest one that it has found so far.
+That counter gives the length of the log. The reader's *position* is the highest number that it has looked at. The log
+may be shortened or replaced between two reads. A reader notices that by reading the last entry that it has found again.
 """
 
 from __future__ import annotations

@@ -3,7 +3,7 @@
 Nothing expires in a TCPStore. So each renewal writes a new stamp, and a value counts as expired when this process has
 seen the same stamp for its whole lifetime.
 
-The state counts the *changes* that other nodes wait for. Each change creates a key with its number, which wakes them.
+Other nodes wait for the state to change. Each such change creates a key with its number, which wakes them.
 """
 
 from __future__ import annotations
