@@ -261,7 +261,7 @@ def test_ended_runs_are_read_once_and_nobody_waits_for_that(dashboard: Dashboard
     may_read.set()
     for _ in range(3):
         eventually("all are read", lambda: "\nrdzv_runs_complete 1\n" in get(dashboard, "/metrics")[1])
-    assert ([*dashboard.store.survey().runs], opened) == (["a", "c", "b"], ["a", "b", "c"])
+    assert ([*dashboard.store.run_list().runs], opened) == (["a", "c", "b"], ["a", "b", "c"])
 
 
 @pytest.mark.parametrize("host", ["evil.example", "localhost.evil.example", "127.0.0.1.evil.example:7398", ""])
@@ -286,17 +286,17 @@ def test_an_invalid_port_gives_a_clear_error(port: int):
         Dashboard(Store(None, None), port)
 
 
-def test_a_survey_stays_complete_while_the_next_reading_is_under_way(dashboard, redis: RedisServer, monkeypatch):
+def test_a_run_list_stays_complete_while_the_next_reading_is_under_way(dashboard, redis: RedisServer, monkeypatch):
     monkeypatch.setattr(rdzv_dashboard.store, "FRESH", 0.0)
     crowd(redis, "job", range(1))
-    read = eventually("it is read", lambda: dashboard.store.survey().runs)["job"]
+    read = eventually("it is read", lambda: dashboard.store.run_list().runs)["job"]
 
     may_read = threading.Event()
     monkeypatch.setattr(rdzv_dashboard.store, "read_run", lambda _: may_read.wait(PATIENCE) and read)
     monkeypatch.setattr(rdzv_dashboard.store, "PATIENCE", 0.1)
-    assert dashboard.store.survey().is_complete
+    assert dashboard.store.run_list().is_complete
     monkeypatch.setattr(rdzv_dashboard.store, "monotonic", lambda: time.monotonic() + rdzv_dashboard.store.LONGEST_GAP)
-    assert not dashboard.store.survey().is_complete
+    assert not dashboard.store.run_list().is_complete
     may_read.set()
 
 
@@ -307,7 +307,7 @@ def test_the_further_address_serves_only_metrics_and_no_error(dashboard: Dashboa
         for path in ("/", "/events", "/page.js", "/timeline.svg?run=job", "/metrics/../events"):
             assert get(exporter, path)[0] == 404
 
-        monkeypatch.setattr(dashboard.store, "survey", Mock(side_effect=ValueError("redis.internal refuses ann")))
+        monkeypatch.setattr(dashboard.store, "run_list", Mock(side_effect=ValueError("redis.internal refuses ann")))
         assert get(exporter, "/metrics") == (503, "The backend cannot be read.\n")
 
 

@@ -7,7 +7,7 @@
 
 Functions import what takes long, because ``rdzv --help`` imports this module.
 
-The shared words are in ``docs/internals/glossary.md``. A *survey* is the list of all runs.
+The shared words are in ``docs/internals/glossary.md``.
 """
 
 from __future__ import annotations
@@ -73,7 +73,7 @@ def serve(endpoint: str | None, backend: str | None, port: int, metrics_address:
 
     store = Store(endpoint, backend)
     store.run(ANY_RUN)  # a trial read with a dummy id, so that a wrong endpoint fails the command and not a page
-    store.survey()  # starts to read all runs in the background, for the first page
+    store.run_list()  # starts to read all runs in the background, for the first page
 
     with Dashboard(store, port) as dashboard, ExitStack() as stack:
         metrics_url = None if metrics_address is None else stack.enter_context(exporting(store, metrics_address))

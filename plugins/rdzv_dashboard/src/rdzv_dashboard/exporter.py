@@ -78,7 +78,7 @@ class _Scrape(BaseHTTPRequestHandler):
         if self.path.partition("?")[0] != "/metrics":
             return 404, "This address serves only /metrics.\n"
         try:
-            return 200, metrics(self.server.store.survey())
+            return 200, metrics(self.server.store.run_list())
         except ValueError:
             return 503, "The backend cannot be read.\n"
 

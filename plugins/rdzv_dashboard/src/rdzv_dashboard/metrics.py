@@ -8,7 +8,7 @@ from collections.abc import Iterator
 from rdzv_core.events import RoundCompleted
 from rdzv_core.runs import Account, Attention, Cost, Overview
 from rdzv_core.text import read_time
-from rdzv_dashboard.store import Run, Survey
+from rdzv_dashboard.store import Run, RunList
 
 _Sample = tuple[str, dict[str, str], float]
 """The name of a metric, its labels, and its value."""
@@ -57,14 +57,14 @@ CAUSES = {
 """The causes that each of these metrics can have."""
 
 
-def metrics(survey: Survey) -> str:
+def metrics(run_list: RunList) -> str:
     """Write the metrics of all runs in the text format of Prometheus."""
     # The format requires that all lines of one metric stand together.
     lines_by_metric = {
         name: [f"# HELP {name} {help_text}", f"# TYPE {name} {kind}"] for name, (kind, help_text) in METRICS.items()
     }
-    lines_by_metric["rdzv_runs_complete"].append(f"rdzv_runs_complete {survey.is_complete:d}")
-    for run_id, run in survey.runs.items():
+    lines_by_metric["rdzv_runs_complete"].append(f"rdzv_runs_complete {run_list.is_complete:d}")
+    for run_id, run in run_list.runs.items():
         samples = [*_zeros(run), *_samples(run)]  # a later value replaces the zero of its series
         values = {(name, _format_labels({"run": run_id, **labels})): value for name, labels, value in samples}
         for (name, pairs), value in values.items():

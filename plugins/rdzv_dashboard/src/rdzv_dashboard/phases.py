@@ -3,7 +3,7 @@
 A history names nodes by their hosts, and a host may have several. So a set of nodes is a ``Counter`` of hosts.
 
 A round has two events: ``RoundDecided`` when the leader has chosen its members, and ``RoundCompleted`` when they have
-all connected, so that the round *begins*. *Trouble* is a failure or a hang of the workers.
+all connected.
 """
 
 from __future__ import annotations
@@ -86,7 +86,7 @@ class _Replay:
 
         self._lost = Counter[str]()
         """Members of the last round that were lost. They may be back in the next round."""
-        self._trouble: NodeFailed | RoundStalled | None = None
+        self._fault: NodeFailed | RoundStalled | None = None
         """A failure or a hang that is not yet marked in its phase."""
 
     def add(self, event: Event) -> None:
@@ -104,7 +104,7 @@ class _Replay:
             case MembersLost():
                 self._lose_members(event)
             case NodeFailed() | RoundStalled():
-                self._trouble = event
+                self._fault = event
                 if event.host:  # empty if no single host is to blame
                     self._ensure_members([event.host])
             case NoticeGiven():
@@ -117,7 +117,7 @@ class _Replay:
                 self._round = None
             case RunClosed():
                 self._end_phase()
-                self._mark_trouble()
+                self._mark_fault()
                 self._hosts = Counter()
                 self._begin = None
 
@@ -126,7 +126,7 @@ class _Replay:
         if now:
             self._time = max(self._time, now)
         self._end_phase()
-        self._mark_trouble()
+        self._mark_fault()
         return self._phases
 
     def _decide_round(self, event: RoundDecided) -> None:
@@ -149,15 +149,15 @@ class _Replay:
     def _end_old_round(self, decision: RoundDecided) -> None:
         """End the old round at the time when it stopped working. From then until the decision, its nodes waited."""
         idle_seconds = decision.idle  # since the leader saw that the old round must end
-        if isinstance(self._trouble, RoundStalled):  # the workers had hung for some time before the leader saw it
-            idle_seconds += self._trouble.seconds
+        if isinstance(self._fault, RoundStalled):  # the workers had hung for some time before the leader saw it
+            idle_seconds += self._fault.seconds
 
         is_still_running = self._round is not None  # an earlier event, such as a loss, may have ended the round
         if is_still_running and idle_seconds > 0:
             self._end_phase(ago=idle_seconds)
             self._round = None
         self._end_phase()
-        self._mark_trouble()
+        self._mark_fault()
 
     def _begin_round(self, event: RoundCompleted) -> None:
         if self._begin is None:  # no earlier event says when the first nodes began to wait
@@ -202,15 +202,16 @@ class _Replay:
         self._preempted.clear()
         self._begin = end
 
-    def _mark_trouble(self) -> None:
+    def _mark_fault(self) -> None:
         """If a failure or a hang was reported, mark it in the last phase of the round in which it happened.
 
-        Other phases may have followed: the leader reports trouble only when the next round forms, or the run ends.
+        Other phases may have followed: the leader reports a failure or a hang only when the next round forms, or the
+        run ends.
         """
-        event = self._trouble
+        event = self._fault
         if event is None:
             return
-        self._trouble = None
+        self._fault = None
 
         kind = "failed" if isinstance(event, NodeFailed) else "hung"
         for index in reversed(range(len(self._phases))):

@@ -90,7 +90,7 @@ class _Request(BaseHTTPRequestHandler):
             found = store.run(run)
             return 200, SVG, draw(run, found.events, found.now, found.account)
         if path == "/metrics":
-            return 200, CONTENT_TYPE, metrics(store.survey())
+            return 200, CONTENT_TYPE, metrics(store.run_list())
         return 404, "text/plain", "There is no such page.\n"
 
     def _stream(self, run: str) -> None:
@@ -112,7 +112,7 @@ class _Request(BaseHTTPRequestHandler):
             time.sleep(FRESH)  # for so long, the store would answer from its cache
 
     def _describe_all_runs(self) -> dict[str, Any]:
-        runs, is_complete = self.server.store.survey()
+        runs, is_complete = self.server.store.run_list()
         notes = [] if is_complete else ["Still reading the backend: runs may be missing or outdated."]
         if len(runs) > MOST_ROWS:
             notes.append(f"These are the first {MOST_ROWS:,} of {len(runs):,} runs. `rdzv list --all` lists all.")

@@ -1,7 +1,6 @@
 """Reads runs for all pages together.
 
-A survey takes two steps in the background: the *listing* asks the store which runs there are, and then two *readers*
-read them, one the live runs and one the ended runs.
+One background task lists the runs of the store. Two more then read them, one the live runs and one the ended runs.
 """
 
 from __future__ import annotations
@@ -61,7 +60,7 @@ class Run(NamedTuple):
         return self.attention is not None, has_nodes, self.overview.since or began or ""
 
 
-class Survey(NamedTuple):
+class RunList(NamedTuple):
     """All runs, as far as they are known. Of its events, each has only the last ``RoundCompleted``."""
 
     runs: dict[str, Run]
@@ -130,7 +129,7 @@ class Store:
         """The last listing: for each run id, whether the run has ended, so that only its history is left."""
         self._listed_at = -math.inf
         self._known: dict[str, Run] = {}
-        """For :meth:`survey`: the listed runs that have been read."""
+        """For :meth:`run_list`: the listed runs that have been read."""
         self._final: set[str] = set()
         """The runs that were read after they had ended. They are not read again."""
         self._listing = _Task(self._list, pause_factor=2)  # it keeps the store busy for a third of the time at most
@@ -159,7 +158,7 @@ class Store:
             if monotonic() < fresh_until
         }
 
-    def survey(self) -> Survey:
+    def run_list(self) -> RunList:
         """All runs that are known within ``PATIENCE``. The reading goes on in the background."""
         time_per_step = PATIENCE / 2  # for the listing, and again for the readers
         listing = self._listing.start()
@@ -176,7 +175,7 @@ class Store:
 
         has_read_all = all(run in known for run in listed)
         is_complete = is_recent and has_read_all and all(reader.is_up_to_date for reader in self._readers)
-        return Survey(_runs_to_show(listed, known), is_complete)
+        return RunList(_runs_to_show(listed, known), is_complete)
 
     def _is_listing_recent(self) -> bool:
         return monotonic() < self._listed_at + LONGEST_GAP
@@ -222,7 +221,7 @@ class Store:
             self._known[run] = Run(Overview(state="unreadable", sentence=str(error), nodes=()))
             return False
 
-        # A survey may have thousands of runs, and needs only the last round of each.
+        # A run list may have thousands of runs, and needs only the last round of each.
         completed = tuple(event for event in found.events if isinstance(event, RoundCompleted))
         self._known[run] = found._replace(events=completed[-1:])
 
@@ -255,7 +254,7 @@ def _list_runs(backend: CoordinationBackend) -> dict[str, bool]:
 
 
 def _runs_to_show(listed: dict[str, bool], known: dict[str, Run]) -> dict[str, Run]:
-    """Return the listed runs that have been read, in the order of a survey."""
+    """Return the listed runs that have been read, in the order of a run list."""
     shown = []
     for run, has_ended in listed.items():
         if run not in known:
