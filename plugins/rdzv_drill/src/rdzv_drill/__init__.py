@@ -13,8 +13,8 @@ The shared words are in ``docs/internals/glossary.md``. This package adds:
 * A *start* is one run of the job's command, and its *goal* says when it is killed.
 * The *probe* is the drill's code inside the job, and the *journal* is the file in which it reports.
 * An *update* is one call of an optimizer's ``step()``, with the state before it. Its *turn* is a number that grows with
-  each update. After each, the job waits at the *gate* until the drill lets it go on.
-* A *fingerprint* is a short text that is equal for equal values. *Moments* are an optimizer's state and settings.
+  each update. After each, the job waits until the drill lets it go on.
+* *Moments* are an optimizer's state and settings.
 * A *survey* lists all tensors of the process. A *copy* is a weight that no optimizer trains, such as a moving average.
 * A *delivery* describes the last batch that a ``DataLoader`` has delivered. *Inputs* are the tensors that enter the
   model, and one *is computed* if a module has made it.

@@ -6,5 +6,5 @@
 - ``verdict`` draws the conclusion, in the terms of ``findings``.
 
 A *replay* pairs the updates that one rank has repeated with their first run. In each pair, ``was`` is the first run,
-and ``now`` is the repetition. A *row* is a finding in the report.
+and ``now`` is the repetition. Each finding becomes one row of the report.
 """

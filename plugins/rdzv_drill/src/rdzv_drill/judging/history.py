@@ -1,6 +1,6 @@
 """Joins the starts of a job into one history, which is the reference for the next start.
 
-Each start counts its steps from 1. An update shows the state *before* its step, so the update of step 11 shows what a
+Each start counts its steps from 1. An update shows the state before its step, so the update of step 11 shows what a
 save after step 10 holds.
 """
 

@@ -1,6 +1,6 @@
 """The verdict on two starts. What the drill has not seen is neither a pass nor a fault.
 
-The *first* start stands for the whole history, and the *second* one resumes from it.
+The first start stands for the whole history, and the second one resumes from it.
 """
 
 from __future__ import annotations

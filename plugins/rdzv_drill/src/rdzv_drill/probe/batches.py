@@ -1,7 +1,4 @@
-"""Collects the data of the next update: what enters the model, and what the loaders deliver.
-
-A *generator* is a global source of random numbers.
-"""
+"""Collects the data of the next update: what enters the model, and what the loaders deliver."""
 
 from __future__ import annotations
 
@@ -43,9 +40,9 @@ class Batches:
         self._taken = 0
         """The number of updates so far."""
         self._random: dict[str, str] = {}
-        """The state of each generator at the end of the last call or update."""
+        """The state of each global RNG at the end of the last call or update."""
         self._drawn: set[str] = set()
-        """The generators that were used outside the model."""
+        """The global RNGs that were used outside the model."""
         self._computed: weakref.WeakValueDictionary[int, Any] = weakref.WeakValueDictionary()
         """The storages of the modules' outputs, by id. They identify an output even after ``detach()``."""
 
@@ -54,7 +51,7 @@ class Batches:
         if not torch.is_grad_enabled():
             return None
         random = random_states()
-        # A generator whose state has changed since the last call or update was used outside the model.
+        # A global RNG whose state has changed since the last call or update was used outside the model.
         self._drawn |= {name for name, state in self._random.items() if random.get(name) != state}
 
         # ``data_in()`` finds the tensors, arrays and lists. ``DATA_RUNS`` sets how much of each the fingerprint reads.
@@ -91,9 +88,9 @@ class Batches:
 
         self._random = random_states()
         if calls:
-            before = calls[0].random  # the states of the generators before the forward pass
+            before = calls[0].random  # the states of the global RNGs before the forward pass
             used_by_step = [name for name, state in self._random.items() if before.get(name) != state]
-        else:  # the forward pass was not seen, so it may have used any generator
+        else:  # the forward pass was not seen, so it may have used any global RNG
             before = self._random
             used_by_step = list(self._random)
 

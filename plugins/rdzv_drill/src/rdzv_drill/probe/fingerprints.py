@@ -1,7 +1,4 @@
-"""Fingerprints of tensors. They read a sample of a large tensor, and do no arithmetic.
-
-*Leaves* are the values inside nested containers.
-"""
+"""Fingerprints of tensors. They read a sample of a large tensor, and do no arithmetic."""
 
 from __future__ import annotations
 

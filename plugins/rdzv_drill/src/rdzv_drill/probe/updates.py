@@ -110,7 +110,7 @@ class Updates:
                 survey=self.surveys.take() if number == 1 else (),  # only the first optimizer makes surveys
             )
             self._journal.write("update", update)
-            # The *gate* is the last turn after which the drill lets the job go on.
+            # Wait until the drill lets the job go on after this turn.
             self._journal.await_gate(self._turn)
 
 
