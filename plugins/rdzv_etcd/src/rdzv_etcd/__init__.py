@@ -14,8 +14,8 @@ The shared words are in ``docs/internals/glossary.md``. This package adds:
 
 * A *member* of etcd is one server of the cluster. The code knows it by its index in the endpoint.
 * A *lease* is here etcd's own: it makes any key expire.
-* The *status* is three keys that each keep-alive reads: the leader; the *beat*, which the leader writes with each
-  keep-alive; and the *fence*, a random word that changes with each write of the register.
+* The *status* is three keys that each keep-alive reads: the leader; the leader's heartbeat; and the *fence*, a random
+  word that changes with each write of the register.
 * A *mark* is etcd's revision at a read. A wait from that mark misses no later change.
 * The argument ``what`` says what a call does, for errors.
 """

@@ -43,7 +43,7 @@ class RunKeys:
         self.all_runs = f"{prefix}/".encode()
         self.all = self.all_runs + f"{quote(run_id, safe='')}/".encode()
 
-        self.beat = self.all + b"run/beat"
+        self.heartbeat = self.all + b"run/beat"
         self.fence = self.all + b"run/fence"
         self.leader = self.all + b"run/leader"
         self.register = self.all + b"run/register"
@@ -57,8 +57,8 @@ class RunKeys:
         # the keys whose names lie between these two.
         self.watched = self.fence, prefix_end(self.all + b"run/")
         """The range that every node watches: fence, leader, register."""
-        self.status = self.beat, self.register
-        """The range that a keep-alive reads: beat, fence, leader. It ends just before the register."""
+        self.status = self.heartbeat, self.register
+        """The range that a keep-alive reads: heartbeat, fence, leader. It ends just before the register."""
         self.roster = self.tombstones, prefix_end(self.nodes)
         """The range of tombstones (``left/``) and records (``node/``). No other name lies between them."""
 

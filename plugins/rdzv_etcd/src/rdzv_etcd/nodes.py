@@ -53,7 +53,7 @@ class _RecordLease:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class _Beat:
+class _Heartbeat:
     """The leader's last keep-alive that this client has seen."""
 
     mod_revision: int
@@ -71,7 +71,7 @@ class Nodes:
         self._gateway = gateway
         self._keys = keys
         self._record_leases: dict[str, _RecordLease] = {}
-        self._beat: _Beat | None = None
+        self._heartbeat: _Heartbeat | None = None
         self._leader_seen: bytes | None = None  # the leader's id in the last answer; None if no node led
         self._warn_at = 0.0
 
@@ -161,19 +161,20 @@ class Nodes:
         deletes the key if this node has it.
         """
         leader = self._keys.leader
-        beat = self._keys.beat
+        heartbeat = self._keys.heartbeat
         is_ours = Compare(leader, "VALUE", "EQUAL", node_id.encode())
         if not lead:
-            return Txn([is_ours], then=[Delete(leader), Delete(beat)])
+            return Txn([is_ours], then=[Delete(leader), Delete(heartbeat)])
 
         is_vacant = Compare(leader, "CREATE", "EQUAL", 0)  # a missing key has 0 as the revision that created it
         has_this_lease = Compare(leader, "LEASE", "EQUAL", lease)
-        write_beat = Put(beat, value=b"", lease=lease)  # only the revision of this write matters
-        take: list[Op] = [Put(leader, node_id.encode(), lease), write_beat]
+        write_heartbeat = Put(heartbeat, value=b"", lease=lease)  # only the revision of this write matters
+        take: list[Op] = [Put(leader, node_id.encode(), lease), write_heartbeat]
 
-        # Each write of the leader's key wakes all nodes. So a leader writes only the beat, unless its lease is new.
+        # Each write of the leader's key wakes all nodes. So a leader writes only the heartbeat, unless its lease is
+        # new.
         move_to_lease = Txn([is_ours], then=take)
-        keep = Txn([is_ours, has_this_lease], then=[write_beat], otherwise=[move_to_lease])
+        keep = Txn([is_ours, has_this_lease], then=[write_heartbeat], otherwise=[move_to_lease])
         return Txn([is_vacant], then=take, otherwise=[keep])
 
     def keep_alive(self, node_id: str, seq: int, ttl: float, lead: bool) -> tuple[bool, RangeReply]:
@@ -277,7 +278,7 @@ class Nodes:
         """Build the answer to a keep-alive, and remember who leads. ``known``: etcd has the node's current record."""
         found = {kv.key: kv for kv in status.kvs}
         leader = found.get(self._keys.leader)
-        beat = found.get(self._keys.beat)
+        heartbeat = found.get(self._keys.heartbeat)
         fence = found.get(self._keys.fence)
 
         self._leader_seen = None if leader is None else leader.value
@@ -287,20 +288,21 @@ class Nodes:
         return KeepAliveAnswer(
             known=known,
             leads=known and is_named_leader,
-            lease_remaining=0.0 if leader is None else self._lease_left(leader, beat),
+            lease_remaining=0.0 if leader is None else self._lease_left(leader, heartbeat),
             token=register_token,
         )
 
-    def _lease_left(self, leader: KeyValue, beat: KeyValue | None) -> float:
-        """Seconds until the leader's lease ends, at most. They count from when we first saw its last beat."""
+    def _lease_left(self, leader: KeyValue, heartbeat: KeyValue | None) -> float:
+        """Seconds until the leader's lease ends, at most. They count from when we first saw its last heartbeat."""
         now = monotonic()
-        # A new revision of the beat shows a new keep-alive. Without a beat, the leader's own key stands in for it.
-        revision = beat.mod_revision if beat is not None else leader.mod_revision
-        if self._beat is None or self._beat.mod_revision != revision:
-            self._beat = _Beat(mod_revision=revision, seen_at=now)
+        # A new revision of the heartbeat shows a new keep-alive. Without a heartbeat, the leader's own key stands in
+        # for it.
+        revision = heartbeat.mod_revision if heartbeat is not None else leader.mod_revision
+        if self._heartbeat is None or self._heartbeat.mod_revision != revision:
+            self._heartbeat = _Heartbeat(mod_revision=revision, seen_at=now)
 
-        left = seconds_of(leader.lease) - (now - self._beat.seen_at)
-        # If the lease should have gone by now, it was renewed without a beat: the database is full, or etcd has
+        left = seconds_of(leader.lease) - (now - self._heartbeat.seen_at)
+        # If the lease should have gone by now, it was renewed without a heartbeat: the database is full, or etcd has
         # elected a new leader of its own.
         if left < -_OVERDUE:
             left = seconds_of(leader.lease)

@@ -5,8 +5,8 @@ because revisions repeat after a restore from a backup.
 
 The register is *lost* if a caller has a token, but the keys have gone: they have expired, or were deleted.
 
-The *watched* keys are the register, the fence, and the key that names the leader. So waiting nodes also learn at once
-when the leader has gone.
+A wait watches the register, the fence, and the key that names the leader. So waiting nodes also learn at once when the
+leader has gone.
 """
 
 from __future__ import annotations

@@ -4,8 +4,8 @@ A call goes to the member that served the last one. If that member fails, the cl
 watches, until the call's time is up. So a call may reach etcd twice, and must do no harm then;
 :attr:`TxnReply.maybe_applied` says whether it may have. A forked child opens its own connections.
 
-Each try on a member gets a *share* of the call's time. Here, the *token* is what a login returns. It goes with each
-request.
+Each try on a member may use only a share of the call's time. Here, the *token* is what a login returns. It goes with
+each request.
 
 A torch store makes its calls within ``waiting_until(end)``, which lets them wait until the store's own, longer timeout.
 """

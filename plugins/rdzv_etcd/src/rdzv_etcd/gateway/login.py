@@ -4,8 +4,8 @@ etcd needs some 100 ms to check a password, and finishes the check even if the c
 and asked again, none would get in. So a login runs in a thread of its own, and outlives the call that started it.
 It is repeated only if the member answers other requests much faster: then it was lost.
 
-etcd also fails a login after the check if it is too busy to record it. So a node first waits until the member is
-*calm*, that is, answers fast.
+etcd also fails a login after the check if it is too busy to record it. So a node first waits until the member answers
+fast.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ from .cluster import Cluster
 from .errors import Broken, EtcdError
 
 _TIMEOUTS_PER_LOGIN = 100  # a login may take as long as so many calls: 5 minutes by default, enough for 3,000 nodes
-_CALM_SHARES = 0.35, 0.65  # the wait for a calm member ends after a random share of that time, between these two
+_WAIT_SHARES = 0.35, 0.65  # the wait for a fast answer ends after a random share of that time, between these two
 _FIRST_PAUSE = 0.1
 _LONGEST_PAUSE = 8.0
 _MOST_DELAY_RATIO = 50  # on a busy member, one request may take so many times as long as another
@@ -219,9 +219,9 @@ class Login:
                 self._changed.notify_all()
 
     def _latest_start(self, seconds: float) -> float:
-        """Return until when a login that may take so many seconds waits for a calm member."""
+        """Return until when a login that may take so many seconds waits for the member to answer fast."""
         # The wait is random, so that not all nodes stop waiting at once.
-        longest_wait = SystemRandom().uniform(*_CALM_SHARES) * seconds
+        longest_wait = SystemRandom().uniform(*_WAIT_SHARES) * seconds
 
         # The wait counts from the last call that has worked, since a long outage ends the job. But even if that call
         # was long ago, the node waits for an eighth of this time.

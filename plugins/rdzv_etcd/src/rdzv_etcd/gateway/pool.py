@@ -1,8 +1,7 @@
 """The connections and watches of one client, and the member that it uses.
 
-A watch is *suspect* after another connection to the only member has broken: a firewall may have cut the watch's
-connection too, and a watch would never notice. A suspect watch is ended as soon as the member answers again, and its
-reader then opens a new one.
+If a connection to the only member breaks, a firewall may have cut a watch's connection too, and a watch would never
+notice. So each such watch is ended as soon as the member answers again, and its reader then opens a new one.
 """
 
 from __future__ import annotations
@@ -34,7 +33,7 @@ class Pool:
         self._changed = threading.Condition()
         self._connections = [http.Pool(partial(self._dial, member), patience) for member in range(len(cluster.members))]
         self._watches: set[Watch] = set()
-        self._suspect_watches: set[Watch] = set()
+        self._watches_to_reopen: set[Watch] = set()
         self._losses = 0  # how many connections had been found dead by the time of the last answer
         self._failed_members: set[int] = set()  # members that have failed since the last answer
         self._context: ssl.SSLContext | None = None
@@ -109,7 +108,7 @@ class Pool:
                 for watch in watches:
                     watch.end()
             elif broken.sent:  # the request had gone out, so the connection was open before it broke
-                self._suspect_watches.update(watches)
+                self._watches_to_reopen.update(watches)
 
     def note_answer(self, member: int) -> None:
         """Clean up after earlier failures, now that this member has answered a request."""
@@ -124,10 +123,10 @@ class Pool:
             if losses != self._losses:  # a connection was found dead since the last answer
                 self._losses = losses
                 if len(self._cluster.members) == 1:  # with several members, switch_away_from() ends the watches
-                    self._suspect_watches |= self._watches
+                    self._watches_to_reopen |= self._watches
 
-            while self._suspect_watches:
-                self._suspect_watches.pop().end()
+            while self._watches_to_reopen:
+                self._watches_to_reopen.pop().end()
 
     def pause(self, seconds: float) -> None:
         """Wait, but return early when the pool is closed."""

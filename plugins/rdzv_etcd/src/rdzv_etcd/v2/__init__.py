@@ -6,6 +6,6 @@
 * ``library`` sets python-etcd up, and ``answers`` limits what urllib3 reads. They hold all that we do with the inner
   parts of these two libraries.
 
-etcd's *index* counts all its writes. ``prevExist``, ``prevIndex`` and ``prevValue`` are conditions on a key's present
-state, and ``refresh=True`` renews only the TTL of a key.
+Each write raises etcd's index. ``prevExist``, ``prevIndex`` and ``prevValue`` are conditions on a key's present state,
+and ``refresh=True`` renews only the TTL of a key.
 """
