@@ -22,7 +22,7 @@ from types import SimpleNamespace
 import pytest
 from rdzv_folder import access, cells, files, mounts, watching
 from rdzv_folder.backend import FolderBackend
-from rdzv_folder.names import TRAIL, Head, run_name
+from rdzv_folder.names import MOST_STAMPS, Head, run_name
 from rdzv_folder.options import read_endpoint
 from rdzv_folder.sweeping import ABANDONED, sweep, sweep_after_end, sweep_neighbours
 from rdzv_testing.suite import Waiting, eventually
@@ -524,7 +524,7 @@ assert threading.active_count() <= 13
     assert said.stdout.count("no answer within 0.001 s") == 30
 
 
-@pytest.mark.parametrize("later", [1, TRAIL - 1, TRAIL])
+@pytest.mark.parametrize("later", [1, MOST_STAMPS - 1, MOST_STAMPS])
 def test_a_rename_that_worked_is_never_called_a_lost_race(client, monkeypatch, later):
     writer, other = client(), client()
     version = writer.write_value("key", b"old", LONG, 0)
@@ -536,7 +536,7 @@ def test_a_rename_that_worked_is_never_called_a_lost_race(client, monkeypatch, l
         rename()
 
     replace_once(monkeypatch, "rename", repeat)
-    if later < TRAIL:
+    if later < MOST_STAMPS:
         assert writer.write_value("key", b"new", LONG, version)
     else:
         with pytest.raises(RendezvousConnectionError, match="overtaken") as raised:

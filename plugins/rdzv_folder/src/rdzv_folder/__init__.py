@@ -11,9 +11,8 @@ torch imports this package in every launcher, whatever its backend. So it import
 The shared words are in ``docs/internals/glossary.md``. This package adds:
 
 * Each key has a folder, its *cell*. That holds one empty folder, the *head*, whose name says which value is current.
-* A write stores a value, and then renames the head. That rename is the *swap*.
+* A write stores a value, and then renames the head. That rename is the compare-and-swap.
 * Keys with the same first word are a *group*, and share a folder.
-* A *sighting* is what this client last saw of a key. The key is *live* if it has not expired.
 * A *sweep* is the leader's periodic deletion of what has expired, and of values that no head names.
 """
 

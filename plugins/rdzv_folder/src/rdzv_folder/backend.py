@@ -19,7 +19,7 @@ from rdzv_core.kit.forks import PerProcess
 from rdzv_core.kit.key_value import HISTORY, LEASE, NODES, NOTHING, REGISTER, Stored
 
 from .access import Access
-from .cells import Cells, Sighting
+from .cells import CacheEntry, Cells
 from .diagnostics import examine
 from .mounts import Mount
 from .names import Head, group_of, run_name
@@ -84,8 +84,8 @@ class FolderBackend(Unpicklable, KeyValueBackend):
         access = self._access.get()
         self._begin_writing()
 
-        # Read the head only if the last sighting has another version than the caller expects. Trusting a sighting that
-        # is out of date does no harm: the swap then fails.
+        # Read the head only if the last cache entry has another version than the caller expects. Trusting a cache entry
+        # that is out of date does no harm: the swap then fails.
         seen = access.cells.seen.get(key)
         cached_version = seen.head.version if seen else 0
         if version != cached_version:
@@ -108,7 +108,7 @@ class FolderBackend(Unpicklable, KeyValueBackend):
             self._sweep_if_due()
         return new.version
 
-    def _is_stored(self, key: str, seen: Sighting, content: bytes) -> bool:
+    def _is_stored(self, key: str, seen: CacheEntry, content: bytes) -> bool:
         """Return whether the current value has this content, and its file is still there."""
         access = self._access.get()
         return seen.content == content and access.call(partial(access.cells.has_value, key, seen.head.value))

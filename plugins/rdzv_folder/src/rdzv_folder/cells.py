@@ -1,11 +1,11 @@
 """Keys with compare-and-set and a TTL, made of folders. There is no lock.
 
 The name of a head (:mod:`.names`) includes the key's TTL, the id of the client that wrote it, a *version*, which is
-about the time of the write in nanoseconds, and a *trail*: a random stamp for each of the last writes, newest first. In
-this module, ``value`` is the name of a stored value, and ``content`` is its bytes.
+about the time of the write in nanoseconds, and a random stamp for each of the last writes, newest first. In this
+module, ``value`` is the name of a stored value, and ``content`` is its bytes.
 
 A writer stores its value, and renames the head. Of several writers, only one finds the old name, and a name is never
-used again. A key that does not exist has no head to rename. So a *first value* comes with a whole cell, the *draft*,
+used again. A key that does not exist has no head to rename. So its first value comes with a whole cell, the *draft*,
 which its writer renames into place. That rename works only if there is no cell, or an empty one.
 
 A key expires when a reader has seen the same head for its TTL. The reader deletes that head, so all nodes agree.
@@ -13,8 +13,8 @@ A key expires when a reader has seen the same head for its TTL. The reader delet
 A new reader has not watched the head. It takes a key for expired if the version says so, and the time stamp of the cell
 agrees. Clocks and time stamps may be wrong, so it leaves that head in place, unless it is ``VERY_OLD``.
 
-A client *is a writer* from its first write on. Before that it deletes nothing, and cannot read the file server's clock,
-since that takes touching a folder.
+Before its first write, a client deletes nothing, and cannot read the file server's clock, since that takes touching a
+folder.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ from .files import (
     ignoring,
     remove_if_empty,
 )
-from .names import ANY_HEAD, KEY, TRAIL, Head, group_of, is_first_value
+from .names import ANY_HEAD, KEY, MOST_STAMPS, Head, group_of, is_first_value
 
 VERY_OLD = 86400.0
 """Seconds after its end from which a key is deleted without watching it. This is more than a wrong time zone."""
@@ -52,7 +52,7 @@ _STAMP_BYTES = 4
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Sighting:
+class CacheEntry:
     """What this client knows of a key. Times are of its monotonic clock."""
 
     head: Head
@@ -90,7 +90,7 @@ class Cells:
         self.files = files
         self.path = os.path.join(files.root, name)
         """The run's folder."""
-        self.seen: dict[str, Sighting] = {}
+        self.seen: dict[str, CacheEntry] = {}
         """The last look at each key. The backend uses it to save a read before a write."""
         self.writer = secrets.token_hex(4)
         """The id of this client in the heads that it writes.
@@ -128,7 +128,7 @@ class Cells:
 
     # --- reading
 
-    def read(self, key: str) -> Sighting | None:
+    def read(self, key: str) -> CacheEntry | None:
         """Like :meth:`look`, with the content of a live key."""
         seen = self.look(key)
         while seen and seen.is_live:
@@ -168,7 +168,7 @@ class Cells:
                 return str(json.loads(first_line))
         return None
 
-    def look(self, key: str) -> Sighting | None:
+    def look(self, key: str) -> CacheEntry | None:
         """Read the head of a key, which may have expired. Return None if there is none, or this call deleted it."""
         for _ in range(ATTEMPTS):
             began = time.monotonic()
@@ -177,7 +177,7 @@ class Cells:
                 self.seen.pop(key, None)
                 return None
 
-            seen = self._make_sighting(key, head, began)
+            seen = self._make_cache_entry(key, head, began)
             self.seen[key] = seen
             must_delete = self.files.is_writer and seen.may_be_deleted
             if not must_delete:
@@ -246,7 +246,7 @@ class Cells:
                 self._remove_head(f"{cell}/{head}")
         return newest
 
-    def _make_sighting(self, key: str, head: Head, began: float) -> Sighting:
+    def _make_cache_entry(self, key: str, head: Head, began: float) -> CacheEntry:
         """Return what is known of a key, now that a read has found this head. The read started at ``began``."""
         last = self.seen.get(key)
         is_writer = self.files.is_writer
@@ -268,7 +268,7 @@ class Cells:
 
         # A keep-alive renames the head, but keeps the value.
         content = last.content if last is not None and last.head.value == head.value else None
-        return Sighting(
+        return CacheEntry(
             head=head, since=since, written_at=written_at, dated_as_writer=is_writer, at=began, content=content
         )
 
@@ -358,12 +358,14 @@ class Cells:
             return new if self._was_renamed_anyway(key, old, new) else None
 
         now = time.monotonic()
-        self.seen[key] = Sighting(head=new, since=now, written_at=now, dated_as_writer=True, at=began, content=content)
+        self.seen[key] = CacheEntry(
+            head=new, since=now, written_at=now, dated_as_writer=True, at=began, content=content
+        )
         return new
 
     def _next_head(self, old: Head | None, value: str, ttl: float) -> Head:
         old_version = old.version if old else 0
-        old_trail = old.trail if old else ()
+        old_stamps = old.stamps if old else ()
 
         # The version must exceed this client's last one and the key's. It also follows the time of day. That time puts
         # nodes in their order of arrival. It also tells new readers the age of the head.
@@ -373,8 +375,8 @@ class Cells:
         self._version = version
 
         stamp = secrets.token_hex(_STAMP_BYTES)
-        trail = (stamp, *old_trail)[:TRAIL]
-        return Head(version=version, ttl=ttl, writer=self.writer, value=value, trail=trail)
+        stamps = (stamp, *old_stamps)[:MOST_STAMPS]
+        return Head(version=version, ttl=ttl, writer=self.writer, value=value, stamps=stamps)
 
     def _rename(self, key: str, old: Head | None, new: Head) -> bool:
         """Put the new head in place. Return False if another write seems to have come first.
@@ -398,19 +400,19 @@ class Cells:
         NFS repeats a request whose answer was lost. If the first rename worked, the second one reports a failure.
         """
         head = self._read_head(key)
-        trail = head.trail if head else ()
-        own_stamp = new.trail[0]
-        if own_stamp in trail:
+        stamps = head.stamps if head else ()
+        own_stamp = new.stamps[0]
+        if own_stamp in stamps:
             return True
         if head == old:  # no race was lost, so the file system is at fault
             raise OSError(f"it has refused to rename {self.path_of(key)}, although no other node wrote there")
 
-        # Our stamp is missing. That proves a lost race only if the trail reaches back to the time of our write.
-        has_all_writes = len(trail) < TRAIL  # a trail drops old stamps only when it is full
-        has_previous_write = old is not None and old.trail[0] in trail
+        # Our stamp is missing. That proves a lost race only if the stamps reach back to the time of our write.
+        has_all_writes = len(stamps) < MOST_STAMPS  # old stamps are dropped only at this limit
+        has_previous_write = old is not None and old.stamps[0] in stamps
         if has_all_writes or has_previous_write:
             return False
-        raise OSError(f"{TRAIL} other writes have overtaken a write of '{key}'")
+        raise OSError(f"{MOST_STAMPS} other writes have overtaken a write of '{key}'")
 
     # --- deleting
 

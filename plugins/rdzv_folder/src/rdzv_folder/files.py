@@ -1,8 +1,8 @@
 """File operations that the caches of NFS do not mislead. Each may block for ever.
 
-The *user's folder*, or ``root``, is the endpoint, and has one folder for each run. A client is a *writer* from its
-first write on. Until then it only looks, as ``rdzv show`` does. A *team's folder* has the setgid bit and is writable
-for its group, whose members may then change each other's runs.
+The *user's folder*, or ``root``, is the endpoint, and has one folder for each run. Until its first write, a client only
+looks, as ``rdzv show`` does. A *team's folder* has the setgid bit and is writable for its group, whose members may then
+change each other's runs.
 """
 
 from __future__ import annotations
@@ -210,8 +210,8 @@ class Files:
                 return []
 
             # The parent lists the folder, so "missing" was a cached answer. NFS keeps that answer until the parent has
-            # a new time stamp, so touch the parent. A client that is no writer avoids changes: it touches the parent
-            # only on NFS, and only after its second attempt has failed too.
+            # a new time stamp, so touch the parent. A client that has not written yet avoids changes: it touches the
+            # parent only on NFS, and only after its second attempt has failed too.
             has_failed_twice_on_nfs = self.mount.is_nfs and attempt > 0
             if self.is_writer or has_failed_twice_on_nfs:
                 with suppress(OSError):

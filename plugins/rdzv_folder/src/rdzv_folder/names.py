@@ -23,9 +23,9 @@ _ENTRY = re.compile(rf"({KEY.pattern})(?:@([0-9]+-[0-9a-f]{{8}}))?")
 ANY_HEAD = re.compile(r"v[0-9]+\.")
 """How a head begins, also in a later format."""
 _HEAD = re.compile(r"v1\.([0-9]{1,20})\.([0-9]{1,20})\.([0-9a-f]{8})\.([0-9]+-[0-9a-f]{8})\.([0-9a-f-]+)")
-"""``v1.VERSION.MILLISECONDS.WRITER.VALUE.TRAIL``, such as ``v1.18.15000.9f8e7d6c.17-0a1b2c3d.5e6f7a8b-1c2d3e4f``."""
+"""``v1.VERSION.MILLISECONDS.WRITER.VALUE.STAMPS``, such as ``v1.18.15000.9f8e7d6c.17-0a1b2c3d.5e6f7a8b-1c2d3e4f``."""
 
-TRAIL = 16
+MOST_STAMPS = 16
 """How many writes a head remembers. A name has at most 255 bytes."""
 
 
@@ -75,12 +75,12 @@ class Head:
     writer: str
     value: str
     """``BASE-STAMP``."""
-    trail: tuple[str, ...]
+    stamps: tuple[str, ...]
     """The random stamps of this write and of those before it."""
 
     def __str__(self) -> str:
         milliseconds = round(min(self.ttl, 1e12) * 1000)  # the limit gives even an infinite TTL a short name
-        return f"v1.{self.version}.{milliseconds}.{self.writer}.{self.value}.{'-'.join(self.trail)}"
+        return f"v1.{self.version}.{milliseconds}.{self.writer}.{self.value}.{'-'.join(self.stamps)}"
 
     @classmethod
     def parse(cls, name: str) -> Head | None:
@@ -89,9 +89,9 @@ class Head:
         if found is None:
             return None
 
-        version, milliseconds, writer, value, trail = found.groups()
+        version, milliseconds, writer, value, stamps = found.groups()
         ttl = int(milliseconds) / 1000
-        head = cls(version=int(version), ttl=ttl, writer=writer, value=value, trail=tuple(trail.split("-")))
+        head = cls(version=int(version), ttl=ttl, writer=writer, value=value, stamps=tuple(stamps.split("-")))
 
         # A write renames the folder that is called str(head). So refuse a name that is spelled in any other way, as
         # with a leading zero: no write could find it.

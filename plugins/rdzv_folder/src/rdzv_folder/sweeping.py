@@ -13,7 +13,7 @@ from random import SystemRandom
 
 from rdzv_core.kit.key_value import LEASE, NODES
 
-from .cells import Cells, Sighting
+from .cells import CacheEntry, Cells
 from .files import Files, remove_if_empty
 from .names import GROUP, RUN, is_first_value, replaces, values_by_key
 
@@ -58,13 +58,13 @@ def sweep_after_end(cells: Cells, count_nodes: Callable[[], int]) -> None:
 
     # The next job with this run id may begin at any moment. So read the heads first, and then count again. If there is
     # still no node, these heads are the old job's. A key that is written later gets a new head, and delete() spares it.
-    sightings = {key: cells.look(key) for key in (LEASE, *cells.keys("page"))}
+    cache_entries = {key: cells.look(key) for key in (LEASE, *cells.keys("page"))}
     if count_nodes():
         return
 
-    for key, sighting in sightings.items():
-        if sighting is not None:
-            cells.delete(key, sighting.head)
+    for key, cache_entry in cache_entries.items():
+        if cache_entry is not None:
+            cells.delete(key, cache_entry.head)
     sweep(cells)
 
 
@@ -116,7 +116,7 @@ def _sweep_key(cells: Cells, key: str, values: set[str], grace_period: float) ->
         cells.discard(key, value)
 
 
-def _is_needed(cells: Cells, key: str, value: str, seen: Sighting | None, grace_period: float) -> bool:
+def _is_needed(cells: Cells, key: str, value: str, seen: CacheEntry | None, grace_period: float) -> bool:
     """Return whether a value is current, or its writer may be about to make it so."""
     if seen is not None:
         is_current = value == seen.head.value

@@ -10,7 +10,7 @@ from dataclasses import dataclass
 
 from rdzv_core.kit.key_value import Stored
 
-from .cells import Sighting
+from .cells import CacheEntry
 from .names import replaces, values_by_key
 
 SHORTEST_PAUSE = 0.03
@@ -50,12 +50,12 @@ class Pace:
 class _Known:
     """What a mirror remembers of one key."""
 
-    seen: Sighting
+    seen: CacheEntry
     settled_values: frozenset[str]
     """The listed values whose fate was known when the head was read: each is current, or can never become so."""
 
     def is_up_to_date(self, listed_values: set[str], now: float, shortest_interval: float) -> bool:
-        """Return whether the sighting still holds, so that the key need not be read again.
+        """Return whether the cache entry still holds, so that the key need not be read again.
 
         ``listed_values`` are the key's values in a new listing. ``shortest_interval`` limits how often it is read.
         """
@@ -86,7 +86,7 @@ class Mirror:
         """When the first of the values expires. The backend ends its pause then, to look again."""
 
     def refresh(
-        self, names: Iterable[str], prefix: str, read: Callable[[Sequence[str]], Iterable[Sighting | None]]
+        self, names: Iterable[str], prefix: str, read: Callable[[Sequence[str]], Iterable[CacheEntry | None]]
     ) -> dict[str, Stored]:
         """Return the content and version of each live key that begins with ``prefix``.
 
@@ -100,7 +100,7 @@ class Mirror:
         now = time.monotonic()
         shortest_interval = len(values) / LOOKS_PER_SECOND  # with many keys, each is read less often
 
-        # Keep the sightings that still hold, and read all other keys.
+        # Keep the cache entries that still hold, and read all other keys.
         known = {
             key: old
             for key, old in self._known.items()
