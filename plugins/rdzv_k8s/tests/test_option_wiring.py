@@ -30,7 +30,7 @@ def token(handler):
 def see(handler, found):
     """Show a pod or a Node to the handler. Return its domain, and in how many seconds it leaves."""
     with patch.object(handler, "observe") as observe, patch.object(handler, "give_notice") as give_notice:
-        (handler._saw_machine if found is NODE else handler._saw_pod)(found)
+        (handler._saw_k8s_node if found is NODE else handler._saw_pod)(found)
     notice = give_notice.call_args.args[0] if give_notice.called else None
     return SimpleNamespace(domain=observe.call_args.args[0].attributes["domain"], notice=notice)
 

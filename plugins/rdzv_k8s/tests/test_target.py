@@ -73,7 +73,7 @@ def test_a_wrong_file_is_named(account, name, content):
 def test_owners_count_in_their_own_namespace_only(account):
     job = {"JOB_NAME": "train", "JOB_UID": str(uuid.uuid4())}
     here, there = (find_target(text, str(account), IN_POD) for text in ("", "k8s:///other"))
-    assert identify(here, job).keeper.uid == job["JOB_UID"]
+    assert identify(here, job).run_owner.uid == job["JOB_UID"]
     assert identify(there, job) == Identity()
     with pytest.raises(ValueError, match="JOB_UID"):
         identify(here, {**job, "JOB_UID": "$(UID)"})
@@ -115,5 +115,5 @@ def test_a_pod_reads_no_kubeconfig(account):
 def test_only_the_job_that_has_named_the_pod_is_an_owner(account, job, index, pod, owns):
     told = {"JOB_NAME": job, "JOB_COMPLETION_INDEX": index, "POD_NAME": pod, "POD_UID": str(uuid.uuid4())}
     target = find_target("", str(account), IN_POD)
-    assert bool(identify(target, told | {"JOB_UID": str(uuid.uuid4())}).keeper) == owns
-    assert not identify(target, told | {"JOB_UID": told["POD_UID"]}).keeper
+    assert bool(identify(target, told | {"JOB_UID": str(uuid.uuid4())}).run_owner) == owns
+    assert not identify(target, told | {"JOB_UID": told["POD_UID"]}).run_owner

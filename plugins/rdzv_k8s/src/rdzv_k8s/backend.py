@@ -42,7 +42,7 @@ class K8sRendezvousBackend(Unpicklable, CoordinationBackend):
     def __init__(self, api: Api, run_id: str, identity: Identity) -> None:
         self.api = api
         self._identity = identity
-        self._leases = Leases(api, run_id, identity.keeper)
+        self._leases = Leases(api, run_id, identity.run_owner)
         self._run = Run(self._leases, identity.pod)
         self._nodes = Nodes(self._leases, identity)
         self._pages = Pages(self._leases)

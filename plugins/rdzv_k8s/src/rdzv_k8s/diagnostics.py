@@ -50,7 +50,7 @@ def _check_right_to_watch(api: Api, resource: str, namespace: str) -> Finding:
 
 
 def _check_owner(identity: Identity) -> Finding:
-    owner = identity.keeper
+    owner = identity.run_owner
     if owner and owner.kind == "Job":
         return Finding(level="ok", check="clean-up", text=f"The Leases are deleted with the Job {owner.name}.")
     return Finding(

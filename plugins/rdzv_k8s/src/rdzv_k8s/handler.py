@@ -1,7 +1,4 @@
-"""The handler of a pod: it takes defaults from the pod, and leaves the run before the cluster ends the pod.
-
-A *machine* is what Kubernetes calls a Node.
-"""
+"""The handler of a pod: it takes defaults from the pod, and leaves the run before the cluster ends the pod."""
 
 from __future__ import annotations
 
@@ -41,7 +38,7 @@ def open_pod_handler(params: RendezvousParameters) -> PodHandler:
         params.endpoint, values["service_account"], os.environ, values["kube_context"], as_kubectl=not joins
     )
     api = Api(target, timeout=values["read_timeout"])
-    identity = identify(target, os.environ)  # this process's pod, Job and machine, as far as they are known
+    identity = identify(target, os.environ)  # this process's pod, Job and Node, as far as they are known
 
     def open_backend(_: OptionValues) -> tuple[K8sRendezvousBackend, Endpoint]:
         return K8sRendezvousBackend(api, params.run_id, identity), target.endpoint
@@ -93,10 +90,10 @@ class PodHandler(DynamicRendezvousHandler):
             pods = f"/api/v1/namespaces/{api.target.namespace}/pods"
             pod_lookout = Lookout(api, pods, identity.pod.name, _weakly(self._saw_pod))
             self._unstarted_lookouts.append(pod_lookout)
-        if identity.machine:
-            self.observe(Observers(attributes={"k8s.node": identity.machine}))
-            machine_lookout = Lookout(api, "/api/v1/nodes", identity.machine, _weakly(self._saw_machine))
-            self._unstarted_lookouts.append(machine_lookout)
+        if identity.k8s_node:
+            self.observe(Observers(attributes={"k8s.node": identity.k8s_node}))
+            k8s_node_lookout = Lookout(api, "/api/v1/nodes", identity.k8s_node, _weakly(self._saw_k8s_node))
+            self._unstarted_lookouts.append(k8s_node_lookout)
 
     def next_rendezvous(self, timeout: float | None = None) -> RendezvousInfo:
         """Join a round. The first call reads pod and Node before that: they give the domain, or a reason to leave."""
@@ -112,12 +109,12 @@ class PodHandler(DynamicRendezvousHandler):
             seconds = min(self.options["leave_notice"], pod.metadata.deletion_grace_period_seconds)
             self._leave_within(seconds, f"its pod {pod.metadata.name} is being deleted")
 
-    def _saw_machine(self, machine: Object) -> None:
-        self._take_domain(machine)
-        for taint in machine.spec.taints:
+    def _saw_k8s_node(self, k8s_node: Object) -> None:
+        self._take_domain(k8s_node)
+        for taint in k8s_node.spec.taints:
             if taint.key in self._leave_taints:
                 self._leave_within(
-                    self.options["leave_notice"], f"its Node {machine.metadata.name} has the taint {taint.key}"
+                    self.options["leave_notice"], f"its Node {k8s_node.metadata.name} has the taint {taint.key}"
                 )
 
     def _take_domain(self, found: Object) -> None:

@@ -37,14 +37,14 @@ class Leases:
 
     Attributes:
         prefix: The name of the run's own Lease, and the start of all other names.
-        keepers: The owner of all objects but those of pods, if there is one: the Job, or else the service account.
+        run_owners: The owner of all objects but those of pods, if there is one: the Job, or else the service account.
     """
 
-    def __init__(self, api: Api, run_id: str, keeper: Owner | None) -> None:
+    def __init__(self, api: Api, run_id: str, run_owner: Owner | None) -> None:
         self.api = api
         self.run_id = run_id
         self.prefix = f"rdzv-{digest(run_id)}"
-        self.keepers = (keeper,) if keeper else ()
+        self.run_owners = (run_owner,) if run_owner else ()
         self._path = f"/apis/coordination.k8s.io/v1/namespaces/{api.target.namespace}/leases"
         # These remember since when each Lease has had its version, and its ``renewTime``.
         self._writes = Sightings()
@@ -88,7 +88,7 @@ class Leases:
             "name": name,
             "labels": {"rdzv-run": digest(self.run_id), "rdzv-kind": kind},
             "annotations": annotations_of(notes),
-            "ownerReferences": owners or self.keepers,
+            "ownerReferences": owners or self.run_owners,
         }
         body = {"metadata": metadata, "spec": {"holderIdentity": holder, "renewTime": timestamp()}}
         return self._write("create", self._path, body)

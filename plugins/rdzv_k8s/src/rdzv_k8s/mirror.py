@@ -1,7 +1,7 @@
 """A copy of some Leases that a watch keeps up to date. It has no thread: the caller that waits reads the watch.
 
-A *list* is one request for all objects. A *watch* then delivers their changes. Each change has a higher resource
-version, so the copy is behind if any other request has shown a higher version than the copy has.
+It lists all objects, and then watches them. Each change has a higher resource version, so the copy is behind if any
+other request has shown a higher version than the copy has.
 """
 
 from __future__ import annotations

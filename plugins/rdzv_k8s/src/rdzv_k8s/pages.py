@@ -1,7 +1,6 @@
 """The pages of rounds. One Lease holds several, because a write is slow and a read is cheap.
 
-The census lives as long as the pages. The *arrival* of a Lease is the resource version of its first write, so it tells
-which of two groups is older.
+The census lives as long as the pages. The resource version of a Lease's first write tells which of two groups is older.
 """
 
 from __future__ import annotations
@@ -108,7 +107,8 @@ class Pages:
                 self._renew(lease, seconds)
 
     def _renew(self, lease: Lease, seconds: float) -> Lease | None:
-        # Store the arrival: until the first change it is the Lease's own version, which this patch raises.
+        # Store the version of the first write: until the first change it is the Lease's own version, which this patch
+        # raises.
         return self._leases.patch(lease.name, *note(ttl=seconds, arrival=lease.arrival), renew())
 
     def _delete_older(self, group: str, found: Collection[Lease]) -> None:

@@ -30,9 +30,9 @@ class Identity:
     """Who this process is in the cluster. Each part may be unknown."""
 
     pod: Owner | None = None
-    keeper: Owner | None = None
+    run_owner: Owner | None = None
     """The owner of the run's objects: the Job, or else the service account."""
-    machine: str = ""
+    k8s_node: str = ""
     """The name of the pod's Node."""
     slot: str = ""
     """The uid of an Indexed Job, and the pod's index in it."""
@@ -82,8 +82,8 @@ def identify(target: Target, environ: Mapping[str, str]) -> Identity:
 
     return Identity(
         pod=_owner("v1", "Pod", pod),
-        keeper=_owner("batch/v1", "Job", job) or _owner("v1", "ServiceAccount", claims.serviceaccount),
-        machine=claims.node.name if claims.node else clean(environ.get("NODE_NAME", "")),
+        run_owner=_owner("batch/v1", "Job", job) or _owner("v1", "ServiceAccount", claims.serviceaccount),
+        k8s_node=claims.node.name if claims.node else clean(environ.get("NODE_NAME", "")),
         slot=f"{job.uid}/{index}" if job and index is not None else "",
     )
 

@@ -85,9 +85,9 @@ class Run:
         self._leases = leases
         # ``prefix`` is the whole name of the run's Lease. The names of the run's other Leases begin with it.
         self._name = leases.prefix
-        # The leader's pod may own the Lease only beside a keeper. If it were the only owner, the register would be
+        # The leader's pod may own the Lease only beside a run owner. If it were the only owner, the register would be
         # deleted with the pod.
-        self._pod = pod if leases.keepers else None
+        self._pod = pod if leases.run_owners else None
         self._own_leader: str | None = None
         """The node for which the last call of :meth:`lead` took or renewed the term. None if that call did neither.
 
@@ -253,13 +253,14 @@ class Run:
 
     def _hand_over(self, run: Lease, holder: str, pod: Owner | None, *steps: Step) -> Lease | None:
         """Make ``holder`` the leader, or nobody if it is empty. Return None if the object has changed meanwhile."""
-        # The patch replaces all owners. If this client knows no keeper, it takes the keepers that the Lease has now.
-        keepers: tuple[Owner, ...] = self._leases.keepers
-        if not keepers:
-            keepers = tuple(owner for owner in run.owners if owner.kind != "Pod")
+        # The patch replaces all owners. If this client knows no run owner, it takes the run owners that the Lease has
+        # now.
+        run_owners: tuple[Owner, ...] = self._leases.run_owners
+        if not run_owners:
+            run_owners = tuple(owner for owner in run.owners if owner.kind != "Pod")
 
         # The leader's pod is an owner. When it is deleted, the garbage collector changes the Lease, which wakes all.
-        owners = (*keepers, pod) if pod else keepers
+        owners = (*run_owners, pod) if pod else run_owners
         return self._patch(
             unchanged(run),
             put(_HOLDER, holder),
@@ -277,7 +278,7 @@ class Run:
     def _create_as_leader(self, node_id: str, ttl: float, keep: float) -> Lease | None:
         pod = self._pod
         notes = Notes(ttl=keep or FIRST_KEEP, run=self._leases.run_id, term=ttl, pod=pod.uid if pod else "")
-        owners = (*self._leases.keepers, pod) if pod else ()
+        owners = (*self._leases.run_owners, pod) if pod else ()
         return self.mirror.saw(self._leases.create(self._name, "run", notes, holder=node_id, owners=owners))
 
     def _patch(self, *steps: Step) -> Lease | None:

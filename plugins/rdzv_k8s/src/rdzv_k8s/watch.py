@@ -11,7 +11,7 @@ from .api import Api
 from .objects import Change
 
 _LONGEST_SILENCE = 150.0
-"""Seconds. Each minute, the server sends a *bookmark*: a line that only says that the watch is still alive."""
+"""Seconds. Each minute, the server sends a ``BOOKMARK`` event, which shows that the watch is still alive."""
 _SHORTEST_LIFE = 10.0
 """Seconds. A healthy server ends a watch after many minutes."""
 _DECODER = msgspec.json.Decoder(Change, strict=False)
