@@ -1,6 +1,6 @@
 """Finds the primary of a key in a Redis Cluster. The ids of its nodes tell this cluster from others.
 
-An address may pass to a server of another cluster. The *seeds* are the addresses in the endpoint.
+An address may pass to a server of another cluster. The endpoint names the seed nodes.
 """
 
 from __future__ import annotations

@@ -59,8 +59,8 @@ def examine(link: Link, nodes: int) -> Iterator[Finding]:
     yield from _examine_commands(link, _JOB_COMMANDS, "A job needs them.")
     yield from _examine_commands(link, _STORE_COMMANDS, "A job needs none of them, but a RedisStore does.")
 
-    # In a cluster of Redis 7 or later, a job uses *sharded* channels, which belong to one shard. It sends to those
-    # with SPUBLISH. Try the command that a job would use.
+    # In a cluster of Redis 7 or later, a job uses sharded Pub/Sub, and sends with SPUBLISH. Try the command that a job
+    # would use.
     yield from _examine_channels(link, "SPUBLISH" if stream.is_sharded else "PUBLISH")
 
     # A node needs a second connection if one cannot take both commands and messages, as with RESP2.

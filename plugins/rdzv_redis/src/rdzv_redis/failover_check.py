@@ -1,7 +1,6 @@
 """What ``rdzv doctor`` asks of the servers that a run may move to: replicas, and the other primaries of a cluster.
 
-A *shard* is a primary with its replicas. A user who may not run scripts needs *the functions*: the same code, which an
-administrator installs on the server.
+A user who may not run scripts needs the same code as Redis functions, which an administrator installs on the server.
 """
 
 from __future__ import annotations

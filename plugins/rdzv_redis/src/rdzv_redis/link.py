@@ -4,7 +4,7 @@ Most calls do no harm if they reach the server twice, because they contain a tok
 never changes. If the connection breaks, they are retried with growing random pauses until their time is up. A
 connection is made in the background, and outlives a call that is late. A forked child opens its own connections.
 
-The *listener* is a second stream, only for messages. An *attempt* is a call with all its tries.
+A second stream only listens for messages. An *attempt* is a call with all its tries.
 """
 
 from __future__ import annotations

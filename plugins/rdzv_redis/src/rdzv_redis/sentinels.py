@@ -1,7 +1,7 @@
 """Finds the primary that most Sentinels name, and makes sure that an earlier primary takes no more writes.
 
-Each failover has a higher *epoch*. A *rival* is a server that may still act as a primary. A *stranger* is a Sentinel of
-another group of servers, which has taken over the address of one of ours.
+Each failover raises the configuration epoch. A *rival* is a server that may still act as a primary. A foreign Sentinel,
+of another group of servers, may take over the address of one of ours.
 """
 
 from __future__ import annotations
@@ -84,7 +84,7 @@ def _vote_of(view: View, newest_first: list[View]) -> Address:
     for other in newest_first:
         is_newer = (other.epoch or 0) > view.epoch
         # A failover promotes a replica. If the other primary is none of this view's replicas, the other Sentinel is a
-        # stranger, and its epoch means nothing here.
+        # foreign Sentinel, and its epoch means nothing here.
         if is_newer and other.primary in view.replicas:
             return other.primary
     return view.primary
@@ -130,8 +130,9 @@ class Sentinels:
             return majority
 
         views = _views_in(answers)
-        # There is no majority. A stranger must not keep this client from going back to its primary, so leave those out.
-        own_views = [view for view in views if not self._is_of_stranger(view)]
+        # There is no majority. A foreign Sentinel must not keep this client from going back to its primary, so leave
+        # those out.
+        own_views = [view for view in views if not self._is_foreign(view)]
         if self._are_enough_without_majority(own_views, asked=len(answers)):
             return own_views
 
@@ -139,7 +140,7 @@ class Sentinels:
         why = "the Sentinels disagree" if do_disagree else "too few Sentinels answer"
         raise no_agreement(answers, f"{why}, so no primary has a majority")
 
-    def _is_of_stranger(self, view: View) -> bool:
+    def _is_foreign(self, view: View) -> bool:
         """Whether the Sentinel knows this client's last primary neither as its primary nor as a replica."""
         return self.primary is not None and self.primary not in (view.primary, *view.replicas)
 
