@@ -7,6 +7,6 @@
 
 The shared words are in ``docs/internals/glossary.md``. This package adds:
 
-* A worker that starts without a standby starts *cold*. A standby *declines* by exiting, so that the worker starts cold.
+* A standby *declines* by exiting, so that the worker has a cold start.
 * The *round's variables*, such as ``RANK``, are those of the environment that are unknown until the round has formed.
 """

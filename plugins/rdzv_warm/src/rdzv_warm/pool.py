@@ -1,6 +1,6 @@
 """The standbys of one launcher: when they start, when they are used, and when they must go.
 
-A *replacement* is a new standby for one that has ended in this round. ``rank`` is always the local rank.
+A standby that has ended in this round may be replaced. ``rank`` is always the local rank.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
 """One standby, as its launcher sees it.
 
-Its *lifeline* is a pipe that kills it when the launcher ends. ``channel`` describes the messages between the two.
+A pipe kills it when the launcher ends. ``channel`` describes the messages between the two.
 """
 
 from __future__ import annotations
@@ -98,7 +98,7 @@ class StandbyProcess:
             theirs.enter_context(other_end)
             # After socket.setdefaulttimeout(), a new socket is non-blocking. The standby expects a blocking one.
             os.set_blocking(other_end.fileno(), True)
-            lifeline, _ = _pipe(reader=theirs, writer=ours)
+            kill_pipe, _ = _pipe(reader=theirs, writer=ours)
 
             # What the imports print stays in these pipes, until the worker's real outputs are known.
             printed_out, stdout = _pipe(reader=ours, writer=theirs)
@@ -111,13 +111,13 @@ class StandbyProcess:
 
             self._process = subprocess.Popen(
                 command.arguments,
-                env=_standby_environment(command, other_end.fileno(), lifeline),
+                env=_standby_environment(command, other_end.fileno(), kill_pipe),
                 stdout=stdout,
                 stderr=stderr,
-                pass_fds=(other_end.fileno(), lifeline),
+                pass_fds=(other_end.fileno(), kill_pipe),
                 start_new_session=True,
             )
-            _kill_at_end_of(lifeline, group=self._process.pid)
+            _kill_at_end_of(kill_pipe, group=self._process.pid)
             self._files = ours.pop_all()
 
     @property
@@ -252,10 +252,10 @@ class StandbyProcess:
         return text
 
 
-def _standby_environment(command: Command, launcher: int, lifeline: int) -> dict[str, str]:
+def _standby_environment(command: Command, launcher: int, kill_pipe: int) -> dict[str, str]:
     """Return the worker's environment without the round's variables, and with the arguments for ``sitecustomize``."""
     names_of_round = [name for name in command.environment if channel.is_of_the_round(name)]
-    arguments = [command.environment.get("PYTHONPATH"), launcher, lifeline, command.terminals, *names_of_round]
+    arguments = [command.environment.get("PYTHONPATH"), launcher, kill_pipe, command.terminals, *names_of_round]
     return {**_with_site(_lasting(command.environment)), channel.VARIABLE: json.dumps(arguments)}
 
 

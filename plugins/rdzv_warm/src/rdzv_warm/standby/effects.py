@@ -80,13 +80,13 @@ def is_change(event: str, arguments: tuple[Any, ...]) -> bool:
 
 
 def may_run_ahead(
-    event: str, arguments: tuple[Any, ...], sources: Sources, *, actor: FrameType, caller: FrameType
+    event: str, arguments: tuple[Any, ...], sources: Sources, *, importing_frame: FrameType, caller: FrameType
 ) -> bool:
     """Judge one of :data:`EVENTS`. If it may run, note in ``sources`` what its result depends on.
 
-    ``actor`` is the frame of the module that is being imported. ``caller`` is the frame that makes the call.
+    ``importing_frame`` is the frame of the module that is being imported. ``caller`` is the frame that makes the call.
     """
-    is_users_module = is_own(module_of(actor), actor.f_code.co_filename)
+    is_users_module = is_own(module_of(importing_frame), importing_frame.f_code.co_filename)
     path = _path(arguments[0] if arguments else None)  # empty unless the first argument names an ordinary file
 
     # Any module may resolve links and read source code. Only libraries may read other files.
@@ -104,7 +104,7 @@ def may_run_ahead(
 
     # The rest is for libraries.
     if is_change(event, arguments):
-        return _may_change(event, arguments, sources, actor=actor, caller=caller)
+        return _may_change(event, arguments, sources, importing_frame=importing_frame, caller=caller)
     if event in _COMMANDS:
         command = arguments[1]
         return _only_reports(command, caller)
@@ -126,7 +126,7 @@ def _only_reports(command: Sequence[Any], caller: FrameType) -> bool:
 
 
 def _may_change(
-    event: str, arguments: tuple[Any, ...], sources: Sources, *, actor: FrameType, caller: FrameType
+    event: str, arguments: tuple[Any, ...], sources: Sources, *, importing_frame: FrameType, caller: FrameType
 ) -> bool:
     """Whether a library may make this change to files before the round.
 
@@ -148,7 +148,7 @@ def _may_change(
             return True
         # Only torch may really create a folder: its compiler's empty cache. Another library may take the existence of
         # a folder as a sign that something is built.
-        if package_of(actor) == guesses.CREATES_CACHE_FOLDER:
+        if package_of(importing_frame) == guesses.CREATES_CACHE_FOLDER:
             sources.forget_file(_path(arguments[0]))  # or the new folder would count as a change by somebody else
             return True
 

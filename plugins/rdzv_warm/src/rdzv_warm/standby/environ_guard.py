@@ -16,7 +16,7 @@ from typing import Any
 from rdzv_warm import guesses
 from rdzv_warm.channel import is_of_the_round
 from rdzv_warm.standby.environment import PrivateCopy, WatchedName
-from rdzv_warm.standby.frames import find_actor, find_caller, module_of, place_of
+from rdzv_warm.standby.frames import find_caller, find_importing_frame, module_of, place_of
 from rdzv_warm.standby.listings import NameTest, find_name_test, find_private_copy
 from rdzv_warm.standby.waiting import WORKER_API, Standby
 
@@ -28,7 +28,7 @@ class EnvironGuard:
     """Watches ``os.environ`` and ``os.environb``.
 
     Args:
-        guard: Calls a judge with some arguments, and waits for the round if it says so.
+        guard: Calls a ``_judge`` method with some arguments, and waits for the round if it says so.
         unwatched: Calls a function while the guards are off. If they are off already, it only returns None.
     """
 
@@ -75,7 +75,7 @@ class EnvironGuard:
         if not is_of_the_round(variable):
             return None
         # rdzv_core.worker may read them early: it is imported again when this process becomes the worker.
-        if module_of(find_actor()) == WORKER_API:
+        if module_of(find_importing_frame()) == WORKER_API:
             return None
         return _place_of_use(find_caller(), variable)
 

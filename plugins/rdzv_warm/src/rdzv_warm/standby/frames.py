@@ -1,7 +1,4 @@
-"""Finds on the stack who is doing what the guards have caught.
-
-The *caller* is the code that makes the call. The *actor* is the module whose import has led to it.
-"""
+"""Finds on the stack who is doing what the guards have caught."""
 
 from __future__ import annotations
 
@@ -35,7 +32,7 @@ def find_caller() -> FrameType:
     return next(frame for frame in stack() if module_of(frame) not in between)
 
 
-def find_actor() -> FrameType | None:
+def find_importing_frame() -> FrameType | None:
     """Return the frame of the innermost module that is being imported, or else of the function that a thread runs.
 
     Return None while Python's import system looks for a module, and if the main thread is outside any module's code.

@@ -3,8 +3,8 @@
 That is a line of the script after its leading imports, a use of the round's variables, or a call that ``effects``
 or ``calls`` does not allow.
 
-A *judge* is a function that returns where the program is if it must wait for the round, and otherwise None. The user's
-*own* modules are those that no installed library holds.
+Each ``_judge`` method returns where the program is if it must wait for the round, and otherwise None. A module belongs
+to the user if no installed library holds it.
 """
 
 from __future__ import annotations
@@ -29,9 +29,9 @@ from rdzv_warm.standby import compiler, effects
 from rdzv_warm.standby.calls import Calls
 from rdzv_warm.standby.environ_guard import EnvironGuard
 from rdzv_warm.standby.frames import (
-    find_actor,
     find_caller,
     find_direct_caller,
+    find_importing_frame,
     is_importing_torch,
     module_of,
     place_of,
@@ -153,7 +153,7 @@ class Guards:
         return self._trace_module if file in self._own_calls else None
 
     def _read_module(self, frame: FrameType) -> str | None:
-        """A judge: prepare to trace the file of a frame, if it is one of the user's own modules."""
+        """Prepare to trace the file of a frame, if it is one of the user's own modules."""
         file = frame.f_code.co_filename
         origin = frame.f_globals.get("__file__")
         is_generated = file.startswith("<")  # frozen into Python, or the text of an exec()
@@ -264,7 +264,7 @@ class Guards:
         """Judge an audit event. ``frame`` belongs to the module whose import has led to it."""
         caller = find_direct_caller()
         # If that module reads through importlib.metadata or dotenv, apply the milder rules for libraries.
-        actor = _reader_for_the_user(frame) or frame
+        importing_frame = _reader_for_the_user(frame) or frame
 
         if event == "open" and module_of(caller) == guesses.DOTENV:  # the library dotenv opens a .env file
             dotenv = arguments[0]
@@ -273,15 +273,15 @@ class Guards:
             if _may_need_round(dotenv):
                 return f"{place_of(frame)}, which loads {dotenv}: it may use a variable of the round"
 
-        if effects.may_run_ahead(event, arguments, self._sources, actor=actor, caller=caller):
+        if effects.may_run_ahead(event, arguments, self._sources, importing_frame=importing_frame, caller=caller):
             return None
         return f"{place_of(frame)}, which calls {event}"
 
 
 def _find_responsible_frame(event: str, arguments: tuple[Any, ...]) -> FrameType | None:
     """Return the frame that an event is blamed on; None if the event needs no judgement."""
-    if actor := find_actor():
-        return actor
+    if importing_frame := find_importing_frame():
+        return importing_frame
 
     # A thread that looks for a module holds the import lock. It stops only if an import hook changes a file.
     if not effects.is_change(event, arguments):
@@ -304,7 +304,7 @@ def _may_need_round(dotenv: str) -> bool:
     return any(map(is_of_the_round, words))
 
 
-def _reader_for_the_user(actor: FrameType) -> FrameType | None:
-    """Return the frame of a module that ``actor`` has called, and whose reads count as those of a library."""
-    called = takewhile(lambda frame: frame is not actor, stack())
+def _reader_for_the_user(importing_frame: FrameType) -> FrameType | None:
+    """Return the frame of a module that ``importing_frame`` has called, and whose reads count as those of a library."""
+    called = takewhile(lambda frame: frame is not importing_frame, stack())
     return next((frame for frame in called if module_of(frame) in guesses.READ_FOR_THE_USER), None)

@@ -45,20 +45,20 @@ class Standby:
 
     Args:
         launcher: The socket to the launcher.
-        lifeline: The pipe that kills this process when the launcher ends.
+        kill_pipe: The pipe that kills this process when the launcher ends.
         terminals: Whether the worker's stdout and stderr will probably be terminals.
         names: The variables that the round will probably have.
     """
 
-    def __init__(self, launcher: int, lifeline: int, terminals: Sequence[bool], names: Sequence[str]) -> None:
+    def __init__(self, launcher: int, kill_pipe: int, terminals: Sequence[bool], names: Sequence[str]) -> None:
         self.is_worker = False
         self.sources = Sources()
         self.round = RoundVariables(names)
         self.undo = ExitStack()
         """Callbacks that take back the standby's patches. They run when this process becomes the worker."""
         self._launcher = socket.socket(fileno=launcher)
-        self._lifeline = lifeline
-        for descriptor in (launcher, lifeline):  # the processes that imports start must not get them
+        self._kill_pipe = kill_pipe
+        for descriptor in (launcher, kill_pipe):  # the processes that imports start must not get them
             os.set_inheritable(descriptor, False)
         self._priority = LowPriority()
         self._paused_at = monotonic()
@@ -133,21 +133,21 @@ class Standby:
         if api and _has_reached_its_variables(api):
             importlib.reload(api)
 
-        self._disarm_lifeline()
+        self._disarm_kill_pipe()
         self._say(channel.STARTS)
         self._wait_until_start_is_logged()
         self._launcher.close()
-        for descriptor in (*files, self._lifeline):
+        for descriptor in (*files, self._kill_pipe):
             os.close(descriptor)
         self.is_worker = True
 
-    def _disarm_lifeline(self) -> None:
-        """Let this process survive when the launcher closes the lifeline, as it does for each new worker.
+    def _disarm_kill_pipe(self) -> None:
+        """Let this process survive when the launcher closes the kill pipe, as it does for each new worker.
 
         The launcher has set the flag O_ASYNC on the pipe, so that the kernel sends SIGKILL when the other end closes.
         """
         no_flags = 0
-        fcntl.fcntl(self._lifeline, fcntl.F_SETFL, no_flags)
+        fcntl.fcntl(self._kill_pipe, fcntl.F_SETFL, no_flags)
 
     def _wait_until_start_is_logged(self) -> None:
         """Wait until the launcher closes its socket, which it does after its log line. Go on anyway at the timeout."""

@@ -5,13 +5,13 @@ import os
 import sys
 
 
-def _become_standby(python_path: str | None, channel: int, lifeline: int, terminals: list[bool], *names: str) -> None:
+def _become_standby(python_path: str | None, channel: int, kill_pipe: int, terminals: list[bool], *names: str) -> None:
     """Install the guards, which let the program's imports run and then wait until the launcher needs a worker.
 
     Args:
         python_path: The worker's own ``PYTHONPATH``, without this folder.
         channel: The socket to the launcher.
-        lifeline: The pipe that kills this process when the launcher ends.
+        kill_pipe: The pipe that kills this process when the launcher ends.
         terminals: Whether the worker's stdout and stderr will probably be terminals.
         names: The environment variables whose values come only with the round, such as ``RANK``.
     """
@@ -25,7 +25,7 @@ def _become_standby(python_path: str | None, channel: int, lifeline: int, termin
     from rdzv_warm.standby.guards import Guards
     from rdzv_warm.standby.waiting import Standby
 
-    Guards(Standby(channel, lifeline, terminals, names)).install()
+    Guards(Standby(channel, kill_pipe, terminals, names)).install()
 
 
 if settings := os.environ.pop("RDZV_WARM_STANDBY", ""):
