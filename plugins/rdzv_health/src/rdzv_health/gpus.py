@@ -1,7 +1,7 @@
 """A program that checks the GPUs through NVML, or names their fabric; :mod:`rdzv_health.checks` runs it.
 
-The *fabric* is the network of NVLink switches. The exit status is 0 if all is well, 75 (``EX_TEMPFAIL``) if all faults
-may be temporary, so that the check is retried, and otherwise 1.
+The exit status is 0 if all is well, 75 (``EX_TEMPFAIL``) if all faults may be temporary, so that the check is retried,
+and otherwise 1.
 """
 
 from __future__ import annotations
@@ -207,7 +207,7 @@ def _fabric_info(gpu: Any) -> Any:
 def fabric() -> tuple[int, str]:
     """Return the exit status, and the name of the NVLink domain of the first GPU that has joined a fabric.
 
-    A *domain* is the GPUs, on any nodes, that NVLink connects. NVML identifies it by a cluster UUID and a clique id.
+    NVML identifies an NVLink domain by a cluster UUID and a clique id.
     """
     for index in _visible_gpus():
         info = _fabric_info(nvml.nvmlDeviceGetHandleByIndex(index))

@@ -1,7 +1,7 @@
 """Lets the members of a round measure a small all-reduce in pairs. Rank 0 compares the results.
 
 The members form a ring: *link* ``i`` connects rank ``i`` with the next one. In one *turn*, links that share no member
-are measured at the same time. The members coordinate through the round's store: they *vote* whether to measure at all,
+are measured at the same time. The members coordinate through the round's store: they agree whether to measure at all,
 take the turns, and read the *verdict*, in which rank 0 says which members have a bad network.
 """
 

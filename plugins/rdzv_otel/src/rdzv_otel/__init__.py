@@ -1,6 +1,6 @@
 """Traces the joins of a node with OpenTelemetry: one span for each join, with a child for each of its phases.
 
-A *join* lasts from ``NodeJoining`` until the node's round begins (``RoundCompleted``) or the node gives up
+A node is joining from ``NodeJoining`` until its round begins (``RoundCompleted``) or the node gives up
 (``JoinGivenUp``). Without an SDK, the API of OpenTelemetry records nothing.
 
 The shared words are in ``docs/internals/glossary.md``.

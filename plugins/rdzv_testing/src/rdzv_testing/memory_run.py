@@ -1,6 +1,6 @@
 """The data of one run in a :class:`rdzv_testing.memory.MemoryStore`, and the rules by which it changes.
 
-The roster's *revision* counts its changes. A reader that says which revision it has seen gets only the later changes.
+Each change raises the roster's revision. A reader that says which revision it has seen gets only the later changes.
 """
 
 from __future__ import annotations
