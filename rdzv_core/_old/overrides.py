@@ -1,7 +1,7 @@
 """Keeps a subclass working when a method that it overrides gains a parameter.
 
-An override gets only the arguments that its signature takes. The others are *withheld*, and the base method gets them
-when the override calls ``super()``. So callers need not know for which release a subclass was written.
+An override gets only the arguments that its signature takes. The base method gets the others when the override calls
+``super()``. So callers need not know for which release a subclass was written.
 """
 
 from __future__ import annotations

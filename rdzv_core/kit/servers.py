@@ -396,7 +396,7 @@ def spawn(
 ) -> subprocess.Popen[bytes]:
     """Start a program that ends with this process.
 
-    On Linux the kernel kills it when the *thread* that called this ends. Elsewhere it continues if this process is
+    On Linux the kernel kills it when the thread that called this ends. Elsewhere it continues if this process is
     killed.
 
     Args:

@@ -57,7 +57,7 @@ class Stream:
         self._writable = select.poll()
         self._readable.register(self._socket, select.POLLIN)
         self._writable.register(self._socket, select.POLLOUT)
-        self._spent_deadline = -math.inf  # the latest deadline after which read() has made its one extra read
+        self._expired_deadline = -math.inf  # the latest deadline after which read() has made its one extra read
 
     def write(self, data: bytes, deadline: float) -> None:
         """Send all data, or raise ``TimeoutError``."""
@@ -80,11 +80,11 @@ class Stream:
         Raises:
             TimeoutError: Nothing came in time. Nothing is lost: a call with a later deadline continues.
         """
-        # A deadline is *spent* once its last read has begun. The clock cannot tell whether an earlier call has made
-        # that read, so the stream remembers the spent deadline. Try until this deadline is spent.
-        while deadline > self._spent_deadline:
+        # Each deadline gets one last read. The clock cannot tell whether an earlier call has made that read, so the
+        # stream remembers it.
+        while deadline > self._expired_deadline:
             if monotonic() >= deadline:
-                self._spent_deadline = deadline  # so this pass is the last one
+                self._expired_deadline = deadline  # so this pass is the last one
 
             # Do not poll a closed socket, whose descriptor may be in use again. Its recv() raises the error.
             is_open = self._socket.fileno() >= 0

@@ -1,7 +1,7 @@
 """The options of extensions: backends and hook plugins. Those of hook plugins are read with the handler's.
 
-An extension's option *hides* a newer option of the core with the same name: the extension gets the user's value, and
-the core uses its default. So a new option of the core breaks no extension.
+If an extension's option and a newer option of the core have the same name, the extension gets the user's value, and the
+core uses its default. So a new option of the core breaks no extension.
 
 A backend's creator reads the whole configuration, and refuses names that it does not know. It cannot know the plugins,
 so the registry declares their options around the call.

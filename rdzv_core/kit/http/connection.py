@@ -1,7 +1,7 @@
 """One HTTP connection.
 
-The connection stays open if an answer is late, and the next caller reads that answer first. A *watch* is a request
-whose answer stays open, and brings one line for each change.
+The connection stays open if an answer is late, and the next caller reads that answer first. The answer to a watch stays
+open, and brings one line for each change.
 """
 
 from __future__ import annotations

@@ -7,8 +7,8 @@ nothing answers.
 
 A connection of the pool is in one of four states:
 
-* *idle*: ready for a request.
-* *lent*: a thread uses it.
+* ready for a request.
+* in use by a thread.
 * *late*: its request has timed out. The next caller waits for that answer before it sends a request of its own.
 * *silent*: late for longer than ``Patience`` allows. It is kept in case the answer still comes.
 
@@ -68,7 +68,7 @@ class _State:
         self.idle: list[Connection] = []
         self.late: list[Connection] = []
         self.silent: list[Connection] = []  # oldest first
-        self.lent: set[Connection] = set()
+        self.in_use: set[Connection] = set()
         self.answered_up_to = -math.inf  # when the newest of all answered requests was sent
         self.slow_seconds = 0.0  # what a recent slow answer or handshake took; 0 if the server is fast
         self.slow_at = -math.inf  # when that was measured
@@ -83,7 +83,7 @@ class _State:
         """
         with self.lock:
             # A request counts as unanswered only if it is newer than the newest one that the server has answered.
-            sent_at = [connection.asked_at for connection in (*self.silent, *self.lent)]
+            sent_at = [connection.asked_at for connection in (*self.silent, *self.in_use)]
             unanswered = [at for at in sent_at if at > self.answered_up_to]
         waiting_since = min([*tried_at, *unanswered])
         last_try = max(tried_at)
@@ -151,7 +151,7 @@ class Pool:
         state = self._state.get()
         connection = self._lend(state, deadline)
         with state.lock:
-            state.lent.remove(connection)
+            state.in_use.remove(connection)
         return connection
 
     def take_spare(self, deadline: float) -> Connection:
@@ -175,7 +175,7 @@ class Pool:
 
         has_worked = False
         try:
-            self._check_open()  # a close() during _lend() has not interrupted this connection, which was not lent yet
+            self._check_open()  # a close() during _lend() has not interrupted this connection, which was not in use yet
             yield connection
             has_worked = True
             has_sent_request = connection.asked_at > previous_request_at
@@ -205,11 +205,11 @@ class Pool:
             state.lock.notify_all()
 
     def close(self) -> None:
-        """Close all connections, and lend no more. A lent one is only interrupted: its thread closes it."""
+        """Close all connections, and lend no more. One in use is only interrupted: its thread closes it."""
         state = self._state.get()
         with state.lock:
             self._is_closed = True
-            for connection in state.lent:
+            for connection in state.in_use:
                 connection.interrupt()
 
         if state.connector is not None:
@@ -220,7 +220,7 @@ class Pool:
     # --- new and idle connections
 
     def _lend(self, state: _State, deadline: float) -> Connection:
-        """Return an idle or a new connection, and count it as lent."""
+        """Return an idle or a new connection, and count it as in use."""
         self._check_open()
         with ExitStack() as locks:
             # Send nothing while an answer is late: more requests would make an overloaded server worse. A connection
@@ -237,7 +237,7 @@ class Pool:
             if connection is None:
                 connection = self._open(state, deadline, self._take_idle)
             with state.lock:
-                state.lent.add(connection)
+                state.in_use.add(connection)
             return connection
 
     def _open(self, state: _State, deadline: float, take_existing: Callable[[_State], Connection | None]) -> Connection:
@@ -281,13 +281,13 @@ class Pool:
     def _take_spare(self, state: _State) -> Connection | None:
         """Like ``_take_idle``, but never take the only connection of the pool."""
         with state.lock:
-            connections = len(state.idle) + len(state.lent) + len(state.late) + len(state.silent)
+            connections = len(state.idle) + len(state.in_use) + len(state.late) + len(state.silent)
             return self._take_idle(state) if connections > 1 else None
 
     def _take_back(self, state: _State, connection: Connection, *, has_worked: bool, if_late: list[Connection]) -> None:
-        """Take back a lent connection: keep it as idle, append it to ``if_late`` if its answer is late, or close it."""
+        """Take back a connection: keep it as idle, append it to ``if_late`` if its answer is late, or close it."""
         with state.lock:
-            state.lent.discard(connection)
+            state.in_use.discard(connection)
             if self._is_closed:
                 connection.close()
             elif has_worked:
@@ -326,7 +326,7 @@ class Pool:
                     return
                 self._check_open()
                 connection = state.late.pop(0)
-                state.lent.add(connection)  # so that close() interrupts the wait
+                state.in_use.add(connection)  # so that close() interrupts the wait
 
             is_idle = self._read_late_answer(state, connection, deadline)
             if is_idle:
@@ -337,7 +337,7 @@ class Pool:
                 self._drop_dead(state, connection)
 
     def _read_late_answer(self, state: _State, connection: Connection, deadline: float) -> bool:
-        """Wait for the late answer of a lent connection, and take it back. Return whether it is idle now."""
+        """Wait for the late answer of a connection in use, and take it back. Return whether it is idle now."""
         has_worked = False
         # drop_late_answer() raises if this caller runs out of time first. The connection then stays late, and the next
         # caller waits for it. If it returns without the answer, Patience has given up, and the connection is silent.
@@ -373,7 +373,7 @@ class Pool:
         if not newest.has_tls:
             return -math.inf  # at once: without a handshake, it costs the server little
 
-        heard_at = [connection.heard_at for connection in (*state.lent, *state.late)]
+        heard_at = [connection.heard_at for connection in (*state.in_use, *state.late)]
         tried_at = max([newest.asked_at, *heard_at])
         return state.next_handshake_at(self._patience, self._patience.silence, tried_at)
 

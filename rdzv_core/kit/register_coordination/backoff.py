@@ -1,7 +1,4 @@
-"""Pauses after a lost race, and between two polls.
-
-A writer loses a *race* if its compare-and-set fails because another node has written first.
-"""
+"""Pauses after a compare-and-set conflict, and between two polls."""
 
 from __future__ import annotations
 
@@ -19,7 +16,7 @@ POLL_INTERVAL = 0.5
 
 
 class Backoff:
-    """Random pauses within a window. It grows with each lost race, and shrinks after a successful write.
+    """Random pauses within a window. It grows with each conflict, and shrinks after a successful write.
 
     The window is a multiple of the measured round trip. It is kept between operations, since a busy store stays busy.
     """
@@ -41,7 +38,7 @@ class Backoff:
         self._window = self._window / GROWTH if self._window > FIRST_WINDOW else 0.0
 
     def next_pause(self) -> float:
-        """Record a lost race. Return the seconds to wait."""
+        """Record a conflict. Return the seconds to wait."""
         longest_window = LONGEST_WINDOW / max(self._round_trip, 1e-6)
         grown_window = max(self._window * GROWTH, FIRST_WINDOW)
         self._window = min(grown_window, longest_window)

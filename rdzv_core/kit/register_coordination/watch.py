@@ -1,6 +1,6 @@
 """Finds the expired parts of a value, with the clock of this reader only.
 
-The *parts* of a value are the records, the tombstones, the lease, the register, and the groups of pages. Each has the
+A value consists of the records, the tombstones, the lease, the register, and the groups of pages. Each part has the
 stamp of the write that last renewed it, and expires some time after that write.
 
 A reader notes when it first saw a stamp. If a read that begins a whole lifetime later shows the same stamp, the part
