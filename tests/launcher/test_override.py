@@ -348,7 +348,7 @@ def test_a_bridge_for_containers_is_no_spelling_of_a_master_with_debians_own_nam
     monkeypatch.setattr("rdzv_core.kit.interfaces._ipv4_interfaces", lambda: interfaces)
     monkeypatch.setattr("rdzv_core.kit.interfaces._ipv6_interfaces", dict)
     monkeypatch.setattr("rdzv_launcher.launch.master._resolve", lambda _host: ("127.0.1.1",))
-    assert Master(typed="node1", port=29500, name="node1").find_spellings() == ["10.0.0.1", "10.1.0.1", "node1"]
+    assert Master(typed="node1", port=29500, name="node1").find_aliases() == ["10.0.0.1", "10.1.0.1", "node1"]
 
 
 @pytest.mark.parametrize(

@@ -114,7 +114,7 @@ def build_replacement(params: Any, *, is_torchs: bool) -> Any:
 
 
 def _build_for_override(override: Override, name: str) -> Any:
-    # run_ids has the ids that the job may take, best first. same_runs has its id for each spelling of the master.
+    # run_ids has the ids that the job may take, best first. same_runs has its id for each alias of the master.
     has_one_possible_run = len(override.run_ids) == 1 and not override.same_runs
     if has_one_possible_run:
         return _build_for_run(override, name, override.run_ids[0])

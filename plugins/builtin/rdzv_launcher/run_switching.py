@@ -38,7 +38,7 @@ class RunSwitchingHandler(torch_api.RendezvousHandler):  # type: ignore[misc] # 
     Args:
         search: Finds the run that this job should use now.
         build: Returns the handler for a run id.
-        same_runs: The ids that the job has with each spelling of its master.
+        same_runs: The ids that the job has with each alias of its master.
     """
 
     def __init__(self, search: RunSearch, build: Callable[[str], TorchrunHandler], same_runs: Collection[str]) -> None:
@@ -96,13 +96,13 @@ class RunSwitchingHandler(torch_api.RendezvousHandler):  # type: ignore[misc] # 
         self._tried_runs.append(run_id)
         self._handler = self._build(run_id)
 
-        # The node does not return to a run that it has left, unless that run is only another spelling of its master.
+        # The node does not return to a run that it has left, unless that run is only another alias of its master.
         # It may have to return to such a run, because a node of an older release, which never moves, has come there.
         abandoned_runs = {tried for tried in self._tried_runs if tried not in self._same_runs}
         self._watcher = _RunWatcher(
             partial(self._search.find, run_id),
             ignored_runs={run_id, *abandoned_runs},
-            has_other_spellings=run_id in self._same_runs,
+            has_other_aliases=run_id in self._same_runs,
             handler=self._handler,
         )
         self._handler.observe(self._watcher.observe)
@@ -143,7 +143,7 @@ class _RunWatcher:
     Args:
         find: Returns the best run now.
         ignored_runs: The node does not move to one of these.
-        has_other_spellings: Nodes of this job may wait in the run of another spelling. No event shows that, so the
+        has_other_aliases: Nodes of this job may wait in the run of another alias. No event shows that, so the
             watcher then polls.
         handler: That of the run in which the node waits.
     """
@@ -153,12 +153,12 @@ class _RunWatcher:
         find: Callable[[], str],
         *,
         ignored_runs: Collection[str],
-        has_other_spellings: bool,
+        has_other_aliases: bool,
         handler: TorchrunHandler,
     ) -> None:
         self._find = find
         self._ignored_runs = ignored_runs
-        self._has_other_spellings = has_other_spellings
+        self._has_other_aliases = has_other_aliases
         # The reference is weak, because a handler leaves its run when the program drops it.
         self._interrupt = weakref.WeakMethod(handler.interrupt)
         self._stopped = threading.Event()
@@ -171,10 +171,10 @@ class _RunWatcher:
         match event:
             case RoundCompleted() | NodeLeft():  # the node has got its first round, or has left
                 self._stopped.set()
-            case NodeSpare() if self._has_other_spellings:
-                # A round runs here, so the job has begun under this spelling, and polling would find no better one.
+            case NodeSpare() if self._has_other_aliases:
+                # A round runs here, so the job has begun under this alias, and polling would find no better one.
                 self._stopped.set()
-            case NodeJoining() if self._has_other_spellings and not self._is_polling:  # the wait begins
+            case NodeJoining() if self._has_other_aliases and not self._is_polling:  # the wait begins
                 self._is_polling = True
                 threading.Thread(target=self._poll, name="rdzv-moving", daemon=True).start()
             case OtherJobFound() | RoundAwaited() | StoreBack() if not self._stopped.is_set():

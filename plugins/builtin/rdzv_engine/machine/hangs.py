@@ -45,8 +45,8 @@ class Standstills:
         """The number of ranks that wait for their peers or their DataLoader, and do nothing else."""
         positions = [position for _, position in self.positions]
 
-        # A mute rank may be waiting for a live rank that is not mute. If all live ranks are mute, they may just be in
-        # the same long computation.
+        # A rank in which a call holds the GIL (``mute``) may be waiting for a live rank whose GIL is free. If all live
+        # ranks hold it, they may just be in the same long computation.
         live = [position for position in positions if not position.exited]
         mute_may_wait = any(not position.mute for position in live)
 
@@ -253,7 +253,7 @@ def _explain_no_restart(standstills: Standstills) -> str:
     if standstills.blocked_ranks:
         return "a node that is cut off from the backend may still be working"
 
-    # No rank counts as blocked. For a mute rank, that means that all live ranks are mute: see blocked_ranks.
+    # No rank counts as blocked. If one holds the GIL, that means that all live ranks do: see blocked_ranks.
     if any(position.mute for _, position in standstills.positions):
         return "all ranks hold the GIL, and may be computing"
     return "no rank is blocked on another part of the job, such as a collective or a DataLoader"

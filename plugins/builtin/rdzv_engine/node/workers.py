@@ -260,7 +260,7 @@ def _storable_standstill(standstill: Standstill) -> Standstill:
     by_kind: dict[_Kind, list[Position]] = {}
     shortened_positions = map(_storable_position, standstill.positions)
     for position in _merged_positions(shortened_positions):
-        # ``is_blocked``: they wait for peers or data, and do no work. Mute workers may be waiting too.
+        # ``is_blocked``: they wait for peers or data, and do no work. Workers that hold the GIL may be waiting too.
         is_mute_and_idle = position.mute and not position.works
         kind = _Kind(works=position.works, may_wait=position.is_blocked or is_mute_and_idle)
         by_kind.setdefault(kind, []).append(position)

@@ -29,7 +29,7 @@ LONGEST_SUSPENSION = 7 * 86_400.0
 """Seconds after its last sign of life for which a job keeps its run. Other jobs may renew its history for ever."""
 
 FIRST_MINOR_THAT_MOVES = 9
-"""Since this minor version, a node that waits for its first round also looks under other spellings of its master."""
+"""Since this minor version, a node that waits for its first round also looks under other aliases of its master."""
 
 
 def read_jobs(backend: CoordinationBackend, own: Job) -> dict[Job, str]:
@@ -38,7 +38,7 @@ def read_jobs(backend: CoordinationBackend, own: Job) -> dict[Job, str]:
     Each has one of three states:
 
     * ``settled``: it has live nodes that stay in this run, because it has begun, or they are of an older release;
-    * ``waiting``: its live nodes would move to another spelling of their master;
+    * ``waiting``: its live nodes would move to another alias of their master;
     * ``silent``: it has no records.
 
     A silent job counts too, because it may be suspended. It does not if it has the same scheduler job as

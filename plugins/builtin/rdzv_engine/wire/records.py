@@ -38,7 +38,7 @@ _STORED_EVIDENCE = {
     Evidence.OUT_OF_MEMORY: (2, "memory"),
     Evidence.GPU_FAULT: (2, "card"),
 }
-"""The *evidence* says how strongly a worker's failure points to its own host. A report stores it in two fields: a
+"""How strongly a worker's failure points to its own host. A report stores it in two fields: a
 number (``evidence``) and a word (``kind``). Nodes of minor version 3 know no words, and refuse any number above 2."""
 _READ_EVIDENCE = {stored: evidence for evidence, stored in _STORED_EVIDENCE.items()}
 

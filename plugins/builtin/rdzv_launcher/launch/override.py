@@ -25,7 +25,7 @@ from rdzv_core.text import clean, show
 from rdzv_engine.for_launcher import Job, find_backend
 from rdzv_launcher.launch.job_identity import typed_job
 from rdzv_launcher.launch.master import Master, means_this_machine
-from rdzv_launcher.launch.override_ids import choose_run_id, list_ids_by_spelling, list_possible_ids, read_run_id
+from rdzv_launcher.launch.override_ids import choose_run_id, list_ids_by_alias, list_possible_ids, read_run_id
 from rdzv_launcher.launch.override_options import choose_config, is_static_node_0
 from rdzv_launcher.launch.run_search import find_address_to_store
 from rdzv_launcher.launch.schedulers import qualified, read_job_id
@@ -63,7 +63,7 @@ class Override:
     run_ids: tuple[str, ...]
     """The ids that the job may have on the store, best first. There are several if another job may have the first."""
     same_runs: tuple[str, ...] = ()
-    """The ids that the job has with each spelling of its master. Nodes that wait in several go to the first."""
+    """The ids that the job has with each alias of its master. Nodes that wait in several go to the first."""
     wanted_id: str
     """The id under which the owner looks for the job in the store; empty if there is none."""
     max_restarts: int | None
@@ -225,7 +225,7 @@ def _for_several_nodes(params: Any, variables: Mapping[str, str]) -> Override:
     # needs further ids to fall back on, and must find those of its nodes that spell the master differently.
     may_share_id = not has_own_store and RUN_ID not in variables
     run_ids = list_possible_ids(run_id, master, scheduler_job) if may_share_id else (run_id,)
-    same_runs = list_ids_by_spelling(run_id, master) if may_share_id else ()
+    same_runs = list_ids_by_alias(run_id, master) if may_share_id else ()
 
     # The job's description lets the leader tell its nodes from those of another job with the same id.
     job = _ON_OWN_STORE if has_own_store else typed_job(master, scheduler_job, is_named=not may_share_id)

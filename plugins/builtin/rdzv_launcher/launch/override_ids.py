@@ -85,9 +85,9 @@ def list_possible_ids(run_id: str, master: Master, scheduler_job: str) -> tuple[
     return (run_id, *further_ids)
 
 
-def list_ids_by_spelling(run_id: str, master: Master) -> tuple[str, ...]:
-    """Return the id that the job has with each spelling of its master; none if there is only one spelling."""
-    endpoints = [f"{spelling}:{master.port}" for spelling in master.find_spellings()]
+def list_ids_by_alias(run_id: str, master: Master) -> tuple[str, ...]:
+    """Return the id that the job has with each name or address of its master; none if there is only one."""
+    endpoints = [f"{alias}:{master.port}" for alias in master.find_aliases()]
     if len(endpoints) < 2:
         return ()
 

@@ -3,7 +3,7 @@
 A job in a run has one of three states:
 
 * ``settled``: it has live nodes that stay in this run, because it has begun, or they are of an older release;
-* ``waiting``: its live nodes would move to another spelling of their master;
+* ``waiting``: its live nodes would move to another alias of their master;
 * ``silent``: it has no records. It was killed, or is only suspended.
 """
 
@@ -41,7 +41,7 @@ class RunSearch:
         parameters: Those of the job.
         own: What the job has typed.
         run_ids: The ids that it may take, best first.
-        same_runs: Its id with each spelling of its master, addresses first. It joins one only if that is in use.
+        same_runs: Its id with each alias of its master, addresses first. It joins one only if that is in use.
     """
 
     def __init__(
@@ -127,26 +127,26 @@ def choose_run(
         jobs: By run id: the jobs in that run, each with its state.
         own: This node's job.
         run_ids: The ids that the job may take, best first.
-        same_runs: The job's id with each spelling of its master, addresses first.
+        same_runs: The job's id with each alias of its master, addresses first.
     """
     runs_with_own_job = [run_id for run_id in jobs if _includes_own_job(jobs[run_id], own)]
 
     # If several of its ids seem to have this job, the last one counts, because the later ids tell more jobs apart.
     own_runs = [run_id for run_id in run_ids if run_id in runs_with_own_job]
     own_run = own_runs[-1] if own_runs else None
-    # If the id of that run does not depend on the spelling of the master, all nodes of the job come to this run.
+    # If the id of that run does not depend on the alias of the master, all nodes of the job come to this run.
     if own_run is not None and own_run not in same_runs:
         return own_run
 
-    # Look for live nodes under each spelling. Under this node's own spelling, which is among run_ids, they must be of
-    # this job. Under another spelling, any job counts: a different job refuses this node, whereas a run of its own
+    # Look for live nodes under each alias. Under this node's own alias, which is among run_ids, they must be of
+    # this job. Under another alias, any job counts: a different job refuses this node, whereas a run of its own
     # might train the same job twice.
-    spellings = []
+    aliases = []
     for run_id in same_runs:
-        is_other_spelling = run_id not in run_ids
-        if is_other_spelling or run_id in runs_with_own_job:
-            spellings.append(run_id)
-    live_run = _find_run_with_live_nodes(jobs, spellings)
+        is_other_alias = run_id not in run_ids
+        if is_other_alias or run_id in runs_with_own_job:
+            aliases.append(run_id)
+    live_run = _find_run_with_live_nodes(jobs, aliases)
     if live_run is not None:
         return live_run
 

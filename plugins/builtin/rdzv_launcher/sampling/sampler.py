@@ -270,7 +270,7 @@ class WorkerSampler:
         # Only a worker of an older release sets ``polls``: its main thread is in a loop that sleeps. Such a loop counts
         # as running, unless it is a DataLoader's wait for a batch.
         is_polling = sample.polls and sample.awaited != Awaited.LOADER
-        if is_mute or is_polling:  # a mute worker has run since its last sample, to get to the call that holds the GIL
+        if is_mute or is_polling:  # the worker has run since its last sample, to get to the call that holds the GIL
             ran_at = sample.at
         else:
             ran_at = sample.moved_at  # when the main thread last got to another place in the program
