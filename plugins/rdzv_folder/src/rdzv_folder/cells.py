@@ -249,16 +249,23 @@ class Cells:
     def _make_cache_entry(self, key: str, head: Head, began: float) -> CacheEntry:
         """Return what is known of a key, now that a read has found this head. The read started at ``began``."""
         last = self.seen.get(key)
-        is_writer = self.files.is_writer
         if last is not None and last.head.version == head.version:
-            # The head is the same. If its age was estimated by this host's clock, which may be wrong, estimate it again
-            # as soon as this client can read the clock of the file server.
-            is_backdated = last.written_at < last.since  # the estimate has made the head older than is certain
-            relies_on_own_clock = is_backdated and not last.dated_as_writer
-            if is_writer and relies_on_own_clock:
-                written_at = min(last.since, self._estimate_write_time(key, head))
-                last = replace(last, written_at=written_at, dated_as_writer=True)
-            return replace(last, at=began)
+            return self._entry_for_same_head(key, head, last, began)
+        return self._entry_for_new_head(key, head, last, began)
+
+    def _entry_for_same_head(self, key: str, head: Head, last: CacheEntry, began: float) -> CacheEntry:
+        """Return ``last``, confirmed at ``began``, and with a better estimate of its age if there is one now."""
+        # This host's clock may be wrong. From its first write on, a client can read the file server's clock instead.
+        is_age_estimated = last.written_at < last.since
+        relies_on_own_clock = is_age_estimated and not last.dated_as_writer
+        if self.files.is_writer and relies_on_own_clock:
+            written_at = min(last.since, self._estimate_write_time(key, head))
+            last = replace(last, written_at=written_at, dated_as_writer=True)
+        return replace(last, at=began)
+
+    def _entry_for_new_head(self, key: str, head: Head, last: CacheEntry | None, began: float) -> CacheEntry:
+        """Return the entry for a head that this client sees for the first time. Its TTL counts from its write."""
+        is_writer = self.files.is_writer
 
         # If this client saw another head less than half a TTL ago, this head cannot be near its expiry. It then counts
         # as just written, and no clock or time stamp is needed.

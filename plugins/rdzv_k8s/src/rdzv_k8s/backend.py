@@ -134,21 +134,23 @@ class K8sRendezvousBackend(Unpicklable, CoordinationBackend):
             self._leases.find(self._leases.by_kind(all_runs=True))  # deletes each expired Lease that it lists
 
     def roster(self, seen: Hashable | None = None, timeout: float = 0.0) -> Roster | None:
-        """List or watch the Leases of the nodes. A leader that watches also publishes their number."""
+        """Return the roster once its version is not ``seen``; None if that takes longer than ``timeout``.
+
+        A leader also publishes the number of nodes during this wait, so that the other nodes need not list them all.
+        """
         count = self._nodes.count
-        # `due_in` is the time until this node must publish the number. It is infinite unless this node leads, and the
-        # number has changed.
-        due_in = self._run.count_due_in(count) if count in _PUBLISHED_COUNTS else inf
-        if due_in >= timeout:
+        until_publish = self._run.count_due_in(count) if count in _PUBLISHED_COUNTS else inf
+        if until_publish >= timeout:  # nothing to publish during this wait
             return self._nodes.roster(seen, timeout)
 
-        # The number is due during this wait. If the roster changes before that, the next call publishes the new one.
-        if due_in > 0:
-            changed = self._nodes.roster(seen, due_in)
-            if changed:
-                return changed
+        # Split the wait in two, and publish in between.
+        if until_publish > 0:
+            new_roster = self._nodes.roster(seen, until_publish)
+            if new_roster:
+                return new_roster  # the count may be out of date now, so leave it to the next call
+
         self._run.publish_count(count)
-        return self._nodes.roster(seen, timeout - due_in)
+        return self._nodes.roster(seen, timeout - until_publish)
 
     def count(self) -> int:
         """Return the number of nodes as the leader has published it, or list them if they are few."""

@@ -26,6 +26,8 @@ def compare_state(replay: Replay) -> Iterator[Finding]:
         suffixes = dict.fromkeys(kinds, "")
 
     yield from _compare_optimizers(replay, names)
+    yield from _check_optimizer_order(replay, names)
+    yield from _report_unseen_optimizers(replay, names)
     yield from _compare_rates(replay, suffixes)
     yield from _compare_schedules(replay, suffixes)
     yield from _compare_scale(replay)
@@ -51,21 +53,32 @@ def compare_random(replay: Replay) -> Iterator[Finding]:
 
 def _compare_optimizers(replay: Replay, names: Mapping[int, str]) -> Iterator[Finding]:
     """Compare the weights and the state of each optimizer. ``names`` has their names for the report, by number."""
-    for was, now in replay.loaded:
-        name = names[was.optimizer]
-        weights = f"the weights of {name}" if len(names) > 1 else "they"  # the report puts "weights" before this text
-        detail = f"{weights} are not those after step {was.step - 1}"
-        yield check("weights", was.state.weights == now.state.weights, detail, findings.WEIGHTS)
-        detail = f"the state of {name} is not that after step {was.step - 1}"
-        yield check("optimizer", was.state.moments == now.state.moments, detail, findings.OPTIMIZER)
+    for original, resumed in replay.loaded:
+        name = names[original.optimizer]
+        saved_step = original.step - 1  # an update holds the state before its step
 
-    # ``stray`` is an update of the first run in whose place another optimizer has stepped. That happens if optimizers
-    # take turns by the number of the step, and the script has not restored that number.
-    if stray := replay.stray:
-        detail = f"step {stray.step} does not update the parameters of {names[stray.optimizer]} in its turn"
+        has_same_weights = original.state.weights == resumed.state.weights
+        subject = f"the weights of {name}" if len(names) > 1 else "they"  # the report puts "weights" before this text
+        detail = f"{subject} are not those after step {saved_step}"
+        yield check("weights", has_same_weights, detail, findings.WEIGHTS)
+
+        has_same_state = original.state.moments == resumed.state.moments
+        detail = f"the state of {name} is not that after step {saved_step}"
+        yield check("optimizer", has_same_state, detail, findings.OPTIMIZER)
+
+
+def _check_optimizer_order(replay: Replay, names: Mapping[int, str]) -> Iterator[Finding]:
+    """Report a step that another optimizer has made after the resume.
+
+    That happens if optimizers take turns by the number of the step, and the script has not restored that number.
+    """
+    if expected := replay.stray:
+        detail = f"step {expected.step} does not update the parameters of {names[expected.optimizer]} in its turn"
         yield check("optimizer", is_same=False, detail=detail, remedy=findings.COUNTER)
 
-    # The drill reads an optimizer only during an update. So it knows nothing of one that has made no update again.
+
+def _report_unseen_optimizers(replay: Replay, names: Mapping[int, str]) -> Iterator[Finding]:
+    """Report each optimizer that has not repeated a step. The drill reads an optimizer only during an update."""
     repeated = {was.optimizer for was, _ in replay.pairs}
     for number in sorted(names.keys() - repeated):
         detail = f"{names[number]} makes no update in the repeated steps, so kill the job later"
