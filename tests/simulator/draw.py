@@ -536,13 +536,17 @@ def _back_after_the_end(rng: Random, plan: Plan) -> Plan:
 
 
 def _stays_slow(rng: Random, plan: Plan) -> Plan:
-    """The store is slow for minutes, for all or for one node. Meanwhile something happens to a node."""
-    at = round(rng.uniform(0.0, 20.0), 3)
-    node = rng.choice((None, _first_place(plan), _place(rng, plan)))
-    slow = SlowStore(at=at, seconds=300.0, delay=_delay(rng), node=node)
-    kind = rng.choice((PowerOff, PowerOff, Crash, Leave, FailWorkers))
-    then = kind(at=round(at + rng.uniform(0.0, 40.0), 3), node=_place(rng, plan))
-    return replace(plan, work=150.0, join_timeout=400.0, faults=(*plan.faults, slow, then))
+    """The store is slow for minutes, for all or for one node. Meanwhile a node fails or leaves."""
+    slow_from = round(rng.uniform(0.0, 20.0), 3)
+    slow_for = rng.choice((None, _first_place(plan), _place(rng, plan)))  # all nodes, the leader, or any node
+    slow_store = SlowStore(at=slow_from, seconds=300.0, delay=_delay(rng), node=slow_for)
+
+    fault_class = rng.choice((PowerOff, PowerOff, Crash, Leave, FailWorkers))  # a power loss is twice as likely
+    fault_at = round(slow_from + rng.uniform(0.0, 40.0), 3)
+    node_fault = fault_class(at=fault_at, node=_place(rng, plan))
+
+    # The job must still run at the fault, and a join must be able to outlast the slow time.
+    return replace(plan, work=150.0, join_timeout=400.0, faults=(*plan.faults, slow_store, node_fault))
 
 
 def _one_way(rng: Random, plan: Plan) -> Plan:

@@ -176,25 +176,33 @@ class Network:
                     self._give_up(node, number)
                     return
             bad = self._bad_networks.get(node.place)
-            if bad is not None and self._is_lost_or_late(bad, node, number, call, request):
+            if bad is not None and self._disturb_request(bad, node, number, call, request):
                 return
         world.agenda.after(latency, self._arrive, node, number, call, request)
         if latency > CALL_SECONDS / 2:
             self._give_up(node, number)
 
-    def _is_lost_or_late(self, bad: BadNetwork, node: Node, number: int, call: Call, request: Request | None) -> bool:
-        rng = self.rng
-        agenda = self.world.agenda
-        if rng.random() < bad.lose_request:
+    def _disturb_request(self, bad: BadNetwork, node: Node, number: int, call: Call, request: Request | None) -> bool:
+        """Maybe lose, delay or duplicate a request. Return whether its caller times out instead of being answered."""
+
+        def arrive_unanswered(earliest: float) -> None:
+            delay = self.rng.uniform(earliest, bad.tail)
+            self.world.agenda.after(delay, self._arrive, node, NO_ANSWER, call, request)
+
+        if self.rng.random() < bad.lose_request:
             self._give_up(node, number)
             return True
-        if call.name in WRITES:
-            if rng.random() < bad.late:
-                agenda.after(rng.uniform(CALL_SECONDS, bad.tail), self._arrive, node, NO_ANSWER, call, request)
-                self._give_up(node, number)
-                return True
-            if rng.random() < bad.duplicate:
-                agenda.after(rng.uniform(0.0, bad.tail), self._arrive, node, NO_ANSWER, call, request)
+
+        if call.name not in WRITES:
+            return False  # a late or repeated read changes nothing in the store
+
+        if self.rng.random() < bad.late:
+            arrive_unanswered(earliest=CALL_SECONDS)  # the store applies it after the caller has given up
+            self._give_up(node, number)
+            return True
+
+        if self.rng.random() < bad.duplicate:
+            arrive_unanswered(earliest=0.0)  # a copy; the original is answered as usual
         return False
 
     def _give_up(self, node: Node, number: int) -> None:

@@ -263,7 +263,7 @@ class Cluster(Single):
         for primary, replica in self.replicas.items():
             until("it replicates", lambda r=replica, p=primary: self.ask(r, "CLUSTER", "REPLICATE", self.ids[p]))
         until("all know all", lambda: all([*map(len, view)] == [4] * 3 for view in self.tell_all("CLUSTER", "SLOTS")))
-        self._settle()
+        self._await_up_and_stop_failovers()
         self.tell_all("CONFIG", "SET", "cluster-replica-no-failover", "no")
         self.where = self.address(nodes[0])
 
@@ -285,10 +285,14 @@ class Cluster(Single):
     def replace(self, old, run_id):
         self.tell_all("CONFIG", "SET", "cluster-node-timeout", SOON)
         until("all name another primary", lambda: old.port not in self._named(run_id, but=old))
-        self._settle(but=old)
+        self._await_up_and_stop_failovers(but=old)
 
-    def _settle(self, but=None):
-        """On a busy machine a healthy primary may count as failed. That ends after two timeouts."""
+    def _await_up_and_stop_failovers(self, but=None):
+        """Wait until each server except ``but`` sees all slots served. Then turn the detection of failures off.
+
+        On a busy machine, a healthy primary may count as failed. That ends only after two node timeouts, so the
+        timeout must stay short until the cluster is up.
+        """
 
         def is_up():
             infos = self.tell_all("CLUSTER", "INFO", but=but)

@@ -49,13 +49,16 @@ def proxy(own_server):
 
 @pytest.fixture
 def counting(own_server, proxy):
+    """Measures what the block in ``with counting():`` costs. ``overhead`` is the commands of the measuring itself."""
     with redis.Redis(host=own_server.host, port=own_server.port) as client:
         counter = Counter(client, proxy)
-        with counter():
-            pass  # connects
+
+        # Measure an empty block twice. The first time opens the connection, so the second has only our own INFO.
         with counter():
             pass
-        counter.own = counter.commands.pop("all")  # INFO itself
+        with counter():
+            pass
+        counter.overhead = counter.commands.pop("all")
         yield counter
 
 
@@ -88,7 +91,7 @@ def test_connecting_sends_nothing_but_hello_and_the_first_call(proxy, counting, 
     backend = connect(proxy.endpoint)
     with counting():
         backend.get_state()
-    assert counting.commands == {"hello": 1, "all": 2 + counting.own}
+    assert counting.commands == {"hello": 1, "all": 2 + counting.overhead}
 
 
 @pytest.mark.parametrize(
@@ -113,7 +116,7 @@ def test_a_call_is_one_command(node, counting, call):
 def test_a_read_is_one_command(node, counting, call):
     with counting():
         call(node)
-    assert counting.commands == {"all": 1 + counting.own}
+    assert counting.commands == {"all": 1 + counting.overhead}
 
 
 @pytest.mark.parametrize("leads", [True, False], ids=["leader", "follower"])
@@ -130,7 +133,7 @@ def test_a_wait_asks_nothing_while_it_waits_and_nothing_afterwards(node, proxy, 
     with counting():
         assert node.wait_state(token, 0.0) is None
     assert calls(counting) == {}
-    assert counting.commands["all"] == 1 + counting.own, "its announce has subscribed; it reads once"
+    assert counting.commands["all"] == 1 + counting.overhead, "its announce has subscribed; it reads once"
     for turn in range(3):
         with counting():
             waiting = Waiting(lambda token=token: node.wait_state(token, LONG))
@@ -208,6 +211,6 @@ def test_a_round_costs_a_node_at_most_six_commands_and_two_kilobytes(connect, pr
     with counting():
         assert node.page("a-round-id-12", 0) is not None
         assert node.get_state()[1] == token
-    assert before + counting.commands["all"] - counting.own <= 6
+    assert before + counting.commands["all"] - counting.overhead <= 6
     spent += proxy.to_server + proxy.to_client - moved
     assert spent <= 2000, "the message to it among them"

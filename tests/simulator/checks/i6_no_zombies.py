@@ -25,12 +25,16 @@ class NoZombies(Invariant):
 
     def __init__(self, world: World) -> None:
         super().__init__(world)
-        self._unaware = Stopwatch()
-        self._untold = Stopwatch()
+        self._behind_store = Stopwatch()
+        """For how long each member has run on although the store shows that its round is over."""
+        self._behind_peer = Stopwatch()
+        """The same for a member that cannot reach the store, but has a peer that knows."""
         self._without_record = Stopwatch()
-        self._vouching = Stopwatch()
+        """For how long each node has needed a record, and the store has had none."""
+        self._vouching_wrongly = Stopwatch()
+        """For how long each node has vouched for a dead or frozen member."""
         self._zombies: set[Node] = set()
-        """The nodes that have had something to learn."""
+        """The nodes that have at some time run on after their round, or after their record had gone."""
 
     def on_tick(self) -> None:
         for node in self.world.nodes:
@@ -45,7 +49,7 @@ class NoZombies(Invariant):
         is_unaware = self._store_shows_end_of_round(node)
         if is_unaware:
             self._zombies.add(node)
-        if self._unaware.seconds_with_store(node, holds=is_unaware) > self.truth.time_to_learn:
+        if self._behind_store.seconds_with_store(node, holds=is_unaware) > self.truth.time_to_learn:
             raise Broken(self.name, f"{node} runs its workers, and has not learned that their round is over")
 
     def _store_shows_end_of_round(self, node: Node) -> bool:
@@ -58,7 +62,7 @@ class NoZombies(Invariant):
         return register.round_id != assignment.round_id
 
     def check_member_learns_from_peers(self, node: Node) -> None:
-        untold_for = self._untold.seconds(node, holds=self._only_peer_knows_end_of_round(node))
+        untold_for = self._behind_peer.seconds(node, holds=self._only_peer_knows_end_of_round(node))
         if not untold_for:
             return
 
@@ -94,7 +98,10 @@ class NoZombies(Invariant):
         is_wrong = any(member.paused or not member.alive for member in self._vouched_for_by(node))
 
         # One interval for the last heartbeat, and another if rank 0 has passed it on.
-        if self._vouching.seconds_with_store(node, holds=is_wrong) > self.plan.interval + self.truth.time_to_learn:
+        if (
+            self._vouching_wrongly.seconds_with_store(node, holds=is_wrong)
+            > self.plan.interval + self.truth.time_to_learn
+        ):
             raise Broken(self.name, f"{node} vouches for a member that has died or is frozen")
 
     def _vouched_for_by(self, node: Node) -> list[Node]:
