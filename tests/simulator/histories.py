@@ -122,6 +122,7 @@ def fall_back_to_first_job(jobs: int) -> World:
 def _a_round_overlaps_long_after_a_restart_was_called_off() -> None:
     world = World(Plan(seed=0, nodes=(NodePlan(), NodePlan()), min_nodes=2, max_nodes=2, work=100.0, leave_timeout=5.0))
     world.play_until(20.0)
+    assert world.truth.latest is not None
     world.truth.latest.told_at = 1.0
     write(world, reason="the restart is called off")
     NoOverlap(world).on_new_round(Mock(node=world.nodes[0], **{"request.believed_live": frozenset({"n1.0"})}))
