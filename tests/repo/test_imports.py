@@ -50,10 +50,10 @@ def test_the_registry_is_small():
         "discovery",
         "errors",
         "hooks",
+        "masking",
         "options",
         "registry",
         "text",
-        "tokens",
     }
     assert len(modules) <= 25
 
