@@ -22,7 +22,7 @@ def measure(*, has_hooks: bool) -> float:
     """Return the milliseconds of one worker. It fails unless it has the hooks just when it should."""
     variables = os.environ | site_variables(is_watched=False, has_hooks=has_hooks)
     variables.pop("PYTHONDONTWRITEBYTECODE", None)  # pip compiles what it installs
-    program = f"import faulthandler; assert faulthandler.is_enabled() is {has_hooks}"
+    program = f"import sys; assert (sys.excepthook.__module__ != 'sys') is {has_hooks}"
 
     began = time.perf_counter()
     subprocess.run([sys.executable, "-u", "-c", program], env=variables, check=True)

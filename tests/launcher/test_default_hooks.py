@@ -63,7 +63,8 @@ import signal, threading
 print(sys.path, sorted(os.environ.items()), sys.modules.get("sitecustomize"), sys.exit)
 print(threading.active_count(), signal.getsignal(signal.SIGTERM), os.listdir("/proc/self/fd"))
 print(sys.excepthook is sys.__excepthook__)
-print(sorted(set(sys.modules) - {"faulthandler", "rdzv_launcher", "rdzv_launcher.default_hooks"}))
+print([line for line in open("/proc/self/status") if line.startswith("SigCgt")])  # a JVM needs SIGSEGV for itself
+print(sorted(set(sys.modules) - {"rdzv_launcher", "rdzv_launcher.default_hooks"}))
 """
 
 
@@ -197,51 +198,8 @@ def test_a_loader_that_is_killed_for_memory_is_shown_so():
     assert "killed by signal" in failure.text
 
 
-@pytest.mark.parametrize(
-    ("crash", "number"), [("import ctypes; ctypes.string_at(0)", signal.SIGSEGV), ("os.abort()", signal.SIGABRT)]
-)
-def test_a_native_crash_prints_only_its_own_thread(crash, number):
-    status, _, printed = run(f"import threading as t; t.Thread(target=t.Event().wait).start()\n{crash}")
-    assert status == -number
-    assert 'train.py", line 3' in printed
-    assert "threading.py" not in printed
-
-
-BUSY_JAVA = """
-public class Busy {
-    static volatile Object kept;
-    static {
-        new Thread(() -> { while (true) kept = new byte[256]; }).start();
-        new Thread(() -> { while (kept != Busy.class) {} }).start();
-    }
-}
-"""
-"""Each garbage collection stops the second thread with a SIGSEGV."""
-
-WITH_JVM = """
-import struct
-from ctypes import *
-options = (c_char_p * 4)(b"-Djava.class.path=.", None, b"-Xmx64m", None)
-jni = POINTER(POINTER(c_void_p))()
-arguments = struct.pack("iiPP", 0x10008, 2, addressof(options), 0)
-CDLL(sys.argv[1]).JNI_CreateJavaVM(byref(c_void_p()), byref(jni), arguments)
-find_class = CFUNCTYPE(c_void_p, c_void_p, c_char_p)(jni[0][6])
-assert find_class(jni, b"Busy")
-libc = CDLL(None)
-libc["__cxa_atexit"](libc.sleep, 2, None)  # as the destructors of a large library
-"""
-
-
-@pytest.mark.slow
-@pytest.mark.needs_java
-def test_a_worker_with_a_jvm_ends_well_and_its_real_crash_ends_too():
-    Path("Busy.java").write_text(BUSY_JAVA)
-    subprocess.run(["javac", "Busy.java"], check=True)
-    library = Path(shutil.which("javac")).resolve().parents[1] / "lib/server/libjvm.so"
-    command = sys.executable, "train.py", str(library)
-    assert run(WITH_JVM, *command) == (0, "", "")
-
-    crashes = (
-        "libc['__cxa_atexit'](libc.strlen, None, None); sys.modules['rdzv_launcher.default_hooks']._LONGEST_EXIT = 1"
-    )
-    assert run(WITH_JVM + crashes, *command)[0] == -signal.SIGPROF
+def test_the_variable_of_the_manual_shows_a_native_crash(monkeypatch):
+    monkeypatch.setenv("PYTHONFAULTHANDLER", "1")
+    status, _, printed = run("import ctypes; ctypes.string_at(0)")
+    assert status == -signal.SIGSEGV
+    assert 'train.py", line 2' in printed

@@ -5,7 +5,6 @@ something to record. That is why it lies outside the package ``worker``, whose i
 """
 
 import atexit
-import faulthandler
 import os
 import sys
 
@@ -13,11 +12,6 @@ TYPE_CHECKING = False  # importing typing would take longer than all the rest
 if TYPE_CHECKING:
     from collections.abc import Callable
     from types import TracebackType
-
-_STDERR = 2
-
-_LONGEST_EXIT = 600
-"""Seconds of CPU time that a worker with a JVM may use after its last exit function."""
 
 # A worker that skips sitecustomize passes the variable on to its children, so it names the launcher.
 _is_worker = f"launcher={os.getppid()}" in os.environ.get("_RDZV_SITE", "").split()
@@ -27,17 +21,12 @@ _path_at_start = sys.path.copy()
 
 
 def _install_hooks() -> None:
-    """Record the exception that ends this process, and print the Python stack of a crash in native code."""
+    """Record the exception that ends this process."""
     # Libraries such as exceptiongroup compare these two, and change their output if the program has a hook.
     if _previous_hook is sys.__excepthook__:
         sys.__excepthook__ = _record_and_print
     sys.excepthook = _record_and_print
     atexit.register(_call_quietly, _record)  # the program may replace our hook, as rich does
-
-    if not faulthandler.is_enabled():
-        # Reading the stack of a running thread can turn a SIGABRT into a SIGSEGV, which counts against the host.
-        faulthandler.enable(_STDERR, all_threads=False)
-        atexit.register(_call_quietly, _keep_handlers_of_jvm)
 
 
 def _record_and_print(kind: "type[BaseException]", error: BaseException, trace: "TracebackType | None") -> None:
@@ -64,34 +53,6 @@ def _record() -> None:
         record_for_display()
     finally:
         sys.path = path_of_program
-
-
-def _keep_handlers_of_jvm() -> None:
-    """Let a JVM in this process, such as that of HDFS, keep its signal handlers while Python shuts down.
-
-    A healthy JVM gets SIGSEGV all the time, and handles it. Python's shutdown disables ``faulthandler``, which resets
-    that signal, and the next one would kill the worker. So disable it now, and put the JVM's handlers back.
-    """
-    with open("/proc/self/maps", "rb") as maps:
-        has_jvm = b"/libjvm.so" in maps.read()
-    if not has_jvm:
-        return
-
-    import ctypes
-    import signal
-
-    sigaction = ctypes.PyDLL(None).sigaction  # it keeps the GIL, so the gap stays short
-    numbers = (signal.SIGSEGV, signal.SIGBUS, signal.SIGFPE, signal.SIGILL)
-    handlers = [(number, ctypes.create_string_buffer(256)) for number in numbers]  # room for any struct sigaction
-    for number, handler in handlers:
-        sigaction(number, None, handler)
-
-    faulthandler.disable()
-    for number, handler in handlers:
-        sigaction(number, handler, None)
-
-    # The JVM passes a real crash on to faulthandler, which now ignores it. That crash must not repeat for ever.
-    signal.setitimer(signal.ITIMER_PROF, _LONGEST_EXIT)
 
 
 def _call_quietly(function: "Callable[[], None]") -> None:
