@@ -10,11 +10,12 @@ import subprocess
 import sys
 import venv
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
 from rdzv_engine.machine.report import Evidence
-from rdzv_launcher.launch.environment import site_variables
+from rdzv_launcher.launch.environment import entering_workers, site_variables
 from rdzv_launcher.supervisor.worker_failures import combine, describe_failure, locate_exception
 
 pytestmark = [pytest.mark.needs_torch, pytest.mark.skipif(sys.platform != "linux", reason="needs /proc")]
@@ -140,6 +141,17 @@ def test_a_module_records_its_exception():
 def test_an_isolated_python_and_its_children_record_nothing():
     program = f"subprocess.run([sys.executable, '-c', '1 / 0'])\n{RAISES}"
     assert compare(program, sys.executable, "-I", "train.py") == "rank 3 exited with status 1"
+
+
+@pytest.mark.parametrize(("command", "has_hooks"), [(sys.executable, True), ("./python", False), ("python0", False)])
+def test_a_wrapper_with_the_name_of_python_keeps_its_variables(command, has_hooks):
+    Path("python").write_text('#!/bin/sh\nPYTHONPATH=${PYTHONPATH:-/project} exec python3 "$@"')
+    Path("python").chmod(0o755)
+    spec = SimpleNamespace(entrypoint=command, get_entrypoint_name=lambda: Path(command).name)
+
+    before = dict(os.environ)
+    with entering_workers(spec, is_watched=False, records_exceptions=True):
+        assert (os.environ != before) == has_hooks
 
 
 def test_a_python_without_our_package_runs_as_before():

@@ -14,7 +14,7 @@ from typing import Any
 
 from rdzv_core.kit.interfaces import GLOO_VARIABLE
 from rdzv_launcher import worker
-from rdzv_launcher.launch.script import is_interpreter
+from rdzv_launcher.launch.script import is_binary, is_interpreter
 from rdzv_launcher.private_torch import assumptions
 from rdzv_launcher.private_torch.agent import has_no_python_flag
 
@@ -72,9 +72,10 @@ def entering_workers(spec: Any, *, is_watched: bool, records_exceptions: bool) -
 
     # A function gets the worker API from pass_variables(), and torch records its exceptions.
     if not callable(spec.entrypoint):
-        # A wrapper gets no hooks, because it may start Pythons that are allowed to fail.
-        is_python = is_interpreter(spec.get_entrypoint_name()) and not has_no_python_flag()
-        variables |= site_variables(is_watched=is_watched, has_hooks=records_exceptions and is_python)
+        # A wrapper gets no hooks, because it may start Pythons that are allowed to fail, or read PYTHONPATH.
+        is_python = is_interpreter(spec.get_entrypoint_name()) and is_binary(spec.entrypoint)
+        has_hooks = records_exceptions and is_python and not has_no_python_flag()
+        variables |= site_variables(is_watched=is_watched, has_hooks=has_hooks)
 
     old_values = {name: os.environ.get(name) for name in variables}
     os.environ.update(variables)

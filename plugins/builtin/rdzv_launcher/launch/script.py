@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import shutil
 import threading
 import zlib
 from contextlib import suppress
@@ -49,6 +50,13 @@ class Script:
 def is_interpreter(entrypoint_name: str) -> bool:
     """Whether the script is among the arguments of this entry point: Python, or torch's function for ``--run-path``."""
     return entrypoint_name.startswith("python") or entrypoint_name == "run_script_path"
+
+
+def is_binary(command: str) -> bool:
+    """Whether a command is a binary of Linux, and no script. False if it cannot be read."""
+    with suppress(OSError), open(shutil.which(command) or "", "rb") as file:
+        return file.read(len(_START_OF_BINARY)) == _START_OF_BINARY
+    return False
 
 
 def find_script(spec: Any) -> str:
