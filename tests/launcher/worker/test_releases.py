@@ -16,6 +16,7 @@ COUNTS = {
     "0.1.15": {"/finish": 1, "": 1},
     "0.1.16": {"/0.1.16": 1, "": 3},
     "0.1.17": {"/0.1.17": 1, "/0.1.16": 1, "": 3},
+    "after a round of three": {"/0.1.18": 4, "/0.1.17": 4, "/0.1.16": 4, "": 3 * 4 + 3},
 }
 
 
@@ -55,3 +56,8 @@ def test_an_older_callback_is_refused_before_any_collective(all_reduce, other):
 def test_the_last_release_and_a_worker_without_a_callback_are_accepted(all_reduce, other, all_reduces):
     begin_second_step_beside(other)
     assert all_reduce.call_count == all_reduces
+
+
+def test_a_job_may_shrink_in_a_store_that_torch_keeps(all_reduce):
+    begin_second_step_beside("after a round of three")
+    assert not all_reduce.called
