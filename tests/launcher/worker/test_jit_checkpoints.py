@@ -31,6 +31,7 @@ SCENES = {
     "the callback is added late": ({"added_late": True}, CALLBACK_SAVES),
     "the script has its own handler": ({"own_handler": True}, ["own handler", *CALLBACK_SAVES]),
     "the callback ignores notices": ({"notice_every": 0}, TRAINER_SAVES),
+    "the callback checks rarely": ({"notice_every": 50}, TRAINER_SAVES),
     "only the worker gets the signal": ({"meaning": "MAY_BE_NOTICE"}, TRAINER_SAVES),
     "the job has no leave_notice": ({"meaning": "ENDS"}, TRAINER_SAVES),
 }
