@@ -26,7 +26,7 @@ def all_reduce():
         yield all_reduce
 
 
-def begin_second_step_beside(other: str) -> None:
+def begin_second_step_beside(other: str, notice_every: int = 1) -> None:
     import torch
 
     from rdzv_launcher.worker import training
@@ -39,7 +39,7 @@ def begin_second_step_beside(other: str) -> None:
         mock.patch.multiple(training, _store=lambda: store, _has_peers=lambda: True, _trainings=itertools.count()),
         mock.patch.multiple(torch.distributed, get_world_size=lambda: 2, get_rank=lambda: 1),
     ):
-        loop = training.Training(pause=60, notice_every=1)
+        loop = training.Training(pause=60, notice_every=notice_every)
         loop.prepare()
         loop.step(1)
         loop.begin_forward(1, torch.device("cpu"))
@@ -56,6 +56,11 @@ def test_an_older_callback_is_refused_before_any_collective(all_reduce, other):
 def test_the_last_release_and_a_worker_without_a_callback_are_accepted(all_reduce, other, all_reduces):
     begin_second_step_beside(other)
     assert all_reduce.call_count == all_reduces
+
+
+def test_a_callback_without_collectives_refuses_nobody(all_reduce):
+    begin_second_step_beside("0.1.16", notice_every=0)
+    assert not all_reduce.called
 
 
 def test_a_job_may_shrink_in_a_store_that_torch_keeps(all_reduce):
