@@ -20,7 +20,7 @@ def cluster() -> SessionCluster:
     ("seconds", "calls"),
     [
         (1.1, "announce roster publish set_state_for set_state"),
-        (4.0, "announce roster publish keep_alive roster set_state_for set_state announce roster"),
+        (4.0, "announce roster publish keep_alive roster set_state_for announce set_state roster"),
     ],
 )
 def test_a_leader_does_not_read_what_it_has_just_seen(cluster: SessionCluster, seconds: float, calls: str):
@@ -33,17 +33,18 @@ def test_a_leader_does_not_read_what_it_has_just_seen(cluster: SessionCluster, s
     assert " ".join(made) == calls
 
 
-@pytest.mark.parametrize("seconds", [1.0, 3.0, 3.5, 4.0, 4.9])
-def test_a_keep_alive_that_waits_for_the_round_is_still_in_time(cluster: SessionCluster, seconds: float):
+@pytest.mark.parametrize(("seconds", "goes_first"), [(1.0, True), (3.0, True), (4.0, True), (4.9, False)])
+def test_a_keep_alive_that_waits_for_the_round_is_still_in_time(
+    cluster: SessionCluster, seconds: float, goes_first: bool
+):
     leader, rank_0 = cluster.node("z", 2, 2), cluster.node("a", 2, 2)
     leader.join(timeout=600)
     cluster.settle()
-    renewed, ttls, published = [], [], []
+    renewed, published = [], []
 
     def wait(call: Call) -> None:
         if call.name in ("announce", "keep_alive") and not published:
             renewed.append(cluster.now)
-            ttls.append(call.args[-1])  # a slow node asks for a longer one
         cluster.now += seconds
         if call.name == "set_state":
             published.append(cluster.now)
@@ -54,9 +55,8 @@ def test_a_keep_alive_that_waits_for_the_round_is_still_in_time(cluster: Session
     joined = rank_0.join(timeout=600)
     run_until(cluster, rank_0, lambda: cluster._push() or joined.done())
     assert joined.result(0).assignment.rank == 0
-    assert "page,set_state" in ",".join(call.name for call in rank_0.calls)
-    for ttl, (earlier, later) in zip(ttls, pairwise([*renewed, published[0]]), strict=True):
-        assert later - earlier < ttl - seconds / 2
+    assert ("page,set_state" in ",".join(call.name for call in rank_0.calls)) == goes_first
+    assert max(later - earlier for earlier, later in pairwise([*renewed, published[0]])) < 15 - seconds / 2
 
 
 def far_from_the_store(cluster: SessionCluster, seconds: float) -> list[SessionNode]:

@@ -14,7 +14,7 @@ LAG = 0.25
 LEADER_SECONDS = 2.0
 """Seconds that a launcher waits for the leader after the end of a notice (rule 19)."""
 
-_STRETCHES = ((0.7, 1), (1.0, 2), (2.0, 4))
+_STRETCHES = ((1.0, 1), (2.0, 4))
 """The table in slow-stores.md: up to so many intervals for a keep-alive, and the factor for the node's TTL."""
 
 

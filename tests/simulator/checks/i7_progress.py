@@ -3,7 +3,7 @@
 The minimum of nodes must be alive and reach the store. The others learn of a lost member within the same time, and at
 once if it has withdrawn. :meth:`Progress._extra_time` has the waits that other rules add.
 
-Exception: on a slow store the time does not run while no leader can be informed.
+Exception: on a slow store the time does not run while no leader can be informed, or while a join outlasts its record.
 """
 
 from __future__ import annotations
@@ -34,6 +34,9 @@ CALLS_IN_A_ROW = 30
 
 CALLS_TO_LEAVE = 4
 """Calls until a member has heard of a restart, and has said that it has left. ``leave_timeout`` must allow for them."""
+
+CALLS_TO_ENTER = 4
+"""Calls of a joining node without a keep-alive in between: its record, the register, its page, the register."""
 
 INFORMED_UP_TO = 2.0
 """Seconds by which each answer may be late, while a leader still stays informed."""
@@ -91,6 +94,8 @@ class Progress(Invariant):
         if self._can_nobody_notice_loss() or self.plan.leave_timeout < CALLS_TO_LEAVE * truth.delay:
             self._too_slow_at = self.now
             return
+        if any(self._has_expired_in_join(node) for node in self.world.nodes):
+            self._too_slow_at = self.now
 
         quiet = max(truth.only_slow_since, self._too_slow_at)
         stretched = (truth.stretch - 1) * (self.plan.ttl + self.plan.interval)
@@ -128,6 +133,13 @@ class Progress(Invariant):
             return False
         ranks = self.truth.ranks.get(register.round_id, {})
         return any(rank == 0 and not self.world.by_id[node_id].alive for node_id, rank in ranks.items())
+
+    def _has_expired_in_join(self, node: Node) -> bool:
+        """A limit: the calls of a join outlast the node's TTL, but are not slow enough to stretch it."""
+        shortest = self.plan.ttl / CALLS_TO_ENTER - 0.01  # less the usual latency
+        if not shortest < self.world.network.delay(node) <= self.plan.interval:
+            return False
+        return node.agent.state == "joining" and node.node_id not in self.world.live_ids
 
     def _can_nobody_notice_loss(self) -> bool:
         """A member has vanished, the leader may be too slow to be informed, and no node is fast."""

@@ -20,9 +20,6 @@ from rdzv_engine.node.settings import SessionSettings
 from rdzv_engine.node.stage import Stage
 from rdzv_engine.wire import encode_record
 
-STRETCH_ABOVE = 0.7
-"""The part of an interval above which a keep-alive stretches. A join's four calls must fit into three intervals."""
-
 LONGEST_STRETCH = 8
 """On a slow store, a node's TTL and interval are at most so many times those of the run."""
 
@@ -32,7 +29,7 @@ LEASE_MARGIN = 0.01
 
 def stretch_for(seconds: float, interval: float) -> int:
     """Return the factor for TTL and interval after a keep-alive that took so long (rule 3)."""
-    if seconds <= STRETCH_ABOVE * interval:
+    if seconds <= interval:
         return 1
 
     needed = 2 * seconds / interval  # this leaves half of the time for other calls
