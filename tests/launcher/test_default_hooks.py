@@ -150,7 +150,7 @@ def test_a_wrapper_with_the_name_of_python_keeps_its_variables(command, has_hook
     spec = SimpleNamespace(entrypoint=command, get_entrypoint_name=lambda: Path(command).name)
 
     before = dict(os.environ)
-    with entering_workers(spec, is_watched=False, records_exceptions=True):
+    with entering_workers(spec, is_watched=False, wants_hooks=True):
         assert (os.environ != before) == has_hooks
 
 

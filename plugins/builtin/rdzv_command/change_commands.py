@@ -114,7 +114,8 @@ def _take_out(args: Namespace, backend: CoordinationBackend, overview: Overview)
     name = _complete_pod_name(args.node, overview.nodes)
     hostname = ""
     if named := _find_by_hostname(name, overview.nodes):
-        name, hostname = named.host, named.hostname
+        name = named.host
+        hostname = named.hostname
 
     nodes = nodes_named(name, overview.nodes)
     if not nodes:

@@ -152,7 +152,7 @@ def _plugins(chosen: str) -> dict[str, Callable[[ArgumentParser], Action]]:
     if chosen in names:
         return {chosen: discovery.load(COMMANDS, chosen)}
 
-    if any(chosen in aliases for aliases in _ALIASES.values()):
+    if any(chosen in aliases for aliases in _ALIASES.values()):  # no plugin has taken this alias, so it is ours
         return {}
 
     # The word may be the command of one of our own plugins that is not installed. Then say how to install it.

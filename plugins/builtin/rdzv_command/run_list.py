@@ -18,12 +18,13 @@ WIDEST_RUN_ID = 48
 LONGEST_SENTENCE = 160
 """Characters about one run in a pipe."""
 
-
 WIDEST_ID_ON_TERMINAL = 24
 """Columns are left out to make room for an id of so many characters. An id that does not fit gets its own line."""
 
 REMARK_LINES = 3
 NAMED_RUNS = 10
+
+_COLUMNS = ("RUN", "STATE", "NODES", "STEP", "RESTARTS", "TIME LOST", "AGE", "ENDED")
 
 _DISPENSABLE = ("TIME LOST", "RESTARTS", "AGE", "STEP", "NODES", "ENDED")
 """The columns that a narrow terminal leaves out, in this order."""
@@ -44,7 +45,7 @@ def list_for_terminal(runs: Runs, now: float) -> list[str]:
     columns = shutil.get_terminal_size().columns
     attentions = {run: needs_attention(overview, now) for run, (overview, _) in runs.items()}
     ordered = sorted(runs, key=lambda run: (bool(attentions[run]), _recency(*runs[run])), reverse=True)
-    rows = {run: _cells(run, *runs[run], now) for run in ordered}
+    rows = {run: _cells(run, *runs[run], attentions[run], now) for run in ordered}
     widths = _choose_columns(list(rows.values()), columns)
 
     lines = _lay_out({name: name for name in widths}, widths, colour=None)
@@ -58,7 +59,8 @@ def list_for_terminal(runs: Runs, now: float) -> list[str]:
         parts = wrap(remark, width, max_lines=REMARK_LINES, placeholder=" ...", break_on_hyphens=False)
         lines += [_GAP + part for part in parts]
 
-    return [*lines, *_sum_up({run: attention for run in ordered if (attention := attentions[run])}, columns)]
+    troubled = {run: attention for run in ordered if (attention := attentions[run])}
+    return lines + _sum_up(troubled, columns)
 
 
 def _sum_up(troubled: Mapping[str, Attention], columns: int) -> list[str]:
@@ -83,25 +85,26 @@ def _choose_colour(overview: Overview, attention: Attention | None) -> int | Non
     return _COLOURS.get(overview.label)
 
 
-def _cells(run: str, overview: Overview, account: Account | None, now: float) -> dict[str, str]:
+def _cells(
+    run: str, overview: Overview, account: Account | None, attention: Attention | None, now: float
+) -> dict[str, str]:
     """Return the texts of a run by their columns."""
-    attention = needs_attention(overview, now)
-    is_new_job = overview.label == "waiting"
-    if is_new_job:  # the summary and the end are those of the job before
-        account = None
+    cells = dict.fromkeys(_COLUMNS, "")
+    cells["RUN"] = visible(run)
+    cells["STATE"] = attention.kind if attention else overview.label
+    cells["STEP"] = overview.show_step(now)
 
-    _, restarts, time_lost = account.row if account else ("", "", "")
-    since_end = "" if is_new_job else show_age(overview.since, now)
-    return {
-        "RUN": visible(run),
-        "STATE": attention.kind if attention else overview.label,
-        "NODES": _size_of(overview, account),
-        "STEP": overview.show_step(now),
-        "RESTARTS": restarts,
-        "TIME LOST": time_lost,
-        "AGE": show_age(account.began or "", now) if account else "",
-        "ENDED": f"{since_end} ago" if since_end else "",
-    }
+    if overview.label == "waiting":  # the summary and the end are those of the job before
+        cells["NODES"] = str(overview.alive)
+        return cells
+
+    cells["NODES"] = _size_of(overview, account)
+    if account:
+        _length, cells["RESTARTS"], cells["TIME LOST"] = account.row
+        cells["AGE"] = show_age(account.began or "", now)
+    if since_end := show_age(overview.since, now):
+        cells["ENDED"] = f"{since_end} ago"
+    return cells
 
 
 def _choose_columns(rows: list[dict[str, str]], room: int) -> dict[str, int]:

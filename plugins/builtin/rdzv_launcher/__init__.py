@@ -26,7 +26,7 @@ The shared words are in ``docs/internals/glossary.md``. This package adds:
 * A *watcher* answers one question about the workers, such as whether they hang. A *look* is one periodic check.
 * torch starts the first process of a family. The *program* is the one that trains, and a wrapper script may be above
   it. Processes in the worker's session are *attached*, and the others are *daemons*.
-* A *pause* is a time without steps that the program has announced through ``rdzv_core.worker``.
+* The worker API is ``rdzv_core.worker``. A *pause* is a time without steps that the program has announced through it.
 * The *default hooks* record the uncaught exception of a script that lacks the worker API. That exception is only shown.
 * A *move* is a sign that the job gets on: a step, a collective, or the end of the program. Signs of *work* are weaker:
   CPU time, reads, writes and traffic.

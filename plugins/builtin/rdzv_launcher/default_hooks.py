@@ -10,10 +10,9 @@ import sys
 
 TYPE_CHECKING = False  # importing typing would take longer than all the rest
 if TYPE_CHECKING:
-    from collections.abc import Callable
     from types import TracebackType
 
-# A worker that skips sitecustomize passes the variable on to its children, so it names the launcher.
+# A worker that skips sitecustomize passes this variable on to its children. Only the worker has the launcher as parent.
 _is_worker = f"launcher={os.getppid()}" in os.environ.get("_RDZV_SITE", "").split()
 _worker_pid = os.getpid() if _is_worker else None
 _previous_hook = sys.excepthook
@@ -26,12 +25,12 @@ def _install_hooks() -> None:
     if _previous_hook is sys.__excepthook__:
         sys.__excepthook__ = _record_and_print
     sys.excepthook = _record_and_print
-    atexit.register(_call_quietly, _record)  # the program may replace our hook, as rich does
+    atexit.register(_record_quietly)  # the program may replace our hook, as rich does
 
 
 def _record_and_print(kind: "type[BaseException]", error: BaseException, trace: "TracebackType | None") -> None:
     """This is no closure, because a program may pickle an object that remembers ``sys.excepthook``."""
-    _call_quietly(_record)
+    _record_quietly()
     _previous_hook(kind, error, trace)
 
 
@@ -55,10 +54,10 @@ def _record() -> None:
         sys.path = path_of_program
 
 
-def _call_quietly(function: "Callable[[], None]") -> None:
+def _record_quietly() -> None:
     """A fault of ours must change neither the worker's output nor its exit status."""
     try:  # noqa: SIM105 - contextlib takes milliseconds to import
-        function()
+        _record()
     except Exception:  # noqa: S110
         pass
 

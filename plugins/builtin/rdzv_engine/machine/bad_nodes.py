@@ -209,8 +209,11 @@ def next_ledger(register: Register, view: View, cause: Cause | None, policy: Pol
         return replace(ledger, hangs=0)
 
     blamed = name_of(cause.node, view) if cause.node else ""
+    latest = Failure(name=blamed, reason=abridged(cause.reason, LATEST_TEXT))
+
+    # All nodes read the ledger, so only the latest failure keeps its long text.
     earlier = [replace(failure, reason=abridged(failure.reason, KEPT_TEXT)) for failure in ledger.failures]
-    failures = (*earlier, Failure(name=blamed, reason=abridged(cause.reason, LATEST_TEXT)))
+    failures = (*earlier, latest)
 
     made_no_progress = not _has_progressed(register, view, policy)
     hung_without_progress = made_no_progress and register.restart_kind is Restart.STALL

@@ -209,7 +209,7 @@ def overview(view: View, past: Past | None = None) -> Overview:
 
     if run.state != "running":  # a node that waits beside a round is a spare
         run = replace(run, waiting_nodes=len([node for node in run.nodes if node.state == "waiting"]))
-    if run.state in ("running", "restarting", "lost", "stopped"):  # no sign of life has the last step before an end
+    if run.state in ("running", "restarting", "lost", "stopped"):  # at an end, the stored step may be a minute old
         run = replace(run, step=past.step, step_at=past.step_at)
     if run.state == "running" and not run.remark:
         run = replace(run, remark=_remark_on_running(run, past))

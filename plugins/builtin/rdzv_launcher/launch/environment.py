@@ -62,11 +62,11 @@ def pass_variables(spec: Any, *, is_watched: bool = False) -> None:
 
 
 @contextmanager
-def entering_workers(spec: Any, *, is_watched: bool, records_exceptions: bool) -> Iterator[None]:
+def entering_workers(spec: Any, *, is_watched: bool, wants_hooks: bool) -> Iterator[None]:
     """Within the block, set the variables that bring our code into the workers of torch's ``WorkerSpec``.
 
     With ``is_watched``, each worker imports the worker API, and torch's flight recorder counts its collectives.
-    With ``records_exceptions``, a Python script gets the default hooks.
+    With ``wants_hooks``, a Python script gets the default hooks.
     """
     variables = assumptions.recorder_variables() if is_watched else {}
 
@@ -74,7 +74,7 @@ def entering_workers(spec: Any, *, is_watched: bool, records_exceptions: bool) -
     if not callable(spec.entrypoint):
         # A wrapper gets no hooks, because it may start Pythons that are allowed to fail, or read PYTHONPATH.
         is_python = is_interpreter(spec.get_entrypoint_name()) and is_binary(spec.entrypoint)
-        has_hooks = records_exceptions and is_python and not has_no_python_flag()
+        has_hooks = wants_hooks and is_python and not has_no_python_flag()
         variables |= site_variables(is_watched=is_watched, has_hooks=has_hooks)
 
     old_values = {name: os.environ.get(name) for name in variables}

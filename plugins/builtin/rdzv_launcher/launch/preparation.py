@@ -45,8 +45,8 @@ def prepare_launch(
 
     # These variables are set before the plugins start, so that standbys inherit them too.
     is_watched = bool(handler.options["hang_timeout"])
-    records_exceptions = handler.options["record_exceptions"]
-    stack.enter_context(entering_workers(spec, is_watched=is_watched, records_exceptions=records_exceptions))
+    wants_hooks = handler.options["record_exceptions"]
+    stack.enter_context(entering_workers(spec, is_watched=is_watched, wants_hooks=wants_hooks))
 
     if has_set_exit_barrier_timeout(agent):
         logger.warning(

@@ -132,8 +132,8 @@ def last_line(handler: DynamicRendezvousHandler, own_reason: str = "") -> str:
 
     log = log_of(handler)
     sentences = [f"Failed: {reason.rstrip('.')}."]
-    if origin := log.describe_origin(reason):
-        sentences.append(origin)
+    if location := log.describe_location(reason):
+        sentences.append(location)
     if log.hidden_stderr:
         sentences.append(log.hidden_stderr)
 

@@ -119,8 +119,9 @@ def find_recorded(error_file: str) -> str:
 
 def locate_exception(error_file: str) -> str:
     """Return where a worker has raised its exception, such as ``/src/train.py:18``; empty if that is unknown."""
-    traceback = read_error_file(find_recorded(error_file) or error_file + EXIT_SUFFIX).traceback
-    frames = [frame for frame in map(_FRAME.match, _IN_GROUP.sub("", traceback).splitlines()) if frame]
+    recorded_file = find_recorded(error_file) or error_file + EXIT_SUFFIX
+    traceback = _IN_GROUP.sub("", read_error_file(recorded_file).traceback)
+    frames = [frame for frame in map(_FRAME.match, traceback.splitlines()) if frame]
     if not frames:
         return ""
 

@@ -3,7 +3,7 @@
 Replies come in the order of the commands. After any failure this order is unknown, so the connection ends. A late reply
 is no failure: it is dropped when it comes, and new calls wait for that.
 
-While a stream is draining, it takes no new calls, and closes when no caller waits for a reply.
+After ``retire()``, a stream takes no new calls, and closes when no caller waits for a reply.
 
 The socket is served by an event loop in another thread.
 """
@@ -106,7 +106,7 @@ class Stream:
         self._replied_at = -math.inf
         self._inboxes: WeakSet[Inbox] = WeakSet()
         self._has_subscribed = False
-        self._is_draining = False
+        self._is_retired = False
         self._failure: Exception | None = None  # why the connection has ended
 
     def connect(self, deadline: float) -> None:
@@ -126,7 +126,7 @@ class Stream:
 
     def is_usable(self) -> bool:
         """Whether it takes commands."""
-        return self._failure is None and not self._is_draining
+        return self._failure is None and not self._is_retired
 
     def await_late_replies(self, deadline: float) -> None:
         """Wait until the server has answered the calls that gave up, or close the connection if it does not.
@@ -218,7 +218,7 @@ class Stream:
     def retire(self, why: str = "another server may have the run now") -> None:
         """Close the connection as soon as no caller waits for a reply."""
         with self._lock:
-            self._is_draining = True
+            self._is_retired = True
             if all(request.is_late for request in self._sent):
                 self.close(why)
 
@@ -285,8 +285,8 @@ class Stream:
             self._late.append(request)
 
             # A stream waits for the late reply of a slow server. But it is dropped if the server is silent, or if it
-            # is draining, and so was open only for the callers that still waited.
-            if self._is_draining or now >= silent_at:
+            # is retired, and so was open only for the callers that still waited.
+            if self._is_retired or now >= silent_at:
                 self._drop()
         raise TimeoutError("timeout")
 
@@ -390,7 +390,7 @@ class Stream:
             if not was_push:
                 self._deliver_reply(reply)
 
-            if self._is_draining:
+            if self._is_retired:
                 self.retire()  # this may have been the last reply that a caller waited for
             return self._failure is None
 
@@ -416,7 +416,7 @@ class Stream:
         was_asked_for = bool(self._sent) and self._sent[0].verb == verb
         # A server unsubscribes a client by itself when the cluster has moved the channel's slot to another server.
         if not was_asked_for:
-            self._is_draining = True
+            self._is_retired = True
             return
 
         request = self._sent[0]
