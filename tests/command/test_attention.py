@@ -162,6 +162,12 @@ def test_the_overview_has_the_facts(name, fields):
     assert {field: getattr(seen(name), field) for field in fields} == fields
 
 
+def test_nodes_that_give_up_later_do_not_hide_why_a_job_has_failed():
+    run = look(ended("failed", 999, (), TIMEOUT))
+    assert run.remark == seen("failed").remark != ""
+    assert "Nodes that came later" in run.sentence
+
+
 @pytest.mark.parametrize(
     ("events", "step"),
     [

@@ -480,10 +480,10 @@ def _describe_closed_run(view: View, closed: Closed, past: Past) -> Overview:
 
 
 def _with_remark_on_end(run: Overview, end: Closed, past: Past) -> Overview:
-    """Say that a later job has not begun, or else why this one has failed."""
+    """Say why this job has failed, or else that a later one has not begun."""
     if past.gave_up_at:
         remark = f"Nodes that came later formed no round, and gave up at {past.gave_up_at}."
-        return replace(run, sentence=f"{run.sentence} {remark}", remark=remark)
+        run = replace(run, sentence=f"{run.sentence} {remark}", remark=remark)
     if end.outcome in ("failed", GAVE_UP):
         return replace(run, remark=_as_sentence(end.reason))
     return run
