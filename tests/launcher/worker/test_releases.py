@@ -16,6 +16,7 @@ COUNTS = {
     "0.1.15": {"/finish": 1, "": 1},
     "0.1.16": {"/0.1.16": 1, "": 3},
     "0.1.17": {"/0.1.17": 1, "/0.1.16": 1, "": 3},
+    "0.1.17, after a restart": {"/0.1.17": 3, "/0.1.16": 3, "": 9},
     "after a round of three": {"/0.1.18": 4, "/0.1.17": 4, "/0.1.16": 4, "": 3 * 4 + 3},
 }
 
@@ -26,7 +27,7 @@ def all_reduce():
         yield all_reduce
 
 
-def begin_second_step_beside(other: str, notice_every: int = 1) -> None:
+def begin_second_step_beside(other: str, notice_every: int = 1):
     import torch
 
     from rdzv_launcher.worker import training
@@ -43,6 +44,7 @@ def begin_second_step_beside(other: str, notice_every: int = 1) -> None:
         loop.prepare()
         loop.step(1)
         loop.begin_forward(1, torch.device("cpu"))
+    return loop
 
 
 @pytest.mark.parametrize("other", ["0.1.14", "0.1.15", "0.1.16"])
@@ -61,6 +63,16 @@ def test_the_last_release_and_a_worker_without_a_callback_are_accepted(all_reduc
 def test_a_callback_without_collectives_refuses_nobody(all_reduce):
     begin_second_step_beside("0.1.16", notice_every=0)
     assert not all_reduce.called
+
+
+@pytest.mark.parametrize(
+    ("other", "numbers"), [("0.1.17", 2), ("0.1.17, after a restart", 1), ("after a round of three", 2)]
+)
+def test_a_check_adds_as_many_numbers_as_that_of_the_other_worker(all_reduce, other, numbers):
+    loop = begin_second_step_beside(other)
+    with mock.patch("rdzv_launcher.worker.training._has_peers", return_value=True):
+        loop.check(2, "cpu")
+    assert len(all_reduce.call_args.args[0]) == numbers
 
 
 def test_a_job_may_shrink_in_a_store_that_torch_keeps(all_reduce):
