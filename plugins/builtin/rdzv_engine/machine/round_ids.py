@@ -13,6 +13,7 @@ _ONE_COMMAND = "job"
 _MIXED_COMMANDS = "mix"
 _FOLLOWS_LOSS = "loss"
 _FAILS_AT_LOSS = "once"
+_ALL_KNOW_STOPPING = "stop"
 _USES_TLS = "tls"
 
 _CHECKSUM_LENGTH = 8
@@ -31,6 +32,8 @@ class RoundFacts:
     """The round before this one lost a member, or ended after a notice. So its failures cost no restart."""
     fails_at_loss: bool = False
     """The job has a fixed size and allows no restart."""
+    all_know_stopping: bool = False
+    """Whichever node leads, it counts a member as lost when that reports ``stopping`` (rule 9)."""
     uses_tls: bool = False
     """All members use TLS for rank 0's store."""
 
@@ -45,6 +48,8 @@ def make_round_id(random_word: str, facts: RoundFacts) -> str:
         round_id += _FOLLOWS_LOSS
     if facts.fails_at_loss:
         round_id += _FAILS_AT_LOSS
+    if facts.all_know_stopping:
+        round_id += _ALL_KNOW_STOPPING
     if facts.uses_tls:
         round_id += _USES_TLS  # must come last, because readers look for this mark only at the end
     return round_id
@@ -59,6 +64,7 @@ def facts_of(round_id: str) -> RoundFacts:
         has_one_command=bool(common_command),
         follows_loss=_FOLLOWS_LOSS in round_id,
         fails_at_loss=_FAILS_AT_LOSS in round_id,
+        all_know_stopping=_ALL_KNOW_STOPPING in round_id,
         uses_tls=round_id.endswith(_USES_TLS),
     )
 
