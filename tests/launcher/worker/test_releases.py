@@ -17,7 +17,8 @@ COUNTS = {
     "0.1.16": {"/0.1.16": 1, "": 3},
     "0.1.17": {"/0.1.17": 1, "/0.1.16": 1, "": 3},
     "0.1.17, after a restart": {"/0.1.17": 3, "/0.1.16": 3, "": 9},
-    "after a round of three": {"/0.1.18": 4, "/0.1.17": 4, "/0.1.16": 4, "": 3 * 4 + 3},
+    "after a round of three": {"/0.1.18": 4, "/0.1.17": 4, "/0.1.16": 4, "/shares": 15, "": 3 * 4 + 3},
+    "0.1.17, after a round of three": {"/0.1.17": 4, "/0.1.16": 4, "": 3 * 4 + 3},
 }
 
 
@@ -30,15 +31,20 @@ def all_reduce():
 def begin_second_step_beside(other: str, notice_every: int = 1):
     import torch
 
-    from rdzv_launcher.worker import training
-
     store = torch.distributed.HashStore()
     for suffix, count in COUNTS[other].items():
         store.add(f"rdzv/callbacks/0{suffix}", count)
+    return begin_second_step(store, workers=2, notice_every=notice_every)
+
+
+def begin_second_step(store, workers: int, notice_every: int = 1):
+    import torch
+
+    from rdzv_launcher.worker import training
 
     with (
         mock.patch.multiple(training, _store=lambda: store, _has_peers=lambda: True, _trainings=itertools.count()),
-        mock.patch.multiple(torch.distributed, get_world_size=lambda: 2, get_rank=lambda: 1),
+        mock.patch.multiple(torch.distributed, get_world_size=lambda: workers, get_rank=lambda: 1),
     ):
         loop = training.Training(pause=60, notice_every=notice_every)
         loop.prepare()
@@ -75,6 +81,16 @@ def test_a_check_adds_as_many_numbers_as_that_of_the_other_worker(all_reduce, ot
     assert len(all_reduce.call_args.args[0]) == numbers
 
 
-def test_a_job_may_shrink_in_a_store_that_torch_keeps(all_reduce):
-    begin_second_step_beside("after a round of three")
+@pytest.mark.parametrize("other", ["after a round of three", "0.1.17, after a round of three"])
+def test_a_job_may_shrink_in_a_store_that_torch_keeps(all_reduce, other):
+    begin_second_step_beside(other)
+    assert not all_reduce.called
+
+
+def test_a_job_with_a_callback_on_one_rank_may_shrink_there_too(all_reduce):
+    import torch
+
+    store = torch.distributed.HashStore()
+    begin_second_step(store, workers=4)
+    begin_second_step(store, workers=3)
     assert not all_reduce.called
