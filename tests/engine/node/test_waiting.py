@@ -73,6 +73,18 @@ def test_a_stopping_member_withdraws_at_once_if_an_older_node_may_lead(cluster: 
     assert nodes["member"].session.has_withdrawn == bool(older)
 
 
+def test_a_stopping_member_stays_although_its_leader_does_not_answer(cluster: SessionCluster):
+    leader, member = cluster.node("a", 2, 2), cluster.node("b", 2, 2)
+    leader.join()
+    member.join()
+    cluster.advance(2.0)
+
+    leader.cut = True
+    member.tell(LeaveLater(Leave("its launcher got SIGTERM", 2.0, "preempted"), seconds=30.0))
+    cluster.advance(1.5)
+    assert not member.session.has_withdrawn
+
+
 def last_calls(node) -> list[tuple[int, int | None]]:
     told = [event for event in node.events if isinstance(event, RoundAwaited)]
     return [(event.here, event.last_call and round(event.last_call)) for event in told]
