@@ -9,7 +9,8 @@ import psutil
 import pytest
 
 from tests.jobs.own_addresses import STEADY, WATCHES, start
-from tests.jobs.queries import history, wait_for_history, wait_until_all_say
+from tests.jobs.queries import history, wait_for_history, wait_for_log, wait_until_all_say
+from tests.tiers import before_release
 
 pytestmark = [
     pytest.mark.needs_torch,
@@ -71,6 +72,42 @@ def test_an_abort_counts_against_a_host_only_by_its_last_line(make, end, error, 
     events = history(job.endpoint, job.run_id, job.backend)
     assert {event["host"] for event in events if event["event"] in ("node_failed", "host_drained")} == {blamed}
     assert said in str(events)
+
+
+RAISES_ECC = f"""
+import os, time
+from pathlib import Path
+folder = Path(os.environ["RDZV_TEST_PROGRESS"])
+while not (folder.parent / "end").exists():
+    faults = folder / "faults"
+    if faults.exists() and life < len(faults.read_text()):
+        raise RuntimeError({ECC!r})
+    time.sleep(0.02)
+"""
+"""An unchanged script. It fails in so many rounds as the file ``faults`` of its node has characters."""
+
+
+@pytest.mark.parametrize(
+    ("faults", "restarts", "conf", "status"),
+    [
+        pytest.param(9, 3, {}, 69, id="broken"),
+        pytest.param(9, 1, {}, 69, id="no restart left"),
+        pytest.param(1, 3, {}, 0, id="it passes"),
+        before_release(3, 3, {"drain_bad_nodes": False}, 0),
+    ],
+)
+def test_a_spare_replaces_a_broken_gpu_without_any_option(make, faults, restarts, conf, status):
+    job = make("2", arguments=[RAISES_ECC], max_restarts=restarts, conf={**STEADY, "exit_timeout": 0, **conf})
+    healthy, faulty = start(job, "a"), start(job, "b")
+    job.wait(lambda: healthy.lives() and faulty.lives(), "the first round")
+    wait_for_log(job, start(job, "c"), "is a spare")
+
+    (faulty.folder / "faults").write_text("x" * faults)
+    failed_rounds = 2 if status else faults
+    job.wait(lambda: healthy.lives() > failed_rounds, "a round without a fault")
+    (job.folder / "end").touch()
+    assert job.statuses() == {"a": 0, "b": status, "c": 0}, job.story()
+    assert (healthy.lives(), job.nodes["c"].lives()) == (failed_rounds + 1, 1 if status else 0)
 
 
 def test_a_node_that_never_reports_progress_does_not_prevent_the_restart(make):

@@ -43,6 +43,7 @@ LEAVE_SECONDS = 2.0
 
 CRASH = WorkerFailure(text="it crashed", evidence=Evidence.OWN_ERROR, symptom="it crashed")
 BAD_GPU = WorkerFailure(text="ECC error", evidence=Evidence.GPU_FAULT, symptom="ECC error")
+BAD_GPU_BY_HOOKS = WorkerFailure(text="status 1", evidence=Evidence.UNEXPLAINED, symptom="status 1").shown_as(BAD_GPU)
 LOST_PEER = WorkerFailure(text="Connection closed by peer", evidence=Evidence.LOST_PEER, symptom="closed")
 
 
@@ -397,13 +398,19 @@ class Agent:
         assert self.crew is not None
         failure = None
         if self in self.crew.raised:
-            failure = BAD_GPU if self.node.place in self.world.job.bad_gpus else CRASH
+            failure = self._own_failure()
         elif self._work is Work.FAILED:
             failure = LOST_PEER
 
         final = self._memory.is_final
         allowed = self.world.plan.max_restarts
         self.node.post(WorkersEnded(None, failure, final=final, stopped=stopped, allowed=allowed))
+
+    def _own_failure(self) -> WorkerFailure:
+        gpu_fault = self.world.job.bad_gpus.get(self.node.place)
+        if gpu_fault is None:
+            return CRASH
+        return BAD_GPU_BY_HOOKS if gpu_fault.by_hooks else BAD_GPU
 
     def _stop_workers(self) -> None:
         if self.crew is not None:

@@ -8,7 +8,6 @@ from pathlib import Path
 
 import pytest
 
-from tests.simulator.draw import draw
 from tests.simulator.histories import HISTORIES, History
 from tests.simulator.journal import Broken
 from tests.simulator.mutations import MUTATIONS
@@ -49,7 +48,7 @@ def test_a_mutation_fires_its_check(name: str):
     mutation = MUTATIONS[name]
     fired = Counter()
     for seed in (mutation.seed, *range(mutation.within)):
-        plan = draw(seed, kinds=mutation.kinds)
+        plan = mutation.plan(seed)
         with mutation.applied():
             outcome = play(plan, make_backend=mutation.make_backend)
 

@@ -6,7 +6,7 @@ from random import Random
 from typing import TYPE_CHECKING
 
 from tests.simulator.agenda import Agenda
-from tests.simulator.plan import STALL_TIMEOUT, Bug
+from tests.simulator.plan import STALL_TIMEOUT, BadHost, Bug
 
 if TYPE_CHECKING:
     from tests.simulator.agent import Agent
@@ -29,7 +29,7 @@ class Workload:
         self.collective = collective
         self.bad_until: dict[int, float] = {}
         """By place: until when its workers fail soon after each start."""
-        self.bad_gpus: set[int] = set()
+        self.bad_gpus: dict[int, BadHost] = {}
         self.bug: Bug | None = None
         self.unfit_until: dict[int, float] = {}
         """By place: until when its checks fail."""

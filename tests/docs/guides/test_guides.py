@@ -14,7 +14,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.needs_torch, pytest.mark.timeout(600
 
 @pytest.mark.before_release
 @pytest.mark.parametrize(
-    "heading", ["A preemption", *map(before_release, ["A host that keeps failing", "A slow host", "Warm workers"])]
+    "heading", ["A preemption", *map(before_release, ["A broken GPU", "A slow host", "Warm workers"])]
 )
 def test_a_fault_to_try(reader, heading):
     reader.folder /= "examples/faults"

@@ -27,6 +27,7 @@ VICTIMS = [
     "DistNetworkError: Failed to recv, got 0 bytes.",
     "DistStoreError: wait timeout after 600000ms",
 ]
+BY_PROGRAM = "failed with an error of the program"
 WAITS, LOADS = {"where": "all_reduce (train.py:88)", "waits": True}, {"where": "__next__ (data.py:41)"}
 
 
@@ -139,7 +140,7 @@ def failing(kinds: list[str]) -> list[Record]:
         ("ABORTED UNEXPLAINED/OWN_ERROR", "", "h1 failed: rank 1"),  # NCCL's watchdog has aborted the waiter
         ("- UNEXPLAINED/LOST_PEER", "h1", "h1 lost a peer: rank 1"),
         ("- UNEXPLAINED/OUT_OF_MEMORY", "h1", "h1 ran out of memory: rank 1"),
-        ("OWN_ERROR UNEXPLAINED/GPU_FAULT", "h0", "h0 failed: rank 0; the workers on h1 failed: rank 1"),
+        ("OWN_ERROR UNEXPLAINED/PROGRAM", "h0", f"h0 failed: rank 0; the workers on h1 {BY_PROGRAM}: rank 1"),
     ],
 )
 def test_the_default_hooks_choose_the_words(kinds, host, words):
@@ -147,12 +148,30 @@ def test_the_default_hooks_choose_the_words(kinds, host, words):
     assert (cause.host, cause.reason) == (host, f"the workers on {words}")
 
 
-def test_the_default_hooks_change_no_verdict():
+@pytest.mark.parametrize(
+    ("kinds", "host", "is_own_gpu"),
+    [
+        ("- UNEXPLAINED/GPU_FAULT", "h1", True),
+        ("UNEXPLAINED/LOST_PEER UNEXPLAINED/GPU_FAULT", "h1", True),
+        ("OWN_ERROR UNEXPLAINED/GPU_FAULT", "h1", True),
+        ("ABORTED LOST_PEER/GPU_FAULT", "h1", True),  # its worker has not exited yet
+        ("GPU_FAULT UNEXPLAINED/GPU_FAULT", "", False),
+        ("UNEXPLAINED/GPU_FAULT LOST_PEER/GPU_FAULT - -", "", False),
+        ("GPU_FAULT UNEXPLAINED/GPU_FAULT - - -", "h0", False),
+    ],
+)
+def test_a_gpu_fault_counts_although_only_the_default_hooks_have_seen_it(kinds, host, is_own_gpu):
+    cause = failure_cause(failing(kinds.split()), 1)
+    assert (cause.host, cause.is_own_gpu) == (host, is_own_gpu)
+
+
+def test_the_default_hooks_change_no_other_verdict():
     def verdict(*kinds: str) -> tuple:
         cause = failure_cause(failing([*kinds]), 1)
         return cause.host, cause.symptom, cause.suspects, cause.is_gpu_fault
 
-    for first, second, shown in product(Evidence.__members__, repeat=3):
+    kinds = list(Evidence.__members__)
+    for first, second, shown in product(kinds, kinds, set(kinds) - {"GPU_FAULT"}):
         assert verdict(first, f"{second}/{shown}", "-") == verdict(first, second, "-")
         assert verdict(first, second, f"LOST_PEER/{shown}") == verdict(first, second, "-")  # it has not exited yet
 

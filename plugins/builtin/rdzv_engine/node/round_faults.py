@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import replace
 
 from rdzv_core.events import MembersLost, NodeFailed, NodesWaiting, NoticeGiven, RoundStalled
-from rdzv_engine.machine.bad_nodes import cause_of_end
+from rdzv_engine.machine.bad_nodes import cause_of_end, may_drain_for
 from rdzv_engine.machine.causes import Cause, failure_cause, stall_cause
 from rdzv_engine.machine.register import MOST_NAMES, DrainKind, Register, Restart
 from rdzv_engine.machine.report import Evidence
@@ -197,8 +197,8 @@ class RoundFaults:
 def _explained_cause(register: Register, view: View, policy: Policy) -> Cause | None:
     """Return the cause of the round's end. If its host could be drained, but the list is full, the reason says so."""
     cause = cause_of_end(view, policy)
-    if cause is None or cause.node is None or not policy.max_node_failures:
-        return cause  # no host is blamed, or this job does not drain hosts for failures
+    if cause is None or cause.node is None or not may_drain_for(cause, policy):
+        return cause  # no host is blamed, or this job drains none for such a failure
     if room_to_drain(register, view) is not None:
         return cause  # the list has room
 
