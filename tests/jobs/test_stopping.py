@@ -288,6 +288,31 @@ life or wait_for("never")
     job.expect_to_end_well()
 
 
+SHARES_MEMORY = """
+import torch
+from multiprocessing.shared_memory import SharedMemory
+
+segment = SharedMemory(os.environ["TORCHELASTIC_RUN_ID"], create=True, size=1)  # fails if the last one is left
+if life:
+    segment.unlink()
+    sys.exit()
+
+torch.multiprocessing.set_sharing_strategy("file_system")
+batch = torch.ones(1).share_memory_()
+Path("shared").write_text(" ".join(map(str, Path("/dev/shm").glob(f"torch_{os.getpid()}_*"))))
+signal.signal(signal.SIGTERM, signal.SIG_IGN); ready(); wait_for("never")
+"""
+
+
+def test_a_worker_that_needs_sigkill_leaves_no_shared_memory(run, endpoint):
+    job, node = run(SHARES_MEMORY, "1", 1, {"kill_timeout": 0.2}, environment={"PET_SHUTDOWN_TIMEOUT": "1"})
+    (batch,) = map(Path, (job.folder / "shared").read_text().split())
+    assert main(["restart", job.run_id, f"--endpoint=redis://{endpoint}", "--yes"]) == 0
+    job.expect_to_end_well()
+    assert KILLS in node.log()
+    job.wait(lambda: not batch.exists(), "torch's manager to delete the batch")
+
+
 def test_a_daemon_outlives_a_job_that_succeeds(run):
     job, node = run("print('daemon', subprocess.Popen(['sleep', '600']).pid); ready()", "1", 1)
     job.expect_to_end_well()

@@ -315,6 +315,132 @@ def test_a_save_is_seen_when_the_backend_has_been_away_for_too_long(launch, star
     assert supervision._collect_facts(100, node.workers, 1).wrote_at == 100
 
 
+# --- the cleaners of shared memory ---------------------------------------------------------------------------
+
+
+@pytest.fixture
+def make_segment():
+    """Let a worker create shared memory, and return the file and the tracker that deletes it."""
+    files = []
+
+    def make(worker: ScriptedProcess) -> tuple[Path, int]:
+        worker.do("from multiprocessing import resource_tracker, shared_memory")
+        worker.do("segment = shared_memory.SharedMemory(create=True, size=1)")
+        files.append(Path("/dev/shm", worker.get("segment.name")))
+        tracker = worker.own(worker.get("resource_tracker._resource_tracker._pid"))
+        return files[-1], tracker
+
+    yield make
+    for file in files:
+        file.unlink(missing_ok=True)
+
+
+@pytest.fixture
+def look_after(monkeypatch):
+    """Return whether a node has processes at the time that is so many seconds after its SIGTERM."""
+    monkeypatch.setattr(worker_processes, "time", SimpleNamespace(monotonic=lambda: 0.0))
+
+    def look(node: Node, seconds: float) -> bool:
+        node.workers.look_at_processes(seconds)
+        return node.workers.has_processes
+
+    return look
+
+
+def test_the_tracker_outlives_sigkill_and_the_next_round_waits_for_it(launch, start_process, make_segment, look_after):
+    node = launch(worker := start_process(*SHELL))
+    segment, tracker = make_segment(worker)
+    worker.do(IGNORES)
+    node.workers.terminate()
+    assert look_after(node, 30)
+
+    os.kill(tracker, signal.SIGSTOP)  # it is slow
+    await_state(tracker, "T")
+    assert node.workers.kill() == [0]
+    await_end(worker.pid)
+    assert (look_after(node, 31.5), segment.exists()) == (True, True)
+
+    os.kill(tracker, signal.SIGCONT)
+    await_end(tracker)
+    assert (look_after(node, 31.6), segment.exists()) == (False, False)
+
+
+@pytest.mark.parametrize("needs_sigkill", [False, True])
+def test_a_tracker_whose_pipe_stays_open_gets_two_seconds(
+    launch, start_process, make_segment, look_after, needs_sigkill
+):
+    node = launch(worker := start_process())
+    segment, tracker = make_segment(worker)
+    worker.do(IGNORES if needs_sigkill else "pass")
+    with open(f"/proc/{worker.pid}/fd/{worker.get('resource_tracker.getfd()')}", "wb"):
+        node.workers.terminate()
+        if needs_sigkill:
+            node.workers.kill()
+        await_end(worker.pid)
+        assert [look_after(node, 1.5), look_after(node, 2)] == [True, False]
+        assert (node.workers.kill(), node.workers.abandon()) == ([], [])
+
+    await_end(tracker)
+    assert not segment.exists()
+
+
+def test_a_detached_server_that_holds_the_trackers_pipe_is_killed(launch, start_process, make_segment, look_after):
+    node = launch(worker := start_process())
+    segment, tracker = make_segment(worker)
+    server = worker.fork("first=os.setsid")
+    node.workers.terminate()
+    await_end(worker.pid)
+    assert look_after(node, 30)
+
+    node.workers.kill()
+    await_end(server, tracker)
+    assert not segment.exists()
+
+
+def test_beside_a_stuck_worker_the_tracker_is_not_named(launch, start_process, make_segment, look_after, monkeypatch):
+    node = launch(worker := start_process())
+    make_segment(worker)
+    monkeypatch.setattr(processes, "send", Mock())  # no signal arrives
+    node.workers.terminate()
+    node.workers.kill()
+    assert look_after(node, 20)
+    assert node.workers.abandon() == [worker.pid]
+
+
+@pytest.mark.parametrize(
+    ("source", "is_spared"),
+    [
+        ("from joblib.externals.loky.backend.resource_tracker import main; main(3, False)", True),
+        ("from multiprocess.resource_tracker import main;main(3)", True),
+        ("from multiprocessing.spawn import spawn_main; spawn_main(tracker_fd=3)", False),
+        ("import sys; from multiprocessing.resource_tracker import main", False),
+    ],
+)
+def test_a_tracker_is_known_by_its_command(launch, start_process, source, is_spared):
+    node = launch(worker := start_process())
+    worker.do(f"import subprocess; child = subprocess.Popen(['sh', '-c', 'kill -STOP $$', '-c', {source!r}])")
+    child = worker.own(worker.get("child.pid"))
+    await_state(child, "T")
+    node.workers.kill()
+    await_end(worker.pid, *[] if is_spared else [child])
+    assert node.has_processes() == is_spared
+
+
+@pytest.mark.parametrize("new_session", [True, False], ids=["command", "function"])
+def test_torchs_manager_gets_no_signal_and_is_not_waited_for(launch, start_process, new_session):
+    node = launch(worker := start_process(new_session=new_session))
+    worker.do("def rename(): os.write(os.open('/proc/self/comm', os.O_WRONLY), b'torch_shm_manager')")
+    manager = worker.fork("first=lambda: (os.setsid(), rename())")
+    worker.do(IGNORES)
+    node.workers.terminate()
+    node.workers.kill()
+    await_end(worker.pid)
+    assert not node.has_processes()
+
+    end(manager, signal.SIGUSR2)
+    assert os.waitpid(manager, 0)[1] == signal.SIGUSR2
+
+
 # --- workers that differ -------------------------------------------------------------------------------------
 
 
