@@ -22,6 +22,7 @@ IN_SECONDS = {
     "overhead.worker_start": "--runs=1",
     "overhead.large_node": "--runs=1 --workers=2 --layers=1 --seconds=1",
     "recovery.bursts": "--schedules=1",
+    "recovery.long_job": "--runs=1 --faults=preemption --variants=ours",
     "recovery.new_round": "--runs=1 --faults=power --variants=ours --chart={folder}/chart.svg",
     "recovery.next_step": "--runs=1 --variants=cold --chart={folder}/chart.svg",
     "rounds.beside_torch": "--nodes=2 --processes=1 --rounds=1",
