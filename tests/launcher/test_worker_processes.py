@@ -337,7 +337,7 @@ def make_segment():
 
 @pytest.fixture
 def look_after(monkeypatch):
-    """Return whether a node has processes at the time that is so many seconds after its SIGTERM."""
+    """Return whether a node has processes so many seconds after its SIGKILL."""
     monkeypatch.setattr(worker_processes, "time", SimpleNamespace(monotonic=lambda: 0.0))
 
     def look(node: Node, seconds: float) -> bool:
@@ -347,54 +347,53 @@ def look_after(monkeypatch):
     return look
 
 
+def start_manager(worker: ScriptedProcess) -> int:
+    """Return a daemon with the name of torch's manager."""
+    worker.do("def rename(): os.write(os.open('/proc/self/comm', os.O_WRONLY), b'torch_shm_manager')")
+    return worker.fork("first=lambda: (os.setsid(), rename())")
+
+
 def test_the_tracker_outlives_sigkill_and_the_next_round_waits_for_it(launch, start_process, make_segment, look_after):
     node = launch(worker := start_process(*SHELL))
     segment, tracker = make_segment(worker)
-    worker.do(IGNORES)
-    node.workers.terminate()
-    assert look_after(node, 30)
-
+    worker.fork("first=os.setsid")  # a server, which holds the tracker's pipe
     os.kill(tracker, signal.SIGSTOP)  # it is slow
     await_state(tracker, "T")
+
     assert node.workers.kill() == [0]
     await_end(worker.pid)
-    assert (look_after(node, 31.5), segment.exists()) == (True, True)
+    assert (look_after(node, 1), segment.exists()) == (True, True)
 
     os.kill(tracker, signal.SIGCONT)
     await_end(tracker)
-    assert (look_after(node, 31.6), segment.exists()) == (False, False)
+    assert (look_after(node, 1.5), segment.exists()) == (False, False)
 
 
-@pytest.mark.parametrize("needs_sigkill", [False, True])
-def test_a_tracker_whose_pipe_stays_open_gets_two_seconds(
-    launch, start_process, make_segment, look_after, needs_sigkill
+@pytest.mark.parametrize(("has_manager", "seconds"), [(False, 2), (True, 4)])
+def test_the_wait_for_a_tracker_ends_although_its_pipe_stays_open(
+    launch, start_process, make_segment, look_after, has_manager, seconds
 ):
     node = launch(worker := start_process())
+    if has_manager:
+        start_manager(worker)
     segment, tracker = make_segment(worker)
-    worker.do(IGNORES if needs_sigkill else "pass")
+
     with open(f"/proc/{worker.pid}/fd/{worker.get('resource_tracker.getfd()')}", "wb"):
-        node.workers.terminate()
-        if needs_sigkill:
-            node.workers.kill()
+        node.workers.kill()
         await_end(worker.pid)
-        assert [look_after(node, 1.5), look_after(node, 2)] == [True, False]
-        assert (node.workers.kill(), node.workers.abandon()) == ([], [])
+        assert [look_after(node, seconds - 0.5), look_after(node, seconds)] == [True, False]
 
     await_end(tracker)
     assert not segment.exists()
 
 
-def test_a_detached_server_that_holds_the_trackers_pipe_is_killed(launch, start_process, make_segment, look_after):
+def test_the_log_claims_no_kill_if_only_the_tracker_is_left(launch, start_process, make_segment):
     node = launch(worker := start_process())
-    segment, tracker = make_segment(worker)
-    server = worker.fork("first=os.setsid")
-    node.workers.terminate()
-    await_end(worker.pid)
-    assert look_after(node, 30)
-
-    node.workers.kill()
-    await_end(server, tracker)
-    assert not segment.exists()
+    make_segment(worker)
+    with open(f"/proc/{worker.pid}/fd/{worker.get('resource_tracker.getfd()')}", "wb"):
+        node.workers.terminate()
+        await_end(worker.pid)
+        assert (node.has_processes(), node.workers.kill()) == (True, [])
 
 
 def test_beside_a_stuck_worker_the_tracker_is_not_named(launch, start_process, make_segment, look_after, monkeypatch):
@@ -426,11 +425,17 @@ def test_a_tracker_is_known_by_its_command(launch, start_process, source, is_spa
     assert node.has_processes() == is_spared
 
 
+def test_the_command_of_a_process_that_is_stuck_in_the_kernel_is_not_read(start_process, monkeypatch):
+    worker = start_process()
+    assert b"import os" in processes.read_command(worker.pid)
+    monkeypatch.setattr(processes, "odd_state", lambda _: processes.IN_KERNEL)
+    assert processes.read_command(worker.pid) == b""
+
+
 @pytest.mark.parametrize("new_session", [True, False], ids=["command", "function"])
 def test_torchs_manager_gets_no_signal_and_is_not_waited_for(launch, start_process, new_session):
     node = launch(worker := start_process(new_session=new_session))
-    worker.do("def rename(): os.write(os.open('/proc/self/comm', os.O_WRONLY), b'torch_shm_manager')")
-    manager = worker.fork("first=lambda: (os.setsid(), rename())")
+    manager = start_manager(worker)
     worker.do(IGNORES)
     node.workers.terminate()
     node.workers.kill()
