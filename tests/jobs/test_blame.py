@@ -110,6 +110,33 @@ def test_a_spare_replaces_a_broken_gpu_without_any_option(make, faults, restarts
     assert (healthy.lives(), job.nodes["c"].lives()) == (failed_rounds + 1, 1 if status else 0)
 
 
+SWITCH_FAILS_TWICE = f"""
+import os, time
+from pathlib import Path
+folder = Path(os.environ["RDZV_TEST_PROGRESS"])
+if life == 2:
+    raise SystemExit
+
+if folder.name == "b":
+    (folder.parent / f"b runs {{life}}").touch()
+    while f"Restarting the workers of round {{life + 1}}" not in (folder / "log").read_text():
+        time.sleep(0.02)
+    time.sleep(0.3)  # longer than its launcher would need to stop it
+
+while not (folder.parent / f"b runs {{life}}").exists():
+    time.sleep(0.02)
+raise RuntimeError({ECC!r})
+"""
+"""The error reaches b only after the restart for a's failure has been announced."""
+
+
+def test_a_fault_that_reaches_the_other_host_a_moment_later_drains_nobody(make):
+    job = make("1:2", arguments=[SWITCH_FAILS_TWICE], conf=STEADY)
+    start(job, "a")
+    start(job, "b")
+    job.expect_to_end_well()
+
+
 def test_a_node_that_never_reports_progress_does_not_prevent_the_restart(make):
     job = make("2", conf={**STEADY, "stall_timeout": 1})
     start(job, "a", HEAD + "worker.progress(1); worker.progress(2); time.sleep(600)")

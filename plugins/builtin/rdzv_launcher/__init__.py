@@ -27,7 +27,8 @@ The shared words are in ``docs/internals/glossary.md``. This package adds:
 * torch starts the first process of a family. The *program* is the one that trains, and a wrapper script may be above
   it. Processes in the worker's session are *attached*, and the others are *daemons*.
 * The worker API is ``rdzv_core.worker``. A *pause* is a time without steps that the program has announced through it.
-* The *default hooks* record the uncaught exception of a script that lacks the worker API. That exception is only shown.
+* The *default hooks* record the uncaught exception of a script that lacks the worker API. That exception is only shown,
+  unless it is a GPU fault.
 * A *move* is a sign that the job gets on: a step, a collective, or the end of the program. Signs of *work* are weaker:
   CPU time, reads, writes and traffic.
 * A *sample* is what our thread in a worker has last seen of its collectives and its main thread.

@@ -73,6 +73,19 @@ def test_without_the_option_no_other_error_drains_a_host_after_a_gpu_fault():
     assert run.drained == []
 
 
+def test_without_the_option_the_next_error_is_not_taken_for_the_drained_one():
+    run = FailingRun("abc", DEFAULTS)
+    play(run, "B B c")  # c has got the rank of b, and the job has not got further
+    assert run.cluster.register.ledger.failures[-1].name == "host-c"
+
+
+@pytest.mark.parametrize(("rounds", "must_wait"), [("B", True), ("b", False), ("B B", False)])
+def test_members_wait_for_their_own_errors_while_a_gpu_fault_counts(rounds, must_wait):
+    run = FailingRun("abc", DEFAULTS)
+    play(run, rounds)
+    assert run.nodes["a"].session.follower.news.had_gpu_fault == must_wait
+
+
 @with_and_without_the_option
 def test_a_host_that_the_job_needs_is_drained_only_when_a_spare_has_come(options):
     run = FailingRun("a", options)
