@@ -207,6 +207,22 @@ def test_a_job_that_is_drained_by_hand_below_its_minimum_fails(cluster, script):
     assert cluster.await_end() - {"FAILED 69:0"} == {"FAILED 75:0"}
 
 
+@each_script
+def test_each_script_ends_hangs(cluster, script):
+    cluster.start(script)
+    log = (cluster.folder / "job.log").read_text()
+    assert "hang_timeout=300 s" in log
+    assert "stall_timeout=3600 s" in log
+    assert ("drain_bad_nodes=" in log) == (script in ("elastic", "spares", "array"))
+
+
+def test_an_empty_value_turns_the_hang_timeout_off(cluster):
+    cluster.environment["RDZV_HANG_TIMEOUT"] = ""
+    cluster.start("fixed")
+    log = (cluster.folder / "job.log").read_text()
+    assert ("hang_timeout=" in log, "stall_timeout=" in log) == (False, True)
+
+
 def test_the_example_of_the_readme_trains(cluster):
     cluster.submit("fixed", program=(EXAMPLES / "kubernetes" / "train.py", "--steps=10"))
     assert cluster.await_end() == {"COMPLETED 0:0"}
