@@ -208,7 +208,7 @@ def test_a_job_that_is_drained_by_hand_below_its_minimum_fails(cluster, script):
 
 
 @each_script
-def test_each_script_ends_hangs(cluster, script):
+def test_the_timeouts_of_each_script_reach_torchrun(cluster, script):
     cluster.start(script)
     log = (cluster.folder / "job.log").read_text()
     assert "hang_timeout=300 s" in log
