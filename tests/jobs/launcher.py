@@ -136,6 +136,7 @@ class Job:
         local_addr: ``--local-addr``; None to leave it out.
         environment: Added to every node's environment.
         patience: Seconds after which a wait is given up; None for :data:`PATIENCE`.
+        mark: The value of :data:`MARK`. The run id would not do: two tests may use a default id at the same time.
     """
 
     folder: Path
@@ -152,6 +153,7 @@ class Job:
     local_addr: str | None = "127.0.0.1"
     environment: Mapping[str, str] = field(default_factory=dict)
     patience: float | None = None
+    mark: str = field(default_factory=lambda: uuid.uuid4().hex)
     nodes: dict[str, Node] = field(default_factory=dict)
 
     def __enter__(self) -> Job:
@@ -192,7 +194,7 @@ class Job:
             "RES_OPTIONS": "timeout:1 attempts:1",
             "RDZV_TEST_NODE": name,
             "RDZV_TEST_PROGRESS": str(folder),
-            MARK: self.run_id,
+            MARK: self.mark,
             **self.environment,
             **environment,
         }
@@ -247,7 +249,7 @@ class Job:
         sessions = {node.process.pid for node in self.nodes.values()}
         for process in psutil.process_iter():
             with suppress(psutil.Error, ProcessLookupError):  # gone meanwhile, or not ours to read
-                if os.getsid(process.pid) in sessions or process.environ().get(MARK) == self.run_id:
+                if os.getsid(process.pid) in sessions or process.environ().get(MARK) == self.mark:
                     yield process
 
     def clean_up(self) -> None:

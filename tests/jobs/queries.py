@@ -49,7 +49,15 @@ def wait_for_world(job: Job, world: int, *names: str) -> None:
         _, its_world = lives[-1]
         return its_world == world and steps_in(job.nodes[name], len(lives) - 1) > 0
 
-    job.wait(lambda: all(map(has_made_a_step, names)), f"{', '.join(names)} at work in a world of {world}")
+    def are_at_work() -> bool:
+        if not all(map(has_made_a_step, names)):
+            return False
+
+        # A spare's worker may begin before that of a survivor, whose last life then had a world of the same size.
+        numbers = {job.nodes[name].progress("begun")[-1]["round"] for name in names}
+        return len(numbers - {0}) <= 1  # 0: the launcher has not told the round
+
+    job.wait(are_at_work, f"{', '.join(names)} at work in a world of {world}")
 
     ranks = sorted(rounds(job.nodes[name])[-1][0] for name in names)
     assert ranks == list(range(world)) or len(names) < world

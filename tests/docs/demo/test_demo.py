@@ -32,7 +32,7 @@ def start() -> Iterator[Callable[..., subprocess.Popen[str]]]:
     mark = f"demo-{uuid.uuid4().hex[:8]}"
 
     with ExitStack() as stack:
-        processes = stack.enter_context(Job(folder=Path(), backend="", endpoint="", nnodes="", run_id=mark)).processes
+        processes = stack.enter_context(Job(folder=Path(), backend="", endpoint="", nnodes="", mark=mark)).processes
 
         def start(*arguments: object, **environment: str) -> subprocess.Popen[str]:
             process = subprocess.Popen(
