@@ -86,7 +86,8 @@ class Result:
     drained: list[str]
     rounds: int
     statuses: dict[str, int | None]
-    blames_program: bool
+    ends_without_blame: bool
+    """The last failure counts against no host."""
     seconds: int
     unnamed: int = 0
     """Stalls for which the history blames nobody."""
@@ -157,6 +158,7 @@ class Trial:
         def hosts_of(*names: str) -> list[str]:
             return sorted({event["host"] for event in events if event["event"] in names} - {""})
 
+        failures = [event for event in events if event["event"] in ("node_failed", "round_stalled")]
         return Result(
             program=program,
             scenario=scenario,
@@ -166,7 +168,7 @@ class Trial:
             drained=hosts_of("host_drained"),
             rounds=max(event.get("round") or 0 for event in events),
             statuses=statuses,
-            blames_program="the program is the likely cause" in json.dumps(events),
+            ends_without_blame=bool(failures) and not failures[-1]["host"],
             seconds=round(seconds),
             unnamed=sum(event["event"] == "round_stalled" and not event["host"] for event in events),
         )
@@ -194,7 +196,7 @@ def run(jobs: Sequence[tuple[str, str]], seed: int, together: int, logs: Path, *
 def table(results: Sequence[Result]) -> Iterator[str]:
     """The lines of the tables in benchmarks/results.md."""
     yield (
-        "| job | jobs | restarted | finished | failed as the program's fault | guilty host named | and drained "
+        "| job | jobs | restarted | finished | failed, and blamed no host | guilty host named | and drained "
         "| innocent hosts named | and drained |"
     )
     yield "|---" * 9 + "|"
@@ -204,7 +206,7 @@ def table(results: Sequence[Result]) -> Iterator[str]:
                 len(own),
                 sum(result.rounds > 1 for result in own),
                 sum(result.has_finished for result in own),
-                sum(result.blames_program and 70 in result.statuses.values() for result in own),
+                sum(result.ends_without_blame and 70 in result.statuses.values() for result in own),
                 sum(result.guilty in result.named for result in own) if own[0].guilty else "",
                 sum(result.guilty in result.drained for result in own) if own[0].guilty else "",
                 sum(len(set(result.named) - {result.guilty}) for result in own),

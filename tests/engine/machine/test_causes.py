@@ -97,7 +97,7 @@ def test_the_first_host_to_meet_a_fault_of_most_is_not_blamed(error, checks, hos
         ("OWN_ERROR OUT_OF_MEMORY - - -", "", "h1 ran out of memory"),
         ("PROGRAM UNEXPLAINED", "", "h0 failed with an error of the program"),
         ("OUT_OF_MEMORY OWN_ERROR GPU_FAULT", "h2", "h2 failed"),
-        ("OWN_ERROR OWN_ERROR", "", "the program is the likely cause"),
+        ("OWN_ERROR OWN_ERROR", "", "and 1 more failed: "),
         ("GPU_FAULT GPU_FAULT", "", "no single host"),
     ],
 )
