@@ -53,6 +53,8 @@ def test_survivors_of_a_stopped_launcher_go_on_without_a_restart(make, end, numb
     job.expect_to_end_well(*survivors)
     assert job.statuses()[victim.name] == 1
     assert "The job has ended" not in victim.log()
+    assert victim.log().rstrip().endswith(f"got signal: {number}")
+    assert "in launch_agent" not in victim.log(), "torch's traceback"
 
 
 @pytest.mark.parametrize("found_by", ["connection", "ttl"])

@@ -51,6 +51,7 @@ def test_a_launcher_stopped_in_its_first_wait_leaves_at_once(redis_job, number, 
     job.nodes[victim].signal(number)
     assert job.statuses(victim) == {victim: {signal.SIGTERM: 143, signal.SIGINT: -2}[number]}
     assert "leaves the run" in job.nodes[victim].log(), "it has said so, and was not found out after its TTL"
+    assert "Traceback" not in job.nodes[victim].log()
 
     job.start("third")
     job.start("fourth")

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import importlib.util
 import pickle
+import signal
 import subprocess
 import sys
 
@@ -13,10 +14,11 @@ from rdzv_core import errors
 from tests.launcher.parts import called_from
 
 if importlib.util.find_spec("torch") is not None:
+    from torch.distributed.elastic.multiprocessing import SignalException
     from torch.distributed.elastic.rendezvous import api as torch_api
 
     from rdzv_launcher.private_torch.agent import under_the_launcher
-    from rdzv_launcher.private_torch.torch_errors import as_torch_error, torch_errors
+    from rdzv_launcher.private_torch.torch_errors import as_torch_error, print_errors_without_trace, torch_errors
 
 pytestmark = [pytest.mark.needs_torch, pytest.mark.usefixtures("no_thread_stays")]
 
@@ -114,3 +116,19 @@ def test_a_spare_ends_torchrun_with_status_0():
 def test_a_spare_does_not_end_a_program_that_uses_torchs_agent_itself():
     with pytest.raises(torch_api.RendezvousGracefulExitError, match="was a spare"):
         spare()
+
+
+@pytest.mark.parametrize(
+    ("create", "has_trace"),
+    [(lambda: SignalException("got signal: 15", signal.SIGTERM), False), (KeyboardInterrupt, False), (KeyError, True)],
+)
+def test_a_signal_ends_torchrun_with_one_line(monkeypatch, capsys, caplog, create, has_trace):
+    error = create()
+    caplog.set_level("INFO", "rdzv_core.torchrun")
+    monkeypatch.setattr(sys, "excepthook", sys.__excepthook__)
+    called_from("torch.distributed.run", print_errors_without_trace)
+
+    with pytest.raises(type(error)) as seen:
+        raise error from TimeoutError()
+    sys.excepthook(seen.type, seen.value, seen.tb)
+    assert (len(capsys.readouterr().err.splitlines()) > 1) == has_trace
