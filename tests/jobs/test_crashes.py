@@ -74,7 +74,7 @@ def test_all_nodes_name_host_rank_and_exception(run, crash, error):
     job = run(f"{WITH_GLOO}try:\n    if rank == 1: {crash}\n    dist.barrier()\nfinally: dist.destroy_process_group()")
     expect_everywhere(job, rf"the workers on 127.0.0.2 failed: rank 1 [\w ]+ \({error}")
     assert re.search(r"Rank 1 raised its exception at \S+/train.py:\d+\.", last_line(job.nodes["b"]))
-    assert "error_file: <N/A>" not in job.nodes["b"].log()
+    assert re.search(rf"traceback : rank 1 [\w ]+ \({error}", job.nodes["b"].log()), "torch's report has the line"
     assert "raised its exception" not in last_line(job.nodes["a"])
 
 
@@ -120,6 +120,22 @@ def test_a_job_without_progress_quotes_the_whole_exception(run):
 def test_the_option_keeps_the_text_out_of_the_store(run):
     job = run("raise KeyError('patient 7')", hosts=1, record_exceptions=False)
     expect_everywhere(job, "rank 0 exited with status 1;")
+
+
+def test_a_script_in_another_folder_with_hidden_output_shows_its_error_and_no_secret(
+    job_over_any_store, tmp_path, monkeypatch
+):
+    program = "os.mkdir('output'); os.chdir('output')\nraise OSError(f'the hub refuses {os.environ[\"HUB_TOKEN\"]}')"
+    (tmp_path / "train.py").write_text(HEAD + program)
+    monkeypatch.chdir(tmp_path)
+    job = job_over_any_store("1", fork_server=None, environment={"HUB_TOKEN": "Zq8xW3vT1rLm"})
+    store = ["--rdzv-backend=redis", f"--rdzv-endpoint={job.endpoint}", f"--rdzv-id={job.run_id}"]
+    node = job.run("a", ["torchrun", *store, "--log-dir=logs", "--redirects=3", "train.py"])
+
+    expect_everywhere(job, r"\(OSError: the hub refuses \*\*\*\)")
+    assert "Zq8xW3vT1rLm" not in node.log()
+    assert "no error file defined" not in node.log()
+    assert not list((job.folder / "output").iterdir())
 
 
 def test_a_warm_module_records_its_exception(job_over_any_store, tmp_path):

@@ -64,9 +64,13 @@ class Stderr:
 
     def watchdog_errors(self, exception: str) -> Iterator[str]:
         """Yield what NCCL's watchdog has logged, oldest first, until the worker printed this line of an exception."""
-        lines: Iterable[str] = filter(self._is_own, self._read_tail())
+
+        def is_before_exception(line: str) -> bool:
+            return not (line.endswith(exception) and self._is_own(line))  # the second check is slow in a long line
+
+        lines: Iterable[str] = self._read_tail()
         if exception:  # an error after it cannot be its cause
-            lines = takewhile(lambda line: not line.endswith(exception), lines)
+            lines = takewhile(is_before_exception, lines)
 
         # The watchdog's line may quote the error, after words such as "terminated with exception: ".
         return (_FATAL.split(error)[-1] for error in self._errors(lines, _OF_NCCL))

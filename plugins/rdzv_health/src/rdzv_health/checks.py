@@ -22,7 +22,7 @@ from rdzv_core.backend import Finding
 from rdzv_core.errors import visible
 from rdzv_core.kit.backoff import Backoff
 from rdzv_core.options import OptionValues
-from rdzv_core.text import clean, mask_secrets
+from rdzv_core.text import clean, mask_output
 from rdzv_health.options import size_of
 
 logger = logging.getLogger("rdzv_core.health")
@@ -166,7 +166,7 @@ class _Check:
             text = f"no answer within {self._timeout:g} s"
         else:
             last_line = self._last_line.decode(errors="replace").strip()
-            printable_line = mask_secrets(visible(last_line))
+            printable_line = visible(mask_output(last_line))
             text = printable_line or f"exit status {status}"
         return Finding(level="ok" if status == 0 else "failure", check=self._name, text=text)
 
