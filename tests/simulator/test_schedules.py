@@ -63,6 +63,10 @@ def test_a_drawn_plan_without_faults_succeeds(seed: int):
     assert outcome.closed == "success"
 
 
+def test_a_leader_does_not_give_way_to_a_node_that_died_before_it_could_report_its_lag():
+    assert_invariants_hold(draw(7311320))
+
+
 def test_a_leader_reads_the_roster_again_after_it_was_frozen():
     faults = (
         SlowShutdown(at=13.793, seconds=32.641, node=2),

@@ -81,9 +81,10 @@ class Lease:
         self._faster_since = {node_id: self._faster_since.get(node_id, now) for node_id in faster}
 
         # If the store has become slow for all nodes, the others need a TTL and an interval to notice and report that.
-        # Only a node that has not lagged for so long is really faster.
+        # A node that dies first reports nothing, but its record expires by then. So only a node that has not lagged for
+        # so long is really faster. The roster shows that one call later.
         earliest = min(self._faster_since.values(), default=now)
-        has_faster_node = now >= earliest + rules.ttl + rules.interval
+        has_faster_node = now >= earliest + rules.ttl + rules.interval + contact.last_delay
         should_give_way = has_faster_node and not contact.is_informed(now)
         if should_give_way and self.is_wanted:  # if the lease is not wanted, it has given way already
             self.decline("it cannot stay informed, and other nodes reach the backend faster")
