@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import io
 from collections.abc import Iterator
 
 import redis
@@ -10,6 +11,7 @@ from tests.chaos import faults
 from tests.chaos.cluster import ProgramCluster
 from tests.chaos.network import on
 from tests.chaos.schedule import during
+from tests.chaos.stores import WRITE_MARK
 
 
 def deliver_stale_write(cluster: ProgramCluster) -> None:
@@ -24,13 +26,28 @@ def deliver_stale_write(cluster: ProgramCluster) -> None:
             cluster.job.wait(lambda: client.hget(register, "token") != old_token, "the write of another leader")
 
             # It takes another connection, because its client may have given up by now.
-            ((_, request),) = held
-            client.connection.send_packed_command([request])
+            ((_, data),) = held
+            request = find_write(data)
+            client.connection.send_command(*request)
             was_written, token, *_ = client.connection.read_response()
 
     print(f"A write for {old_token} was held. The answer is {was_written}, with the token {token}.")
     assert was_written == 0, f"stale: Redis has accepted {request}"
     cluster.wait_until_whole()
+
+
+def find_write(data: bytes) -> list[bytes]:
+    """Return the words of the command that writes the register. The node may have sent others along with it."""
+    stream = io.BytesIO(data)
+    while header := stream.readline():  # such as *3, for a command of three words
+        words = []
+        for _ in range(int(header[1:])):
+            size = int(stream.readline()[1:])  # such as $5
+            words.append(stream.read(size))
+            stream.readline()
+        if any(WRITE_MARK in word for word in words):
+            return words
+    raise AssertionError(f"no write in {data!r}")
 
 
 def hold_write(cluster: ProgramCluster, held: list) -> Iterator[faults.Harm]:

@@ -25,6 +25,8 @@ from tests.jobs.lan import Host
 
 PLACES = range(len(NODE_HOSTS))
 FIRST_PROXY_PORT = 7000
+WRITE_MARK = b'"write_id"'
+"""Only a write of the register has these bytes."""
 
 
 class Store:
@@ -103,7 +105,7 @@ class ProxyAtServer(FaultProxy):
 
     def _forward_request(self, pipe, data: bytes) -> None:
         with self._holding:  # all proxies share the list
-            if self.held_writes == [] and b'"write_id"' in data:
+            if self.held_writes == [] and WRITE_MARK in data:
                 self.held_writes.append((self, data))
                 self.drop_requests = True
         super()._forward_request(pipe, data)
