@@ -138,6 +138,16 @@ def test_a_script_in_another_folder_with_hidden_output_shows_its_error_and_no_se
     assert not list((job.folder / "output").iterdir())
 
 
+def test_the_error_file_of_the_launcher_gets_the_masked_line(job_over_any_store, tmp_path):
+    (tmp_path / "train.py").write_text("raise OSError('HF_TOKEN=abcdef123456')")
+    job = job_over_any_store("1", worker=str(tmp_path / "train"))
+    job.start("a", TORCHELASTIC_ERROR_FILE=str(tmp_path / "error.json"))
+
+    assert job.statuses() == {"a": 1}
+    assert "(OSError: HF_TOKEN=***)" in (tmp_path / "error.json").read_text()
+    assert "abcdef123456" not in (tmp_path / "error.json").read_text()
+
+
 def test_a_warm_module_records_its_exception(job_over_any_store, tmp_path):
     (tmp_path / "train.py").write_text(HEAD + "wait_for('go')\nraise KeyError(life)")
     job = job_over_any_store("1", environment={"PYTHONPATH": python_path(tmp_path), "RDZV_WARM_WORKERS": "true"})

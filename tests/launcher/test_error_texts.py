@@ -72,12 +72,20 @@ def test_of_a_failed_command_the_program_and_its_end_are_kept(describe, command,
     assert failure.symptom == quoted(failure)
 
 
-@pytest.mark.parametrize("form", ["no login: {error}", "no login: {error!r}", "{error!s:.40}", "{result}"])
+@pytest.mark.parametrize("form", ["no login: {error}", "no login: {error!r}", "{error!s:.55}", "{result}"])
 def test_a_command_that_the_program_quotes_loses_its_arguments(describe, form):
-    result = subprocess.run(["false", KEY], check=False)
+    result = subprocess.run(["false", "print('a')", KEY], check=False)
     failure = describe(RuntimeError(form.format(result=result, error=raised(result.check_returncode))))
     assert "false ..." in failure.text
     assert KEY not in repr(failure)
+
+
+def test_what_follows_a_quoted_command_stays(describe):
+    result = subprocess.run(
+        ["sh", "-c", "echo 'no room' >&2; exit 3", KEY], capture_output=True, text=True, check=False
+    )
+    line = r"OSError: CompletedProcess(args=sh ..., returncode=3, stdout='', stderr='no room\n')"
+    assert quoted(describe(OSError(result))) == line
 
 
 @pytest.mark.parametrize(
@@ -162,6 +170,12 @@ def test_an_error_in_a_handler_of_a_library_is_shown_alone(describe):
     ("errors", "line", "kind"),
     [
         ({5: OSError("full"), 12: OSError("gone")}, "rank 5 and 1 more failed with OSError: full", Evidence.OWN_ERROR),
+        ({1: OSError(f"no upload\nbody: {KEY}")}, "rank 1 failed with OSError: no upload", Evidence.OWN_ERROR),
+        (
+            {1: raised(subprocess.run, f"no-such-tool {KEY}")},
+            "rank 1 failed with FileNotFoundError: [Errno 2] No such file or directory: 'no-such-tool ...'",
+            Evidence.OWN_ERROR,
+        ),
         (
             {0: OSError("gone"), 2: OSError(12, "no memory")},
             "rank 2 and 1 more failed with OSError: [Errno 12] no memory",
