@@ -108,6 +108,16 @@ def test_majority_and_epoch_decide(said, chosen):
     assert next((view.primary for view in elect(dict(enumerate(views)))), None) == chosen
 
 
+def test_a_new_node_waits_while_a_former_replica_takes_writes(start, connect):
+    primary, former_replica = start(), start()
+    ask(former_replica, "ACL", "SETUSER", "default", "-slaveof", "-replicaof")  # the Sentinel would demote it
+    address = f"{former_replica.host} {former_replica.port}"
+    settings = f"--sentinel monitor jobs {primary.host} {primary.port} 2 --sentinel known-replica jobs {address}"
+    sentinel = start(Sentinel, arguments=settings.split())
+
+    assert f"{former_replica.endpoint} is a primary too" in outage(connect(url(sentinel)).count)
+
+
 def test_one_sentinel_dissents(start, sentinel_of, connect):
     ours, other = start(), start()
     sentinels = [sentinel_of(other), sentinel_of(ours), sentinel_of(ours)]

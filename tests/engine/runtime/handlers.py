@@ -128,11 +128,16 @@ class HandlerCluster:
         join: float = 60.0,
         observers: Observers | None = None,
         stores: Any = None,
+        has_network: bool = False,
         **more: Any,
     ) -> HandlerNode:
-        """Add a node that has not joined yet. ``more`` are further options."""
+        """Add a node that has not joined yet. ``more`` are further options.
+
+        With ``has_network``, it has real TCPStores and connections to its peers.
+        """
         backend = FaultyBackend(self.store, RUN)
-        stores = stores or Stores()
+        if stores is None and not has_network:
+            stores = Stores()
         options = {**options, **more}
         handler = DynamicRendezvousHandler.from_backend(
             RUN,

@@ -48,6 +48,18 @@ def test_a_job_bears_an_outage_without_a_restart(cluster: HandlerCluster):
     assert cluster.register.revision == revision
 
 
+@pytest.mark.needs_torch
+def test_rank_0_vouches_for_a_member_that_has_lost_only_its_store(cluster: HandlerCluster):
+    """Rank 0 keeps that up for as long as the member lives, so a slow machine changes nothing."""
+    often = {"keep_alive_interval": 0.2, "keep_alive_max_attempt": 10}
+    nodes = [cluster.node(2, 2, "127.0.0.1", has_network=True, **often) for _ in range(2)]
+    ranks = [info.rank for info in cluster.meet(*nodes)]
+    first, second = (nodes[ranks.index(rank)] for rank in range(2))
+
+    second.backend.cut = True
+    cluster.until("it vouches", lambda: cluster.seen(first).report.vouches == (1,))
+
+
 def test_a_job_bears_a_store_that_has_lost_everything(cluster: HandlerCluster):
     nodes = [cluster.node(1, 2, options=BRISK) for _ in range(2)]
     cluster.meet(*nodes)

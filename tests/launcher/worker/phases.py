@@ -50,6 +50,7 @@ class Launcher(logging.Handler):
         super().__init__()
         self.moment, self.version, self.is_short = moment, release, short
         self.has_notice, self.restarts, self.seen, self.warnings = None, 0, [], []
+        self.last_step = None
         worker.notice, worker.saved = lambda: self.has_notice, self.restart
         logging.getLogger("rdzv_core.worker").handlers = [self]
 
@@ -67,6 +68,7 @@ class Launcher(logging.Handler):
     def restart(self, **_):
         self.has_notice, self.version = None, "today"
         self.restarts += 1
+        self.last_step = self.all_of("step")[-1]
         raise Restart
 
     def all_of(self, *phases):
@@ -278,7 +280,7 @@ def play(trainer, settings, moment):
             except Exception as error:
                 traceback.print_exc()
                 end = {"error": repr(error)}
-    return {"end": end, "restarts": launcher.restarts, "warnings": launcher.warnings}
+    return {"end": end, "restarts": launcher.restarts, "warnings": launcher.warnings, "saved_after": launcher.last_step}
 
 
 def count_all_reduces(trainer, settings):
