@@ -170,6 +170,16 @@ def test_a_launcher_gives_the_end_up_after_close_timeout(succeed, caplog):
     assert GIVES_UP in caplog.text
 
 
+def test_a_launcher_stores_the_end_when_the_store_is_back(succeed, cluster: HandlerCluster, caplog):
+    ending = succeed(600.0)
+    cluster.until("it waits", lambda: WAITS in caplog.text)
+    cluster.store.mend()
+
+    ending.result(within=SOON)
+    assert cluster.register.closed.outcome == "success"
+    assert GIVES_UP not in caplog.text
+
+
 def test_it_does_not_wait_for_a_store_that_has_gone_after_the_end(succeed, caplog):
     """A node may host the store, and exit first."""
     succeed(600.0, is_end_stored=True).result(within=SOON)

@@ -6,12 +6,13 @@ import importlib.util
 import logging
 import sys
 from collections.abc import Iterator
+from contextlib import nullcontext
 
 import pytest
 
 from rdzv_core.errors import RendezvousClosedError
 from rdzv_core.events import RoundStalled
-from tests.engine.runtime.handlers import BRISK, HandlerCluster
+from tests.engine.runtime.handlers import BRISK, SOON, HandlerCluster
 
 if importlib.util.find_spec("torch") is not None:
     from torch.distributed.elastic.multiprocessing.errors import ChildFailedError
@@ -21,7 +22,6 @@ if importlib.util.find_spec("torch") is not None:
 pytestmark = [pytest.mark.needs_torch, pytest.mark.skipif(sys.platform != "linux", reason="needs /proc")]
 
 WITH_API = "from rdzv_core import worker\n"
-WAITS = "say(f'began {number} {rank}'); wait_for('end')"
 
 
 @pytest.fixture
@@ -80,3 +80,34 @@ def test_a_launcher_that_was_cut_off_stops_its_workers_and_ends_well_if_the_job_
     lost.node.backend.cut = False
     with pytest.raises(RendezvousClosedError, match="success"):  # torchrun exits with 0
         lost.result()
+
+
+@pytest.mark.parametrize(("crashes", "has_failed"), [(1, False), (2, True)])
+def test_a_crash_uses_up_a_restart(job, crashes, has_failed):
+    launcher = job.start(f"sys.exit(number <= {crashes})", restarts=1)
+    with pytest.raises(ChildFailedError) if has_failed else nullcontext():
+        launcher.result()
+    assert job.cluster.register.round == 2
+
+
+def test_the_loss_of_a_node_uses_up_no_restart(job):
+    program = "say(f'began {number}')\nif number == 1: wait_for('end')\nsys.exit(number == 2)"
+    staying = job.start(program, (1, 2), restarts=1)
+    job.cluster.seen(staying.node)  # so it leads
+    lost = job.start("say('began too'); wait_for('end')", (1, 2))
+    job.wait_for("began 1", "began too")
+
+    job.cluster.lose(lost.node)
+    assert not staying.result().is_failed()
+    assert job.cluster.register.round == 3
+
+
+def test_a_later_and_clearer_error_of_a_worker_replaces_the_first(job):
+    program = "if rank == 0: sys.exit(3)\nwait_for('crash'); os.kill(os.getpid(), signal.SIGKILL)"
+    launcher = job.start(program, workers=2, exit_timeout=SOON)
+    job.cluster.until("the first report", lambda: "rank 0" in job.cluster.seen(launcher.node).report.failure)
+    job.say("crash")
+
+    with pytest.raises(ChildFailedError):
+        launcher.result()
+    assert "rank 1 was killed by SIGKILL" in job.cluster.register.closed.reason
