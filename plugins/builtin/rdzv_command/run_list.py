@@ -9,7 +9,7 @@ from itertools import compress
 from textwrap import shorten, wrap
 
 from rdzv_command.screen import describe_step, table
-from rdzv_core.runs import Account, Attention, Overview, needs_attention, visible
+from rdzv_core.runs import Attention, ListedRun, Overview, needs_attention, visible
 from rdzv_core.text import show_age, some
 
 WIDEST_RUN_ID = 48
@@ -34,7 +34,7 @@ _RED, _GREEN, _YELLOW = 31, 32, 33
 _COLOURS = {"running": _GREEN, "succeeded": _GREEN, "waiting": _YELLOW, "restarting": _YELLOW}
 """Of runs that need no attention."""
 
-Runs = Mapping[str, tuple[Overview, Account | None]]
+Runs = Mapping[str, ListedRun]
 
 
 # --- a terminal ----------------------------------------------------------------------------------------------
@@ -44,8 +44,8 @@ def list_for_terminal(runs: Runs, now: float) -> list[str]:
     """Return the lines for a person: the runs that need attention first, each with its reason."""
     columns = shutil.get_terminal_size().columns
     attentions = {run: needs_attention(overview, now) for run, (overview, _) in runs.items()}
-    ordered = sorted(runs, key=lambda run: (bool(attentions[run]), _recency(*runs[run])), reverse=True)
-    rows = {run: _cells(run, *runs[run], attentions[run], now) for run in ordered}
+    ordered = sorted(runs, key=lambda run: runs[run].urgency(now), reverse=True)
+    rows = {run: _cells(run, runs[run], attentions[run], now) for run in ordered}
     widths = _choose_columns(list(rows.values()), columns)
 
     lines = _lay_out({name: name for name in widths}, widths, colour=None)
@@ -85,20 +85,18 @@ def _choose_colour(overview: Overview, attention: Attention | None) -> int | Non
     return _COLOURS.get(overview.label)
 
 
-def _cells(
-    run: str, overview: Overview, account: Account | None, attention: Attention | None, now: float
-) -> dict[str, str]:
+def _cells(run: str, listed: ListedRun, attention: Attention | None, now: float) -> dict[str, str]:
     """Return the texts of a run by their columns."""
+    overview, account = listed
     cells = dict.fromkeys(_COLUMNS, "")
     cells["RUN"] = visible(run)
     cells["STATE"] = attention.kind if attention else overview.label
+    cells["NODES"] = listed.show_size()
     cells["STEP"] = overview.show_step(now)
 
     if overview.label == "waiting":  # the summary and the end are those of the job before
-        cells["NODES"] = str(overview.alive)
         return cells
 
-    cells["NODES"] = _size_of(overview, account)
     if account:
         _length, cells["RESTARTS"], cells["TIME LOST"] = account.row
         cells["AGE"] = show_age(account.began or "", now)
@@ -148,8 +146,8 @@ def _paint(text: str, colour: int | None) -> str:
 
 def list_for_pipe(runs: Runs, now: float) -> list[str]:
     """Return the lines for a program: the runs that have nodes, and then the others; newest first."""
-    newest_first = sorted(runs, key=lambda run: _recency(*runs[run]), reverse=True)
-    rows = [_run_row(run, *runs[run], now) for run in newest_first]
+    newest_first = sorted(runs, key=lambda run: runs[run].recency, reverse=True)
+    rows = [_run_row(run, runs[run], now) for run in newest_first]
     head = ("RUN", "STATE", "NODES", "LENGTH", "RESTARTS", "TIME LOST", "ENDED (UTC)", "")
 
     # A column that is empty in all rows is left out.
@@ -159,27 +157,12 @@ def list_for_pipe(runs: Runs, now: float) -> list[str]:
     return table(used_head, used_rows, WIDEST_RUN_ID)
 
 
-def _recency(overview: Overview, account: Account | None) -> tuple[bool, str]:
-    """A key for sorting: whether the run has live nodes, and when it has ended, or else begun."""
-    began = account.began if account else ""
-    return overview.alive > 0, overview.since or began or ""
-
-
-def _run_row(run: str, overview: Overview, account: Account | None, now: float) -> tuple[str, ...]:
+def _run_row(run: str, listed: ListedRun, now: float) -> tuple[str, ...]:
+    overview, account = listed
+    size = "" if listed.size is None else str(listed.size)  # programs expect a plain number
     figures = account.row if account else ("", "", "")
     ended = visible(overview.since[: len("2026-01-02 03:04")])
-    return visible(run), overview.label, _size_of(overview, account), *figures, ended, _remark_on(overview, now)
-
-
-def _size_of(overview: Overview, account: Account | None) -> str:
-    """The number of live nodes; for a job that has ended, the number that it had."""
-    if overview.state == "unreadable":
-        return ""  # it may have nodes, so 0 would be wrong
-    if overview.alive:
-        return str(overview.alive)
-    if account and account.nodes:
-        return str(account.nodes)
-    return "0"
+    return visible(run), overview.label, size, *figures, ended, _remark_on(overview, now)
 
 
 def _remark_on(overview: Overview, now: float) -> str:

@@ -8,6 +8,7 @@ from rdzv_engine.history.entries import JobStopped
 from rdzv_engine.machine.overview import NodeOverview, Overview
 from rdzv_engine.runs.account import Account, Cost, read_account
 from rdzv_engine.runs.attention import Attention, needs_attention
+from rdzv_engine.runs.listing import ListedRun
 from rdzv_engine.runs.namesakes import note_namesake, read_namesakes
 from rdzv_engine.runs.opening import open_run
 from rdzv_engine.runs.past import read_events, read_history, sentences
@@ -18,6 +19,7 @@ __all__ = [
     "Attention",
     "Cost",
     "JobStopped",
+    "ListedRun",
     "NodeOverview",
     "Overview",
     "look",

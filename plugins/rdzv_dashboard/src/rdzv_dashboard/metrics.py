@@ -17,6 +17,7 @@ CONTENT_TYPE = "text/plain; version=0.0.4"
 
 METRICS = {
     "rdzv_nodes": ("gauge", "Nodes that are alive."),
+    "rdzv_max_nodes": ("gauge", "The most nodes that a round can have."),
     "rdzv_rounds_total": ("counter", "Rounds that have completed."),
     "rdzv_lost_nodes": ("gauge", "Nodes that the job has lost."),
     "rdzv_round_wait_seconds": ("gauge", "How long rank 0 waited for the last round."),
@@ -126,6 +127,8 @@ def _samples(run: Run) -> Iterator[_Sample]:
         yield "rdzv_delayed_seconds", {}, overview.delayed_seconds
         yield "rdzv_crashes_in_a_row", {}, overview.crashes
         yield "rdzv_waiting_nodes", {}, overview.waiting_nodes
+    if overview.max_nodes:
+        yield "rdzv_max_nodes", {}, overview.max_nodes
     if overview.step is not None:
         yield "rdzv_step", {}, overview.step
         yield "rdzv_step_timestamp_seconds", {}, read_time(overview.step_at) or 0.0
