@@ -64,6 +64,8 @@ class RoundDecided(Event):
     """The part of ``idle`` during which there were too few nodes."""
     joined_names: tuple[str, ...] = ()
     """The host names of ``joined``, in the same order; none if they would take too much room."""
+    delay: str = ""
+    """Where the ranks were, if the round before has ended during a delay, and no :class:`NodeFailed` says so."""
 
     @property
     def changes(self) -> str:
@@ -73,7 +75,12 @@ class RoundDecided(Event):
 
     def _text(self) -> str:
         details = "; ".join(part for part in (self.reason, self.changes) if part)
-        return f"The leader ({self.addr or self.node_id}) forms {details}"
+        text = f"The leader ({self.addr or self.node_id}) forms {details}"
+        return _with_delay(text, self.delay)
+
+
+def _with_delay(text: str, delay: str) -> str:
+    return f"{text.rstrip('.')}. Before that, {delay}" if delay else text
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -150,6 +157,11 @@ class NodeFailed(Event):
     """The host that is the cause, or empty."""
     reason: str
     """Which workers have failed, and how."""
+    delay: str = ""
+    """Where the ranks were, if the round was delayed until then. After torch's timeout, this names the real cause."""
+
+    def _text(self) -> str:
+        return _with_delay(Event._text(self), self.delay)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

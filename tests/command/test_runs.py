@@ -19,6 +19,7 @@ from rdzv_core.events import (
     JoinGivenUp,
     JoinVetoed,
     MembersLost,
+    NodeFailed,
     RoundCompleted,
     RoundDecided,
     RoundStalled,
@@ -87,6 +88,8 @@ FIRST = RoundDecided(
 )
 LOSS = MembersLost(**ABOUT, round=1, lost=1, hosts=("n2",))
 SECOND = RoundDecided(**ABOUT, round=2, round_id="r2", world=1, reason="round 2", left=("n2",))
+NEXT_JOB = replace(FIRST, round_id="r3")
+TIMED_OUT = NodeFailed(**ABOUT, round=1, host="", reason="rank 0 timed out", delay="rank 1 is in f")
 DRAIN = HostDrained(**ABOUT, round=1, host="n2", reason="it has ended 3 rounds")
 END = RunClosed(**ABOUT, by="n1", outcome="success", reason="done\x1b")
 TIMEOUT = JoinGivenUp(**ABOUT, error="RendezvousTimeoutError", reason="1 of 2 came.", waited=9)
@@ -131,7 +134,19 @@ def remembering(*events: Event) -> MemoryBackend:
             "lost",
             f"{LOST}: gpu-1, gpu-2. Last failure: a hang: 2 ranks are in f (15:31:07 UTC).",
         ),
-        ([veto("gpu-3"), FIRST, LOSS, END, replace(FIRST, round_id="r3")], "lost", f"{LOST}: gpu-1, gpu-2."),
+        (
+            [FIRST, replace(SECOND, delay="rank 1 is in f\x1b")],
+            "lost",
+            f"{LOST}: gpu-1. Round 1 ended during a delay: rank 1 is in f? (15:31:07 UTC).",
+        ),
+        (
+            [FIRST, TIMED_OUT, replace(END, outcome="failed", reason=TIMED_OUT.reason)],
+            "ended",
+            "The job ended at 15:31:07 UTC (failed): rank 0 timed out. Round 1 ended during a delay: rank 1 is in f "
+            "(15:31:07 UTC).",
+        ),
+        ([FIRST, replace(SECOND, delay="rank 1 is in f"), END, NEXT_JOB], "lost", f"{LOST}: gpu-1, gpu-2."),
+        ([veto("gpu-3"), FIRST, LOSS, END, NEXT_JOB], "lost", f"{LOST}: gpu-1, gpu-2."),
         ([veto("gpu-2"), veto("gpu-3"), FIRST], "lost", f"{LOST}: gpu-1, gpu-2. Unfit: gpu-3."),
         ([veto("gpu-3"), veto("gpu-3")], "unfit", "No node is here. Unfit: gpu-3."),
     ],

@@ -152,7 +152,10 @@ class Delay:
     """All members have reported that none of their workers moves, so the number of ranks and the reason are final."""
     is_idle: bool
     """The delay is complete, and no rank shows a sign of work."""
+    situation: str
+    """Where the ranks are, and for how long."""
     reason: str
+    """The situation, and why no restart follows."""
     is_announced: bool = False
     """A rank is in a pause that its program has announced."""
 
@@ -179,6 +182,7 @@ def find_delay(members: Sequence[Record], round_number: int, *, has_all_reports:
         seconds=standstills.seconds,
         is_complete=is_job_still,  # all members have reported, so no further report will add to this delay
         is_idle=is_job_still and not standstills.shows_work,
+        situation=situation,
         reason=f"{situation}. No restart, because {_explain_no_restart(standstills)}",
         is_announced=any(position.sign == Position.PAUSE for _, position in standstills.positions),
     )

@@ -20,7 +20,7 @@ from rdzv_core.events import (
     RoundDecided,
 )
 from rdzv_engine.machine.bad_nodes import stragglers
-from rdzv_engine.machine.hangs import find_delay
+from rdzv_engine.machine.hangs import Delay, find_delay
 from rdzv_engine.machine.placement import shared_hints
 from rdzv_engine.machine.register import Register
 from rdzv_engine.machine.view import View
@@ -69,7 +69,9 @@ class LeaderEvents:
         faults.saw(register, view, now)
         if not register.must_restart:  # when the workers are being stopped anyway, their speed does not matter
             self._warn_of_stragglers(register.round, view)
-            self._warn_of_delay(register.round, view)
+            delay = _find_delay(register.round, view)
+            faults.saw_delay(delay, view)
+            self._warn_of_delay(register.round, delay)
 
     def _warn_of_stragglers(self, number: int, view: View) -> None:
         """Name each slow node once in a round."""
@@ -79,11 +81,8 @@ class LeaderEvents:
                 reason = f"its steps take {factor:.1f} times as long as those of the others"
                 self._emit(NodeSlow, round=number, host=view.hosts[node_id], reason=reason)
 
-    def _warn_of_delay(self, number: int, view: View) -> None:
+    def _warn_of_delay(self, number: int, delay: Delay | None) -> None:
         """Report a delay of round ``number`` once, and again when no rank shows a sign of work any more."""
-        delay = None
-        if view.reporting:  # the members with something to report; usually there are none, which saves the search
-            delay = find_delay(view.live_members, number, has_all_reports=view.has_all_reports)
         if delay is None:
             self._delay_round = None
             return
@@ -169,6 +168,7 @@ class LeaderEvents:
             keep=self._settings.keep,  # the seconds for which the register outlives the leader's last keep-alive
             idle=round(last.idle_seconds, 3),  # since the last round had to end
             short=round(last.short_seconds, 3),  # the part of that time with too few nodes
+            delay=last.delay,
         )
 
     def _switch_to_faults_of(self, register: Register) -> RoundFaults:
@@ -177,6 +177,12 @@ class LeaderEvents:
             self._faults_round_id = register.round_id
             self._faults = RoundFaults(register.round, self._reporter)
         return self._faults
+
+
+def _find_delay(number: int, view: View) -> Delay | None:
+    if not view.reporting:  # usually no member has anything to report, which saves the search
+        return None
+    return find_delay(view.live_members, number, has_all_reports=view.has_all_reports)
 
 
 def _hostnames(node_ids: Sequence[str], view: View) -> tuple[str, ...]:

@@ -7,6 +7,7 @@ from dataclasses import replace
 from rdzv_core.events import MembersLost, NodeFailed, NodesWaiting, NoticeGiven, RoundStalled
 from rdzv_engine.machine.bad_nodes import cause_of_end, may_drain_for
 from rdzv_engine.machine.causes import Cause, failure_cause, stall_cause
+from rdzv_engine.machine.hangs import Delay
 from rdzv_engine.machine.register import MOST_NAMES, DrainKind, Register, Restart
 from rdzv_engine.machine.report import Evidence
 from rdzv_engine.machine.rules import Policy
@@ -32,6 +33,8 @@ class RoundFaults:
         self._has_reported_notice = False
         self._crash: tuple[str, str] | None = None
         """Host and reason of a failure of workers. It is kept because their node may be lost before the round ends."""
+        self.delay = ""
+        """Where the ranks are in a delay that has not ended. Empty again when an event has reported it."""
 
         self._counted_until: float | None = None
         """When the two sums below were last updated; None while the round need not end."""
@@ -56,6 +59,16 @@ class RoundFaults:
             # All nodes may give notice, one after the other. Report the first at once, and the rest at the restart.
             if register.must_restart or not self._has_reported_notice:
                 self._emit_leaving_members(view)
+
+    def saw_delay(self, delay: Delay | None, view: View) -> None:
+        """Take in the present delay of a round that goes on, or None if there is none."""
+        if delay is not None:
+            self.delay = delay.situation
+            return
+
+        # At torch's timeout the ranks stop waiting, some time before they exit. The rank that hangs still stands still.
+        if not any(record.report.standstill for record in view.reporting):
+            self.delay = ""
 
     def _skip_earlier_losses(self, register: Register, view: View) -> None:
         """Mark the members that are gone as reported, if an earlier leader has dealt with them."""
@@ -123,10 +136,10 @@ class RoundFaults:
         elif before.restart_kind is Restart.STALL:  # the reports are gone, and only the register tells of the stall
             self._emit_stall(view, host="", reason=before.reason)
         elif cause is not None:  # without a stall, the cause is a failure of workers
-            self._emit(NodeFailed, round=self.number, host=cause.host, reason=cause.reason)
+            self._emit_failure(cause.host, cause.reason)
         elif self._crash is not None:  # a failure that was reported earlier in the round
             host, reason = self._crash
-            self._emit(NodeFailed, round=self.number, host=host, reason=reason)
+            self._emit_failure(host, reason)
 
     def _count_idle_time(self, register: Register, view: View, now: float) -> None:
         """Add the time since the last call to ``idle_seconds``, and to ``short_seconds`` if nodes were lacking."""
@@ -192,6 +205,11 @@ class RoundFaults:
     def _emit_stall(self, view: View, host: str, reason: str) -> None:
         seconds = _standstill_seconds(view)
         self._emit(RoundStalled, round=self.number, host=host, reason=reason, seconds=seconds, step=_highest_step(view))
+        self.delay = ""  # the stall says where the ranks were
+
+    def _emit_failure(self, host: str, reason: str) -> None:
+        self._emit(NodeFailed, round=self.number, host=host, reason=reason, delay=self.delay)
+        self.delay = ""
 
 
 def _explained_cause(register: Register, view: View, policy: Policy) -> Cause | None:
