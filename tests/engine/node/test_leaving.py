@@ -7,9 +7,11 @@ from concurrent.futures import Future
 import pytest
 
 from rdzv_core.events import (
+    NodeLeft,
     RunClosed,
 )
 from rdzv_engine.machine.register import Register
+from rdzv_engine.machine.report import Notice
 from rdzv_engine.node.orders import (
     Call,
     Close,
@@ -53,6 +55,17 @@ def test_a_close_that_loses_a_race_for_the_same_round_is_made_again(cluster: Ses
     cluster.settle()
     assert promise.result(0) is True
     assert (cluster.register.closed.by, cluster.register.revision) == ("a", 51)
+
+
+def test_only_the_node_that_has_given_notice_leaves_as_preempted(cluster: SessionCluster):
+    a, b = in_a_round(cluster, "a", "b")
+    b.tell(Notice(seconds=30, reason="its notice_command says so"))
+    cluster.settle()
+    for node in (a, b):
+        node.leave()
+    cluster.settle()
+    kinds = {event.node_id: event.kind for _, event in cluster.events if isinstance(event, NodeLeft)}
+    assert kinds == {"a": "other", "b": "preempted"}
 
 
 def test_a_leader_that_leaves_decides_once_more_and_takes_lease_and_record_along(cluster: SessionCluster):

@@ -25,6 +25,7 @@ from rdzv_core.events import (
     RunClosed,
 )
 from rdzv_core.runs import Cost, read_account, read_history
+from rdzv_engine.history.entries import decode_event
 from rdzv_engine.history.witness import Witness
 from rdzv_engine.runtime.history import History
 
@@ -151,9 +152,10 @@ def test_a_sign_of_life_replaces_the_one_before(backend: MemoryBackend, monkeypa
     history, seen = History(backend, 600.0), set()
     history(completed(0))
     eventually("three signs were written", lambda: seen.update(backend.history()) or len(seen) > 3)
-    history(NodeLeft(**ABOUT, reason="SIGTERM"))
+    history(NodeLeft(**ABOUT, reason="SIGTERM", kind="preempted"))
     history.close()
     assert [b"SIGTERM" in entry for entry in backend.history()] == [False, False, True]
+    assert [decode_event(entry).leave_kind for entry in backend.history()[1:]] == ["", "preempted"]
 
 
 @pytest.mark.parametrize("broken", ["remember", "history", "replace_entry", "origin"])

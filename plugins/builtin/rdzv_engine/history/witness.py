@@ -90,4 +90,5 @@ class Witness:
             reason=reason,
             waited=round(waited, 3),
             interrupted=is_interrupted,
+            leave_kind=leaves or "",
         )

@@ -59,6 +59,8 @@ def _find_kind(overview: Overview, now: float) -> str:
     if overview.state == "running" and any(node.trouble == "slow" for node in overview.nodes):
         return "slow"
 
+    if overview.was_preempted:  # each scancel and each time limit ends so, and would hide the real failures
+        return ""
     is_bad_end = overview.label in ("failed", GAVE_UP, "lost", "unfit", "unreadable")
     ended_at = read_time(overview.since)
     is_old = ended_at is not None and now - ended_at > RECENT
