@@ -35,7 +35,7 @@ METRICS = {
     "rdzv_repeated_steps": ("gauge", "Steps that the job has done twice."),
     "rdzv_attention": ("gauge", "1 if the run needs attention for this kind of trouble."),
     "rdzv_delayed_seconds": ("gauge", "For how long ranks have waited or stood still, without an announced pause."),
-    "rdzv_crashes_in_a_row": ("gauge", "The crashes of a crash loop; 0 if the job is in none."),
+    "rdzv_crashes_in_a_row": ("gauge", "The rounds of a crash loop; 0 if the job is in none."),
     "rdzv_waiting_nodes": ("gauge", "Nodes that wait while no round runs, also for the next job with this id."),
     "rdzv_step": ("gauge", "The last reported step."),
     "rdzv_step_timestamp_seconds": ("gauge", "When that step was reported."),

@@ -120,7 +120,7 @@ function showRun(content) {
   document.title = content.run;
   setText("name", content.run);
   element("state").replaceChildren(badge(content.state, content.attention));
-  setText("sentence", content.attention?.kind === "crash loop" ? content.attention.reason : content.sentence);
+  setText("sentence", content.sentence);
   setText("step", content.step && `Last reported step: ${content.step}`);
   setText("advice", content.attention?.advice ?? "");
   showNodes(content.nodes);
