@@ -57,6 +57,8 @@ def attention(kind: str) -> str:
         pytest.param(attention("waiting"), "1x8 0x70", "", (), id="slow start"),
         ('up{job="rdzv"}', "0x70", "RdzvBackendUnreadable", range(2, 70)),
         pytest.param('up{job="rdzv"}', "0 1x70", "", (), id="failover"),
+        ("rdzv_runs_complete", "0x70", "RdzvRunsIncomplete", range(15, 70)),
+        pytest.param("rdzv_runs_complete", "0x9 1x70", "", (), id="first reading of many runs"),
         pytest.param(attention("unreadable"), "1x70", "", (), id="another run key"),
     ],
 )

@@ -7,14 +7,16 @@ import threading
 import time
 from collections.abc import Callable, Iterator
 from http.client import HTTPConnection
+from io import StringIO
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
-from unittest.mock import Mock
+from unittest.mock import MagicMock, Mock
 from urllib.parse import urlencode, urlsplit
 
 import pytest
 import rdzv_dashboard.store
+from rdzv_dashboard import serve
 from rdzv_dashboard.exporter import exporting
 from rdzv_dashboard.server import Dashboard
 from rdzv_dashboard.store import FRESH, Store
@@ -223,6 +225,24 @@ def test_an_unreachable_store_is_reported_until_it_is_back(dashboard: Dashboard,
     assert (status, said.count("\n")) == (503, 1)
     redis.start()
     assert next(seen for seen in page if "runs" in seen) == {"runs": [], "note": ""}
+
+
+def test_a_backend_that_cannot_list_its_runs_does_not_look_empty(dashboard, redis: RedisServer, monkeypatch):
+    monkeypatch.setattr(RedisRendezvousBackend, "runs", lambda _: None)
+    assert "\nrdzv_runs_complete 0\n" in get(dashboard, "/metrics")[1]
+    assert next(watch(dashboard))["note"].startswith("This backend cannot list its runs.")
+
+    monkeypatch.setattr("rdzv_dashboard.server.Dashboard", MagicMock())
+    errors = StringIO()
+    monkeypatch.setattr("sys.stderr", errors)
+    serve(f"redis://{redis.endpoint}", None, 0)
+    eventually("the command warns", lambda: "cannot list its runs" in errors.getvalue(), within=PATIENCE)
+
+
+def test_a_list_of_only_the_live_runs_is_complete(dashboard: Dashboard, monkeypatch):
+    monkeypatch.setattr(RedisRendezvousBackend, "remembered_runs", lambda _: None)
+    assert dashboard.store.can_list()
+    assert "\nrdzv_runs_complete 1\n" in get(dashboard, "/metrics")[1]
 
 
 def test_one_look_at_the_store_serves_all_pages(redis: RedisServer, monkeypatch: pytest.MonkeyPatch):

@@ -41,7 +41,7 @@ METRICS = {
     "rdzv_step_timestamp_seconds": ("gauge", "When that step was reported."),
     "rdzv_runs_complete": (
         "gauge",
-        "0 while the dashboard still reads the backend, so runs may be missing or outdated.",
+        "0 if runs may be missing or outdated: the dashboard still reads the backend, or that cannot list its runs.",
     ),
 }
 """The type and the help text of each metric."""
