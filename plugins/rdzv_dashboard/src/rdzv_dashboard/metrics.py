@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Iterator
+from dataclasses import replace
 
 from rdzv_core.events import RoundCompleted
 from rdzv_core.runs import Account, Attention, Cost, Overview
@@ -135,7 +136,7 @@ def _samples(run: Run) -> Iterator[_Sample]:
 
     yield from _bad_node_samples(overview)
     if account is not None:
-        yield from _account_samples(account)
+        yield from _account_samples(_without_backoff(account, overview))
         yield from _host_failure_samples(account)
 
 
@@ -146,6 +147,23 @@ def _bad_node_samples(overview: Overview) -> Iterator[_Sample]:
     counts = Counter((node.host, node.trouble or node.state) for node in bad_nodes)
     for (host, state), count in counts.items():
         yield "rdzv_bad_nodes", {"host": host, "state": state}, count
+
+
+def _without_backoff(account: Account, overview: Overview) -> Account:
+    """Leave out the wait for the next round, unless it is a wait for nodes.
+
+    The summary calls any such wait ``waiting``. The next round moves a backoff to ``failure``, and ``increase()`` would
+    count it twice.
+    """
+    goes_on = overview.state in ("running", "restarting")
+    has_lost_member = any(node.state == "lost" for node in overview.nodes)  # also when its replacement is here
+    waits_for_nodes = overview.missing_nodes > 0 or has_lost_member
+    if not account.last_wait or not goes_on or waits_for_nodes:
+        return account
+
+    waiting = account.causes["waiting"]
+    earlier_waits = round((waiting.seconds or 0.0) - account.last_wait, 3)
+    return replace(account, causes={**account.causes, "waiting": replace(waiting, seconds=earlier_waits)})
 
 
 def _account_samples(account: Account) -> Iterator[_Sample]:
