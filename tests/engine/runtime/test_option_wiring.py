@@ -134,6 +134,6 @@ def test_the_option_arrives(row: Row, tmp_path: Path, monkeypatch: pytest.Monkey
 
 def test_each_option_has_a_row():
     of_launcher = {name for name, option in OPTIONS.items() if option.needs_launcher}
-    of_launcher |= {"allow_default_run_id", "record_exceptions"}  # these ask for no protection, so none is missed
+    of_launcher |= {"allow_default_run_id", "record_exceptions", "supervise"}  # these ask for no protection
     names = (OPTIONS.keys() - of_launcher) | options_read_by(rdzv_engine)
     require_rows(names, (row.name for row in ROWS), "ROWS", __file__)

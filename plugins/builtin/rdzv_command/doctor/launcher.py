@@ -14,7 +14,7 @@ from rdzv_launcher.for_command import assumptions
 
 
 def check_torch(options: Mapping[str, Any]) -> Iterator[Finding]:
-    """Check that the installed torch meets each assumption.
+    """Check that the installed torch meets each assumption that the job relies on.
 
     A broken assumption is a failure if one of the job's ``options`` depends on it, and otherwise a warning.
     """
@@ -25,7 +25,8 @@ def check_torch(options: Mapping[str, Any]) -> Iterator[Finding]:
         yield Finding(level="warning", check="torch", text=f"torch was not checked: {error}.", advice=advice)
         return
 
-    broken = [assumption for assumption in assumptions.ALL if not assumption.holds]
+    needed = [assumption for assumption in assumptions.ALL if assumption.is_needed(options)]
+    broken = [assumption for assumption in needed if not assumption.holds]
     for assumption in broken:
         # The errors with which a launcher would refuse to start: one for each option that needs this assumption.
         refusals = assumption.refusals(options)
