@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from datetime import timedelta
 from types import SimpleNamespace
 from typing import Any
-from unittest.mock import Mock
+from unittest.mock import MagicMock, Mock
 
 import pytest
 from rdzv_testing.proxy import FaultProxy
@@ -194,6 +194,32 @@ def test_the_exit_barrier_of_torch_waits_for_the_outcome_and_not_for_the_store()
     store, rendezvous = agent_store(below)
     exit_barrier(store, 2, timeout=0.001)
     assert (rendezvous.finished, below.num_keys()) == (1, 0)
+
+
+@pytest.mark.parametrize(("method", "keys"), [("get", BARRIER), ("multi_get", [BARRIER]), ("check", [BARRIER])])
+def test_any_read_in_the_exit_barrier_waits_for_the_outcome(method: str, keys: Any):
+    below = Mock()
+    store, rendezvous = agent_store(below)
+    getattr(store, method)(keys)
+    assert (rendezvous.finished, below.mock_calls) == (1, [])
+
+
+@pytest.mark.parametrize(
+    ("method", "known"),
+    [
+        ("set", ("a", "1")),
+        ("get", ("a",)),
+        ("multi_get", (["a"],)),
+        ("add", ("a", 1)),
+        ("wait", (["a"], timedelta(1))),
+        ("check", (["a"],)),
+    ],
+)
+def test_a_store_passes_on_the_arguments_of_a_later_torch(method: str, known: tuple[Any, ...]):
+    below = MagicMock()
+    store, _ = agent_store(below)
+    getattr(store, method)(*known, "by position", by="name")
+    getattr(below, method).assert_called_once_with(*known, "by position", by="name")
 
 
 def test_the_last_member_that_finishes_tells_all():

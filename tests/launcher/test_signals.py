@@ -6,6 +6,7 @@ import importlib.util
 import os
 import signal
 import threading
+from functools import partial
 from typing import Any
 from unittest.mock import MagicMock, Mock
 
@@ -188,6 +189,14 @@ def test_after_the_start_torchs_handlers_are_back_and_wrapped(leaves: LeaveRecor
     with pytest.raises(SignalException):
         kill(signal.SIGHUP)
     assert leaves.reasons == ["its launcher got SIGHUP"]
+
+
+def test_a_handler_that_a_later_torch_has_put_into_a_partial_holds_nothing_back_after_the_start(leaves: LeaveRecorder):
+    with LeaveSignals(leaves).held_back():
+        signal.signal(signal.SIGTERM, partial(torch_processes._terminate_process_handler))
+    with pytest.raises(SignalException):
+        kill(signal.SIGTERM)
+    assert leaves.reasons == ["its launcher got SIGTERM"]
 
 
 @pytest.mark.parametrize("ignored", SIGNALS)

@@ -60,6 +60,17 @@ def warn_of_ignored(backend: str, keys: Collection[str]) -> None:
         warn(warning)
 
 
+def warn_of_lost_override() -> None:
+    """Warn in a launcher with ``RDZV_OVERRIDE`` that we do not stand in front of torch's registry."""
+    from rdzv_launcher.launch.variables import is_override_on
+
+    if is_override_on(os.environ):
+        from rdzv_launcher.building import warn
+        from rdzv_launcher.private_torch.assumptions import ADVICE, REGISTRY
+
+        warn(f"{REGISTRY.complaint} {ADVICE}")
+
+
 def advise_on_failure(error: Exception, backend: str) -> None:
     """Add our remedy, if there is one, to an error of torch's ``backend``."""
     from rdzv_launcher.launch import advice

@@ -44,6 +44,12 @@ def read_variables(environ: Mapping[str, str]) -> dict[str, str]:
     return {name: clean(value) for name, value in environ.items() if clean(value)}
 
 
+def is_override_on(environ: Mapping[str, str]) -> bool:
+    """Whether ``RDZV_OVERRIDE`` is set for this process, and not to a word that turns it off."""
+    value = read_variables(environ).get(OVERRIDE)
+    return value is not None and value.lower() not in OFF
+
+
 def all_options() -> tuple[Option, ...]:
     """Return the options of the handler, and those of hook plugins."""
     return (*HANDLER_OPTIONS, *declared_options(registry.hooks))

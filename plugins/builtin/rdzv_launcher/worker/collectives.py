@@ -254,7 +254,8 @@ class Calls:
             return
         while self._unwrapped:
             name = self._unwrapped.pop()
-            setattr(torch_class, name, self._counting(getattr(torch_class, name)))
+            if hasattr(torch_class, name):  # if another torch lacks it, the launcher has warned
+                setattr(torch_class, name, self._counting(getattr(torch_class, name)))
 
     def _counting(self, method: Callable[..., Any]) -> Callable[..., Any]:
         @wraps(method)

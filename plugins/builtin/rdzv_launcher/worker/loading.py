@@ -82,12 +82,12 @@ def time_loaders(data: Any) -> None:
             fetcher.fetch = _timing_batch(fetcher.fetch, data.get_worker_info)
 
 
-def _timing_wait(get_batch: Callable[[Any], Any]) -> Callable[[Any], Any]:
+def _timing_wait(get_batch: Callable[..., Any]) -> Callable[..., Any]:
     @wraps(get_batch)
-    def _timed(iterator: Any) -> Any:
+    def _timed(*args: Any, **kwargs: Any) -> Any:
         before = _seconds_waited()
         began = monotonic()
-        batch = get_batch(iterator)
+        batch = get_batch(*args, **kwargs)
         _waited.seconds = before + monotonic() - began  # a loader inside a loader counts once
         return batch
 
