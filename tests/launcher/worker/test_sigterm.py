@@ -11,6 +11,7 @@ from contextlib import closing
 import pytest
 
 from rdzv_launcher.worker.board import LauncherBoard, Sigterm
+from tests.tiers import before_release
 
 START = """
 import ctypes, os, signal, sys, time
@@ -79,18 +80,25 @@ def test_a_trainers_handler_gets_only_a_signal_that_is_no_notice(board, start, m
 
 @pytest.mark.slow
 @pytest.mark.needs_torch
-def test_the_processes_of_a_dataloader_outlive_it_too_and_do_not_hold_up_the_exit(board, start):
-    program = """
+@pytest.mark.parametrize("method", ["fork", before_release("forkserver")])  # the default from Python 3.14 on
+def test_the_processes_of_a_dataloader_outlive_it_too_and_do_not_hold_up_the_exit(board, start, tmp_path, method):
+    # A fork server gets the function by its name, so it must be in a module.
+    (tmp_path / "asking.py").write_text("from rdzv_core import worker\ndef ask(_): worker.notice()")
+    program = f"""
+import multiprocessing
 from torch.utils.data import DataLoader
+sys.path.append({str(tmp_path)!r})
+import asking
+multiprocessing.set_start_method({method!r})
 os.setsid()
 os.dup2(1, 2)
 signal.signal(signal.SIGTERM, lambda *_: None)
 loaders = [
     DataLoader(range(10), num_workers=1, persistent_workers=True, worker_init_fn=first)
-    for first in (None, lambda _: worker.notice())
+    for first in (None, asking.ask)
 ]
 for batches in zip(*loaders):
-    os.system(f"trap '' TERM; kill -TERM -{os.getpid()}")  # torch's handler tells its parent from a scheduler
+    os.system(f"trap '' TERM; kill -TERM -{{os.getpid()}}")  # torch's handler tells its parent from a scheduler
 """
     worker = start(program)
     assert (worker.communicate(timeout=100)[0], worker.returncode) == ("", 0)
