@@ -10,8 +10,10 @@ import torch
 import torch.distributed as dist
 from progress import Progress
 
-timeout, at_closed_connection = float(sys.argv[1]), sys.argv[2]
-signal.signal(signal.SIGTERM, signal.SIG_DFL)  # a fork has the handler of its launcher
+timeout, at_closed_connection, at_sigterm = float(sys.argv[1]), sys.argv[2], sys.argv[3]
+
+# A fork has the handler of its launcher. "ignore" stands for a handler in Python, which cannot run in a collective.
+signal.signal(signal.SIGTERM, signal.SIG_IGN if at_sigterm == "ignore" else signal.SIG_DFL)
 progress = Progress()
 dist.init_process_group("gloo", timeout=datetime.timedelta(seconds=timeout))
 
