@@ -46,6 +46,7 @@ OVERRIDDEN = Use((*ON_TORCHS, *SHELL, "echo in round $RDZV_ROUND."), "in round 1
 NOT_OVERRIDDEN = OVERRIDDEN._replace(shows="in round .")
 WARM = Use((*ON_OURS, "--rdzv-conf=warm_workers=true", "{folder}/train.py"))
 COLD = WARM._replace(shows="start cold: this torch starts them in an unknown way")
+RELATIVE_LOGS = Use((*ON_OURS, "--log-dir={relative}", *SHELL, "echo works in $TORCHELASTIC_ERROR_FILE"), "works in /")
 # Only our wrapper of torch's signal handler gives this status.
 TERMINATED = Use(
     (*ON_OURS, "--rdzv-conf=fail_when_drained=true", *SHELL, "echo works; kill $PPID; exec sleep 100"), status=143
@@ -136,6 +137,9 @@ TABLE = {
     "master_addr: renamed": (renamed("master_addr"), DOCTOR, [SPEC]),
     "master_port: renamed": (renamed("master_port"), DOCTOR, [SPEC]),
     "max_restarts: renamed": (renamed("max_restarts"), DOCTOR, [SPEC]),
+    "reify: renamed": (renamed("reify"), RELATIVE_LOGS._replace(shows="works"), []),
+    "reify: parameter": (extended("reify", "envs"), RELATIVE_LOGS, []),
+    "reify: keyword": (by_keyword("reify", "envs", "envs"), RELATIVE_LOGS, []),
     "_popen: renamed": (renamed("_popen"), DOCTOR, [POPEN]),
     "_popen: parameter": (extended("_popen", "args_str,.env_vars"), COLD, []),
     "_popen: parameter, for the doctor": (with_parameter("_popen"), DOCTOR, [POPEN]),
@@ -200,7 +204,7 @@ def test_a_change_does_no_harm_or_is_named(row, fork_server, tmp_path):
         "TORCH_CHANGES_MADE": str(tmp_path / "made"),
         "RES_OPTIONS": "timeout:1 attempts:1",
     }
-    words = [word.format(folder=tmp_path) for word in use.words]
+    words = [word.format(folder=tmp_path, relative=os.path.relpath(tmp_path)) for word in use.words]
     script = CHANGED / "probe.py" if use.is_probe else ""
 
     process = fork_server.start(words, os.environ | variables, tmp_path / "log", script)
