@@ -169,7 +169,7 @@ def test_a_run_that_has_ended_stays_with_its_bad_hosts(dashboard: Dashboard, red
             RunClosed(**about, by="n1", outcome="failed", reason="no restart is left"),
         ):
             handler.backend.remember(json.dumps(event.to_dict()).encode(), 600.0)
-    assert next(watch(dashboard))["runs"][0][:3] == ["old", "failed", "0"]
+    assert next(watch(dashboard))["runs"][0][:3] == ["old", "failed", 0]
     page = next(watch(dashboard, "old"))
     assert page["nodes"][0][1:3] == ["gpu-1", "unfit"]
     assert page["account"]["causes"] == [["failures", "2", "1", ""]]
@@ -206,7 +206,7 @@ def test_a_damaged_run_hides_no_other(dashboard: Dashboard, redis: RedisServer, 
     monkeypatch.setattr(RedisRendezvousBackend, damaged, read)
     is_readable = state != "unreadable"
     rows = sorted(run[:3] for run in next(watch(dashboard))["runs"])
-    assert rows == [["bad", state, "1" if is_readable else ""], ["good", "waiting", "1"]]
+    assert rows == [["bad", state, 1 if is_readable else ""], ["good", "waiting", 1]]
 
     status, metrics = get(dashboard, "/metrics")
     assert status == 200
