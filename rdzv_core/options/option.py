@@ -254,11 +254,21 @@ def option_table(options: Sequence[Option]) -> str:
     """Return the options as a Markdown table, for the documentation."""
     lines = ["| option | default | expected | meaning |", "|---|---|---|---|"]
     for option in options:
-        default = option.default.words if isinstance(option.default, Derived) else option.show(option.default)
+        default = _describe_default(option)
         expected = "" if option.kind == "text" else option.expected  # the sentence says which text: a path, a size
         cells = [f"`{option.name}`<br>`{option.environment_name}`", default, expected, _describe_meaning(option)]
         lines.append("| " + " | ".join(cell.replace("|", "\\|") for cell in cells) + " |")
     return "\n".join(lines) + "\n"
+
+
+def _describe_default(option: Option) -> str:
+    if isinstance(option.default, Derived):
+        return option.default.words
+
+    default = option.show(option.default)
+    if "timeout" in option.aliases:  # torchrun adds timeout=900 to each configuration
+        return f"900 s under torchrun, else {default}"
+    return default
 
 
 def _describe_meaning(option: Option) -> str:
