@@ -81,6 +81,7 @@ def test_defaults():
         "ready_file": None,
         "store_tls": "auto",
         "warm_workers": False,
+        "supervise": True,
         "lock_files": True,
         "peer_connections": True,
         "run_key": None,
@@ -407,7 +408,7 @@ def test_the_table_has_each_fact_of_an_option():
     assert len(table.splitlines()) == 2 + len(HANDLER_OPTIONS) + len(BACKEND)
     row = next(line for line in table.splitlines() if line.startswith("| `join_timeout`"))
     assert "`RDZV_JOIN_TIMEOUT`" in row
-    assert "| 600 s |" in row
+    assert "| 900 s under torchrun, else 600 s |" in row
     assert "It is also called `timeout`." in row
     assert "| half of `join_timeout` |" in table
     assert "If it is not set: `PET_NODE_RANK`, `SLURM_NODEID`." in table
