@@ -25,9 +25,13 @@ from rdzv_core.events import (
     RunClosed,
 )
 from rdzv_core.runs import Cost, read_account, read_history
-from rdzv_engine.history.entries import decode_event
+from rdzv_engine.history.entries import JobStopped, decode_event
 from rdzv_engine.history.witness import Witness
+from rdzv_engine.machine.register import Restart
+from rdzv_engine.machine.report import Evidence, WorkerFailure
+from rdzv_engine.node.orders import WorkersEnded
 from rdzv_engine.runtime.history import History
+from tests.engine.runtime.handlers import SOON
 
 ABOUT = {"run_id": "job-7", "node_id": "n1", "backend": "memory", "at": "noon"}
 CLOSED = RunClosed(**ABOUT, by="n1", outcome="success", reason="done")
@@ -156,6 +160,25 @@ def test_a_sign_of_life_replaces_the_one_before(backend: MemoryBackend, monkeypa
     history.close()
     assert [b"SIGTERM" in entry for entry in backend.history()] == [False, False, True]
     assert [decode_event(entry).leave_kind for entry in backend.history()[1:]] == ["", "preempted"]
+
+
+@pytest.mark.parametrize(("was_failing", "kind"), [(False, "preempted"), (True, "other")])
+def test_sigterm_does_not_hide_that_the_job_was_failing(cluster, was_failing: bool, kind: str):
+    first, second = cluster.node(2, 2), cluster.node(2, 2)
+    cluster.meet(first, second)
+    if was_failing:
+        failure = WorkerFailure(text="rank 1 exited with status 3", evidence=Evidence.UNEXPLAINED, symptom="3")
+        second.handler.report_workers(WorkersEnded(None, failure, final=True))
+        eventually("rank 0 hears of it", lambda: first.handler.news.is_failing, within=SOON)
+
+    second.handler.leave("SIGTERM", SOON, kind="preempted")
+    eventually("rank 0 hears of the loss", lambda: first.handler.news.restart is Restart.LOSS, within=SOON)
+    first.handler.leave("SIGTERM", SOON, kind="preempted")
+
+    history = MemoryBackend(cluster.store, "job-7").history()
+    events = [decode_event(entry) for entry in history if entry]
+    last_sign = [event for event in events if isinstance(event, JobStopped)][-1]
+    assert last_sign.leave_kind == kind
 
 
 @pytest.mark.parametrize("broken", ["remember", "history", "replace_entry", "origin"])

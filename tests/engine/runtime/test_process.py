@@ -59,6 +59,26 @@ def test_a_process_that_ends_withdraws_its_node_and_closes_nothing(ending: str, 
     assert (ended, said) == (status, "0 records, 1 withdrawn, open\n")
 
 
+def test_a_process_that_ends_just_after_it_has_left_waits_for_its_last_entries():
+    """After a signal, torch ends the launcher while the history's writer may still be at work."""
+    program = """
+from rdzv_engine.node.orders import Leave
+from rdzv_engine.runtime import history, runner
+
+# The writer goes on only when the exit waits for it.
+is_awaited, join = threading.Event(), runner.Runner.join
+runner.Runner.join = lambda self, timeout: is_awaited.set() or join(self, timeout)
+history.CLOSE_SECONDS = 20.0
+history.History._store_entry = lambda self, entry: b"SIGTERM" in entry and is_awaited.wait() and print("stored")
+
+handler.next_rendezvous()
+handler._runner.post(Leave("SIGTERM", 20.0))
+while handler._runner.is_running:
+    time.sleep(0.01)
+"""
+    assert run(program) == (0, "stored\n0 records, 1 withdrawn, open\n", "")
+
+
 def test_a_process_that_was_shut_down_has_nothing_left_to_say():
     assert run("handler.next_rendezvous(); print(handler.shutdown())") == (
         0,
