@@ -18,7 +18,8 @@ def test_a_bug_costs_one_host_at_most_and_ends_the_job(ranks, drained):
     for _ in range(6):
         run.end_round([run.members[rank] for rank in ranks])
     assert run.drained == drained
-    assert "the program is the likely cause" in run.cluster.register.closed.reason
+    blames_program = "the program is the likely cause" in run.cluster.register.closed.reason
+    assert blames_program == bool(drained), "a shared disk fails all hosts too"
 
 
 @pytest.mark.parametrize("rank", [0, -1])
