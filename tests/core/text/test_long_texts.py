@@ -10,6 +10,7 @@ import pytest
 from rdzv_core.endpoint import parse_endpoint, read_local_addr
 from rdzv_core.text import mask_output, mask_secrets, read_duration, unexpanded
 
+output = partial(mask_output, environ={"HF_TOKEN": "a" * 30})
 endpoint = partial(parse_endpoint, default_port=1, schemes=("s",), allow_list=True)
 
 
@@ -31,11 +32,11 @@ endpoint = partial(parse_endpoint, default_port=1, schemes=("s",), allow_list=Tr
         (mask_secrets, "", "eyJ-"),
         (mask_secrets, "", "a."),
         (mask_secrets, "token=", " "),
-        (mask_output, "", "Command '"),
-        (mask_output, "Command '['", "a=b "),
-        (mask_output, "Command '['", "a/"),
-        (mask_output, "", "TimeoutExpired("),
-        (mask_output, "", "\x1b[1"),
+        (output, "", "Command '"),
+        (output, "Command '['", "a=b "),
+        (output, "Command '['", "a/"),
+        (output, "", "TimeoutExpired("),
+        (output, "", "\x1b[1"),
         (read_duration, "", "1"),
         (unexpanded, "", "{"),
         (read_local_addr, "", "$("),

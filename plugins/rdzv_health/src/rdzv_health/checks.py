@@ -166,7 +166,7 @@ class _Check:
             text = f"no answer within {self._timeout:g} s"
         else:
             last_line = self._last_line.decode(errors="replace").strip()
-            printable_line = visible(mask_output(last_line))
+            printable_line = visible(mask_output(last_line, os.environ))
             text = printable_line or f"exit status {status}"
         return Finding(level="ok" if status == 0 else "failure", check=self._name, text=text)
 

@@ -221,13 +221,13 @@ class StandbyProcess:
         if message is None:  # it has ended without a message
             text = self._describe_exit()
             was_killed = (self._process.returncode or 0) < 0  # a negative status means a signal
-            raise Unusable(mask_output(text), is_transient=self.is_ready or was_killed)
+            raise Unusable(mask_output(text, os.environ), is_transient=self.is_ready or was_killed)
 
         kind, text, missing = message
         # The standby exits after each of these. IS_OUTDATED: a file has changed. NEVER: no later standby can work.
         if kind in (channel.DECLINES, channel.IS_OUTDATED, channel.NEVER):
             is_transient = kind == channel.IS_OUTDATED or self.is_ready
-            raise Unusable(mask_output(text), is_permanent=kind == channel.NEVER, is_transient=is_transient)
+            raise Unusable(mask_output(text, os.environ), is_permanent=kind == channel.NEVER, is_transient=is_transient)
         if kind == channel.WAITS:  # it has imported what it can
             self.ready_at = monotonic()
             self.missing = missing
@@ -248,7 +248,7 @@ class StandbyProcess:
             _, stderr = self._printed
             lines = os.read(stderr, channel.MOST_PRINTED).decode(errors="replace").splitlines()
             if lines:
-                text += f" ({mask_output(lines[-1])[:_LONGEST_QUOTE]})"
+                text += f" ({mask_output(lines[-1], os.environ)[:_LONGEST_QUOTE]})"
         return text
 
 
