@@ -201,6 +201,18 @@ def test_workers_may_be_told_to_open_a_store_of_their_own(cluster: HandlerCluste
     assert not nodes[0].handler.use_agent_store
 
 
+@pytest.mark.needs_torch
+def test_open_files_count_against_the_limit_unless_they_are_the_last_stores(rank0: TCPBootstrap, monkeypatch):
+    rank0.connect(assignment(1), rank0.host(assignment(1)))
+    monkeypatch.setattr("rdzv_engine.runtime.bootstrap.raise_file_limit", lambda: 1024)
+    monkeypatch.setattr("rdzv_engine.runtime.bootstrap.count_open_files", lambda: 1020)
+    assert accepts(rank0.host(assignment(2)).port)
+
+    with pytest.raises(RendezvousConnectionError, match="1024") as told:
+        tcp().host(assignment(2))
+    assert told.value.permanent
+
+
 # --- ports that a firewall lets through -----------------------------------------------------------------------
 
 
@@ -314,6 +326,17 @@ def test_the_port_for_workers_is_an_allowed_one(
     (info,) = cluster.meet(cluster.node(1, 1, HERE, stores=tcp(ports=free_ports)))
     assert info.bootstrap_store_info.master_port in free_ports
     assert info.bootstrap_store_info.master_port != cluster.register.bootstrap.port
+
+
+@pytest.mark.needs_torch
+def test_only_rank_0_needs_a_free_port_for_the_workers(rank0: TCPBootstrap):
+    from torch.distributed import HashStore
+
+    store = HashStore()
+    address = rank0.address_for_workers(assignment(1), store)
+    with listen_everywhere(0) as taken:
+        port = taken.getsockname()[1]
+        assert tcp(ports=range(port, port + 1)).address_for_workers(assignment(1, rank=1), store) == address
 
 
 @pytest.mark.needs_torch

@@ -111,6 +111,17 @@ def test_the_totals_outlive_the_entries(backend: MemoryBackend, vetoes: int):
     assert len(backend.history()) == HISTORY_LENGTH
 
 
+def test_the_totals_outlive_the_entries_of_a_job_that_never_gets_beyond_round_1(backend: MemoryBackend):
+    history = History(backend, 60.0)
+    for start in range(150):
+        history(RoundDecided(**ABOUT, round=1, round_id=f"r{start}", world=1, reason="", idle=2.0))
+        history(NodeFailed(**ABOUT, round=1, host="gpu-7", reason=f"it failed at start {start}"))
+    history.close()
+    account = read_account(backend.history())
+    assert account.dropped > 0
+    assert account.dropped + len(list(read_history(backend))) == 300
+
+
 def test_the_history_of_a_long_round_is_kept(backend: MemoryBackend):
     kept = []
     backend.remember = lambda entry, keep: kept.append((entry, keep))

@@ -73,6 +73,13 @@ def test_a_folder_that_others_can_write_is_not_trusted(folder: Path):
     assert LockFiles("run", "me", folder).find_dead() == {"dead"}
 
 
+def test_the_folder_of_another_user_is_not_trusted(folder: Path, monkeypatch: pytest.MonkeyPatch):
+    leave_behind("run", "dead", folder)
+    folder.chmod(0o700)
+    monkeypatch.setattr(os, "getuid", lambda: folder.stat().st_uid + 1)
+    assert LockFiles("run", "me", folder).find_dead() == frozenset()
+
+
 def test_files_that_nobody_came_for_are_cleared_away(folder: Path):
     old, new = leave_behind("old", "x", folder), leave_behind("new", "x", folder)
     of_an_earlier_version = folder / "0123-x"

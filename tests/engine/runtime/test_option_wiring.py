@@ -48,6 +48,8 @@ ROWS = [
     Row("bootstrap_timeout=96", "settings.poll_delay", 24.5, given="store_poll_interval=25 keep_alive_interval=25"),
     Row("bootstrap_ports=4000-4009", "runner.stores._ports", range(4000, 4010)),
     Row("bootstrap_ports=4000-4009", "runner._peers._ports", range(4009, 3999, -1)),
+    Row("bootstrap_ports=4000-4002", "runner._peers._ports", range(4002, 3999, -1)),
+    Row("bootstrap_ports=4000-4001", "runner._peers", None),
     Row("leave_timeout=37", "policy.leave_timeout", 37),
     Row("connect_timeout=38", "settings.connect_timeout", 38),
     Row("store_outage_timeout=39", "settings.store_outage_timeout", 39),

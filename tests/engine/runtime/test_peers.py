@@ -6,8 +6,9 @@ import asyncio
 import errno
 import os
 import socket
+import threading
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 
 import pytest
 from rdzv_testing.proxy import FaultProxy
@@ -17,7 +18,7 @@ from rdzv_core.kit.tcp_store import listen_everywhere
 from rdzv_engine.machine.follow import Assignment
 from rdzv_engine.machine.register import Bootstrap
 from rdzv_engine.node.orders import PeerHeartbeat
-from rdzv_engine.runtime.peers import GOODBYE, Peers
+from rdzv_engine.runtime.peers import GOODBYE, LONGEST_PAUSE, Peers
 
 
 class Launcher:
@@ -155,6 +156,74 @@ def test_members_have_more_time_to_come_back_if_several_connections_end(rank_0, 
     end_connection(b"second")
     eventually("it waits for the second", lambda: 3600.0 in pauses)
     assert rank_0.reported == ["alone"]
+
+
+def test_a_member_that_connects_again_in_time_has_not_died(rank_0, monkeypatch):
+    address = ("127.0.0.1", rank_0.peers.listen("127.0.0.1"))
+    is_back, sleep = threading.Event(), asyncio.sleep
+
+    async def sleep_until_it_is_back(seconds: float) -> None:
+        await sleep(0)
+        while seconds and not is_back.is_set():
+            await sleep(0.01)
+
+    def connect() -> socket.socket:
+        connection = socket.create_connection(address, timeout=30)
+        connection.sendall(b"a\n")
+        assert connection.recv(100) == b"rank 0  \n"
+        rank_0.meets("a")
+        return connection
+
+    monkeypatch.setattr(asyncio, "sleep", sleep_until_it_is_back)
+    connect().close()
+    rank_0.meets()
+    with connect():
+        is_back.set()
+        eventually("the first connection was judged", lambda: len(rank_0.peers._serving) == 1)
+        assert (rank_0.reported, rank_0.silent) == ([], [])
+
+
+def test_a_member_that_is_refused_tries_again_at_once_and_then_ever_more_seldom(launcher, monkeypatch):
+    pauses, sleep = [], asyncio.sleep
+
+    async def note_pause(seconds: float) -> None:
+        pauses.append(seconds)
+        await sleep(0 if len(pauses) < 30 else seconds)
+
+    monkeypatch.setattr(asyncio, "sleep", note_pause)
+    with socket.socket() as not_listening:
+        not_listening.bind(("127.0.0.1", 0))
+        member = launcher("a")
+        member.joins(not_listening.getsockname()[1])
+        eventually("it has tried often", lambda: len(pauses) >= 30)
+        member.peers.close()
+    assert pauses[0] == 0
+    assert max(pauses) > LONGEST_PAUSE / 4
+
+
+@pytest.mark.parametrize("then", ["leaves", "becomes rank 0"])
+def test_a_member_lets_go_of_rank_0_although_asyncio_has_swallowed_the_cancel(launcher, rank_0, monkeypatch, then):
+    """Before Python 3.12, ``wait_for()`` does so if the connection is made at the same moment."""
+    is_connected = threading.Event()
+
+    async def swallow_cancel(connecting, _timeout):
+        streams = await connecting
+        is_connected.set()
+        with suppress(asyncio.CancelledError):
+            await asyncio.Event().wait()
+        return streams
+
+    monkeypatch.setattr(asyncio, "wait_for", swallow_cancel)
+    member = launcher("a")
+    member.joins(rank_0.peers.listen("127.0.0.1"))
+    eventually("it is connected", is_connected.is_set)
+    task = member.peers._to_rank_0
+
+    if then == "leaves":
+        member.peers.close()
+    else:
+        member.joins(0, rank=0, round=2)
+    eventually("it has let go", task.done)
 
 
 def test_a_connection_that_ends_while_it_is_made_is_made_again(launcher, rank_0, way, monkeypatch):

@@ -68,6 +68,22 @@ def test_a_node_that_can_read_the_fewest_must_not_lead(store: MemoryStore):
     assert len(signed(store).roster().records) == 2
 
 
+def test_strangers_are_counted_among_all_live_nodes_also_if_the_backend_gives_only_changes(store: MemoryStore):
+    ours = signed(store)
+    for node_id in "ab":
+        ours.announce(node_id, 1, b"record", LONG)
+    roster = ours.roster()
+
+    signed(store, key="odd").announce("c", 1, b"record", LONG)
+    change = ours.roster(roster.version)
+    assert (change.base, change.records) == (roster.version, ())
+
+    ours.withdraw("a", 1, LONG)
+    ours.withdraw("b", 1, LONG)
+    with pytest.raises(RendezvousStateError, match="1 of 1 nodes"):
+        ours.roster(change.version)
+
+
 def test_a_register_that_was_not_signed_is_no_register(store: MemoryStore):
     (_, token, _) = MemoryBackend(store, "run").set_state(b"obey me")
     assert signed(store).get_state() == (b"", token)

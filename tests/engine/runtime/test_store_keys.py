@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import socket
 from datetime import timedelta
+from unittest.mock import Mock
 
 import pytest
 from cryptography.hazmat.primitives.hashes import SHA256
@@ -14,6 +15,8 @@ from rdzv_core.errors import RendezvousConnectionError
 from rdzv_core.kit import store_tls
 from rdzv_core.kit.store_tls import StoreTLS
 from rdzv_core.kit.tcp_store import listen, serve_tcp_store
+from rdzv_engine.machine.register import Bootstrap
+from tests.engine.runtime.tcp_stores import HERE, assignment, tcp
 
 PSK = "TORCH_TCPSTORE_TLS_PSK"
 
@@ -67,3 +70,20 @@ def test_a_store_without_tls_is_recognised():
     with socket.create_connection(("127.0.0.1", server.port), 60) as connection, pytest.raises(RuntimeError) as told:
         store_tls.check_store(connection, StoreTLS("secret").secured())
     assert store_tls.describe_refusal(told.value) == "the node uses TLS (its run key), but the store does not"
+
+
+@pytest.mark.needs_torch
+def test_a_member_with_torchs_own_tls_gives_up_at_once_if_rank_0_has_none(monkeypatch):
+    server = serve_tcp_store(HERE, listen(HERE, 0), timeout=timedelta(seconds=60))
+    monkeypatch.setenv(PSK, "k" * 32)
+    with pytest.raises(RendezvousConnectionError, match=PSK) as told:
+        tcp().connect(assignment(1, rank=1), Bootstrap(addr=HERE, port=server.port))
+    assert told.value.permanent
+
+
+@pytest.mark.needs_torch
+def test_a_round_without_tls_keeps_torch_from_taking_the_key_of_the_last_round(monkeypatch):
+    server = serve_tcp_store(HERE, listen(HERE, 0), timeout=timedelta(seconds=60))
+    monkeypatch.setattr("torch.distributed.TCPStore", client := Mock(return_value=server))
+    tcp().connect(assignment(2, rank=1), Bootstrap(addr=HERE, port=server.port))
+    assert client.call_args.kwargs["tls_psk"] == ""
