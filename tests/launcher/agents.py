@@ -17,6 +17,7 @@ from torch.distributed.elastic.multiprocessing.errors import ChildFailedError
 
 from rdzv_core.api import Observers
 from rdzv_launcher.handler import TorchrunHandler
+from rdzv_launcher.launch.override import Override
 from rdzv_launcher.log import log_of
 from tests.engine.runtime.handlers import SOON, HandlerCluster, HandlerNode
 from tests.launcher.parts import hash_stores
@@ -78,14 +79,22 @@ class Agents:
     def __init__(self, cluster: HandlerCluster, folder: Path) -> None:
         self.cluster = cluster
         self.folder = folder
-        self._stores = hash_stores()
+        self.stores = hash_stores()
         self._launchers: list[Launcher] = []
 
     def start(
-        self, program: str, nodes: tuple[int, int] = (1, 1), *, workers: int = 1, restarts: int = 0, **options: Any
+        self,
+        program: str,
+        nodes: tuple[int, int] = (1, 1),
+        *,
+        workers: int = 1,
+        restarts: int = 0,
+        override: Override | None = None,
+        logs: DefaultLogsSpecs | None = None,
+        **options: Any,
     ) -> Launcher:
-        """Start a launcher. Its workers' stderr goes to files."""
-        node = self.cluster.node(*nodes, stores=self._stores, **{"kill_timeout": 60.0, **options})
+        """Start a launcher. By default, its workers' stderr goes to files in the job's folder."""
+        node = self.cluster.node(*nodes, stores=self.stores, **{"kill_timeout": 60.0, **options})
         node.handler.observe(Observers(events=log_of(node.handler)))
 
         flags = () if "rdzv_core" in program else ("-S",)  # that saves most of the start
@@ -94,11 +103,11 @@ class Agents:
             local_world_size=workers,
             entrypoint=sys.executable,
             args=(*flags, "-c", HEAD + program, str(self.folder)),
-            rdzv_handler=TorchrunHandler(node.handler, "memory"),
+            rdzv_handler=TorchrunHandler(node.handler, "memory", override=override),
             max_restarts=restarts,
             monitor_interval=0.02,
         )
-        agent = Agent(spec, DefaultLogsSpecs(str(self.folder / "logs"), redirects=Std.ERR))
+        agent = Agent(spec, logs or DefaultLogsSpecs(str(self.folder / "logs"), redirects=Std.ERR))
         self._launchers.append(Launcher(node, agent))
         return self._launchers[-1]
 

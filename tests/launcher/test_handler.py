@@ -173,6 +173,9 @@ def test_a_launcher_gives_the_end_up_after_close_timeout(succeed, caplog):
 def test_a_launcher_stores_the_end_when_the_store_is_back(succeed, cluster: HandlerCluster, caplog):
     ending = succeed(600.0)
     cluster.until("it waits", lambda: WAITS in caplog.text)
+    handler = cluster.nodes[0].handler
+    handler.end = Mock(wraps=handler.end)
+    cluster.until("it tries again", lambda: handler.end.called)
     cluster.store.mend()
 
     ending.result(within=SOON)

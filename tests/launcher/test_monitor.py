@@ -11,9 +11,9 @@ from unittest.mock import Mock
 import pytest
 
 from rdzv_core.events import StartedOver
-from rdzv_engine.for_launcher import News, Restart, WorkersCounted, WorkersPaced, WorkersStalled
+from rdzv_engine.for_launcher import News, Restart, WorkersCounted, WorkersPaced, WorkersSaved, WorkersStalled
 from rdzv_launcher import watchers
-from rdzv_launcher.proc import processes
+from rdzv_launcher.proc import processes, sources
 from rdzv_launcher.sampling.monitor import Monitor, create_watchers
 from rdzv_launcher.watchers.interface import Action, Emit, Round, Say, Scene, Watcher
 from rdzv_launcher.worker import board
@@ -101,12 +101,36 @@ def test_a_notice_reaches_the_workers(create, start_process):
     assert board.find_board().notice() == handler.notice
 
 
+@pytest.mark.parametrize("saves", [False, True])
+def test_a_node_is_not_out_of_time_at_a_soft_notice_while_a_child_of_its_worker_saves(create, start_process, saves):
+    (monitor, handler), worker = create(), start_process()
+    monitor.begin(Round(), {0: worker.pid})
+    handler.notice = board.Notice("a node joins", 5)
+    handler.news = News(has_soft_notice=True)
+    monitor.check(1)
+
+    if saves:
+        worker.fork("first=lambda: os.open('model', os.O_WRONLY | os.O_CREAT)")
+    monitor.check(6)
+    assert reported(handler, WorkersSaved) == ([] if saves else [WorkersSaved(out_of_time=True)])
+
+
 def test_without_exit_statuses_a_worker_has_exited_when_its_process_has_gone(create, start_process):
     (monitor, _), pids = create(), {0: start_process().pid, 1: start_process().pid, 2: 0}
     monitor.begin(Round(), pids)
     end(pids[1])
     monitor.find_exits(1)
     assert [sampler.signs.has_exited for sampler in monitor.samplers.values()] == [False, True, False]
+
+
+def test_without_proc_no_worker_seems_to_have_exited(create, start_process, monkeypatch):
+    monitor, _ = create()
+    monitor.begin(Round(), {0: start_process().pid})
+    with monkeypatch.context() as other_system:
+        other_system.setattr(processes, "read", lambda _: b"")
+        other_system.setattr(sources, "missing", sources.missing.__wrapped__)
+        monitor.find_exits(1)
+    assert not monitor.samplers[0].signs.has_exited
 
 
 def test_the_stacks_of_stalled_workers_are_logged_and_reported_once(create, start_process, tmp_path, caplog):
@@ -141,6 +165,17 @@ def test_the_place_of_a_hung_dataloader_has_the_line_in_its_own_process(create, 
     monitor.explain(200)
     (position,) = reported(handler, WorkersCounted)[-1].standstill.positions
     assert position.where.endswith("waiting for a DataLoader in fetch (data.py:3)")
+
+
+def test_if_a_hung_worker_gives_no_stack_the_log_has_that_of_its_last_sample(create, start_process, caplog):
+    (monitor, handler), worker = create(hang_timeout=100.0), start_process()
+    monitor.begin(Round(check_interval=1e9), {0: worker.pid})
+    stack = 'Thread 0x1 (most recent call first):\n  File "train.py", line 3 in step\n'
+    find_samples().write(0, Sample(worker.pid, 200, 1.0, 1.0, {"0g": 7}, [], stack=stack))
+    monitor.check(200)
+    handler.news = News(restart=Restart.STALL)
+    monitor.explain(200)
+    assert stack.rstrip() in caplog.text
 
 
 def test_without_shared_memory_the_workers_seem_silent(create, start_process, monkeypatch, caplog):

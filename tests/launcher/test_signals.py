@@ -260,11 +260,12 @@ def test_a_signal_to_a_child_of_fork_is_no_leave_of_the_parents(leaves: LeaveRec
     assert signal.getsignal(signal.SIGHUP) is torch_processes._terminate_process_handler
 
 
-def test_the_handler_wraps_when_the_main_thread_passes_by(cluster: HandlerCluster, leaves: LeaveRecorder):
+@pytest.mark.parametrize("call", ["num_nodes_waiting", "next_rendezvous"])
+def test_the_handler_wraps_when_the_main_thread_passes_by(cluster: HandlerCluster, leaves: LeaveRecorder, call: str):
     handler = torchrun_handler(cluster, 1, 1, stores=hash_stores())
     handler.next_rendezvous()
     as_torch_installs_them()
-    assert handler.num_nodes_waiting() == 0
+    getattr(handler, call)()
     with pytest.raises(SignalException):
         kill(signal.SIGTERM)
     eventually("the record is withdrawn", lambda: not cluster.records, within=SOON)

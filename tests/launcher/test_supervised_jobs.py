@@ -4,18 +4,26 @@ from __future__ import annotations
 
 import importlib.util
 import logging
+import socket
 import sys
+import tempfile
 from collections.abc import Iterator
 from contextlib import nullcontext
 
 import pytest
 
+from rdzv_core.api import RendezvousParameters
 from rdzv_core.errors import RendezvousClosedError
 from rdzv_core.events import RoundStalled
+from rdzv_engine.machine.register import Bootstrap
+from rdzv_launcher.launch.override import Override, read_override
+from rdzv_launcher.supervisor.logs import KEPT_BYTES
 from tests.engine.runtime.handlers import BRISK, SOON, HandlerCluster
 
 if importlib.util.find_spec("torch") is not None:
+    from torch.distributed.elastic.multiprocessing import DefaultLogsSpecs, Std
     from torch.distributed.elastic.multiprocessing.errors import ChildFailedError
+    from torch.distributed.elastic.rendezvous import api as torch_api
 
     from tests.launcher.agents import Agents
 
@@ -102,6 +110,37 @@ def test_the_loss_of_a_node_uses_up_no_restart(job):
     assert job.cluster.register.round == 3
 
 
+def test_a_crash_uses_up_no_restart_if_a_node_turns_out_to_be_lost(job):
+    """A worker notices the death of its peer long before the leader does."""
+    program = "say('began')\nif number == 1: wait_for('crash')\nsys.exit(number <= 2)"
+    staying = job.start(program, (1, 2), restarts=1)
+    job.cluster.seen(staying.node)  # so it leads
+    lost = job.start("say('began too'); wait_for('end')", (1, 2))
+    job.wait_for("began", "began too")
+
+    lost.node.backend.cut = True
+    job.say("crash")
+    job.cluster.until("the report", lambda: job.cluster.seen(staying.node).report.failure)
+    job.cluster.lose(lost.node)
+
+    assert not staying.result().is_failed()
+    assert job.cluster.register.round == 3
+
+
+def test_a_run_that_is_closed_by_hand_after_a_crash_does_not_end_as_failed_workers(job):
+    crashes = "if rank == 0: wait_for('ready'); sys.exit(3)\n"
+    holds_the_round = "signal.signal(signal.SIGTERM, signal.SIG_IGN); say('ready'); wait_for('end')"
+    launcher = job.start(crashes + holds_the_round, workers=2, restarts=1)
+    job.cluster.until("the report", lambda: job.cluster.seen(launcher.node).report.failure)
+
+    launcher.handler.set_closed()
+    job.cluster.until("the launcher knows", lambda: launcher.handler.outcome)
+    job.say("end")
+
+    with pytest.raises(torch_api.RendezvousClosedError):
+        launcher.result()
+
+
 def test_a_later_and_clearer_error_of_a_worker_replaces_the_first(job):
     program = "if rank == 0: sys.exit(3)\nwait_for('crash'); os.kill(os.getpid(), signal.SIGKILL)"
     launcher = job.start(program, workers=2, exit_timeout=SOON)
@@ -111,3 +150,66 @@ def test_a_later_and_clearer_error_of_a_worker_replaces_the_first(job):
     with pytest.raises(ChildFailedError):
         launcher.result()
     assert "rank 1 was killed by SIGKILL" in job.cluster.register.closed.reason
+
+
+def test_the_workers_of_two_machines_get_an_interface_for_gloo_if_the_host_name_is_useless(job, monkeypatch):
+    monkeypatch.setattr("rdzv_launcher.launch.gloo.describe_useless_host_name", lambda: "The name means loopback")
+    monkeypatch.setattr("rdzv_launcher.launch.gloo.interface_of", lambda _: "eth7")
+    launchers = [job.start("say(f\"{rank} has {os.getenv('GLOO_SOCKET_IFNAME')}\")", (2, 2)) for _ in range(2)]
+    for launcher in launchers:
+        launcher.result()
+    assert job.has_said("0 has eth7")
+    assert job.has_said("1 has eth7")
+
+
+def test_an_option_that_needs_a_launcher_gets_no_warning_under_one(job, caplog):
+    job.start("pass", kill_timeout=61).result()
+    assert "kill_timeout" not in caplog.text
+
+
+def test_a_printed_log_in_the_temporary_folder_is_cut_at_the_restart(job, monkeypatch):
+    monkeypatch.setattr(tempfile, "tempdir", str(job.folder))
+    program = f"if number == 1: sys.exit('x' * {2 * KEPT_BYTES})"
+    job.start(program, restarts=1, logs=DefaultLogsSpecs(tee=Std.ERR)).result()
+    (log,) = job.folder.rglob("attempt_0/0/stderr.log")
+    assert log.stat().st_size == KEPT_BYTES
+
+
+# --- a command that was written for torch's backend ----------------------------------------------------------
+
+
+@pytest.fixture
+def typed_port(monkeypatch) -> Iterator[int]:
+    """The ``--master-port``. It is held from now on, so that no other test takes it before the launcher does."""
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        monkeypatch.setattr("rdzv_launcher.launch.preparation.listen_everywhere", lambda _: listener)
+        yield listener.getsockname()[1]
+
+
+@pytest.fixture
+def override(typed_port, tmp_path) -> Override:
+    """For a job of one node with one restart."""
+    typed = RendezvousParameters("static", f"127.0.0.1:{typed_port}", "none", 1, 1, rank=0)
+    return read_override(typed, {"RDZV_OVERRIDE": str(tmp_path), "RDZV_RUN_ID": "job-7", "RDZV_MAX_RESTARTS": "1"})
+
+
+def test_the_typed_port_leads_to_the_store_of_each_round(job, override, typed_port):
+    with socket.create_server(("127.0.0.1", 0)) as first, socket.create_server(("127.0.0.1", 0)) as second:
+        stores = {1: first, 2: second}
+        job.stores.host = lambda place: Bootstrap(addr="127.0.0.1", port=stores[place.round].getsockname()[1])
+        program = "say(f'began {number}'); wait_for(f'end {number}'); sys.exit(number == 1)"
+        launcher = job.start(program, override=override)
+
+        for number, store in stores.items():
+            job.wait_for(f"began {number}")
+            store.settimeout(SOON)
+            with socket.create_connection(("127.0.0.1", typed_port), SOON) as client, store.accept()[0] as served:
+                served.sendall(b"!")
+                assert client.recv(1) == b"!"
+            job.say(f"end {number}")
+        assert not launcher.result().is_failed()
+
+
+def test_the_first_restart_of_a_script_without_steps_says_how_to_end_the_job_instead(job, override, caplog):
+    job.start("sys.exit(number == 1)", override=override).result()
+    assert caplog.text.count("RDZV_MAX_RESTARTS=0") == 1

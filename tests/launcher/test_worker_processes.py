@@ -6,6 +6,7 @@ import importlib.util
 import os
 import signal
 import time
+import weakref
 from functools import partial
 from pathlib import Path
 from types import SimpleNamespace
@@ -111,6 +112,25 @@ def test_a_worker_that_fails_during_the_check_of_the_agent_does_not_let_torch_st
     assert other.get("'it lives'")
 
 
+@pytest.mark.parametrize("in_torchrun", [True, False])
+def test_a_crash_is_seen_at_the_very_next_look(launch, start_process, monkeypatch, in_torchrun):
+    monkeypatch.setattr(worker_processes, "under_the_launcher", lambda: in_torchrun)
+    node = launch(worker := start_process())
+    node.look()
+    exits(worker, 3)
+    node.workers.look(node.ask_agent, node.now + 0.01)
+    assert node.workers.work is Work.FAILED
+
+
+def test_a_failure_is_logged_once_and_torch_goes_on_printing_the_logs_of_the_others(launch, start_process, caplog):
+    node = launch(fails := start_process(), start_process())
+    node.context.close = Mock()  # torch's own ends --tee
+    exits(fails, 3)
+    assert [node.look(), node.look()] == [Work.FAILED, Work.FAILED]
+    assert caplog.text.count(node.workers.failure().text) == 1
+    node.context.close.assert_not_called()
+
+
 def test_a_worker_that_hangs_after_its_exception_has_failed(launch, start_process):
     node = launch(worker := start_process(rank=0))
     worker.tell("import atexit; atexit.register(lambda: (print(flush=True), wait())); raise ValueError('no step')")
@@ -135,6 +155,16 @@ def test_a_worker_that_exits_with_0_after_sigterm_has_died_of_it(launch, start_p
     node.workers.fail_terminated()
     assert node.workers.failure().text == "rank 0 exited with status 0 after SIGTERM"
     assert node.workers.result().failures[0].exitcode == 1
+
+
+@pytest.mark.parametrize(("has_notice", "work"), [(True, Work.RUNNING), (False, Work.FAILED)])
+def test_an_exit_with_0_at_sigterm_before_the_others_is_a_failure_only_without_a_notice(
+    launch, start_process, has_notice, work
+):
+    node = launch(worker := start_process(rank=0), start_process())
+    worker.do(EXITS_WITH_0)
+    end(worker.pid, signal.SIGTERM)
+    assert node.look(has_notice=has_notice) is work
 
 
 @pytest.mark.parametrize(
@@ -165,6 +195,26 @@ def test_at_a_notice_a_python_without_our_module_may_outlive_its_shell_too(launc
     end(worker.process.pid, signal.SIGTERM)
     assert node.look(has_notice=has_notice) is work
     assert node.has_processes()
+
+
+@pytest.mark.parametrize(("ends_wrapper", "has_notice"), [(signal.SIGTERM, False), (signal.SIGUSR1, True)])
+def test_a_program_without_steps_is_awaited_if_its_wrapper_was_killed_or_has_ended_at_a_notice(
+    launch, start_process, ends_wrapper, has_notice
+):
+    node = launch(worker := start_process(*SHELL, rank=0))
+    end(worker.process.pid, ends_wrapper)
+    assert (node.look(has_notice=has_notice), node.workers.has_workers) == (Work.RUNNING, True)
+
+
+def test_an_adopted_program_whose_status_somebody_else_has_taken_has_failed(launch, start_process):
+    node = launch(worker := start_process(*SHELL, rank=0))
+    worker.do("worker.progress(1)")
+    end(worker.process.pid, signal.SIGUSR1)
+    assert node.look() is Work.RUNNING
+
+    exits(worker, 0)
+    os.waitpid(worker.pid, 0)
+    assert node.look() is Work.FAILED
 
 
 @pytest.mark.parametrize("rank", [None, 0], ids=["any", "with our module"])
@@ -285,6 +335,22 @@ def test_workers_that_exit_with_0_after_sigterm_are_reported_as_failed_and_resta
     supervision.take_over(node.agent, node.ask_agent)
     assert (supervision.end, supervision.state.is_charged, handler.finish.called) == (Rejoin(), True, False)
     assert "status 0 after SIGTERM" in handler.report_workers.call_args.args[0].failure.text
+
+
+@pytest.mark.parametrize(("restart", "is_reported"), [(Restart.FAILURE, True), (Restart.LOSS, False)])
+def test_the_recorded_exception_of_a_worker_that_runs_on_is_reported_only_after_the_failure_of_another_node(
+    launch, start_process, restart, is_reported
+):
+    node, handler = launch(worker := start_process()), Mock(news=News(), notice=None)
+    supervision = Supervision(handler, Limits(), Mock(), Mock(samplers=node.samplers), lambda: None)
+    supervision.workers = node.workers
+    Path(worker.error_file).write_text('{"message": {"message": "KeyError: 7"}}')
+    supervision.take_over(node.agent, node.ask_agent)
+    handler.report_workers.assert_not_called()
+
+    handler.news = News(waiting=1, restart=restart)
+    supervision._carry_out(Terminate(), node.workers)
+    assert handler.report_workers.called == is_reported
 
 
 def test_the_log_claims_no_kill_if_the_last_process_has_just_ended(launch, start_process, caplog):
@@ -480,6 +546,16 @@ def test_the_time_for_orphans_counts_from_the_last_crash(launch, start_process):
         assert node.workers.orphaned_at == node.now
 
 
+def test_the_save_of_a_worker_that_has_left_no_process_behind_gives_no_time_to_orphans(launch, start_process):
+    node = launch(worker := start_process(), start_process())
+    node.has_processes()
+    worker.do("file = open('model', 'wb')")
+    node.has_processes()
+    exits(worker, 1)
+    node.look()
+    assert (node.workers.orphaned_at, node.workers.orphans_wrote_at(node.now)) == (NEVER, NEVER)
+
+
 def test_one_living_program_keeps_the_whole_timeout(launch, start_process, clock):
     node = launch(stays := start_process(*SHELL), ends := start_process(*SHELL))
     stays.do(IGNORES)
@@ -634,6 +710,14 @@ def test_a_process_that_outlives_its_program_is_soon_killed_unless_it_saves(
     node.context._close(death_sig=signal.SIGTERM, timeout=30)
     assert clock.now == seconds
     await_end(child)
+
+
+def test_torchs_context_does_not_keep_workers_that_were_released(launch, start_process):
+    node = launch(start_process())
+    workers = weakref.ref(node.workers)
+    node.workers.release()
+    del node.workers
+    assert workers() is None
 
 
 def test_torch_does_not_wait_for_processes_that_were_abandoned(launch, start_process):
