@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import time
 import uuid
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
+from unittest.mock import patch
 
 import pytest
-from rdzv_etcd import EtcdV3RendezvousBackend
+from rdzv_etcd import EtcdRendezvousBackend, EtcdV3RendezvousBackend
 from rdzv_etcd.gateway import LONGEST_LEASE, seconds_of
+from rdzv_etcd.keyspace import GatewayKeyspace
 from rdzv_testing.conformance import Waiting
 from rdzv_testing.proxy import FaultProxy
 
@@ -84,6 +86,17 @@ def test_a_steady_keep_alive_writes_nothing(node, counting, raw):
     assert {key: kv["mod_revision"] for key, kv in raw.all(f"rdzv/{node._run_id}/").items()} == before
 
 
+def test_with_v2_the_keep_alive_of_a_follower_is_two_requests(etcd35, run_id):
+    client = etcd35.get_client()
+    with closing(EtcdRendezvousBackend(client, run_id)) as backend:
+        backend.set_state(b"state")
+        backend.announce("leader", 1, b"", 10 * LONG)
+        backend.announce("follower", 1, b"", 10 * LONG)
+        with patch.object(client, "api_execute", wraps=client.api_execute) as requests:
+            assert not backend.keep_alive("follower", 1, 10 * LONG, keep=LONG, group="group").leads
+    assert requests.call_count == 2
+
+
 def test_a_leaders_keep_alive_writes_one_key_that_no_node_watches(node, raw):
     node.keep_alive("other", 1, LONG, keep=60.0, group="g" * 16)
     before = {key: kv["mod_revision"] for key, kv in raw.all(f"rdzv/{node._run_id}/").items()}
@@ -139,6 +152,15 @@ def test_an_unchanged_roster_is_read_in_few_bytes(node, counting, connect, etcd3
     other.announce("node-7", 2, b"y" * 300, LONG, lead=False)
     other.withdraw("node-8", 2, LONG)
     assert len(node.roster(seen.version).records) == 101
+
+
+def test_the_head_of_a_queue_is_read_without_the_other_values(backend, run_id):
+    keys, large = GatewayKeyspace(backend._gateway, f"stores/{run_id}/".encode(), 600), bytes(10_000)
+    keys.push("queue", b"first")
+    keys.push("queue", large)
+    before = backend.usage.received
+    assert keys.head("queue").value == b"first"
+    assert 0 < backend.usage.received - before < len(large)
 
 
 def test_every_key_ends_with_a_lease(node, raw):

@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import http.server
+import math
 
 import pytest
 from rdzv_etcd.gateway import Cluster, EtcdError, Gateway, Put, Txn
+from rdzv_etcd.gateway.login import Login
 
 from .fake_member import Member, served
 
@@ -40,3 +42,23 @@ def test_a_web_server_is_not_etcd():
         gateway.close()
     assert caught.value.permanent
     assert not caught.value.maybe_applied
+
+
+@pytest.mark.parametrize("has_answered_between", [False, True])
+def test_a_token_is_dropped_only_after_one_long_silence(monkeypatch, has_answered_between):
+    """Otherwise each short overload would make all nodes log in again."""
+    cluster = Cluster(members=(("127.0.0.1", 1),), user="ann", password="secret")
+    login = Login(authenticate=lambda *_: "token", wait_while_busy=lambda *_: None)
+    monkeypatch.setattr("rdzv_etcd.gateway.login.monotonic", lambda: 1000.0)
+    token = login.token(cluster, member=0, deadline=1060.0)
+
+    def time_read(token):
+        return math.inf if token else 1.0
+
+    login.drop_if_ignored(token, silence=5.0, time_read=time_read)
+    if has_answered_between:
+        login.note_answer(has_worked=True)
+    monkeypatch.setattr("rdzv_etcd.gateway.login.monotonic", lambda: 2000.0)
+    login.drop_if_ignored(token, silence=5.0, time_read=time_read)
+
+    assert login.is_needed(cluster) == (not has_answered_between)

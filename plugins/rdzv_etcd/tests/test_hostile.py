@@ -195,6 +195,12 @@ def test_a_server_that_always_refuses_is_given_up(opened, liar, call, refusal):
     refused(lambda: CALLS[call](opened(liar.endpoint, read_timeout=60)))
 
 
+def test_the_greeting_of_a_grpc_server_is_recognized(opened, liar):
+    settings_frame = b"\0\0\x06\x04\0\0\0\0\0" + b"\0\x05\0\0\x40\0"
+    liar.answers = [(settings_frame, b"\r\n\r\n")]
+    assert "gRPC only" in refused(opened(liar.endpoint, read_timeout=10).get_state)
+
+
 def test_lists_in_lists_are_given_up(opened, liar, one_try):
     liar.answers = [(HEAD % (200, 200_000), b"[" * 200_000)]
     refused(opened(liar.endpoint).get_state)

@@ -12,7 +12,7 @@ from unittest.mock import patch
 import etcd
 import pytest
 from rdzv_etcd import create_backend, create_rdzv_handler
-from rdzv_etcd.gateway import Gateway, seconds_of
+from rdzv_etcd.gateway import LONGEST_LEASE, Gateway, Watch, seconds_of
 from rdzv_etcd.target import target_of
 from rdzv_etcd.v2.library import clients_of
 from rdzv_testing.conformance import Waiting, eventually, together
@@ -51,6 +51,13 @@ def store(request, etcd35):
     store = request.param(etcd35)
     yield store
     store.close()
+
+
+@pytest.fixture
+def patient_store(etcd35, run_id):
+    """A store with the v3 API, none of whose requests times out on a busy machine."""
+    with closing(EtcdStore.connect(etcd35.endpoint, run_id, timeout=LONG, options={"read_timeout": 60})) as store:
+        yield store
 
 
 def test_a_value_that_is_too_large_is_not_sent_again(etcd35, caplog):
@@ -110,6 +117,31 @@ def test_it_lists_and_counts_its_own_keys(store):
     assert sorted(store.list_keys()) == sorted(names)
     assert store.num_keys() == 4
     assert dist.PrefixStore("p", store).num_keys() == 4
+
+
+def test_a_timeout_names_all_missing_keys(patient_store):
+    patient_store.set("there", "x")
+    with pytest.raises(dist.DistStoreError, match=r"2 of 3 \('first', 'last'\)"):
+        patient_store.wait(["first", "there", "last"], SHORT)
+
+
+@pytest.mark.parametrize(("read", "write"), [("get", "set"), ("queue_pop", "queue_push")])
+def test_a_waiting_call_sleeps_on_a_watch(patient_store, monkeypatch, read, write):
+    """The value comes only when the call sleeps there. A call that reads again and again never gets it."""
+    sleep = Watch.next
+
+    def write_and_sleep(watch, timeout):
+        getattr(patient_store, write)("key", "value")
+        return sleep(watch, timeout)
+
+    monkeypatch.setattr(Watch, "next", write_and_sleep)
+    assert getattr(patient_store, read)("key") == b"value"
+
+
+def test_a_ttl_of_a_year_gets_the_longest_lease(etcd35, raw, run_id):
+    with closing(EtcdStore.connect(etcd35.endpoint, run_id, timeout=LONG, ttl=timedelta(days=365))) as store:
+        store.set("key", "value")
+    assert {seconds_of(int(kv["lease"])) for kv in raw.all(f"rdzv/{run_id}/").values()} == {LONGEST_LEASE}
 
 
 def test_keys_may_be_bytes_and_timeouts_numbers(etcd35, run_id):
