@@ -121,6 +121,12 @@ def test_a_right_to_the_runs_of_others(own_server, change_user, examine, right, 
     assert "ok       rights " in examine(where)[1]
 
 
+@pytest.mark.parametrize(("wait_replicas", "levels"), [(0, []), (1, ["failure"])])
+def test_a_single_server_needs_a_replica_only_with_wait_replicas(valkey, connect, wait_replicas, levels):
+    findings = connect(valkey.endpoint, wait_replicas=wait_replicas).examine(2)
+    assert [finding.level for finding in findings if finding.check == "failover"] == levels
+
+
 def test_settings_that_lose_nodes(examine):
     settings = ["--maxmemory", "100mb", "--maxmemory-policy", "allkeys-lru", "--maxclients", "20"]
     with RedisServer(arguments=settings) as server:

@@ -11,13 +11,16 @@ import pytest
 import redis
 import trustme
 from rdzv_redis import RedisServer
+from rdzv_redis.cluster import Cluster, _View
 from rdzv_redis.sentinels import View, elect
+from rdzv_redis.witnesses import Witness
 from rdzv_testing.proxy import FaultProxy
+from redis.crc import key_slot
 
 from rdzv_core.endpoint import Address
 from rdzv_core.errors import RendezvousConnectionError
 
-from .deployments import Sentinel, Sentinels, until, valkey_binary
+from .deployments import NEVER, Sentinel, Sentinels, until, valkey_binary
 
 LONG = 600.0
 A, B, C = (Address(host=host, port=1) for host in "abc")
@@ -108,7 +111,7 @@ def test_majority_and_epoch_decide(said, chosen):
     assert next((view.primary for view in elect(dict(enumerate(views)))), None) == chosen
 
 
-def test_a_new_node_waits_while_a_former_replica_takes_writes(start, connect):
+def test_a_new_node_waits_only_while_a_former_replica_takes_writes(start, connect):
     primary, former_replica = start(), start()
     ask(former_replica, "ACL", "SETUSER", "default", "-slaveof", "-replicaof")  # the Sentinel would demote it
     address = f"{former_replica.host} {former_replica.port}"
@@ -116,6 +119,9 @@ def test_a_new_node_waits_while_a_former_replica_takes_writes(start, connect):
     sentinel = start(Sentinel, arguments=settings.split())
 
     assert f"{former_replica.endpoint} is a primary too" in outage(connect(url(sentinel)).count)
+
+    ask(former_replica, "CONFIG", "SET", "min-replicas-to-write", 1)
+    until("it joins", lambda: works(connect(url(sentinel)).roster))
 
 
 def test_one_sentinel_dissents(start, sentinel_of, connect):
@@ -181,6 +187,30 @@ def test_a_node_goes_back_to_its_primary_without_a_majority(valkey, sentinel_of,
     outage(connect(url(*sentinels)).count)
 
 
+def test_one_of_two_listed_sentinels_is_not_enough_if_it_knows_no_other(start, sentinel_of, connect):
+    """With a quorum of 1 it claims a majority, and so would the other one, for another primary."""
+    alone, gone = sentinel_of(start()), sentinel_of(None)
+    ask(alone, "SENTINEL", "SET", "jobs", "quorum", 1)
+    gone.kill()
+    assert "too few Sentinels answer" in outage(connect(url(alone, gone)).count)
+
+
+def test_the_doctor_warns_of_a_listed_sentinel_that_names_no_primary(start, sentinel_of, connect):
+    primary = start()
+    three = [sentinel_of(primary) for _ in range(3)]
+    for listed, level in ((three, "ok"), (three[:2], "warning"), ([*three, sentinel_of(None)], "warning")):
+        assert [one.level for one in connect(url(*listed)).examine(2) if one.check == "sentinels"] == [level]
+
+
+def test_the_doctor_counts_the_replicas_behind_sentinels_without_info(start, sentinel_of, connect):
+    primary = start()
+    ask(primary, "ACL", "SETUSER", "ann", "on", ">word", "~*", "&*", "+@all", "-info")
+    node = connect(url(sentinel_of(primary)), redis_username="ann", redis_password="word")
+    (finding,) = (one for one in node.examine(2) if one.check == "failover")
+    assert finding.level == "warning"
+    assert "no replica" in finding.text
+
+
 def test_the_right_to_ask_for_the_address_is_enough(valkey, sentinel_of, connect):
     sentinel = sentinel_of(valkey)
     ask(sentinel, "ACL", "SETUSER", "default", "-@all", "+sentinel|get-master-addr-by-name")
@@ -192,6 +222,12 @@ def test_a_replica_is_not_taken_for_the_primary(start, sentinel_of, connect, pro
     gone = start()
     replica = start(arguments=["--replicaof", gone.host, str(gone.port), *arguments])
     assert "is a replica now" in outage(connect(url(sentinel_of(replica)), redis_protocol=protocol).count)
+
+
+def test_a_node_behind_sentinels_keeps_resp3(start, sentinel_of, connect):
+    primary = start()
+    node = connect(url(sentinel_of(primary)), redis_protocol=3)
+    assert node._link.command("ask", "CLIENT", "INFO").count(b" resp=3") == 1
 
 
 @pytest.mark.slow
@@ -239,6 +275,74 @@ def test_each_host_has_its_own_certificate(start, sentinel_of, connect, dns, tmp
 
 
 # --- clusters
+
+
+def view_of(*nodes):
+    return _View(ids={node: node.host.encode() for node in nodes})
+
+
+@pytest.mark.parametrize(
+    ("known", "said", "is_final", "chosen"),
+    [
+        ((), [(A, B), (A, B), None], False, (A, B)),  # a majority needs no further answer
+        ((), [(A, B), None, (C,)], True, (A, B)),  # a seed that is down counts for the cluster that lists it
+        ((), [(A,), None, (C,)], True, None),
+        ((), [(A,), None, None], False, None),
+        ((), [(A,), None, None], True, (A,)),
+        ((C,), [(A, B), (A, B), None], False, None),  # the known cluster may still answer
+        ((C,), [(A, B), (A, B), None], True, (A, B)),
+        ((C,), [(A, B), (A, B), (C,)], False, (C,)),
+    ],
+)
+def test_the_known_cluster_or_a_majority_of_seeds_decides(known, said, is_final, chosen):
+    cluster, seeds = Cluster(dialler=None), (A, B, C)
+    cluster._known = view_of(*known)
+    answers = {
+        Witness(seed): view_of(*nodes) if nodes else TimeoutError() for seed, nodes in zip(seeds, said, strict=True)
+    }
+    view = cluster._choose_view(seeds, answers, is_final=is_final)
+    assert (view and tuple(view.ids)) == chosen
+
+
+@pytest.fixture(scope="module")
+def two_primaries():
+    """A small cluster. The first server has the runs "b" and "c", and the second has "a"."""
+    settings = ["--cluster-enabled", "yes", "--cluster-node-timeout", str(NEVER), "--cluster-announce-ip", "127.0.0.1"]
+    with ExitStack() as stack:
+        servers = [stack.enter_context(RedisServer(binary=valkey_binary(), arguments=settings)) for _ in range(2)]
+        for number, server in enumerate(servers):
+            ask(server, "CLUSTER", "SET-CONFIG-EPOCH", number + 1)
+            ask(server, "CLUSTER", "ADDSLOTSRANGE", 8192 * number, 8192 * number + 8191)
+        ask(servers[0], "CLUSTER", "MEET", servers[1].host, servers[1].port)
+        until("it is up", lambda: all(b"state:ok" in ask(server, "CLUSTER", "INFO") for server in servers))
+        yield servers
+
+
+def test_runs_are_stored_and_listed_on_each_primary(two_primaries, connect):
+    endpoint = f"redis+cluster://localhost:{two_primaries[0].port}?key_prefix=listed"
+    for run, primary in zip("ba", two_primaries, strict=True):
+        node = connect(endpoint, run=run)
+        assert node.get_state() is None
+        node.set_state(b"state")
+        assert f"(server {primary.endpoint})" in str(node._link), "the address that the cluster announces"
+    assert connect(endpoint).runs() == ("a", "b")
+
+
+def test_a_client_of_a_cluster_leads_to_each_primary(two_primaries, connect):
+    with redis.RedisCluster(two_primaries[0].host, two_primaries[0].port, socket_timeout=60) as client:
+        assert [connect(client, run=run).count() for run in "ab"] == [0, 0]
+
+
+def test_a_subscription_with_resp2_follows_its_slot(two_primaries, connect, monkeypatch):
+    monkeypatch.setattr("rdzv_redis.link.Backoff.next", lambda _: 0.01)
+    old, new = two_primaries
+    node = connect(f"redis+cluster://{old.endpoint}", run="c", redis_protocol=2)
+    assert node.count() == 0
+
+    for server in (new, old):
+        ask(server, "CLUSTER", "SETSLOT", key_slot(b"c"), "NODE", ask(new, "CLUSTER", "MYID"))
+
+    assert node.wait_state(None, 0.0) is None
 
 
 def become_a_cluster(server):
