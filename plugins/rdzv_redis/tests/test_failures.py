@@ -95,6 +95,14 @@ def test_a_server_that_falls_silent_is_noticed_in_time(connect, proxy, call, may
     call(backend)
 
 
+def test_a_write_that_loses_is_sure_of_that_also_with_wait_replicas(connect, own_server):
+    admin(own_server, "CONFIG", "SET", "repl-diskless-sync-delay", 0)
+    follow = ["--replicaof", own_server.host, str(own_server.port)]
+    with RedisServer(binary=own_server.binary, arguments=follow):
+        written = connect(own_server.endpoint).set_state(b"first")
+        assert connect(own_server.endpoint, wait_replicas=1).set_state(b"second") == (*written[:2], False)
+
+
 def test_a_write_that_was_never_sent_is_sure(connect, own_server, one_try):
     backend = connect(own_server.endpoint)
     backend.get_state()
@@ -113,6 +121,21 @@ def test_a_short_outage_is_bridged(connect, proxy):
     eventually("it has tried again", lambda: proxy.connections > 3)
     proxy.mend()
     assert call.result().known
+
+
+@pytest.mark.parametrize("answer", ["NOAUTH Authentication required.", "MOVED 3999 127.0.0.1:6381"])
+def test_a_single_refusal_is_no_wrong_setting_and_is_retried_after_a_pause(backend, monkeypatch, answer):
+    pause = 0.1
+
+    def refuse(*_):
+        raise Refusal(answer)
+
+    backend.get_state()
+    monkeypatch.setattr(backend._link._connections.get().stream, "ask", refuse)  # the retry has a new connection
+    monkeypatch.setattr("rdzv_redis.link.Backoff.next", lambda _: pause)
+    began = time.monotonic()
+    assert backend.get_state() is None
+    assert time.monotonic() - began >= pause
 
 
 def test_a_connection_that_went_stale_is_not_used(connect, proxy):
@@ -148,6 +171,25 @@ def test_a_wait_whose_connection_broke_says_so_and_the_next_one_reads_again(conn
         waiting.result()
     written = other.set_state(b"while nobody listened", token)
     assert backend.wait_state(token, LONG) == written[:2]
+
+
+def test_a_wait_without_time_takes_the_message_that_has_come(backend, connect, valkey):
+    assert backend.wait_state(None, 0.0) is None  # it listens from now on
+    connect(valkey.endpoint).set_state(b"state")
+    eventually("a wait returns the write", lambda: backend.wait_state(None, 0.0))
+
+
+def test_a_wait_that_is_closed_while_it_subscribes_ends_without_an_error(backend, monkeypatch):
+    subscribe = Stream.subscribe
+    monkeypatch.setattr(Stream, "subscribe", lambda *arguments: backend.close() or subscribe(*arguments))
+    assert backend.wait_state(None, LONG) is None
+
+
+def test_a_wait_that_is_closed_while_it_polls_ends_without_an_error(connect, own_server, monkeypatch):
+    admin(own_server, "ACL", "SETUSER", "default", "-subscribe")
+    backend = connect(own_server.endpoint)
+    monkeypatch.setattr(Link, "pause", lambda _, seconds: seconds and backend.close())
+    assert backend.wait_state(None, LONG) is None
 
 
 def test_a_roster_wait_whose_connection_broke_says_so_and_the_next_one_reads_again(connect, proxy, valkey):
