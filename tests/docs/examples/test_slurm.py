@@ -258,6 +258,16 @@ def test_an_elastic_job_that_slurm_drains_below_its_minimum_returns_to_the_queue
     cluster.finishes()
 
 
+def test_an_elastic_job_returns_to_the_queue_if_slurm_and_the_run_have_each_drained_a_node(cluster):
+    cluster.start("elastic", "--export=ALL,RDZV_JOIN_TIMEOUT=20")
+    shown = json.loads(cluster.rdzv("show", "--json"))
+    cluster.rdzv("drain", next(node["node_id"] for node in shown["nodes"] if node["rank"] == 2), "--yes")
+    cluster.trains_on(2)
+
+    cluster.set_state("n2", "DRAIN")
+    until("it is requeued", lambda: cluster.jobs("JobState", "Restarts") == ["PENDING 1"])
+
+
 def test_a_spare_replaces_a_node_that_is_down(cluster):
     cluster.start("spares")
     node = max(cluster.workers())  # not the first node, which runs the script
