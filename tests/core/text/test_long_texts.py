@@ -35,6 +35,8 @@ endpoint = partial(parse_endpoint, default_port=1, schemes=("s",), allow_list=Tr
         (output, "", "Command '"),
         (output, "Command '['", "a=b "),
         (output, "Command '['", "a/"),
+        (output, "Command '[", "'a', "),
+        (output, "", "TimeoutExpired(['a', "),
         (output, "", "TimeoutExpired("),
         (output, "", "\x1b[1"),
         (read_duration, "", "1"),
