@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import re
 import sys
 from pathlib import Path
@@ -144,7 +145,9 @@ def test_the_error_file_of_the_launcher_gets_the_masked_line(job_over_any_store,
     job.start("a", TORCHELASTIC_ERROR_FILE=str(tmp_path / "error.json"))
 
     assert job.statuses() == {"a": 1}
-    assert "(OSError: HF_TOKEN=***)" in (tmp_path / "error.json").read_text()
+    error = json.loads((tmp_path / "error.json").read_text())["message"]
+    assert error["message"] == "OSError: HF_TOKEN=***"
+    assert 'train.py", line 1, in <module>' in error["extraInfo"]["py_callstack"]
     assert "abcdef123456" not in (tmp_path / "error.json").read_text()
 
 

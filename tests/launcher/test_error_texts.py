@@ -8,6 +8,7 @@ import re
 import string
 import subprocess
 import sys
+import traceback
 from pathlib import Path
 
 import pytest
@@ -78,6 +79,17 @@ def test_a_command_that_the_program_quotes_loses_its_arguments(describe, form):
     failure = describe(RuntimeError(form.format(result=result, error=raised(result.check_returncode))))
     assert "false ..." in failure.text
     assert KEY not in repr(failure)
+
+
+def test_a_missing_folder_of_a_command_keeps_its_name(describe):
+    failure = describe(raised(subprocess.run, ["true"], cwd="data/run=3/x"))
+    assert quoted(failure).endswith("'data/run=3/x'")
+
+
+def test_an_error_that_quotes_a_traceback_ends_with_its_exception(describe):
+    remote = "".join(traceback.format_exception(raised(int, "x")))
+    failure = describe(RuntimeError(f"The worker has failed:\n{remote}"))
+    assert quoted(failure).startswith("RuntimeError: The worker has failed: ValueError: invalid literal")
 
 
 def test_what_follows_a_quoted_command_stays(describe):
