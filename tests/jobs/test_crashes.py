@@ -75,7 +75,8 @@ def test_all_nodes_name_host_rank_and_exception(run, crash, error):
     job = run(f"{WITH_GLOO}try:\n    if rank == 1: {crash}\n    dist.barrier()\nfinally: dist.destroy_process_group()")
     expect_everywhere(job, rf"the workers on 127.0.0.2 failed: rank 1 [\w ]+ \({error}")
     assert re.search(r"Rank 1 raised its exception at \S+/train.py:\d+\.", last_line(job.nodes["b"]))
-    assert re.search(rf"traceback : rank 1 [\w ]+ \({error}", job.nodes["b"].log()), "torch's report has the line"
+    in_torchs_report = rf"traceback : Traceback .*(\n +File .*)*\n +{error}"
+    assert re.search(in_torchs_report, job.nodes["b"].log())
     assert "raised its exception" not in last_line(job.nodes["a"])
 
 

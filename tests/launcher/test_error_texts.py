@@ -88,8 +88,9 @@ def test_a_missing_folder_of_a_command_keeps_its_name(describe):
 
 def test_an_error_that_quotes_a_traceback_ends_with_its_exception(describe):
     remote = "".join(traceback.format_exception(raised(int, "x")))
-    failure = describe(RuntimeError(f"The worker has failed:\n{remote}"))
+    failure = describe(RuntimeError(f"The worker has failed:\n{remote}Its arguments: -k {KEY}"))
     assert quoted(failure).startswith("RuntimeError: The worker has failed: ValueError: invalid literal")
+    assert KEY not in repr(failure)
 
 
 def test_what_follows_a_quoted_command_stays(describe):
