@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from tests.compat.everyday.differences import Allowed
-from tests.compat.everyday.table import ALL, HAND_PICKED, LAST, TORCH, WITH_ALL_PAIRS, Sequence
+from tests.compat.everyday.table import ALL, HAND_PICKED, TORCH, WITH_ALL_PAIRS, Sequence
 from tests.compat.releases import MARKS
 
 ALLOWED = [
@@ -22,12 +22,6 @@ ALLOWED = [
         facts=r".*MASTER_PORT",
         ours="a free one",
         reason="Each round of several nodes has its own master.",
-    ),
-    Allowed(
-        version=LAST,
-        sequences="sigterm",
-        facts=r"first\.ended\.(list\.json\.0|show\.json)\.(attention|remark)",
-        reason="A cancelled job needs no attention, and its remark says why.",
     ),
 ]
 

@@ -46,7 +46,7 @@ __all__ = [
     "runs",
 ]
 
-__version__ = "0.1.19"
+__version__ = "0.1.20"
 
 
 _HOMES = {
