@@ -8,8 +8,9 @@ from __future__ import annotations
 import sys
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
-from rdzv_testing.suite import Waiting
+from rdzv_testing.suite import Waiting, eventually
 from torch.distributed.elastic.agent.server import WorkerSpec
 from torch.distributed.elastic.agent.server.local_elastic_agent import LocalElasticAgent
 from torch.distributed.elastic.multiprocessing import DefaultLogsSpecs, Std
@@ -72,6 +73,26 @@ class Launcher:
         """Wait for the end. Return the agent's ``RunResult``, which is None after a graceful exit, or raise."""
         return self._running.result(within=SOON)
 
+    def end(self) -> None:
+        """Interrupt the agent, wait for its end, and close its workers' files."""
+
+        def interrupt_and_check() -> bool:
+            has_ended = not self._running.blocks(0)
+
+            # Repeat this at each check, because the agent may just be joining, or starting further workers.
+            self.handler.abandon()
+            for worker in self.agent.started:
+                worker.proc.kill()
+            return has_ended
+
+        # No signal reaches the agent's thread, so raise from a call that the supervisor makes in each turn.
+        with mock.patch.object(self.handler, "num_nodes_waiting", side_effect=SystemExit("the test is over")):
+            eventually("the end of the agent", interrupt_and_check, within=SOON)
+
+        for worker in self.agent.started:
+            worker.proc.wait()
+            worker._stderr.close()
+
 
 class Agents:
     """The launchers of one job. They share this process's variables, so only one may have workers with our API."""
@@ -121,9 +142,6 @@ class Agents:
         self.cluster.until(f"the words {words}", lambda: all(map(self.has_said, words)))
 
     def end(self) -> None:
-        """Kill the workers that still run, and close their files."""
+        """End all launchers. An agent that outlived its test would change the process during a later test."""
         for launcher in self._launchers:
-            for worker in launcher.agent.started:
-                worker.proc.kill()
-                worker.proc.wait()
-                worker._stderr.close()
+            launcher.end()

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import ctypes
 import os
 from contextlib import closing
 
@@ -12,11 +11,7 @@ from rdzv_launcher.proc import processes
 from rdzv_launcher.proc.family import Family
 from rdzv_launcher.proc.orphans import UNCLAIMED_SECONDS, Orphans
 from tests.launcher.scripted import await_end, end
-
-
-def is_subreaper() -> bool:
-    ctypes.CDLL(None).prctl(37, ctypes.byref(answer := ctypes.c_int()), 0, 0, 0)
-    return bool(answer.value)
+from tests.process_state import is_subreaper
 
 
 @pytest.mark.usefixtures("start_process")
@@ -24,6 +19,16 @@ def test_a_launcher_adopts_until_it_leaves_and_a_program_that_did_so_before_goes
     with closing(Orphans(owns_process=False)):
         Orphans(owns_process=False).close()
         assert is_subreaper()
+    assert not is_subreaper()
+
+
+def test_two_launchers_leave_no_subreaper_if_the_first_closes_first():
+    first = Orphans(owns_process=False)
+    second = Orphans(owns_process=False)
+
+    first.close()
+    second.close()
+
     assert not is_subreaper()
 
 

@@ -35,7 +35,6 @@ NEW_SEEDS = range(10**6, 10**12)
 def main(argv: Sequence[str] | None = None) -> int:
     """Run the command line; returns 1 if an invariant broke."""
     options = _parse(argv)
-    logging.getLogger("rdzv_core").addHandler(logging.NullHandler())  # nodes warn of other run keys
 
     began = time.perf_counter()
     outcomes = _play_and_log(_plans(options), options.processes)
@@ -146,5 +145,6 @@ def _parse(argv: Sequence[str] | None) -> argparse.Namespace:
 
 
 if __name__ == "__main__":
+    logging.getLogger("rdzv_core").addHandler(logging.NullHandler())  # nodes warn of other run keys
     gc.set_threshold(100_000)  # frequent collections find little, and take a twentieth of the time
     sys.exit(main())

@@ -81,7 +81,9 @@ class Orphans:
 
     def close(self) -> None:
         """Adopt no more, unless this process did so before."""
-        _prctl(_PR_SET_CHILD_SUBREAPER, self._adopted_before)
+        # Never set the flag here: it may have come from another launcher in this process, which has closed since.
+        if not self._adopted_before:
+            _prctl(_PR_SET_CHILD_SUBREAPER, 0)
 
 
 def _descendants(families: Iterable[Family]) -> Collection[tuple[int, int]]:

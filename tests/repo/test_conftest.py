@@ -1,0 +1,61 @@
+"""What the project's ``conftest.py`` does with tests that leak state, or that lack torch."""
+
+from __future__ import annotations
+
+import os
+import re
+import shutil
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+ROOT = Path(__file__).parents[2]
+
+
+def run_pytest(folder: Path, files: dict[str, str], *, prelude: str = "") -> str:
+    """Run these test files in their order under our ``conftest.py``, and return pytest's output."""
+    for name in ("conftest.py", "pyproject.toml"):
+        shutil.copy(ROOT / name, folder)
+    for name, text in files.items():
+        (folder / name).write_text(text)
+
+    program = f"import pytest, sys\n{prelude}\npytest.main()"
+    command = [sys.executable, "-c", program, "-p", "no:randomly", "--continue-on-collection-errors", *files]
+    return subprocess.check_output(command, cwd=folder, env=os.environ | {"PYTHONPATH": str(ROOT)}, text=True)
+
+
+LEAKING_TESTS = """
+import logging, signal
+from rdzv_launcher.proc.orphans import Orphans
+from tests.process_state import is_subreaper
+
+logger = logging.getLogger("rdzv_core")
+
+def test_subreaper(): Orphans(owns_process=False)
+def test_signal(): signal.signal(signal.SIGUSR1, print)
+def test_handler(): logger.addHandler(logging.NullHandler())
+def test_propagation(): logger.propagate = False
+def test_new_logger(): logging.getLogger("rdzv_core.new").setLevel("ERROR")
+
+def test_fixtures_undo_their_changes(caplog, monkeypatch):
+    caplog.set_level("DEBUG", "rdzv_core.other")
+    monkeypatch.setattr(logger, "propagate", False)
+
+def test_all_is_restored():
+    assert not is_subreaper()
+    assert signal.getsignal(signal.SIGUSR1) is signal.SIG_DFL
+    assert logger.propagate and not logger.handlers
+    assert logging.getLogger("rdzv_core.new").level == logging.NOTSET
+"""
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="needs a subreaper")
+def test_a_leak_fails_its_own_test_and_no_later_one(tmp_path: Path):
+    output = run_pytest(tmp_path, {"test_leaks.py": LEAKING_TESTS})
+
+    blamed = re.findall(r"ERROR at teardown of test_(\w+)", output)
+    assert blamed == ["subreaper", "signal", "handler", "propagation", "new_logger"], output
+    assert "the handler of <Signals.SIGUSR1" in output
+    assert " 7 passed, 5 errors " in output
