@@ -36,6 +36,29 @@ def redis_job(make_job: MakeJob, server: RedisServer) -> MakeJob:
     return partial(make_job, backend="redis", endpoint=server.endpoint)
 
 
+BUILDS_ITS_URL = """
+import os
+import torch.distributed as dist
+
+url = f"tcp://{os.environ['MASTER_ADDR']}:{os.environ['MASTER_PORT']}"
+dist.init_process_group("gloo", init_method=url, rank=int(os.environ["RANK"]), world_size=2)
+dist.barrier()
+dist.destroy_process_group()
+"""
+
+
+@pytest.mark.needs_ipv6
+def test_a_script_can_build_a_url_from_master_addr_if_redis_is_on_ipv6_loopback(make_job):
+    with RedisServer(host="::1") as server:
+        script = {"worker": "snippet", "arguments": [BUILDS_ITS_URL]}
+        job = make_job("2", backend="redis", endpoint=server.endpoint, local_addr=None, max_restarts=0, **script)
+
+        job.start("a")
+        job.start("b")
+
+        job.expect_to_end_well()
+
+
 # --- a launcher is told to stop, or a node dies ------------------------------------------------------------------
 
 

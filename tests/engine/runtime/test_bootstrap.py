@@ -450,6 +450,26 @@ def test_the_own_address_is_loopback_if_the_store_is_no_place_and_nothing_leads_
     assert own_address(parse_endpoint("unix:///run/x", default_port=0, schemes=("unix",)), shared=shared) == HERE
 
 
+@pytest.mark.parametrize(
+    ("store", "shared", "source", "expected"),
+    [
+        ("localhost", True, "::1", HERE),
+        ("localhost", False, "::1", HERE),
+        ("[::1]", True, "::1", HERE),
+        ("ip6-localhost", False, "::1", HERE),
+        pytest.param(None, True, "::1", HERE, id="a folder, and a host name on loopback"),
+        ("redis.example", True, "2001:db8::7", "2001:db8::7"),
+        pytest.param(None, True, "2001:db8::7", "2001:db8::7", id="a folder, and a host name with IPv6"),
+    ],
+)
+def test_the_own_address_is_ipv4_on_loopback_but_stays_ipv6_between_hosts(monkeypatch, store, shared, source, expected):
+    monkeypatch.setattr("rdzv_core.kit.interfaces.source_address", lambda _: source)
+    monkeypatch.setattr("rdzv_core.kit.interfaces.outer_address", lambda: None)
+    endpoint = at(store) if store else None
+
+    assert own_address(endpoint, shared=shared) == expected
+
+
 def test_the_second_host_is_asked_if_the_first_is_not_known(dns):
     dns["alpha.example"] = HERE
     assert own_address(at("zeta.example", "alpha.example"), shared=False) == HERE
