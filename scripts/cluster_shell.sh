@@ -2,6 +2,7 @@
 # Runs make as a user of a cluster might: sh scripts/cluster_shell.sh TARGET [VARIABLE=VALUE ...]
 # That is in a copy whose path has a blank, without root, under nohup in the background, and without a terminal.
 # The shell has the variables of a Slurm job, a pod, a proxy, torch and rdzv-core. They all name a closed port.
+# Where it may create a mount namespace, make also sees Debian's usual /etc/hosts.
 set -eu
 cd "$(dirname "$0")/.."
 target=${1:?name a target of make, such as test or demo}
@@ -33,6 +34,25 @@ if [ "$(id -u)" = 0 ]; then
     fi
 fi
 
+# shellcheck disable=SC2086 # several words, or none
+set -- $as_user make "$target" "$@"
+
+cat >"$home/hosts" <<HOSTS
+127.0.0.1 localhost
+127.0.1.1 $(uname -n)
+::1 localhost ip6-localhost ip6-loopback
+ff02::1 ip6-allnodes
+ff02::2 ip6-allrouters
+HOSTS
+chmod 644 "$home/hosts"
+if unshare --mount mount --bind "$home/hosts" /etc/hosts 2>/dev/null; then
+    echo "cluster_shell: using Debian's usual /etc/hosts"
+    # shellcheck disable=SC2016 # the inner shell expands them
+    set -- unshare --mount sh -c 'mount --bind "$0" /etc/hosts && exec "$@"' "$home/hosts" "$@"
+else
+    echo "cluster_shell: using this machine's /etc/hosts, because no mount namespace can be created"
+fi
+
 umask 077
 ulimit -S -n 1024
 chmod 700 "$home/private tmp"
@@ -47,8 +67,7 @@ export MASTER_ADDR=127.0.0.1 MASTER_PORT=9 RANK=3 LOCAL_RANK=3 WORLD_SIZE=4 PET_
 export RDZV_HANG_TIMEOUT=5m RDZV_OVERRIDE=redis://$closed RDZV_ENDPOINT=redis://$closed RDZV_RUN_ID=mine \
     RDZV_RUN_KEY_FILE="$home/no key"
 
-# shellcheck disable=SC2086 # several words, or none
-setsid nohup $as_user make "$target" "$@" </dev/null >"$home/log" 2>&1 &
+setsid nohup "$@" </dev/null >"$home/log" 2>&1 &
 job=$!
 trap 'kill -TERM -$job; wait; exit 130' HUP INT TERM
 tail -n +1 -F --pid=$job "$home/log" 2>/dev/null &

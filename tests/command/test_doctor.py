@@ -71,13 +71,26 @@ def free_port() -> int:
         return int(server.getsockname()[1])
 
 
-def test_nodes_can_meet(redis: RedisServer, examine, capsys: pytest.CaptureFixture[str], monkeypatch):
+@pytest.fixture(params=[["127.0.0.1"], ["::1", "127.0.0.1"]], ids=" ".join)
+def localhost(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> list[str]:
+    """The addresses that ``localhost`` has during the test, whatever this machine's /etc/hosts lists."""
+    real = socket.getaddrinfo
+
+    def resolve(host, *args, **kwargs):
+        addresses = request.param if host == "localhost" else [host]
+        return [answer for address in addresses for answer in real(address, *args, **kwargs)]
+
+    monkeypatch.setattr(socket, "getaddrinfo", resolve)
+    return request.param
+
+
+def test_nodes_can_meet(redis: RedisServer, localhost, examine, capsys: pytest.CaptureFixture[str], monkeypatch):
     monkeypatch.setenv("RDZV_READ_TIMEOUT", "60")
     monkeypatch.setenv("RDZV_RUN_KEY", "secret")
     status, found = examine(f"redis://localhost:{redis.port}")
     assert status == 0
     assert found[:4] == [
-        ("ok", "name", "The name 'localhost' resolves to 127.0.0.1. DNS took N ms."),
+        ("ok", "name", f"The name 'localhost' resolves to {', '.join(localhost)}. DNS took N ms."),
         ("ok", "port", f"This node can connect to localhost:{redis.port}."),
         ("ok", "address", "Other nodes reach this one at 127.0.0.1. Reverse DNS for it took N ms."),
         ONLY_HERE,
@@ -111,11 +124,11 @@ def test_a_store_for_many_nodes_needs_a_run_key(redis: RedisServer, examine, mon
     assert ("warning", "run key", text) in examine(f"redis://{redis.endpoint}")[1]
 
 
-def test_slow_dns(redis: RedisServer, capsys: pytest.CaptureFixture[str], monkeypatch):
+def test_slow_dns(redis: RedisServer, localhost, capsys: pytest.CaptureFixture[str], monkeypatch):
     monkeypatch.setattr(network, "SLOW_DNS", 0.0)
     main(["doctor", "--endpoint", f"redis://localhost:{redis.port}"])
     said = capsys.readouterr().out
-    assert "Repair DNS, or add '127.0.0.1 localhost' to /etc/hosts on every node." in said
+    assert f"Repair DNS, or add '{localhost[0]} localhost' to /etc/hosts on every node." in said
     assert "torch waits for that at each connection between nodes." in said
     assert 'RES_OPTIONS="timeout:1 attempts:1"' in said
 

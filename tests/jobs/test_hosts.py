@@ -199,6 +199,7 @@ def test_nodes_that_cannot_reach_each_other_both_end_with_the_cause(over_redis, 
         assert "bootstrap_ports" in error
 
 
+@pytest.mark.needs_ipv6
 def test_rank_0_publishes_ipv4_for_a_member_without_ipv6(over_redis, lan):
     first, second, _ = gpus(lan)
     ip("address", "add", "fd77::1/64", "dev", "eth0", "nodad", within=first.namespace)

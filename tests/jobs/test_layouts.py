@@ -158,10 +158,19 @@ def typed_masters(layout: Layout, lan: Lan) -> list[str]:
     }[layout.master]
 
 
+def marks_of(layout: Layout, way: str) -> list[pytest.MarkDecorator]:
+    marks = []
+    if (layout, way) not in IN_CI:
+        marks.append(pytest.mark.before_release)
+    if layout.network == "IPv6" or layout.names == "own name with both families":
+        marks.append(pytest.mark.needs_ipv6)
+    return marks
+
+
 @pytest.mark.parametrize(
     ("layout", "way"),
     [
-        pytest.param(layout, way, marks=[] if (layout, way) in IN_CI else [pytest.mark.before_release])
+        pytest.param(layout, way, marks=marks_of(layout, way))
         for layout in LAYOUTS
         for way in ("torch", "c10d", "redis")
     ],

@@ -66,16 +66,23 @@ def test_on_windows_each_way_to_a_handler_gives_one_clear_error(program: str):
     assert "RendezvousError: The backends of rdzv-core do not run on Windows" in stderr.splitlines()[-1]
 
 
-def test_on_windows_each_of_our_backends_is_refused():
-    done = run_as_on_windows("""
-for name in ("c10d", "static", "etcd", "etcd-v2", "etcd-v3", "folder", "k8s", "redis"):
+@pytest.mark.parametrize(
+    "names",
+    [
+        pytest.param(["c10d", "static"], marks=pytest.mark.needs_torch),
+        ["etcd", "etcd-v2", "etcd-v3", "folder", "k8s", "redis"],
+    ],
+)
+def test_on_windows_each_of_our_backends_is_refused(names: list[str]):
+    done = run_as_on_windows(f"""
+for name in {names}:
     params.backend = name
     try:
         rdzv_core.get_rendezvous_handler(params)
     except rdzv_core.RendezvousError as error:
         print(error)
 """)
-    assert done.stdout.count("do not run on Windows") == 8, done.stderr
+    assert done.stdout.count("do not run on Windows") == len(names), done.stderr
 
 
 PORTABLE_PLUGIN = {

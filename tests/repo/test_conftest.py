@@ -59,3 +59,18 @@ def test_a_leak_fails_its_own_test_and_no_later_one(tmp_path: Path):
     assert blamed == ["subreaper", "signal", "handler", "propagation", "new_logger"], output
     assert "the handler of <Signals.SIGUSR1" in output
     assert " 7 passed, 5 errors " in output
+
+
+def test_without_torch_each_file_that_imports_it_is_left_out_and_counted(tmp_path: Path):
+    files = {
+        "test_direct.py": "import torch.distributed",
+        "test_indirect.py": "import tests.launcher.agents",
+        "test_misspelled.py": "import no_such_module",
+        "test_plain.py": "def test_runs(): ...",
+    }
+
+    output = run_pytest(tmp_path, files, prelude="sys.modules['torch'] = None")
+
+    assert "2 files left out (test_direct.py, test_indirect.py): torch is not installed" in output
+    assert "ERROR collecting test_misspelled.py" in output
+    assert " 1 passed, 1 error " in output

@@ -76,7 +76,7 @@ def test_a_test_runs_in_one_tier(marks, targets):
     assert [target for target in ("test", "test-all", "test-release") if selects(target)] == targets
 
 
-ON_A_RUNNER = {"needs_git", "needs_torch", "needs_etcd_server", "needs_redis_server"}
+ON_A_RUNNER = {"needs_git", "needs_ipv6", "needs_torch", "needs_etcd_server", "needs_redis_server"}
 """What each job of tests.yml has, also those without root."""
 
 

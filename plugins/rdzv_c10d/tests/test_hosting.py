@@ -534,7 +534,7 @@ def test_the_server_explains_its_options(capsys):
     [
         ([], "127.0.0.1:0"),
         (["--port", "7000"], "127.0.0.1:7000"),
-        (["--host", "::1", "--port", "7000"], "[::1]:7000"),
+        pytest.param(["--host", "::1", "--port", "7000"], "[::1]:7000", marks=pytest.mark.needs_ipv6),
         (["--host", "localhost"], "localhost:0"),
         (["127.0.0.2"], "127.0.0.2:29400"),
         (["0.0.0.0:7000"], "0.0.0.0:7000"),

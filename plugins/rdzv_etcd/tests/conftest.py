@@ -19,13 +19,14 @@ from urllib.parse import quote
 
 import pytest
 import trustme
+from packaging.version import Version
 from rdzv_etcd import EtcdV3RendezvousBackend
 from rdzv_etcd.server import EtcdServer, _wheel_binary
 
 USER, PASSWORD = "trainer", "p@ss:w/rd%"  # all characters that a URL must escape
 
 
-def debian_binary() -> Path:
+def system_binary() -> Path:
     found = shutil.which("etcd", path="/usr/bin:/usr/local/bin")
     assert found, "mark this test with needs_etcd_server"
     return Path(found)
@@ -41,8 +42,24 @@ def new_binary() -> Path:
     return Path(sys.prefix, "etcd", "etcd")
 
 
+def version_of(binary: Path) -> str:
+    """The version that the program prints, such as 3.5.16."""
+    first_line = subprocess.check_output([binary, "--version"], text=True).splitlines()[0]
+    return first_line.removeprefix("etcd Version: ")
+
+
+def has_v2(binary: Path) -> bool:
+    return Version(version_of(binary)).release < (3, 6)
+
+
+WHEEL_AND_SYSTEM = [
+    pytest.param(wheel_binary, id="3.5.1"),
+    pytest.param(system_binary, id="system", marks=pytest.mark.needs_etcd_server),
+]
+"""For quick tests. The system's etcd may have any supported version."""
+
 OTHER_VERSIONS = [
-    pytest.param(debian_binary, id="3.4", marks=[pytest.mark.exhaustive, pytest.mark.needs_etcd_server]),
+    pytest.param(system_binary, id="system", marks=[pytest.mark.exhaustive, pytest.mark.needs_etcd_server]),
     pytest.param(new_binary, id="new", marks=[pytest.mark.exhaustive, pytest.mark.needs_new_etcd]),
 ]
 
@@ -321,12 +338,6 @@ def raw(etcd35):
 def trainer():
     """User and password for an endpoint."""
     return f"{USER}:{quote(PASSWORD, safe='')}"
-
-
-@pytest.fixture
-def binaries():
-    """Functions that find the etcd program, by version."""
-    return {"3.4": debian_binary, "3.5": wheel_binary}
 
 
 @pytest.fixture

@@ -27,6 +27,8 @@ from rdzv_testing.suite import eventually
 
 from tests.between_waits import BetweenWaits
 
+from .conftest import has_v2
+
 PATIENT, HASTY = 10.0, 0.1
 """Timeout of a call: long for a busy machine, but not while the store is cut off."""
 
@@ -243,6 +245,8 @@ class TestV2OnEtcd35(V2Laws):
 class TestV2OnOtherVersions(V2Laws):
     @pytest.fixture
     def server(self, other_etcd):
+        if not has_v2(other_etcd.binary):
+            pytest.skip("this etcd has no v2 API")
         return other_etcd
 
 

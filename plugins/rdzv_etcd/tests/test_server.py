@@ -16,6 +16,8 @@ from rdzv_testing.suite import eventually
 
 from rdzv_core.errors import RendezvousConnectionError
 
+from .conftest import WHEEL_AND_SYSTEM, has_v2, version_of
+
 
 @pytest.fixture
 def nowhere(monkeypatch):
@@ -64,15 +66,16 @@ def test_a_missing_program_is_an_error(nowhere, monkeypatch):
         EtcdServer()
 
 
-@pytest.mark.parametrize("version", [pytest.param("3.4", marks=pytest.mark.needs_etcd_server), "3.5"])
-def test_it_has_torchs_interface(binaries, version):
-    own = EtcdServer(binary=binaries[version]())
+@pytest.mark.parametrize("find_binary", WHEEL_AND_SYSTEM)
+def test_it_has_torchs_interface(find_binary):
+    own = EtcdServer(binary=find_binary())
     own.start()
     try:
         assert own.get_host() == "127.0.0.1"
         assert own.get_endpoint() == f"127.0.0.1:{own.get_port()}"
-        assert own.get_client().write("/k", "v").value == "v"
-        assert own.get_client().version.startswith(version)
+        if has_v2(own.binary):
+            assert own.get_client().write("/k", "v").value == "v"
+        assert own.get_client().version == version_of(find_binary())
         backend = EtcdV3RendezvousBackend.connect(own.get_endpoint(), "run", {"read_timeout": 10})
         assert backend.get_state() is None
         backend.close()

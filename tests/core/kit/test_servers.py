@@ -18,12 +18,14 @@ from rdzv_core.kit import servers
 from rdzv_core.kit.servers import DevServer, ProgramServer, free_port, spawn
 
 
-def test_a_free_port_can_be_listened_on_and_leaves_room_for_a_cluster_bus():
-    for host, family in (("127.0.0.1", socket.AF_INET), ("::1", socket.AF_INET6)):
-        port = free_port(host)
-        assert port + 10000 < 65536
-        with socket.create_server((host, port), family=family):
-            pass
+@pytest.mark.parametrize(
+    ("host", "family"),
+    [("127.0.0.1", socket.AF_INET), pytest.param("::1", socket.AF_INET6, marks=pytest.mark.needs_ipv6)],
+)
+def test_a_free_port_can_be_listened_on_and_leaves_room_for_a_cluster_bus(host, family):
+    port = free_port(host)
+    assert port + 10000 < 65536
+    socket.create_server((host, port), family=family).close()
 
 
 @pytest.mark.parametrize(
