@@ -52,7 +52,7 @@ def reader(tmp_path: Path, torch_alone: Path, monkeypatch: pytest.MonkeyPatch) -
 def type_commands(reader: Reader, text: str) -> None:
     """Type each command, on both nodes if a job needs that. Each must succeed."""
     for command in text.split("$ ")[1:]:
-        is_for_both = command.startswith(("cd ", "python ", "torchrun "))
+        is_for_both = command.removeprefix("CUDA_VISIBLE_DEVICES= ").startswith(("cd ", "python ", "torchrun "))
         nodes = NODES if is_for_both else NODES[:1]
         for typed in (f"$ {command}", "$ echo status=$?\nstatus=0"):
             for node in nodes:
@@ -68,13 +68,14 @@ def output_of(reader: Reader) -> str:
 @pytest.mark.needs_torch
 @pytest.mark.timeout(900)
 def test_each_command_runs_as_printed(reader: Reader):
-    """Only the servers' addresses are replaced."""
+    """Only the servers' addresses and the length of the long job are replaced."""
     commands = "".join(block.text for block in blocks("README.md") if block.title)
     (program,) = blocks("README.md", "Use it from Python")
 
     with RedisServer() as redis, EtcdServer() as etcd:
         commands = commands.replace("redis.example:6379", redis.endpoint)
         commands = commands.replace("etcd.example:2379", etcd.endpoint)
+        commands = commands.replace("ddp.py 100000", "ddp.py 1000")
         type_commands(reader, commands)
 
         (reader.folder / "program.py").write_text(program.text.replace("redis.example:6379", redis.endpoint))

@@ -14,6 +14,7 @@ from rdzv_core import CoordinationBackend, discovery
 
 ROOT = Path(__file__).parents[2]
 README = (ROOT / "README.md").read_text()
+PAGES = [ROOT / "README.md", *(page for at in ("docs", "examples", "plugins") for page in (ROOT / at).rglob("*.md"))]
 BACKENDS = {
     "folder": "rdzv_folder.backend:FolderBackend",
     "k8s": "rdzv_k8s.backend:K8sRendezvousBackend",
@@ -39,15 +40,25 @@ def test_the_table_of_backends_says_which_have_a_history_and_a_list():
 
 
 def test_the_first_job_of_several_nodes_on_each_page_survives_a_crash():
-    pages = [
-        ROOT / "README.md",
-        *(page for at in ("docs", "examples", "plugins") for page in (ROOT / at).rglob("*.md")),
-    ]
-    texts = {page: page.read_text().replace("\\\n", " ") for page in pages}
+    texts = {page: page.read_text().replace("\\\n", " ") for page in PAGES}
     firsts = {page: re.search(r"torchrun .*--nnodes=(?!1\b[^:]).*", text) for page, text in texts.items()}
     assert sum(map(bool, firsts.values())) > 8
     without = [page for page, first in firsts.items() if first and "--max-restarts=" not in first[0]]
     assert not [page for page in without if not re.search("export .*RDZV_MAX_RESTARTS=[1-9]", texts[page])]
+
+
+def test_each_page_with_nodes_in_several_terminals_hides_the_gpus():
+    """The tests that run these pages cannot notice it, because all tests hide the GPUs."""
+    pages = [page for page in PAGES if re.search(r'(two|three)\s+terminals|title="Terminal 2"', page.read_text())]
+
+    assert ROOT / "README.md" in pages
+    assert not [page for page in pages if not re.search(r"CUDA_VISIBLE_DEVICES=[\s`]", page.read_text())]
+
+
+def test_the_long_job_of_the_readme_trains_for_minutes():
+    """A step of the recipe takes a few milliseconds."""
+    steps = re.search(r"--rdzv-id=long-job examples/recipes/ddp.py (\d+)", README)[1]
+    assert int(steps) >= 100_000
 
 
 def test_the_entry_points_in_the_readme_are_those_that_new_backend_writes():
