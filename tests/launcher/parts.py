@@ -30,7 +30,11 @@ def called_from(module: str, call: Callable[[], Any]) -> Any:
 
 def torchrun_handler(cluster: HandlerCluster, *arguments: Any, **more: Any) -> TorchrunHandler:
     """Add a node, and wrap its handler as torchrun gets it."""
-    return TorchrunHandler(cluster.node(*arguments, **more).handler, "redis")
+    handler = TorchrunHandler(cluster.node(*arguments, **more).handler, "redis")
+
+    # A join installs signal handlers. They stay unless the test also shuts the handler down in the main thread.
+    cluster.clean_ups.callback(handler._signals.restore)
+    return handler
 
 
 def hash_stores() -> Stores:

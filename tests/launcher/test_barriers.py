@@ -161,7 +161,6 @@ def test_workers_with_assumed_ranks_are_restarted_even_if_the_round_stands_again
     assert handler.num_nodes_waiting() == 0
     store.has_ranks = False
     assert handler.num_nodes_waiting() == 1
-    handler.shutdown()  # removes the signal handlers that the join has installed
 
 
 def test_agents_do_not_fail_when_rank_0_dies_while_they_exchange_roles():

@@ -6,6 +6,7 @@ import itertools
 import math
 import threading
 from collections.abc import Callable
+from contextlib import ExitStack
 from datetime import timedelta
 from typing import Any
 
@@ -116,6 +117,7 @@ class HandlerCluster:
     def __init__(self) -> None:
         self.store = MemoryStore()
         self.nodes: list[HandlerNode] = []
+        self.clean_ups = ExitStack()
         self._earlier_threads = set(threading.enumerate())
 
     def node(
@@ -201,7 +203,8 @@ class HandlerCluster:
         MemoryBackend(self.store, RUN).withdraw(node.handler.node_id, self.seen(node).seq, SOON)
 
     def end(self) -> None:
-        """Let all nodes leave, and check that none of their threads stays."""
+        """Run the clean-ups, let all nodes leave, and check that none of their threads stays."""
+        self.clean_ups.close()
         self.store.mend()
         for node in self.nodes:
             node.backend.cut = False
