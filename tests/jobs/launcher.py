@@ -106,7 +106,7 @@ class Node:
     def worker_pids(self) -> list[int]:
         """The workers that have begun and are there now."""
         pids = {line["pid"] for line in self.progress("begun")}
-        return [pid for pid in pids if psutil.pid_exists(pid)]
+        return [pid for pid in pids if not _is_gone(pid)]
 
     def signal(self, number: int) -> None:
         """Send a signal to the launcher alone; its workers live on."""
@@ -249,7 +249,8 @@ class Job:
         sessions = {node.process.pid for node in self.nodes.values()}
         for process in psutil.process_iter():
             with suppress(psutil.Error, ProcessLookupError):  # gone meanwhile, or not ours to read
-                if os.getsid(process.pid) in sessions or process.environ().get(MARK) == self.mark:
+                is_ours = os.getsid(process.pid) in sessions or process.environ().get(MARK) == self.mark
+                if is_ours and not _is_gone(process.pid):
                     yield process
 
     def clean_up(self) -> None:
@@ -265,6 +266,17 @@ class Job:
             if time.monotonic() > deadline:
                 raise AssertionError(f"processes that do not die: {left}")
             time.sleep(0.02)
+
+
+def _is_gone(pid: int) -> bool:
+    """Whether a process was reaped, or only waits for process 1 to do so. In a container, that may never happen."""
+    try:
+        process = psutil.Process(pid)
+        # The main thread already is a zombie while other threads still hold the files of the process.
+        has_ended = process.status() == psutil.STATUS_ZOMBIE and process.num_threads() == 1
+        return has_ended and process.ppid() == 1
+    except psutil.NoSuchProcess:
+        return True
 
 
 def _kill_group(pid: int) -> None:
