@@ -6,6 +6,7 @@ Such a job takes a fraction of a second. It lacks only what needs a process of i
 from __future__ import annotations
 
 import sys
+from contextlib import ExitStack
 from pathlib import Path
 from typing import Any
 from unittest import mock
@@ -101,7 +102,7 @@ class Agents:
         self.cluster = cluster
         self.folder = folder
         self.stores = hash_stores()
-        self._launchers: list[Launcher] = []
+        self._ends = ExitStack()
 
     def start(
         self,
@@ -129,8 +130,9 @@ class Agents:
             monitor_interval=0.02,
         )
         agent = Agent(spec, logs or DefaultLogsSpecs(str(self.folder / "logs"), redirects=Std.ERR))
-        self._launchers.append(Launcher(node, agent))
-        return self._launchers[-1]
+        launcher = Launcher(node, agent)
+        self._ends.callback(launcher.end)
+        return launcher
 
     def say(self, word: str) -> None:
         (self.folder / word).touch()
@@ -143,5 +145,4 @@ class Agents:
 
     def end(self) -> None:
         """End all launchers. An agent that outlived its test would change the process during a later test."""
-        for launcher in self._launchers:
-            launcher.end()
+        self._ends.close()
