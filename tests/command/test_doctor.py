@@ -20,6 +20,7 @@ from rdzv_command.doctor import capacity, network
 from rdzv_core.backend import Finding
 from rdzv_core.command import main
 from rdzv_core.endpoint import Endpoint
+from tests.torch_warnings import without_dns_warnings
 
 ONLY_HERE = ("warning", "address", "Only nodes on this machine can reach 127.0.0.1.")
 
@@ -183,7 +184,7 @@ def test_another_program_listens(scheme: str, other: str, said: str, request: py
     endpoint = f"{scheme}://127.0.0.1:{request.getfixturevalue(other)}"
     program = [Path(sys.executable).with_name("rdzv"), "doctor", "--endpoint", endpoint]
     ended = subprocess.run(program, capture_output=True, text=True, timeout=100, check=False)
-    assert (ended.returncode, ended.stderr) == (1, "")
+    assert (ended.returncode, without_dns_warnings(ended.stderr)) == (1, "")
     *_, last, _, verdict = ended.stdout.splitlines()
     assert last.startswith("failure  access ")
     assert said in last

@@ -19,6 +19,7 @@ import redis
 from rdzv_etcd import EtcdServer
 from rdzv_redis import RedisServer, functions
 
+from plugins.rdzv_redis.tests.deployments import valkey_binary
 from tests.jobs.launcher import CONF
 from tests.tiers import before_release
 
@@ -48,7 +49,8 @@ class Store(NamedTuple):
 @contextmanager
 def redis_store(_folder: Path) -> Iterator[Store]:
     """With functions, as in the README: a full server refuses those that need memory."""
-    with RedisServer() as server, redis.Redis(host=server.host, port=server.port, protocol=2) as admin:
+    server = RedisServer(binary=valkey_binary())  # the system's Redis may be too old for functions
+    with server, redis.Redis(host=server.host, port=server.port, protocol=2) as admin:
         functions.main([server.endpoint])
         admin.execute_command("ACL", "SETUSER", "default", "-eval", "-evalsha")
         yield Store(

@@ -1,15 +1,6 @@
 from __future__ import annotations
 
-import importlib.util
-
 import pytest
-
-collect_ignore_glob = [] if importlib.util.find_spec("torch") else ["test_*.py"]
-"""Without torch these modules cannot be imported."""
-
-
-def pytest_report_header() -> str | None:
-    return "rdzv_c10d: all tests skipped, because torch is not installed" if collect_ignore_glob else None
 
 
 @pytest.fixture(scope="session", autouse=True)

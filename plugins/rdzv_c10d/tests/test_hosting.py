@@ -29,6 +29,7 @@ from rdzv_core import RendezvousParameters
 from rdzv_core.endpoint import Address, parse_endpoint
 from rdzv_core.errors import RendezvousConnectionError, RendezvousError
 from rdzv_core.kit.servers import free_port
+from tests.torch_warnings import without_dns_warnings
 
 from .stores import open_server
 
@@ -608,7 +609,8 @@ def test_ctrl_c_ends_the_server_quietly():
     try:
         assert program.stdout.readline().startswith("ready at 127.0.0.1:")
         program.send_signal(signal.SIGINT)
-        assert program.communicate(timeout=60) == ("", "")
+        stdout, stderr = program.communicate(timeout=60)
+        assert (stdout, without_dns_warnings(stderr)) == ("", "")
         assert program.returncode == 0
     finally:
         program.kill()

@@ -15,7 +15,7 @@ from rdzv_redis import RedisRendezvousBackend, functions
 from rdzv_redis.server import RedisServer
 from rdzv_testing.proxy import FaultProxy
 
-from .deployments import Cluster, Sentinels, valkey_binary
+from .deployments import Cluster, Sentinels, has_functions, rules_of_trainer, valkey_binary
 
 ACL_USER = "trainer"
 ACL_PASSWORD = "p@ss:w/rd%"  # all characters that a URL must escape
@@ -100,12 +100,13 @@ def acl_rule(acl_commands):
 
 
 @pytest.fixture(scope="session")
-def acl_file(tmp_path_factory, acl_rule):
-    """Two users: one with the rights in the README, and root for direct access."""
+def acl_file(tmp_path_factory):
+    """Two users for the system's Redis: one with the rights in the README, and root for direct access."""
+    rules = rules_of_trainer(with_functions=has_functions(redis_binary()))
+    rights = " ".join(word for rule in rules for word in rule).replace("PASSWORD", ACL_PASSWORD)
+
     path = tmp_path_factory.mktemp("acl") / "users"
-    path.write_text(
-        f"user default off\nuser root on >root ~* &* +@all\nuser {ACL_USER} on >{ACL_PASSWORD} {acl_rule}\n"
-    )
+    path.write_text(f"user default off\nuser root on >root ~* &* +@all\nuser {ACL_USER} {rights}\n")
     return path
 
 
@@ -120,8 +121,9 @@ def guarded_redis(certificates, acl_file):
         tls_ca=certificates.ca,
     )
     with server:
-        files = "&".join(f"{name}={path}" for name, path in certificates.options.items())
-        assert functions.main([f"rediss://root:root@{server.host}:{server.port}?read_timeout=60&{files}"]) == 0
+        if has_functions(server.binary):
+            files = "&".join(f"{name}={path}" for name, path in certificates.options.items())
+            assert functions.main([f"rediss://root:root@{server.host}:{server.port}?read_timeout=60&{files}"]) == 0
         yield server
 
 

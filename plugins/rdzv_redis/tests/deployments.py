@@ -49,6 +49,17 @@ def rules_of(user):
     return [line.split()[3:] for line in README if line.startswith(f"ACL SETUSER {user} ")]
 
 
+def rules_of_trainer(*, with_functions):
+    """For a server without functions, the README says to replace the last line."""
+    *rules, last = rules_of("trainer")
+    return [*rules, last if with_functions else ["+eval", "+evalsha"]]
+
+
+def has_functions(binary) -> bool:
+    """Redis 6.2 is the only supported server without them."""
+    return b"v=6." not in subprocess.check_output([binary, "--version"])
+
+
 def until(what, condition):
     """Wait for a condition. Meanwhile a server may refuse, or close connections."""
 
@@ -78,7 +89,7 @@ class Single:
         self.certificates = certificates
         self.options = dict(certificates.options) if certificates else {}
         self.login = {"username": "root", "password": "root", "ssl": bool(certificates), **self.options}
-        self.has_functions = b"v=6." not in subprocess.check_output([self.binary, "--version"])
+        self.has_functions = has_functions(self.binary)
         self.servers = []
         self._admins = {}
 
@@ -124,8 +135,7 @@ class Single:
         )
         self.servers.append(server)
         self.admit_peers(server)
-        *rules, newer = rules_of("trainer")
-        for rule in (*rules, newer if self.has_functions else ["+eval", "+evalsha"]):
+        for rule in rules_of_trainer(with_functions=self.has_functions):
             self.ask(server, "ACL", "SETUSER", "trainer", *rule)
         return server
 

@@ -82,7 +82,7 @@ def test_all_keys_of_a_run_lie_in_one_cluster_slot():
 def test_it_works_on_a_node_of_a_cluster(connect):
     with RedisServer(arguments=["--cluster-enabled", "yes"]) as server:
         with redis.Redis(host=server.host, port=server.port) as raw:
-            raw.execute_command("CLUSTER", "ADDSLOTSRANGE", 0, 16383)
+            raw.execute_command("CLUSTER", "ADDSLOTS", *range(16384))
             eventually("the cluster is up", lambda: raw.execute_command("CLUSTER INFO")["cluster_state"] == "ok")
         backend = connect(server.endpoint)
         token = use_everything(backend, ttl=LONG)

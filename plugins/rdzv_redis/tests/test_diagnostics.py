@@ -12,6 +12,7 @@ from rdzv_core.command import main
 from rdzv_core.endpoint import Endpoint
 
 from .conftest import ACL_PASSWORD, ACL_USER
+from .deployments import has_functions, valkey_binary
 
 OPEN = "warning  password    The server accepts clients without a password: anyone who can reach it can stop jobs."
 
@@ -39,7 +40,8 @@ def test_the_user_in_the_readme(guarded_redis, certificates, trainer, elsewhere,
     assert status == 0, said
     assert "ok       TLS         The connection is encrypted." in said
     assert "ok       rights      This user may use only keys and channels that begin with 'rdzv:{'." in said
-    assert "EVAL" not in said
+    needs_scripts = not has_functions(guarded_redis.binary)
+    assert ("EVAL" in said) == needs_scripts
     assert "CONFIG" not in said
     assert "The server's settings and replicas are unknown, because this user may not run INFO." in said
     assert "Run 'ACL SETUSER trainer +info'." in said
@@ -50,7 +52,7 @@ def test_the_user_in_the_readme(guarded_redis, certificates, trainer, elsewhere,
 def test_a_right_is_missing(tmp_path, acl_rule, trainer, examine):
     rule = acl_rule.replace("+fcall", "+eval +evalsha").replace("+zadd ", "")
     (tmp_path / "users").write_text(f"user default off\nuser {ACL_USER} on >{ACL_PASSWORD} {rule}\n")
-    with RedisServer(acl_file=tmp_path / "users") as server:
+    with RedisServer(binary=valkey_binary(), acl_file=tmp_path / "users") as server:
         status, said = examine(f"redis://{trainer}@{server.endpoint}")
     assert status == 1
     assert "failure  round trip  Redis at " in said

@@ -16,6 +16,7 @@ from rdzv_testing.conformance import eventually
 
 from rdzv_core.kit import servers
 from rdzv_core.kit.servers import DevServer, ProgramServer, free_port, spawn
+from tests.torch_warnings import without_dns_warnings
 
 
 @pytest.mark.parametrize(
@@ -131,7 +132,7 @@ def test_a_server_runs_as_a_program_until_it_is_told_to_end(module):
         with socket.create_connection(("127.0.0.1", port), timeout=60):
             pass
         program.send_signal(signal.SIGTERM)
-        assert program.communicate(timeout=60)[1] == ""
+        assert without_dns_warnings(program.communicate(timeout=60)[1]) == ""
         assert program.returncode == 0
         with pytest.raises(OSError, match="refused"):
             socket.create_connection(("127.0.0.1", port), timeout=60)
