@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import subprocess
 from contextlib import ExitStack, suppress
 from pathlib import Path
@@ -58,6 +59,12 @@ def rules_of_trainer(*, with_functions):
 def has_functions(binary) -> bool:
     """Redis 6.2 is the only supported server without them."""
     return b"v=6." not in subprocess.check_output([binary, "--version"])
+
+
+def connections_per_node(binary) -> int:
+    """With RESP3, a node needs a second connection only on Valkey 9 before 9.1.2."""
+    version = subprocess.check_output([binary, "--version"], text=True)
+    return 2 if re.search(r"^Valkey .* v=9\.(0\.\d+|1\.[01]) ", version) else 1
 
 
 def until(what, condition):

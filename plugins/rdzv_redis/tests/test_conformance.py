@@ -14,7 +14,7 @@ from rdzv_testing.proxy import FaultProxy, ProxyBackDoor
 
 from rdzv_core.kit.dialling import dial
 
-from .deployments import VERSIONS, Single
+from .deployments import VERSIONS, Single, connections_per_node
 
 PATIENT, HASTY = 20.0, 0.1
 """Timeout of a call: long for a busy machine, but not while the store is cut off."""
@@ -150,6 +150,10 @@ class TestBehindTlsAsGuardedUser(RedisLaws):
     def server(self, guarded_redis):
         return guarded_redis
 
+    @pytest.fixture(autouse=True)
+    def _count_connections(self, server):
+        self.connections = connections_per_node(server.binary)
+
     @pytest.fixture
     def back_door(self, server, proxy, backends, certificates):
         with redis.Redis(
@@ -168,8 +172,6 @@ class TestBehindTlsAsGuardedUser(RedisLaws):
 
 @pytest.mark.exhaustive
 class TestOnEachVersion(TestBehindTlsAsGuardedUser):
-    connections = 2  # on Valkey 9 before 9.1.2
-
     @pytest.fixture(scope="class", params=VERSIONS)
     @staticmethod
     def server(request, certificates):

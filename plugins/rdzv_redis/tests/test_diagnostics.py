@@ -12,7 +12,7 @@ from rdzv_core.command import main
 from rdzv_core.endpoint import Endpoint
 
 from .conftest import ACL_PASSWORD, ACL_USER
-from .deployments import has_functions, valkey_binary
+from .deployments import connections_per_node, has_functions, valkey_binary
 
 OPEN = "warning  password    The server accepts clients without a password: anyone who can reach it can stop jobs."
 
@@ -45,7 +45,8 @@ def test_the_user_in_the_readme(guarded_redis, certificates, trainer, elsewhere,
     assert "CONFIG" not in said
     assert "The server's settings and replicas are unknown, because this user may not run INFO." in said
     assert "Run 'ACL SETUSER trainer +info'." in said
-    assert "maxmemory-policy must be noeviction, maxclients at least 2." in said
+    connections = 2 * connections_per_node(guarded_redis.binary)
+    assert f"maxmemory-policy must be noeviction, maxclients at least {connections}." in said
     assert "password" not in said
 
 
@@ -138,12 +139,12 @@ def test_settings_that_lose_nodes(examine):
         "The server deletes keys when its memory is full (maxmemory-policy allkeys-lru). Jobs then lose nodes." in said
     )
     assert "failure  server      The server takes 20 connections and has " in said
-    assert "and 30 nodes need 30." in said
+    assert f"and 30 nodes need {30 * connections_per_node(server.binary)}." in said
 
 
 def test_more_nodes_than_the_backlog_of_the_server(examine):
     user = ["--user", "plain", "on", ">secret", "~*", "&*", "+@all", "-config"]
-    with RedisServer(arguments=["--tcp-backlog", "511", *user]) as server:
+    with RedisServer(binary=valkey_binary(), arguments=["--tcp-backlog", "511", *user]) as server:
         where = f"redis://{server.endpoint}"
         said = examine(where, "--nodes=512")[1]
         assert "warning  server      512 nodes may connect at once; the server's tcp-backlog is 511." in said
