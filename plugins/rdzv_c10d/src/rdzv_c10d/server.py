@@ -9,6 +9,7 @@ import argparse
 import errno
 import signal
 import sys
+import time
 from pathlib import Path
 from typing import NoReturn
 
@@ -85,8 +86,10 @@ def _serve(address: Address) -> NoReturn:
 
     sys.stdout.write(f"{_READY}{address}\n")
     sys.stdout.flush()
+
+    # signal.pause() would miss a signal that comes just before the call, or that reaches one of torch's threads.
     while True:
-        signal.pause()  # sleeps until a signal comes; SIGINT and SIGTERM raise KeyboardInterrupt here
+        time.sleep(0.2)  # SIGINT and SIGTERM raise KeyboardInterrupt here
 
 
 def _parse_arguments(arguments: list[str] | None) -> str:
