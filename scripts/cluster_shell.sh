@@ -34,6 +34,7 @@ if [ "$(id -u)" = 0 ]; then
     fi
 fi
 
+# From here on, "$@" is the whole command, so that a wrapper can be put before it.
 # shellcheck disable=SC2086 # several words, or none
 set -- $as_user make "$target" "$@"
 

@@ -151,7 +151,7 @@ class TestBehindTlsAsGuardedUser(RedisLaws):
         return guarded_redis
 
     @pytest.fixture(autouse=True)
-    def _count_connections(self, server):
+    def _set_connection_limit(self, server):
         self.connections = connections_per_node(server.binary)
 
     @pytest.fixture

@@ -45,7 +45,7 @@ def test_the_user_in_the_readme(guarded_redis, certificates, trainer, elsewhere,
     assert "CONFIG" not in said
     assert "The server's settings and replicas are unknown, because this user may not run INFO." in said
     assert "Run 'ACL SETUSER trainer +info'." in said
-    connections = 2 * connections_per_node(guarded_redis.binary)
+    connections = 2 * connections_per_node(guarded_redis.binary)  # the doctor assumes two nodes
     assert f"maxmemory-policy must be noeviction, maxclients at least {connections}." in said
     assert "password" not in said
 
