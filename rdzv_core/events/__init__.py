@@ -23,6 +23,7 @@ __all__ = [
     "HostDrained",
     "HostKeptOut",
     "HostSilent",
+    "HostSwapped",
     "JobDiffers",
     "JoinGivenUp",
     "JoinVetoed",

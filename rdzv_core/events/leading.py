@@ -66,6 +66,8 @@ class RoundDecided(Event):
     """The host names of ``joined``, in the same order; none if they would take too much room."""
     delay: str = ""
     """Where the ranks were, if the round before has ended during a delay, and no :class:`NodeFailed` says so."""
+    swapped_out: str = ""
+    """The address of the member that has become a spare because the rounds kept failing; empty if none has."""
 
     @property
     def changes(self) -> str:
@@ -76,6 +78,8 @@ class RoundDecided(Event):
     def _text(self) -> str:
         details = "; ".join(part for part in (self.reason, self.changes) if part)
         text = f"The leader ({self.addr or self.node_id}) forms {details}"
+        if self.swapped_out:
+            text += f". It swaps {self.swapped_out} with a spare, because the rounds keep failing"
         return _with_delay(text, self.delay)
 
 

@@ -171,6 +171,21 @@ class HostKeptOut(Event):
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
+class HostSwapped(Event):
+    """The rounds keep failing, so a member has become a spare. If the job now recovers, its host may be broken."""
+
+    level = logging.WARNING
+    template = "Round {round} swaps {host} with a spare: {reason}"
+
+    round: int
+    """The number of the first round without that member."""
+    host: str
+    """Its address."""
+    reason: str
+    """How many rounds have failed, and how the last one did."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
 class LauncherDied(Event):
     """The process of another node has died without leaving the run, so this node withdraws it."""
 

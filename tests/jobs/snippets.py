@@ -38,3 +38,19 @@ wait_for(f"failing-{life}")
 raise RuntimeError("[gloo/transport/tcp/pair.cc:547] Connection closed by peer")
 """
 """After ``HEAD``: fails as a victim does, when another worker has made that file."""
+
+
+STALLS_SIX_TIMES = """
+from rdzv_core import worker
+
+ready()
+wait_for("spare-waits")
+if life < 6:
+    worker.progress(1)
+    worker.progress(2)
+wait_for("may-end")
+"""
+"""After ``HEAD``: all workers stall in the same place, so no host is blamed.
+
+The first round reaches a new step, so the job is at its default limit of five hangs after round 6.
+"""

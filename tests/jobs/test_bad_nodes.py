@@ -17,9 +17,11 @@ from tests.jobs.queries import (
     rounds,
     steps_in,
     wait_for_history,
+    wait_for_log,
     wait_for_world,
     wait_until_all_say,
 )
+from tests.jobs.snippets import HEAD, STALLS_SIX_TIMES
 from tests.tiers import before_release
 
 pytestmark = [
@@ -91,6 +93,23 @@ def test_a_node_that_fails_at_each_start_is_left_out(make, end):
     wait_until_all_say(job, "rank 2 exited with status 1 (RuntimeError: uncorrectable ECC error)")
     end.touch()
     job.expect_to_end_well(*"ab")
+
+
+def test_a_job_that_keeps_hanging_swaps_a_member_with_its_spare_and_succeeds(make):
+    conf = {**STEADY, "drain_bad_nodes": True, "stall_timeout": 1}
+    job = make("2", worker="snippet", arguments=[HEAD + STALLS_SIX_TIMES], max_restarts=100, conf=conf)
+    start(job, "a")
+    start(job, "b")
+    wait_until_all_say(job, "READY")
+    wait_for_log(job, start(job, "c"), "is a spare")
+
+    (job.folder / "spare-waits").touch()
+    wait_for_history(job, "It swaps 127.0.0.2 with a spare")
+    (job.folder / "may-end").touch()
+
+    job.expect_to_end_well()
+    assert [node.lives() for node in job.nodes.values()] == [7, 6, 1]
+    wait_until_all_say(job, "WARNING Round 7 swaps 127.0.0.2 with a spare: 6 rounds in a row have failed; last, ")
 
 
 def test_a_job_that_gets_nowhere_ends_on_all_nodes(make):

@@ -71,6 +71,7 @@ VALUES: dict[str, Any] = {
     "repeated": 14,
     "cause": "loss",
     "standstill": 0.0,
+    "swapped_out": "gpu-b",
     "delay": "rank 1 has kept 1 rank waiting",
 }
 
@@ -225,7 +226,7 @@ class TestEveryEvent:
         ),
         (
             events.RoundDecided,
-            {"reason": "round 4 with 3 members", "left": ("gpu-a", "gpu-b"), "delay": ""},
+            {"reason": "round 4 with 3 members", "left": ("gpu-a", "gpu-b"), "delay": "", "swapped_out": ""},
             "The leader (192.0.2.1) forms round 4 with 3 members; new: gpu-c; gone: gpu-a, gpu-b.",
         ),
         (events.NodeSpare, {}, "Round 4 restarts in 15 s to admit this node."),

@@ -154,6 +154,7 @@ class LeaderEvents:
         joined = [node_id for node_id in member_ids if node_id not in old_members]
         joined.sort(key=lambda node_id: view.hosts[node_id])
         left = old_members.keys() - member_ids
+        swap = register.new_swap
         self._emit(
             RoundDecided,
             round=register.round,
@@ -169,6 +170,7 @@ class LeaderEvents:
             idle=round(last.idle_seconds, 3),  # since the last round had to end
             short=round(last.short_seconds, 3),  # the part of that time with too few nodes
             delay=last.delay,
+            swapped_out=swap.host if swap else "",
         )
 
     def _switch_to_faults_of(self, register: Register) -> RoundFaults:

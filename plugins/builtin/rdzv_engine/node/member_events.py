@@ -1,10 +1,11 @@
-"""The events that each node takes from the register, each once: hosts that must stay out, and why a round restarts."""
+"""The events that each node takes from the register, each once: drains, swaps, and why a round restarts."""
 
 from __future__ import annotations
 
-from rdzv_core.events import HostKeptOut, RoundDisturbed
-from rdzv_engine.machine.register import Register, Restart
+from rdzv_core.events import HostKeptOut, HostSwapped, RoundDisturbed
+from rdzv_engine.machine.register import Register, Restart, Swap
 from rdzv_engine.machine.report import Report
+from rdzv_engine.machine.swaps import describe_swap
 from rdzv_engine.node.reporter import Reporter
 
 
@@ -14,6 +15,7 @@ class MemberEvents:
     def __init__(self, reporter: Reporter) -> None:
         self._reporter = reporter
         self._drained: frozenset[str] = frozenset()
+        self._last_swap: Swap | None = None
         self._entered_round_id = ""
         """The last round that this node has entered."""
         self._awaits_first_loss = False
@@ -32,6 +34,14 @@ class MemberEvents:
             if is_new and not is_own and register.closed is None:
                 self._reporter.emit(HostKeptOut, round=register.round, host=name, reason=exclusion.reason)
         self._drained = frozenset(register.drained)
+
+    def emit_swap(self, register: Register) -> None:
+        """Name the host that was swapped out for the register's round, if there is one."""
+        swap = register.new_swap
+        if swap is None or swap == self._last_swap or register.closed is not None:
+            return
+        self._last_swap = swap
+        self._reporter.emit(HostSwapped, round=register.round, host=swap.host, reason=describe_swap(register))
 
     def emit_restart(self, register: Register | None, report: Report, *, is_news: bool) -> None:
         """Log why the round restarts: if this node has just learned of it (``is_news``), and at the first loss."""
