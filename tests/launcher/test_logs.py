@@ -8,8 +8,10 @@ from types import SimpleNamespace
 
 import pytest
 
+from rdzv_engine.machine.report import Evidence
 from rdzv_launcher.private_torch.agent import printed_logs
 from rdzv_launcher.supervisor.logs import KEPT_BYTES, cut_temporary_logs, describe_full_folder, prune_temporary_logs
+from rdzv_launcher.supervisor.worker_failures import describe_failure
 
 
 @pytest.mark.parametrize(
@@ -44,6 +46,13 @@ def test_a_full_folder_is_named(tmp_path, monkeypatch, total, free, is_full):
     monkeypatch.setattr(shutil, "disk_usage", lambda _: SimpleNamespace(total=total, free=free))
     assert (f"{tmp_path} is full" in describe_full_folder(str(tmp_path / "error.json"))) == is_full
     assert not describe_full_folder("/dev/null")
+
+
+@pytest.mark.parametrize(("free", "evidence"), [(0, Evidence.UNEXPLAINED), (10**6, Evidence.HIDDEN)])
+def test_an_exit_without_an_exception_is_unexplained_in_a_full_folder(tmp_path, monkeypatch, free, evidence):
+    monkeypatch.setattr(shutil, "disk_usage", lambda _: SimpleNamespace(total=10**9, free=free))
+    failure = describe_failure(0, 1, str(tmp_path / "error.json"), records_exceptions=True)
+    assert failure.evidence is evidence
 
 
 @pytest.mark.needs_torch

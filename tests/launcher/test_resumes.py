@@ -71,7 +71,16 @@ def test_which_rounds_have_started_over(earlier: list[Signs], now: Signs, first:
     ],
 )
 def test_the_leader_hears_how_far_a_round_has_got(rounds: list[Signs], step: int | None, advanced: bool):
-    assert end_rounds(begun(Resumes), rounds) == [WorkersEnded(step, advanced=advanced)]
+    (ended,) = end_rounds(begun(Resumes), rounds)
+    assert ended == WorkersEnded(step, advanced=advanced, step_rose=ended.step_rose)
+
+
+@pytest.mark.parametrize(
+    ("signs", "step_rose"), [(after(5, 9), True), (after(5), False), (after(5, 5, 5), False), (Signs(), False)]
+)
+def test_the_leader_hears_whether_the_step_has_risen_within_a_round(signs: Signs, step_rose: bool):
+    (ended,) = end_rounds(begun(Resumes), [signs])
+    assert ended.step_rose == step_rose
 
 
 @pytest.mark.parametrize(("next_round", "is_repeated"), [(Signs(), True), (after(7, 8), False)])

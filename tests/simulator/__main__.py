@@ -42,6 +42,7 @@ def main(argv: Sequence[str] | None = None) -> int:
     judged = Counter(name for outcome in outcomes for name in outcome.judged)
     totals = {
         "schedules": len(outcomes),
+        "schedules_with_swap": sum(outcome.swaps > 0 for outcome in outcomes),
         "rounds": sum(outcome.rounds for outcome in outcomes),
         "returns": sum(outcome.returns for outcome in outcomes),
         "events": sum(outcome.events for outcome in outcomes),

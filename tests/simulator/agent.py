@@ -42,6 +42,7 @@ MONITOR_INTERVAL = 0.1
 LEAVE_SECONDS = 2.0
 
 CRASH = WorkerFailure(text="it crashed", evidence=Evidence.OWN_ERROR, symptom="it crashed")
+NO_MEMORY = WorkerFailure(text="out of memory", evidence=Evidence.OUT_OF_MEMORY, symptom="out of memory")
 BAD_GPU = WorkerFailure(text="ECC error", evidence=Evidence.GPU_FAULT, symptom="ECC error")
 BAD_GPU_BY_HOOKS = WorkerFailure(text="status 1", evidence=Evidence.UNEXPLAINED, symptom="status 1").shown_as(BAD_GPU)
 LOST_PEER = WorkerFailure(text="Connection closed by peer", evidence=Evidence.LOST_PEER, symptom="closed")
@@ -407,6 +408,8 @@ class Agent:
         self.node.post(WorkersEnded(None, failure, final=final, stopped=stopped, allowed=allowed))
 
     def _own_failure(self) -> WorkerFailure:
+        if self.node.place in self.world.job.without_memory:
+            return NO_MEMORY
         gpu_fault = self.world.job.bad_gpus.get(self.node.place)
         if gpu_fault is None:
             return CRASH

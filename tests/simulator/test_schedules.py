@@ -110,7 +110,7 @@ def test_a_launcher_that_is_stuck_twice_stays_stuck_for_the_longer_time():
 def test_a_node_that_gets_a_rank_at_its_deadline_keeps_its_record_on_a_slow_store():
     faults = SlowStore(at=16.92, seconds=300.0, delay=4.0), Crash(at=36.853, node=1)
     nodes = (NodePlan(), NodePlan(), NodePlan(start=32.66))
-    times = {"work": 60.0, "join_timeout": 40.0}
+    times = {"work": 60.0, "join_timeout": 30.0}
     plan = Plan(seed=5763, nodes=nodes, min_nodes=1, max_nodes=5, collective="independent", faults=faults, **times)
     outcome = play(replace(plan, last_call=1.0, regroup=0.5), transcript=True)
     assert outcome.ok, explain(outcome)

@@ -30,6 +30,7 @@ class Workload:
         self.bad_until: dict[int, float] = {}
         """By place: until when its workers fail soon after each start."""
         self.bad_gpus: dict[int, BadHost] = {}
+        self.without_memory: set[int] = set()
         self.bug: Bug | None = None
         self.unfit_until: dict[int, float] = {}
         """By place: until when its checks fail."""

@@ -4,7 +4,15 @@ from __future__ import annotations
 
 import pytest
 
-from rdzv_engine.machine.error_kinds import SIGNS, Raised, judge_abort, judge_exception, judge_status, judge_words
+from rdzv_engine.machine.error_kinds import (
+    SIGNS,
+    Raised,
+    is_gpu_error,
+    judge_abort,
+    judge_exception,
+    judge_status,
+    judge_words,
+)
 from rdzv_engine.machine.report import Evidence
 
 IN_TORCH, IN_PROGRAM = "/site-packages/torch/distributed/distributed_c10d.py", "/work/train.py"
@@ -148,3 +156,21 @@ def test_a_shell_does_not_hide_an_abort():
 )
 def test_in_words_alone_a_hint_of_a_peer_counts_unless_the_error_is_known(text, kind):
     assert judge_words(text) is kind
+
+
+@pytest.mark.parametrize(
+    ("line", "is_of_gpu"),
+    [
+        ("AcceleratorError: CUDA error: invalid device ordinal", True),
+        ("RuntimeError: Unexpected error from cudaGetDeviceCount(). Error 802", True),
+        ("RuntimeError: Found no NVIDIA driver on your system.", True),
+        ("RuntimeError: cusolver error: CUSOLVER_STATUS_INTERNAL_ERROR", True),
+        ("RuntimeError: HIP error: invalid device function", True),
+        ("ValueError: ProcessGroupNCCL is only supported with GPUs, no GPUs found!", True),
+        ("ConnectionError: gpu-metrics.example has answered with status 503", False),
+        ("OSError: [Errno 5] Input/output error: '/runs/cuda-12/step-100.pt'", False),
+        ("was killed by SIGSEGV", False),
+    ],
+)
+def test_a_gpu_error_is_recognized_by_the_name_of_its_library(line, is_of_gpu):
+    assert is_gpu_error(line) == is_of_gpu

@@ -8,6 +8,7 @@ from collections.abc import Callable
 from rdzv_core.events import Event, HostSwapped
 from rdzv_core.options import HANDLER_OPTIONS, read_options
 from rdzv_engine.machine.error_kinds import Raised, judge_abort, judge_exception
+from rdzv_engine.machine.record import COMMAND_ATTRIBUTE
 from rdzv_engine.machine.report import WorkerFailure
 from rdzv_engine.node.orders import WorkersEnded
 from rdzv_engine.runtime.building import _leader_policy
@@ -70,9 +71,9 @@ class LongJob(FailingRun):
         self._await_round()
 
     def add(self, name: str, **record) -> None:
-        """Start a launcher."""
+        """Start a launcher with the job's command."""
         self.nodes[name] = self.cluster.node(name, **self.settings)
-        self.join(self.nodes[name], JOIN_TIMEOUT, **record)
+        self.join(self.nodes[name], JOIN_TIMEOUT, attrs={COMMAND_ATTRIBUTE: "5d41402a"}, **record)
         self.cluster.settle()
 
     @property

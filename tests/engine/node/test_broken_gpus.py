@@ -42,6 +42,7 @@ def play(run: FailingRun, rounds: str) -> None:
         pytest.param("B+ B+", "b", id="it fails now and then"),
         pytest.param("B c d B", "b", id="other hosts fail in between"),
         pytest.param("B B C+ C", "bc", id="a second one, after the drain has helped"),
+        pytest.param("B B C C", "bc", id="a new pod on the same GPU, before the job has got further"),
         pytest.param("B", "", id="a fault that passes"),
         pytest.param("b B", "", id="after an error of another kind"),
         pytest.param("B b", "", id="before one"),
@@ -50,7 +51,7 @@ def play(run: FailingRun, rounds: str) -> None:
         pytest.param("BC B", "", id="such a quote, and then a fault that passes"),
         pytest.param("B BC", "", id="the other way round"),
         pytest.param("ABC ABC ABC", "", id="on half of the hosts"),
-        pytest.param("B B C C", "b", id="a switch, which shows on any host"),
+        pytest.param("B B C", "b", id="a fault that passes, right after a drain"),
     ],
 )
 def test_a_host_is_drained_at_its_second_gpu_fault(options, rounds, drained):

@@ -192,7 +192,7 @@ class Progress(Invariant):
         """A round may go on without a node if it is full or near its end, or if the node is new."""
         join = node.stage.join
         register = self.world.register
-        is_spare = join is not None and join.spare_since is not None
+        is_spare = join is not None and join.is_spare
         if not is_spare or register is None:
             return False
 

@@ -1,7 +1,9 @@
-"""The last node that leaves a run writes into the register that all members have left (rule 9).
+"""What the last node that leaves an open run writes into the register, for the next job (rule 9).
 
-The register stays longer than the tombstones. Without that write, the next job could not tell whether the members have
-left, or are only cut off from the store.
+It writes that all members have left, because the register stays longer than their tombstones. The next job could
+otherwise not tell whether they are only cut off from the store.
+
+It also removes the ledger and the automatic drains. They may come from a bug, which the user fixes before the next job.
 """
 
 from __future__ import annotations
@@ -21,7 +23,7 @@ LAST = "last-"
 
 
 def note_if_last(replica: Replica, presence: Presence, rng: Random, keep: float) -> Steps[None]:
-    """After this node has withdrawn from an open run: if all members have withdrawn, write that they are lost.
+    """After this node has withdrawn from an open run: if it was the last one, prepare the register for the next job.
 
     ``keep`` is the number of seconds for which the store is to keep the register after that.
     """
@@ -33,6 +35,13 @@ def note_if_last(replica: Replica, presence: Presence, rng: Random, keep: float)
     register = replica.stored
     if register is None or register.closed is not None:
         return  # the register already shows that no job runs
+
+    if register.has_verdicts:
+        register = rewritten(register.without_verdicts(), random_id(rng))
+        is_written = yield from _write(register, replica, presence, keep)
+        if not is_written:
+            return  # another node that leaves was faster, or a new one has come
+
     if register.lost == register.world:
         return  # the register already counts all members as lost
 

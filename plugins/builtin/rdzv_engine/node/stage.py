@@ -18,14 +18,15 @@ class Joining(Struct, frozen=True, kw_only=True):
 
     promise: Promise[Joined]
     since: float
+    timeout: float
     deadline: float
-    spare_since: float | None = None
-    """Since when this node is a spare; the join timeout pauses meanwhile."""
+    is_spare: bool = False
+    """A round runs without this node. The join timeout begins anew when that round ends."""
     was_spare: bool = False
 
     def due(self, now: float) -> float:
-        """The deadline, extended by the time as a spare."""
-        return self.deadline if self.spare_since is None else self.deadline + (now - self.spare_since)
+        """When the join times out. A spare always has its whole timeout left."""
+        return now + self.timeout if self.is_spare else self.deadline
 
 
 class Stage(Struct, frozen=True, kw_only=True):
@@ -93,17 +94,17 @@ class Stage(Struct, frozen=True, kw_only=True):
         """``next_rendezvous()``: from any stage to the barrier."""
         return replace(self.leaves(), join=join, steady=False, after="", done=False, report=self.own_report)
 
-    def becomes_spare(self, now: float) -> Stage:
-        """The round runs without this node: the join timeout pauses."""
+    def becomes_spare(self) -> Stage:
+        """The round runs without this node: the join timeout stops."""
         if self.join is None:
             return self
-        return replace(self, join=replace(self.join, spare_since=now, was_spare=True))
+        return replace(self, join=replace(self.join, is_spare=True, was_spare=True))
 
     def becomes_needed(self, now: float) -> Stage:
         """This node is not a spare: the join timeout runs."""
-        if self.join is None or self.join.spare_since is None:
+        if self.join is None or not self.join.is_spare:
             return self
-        return replace(self, join=replace(self.join, deadline=self.join.due(now), spare_since=None))
+        return replace(self, join=replace(self.join, deadline=self.join.due(now), is_spare=False))
 
     def waits_until(self, deadline: float) -> Stage:
         """The join gets more time."""

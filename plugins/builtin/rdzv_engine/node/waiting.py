@@ -109,7 +109,7 @@ class WaitReports:
     def _is_waiting(self) -> bool:
         """This node waits for a round, and is no spare; or its workers have finished, and it waits for the others."""
         stage = self._follower.stage
-        awaits_round = stage.join is not None and stage.assignment is None and stage.join.spare_since is None
+        awaits_round = stage.join is not None and stage.assignment is None and not stage.join.is_spare
         awaits_outcome = stage.done and self._follower.news.outcome is None
         return awaits_round or awaits_outcome
 

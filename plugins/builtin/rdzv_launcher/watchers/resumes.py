@@ -87,7 +87,9 @@ class Resumes(Watcher):
             if has_other_checkpoint:
                 has_advanced = True
             self._last_first_step = first_step
-        yield WorkersEnded(furthest_step(workers), advanced=has_advanced)
+
+        step_rose = any(steps_advanced(signs) > 0 for signs in workers)
+        yield WorkersEnded(furthest_step(workers), advanced=has_advanced, step_rose=step_rose)
 
     def close(self) -> Iterator[Action]:
         samples = self._left_out

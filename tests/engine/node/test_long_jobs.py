@@ -1,0 +1,135 @@
+"""What a job remembers over many hours, and what it leaves to the next job."""
+
+from __future__ import annotations
+
+import pytest
+
+from rdzv_core.events import JoinGivenUp
+from rdzv_engine.machine.register import DrainKind, Exclusion, rewritten
+from rdzv_engine.node.orders import Abandon
+from rdzv_engine.wire import encode_register
+from tests.engine.node.long_jobs import BUG, HOUR, JOIN_TIMEOUT, OUTAGE, LongJob, raised
+from tests.engine.node.sessions import RUN
+
+RANK_0 = slice(1)
+FULL_DISK = raised("OSError: [Errno 28] No space left on device")
+ILLEGAL_ACCESS = raised("RuntimeError: CUDA error: an illegal memory access was encountered")
+
+
+# --- errors of rank 0 ----------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("nodes", [{"spares": "xyz"}, {"members": "abcde", "spares": "", "min_nodes": 2}], ids=str)
+@pytest.mark.parametrize(("outages", "drained"), [([OUTAGE] * 3, "a"), ([OUTAGE, FULL_DISK] * 2, "ab")])
+def test_each_error_of_rank_0_drains_at_most_one_host(nodes, outages, drained):
+    job = LongJob(**nodes)
+    for failure in outages:
+        job.have_outage(4, RANK_0, failure)
+    assert (job.drained, job.swaps, job.has_ended) == (list(drained), {}, False)
+
+
+@pytest.mark.parametrize(
+    ("rank", "failure", "minor", "drains"),
+    [
+        pytest.param(0, FULL_DISK, 12, 1, id="the second rank 0 is swapped out"),
+        pytest.param(0, ILLEGAL_ACCESS, 12, 2, id="a GPU error"),
+        pytest.param(1, FULL_DISK, 12, 2, id="another rank"),
+        pytest.param(0, FULL_DISK, 11, 2, id="an older node allows no swap"),
+    ],
+)
+def test_a_job_survives_two_bad_hosts_with_the_same_rank_and_error(rank, failure, minor, drains):
+    job = LongJob(spares="xy", records={"y": {"minor": minor}})
+
+    for _ in range(2):
+        bad = job.ranks[rank]
+        job.crash_on(bad, failure, trains=2 * HOUR)
+        job.have_bad_hosts(bad, failure)
+
+    assert (len(job.drained), len(job.swaps), job.has_ended) == (drains, 2 - drains, False)
+
+
+# --- long rounds ---------------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize(
+    ("steps", "reported", "gives_up"),
+    [
+        pytest.param([500] * 8, {"step_rose": True}, True, id="the same save fails in each round"),
+        pytest.param([3] * 8, {}, False, id="the script reports only its long epochs"),
+        pytest.param([3] + [None] * 7, {}, False, id="it reports them when they end"),
+        pytest.param([500] * 8, {"step_rose": True, "advanced": True}, False, id="it resumes from new checkpoints"),
+        pytest.param([900, *range(200, 900, 100)], {"step_rose": True}, False, id="it was rolled back"),
+    ],
+)
+def test_a_long_round_is_no_progress_if_it_repeats_the_steps_up_to_the_same_crash(steps, reported, gives_up):
+    job = LongJob(spares="")
+    for step in steps:
+        job.crash_on("ab", FULL_DISK, trains=HOUR + 300, step=step, **reported)
+    assert job.has_ended == gives_up
+
+
+def test_restarts_do_not_add_up_to_the_join_timeout_of_a_spare():
+    job = LongJob()
+    for _ in range(2 * JOIN_TIMEOUT // 200):
+        job.do("ask_for_restart", "wait 200", "a b: join")
+    assert job.events(JoinGivenUp) == []
+
+    job.lose("b")
+    assert job.ranks == "ax"
+
+
+# --- the next job --------------------------------------------------------------------------------------------
+
+
+def drain_by_bug() -> LongJob:
+    """Return a job in a crash loop. Its bug has drained a, b leads, and y is a spare."""
+    job = LongJob(spares="xy")
+    job.have_bad_hosts("a", BUG)
+    job.do("a: leave", "wait 1")
+    job.crash_on("b", BUG)
+    assert job.drained == ["a"]
+    return job
+
+
+@pytest.mark.parametrize("seconds_apart", [0, 400])
+@pytest.mark.parametrize("order", ["bxy", "yxb", "xyb"])
+@pytest.mark.parametrize("between_rounds", [False, True])
+def test_a_drained_host_joins_the_next_job_after_all_nodes_have_left(between_rounds, order, seconds_apart):
+    job = drain_by_bug()
+    if between_rounds:
+        job.do("b x: crash KeyError")
+
+    for name in order:
+        job.wait(seconds_apart)
+        if job.nodes[name].session.follower.stage.join is not None:
+            job.nodes[name].tell(Abandon())  # Ctrl-C first interrupts the join
+            job.cluster.settle()
+        job.do(f"{name}: leave")
+    assert (job.drained, job.cluster.register.ledger) == ([], None)
+
+    job.add("m", addr="host-a")
+    job.add("n")
+    job.wait(600)
+    assert job.ranks == "mn"
+
+
+def test_a_drain_lasts_while_one_node_stays_and_its_refusal_names_undo():
+    job = drain_by_bug()
+    job.do("b x: leave")
+
+    job.add("m", addr="host-a")
+    job.do("m: leave")
+
+    assert job.drained == ["a"]
+    assert job.events(JoinGivenUp)[-1].reason.endswith("`rdzv drain --undo job-7 host-a` lets its host join again.")
+
+
+def test_the_last_node_keeps_only_the_drains_that_a_person_has_requested():
+    job = drain_by_bug()
+    register = job.cluster.register
+    slow = Exclusion(reason="the steps on host-s take 2.0 times as long", kind=DrainKind.SLOWNESS)
+    drained = {**register.drained, "host-s": slow, "host-p": Exclusion(reason="a fan is loud")}
+    job.cluster.store.poke(RUN, encode_register(rewritten(register, "by hand", drained=drained)))
+
+    job.do("b x y: leave")
+    assert job.drained == ["p"]
