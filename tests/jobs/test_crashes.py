@@ -75,7 +75,9 @@ def test_all_nodes_name_host_rank_and_exception(run, crash, error):
     job = run(f"{WITH_GLOO}try:\n    if rank == 1: {crash}\n    dist.barrier()\nfinally: dist.destroy_process_group()")
     expect_everywhere(job, rf"the workers on 127.0.0.2 failed: rank 1 [\w ]+ \({error}")
     assert re.search(r"Rank 1 raised its exception at \S+/train.py:\d+\.", last_line(job.nodes["b"]))
-    in_torchs_report = rf"traceback : Traceback .*(\n +File .*)*\n +{error}"
+    earlier = r"(OSError: .*\s+During handling .*\s+)?"  # a full disk also fails the close
+    wrapper = r"(\n +\w+: Caught .*\n +Original Traceback .*(\n +File .*)*)?"  # from a DataLoader
+    in_torchs_report = rf"traceback : {earlier}Traceback .*(\n +File .*)*{wrapper}\n +{error}"
     assert re.search(in_torchs_report, job.nodes["b"].log())
     assert "raised its exception" not in last_line(job.nodes["a"])
 
@@ -117,6 +119,16 @@ def test_no_host_is_drained_for_what_the_default_hooks_record(run, crash):
 def test_a_job_without_progress_quotes_the_whole_exception(run):
     job = run("raise ValueError('a long text, ' * 12 + 'the end')", restarts=9, max_rounds_without_progress=1)
     expect_everywhere(job, r"the end\).*without progress")
+
+
+def test_last_line_keeps_the_cause_after_a_quoted_command(run):
+    """Without the supervisor, the launcher itself closes the run. Its handler must not mask that reason again."""
+    error = "CalledProcessError(1, ['cp', 'a']): no space (2)"
+    imports = "from torch.distributed.elastic.multiprocessing.errors import record"
+
+    job = run(f"{imports}\n@record\ndef main(): raise OSError({error!r})\nmain()", hosts=1, supervise=False)
+
+    expect_everywhere(job, r"cp \.\.\.\): no space \(2\)\); no restart")
 
 
 def test_the_option_keeps_the_text_out_of_the_store(run):

@@ -1,7 +1,8 @@
-"""The one line of a worker's error: it has the cause, and no secret."""
+"""The one line of a worker's error, and torch's report of it: both show the cause, and no secret."""
 
 from __future__ import annotations
 
+import builtins
 import os
 import random
 import re
@@ -10,10 +11,15 @@ import subprocess
 import sys
 import traceback
 from pathlib import Path
+from textwrap import indent
+from types import SimpleNamespace
+from zipfile import BadZipFile
 
 import pytest
 
+from rdzv_core import masking
 from rdzv_engine.machine.report import Evidence, WorkerFailure
+from rdzv_launcher.supervisor.torch_report import LONGEST_TRACEBACK, add_masked_error
 from rdzv_launcher.supervisor.worker_failures import describe_failure
 from rdzv_launcher.worker import evidence
 from tests.jobs.launcher import TRAINERS, python_path
@@ -35,6 +41,23 @@ def describe(tmp_path):
     return describe
 
 
+@pytest.fixture
+def report(tmp_path):
+    """Record an exception as a worker does, and return the message and the traceback of torch's report."""
+    file = tmp_path / "display.json"
+
+    def report(error: BaseException) -> SimpleNamespace:
+        file.unlink(missing_ok=True)
+        evidence._write_error(error, str(file))
+        failure = SimpleNamespace(timestamp=0)
+        add_masked_error(failure, str(file), is_cause=False)
+
+        shown = failure.message["extraInfo"]["py_callstack"].removesuffix(f"\nAll of it is in {file}")
+        return SimpleNamespace(message=failure.message["message"], traceback=shown)
+
+    return report
+
+
 def quoted(failure: WorkerFailure) -> str:
     return failure.text.removeprefix("rank 3 exited with status 1 (").removesuffix(")")
 
@@ -43,6 +66,31 @@ def raised(function, *arguments, **keywords) -> BaseException:
     with pytest.raises(Exception, match=r".") as seen:
         function(*arguments, **keywords)
     return seen.value
+
+
+def throw(error: BaseException, cause: BaseException | None = None) -> None:
+    raise error from cause
+
+
+def chained(*errors: BaseException) -> BaseException:
+    """Raise each error from the one before it, and return the last."""
+    last = None
+    for error in errors:
+        with pytest.raises(type(error)):
+            throw(error, last)
+        last = error
+    return last
+
+
+def grouped(*errors: BaseException) -> BaseException:
+    """Python 3.10 has no groups, so it gets a chain."""
+    if sys.version_info < (3, 11):
+        return chained(*errors)
+    return chained(builtins.ExceptionGroup("tasks", [chained(error) for error in errors]))
+
+
+def printed(error: BaseException) -> str:
+    return "".join(traceback.format_exception(error))
 
 
 # --- secrets -------------------------------------------------------------------------------------------------
@@ -67,8 +115,14 @@ FAILED = "CalledProcessError: Command 'false ...' returned non-zero exit status 
     ],
     ids=range(11),
 )
-def test_of_a_failed_command_the_program_and_its_end_are_kept(describe, command, options, line):
-    failure = describe(raised(subprocess.run, command, check=True, **options))
+def test_of_a_failed_command_the_program_and_its_end_are_kept(describe, report, command, options, line):
+    error = raised(subprocess.run, command, check=True, **options)
+
+    failure = describe(error)
+    shown = report(grouped(error, OSError("later"))).traceback
+
+    assert line in shown
+    assert KEY not in shown
     assert quoted(failure).startswith(line)
     assert failure.symptom == quoted(failure)
 
@@ -91,6 +145,30 @@ def test_an_error_that_quotes_a_traceback_ends_with_its_exception(describe):
     failure = describe(RuntimeError(f"The worker has failed:\n{remote}Its arguments: -k {KEY}"))
     assert quoted(failure).startswith("RuntimeError: The worker has failed: ValueError: invalid literal")
     assert KEY not in repr(failure)
+
+
+@pytest.mark.parametrize("margin", ["", "    ", "[rank0]: "])
+@pytest.mark.parametrize(
+    ("cause", "line"), [(BadZipFile("no zip"), "zipfile.BadZipFile: no zip"), (AssertionError(), "AssertionError")]
+)
+def test_line_finds_a_quoted_exception_of_any_name(describe, margin, cause, line):
+    remote = indent(printed(chained(KeyError("earlier"), cause)), margin)
+    assert quoted(describe(OSError(f"failed:\n{remote}"))) == f"OSError: failed: {line}"
+
+
+def test_line_omits_the_frames_of_a_traceback_quoted_in_the_first_line(describe):
+    failure = describe(OSError(printed(chained(KeyError(7)))))
+    assert quoted(failure) == "OSError: Traceback (most recent call last): KeyError: 7"
+
+
+def test_line_omits_what_follows_a_truncated_traceback(describe):
+    frames = printed(chained(KeyError(7))).removesuffix("KeyError: 7\n")
+    assert quoted(describe(OSError(f"failed:\n{frames}Its arguments: -k {KEY}"))) == "OSError: failed"
+
+
+def test_line_and_symptom_keep_the_cause_after_the_repr_of_a_command(describe):
+    failure = describe(OSError(f"{subprocess.CalledProcessError(1, ['cp', KEY])!r}: no space (2)"))
+    assert quoted(failure) == failure.symptom == "OSError: CalledProcessError(1, cp ...): no space (2)"
 
 
 def test_what_follows_a_quoted_command_stays(describe):
@@ -128,7 +206,7 @@ def coloured(text: str, lot: random.Random) -> str:
 
 
 @pytest.mark.parametrize("seed", range(10))
-def test_no_eight_characters_of_a_secret_variable_are_stored(describe, monkeypatch, seed):
+def test_no_eight_characters_of_a_secret_variable_are_stored(describe, report, monkeypatch, seed):
     lot = random.Random(seed)
     alphabets = [string.hexdigits, string.ascii_lowercase, string.ascii_letters + string.digits + "+/=-_.:@ '\"\\\n"]
     words = ["cannot", "load", "https://hub.example/a?b=", "token:", "'", "\n", "\t", ":\n", "(", "x" * 60, "y" * 3900]
@@ -141,10 +219,103 @@ def test_no_eight_characters_of_a_secret_variable_are_stored(describe, monkeypat
         parts = [coloured(part, lot) if lot.random() < 0.3 else part for part in parts]
         kind = lot.choice([RuntimeError, KeyError])  # a KeyError has the repr() of its text
 
-        failure = describe(kind(lot.choice(["", " "]).join(parts)))
-        stored = f"{failure.text}\0{failure.symptom}"
-        leaked = [stored[start : start + 8] for start in range(len(stored) - 7) if stored[start : start + 8] in secret]
-        assert not leaked, stored
+        error = kind(lot.choice(["", " "]).join(parts))
+
+        failure = describe(error)
+        reported = report(lot.choice([chained, grouped])(*lot.sample([error, OSError("other")], 2)))
+
+        shown = "\0".join([failure.text, failure.symptom, reported.message, reported.traceback])
+        leaked = [shown[start : start + 8] for start in range(len(shown) - 7) if shown[start : start + 8] in secret]
+        assert not leaked, shown
+
+
+# --- torch's report ------------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize(
+    "combine",
+    [
+        chained,
+        grouped,
+        lambda *errors: grouped(grouped(*errors)),
+        lambda *errors: OSError("failed:\n" + indent(printed(chained(*errors)), "[rank0]: ")),
+    ],
+    ids=["chain", "group", "nested group", "quoted"],
+)
+def test_report_keeps_all_messages_and_frames_but_no_source(report, combine):
+    invalid = ValueError("1 validation error\nlr\n  Input should be a number\n    See the manual")
+    syntax = raised(compile, f"login('{KEY}'", "config.py", "exec")
+
+    shown = report(combine(FileNotFoundError("shard-7.bin"), invalid, syntax)).traceback
+
+    for text in ["shard-7.bin", *str(invalid).splitlines(), "SyntaxError: ", 'config.py", line 1', ", in throw"]:
+        assert text in shown
+    assert "raise error" not in shown
+    assert KEY not in shown
+
+
+@pytest.mark.parametrize("combine", [chained, grouped])
+@pytest.mark.parametrize(
+    "message",
+    [
+        f"Command '['login', '{KEY}",
+        "Command 'login' not found",
+        f"password='{KEY}",
+        f"wrong password:\n  {KEY}",
+        f"\x1b[1mpassword\x1b[0m={KEY}",
+        "layer.weight, " * 150_000,
+        f"token={KEY}\n" * 20_000,
+    ],
+    ids=["cut command", "no command", "cut value", "next line", "colours", "long line", "many lines"],
+)
+def test_report_masks_a_message_without_losing_its_neighbours(report, combine, message):
+    command = subprocess.CalledProcessError(1, f"false {KEY}")
+
+    shown = report(combine(OSError(message), KeyError("between"), command, OSError(message))).traceback
+
+    assert "KeyError: 'between'" in shown
+    assert FAILED in shown
+    assert KEY not in shown
+
+
+def test_report_of_a_long_chain_is_capped_and_keeps_both_ends(report):
+    retries = [OSError("no answer, " * 100) for _ in range(200)]
+
+    shown = report(chained(KeyError("first"), *retries, KeyError("last"))).traceback
+
+    assert len(shown) <= LONGEST_TRACEBACK
+    assert "KeyError: 'first'" in shown
+    assert shown.endswith("KeyError: 'last'")
+
+
+@pytest.mark.parametrize("form", ["hf_@@", "https://@@hub", "--token @", "secret='@ @'", "Command '['a', '@']' "])
+@pytest.mark.parametrize(
+    "start",
+    # The mask shrinks the second start, so the cut before the mask becomes visible.
+    ["a " * (LONGEST_TRACEBACK // 32), "token=" + "a" * (LONGEST_TRACEBACK // 4)],
+    ids=["cut after the mask", "cut before the mask"],
+)
+def test_report_shows_no_part_of_a_secret_at_the_cut_of_a_line(report, start, form):
+    secret = re.sub("@(?!hub)", KEY, form)
+    for room in range(10, 70):
+        assert KEY[:4] not in report(OSError(f"{start[:-room]} {secret} {'b ' * 50}")).traceback
+
+
+def test_report_does_not_scan_the_environment_for_each_frame(report, monkeypatch):
+    def forward():
+        call()
+
+    def call():
+        forward()
+
+    checked = []
+    monkeypatch.setenv("HUB_TOKEN", KEY)
+    monkeypatch.setattr(masking, "_holds_secret", lambda name, _: checked.append(name))
+
+    shown = report(raised(forward)).traceback
+
+    assert "RecursionError" in shown
+    assert checked.count("HUB_TOKEN") == 2  # for the message and for the traceback
 
 
 # --- long errors ---------------------------------------------------------------------------------------------
@@ -154,6 +325,12 @@ def test_a_phrase_at_the_end_of_megabytes_is_judged(describe):
     failure = describe(RuntimeError("layer.weight, " * 150_000 + ECC))
     assert failure.evidence is Evidence.GPU_FAULT
     assert len(quoted(failure)) == len(failure.symptom) == 200
+
+
+def test_many_quoted_errors_of_subprocess_take_linear_time(describe):
+    """With quadratic time, this test would time out."""
+    error = chained(raised(subprocess.run, "no-such-tool"), OSError("[Errno 5] I/O error\n" * 200_000))
+    assert quoted(describe(error)) == "OSError: [Errno 5] I/O error"
 
 
 # --- wrapped errors ------------------------------------------------------------------------------------------
@@ -175,6 +352,47 @@ def test_an_error_in_a_handler_of_a_library_is_shown_alone(describe):
     source = "def cached(function):\n    try: {}['key']\n    except KeyError: function()"
     exec(compile(source, "/lib/site-packages/cache.py", "exec"), library)
     assert quoted(describe(raised(library["cached"], lambda: 1 / 0))) == "ZeroDivisionError: division by zero"
+
+
+@pytest.mark.parametrize(("start", "is_joined"), [("", False), ("No model. ", False), ("Some advice. " * 14, True)])
+def test_line_shows_a_quoted_cause_once(describe, start, is_joined):
+    library = {}
+    source = "def get(start, text):\n try: raise ValueError(text)\n except ValueError: raise OSError(start + text)"
+    exec(compile(source, "/lib/site-packages/client.py", "exec"), library)
+
+    line = quoted(describe(raised(library["get"], start, "Max retries exceeded for /shards/7.tar" + ", refused" * 30)))
+
+    assert line.count("Max retries") == line.count("/shards/7.tar") == 1
+    assert ("caused by" in line) == is_joined
+
+
+NCCL = (
+    "NCCL error in: /pytorch/torch/csrc/distributed/c10d/NCCLUtils.cpp:94, unhandled system error "
+    "(run with NCCL_DEBUG=INFO for details), NCCL version 2.29.3"
+)
+SHORT_NCCL = "NCCL error, unhandled system error, NCCL version 2.29.3"
+MISMATCH = "nvmlInit_v2() failed: Driver/library version mismatch"
+
+
+@pytest.mark.parametrize("wrappers", [[], [OSError("step 12 failed")]])
+@pytest.mark.parametrize(
+    ("last_error", "line"),
+    [
+        (MISMATCH, f"{SHORT_NCCL}; last error: {MISMATCH}"),
+        (f"token={KEY}", f"{SHORT_NCCL}; last error: token=***"),
+        ("\nException raised from create", NCCL),
+        ("", NCCL),
+    ],
+)
+def test_last_error_of_nccl_is_shown_but_changes_no_symptom(describe, wrappers, last_error, line):
+    failure = describe(chained(RuntimeError(f"{NCCL}\nncclSystemError\nLast error:\n{last_error}"), *wrappers))
+
+    assert quoted(failure) == f"RuntimeError: {line}"
+    assert (failure.evidence, failure.symptom) == (Evidence.LOST_PEER, f"RuntimeError: {NCCL}")
+
+
+def test_last_error_of_another_library_is_not_stored(describe):
+    assert quoted(describe(OSError(f"no login\nLast error:\n{KEY}"))) == "OSError: no login"
 
 
 @pytest.mark.needs_torch
