@@ -73,6 +73,7 @@ def expect_everywhere(job: Job, pattern: str) -> None:
 def test_all_nodes_name_host_rank_and_exception(run, crash, error):
     """The clean-up lets the victim fail first."""
     job = run(f"{WITH_GLOO}try:\n    if rank == 1: {crash}\n    dist.barrier()\nfinally: dist.destroy_process_group()")
+
     expect_everywhere(job, rf"the workers on 127.0.0.2 failed: rank 1 [\w ]+ \({error}")
     assert re.search(r"Rank 1 raised its exception at \S+/train.py:\d+\.", last_line(job.nodes["b"]))
     earlier = r"(OSError: .*\s+During handling .*\s+)?"  # a full disk also fails the close
@@ -83,13 +84,13 @@ def test_all_nodes_name_host_rank_and_exception(run, crash, error):
 
 
 @pytest.mark.before_release
-def test_an_abort_is_named_and_not_its_victim(run):
+def test_last_line_names_the_aborted_rank_and_not_its_victim(run):
     job = run(f"{WITH_GLOO}if rank == 1: os.abort()\ndist.barrier()")
     expect_everywhere(job, "the workers on 127.0.0.2 failed: rank 1 was killed by SIGABRT;")
 
 
 @pytest.mark.before_release
-def test_a_waiter_that_times_out_has_lost_a_peer(run):
+def test_barrier_timeout_is_reported_as_a_lost_peer(run):
     group = "group = dist.new_group(timeout=datetime.timedelta(seconds=5))\n"
     job = run(WITH_GLOO + group + "dist.barrier(group) if rank else time.sleep(600)", exit_timeout=1)
     expect_everywhere(job, "the workers on 127.0.0.2 lost a peer: rank 1 .*Timed out")
@@ -131,7 +132,7 @@ def test_last_line_keeps_the_cause_after_a_quoted_command(run):
     expect_everywhere(job, r"cp \.\.\.\): no space \(2\)\); no restart")
 
 
-def test_the_option_keeps_the_text_out_of_the_store(run):
+def test_record_exceptions_false_keeps_the_exception_out_of_the_store(run):
     job = run("raise KeyError('patient 7')", hosts=1, record_exceptions=False)
     expect_everywhere(job, "rank 0 exited with status 1;")
 

@@ -115,7 +115,7 @@ FAILED = "CalledProcessError: Command 'false ...' returned non-zero exit status 
     ],
     ids=range(11),
 )
-def test_of_a_failed_command_the_program_and_its_end_are_kept(describe, report, command, options, line):
+def test_failed_command_keeps_only_its_program_and_exit_status(describe, report, command, options, line):
     error = raised(subprocess.run, command, check=True, **options)
 
     failure = describe(error)
@@ -135,12 +135,12 @@ def test_a_command_that_the_program_quotes_loses_its_arguments(describe, form):
     assert KEY not in repr(failure)
 
 
-def test_a_missing_folder_of_a_command_keeps_its_name(describe):
+def test_line_keeps_the_path_of_a_missing_working_directory(describe):
     failure = describe(raised(subprocess.run, ["true"], cwd="data/run=3/x"))
     assert quoted(failure).endswith("'data/run=3/x'")
 
 
-def test_an_error_that_quotes_a_traceback_ends_with_its_exception(describe):
+def test_line_shows_only_the_exception_of_a_quoted_traceback(describe):
     remote = "".join(traceback.format_exception(raised(int, "x")))
     failure = describe(RuntimeError(f"The worker has failed:\n{remote}Its arguments: -k {KEY}"))
     assert quoted(failure).startswith("RuntimeError: The worker has failed: ValueError: invalid literal")
@@ -171,7 +171,7 @@ def test_line_and_symptom_keep_the_cause_after_the_repr_of_a_command(describe):
     assert quoted(failure) == failure.symptom == "OSError: CalledProcessError(1, cp ...): no space (2)"
 
 
-def test_what_follows_a_quoted_command_stays(describe):
+def test_line_keeps_status_and_stderr_of_a_quoted_command(describe):
     result = subprocess.run(
         ["sh", "-c", "echo 'no room' >&2; exit 3", KEY], capture_output=True, text=True, check=False
     )
@@ -183,7 +183,7 @@ def test_what_follows_a_quoted_command_stays(describe):
     "error",
     [ValueError("Command 'train' needs a folder"), FileNotFoundError(2, "No such file or directory", "my data/a b")],
 )
-def test_an_error_that_only_looks_like_that_of_a_command_stays(describe, error):
+def test_error_that_resembles_a_failed_command_is_not_masked(describe, error):
     assert quoted(describe(error)) == f"{type(error).__name__}: {error}"
 
 
@@ -206,7 +206,7 @@ def coloured(text: str, lot: random.Random) -> str:
 
 
 @pytest.mark.parametrize("seed", range(10))
-def test_no_eight_characters_of_a_secret_variable_are_stored(describe, report, monkeypatch, seed):
+def test_line_and_report_never_show_eight_characters_of_a_secret_variable(describe, report, monkeypatch, seed):
     lot = random.Random(seed)
     alphabets = [string.hexdigits, string.ascii_lowercase, string.ascii_letters + string.digits + "+/=-_.:@ '\"\\\n"]
     words = ["cannot", "load", "https://hub.example/a?b=", "token:", "'", "\n", "\t", ":\n", "(", "x" * 60, "y" * 3900]
@@ -321,7 +321,7 @@ def test_report_does_not_scan_the_environment_for_each_frame(report, monkeypatch
 # --- long errors ---------------------------------------------------------------------------------------------
 
 
-def test_a_phrase_at_the_end_of_megabytes_is_judged(describe):
+def test_gpu_fault_is_recognised_at_the_end_of_a_huge_error(describe):
     failure = describe(RuntimeError("layer.weight, " * 150_000 + ECC))
     assert failure.evidence is Evidence.GPU_FAULT
     assert len(quoted(failure)) == len(failure.symptom) == 200
@@ -336,7 +336,7 @@ def test_many_quoted_errors_of_subprocess_take_linear_time(describe):
 # --- wrapped errors ------------------------------------------------------------------------------------------
 
 
-def test_a_handler_of_the_program_decides_what_is_shown(describe):
+def test_line_omits_a_cause_that_the_program_has_wrapped(describe):
     def log_in():
         try:
             int(KEY)
@@ -346,7 +346,7 @@ def test_a_handler_of_the_program_decides_what_is_shown(describe):
     assert quoted(describe(raised(log_in))) == "RuntimeError: no login"
 
 
-def test_an_error_in_a_handler_of_a_library_is_shown_alone(describe):
+def test_line_omits_an_unrelated_exception_that_a_library_has_caught(describe):
     """The library has only tried something else first."""
     library = {}
     source = "def cached(function):\n    try: {}['key']\n    except KeyError: function()"
@@ -414,7 +414,7 @@ def test_last_error_of_another_library_is_not_stored(describe):
         ),
     ],
 )
-def test_a_checkpoint_names_the_rank_whose_error_was_judged(describe, errors, line, kind):
+def test_checkpoint_error_names_the_rank_that_decides_its_kind(describe, errors, line, kind):
     from torch.distributed.checkpoint.api import CheckpointException, _wrap_exception
 
     failure = describe(CheckpointException("write", {rank: _wrap_exception(error) for rank, error in errors.items()}))
@@ -468,6 +468,7 @@ def test_a_real_library_does_not_hide_the_error_that_it_wraps(tmp_path, library)
     variables = {"OMP_NUM_THREADS": "1", "GLOO_SOCKET_IFNAME": "lo", "TP_SOCKET_IFNAME": "lo"}
     if library != "torch":
         variables["PYTHONPATH"] = python_path(folders)
+
     command = [sys.executable, Path(__file__).with_name("wrapped_errors.py"), *WRAPPED[library]]
     subprocess.run(command, cwd=tmp_path, env=os.environ | variables, check=True)
 
