@@ -1,9 +1,9 @@
 """The interface for launchers, with the names, signatures, defaults and errors of torch's own rendezvous.
 
-A launcher describes its job in :class:`RendezvousParameters`, and gets a :class:`RendezvousHandler` for them. Each call
-of ``next_rendezvous()`` then returns a :class:`RendezvousInfo`: this node's place in a new round.
+A launcher describes its job with :class:`RendezvousParameters`, and gets a :class:`RendezvousHandler`. Each call to
+``next_rendezvous()`` then returns a :class:`RendezvousInfo` with this node's rank in a new round.
 
-This module does not import torch: a store is any object with the two methods of :class:`Store`.
+This module does not import torch, so any object with the two methods of :class:`Store` can serve as a store.
 """
 
 from __future__ import annotations
@@ -70,7 +70,7 @@ _MISSING_KEY = re.compile(r"not.?found|no such key|time(d )?.?out", re.IGNORECAS
 
 
 class RendezvousParameters:
-    """What the user asked for. The backend's creator makes a :class:`RendezvousHandler` from it.
+    """The configuration from which a backend's creator function builds a :class:`RendezvousHandler`.
 
     Each named argument is also an attribute.
 
@@ -80,11 +80,11 @@ class RendezvousParameters:
         run_id: The id of the run, of at most 4096 characters. Nodes with the same id form one job.
         min_nodes: The smallest number of nodes in a round, at least 1.
         max_nodes: The largest number of nodes in a round.
-        local_addr: The address that other nodes use for this one; None to detect it.
-        **kwargs: Options of the handler and the backend; kept in ``config``.
+        local_addr: The address at which other nodes reach this node, or None to detect it.
+        **kwargs: Options for the handler and the backend. They are stored in ``config``.
 
     Raises:
-        ValueError: The backend's name is empty, the run id is invalid, or the numbers of nodes are impossible.
+        ValueError: The backend's name is empty, or the run id or a number of nodes is invalid.
 
     Examples:
         >>> from rdzv_core import RendezvousParameters
@@ -94,7 +94,7 @@ class RendezvousParameters:
     """
 
     joins: bool = True
-    """False if the handler only looks at a run or changes it from outside, as the command ``rdzv`` does."""
+    """False if the handler only inspects or controls a run without joining it, as the command ``rdzv`` does."""
 
     def __init__(
         self,
@@ -128,7 +128,7 @@ class RendezvousParameters:
         """Return the option ``key`` as a bool, or ``default``.
 
         Raises:
-            ValueError: It is not a bool, and none of 1, true, t, yes, y, 0, false, f, no, n.
+            ValueError: The value is neither a bool nor one of 1, true, t, yes, y, 0, false, f, no and n.
         """
         value = self.get(key, default)
         if value is None:
@@ -145,8 +145,8 @@ class RendezvousParameters:
         """Return the option ``key`` as an int, or ``default``.
 
         Raises:
-            ValueError: It is text, but not a whole number.
-            TypeError: Its type cannot be converted to an int.
+            ValueError: The value is a string that does not contain an integer.
+            TypeError: The value's type cannot be converted to an int.
         """
         value = self.get(key, default)
         if value is None:
@@ -166,7 +166,7 @@ class RendezvousParameters:
 
 
 class RendezvousHandler(HandlerBase):
-    """The rendezvous of a run, for one node. Launchers call it from one thread.
+    """One node's interface to the rendezvous of a run. Launchers call it from a single thread.
 
     :func:`rdzv_core.get_rendezvous_handler` creates one, and ``docs/extending/handler.md`` shows it in a training loop.
     """
@@ -177,12 +177,12 @@ class RendezvousHandler(HandlerBase):
 
     @property
     def use_agent_store(self) -> bool:
-        """Whether workers may connect to the store of :meth:`next_rendezvous`."""
+        """Whether workers may connect to the store that :meth:`next_rendezvous` returns."""
         return False
 
     @abstractmethod
     def next_rendezvous(self) -> RendezvousInfo:
-        """Wait for a completed round with this node. A member leaves its present round by this call.
+        """Join the next round, and block until it has formed. If this node is in a round, it first leaves that round.
 
         Returns:
             This node's rank, the number of nodes, and a store that they share.
@@ -218,14 +218,14 @@ class RendezvousHandler(HandlerBase):
         """Close the run for all nodes: no further round completes.
 
         Raises:
-            RendezvousError: The backend has not confirmed it in time. The run may be closed all the same.
+            RendezvousError: The backend did not confirm the request in time. The run may still have been closed.
         """
 
     @abstractmethod
     def num_nodes_waiting(self) -> int:
-        """Return the number of waiting and lost nodes; if not 0, call :meth:`next_rendezvous` to form a new round.
+        """Return the number of nodes that are waiting to join or were lost.
 
-        The members learn of a change at different times.
+        If it is not 0, call :meth:`next_rendezvous` to form a new round. Members may see a change at different times.
 
         Raises:
             RendezvousConnectionError: The backend has been unreachable for too long.
@@ -237,41 +237,43 @@ class RendezvousHandler(HandlerBase):
 
     @abstractmethod
     def shutdown(self) -> bool:
-        """End the job for all nodes if this node is in its current round, and leave. The handler cannot join again.
+        """Leave the run. If this node is a member of the current round, also end the job for all nodes.
+
+        The handler cannot join again afterwards.
 
         Returns:
-            Whether that succeeded.
+            Whether the shutdown succeeded.
         """
 
     def observe(self, observers: Observers) -> None:
-        """Add observers, before the first :meth:`next_rendezvous`. By default they are ignored.
+        """Add observers. Call this before the first :meth:`next_rendezvous`. The default implementation ignores them.
 
         Args:
-            observers: Callbacks that get events, check the node, or order the ranks.
+            observers: Callbacks that receive events, check the node, or assign the ranks.
         """
 
 
 RendezvousHandlerCreator: TypeAlias = Callable[[RendezvousParameters], RendezvousHandler]
-"""Makes the handlers of a backend."""
+"""A function that creates a backend's handler from the parameters."""
 
 
 @fields_as_properties
 @dataclass(frozen=True, init=False, eq=False)
 class RendezvousInfo(InfoBase):
-    """This node's place in a completed round. A subclass may add attributes, and override these with properties.
+    """The result of a rendezvous for this node. A subclass may add attributes, and override these with properties.
 
-    It also unpacks as ``store, rank, world_size``. While a program holds it or its ``store``, the node stays in the
-    run, even without its handler.
+    You can also unpack it as ``store, rank, world_size``. The node stays in the run while the program keeps a reference
+    to this object or its ``store``, even if the program has dropped the handler.
     """
 
     store: Any = field(repr=False)
-    """The round's own store; torch's agents communicate through it."""
+    """A store that only the nodes of this round share. torch's agents communicate through it."""
     rank: int
-    """The rank of this node, from 0. It is not the rank of a worker."""
+    """The rank of this node, starting at 0. This is the node rank, not the rank of a worker."""
     world_size: int
     """The number of nodes in the round."""
     bootstrap_store_info: RendezvousStoreInfo | None
-    """What the workers get as ``MASTER_ADDR`` and ``MASTER_PORT``."""
+    """The address that the workers receive as ``MASTER_ADDR`` and ``MASTER_PORT``."""
 
     __setstate__ = restore_fields  # also opens the pickles of earlier releases
 
@@ -293,11 +295,11 @@ class RendezvousStoreInfo:
     MASTER_ADDR_KEY: ClassVar[str] = "MASTER_ADDR"
     """The key under which :meth:`build` stores the address."""
     MASTER_PORT_KEY: ClassVar[str] = "MASTER_PORT"
-    """The key under which it stores the port."""
+    """The key under which :meth:`build` stores the port."""
     master_addr: str
     """The host name or IP address of rank 0."""
     master_port: int
-    """The port of its store."""
+    """The port of rank 0's store."""
 
     @staticmethod
     def build(
@@ -308,15 +310,15 @@ class RendezvousStoreInfo:
         *,
         timeout: timedelta = timedelta(seconds=300),
     ) -> RendezvousStoreInfo:
-        """Write the address on rank 0, and read it on all nodes.
+        """Share rank 0's address through ``store``: rank 0 writes the address, and all nodes read it.
 
         Args:
             rank: The rank of this node.
-            store: A store of this round only: keys from an earlier round would be read as this one's.
-            local_addr: The address of this node; None for its fully qualified name, looked up on rank 0 only.
-            server_port: The port of a running server; None for a port that is free now. Another program may take
+            store: A store that is new for this round. An older store would return the address of an earlier round.
+            local_addr: The address of this node. With None, rank 0 looks up its fully qualified domain name.
+            server_port: The port of a running server. With None, a free port is chosen, but another program may take
                 that port before the server starts.
-            timeout: How long to wait for rank 0, whatever the timeout of the store.
+            timeout: How long to wait for rank 0, regardless of the store's own timeout.
 
         Raises:
             RendezvousTimeoutError: Rank 0 has not written its address within ``timeout``.
@@ -351,7 +353,7 @@ class Store(Protocol):
         """Write the bytes ``value`` under ``key``."""
 
     def get(self, key: str, /) -> bytes:
-        """Read ``key``. If it is missing, wait up to the store's timeout, or raise at once."""
+        """Read ``key``. If it is missing, either wait up to the store's timeout or raise an error immediately."""
 
 
 @dataclass(frozen=True)  # with slots, a subclass could not set an attribute
@@ -363,13 +365,13 @@ class RendezvousTimeout:
     """
 
     join: timedelta = timedelta(seconds=600)
-    """For a round to complete."""
+    """How long to wait for a round to complete."""
     last_call: timedelta = timedelta(seconds=30)
-    """For more nodes to join, once the minimum is there."""
+    """How long to wait for more nodes once the minimum number has joined."""
     close: timedelta = timedelta(seconds=30)
-    """For closing and shutting down."""
+    """The timeout for closing the run and for shutting down."""
     heartbeat: timedelta = timedelta(seconds=5)
-    """For :meth:`RendezvousHandler.is_closed`."""
+    """The timeout of :meth:`RendezvousHandler.is_closed`."""
 
     __setstate__ = restore_fields  # also opens the pickles of earlier releases
 
@@ -420,33 +422,33 @@ class Observers(GainsFields):
     attributes: Mapping[str, str] = field(default_factory=dict)
     """Published in this node's record, the value that it writes about itself to the backend."""
     before_join: Callable[[str, str], str | None] | None = None
-    """Called with run id and node id before each join; returns why the node must not join, or None."""
+    """Called with the run id and node id before each join. Returns a reason to reject the node, or None."""
     place: PlacementHook | None = None
     """Orders the members of each round that this node forms as the leader."""
     after_join: Callable[[str, str, JoinedRound], str | None] | None = None
-    """Like ``before_join``, when the round is complete."""
+    """Like ``before_join``, but called once the round has formed."""
     last_step: Callable[[], tuple[int, float] | None] | None = None
-    """Returns the last step of the training and its ``time.monotonic()``, or None. ``rdzv show`` has that of rank 0."""
+    """Returns the last training step and its ``time.monotonic()``, or None. ``rdzv show`` displays rank 0's step."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class JoinedRound:
-    """A round that is complete, before the workers of this node start."""
+    """Describes a round that has just formed, before the workers of this node start."""
 
     store: Any = field(repr=False)
-    """The round's own store; use it under a prefix."""
+    """The store that the nodes of this round share. Give your keys a prefix."""
     rank: int
     """The rank of this node."""
     world: int
     """The number of nodes in the round."""
     addr: str
-    """The address that other nodes use for this one."""
+    """The address at which other nodes reach this node."""
     follows_failure: bool
-    """The workers of this node failed or stalled in the round before."""
+    """Whether the workers of this node failed or stalled in the previous round."""
     is_current: Callable[[], bool] = field(repr=False)
     """Returns False once the round must restart."""
     was_spare: bool = False
-    """This node has waited as a spare since it joined."""
+    """Whether this node waited as a spare before it got this rank."""
 
 
 class Candidate(Protocol):
@@ -454,44 +456,44 @@ class Candidate(Protocol):
 
     @property
     def node_id(self) -> str:
-        """Its id."""
+        """The id of the node."""
 
     @property
     def addr(self) -> str:
-        """The address that other nodes use for it."""
+        """The address at which other nodes reach the node."""
 
     @property
     def attrs(self) -> Mapping[str, str]:
-        """The attributes from its observers."""
+        """The attributes that the node's observers have published."""
 
     @property
     def domain(self) -> str:
-        """The part of the network that it is in, or empty."""
+        """The node's network domain, such as its rack, or an empty string."""
 
     @property
     def rank_hint(self) -> int | None:
-        """The rank that it asks for."""
+        """The rank that the node requests, if any."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Placed:
-    """The answer of the placement hook."""
+    """The result of the placement hook."""
 
     order: tuple[str, ...] | None = None
-    """The ids of the members by rank; None to keep the default order."""
+    """The ids of the members in order of rank, or None to keep the default order."""
     failure: str | None = None
-    """Why the hook failed; the members are then ordered as by ``sorted``."""
+    """Why the hook failed. The members are then ordered as with ``placement=sorted``."""
 
 
 PlacementHook: TypeAlias = Callable[[Sequence[Candidate], Mapping[str, int]], Placed]
-"""Orders the members of a new round, given their ranks in the last one by node id. Raises nothing."""
+"""Orders the members of a new round. It also receives their previous ranks by node id, and must not raise."""
 
 
 def read_run_id(given: object) -> str:
     """Return the run id that a user gave, without the whitespace and quotes around it. A number or UUID becomes text.
 
     Raises:
-        ValueError: It has another type, or is too long.
+        ValueError: The id is of any other type, or is too long.
     """
     is_uuid = type(given).__name__ == "UUID"  # by the name of the class, because importing uuid is slow
     if not isinstance(given, str | int) and not is_uuid:
@@ -553,7 +555,7 @@ def _wait_for_key(store: Store, key: str, rank: int, timeout: timedelta, deadlin
 
 
 def _means_missing_key(error: Exception) -> bool:
-    """Tell whether ``error`` means a missing key: each kind of store raises its own."""
+    """Return whether ``error`` means that a key is missing. Each kind of store raises a different exception."""
     if isinstance(error, LookupError):
         return True
     return bool(_MISSING_KEY.search(type(error).__name__) or _MISSING_KEY.search(str(error)))

@@ -1,4 +1,4 @@
-"""Implements level 2 for a store whose keys expire, with a few members that an author writes.
+"""Implements level 2 for a store whose keys expire, with a few methods that an author writes.
 
 The register, the lease, the history, each node and each page is a value of its own. Each change is a compare-and-set of
 one value. Nodes compare no clocks: the store lets values expire, and a node measures the lease on its own clock.
@@ -113,7 +113,7 @@ NOTHING: Stored = None, 0
 class KeyValueBackend(CoordinationBackend):
     """Level 2 on a store whose keys expire.
 
-    A backend implements ``name``, ``close`` and four members that read and write the values of one run. It may override
+    A backend implements ``name``, ``close`` and four methods that read and write the values of one run. It may override
     ``runs`` and ``examine``. Keys are words of letters and digits, separated by full stops.
 
     A keep-alive makes four calls, one after the other. So each call has to return or raise within a second.

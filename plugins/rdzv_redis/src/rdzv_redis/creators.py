@@ -29,7 +29,7 @@ def create_backend(params: RendezvousParameters) -> tuple[RedisRendezvousBackend
         The backend, and None for the store: each round gets a fresh TCPStore of its rank 0.
 
     Raises:
-        ValueError: Endpoint or options are not understood; the sentence says which, and shows no password.
+        ValueError: The endpoint or an option is invalid. The error message says which, and shows no password.
     """
     from rdzv_core.options import HANDLER_OPTIONS, read_options
 
