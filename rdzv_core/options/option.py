@@ -30,6 +30,7 @@ _EXPECTED: dict[Kind, str] = {
 }
 _PORTS = re.compile(r"([0-9]{1,5})(?:\s*-\s*([0-9]{1,5}))?")  # `29500`, or `29500-29599`
 _LARGEST_PORT = 65535
+_DAY = 86_400
 _INTEGER = re.compile(r"[+-]?[0-9]{1,18}")
 
 _OFF = ("off", "false", "no", "none", "never")
@@ -255,15 +256,36 @@ def option_table(options: Sequence[Option]) -> str:
     lines = ["| option | default | expected | meaning |", "|---|---|---|---|"]
     for option in options:
         default = _describe_default(option)
-        expected = "" if option.kind == "text" else option.expected  # the sentence says which text: a path, a size
+        expected = _describe_values(option)
         cells = [f"`{option.name}`<br>`{option.environment_name}`", default, expected, _describe_meaning(option)]
         lines.append("| " + " | ".join(cell.replace("|", "\\|") for cell in cells) + " |")
     return "\n".join(lines) + "\n"
 
 
+def _describe_values(option: Option) -> str:
+    """Say what the option accepts, more briefly than an error does."""
+    if option.kind == "text":  # the sentence says which text: a path, a size
+        return ""
+    if option.kind not in ("duration", "integer"):
+        return option.expected
+
+    if option.minimum is not None and option.maximum is not None:
+        bounds = f" from {option.show(option.minimum)} to {option.show(option.maximum)}"
+    else:
+        is_any_duration = option.kind == "duration" and option.above == 0  # the usual case needs no remark
+        above = None if is_any_duration else option.above
+        limits = (("above", above), ("at least", option.minimum), ("at most", option.maximum))
+        bounds = "".join(f", {words} {option.show(limit)}" for words, limit in limits if limit is not None)
+    return " or ".join([option.kind + bounds, *(f"`{choice}`" for choice in option.choices)])
+
+
 def _describe_default(option: Option) -> str:
     if isinstance(option.default, Derived):
         return option.default.words
+
+    is_seconds = option.kind == "duration" and isinstance(option.default, int | float)
+    if is_seconds and option.default >= 2 * _DAY:
+        return f"{option.default / _DAY:g} days"
 
     default = option.show(option.default)
     if "timeout" in option.aliases:  # torchrun adds timeout=900 to each configuration

@@ -76,4 +76,4 @@ def test_which_rules_a_run_breaks(seen, broken):
 @pytest.mark.parametrize("name", [rule.__name__ for rule in RULES])
 def test_each_rule_has_a_case_of_its_own_and_a_promise(name):
     assert name in [broken for _, broken in CASES.values()]
-    assert f"`{name}`" in (Path(__file__).parents[2] / "docs/guarantees.md").read_text()
+    assert f"`{name}`" in (Path(__file__).parents[2] / "docs/internals/limits.md").read_text()

@@ -37,7 +37,7 @@ C10D_OPTIONS: tuple[Option, ...] = (
         unit="s",
         above=0,
         maximum=60,
-        sentence="Timeout of one call to the store; never more than `read_timeout`. Keep it well below "
+        sentence="Timeout of one call to the store, capped at `read_timeout`. Keep it well below "
         "`keep_alive_interval`.",
     ),
     Option(
@@ -46,7 +46,7 @@ C10D_OPTIONS: tuple[Option, ...] = (
         default=3.0,
         unit="s",
         above=0,
-        sentence="If the endpoint lists several nodes: when none has answered for this long, the next one in the list "
+        sentence="If the endpoint lists several nodes and none has responded for this long, the next node in the list "
         "hosts a new store.",
     ),
     Option(

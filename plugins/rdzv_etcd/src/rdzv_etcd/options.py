@@ -61,15 +61,15 @@ ETCD_OPTIONS: tuple[Option, ...] = (
         default=3.0,
         unit="s",
         above=0,
-        sentence="How long one call may take, with its retries on other servers; longer while etcd is slow. "
-        "At most 6 s: more has no effect, since etcd itself gives up after 7 s.",
+        sentence="How long one call may take, including its retries on other servers. It is extended while etcd is "
+        "slow. Values above 6 s have no further effect, because etcd itself gives up after 7 s.",
     ),
     Option(
         name="key_prefix",
         kind="text",
         default="rdzv",
         aliases=("etcd_prefix",),
-        sentence="The prefix of every key; `/RUN_ID/` follows.",
+        sentence="The prefix of every key, as in `rdzv/job-7/run/register`.",
     ),
 )
 """The options of ``etcd-v3``, besides those of the handler."""

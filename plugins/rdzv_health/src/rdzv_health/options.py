@@ -12,8 +12,17 @@ _SIZE = re.compile(r"([0-9]{1,15}(?:\.[0-9]+)?)\s*([kmgt])(i?)b?", re.IGNORECASE
 _EXPONENTS = {"k": 1, "m": 2, "g": 3, "t": 4}
 
 OPTIONS: tuple[Option, ...] = (
-    Option(name="health_command", kind="text", sentence="A shell command that exits with 0 if this node is healthy."),
-    Option(name="health_memory", kind="text", sentence="How much memory must be available, such as `64GiB`."),
+    Option(
+        name="health_command",
+        kind="text",
+        sentence="A shell command that exits with 0 if this node is healthy. Otherwise its last output line is "
+        "reported as the reason.",
+    ),
+    Option(
+        name="health_memory",
+        kind="text",
+        sentence="How much memory must be available, such as `64GiB`. cgroup memory limits are taken into account.",
+    ),
     Option(name="health_shm", kind="text", sentence="How much of `/dev/shm` must be free, such as `8GiB`."),
     Option(name="health_disk", kind="text", sentence="How much of the disk must be free, such as `100GB`."),
     Option(
@@ -35,7 +44,7 @@ OPTIONS: tuple[Option, ...] = (
         kind="integer",
         minimum=0,
         sentence="How many active NVLinks each GPU must have. Defaults to the highest count among this node's GPUs of "
-        "the same kind.",
+        "the same kind. A GPU without an NVLink bridge passes.",
     ),
     Option(
         name="health_pairs",

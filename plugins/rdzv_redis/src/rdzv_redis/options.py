@@ -15,7 +15,10 @@ REDIS_OPTIONS: tuple[Option, ...] = (
     _text("redis_url", "The URL of the server, if the endpoint is empty; by default `localhost:6379`.", secret=True),
     _text("redis_username", "The user name, if the endpoint has none."),
     _text("redis_password", "The password, if the endpoint has none. Set it in the environment.", secret=True),
-    _text("password_file", "A file whose first line is the password, if no other is given. Read for each connection."),
+    _text(
+        "password_file",
+        "A file whose first line is the password, if no other is given. Each new connection rereads it.",
+    ),
     _text("credential_provider", "`MODULE:NAME` of a `CredentialProvider` of redis-py, or of a factory for one."),
     Option(
         name="read_timeout",
@@ -24,8 +27,8 @@ REDIS_OPTIONS: tuple[Option, ...] = (
         unit="s",
         above=0,
         maximum=60,
-        sentence="How long one call may take, with its retries; longer while the server is slow. Keep it well "
-        "below `keep_alive_interval`.",
+        sentence="How long one call may take, including its retries. It is extended while the server is slow. Keep it "
+        "well below `keep_alive_interval`.",
     ),
     Option(
         name="max_connections",
@@ -37,7 +40,9 @@ REDIS_OPTIONS: tuple[Option, ...] = (
     _text("key_prefix", "The prefix of every key and channel, as in `rdzv:{job-7}:register`.", default="rdzv"),
     _text("ssl_ca_certs", "The CA certificate file for `rediss://`. It replaces the system's CAs."),
     _text("ssl_certfile", "A file with the certificate of this client, if the server asks for one."),
-    _text("ssl_keyfile", "A file with the private key of `ssl_certfile`, not encrypted; by default that file itself."),
+    _text(
+        "ssl_keyfile", "A file with the unencrypted private key of `ssl_certfile`, unless that file includes the key."
+    ),
     Option(
         name="ssl_check_hostname",
         kind="flag",
@@ -50,8 +55,8 @@ REDIS_OPTIONS: tuple[Option, ...] = (
         default=3,
         minimum=2,
         maximum=3,
-        sentence="The newest version of RESP to use. A node falls back to 2 by itself; set 2 for a proxy that passes "
-        "`HELLO 3` on but cannot read RESP3.",
+        sentence="The newest version of RESP to use. A node falls back to 2 by itself. Set 2 for a proxy that "
+        "forwards `HELLO 3` but cannot read RESP3.",
     ),
     Option(
         name="wait_replicas",
