@@ -108,12 +108,13 @@ FAILED = "CalledProcessError: Command 'false ...' returned non-zero exit status 
         (f"A={KEY} B='1 {KEY}' false", {"shell": True}, FAILED),
         (f"\n  false {KEY} \\\n{KEY}\n", {"shell": True}, FAILED),
         (f"false {KEY}\nfalse", {"shell": True}, FAILED),
+        (f'false {KEY} "\n+---+\n| 1 |"', {"shell": True}, FAILED),
         (["sh", "-c", "kill -9 $$", KEY], {}, "CalledProcessError: Command 'sh ...' died with <Signals.SIGKILL: 9>."),
         (["sh", "-c", "exec sleep 60", KEY], {"timeout": 0.01}, "TimeoutExpired: Command 'sh ...' timed out after "),
         (f"wandb login {KEY}", {}, "FileNotFoundError: [Errno 2] No such file or directory: 'wandb ...'"),
         (["no-such-tool", KEY], {}, "FileNotFoundError: [Errno 2] No such file or directory: 'no-such-tool'"),
     ],
-    ids=range(11),
+    ids=range(12),
 )
 def test_failed_command_keeps_only_its_program_and_exit_status(describe, report, command, options, line):
     error = raised(subprocess.run, command, check=True, **options)
@@ -133,6 +134,28 @@ def test_a_command_that_the_program_quotes_loses_its_arguments(describe, form):
     failure = describe(RuntimeError(form.format(result=result, error=raised(result.check_returncode))))
     assert "false ..." in failure.text
     assert KEY not in repr(failure)
+
+
+@pytest.mark.parametrize("escape", [repr, lambda text: repr(repr(text))], ids=["once", "twice"])
+@pytest.mark.parametrize(
+    ("command", "shell", "kept"),
+    [
+        (["false", '"a"', KEY], False, "exit status 1."),
+        (f'false "a" {KEY}', True, "exit status 1."),
+        (f'false "a" {KEY}', False, "No such file"),
+    ],
+    ids=["list", "shell", "not started"],
+)
+def test_command_with_escaped_quotes_loses_its_arguments(describe, report, escape, command, shell, kept):
+    cause = raised(subprocess.run, command, shell=shell, check=True)
+    error = chained(cause, OSError(escape(str(cause))))
+
+    line = describe(error).text
+    shown = report(error).traceback
+
+    assert "false ..." in line
+    assert kept in line
+    assert KEY not in line + shown
 
 
 def test_line_keeps_the_path_of_a_missing_working_directory(describe):
@@ -259,14 +282,16 @@ def test_report_keeps_all_messages_and_frames_but_no_source(report, combine):
     "message",
     [
         f"Command '['login', '{KEY}",
+        rf"Command \'[\'login\', \'{KEY}",
         "Command 'login' not found",
+        f"Command 'login' not found, and Command '['login', '{KEY}']' failed",
         f"password='{KEY}",
         f"wrong password:\n  {KEY}",
         f"\x1b[1mpassword\x1b[0m={KEY}",
         "layer.weight, " * 150_000,
         f"token={KEY}\n" * 20_000,
     ],
-    ids=["cut command", "no command", "cut value", "next line", "colours", "long line", "many lines"],
+    ids=["cut list", "escaped", "no command", "both", "cut value", "next line", "colours", "long line", "many lines"],
 )
 def test_report_masks_a_message_without_losing_its_neighbours(report, combine, message):
     command = subprocess.CalledProcessError(1, f"false {KEY}")
