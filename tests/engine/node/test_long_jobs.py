@@ -12,6 +12,7 @@ from tests.engine.node.long_jobs import BUG, HOUR, JOIN_TIMEOUT, OUTAGE, LongJob
 from tests.engine.node.sessions import RUN
 
 RANK_0 = slice(1)
+LOW_LIMIT = {"drain_bad_nodes": True, "max_rounds_without_progress": 5}
 FULL_DISK = raised("OSError: [Errno 28] No space left on device")
 ILLEGAL_ACCESS = raised("RuntimeError: CUDA error: an illegal memory access was encountered")
 
@@ -28,24 +29,45 @@ def test_each_error_of_rank_0_drains_at_most_one_host(nodes, outages, drained):
     assert (job.drained, job.swaps, job.has_ended) == (list(drained), {}, False)
 
 
+@pytest.mark.parametrize(("rounds", "has_ended"), [(3, False), (7, False), (10, False), (11, True)])
+def test_a_second_outage_of_any_length_drains_no_host_if_the_job_can_swap(rounds, has_ended):
+    job = LongJob(spares="xy")
+    job.have_outage(3, RANK_0)
+    job.have_outage(rounds, RANK_0)
+    assert (job.drained, job.has_ended) == (["a"], has_ended)
+
+
 @pytest.mark.parametrize(
-    ("rank", "failure", "minor", "drains"),
+    ("rank", "failure", "settings", "drains", "rounds"),
     [
-        pytest.param(0, FULL_DISK, 12, 1, id="the second rank 0 is swapped out"),
-        pytest.param(0, ILLEGAL_ACCESS, 12, 2, id="a GPU error"),
-        pytest.param(1, FULL_DISK, 12, 2, id="another rank"),
-        pytest.param(0, FULL_DISK, 11, 2, id="an older node allows no swap"),
+        pytest.param(0, ILLEGAL_ACCESS, {}, 2, 7, id="a GPU error"),
+        pytest.param(1, FULL_DISK, {}, 2, 7, id="another rank"),
+        pytest.param(0, FULL_DISK, {}, 1, 12, id="the second rank 0 is swapped out"),
+        pytest.param(0, FULL_DISK, {"records": {"y": {"minor": 11}}}, 2, 12, id="an older node allows no swap"),
+        pytest.param(0, FULL_DISK, {"members": "abcd", "spares": "", "min_nodes": 2}, 2, 12, id="no spare"),
+        pytest.param(0, FULL_DISK, {"max_restarts": 5}, 2, 10, id="few restarts"),
+        pytest.param(0, FULL_DISK, {"options": LOW_LIMIT}, 2, 10, id="a low limit"),
     ],
 )
-def test_a_job_survives_two_bad_hosts_with_the_same_rank_and_error(rank, failure, minor, drains):
-    job = LongJob(spares="xy", records={"y": {"minor": minor}})
+def test_a_job_survives_two_bad_hosts_with_the_same_rank_and_error(rank, failure, settings, drains, rounds):
+    job = LongJob(**{"spares": "xy", **settings})
 
     for _ in range(2):
         bad = job.ranks[rank]
         job.crash_on(bad, failure, trains=2 * HOUR)
         job.have_bad_hosts(bad, failure)
 
-    assert (len(job.drained), len(job.swaps), job.has_ended) == (drains, 2 - drains, False)
+    assert not job.has_ended
+    assert (len(job.drained), len(job.swaps), len(job.rounds)) == (drains, 2 - drains, rounds)
+
+
+def test_a_second_rank_0_that_trains_between_its_crashes_is_drained_when_no_restart_is_left():
+    job = LongJob(spares="xy", max_restarts=10)
+    job.have_bad_hosts("a", FULL_DISK)
+
+    job.crash_on("b", FULL_DISK, trains=2 * HOUR)
+    job.repeat(lambda: job.crash_on("b", FULL_DISK, trains=300), while_member="b")
+    assert (job.drained, job.ranks) == (["a", "b"], "xy")
 
 
 # --- long rounds ---------------------------------------------------------------------------------------------
@@ -118,7 +140,7 @@ def test_a_drain_lasts_while_one_node_stays_and_its_refusal_names_undo():
     job.do("b x: leave")
 
     job.add("m", addr="host-a")
-    job.do("m: leave")
+    job.do("wait 30", "m: leave")  # it first makes sure that the job lives
 
     assert job.drained == ["a"]
     assert job.events(JoinGivenUp)[-1].reason.endswith("`rdzv drain --undo job-7 host-a` lets its host join again.")

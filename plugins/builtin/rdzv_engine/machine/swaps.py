@@ -17,10 +17,9 @@ from rdzv_engine.machine.placement import choose
 from rdzv_engine.machine.record import Record, all_have_ability
 from rdzv_engine.machine.register import MOST_NAMES, Ledger, Register, Swap
 from rdzv_engine.machine.rules import Policy
-from rdzv_engine.machine.verdicts import OUTAGE_STREAK
 from rdzv_engine.machine.view import View
 
-FAILED_ROUNDS_BEFORE_SWAP = OUTAGE_STREAK
+FAILED_ROUNDS_BEFORE_SWAP = 8
 """A short outage must end before the first swap, because a swap can move rank 0 away from its local checkpoint."""
 
 MOST_EXTRA_ROUNDS = 5
