@@ -39,7 +39,7 @@ def outcome(call: Any, *args: Any, **kwargs: Any) -> tuple[str, Any]:
 
 
 @given(VALUES, VALUES, st.sampled_from(["get", "get_as_bool", "get_as_int"]), st.sampled_from(["key", "other"]))
-def test_parameters_are_read_alike(value: Any, default: Any, getter: str, key: str):
+def test_parameter_getters_match_torch(value: Any, default: Any, getter: str, key: str):
     about = {"backend": "b", "endpoint": "e", "run_id": "r", "min_nodes": 1, "max_nodes": 2, "key": value}
     our, their = ours.RendezvousParameters(**about), theirs.RendezvousParameters(**about)
     assert outcome(getattr(our, getter), key, default) == outcome(getattr(their, getter), key, default)
@@ -47,7 +47,7 @@ def test_parameters_are_read_alike(value: Any, default: Any, getter: str, key: s
 
 
 @given(st.sampled_from(["", "b"]), st.integers(-2, 4), st.integers(-2, 4), st.none() | st.text(max_size=3))
-def test_parameters_are_made_alike(backend: str, low: int, high: int, addr: str | None):
+def test_parameters_constructor_matches_torch(backend: str, low: int, high: int, addr: str | None):
     def make(kind: Any) -> tuple[str, Any]:
         seen = outcome(kind, backend, "e", "r", low, high, addr, x="1")
         return (seen[0], vars(seen[1][1])) if seen[0] == "answered" else seen
@@ -56,7 +56,7 @@ def test_parameters_are_made_alike(backend: str, low: int, high: int, addr: str 
 
 
 @given(DURATIONS, DURATIONS, DURATIONS, DURATIONS)
-def test_timeouts_are_made_alike(join: Any, last_call: Any, close: Any, heartbeat: Any):
+def test_timeout_constructor_matches_torch(join: Any, last_call: Any, close: Any, heartbeat: Any):
     def make(kind: Any) -> tuple[str, Any]:
         seen = outcome(kind, join, last_call, close, heartbeat)
         if seen[0] == "raised":
@@ -67,7 +67,7 @@ def test_timeouts_are_made_alike(join: Any, last_call: Any, close: Any, heartbea
     assert make(ours.RendezvousTimeout) == make(their_dynamic.RendezvousTimeout)
 
 
-def test_settings_are_made_alike():
+def test_settings_fields_match_torch():
     given = ("job-7", 1, 2, "timeout", timedelta(seconds=5), 3)
     our, their = ours.RendezvousSettings(*given), their_dynamic.RendezvousSettings(*given)
     names = list(inspect.signature(their_dynamic.RendezvousSettings).parameters)[:6]  # torch 2.15 has one more
@@ -79,7 +79,7 @@ def test_settings_are_made_alike():
 
 
 @given(st.integers(), st.integers(), st.none() | st.just("where"))
-def test_infos_are_alike(rank: int, world: int, where: Any):
+def test_info_fields_match_torch(rank: int, world: int, where: Any):
     our, their = (api.RendezvousInfo("store", rank, world, where) for api in (ours, theirs))
     names = ("store", "rank", "world_size", "bootstrap_store_info")
     assert [getattr(our, name) for name in names] == [getattr(their, name) for name in names]
@@ -90,7 +90,7 @@ def test_infos_are_alike(rank: int, world: int, where: Any):
 
 @pytest.mark.parametrize("port", [None, 4321])
 @pytest.mark.parametrize("addr", [None, "192.0.2.1"])
-def test_store_infos_are_read_by_one_another(addr: str | None, port: int | None):
+def test_store_info_build_interoperates_with_torch(addr: str | None, port: int | None):
     for writer, reader in ((ours, theirs), (theirs, ours)):
         store = dist.PrefixStore("round-1", dist.HashStore())
         wrote = writer.RendezvousStoreInfo.build(0, store, addr, port)
@@ -108,7 +108,7 @@ def test_store_infos_have_the_same_keys_and_fields():
     assert ours.RendezvousStoreInfo("h", 1) == ours.RendezvousStoreInfo(master_addr="h", master_port=1)
 
 
-def test_a_store_of_torch_that_gave_up_waiting_is_asked_again_until_our_own_deadline():
+def test_build_retries_a_torch_store_timeout_until_its_own_deadline():
     store = dist.HashStore()
     store.set_timeout(timedelta(milliseconds=20))
     with pytest.raises(dist.DistStoreError):
@@ -118,7 +118,7 @@ def test_a_store_of_torch_that_gave_up_waiting_is_asked_again_until_our_own_dead
     assert isinstance(caught.value.__cause__, dist.DistStoreError)
 
 
-def test_a_store_of_torch_is_a_store():
+def test_torch_store_satisfies_the_store_protocol():
     assert isinstance(dist.HashStore(), ours.Store)
 
 
@@ -147,7 +147,7 @@ def test_every_public_name_of_torch_is_ours_too():
         ("RendezvousHandlerRegistry", "create_handler"),
     ],
 )
-def test_a_call_that_torch_takes_is_taken(name: str, member: str):
+def test_method_signatures_are_compatible_with_torch(name: str, member: str):
     """Same names, order and defaults; ours may take more by keyword, and have more defaults."""
     import rdzv_core
 
@@ -160,12 +160,12 @@ def test_a_call_that_torch_takes_is_taken(name: str, member: str):
         assert their in (our, (*our[:2], inspect.Parameter.empty))
 
 
-def test_handlers_have_the_same_members():
+def test_handler_abstract_methods_match_torch():
     assert ours.RendezvousHandler.__abstractmethods__ == theirs.RendezvousHandler.__abstractmethods__
     assert isinstance(inspect.getattr_static(ours.RendezvousHandler, "use_agent_store"), property)
 
 
-def test_errors_have_the_same_family():
+def test_error_hierarchy_matches_torch():
     for name in {*our_errors.__all__} - {
         "RendezvousDrainedError",
         "RendezvousNoProgressError",

@@ -57,7 +57,7 @@ ABSENT = [
 
 
 @pytest.mark.parametrize("absent", ABSENT, ids=repr)
-def test_others_wait_for_rank_0_whatever_the_store_calls_absence(absent: Exception):
+def test_build_retries_after_any_missing_key_error(absent: Exception):
     store = ImpatientStore(absent)
     found: list[RendezvousStoreInfo] = []
     other = threading.Thread(target=lambda: found.append(RendezvousStoreInfo.build(1, store, None)))
@@ -69,7 +69,7 @@ def test_others_wait_for_rank_0_whatever_the_store_calls_absence(absent: Excepti
 
 
 @pytest.mark.parametrize("absent", ABSENT, ids=repr)
-def test_patience_ends_and_names_the_key(absent: Exception):
+def test_build_times_out_without_master_addr(absent: Exception):
     with pytest.raises(RendezvousTimeoutError) as caught:
         RendezvousStoreInfo.build(3, ImpatientStore(absent), None, timeout=QUICK)
     assert "Rank 3 waited 0.05 s for the key MASTER_ADDR" in str(caught.value)
@@ -77,20 +77,20 @@ def test_patience_ends_and_names_the_key(absent: Exception):
     assert caught.value.__cause__ is absent
 
 
-def test_the_second_key_is_named_too():
+def test_build_times_out_without_master_port():
     store = ImpatientStore(KeyError("x"))
     store.set("MASTER_ADDR", b"h")
     with pytest.raises(RendezvousTimeoutError, match="the key MASTER_PORT"):
         RendezvousStoreInfo.build(1, store, None, timeout=QUICK)
 
 
-def test_other_errors_of_the_store_pass_at_once():
+def test_build_propagates_other_store_errors():
     with pytest.raises(ConnectionResetError):
         RendezvousStoreInfo.build(1, ImpatientStore(ConnectionResetError("gone")), None)
 
 
 @pytest.mark.parametrize(("addr", "port"), [(b"h", b"http"), (b"\xff", b"1")])
-def test_nonsense_in_the_store_is_a_state_error(addr: bytes, port: bytes):
+def test_build_rejects_invalid_address_or_port(addr: bytes, port: bytes):
     store = ImpatientStore(KeyError("x"))
     store.set("MASTER_ADDR", addr)
     store.set("MASTER_PORT", port)
@@ -98,7 +98,7 @@ def test_nonsense_in_the_store_is_a_state_error(addr: bytes, port: bytes):
         RendezvousStoreInfo.build(1, store, None)
 
 
-def test_the_own_name_is_looked_up_by_rank_0_without_local_addr_only(monkeypatch: pytest.MonkeyPatch):
+def test_build_calls_getfqdn_only_on_rank_0_without_local_addr(monkeypatch: pytest.MonkeyPatch):
     asked: list[int] = []
     monkeypatch.setattr("socket.getfqdn", lambda *args: asked.append(1) or "me.example")
     store = ImpatientStore(KeyError("x"))
@@ -109,7 +109,7 @@ def test_the_own_name_is_looked_up_by_rank_0_without_local_addr_only(monkeypatch
     assert asked == [1]
 
 
-def test_a_free_port_is_found_without_asking_for_names(monkeypatch: pytest.MonkeyPatch):
+def test_build_finds_a_port_without_dns(monkeypatch: pytest.MonkeyPatch):
     def fail(*args: object, **kwargs: object) -> None:
         raise AssertionError("a name server was asked")
 
@@ -119,17 +119,17 @@ def test_a_free_port_is_found_without_asking_for_names(monkeypatch: pytest.Monke
     assert all(0 < port < 65536 for port in ports)
 
 
-def test_without_ipv6_there_is_a_free_port_too(monkeypatch: pytest.MonkeyPatch):
+def test_build_finds_a_port_without_ipv6(monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setattr("socket.has_dualstack_ipv6", lambda: False)
     assert RendezvousStoreInfo.build(0, ImpatientStore(KeyError()), "h").master_port > 0
 
 
-def test_a_store_is_what_gets_and_sets():
+def test_store_protocol_accepts_an_object_with_get_and_set():
     assert isinstance(ImpatientStore(KeyError()), Store)
     assert not isinstance(object(), Store)
 
 
-def test_info_cannot_be_changed():
+def test_info_is_immutable():
     info = RendezvousInfo("store", 1, 2, None)
     for name in ("store", "rank", "world_size", "bootstrap_store_info"):
         with pytest.raises(AttributeError):
@@ -137,7 +137,7 @@ def test_info_cannot_be_changed():
     assert repr(info) == "RendezvousInfo(rank=1, world_size=2, bootstrap_store_info=None)"
 
 
-def test_parameters_show_no_secret():
+def test_parameters_repr_masks_passwords():
     params = RendezvousParameters("redis", "redis://u:hunter2@h:1", "job-7", 1, 2, ssl_password="hunter2", db=3)
     assert "hunter2" not in repr(params)
     assert "job-7" in repr(params)
@@ -152,17 +152,17 @@ def test_parameters_show_no_secret():
         (3, 2, r"maximum number of nodes \(2\) .* minimum number of nodes \(3\)"),
     ],
 )
-def test_node_numbers_that_cannot_be(min_nodes: int, max_nodes: int, why: str):
+def test_parameters_reject_invalid_node_counts(min_nodes: int, max_nodes: int, why: str):
     with pytest.raises(ValueError, match=why):
         RendezvousParameters("redis", "h", "job-7", min_nodes, max_nodes)
 
 
-def test_a_run_id_that_is_no_text():
+def test_parameters_reject_non_utf8_run_id():
     with pytest.raises(ValueError, match=r"'job-\\udcff' contains bytes that are not text. Write it in UTF-8."):
         RendezvousParameters("redis", "h", "job-\udcff", 1, 2)  # what Python makes of the argument $'job-\xff'
 
 
-def test_timeouts_and_settings_are_values():
+def test_timeouts_and_settings_compare_by_value():
     assert RendezvousTimeout() == RendezvousTimeout(join=timedelta(seconds=600))
     assert RendezvousTimeout() != RendezvousTimeout(join=timedelta(seconds=1))
     assert RendezvousTimeout() != 600
@@ -171,7 +171,7 @@ def test_timeouts_and_settings_are_values():
     assert len({one, RendezvousSettings("job-7", 1, 2, RendezvousTimeout(), timedelta(seconds=5), 3)}) == 1
 
 
-def test_no_name_is_looked_up_while_importing():
+def test_import_needs_neither_dns_nor_torch():
     program = (
         "import socket, sys\n"
         "def fail(*a, **k): sys.exit('a name server was asked')\n"
@@ -191,7 +191,7 @@ def test_the_examples_of_torchs_documentation_work(monkeypatch):
     assert RendezvousStoreInfo.build(rank, store).master_addr == "node.example"
 
 
-def test_a_run_id_has_a_limit():
+def test_parameters_reject_overlong_run_id():
     assert len(RendezvousParameters("any", "", "x" * 4096, 1, 1).run_id) == 4096
     with pytest.raises(ValueError, match="4097 characters; at most 4096"):
         RendezvousParameters("any", "", "x" * 4097, 1, 1)

@@ -38,7 +38,7 @@ def parse(text: str | None, **how: object) -> Endpoint:
         ("redis://[2001:db8::1]:2/0", "2001:db8::1", 2),
     ],
 )
-def test_host_and_port(text: str, host: str, port: int):
+def test_parse_splits_host_and_port(text: str, host: str, port: int):
     endpoint = parse(text)
     assert (endpoint.host, endpoint.port) == (host, port)
     assert endpoint.addresses == (Address(host=host, port=port),)
@@ -96,7 +96,7 @@ def test_host_and_port(text: str, host: str, port: int):
         ("unix://", "the path of the socket is empty"),
     ],
 )
-def test_refusals(text: str, why: str):
+def test_parse_rejects_invalid_endpoints_with_a_reason(text: str, why: str):
     with pytest.raises(ValueError, match=r"^The rendezvous endpoint") as caught:
         parse(text)
     assert why in str(caught.value)
@@ -110,14 +110,14 @@ def test_empty_means_localhost_only_where_that_is_allowed(text: str | None):
         parse(text)
 
 
-def test_a_url_is_refused_where_none_is_understood():
+def test_parse_rejects_a_url_if_the_backend_has_no_schemes():
     with pytest.raises(ValueError, match="this backend does not take a URL; write HOST or HOST:PORT"):
         parse("redis://h:1", schemes=())
     with pytest.raises(ValueError, match="needs the URL form, which this backend does not support"):
         parse("h:1/x", schemes=())
 
 
-def test_lists():
+def test_parse_accepts_comma_separated_addresses():
     several = parse("h1:1,[2001:db8::1],h3", allow_list=True)
     assert [str(a) for a in several.addresses] == ["h1:1", "[2001:db8::1]:6379", "h3:6379"]
     assert str(parse("redis://u:p@h1,h2:2/0", allow_list=True)) == "redis://u:***@h1:6379,h2:2/0"
@@ -125,7 +125,7 @@ def test_lists():
         parse("h1:1,", allow_list=True)
 
 
-def test_a_url_in_full():
+def test_parse_extracts_all_parts_of_a_url():
     endpoint = parse("rediss://ann:p%40ss%2Fw@db:6380/2?ssl_ca=%2Fetc%2Fca.pem&flag=")
     assert endpoint.scheme == "rediss"
     assert (endpoint.user, endpoint.password) == ("ann", "p@ss/w")
@@ -135,7 +135,7 @@ def test_a_url_in_full():
     assert parse("redis://ann@h").password is None
 
 
-def test_unix_sockets():
+def test_parse_accepts_unix_socket_urls():
     endpoint = parse("unix:///run/redis.sock?db=1")
     assert endpoint.is_unix_socket
     assert endpoint.path == "/run/redis.sock"
@@ -160,11 +160,11 @@ def test_unix_sockets():
         ("localhost,127.0.0.1:2", True),
     ],
 )
-def test_loopback_by_the_text_alone(text: str, loopback: bool):
+def test_is_loopback_recognizes_loopback_hosts(text: str, loopback: bool):
     assert parse(text, allow_list=True).is_loopback is loopback
 
 
-def test_no_name_is_looked_up(monkeypatch: pytest.MonkeyPatch):
+def test_parse_needs_no_dns(monkeypatch: pytest.MonkeyPatch):
     def fail(*args: object, **kwargs: object) -> None:
         raise AssertionError("a name server was asked")
 
@@ -242,7 +242,7 @@ def test_a_password_is_never_shown(text: str):
         ("nothing secret in token=5 of this", "nothing secret in token=5 of this"),
     ],
 )
-def test_mask_secrets(text: str, masked: str):
+def test_mask_secrets_hides_passwords_in_text(text: str, masked: str):
     assert mask_secrets(text) == masked
 
 
@@ -287,7 +287,7 @@ def test_str_and_repr_never_hold_the_password(endpoint: Endpoint, password: str)
 
 @pytest.mark.fuzz
 @given(st.text(st.sampled_from("[]:/.,@%#?=&a1z -\u00e9\n"), max_size=24) | st.text(max_size=24))
-def test_any_text_is_understood_or_refused(text: str):
+def test_parse_accepts_any_text_or_raises_value_error(text: str):
     try:
         endpoint = parse(text, allow_list=True, allow_empty=True)
     except ValueError as error:
@@ -333,7 +333,7 @@ def test_a_local_address_is_cleaned(text: str | None, host: str | None):
 
 
 @pytest.mark.parametrize("text", ["10.0.0.1 172.17.0.1", "10.0.0.1:29500", "10.0.0.1/24", "$(POD_IP)", "a\u200bb"])
-def test_what_is_no_local_address_is_refused(text: str):
+def test_read_local_addr_rejects_invalid_addresses(text: str):
     with pytest.raises(ValueError, match="--local-addr") as caught:
         read_local_addr(text)
     assert repr(text) in str(caught.value)

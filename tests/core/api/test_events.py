@@ -87,12 +87,15 @@ def sample(kind: type[Event], **values: Any) -> Event:
 
 @pytest.mark.parametrize("kind", EVENTS, ids=lambda kind: kind.__name__)
 class TestEveryEvent:
-    def test_its_sentence_names_its_values(self, kind: type[Event]):
+    def test_event_sentence_includes_the_field_values(self, kind: type[Event]):
         event = sample(kind)
+
         assert event.sentence.endswith(".")
         assert "\n" not in event.sentence
         assert event.run_id in event.sentence
         assert event.node_id in event.sentence
+
+        # The sentence need not show these fields literally.
         elsewhere = {
             "round_id",
             "life",
@@ -139,11 +142,12 @@ class TestEveryEvent:
         if kind is events.RoundDecided:
             elsewhere |= {"round", "world", "keep", "addr"}  # its reason names the first two
             elsewhere |= {"joined", "joined_ids", "joined_names"}
+
         for field in dataclasses.fields(kind):
             if field.name not in ABOUT and field.name not in elsewhere:
                 assert str(getattr(event, field.name)) in event.sentence
 
-    def test_machines_can_read_it(self, kind: type[Event]):
+    def test_event_to_dict_keeps_all_fields_through_json(self, kind: type[Event]):
         values = json.loads(json.dumps(sample(kind).to_dict()))
         assert values["event"] == sample(kind).name
         assert values["sentence"] == sample(kind).sentence
@@ -152,14 +156,14 @@ class TestEveryEvent:
             expected = getattr(sample(kind), field.name)
             assert values[field.name] == (list(expected) if isinstance(expected, tuple) else expected)
 
-    def test_it_does_not_change(self, kind: type[Event]):
+    def test_events_are_immutable(self, kind: type[Event]):
         event = sample(kind)
         with pytest.raises(dataclasses.FrozenInstanceError):
             event.run_id = "other"
         assert not hasattr(event, "__dict__")
         assert event == sample(kind)
 
-    def test_it_is_public(self, kind: type[Event]):
+    def test_every_event_class_is_exported(self, kind: type[Event]):
         assert kind.__name__ in events.__all__
         assert kind in events.EVENTS
 
@@ -283,11 +287,11 @@ class TestEveryEvent:
         (events.StoreBack, {}, "This node reaches the redis backend again after 12.3 s."),
     ],
 )
-def test_sentences(kind: type[Event], values: dict[str, Any], sentence: str):
+def test_event_log_lines_have_the_expected_text(kind: type[Event], values: dict[str, Any], sentence: str):
     assert sample(kind, **values).log_line == sentence
 
 
-def test_a_sentence_names_a_few_of_many_nodes():
+def test_event_sentence_truncates_a_long_host_list():
     many = sample(events.MembersLost, lost=100, hosts=tuple(f"n{i}" for i in range(100)))
     assert "n7 and 92 more)" in many.sentence
     assert len(many.to_dict()["hosts"]) == 100
@@ -320,7 +324,7 @@ def test_two_failing_sinks_are_both_logged(caplog: pytest.LogCaptureFixture):
     assert len([record for record in caplog.records if record.name == "rdzv_core.events"]) == 2
 
 
-def test_the_end_of_the_process_passes_through():
+def test_fan_out_propagates_keyboard_interrupt():
     def leave(event: Event) -> None:
         raise KeyboardInterrupt
 

@@ -40,8 +40,9 @@ def refusal(config: dict[str, Any] | None = None, environ: dict[str, str] | None
     return str(caught.value)
 
 
-def test_defaults():
+def test_unset_options_have_the_expected_defaults():
     values = read()
+
     assert dict(values) == {
         "join_timeout": 600.0,
         "last_call_timeout": 30.0,
@@ -101,7 +102,7 @@ def test_defaults_follow_the_options_that_they_derive_from():
     assert values["scale_up_delay"] == 6.0
 
 
-def test_a_number_of_keep_alives_that_no_clock_can_express_is_refused():
+def test_huge_keep_alive_max_attempt_is_rejected():
     assert "is not a whole number at least 1 and at most 1000" in refusal({"keep_alive_max_attempt": 10**400})
 
 
@@ -127,7 +128,7 @@ def test_the_ttl_is_at_least_three_intervals(interval: float, attempts: int, ttl
         (" 7 ", 7.0),
     ],
 )
-def test_durations(given: Any, seconds: float):
+def test_durations_are_converted_to_seconds(given: Any, seconds: float):
     assert read({"close_timeout": given})["close_timeout"] == seconds
 
 
@@ -148,13 +149,13 @@ def test_only_an_option_that_can_be_off_says_how_to_switch_it_off(given: Any):
     assert "switch it off" not in refusal({"close_timeout": given})
 
 
-def test_a_duration_that_no_clock_can_express_is_refused_with_the_limit():
+def test_huge_duration_is_rejected_with_the_limit():
     assert read({"close_timeout": 1e9})["close_timeout"] == 1e9
     text = refusal({"close_timeout": 2e9})
     assert text == "Option 'close_timeout': 2000000000.0 is not a duration in seconds above 0 and at most 1e+09."
 
 
-def test_numbers_that_come_as_text():
+def test_numeric_strings_are_converted_to_numbers():
     values = read({"keep_alive_interval": "1122", "heartbeat_timeout": "321", "keep_alive_max_attempt": "5"})
     assert (values["keep_alive_interval"], values["heartbeat_timeout"]) == (1122.0, 321.0)
     assert values["keep_alive_max_attempt"] == 5
@@ -166,7 +167,7 @@ def test_an_invalid_count_is_refused(given: Any):
     assert "'keep_alive_max_attempt'" in refusal({"keep_alive_max_attempt": given})
 
 
-def test_the_error_names_the_bounds():
+def test_out_of_range_error_names_the_bounds():
     assert refusal({"db": "16"}) == "Option 'db': '16' is not a whole number at least 0 and at most 15."
     assert read({"db": 15})["db"] == 15
 
@@ -184,7 +185,7 @@ PORTS = Option(name="ports", kind="ports", sentence="Ports.")
         (range(5, 8), range(5, 8)),
     ],
 )
-def test_ports(given: Any, ports: range):
+def test_port_ranges_are_parsed_and_formatted(given: Any, ports: range):
     assert PORTS.read(given) == ports
     assert PORTS.show(ports) == f"{ports[0]}-{ports[-1]}"
 
@@ -198,21 +199,21 @@ def test_an_invalid_range_of_ports_is_refused(given: Any):
 
 
 @pytest.mark.parametrize("given", [True, 1, "1", "true", "T", "yes", "on"])
-def test_true(given: Any):
+def test_flag_accepts_spellings_of_true(given: Any):
     assert read({"tls": given})["tls"] is True
 
 
 @pytest.mark.parametrize("given", [False, 0, "0", "False", "n", "off"])
-def test_false(given: Any):
+def test_flag_accepts_spellings_of_false(given: Any):
     assert read({"tls": given})["tls"] is False
 
 
 @pytest.mark.parametrize("given", [2, "2", "", "maybe", 1.0])
-def test_neither_true_nor_false(given: Any):
+def test_flag_rejects_non_boolean_values(given: Any):
     assert refusal({"tls": given}).endswith("is not true or false.")
 
 
-def test_choices():
+def test_choice_ignores_case_and_rejects_unknown_values():
     assert read({"restart_on_node_loss": "Never"})["restart_on_node_loss"] == "never"
     text = refusal({"placement": "random"})
     assert text == "Option 'placement': 'random' is not one of sorted, natural, stable, hint, domain."
@@ -247,7 +248,7 @@ def test_quotes_around_the_whole_configuration_are_taken_off(quote: str):
     assert (values["join_timeout"], values["close_timeout"]) == (5, 7)
 
 
-def test_torchs_timeout_does_not_cut_a_last_call_short():
+def test_join_timeout_from_torchs_timeout_is_extended_past_the_last_call():
     assert join_timeout_of(read({"timeout": 5, "last_call_timeout": 8})) == 13
     assert join_timeout_of(read({"timeout": 900})) == 900
     assert join_timeout_of(read({"join_timeout": 5, "last_call_timeout": 8})) == 5
@@ -275,13 +276,15 @@ def test_one_error_lists_all_wrong_options():
         ({"timeout": "120"}, {}, 120, "config timeout"),
     ],
 )
-def test_which_source_of_a_value_wins(config: dict[str, Any], environ: dict[str, str], value: float, source: str):
+def test_config_and_environment_apply_in_order_of_precedence(
+    config: dict[str, Any], environ: dict[str, str], value: float, source: str
+):
     values = read(config, environ)
     assert values["join_timeout"] == value
     assert values.sources["join_timeout"] == source
 
 
-def test_an_alias_without_effect_is_told_unless_torchrun_added_it():
+def test_overridden_alias_warns_unless_torchrun_added_it():
     assert read({"join_timeout": "5", "timeout": 900}).warnings == ()
     assert read({"join_timeout": "5", "timeout": "9"}).warnings == (
         "Option 'timeout' has no effect, because join_timeout is given too.",
@@ -307,7 +310,7 @@ def test_a_misspelt_variable_is_reported():
     )
 
 
-def test_the_rank_hint_comes_from_torchrun_at_last():
+def test_rank_hint_falls_back_to_pet_node_rank():
     assert read({}, {"PET_NODE_RANK": "4"})["rank_hint"] == 4
     assert read({}, {"PET_NODE_RANK": "4", "RDZV_RANK_HINT": "5"})["rank_hint"] == 5
     values = read({}, {"PET_NODE_RANK": "a"})
@@ -323,7 +326,7 @@ def test_text_of_the_configuration_is_percent_decoded(text: str, value: str):
     assert read({"password": text})["password"] == value
 
 
-def test_text_of_the_environment_is_taken_as_it_is():
+def test_environment_values_are_not_percent_decoded():
     assert read({}, {"RDZV_PASSWORD": "a%2Cb%"})["password"] == "a%2Cb%"
 
 
@@ -343,7 +346,7 @@ def test_a_secret_is_never_shown():
     assert "hunter2" not in refusal({"db": "redis://u:hunter2@h"})
 
 
-def test_the_options_that_were_given_fit_one_line():
+def test_describe_lists_the_given_options_with_their_sources():
     text = describe(read({"timeout": 800, "db": "3", "scale_up_delay": 0.1}, {"RDZV_TLS": "1"}))
     assert text == (
         "join_timeout=800 s (config timeout), scale_up_delay=0.1 s (config), db=3 (config), tls=true (RDZV_TLS)"
@@ -359,13 +362,13 @@ def test_values_cannot_be_changed():
         values["nope"]
 
 
-def test_doubts():
+def test_last_call_timeout_not_below_join_timeout_gives_a_warning():
     assert doubts(read()) == ()
     assert "last_call_timeout (30 s) is not below" in doubts(read({"join_timeout": 30}))[0]
 
 
 @pytest.mark.parametrize("name", ["backend", "endpoint", "run_id", "min_nodes", "max_nodes", "local_addr"])
-def test_names_that_torch_takes_cannot_be_declared(name: str):
+def test_option_names_reserved_by_torch_are_rejected(name: str):
     with pytest.raises(ValueError, match="torch reserves that name"):
         Option(name=name, kind="text", sentence="x")
     with pytest.raises(ValueError, match="torch reserves that name"):
@@ -373,7 +376,7 @@ def test_names_that_torch_takes_cannot_be_declared(name: str):
 
 
 @pytest.mark.parametrize("name", ["", "Big", "a-b", "1a", "a b"])
-def test_names_are_plain(name: str):
+def test_option_names_with_invalid_characters_are_rejected(name: str):
     with pytest.raises(ValueError, match="lowercase letters"):
         Option(name=name, kind="text", sentence="x")
 
@@ -383,27 +386,27 @@ def test_only_numbers_have_bounds():
         Option(name="x", kind="ports", minimum=1024, sentence="x")
 
 
-def test_choices_and_kind_belong_together():
+def test_option_requires_choices_exactly_if_its_kind_is_choice():
     with pytest.raises(ValueError, match="come together"):
         Option(name="x", kind="text", choices=("a",), sentence="x")
     with pytest.raises(ValueError, match="come together"):
         Option(name="x", kind="choice", sentence="x")
 
 
-def test_a_name_is_declared_once():
+def test_duplicate_option_name_is_rejected():
     twice = (Option(name="timeout", kind="duration", sentence="x"),)
     with pytest.raises(ValueError, match="'timeout' is declared twice"):
         read_options(HANDLER_OPTIONS, twice)
 
 
-def test_declared_defaults_are_values_that_may_be_given():
+def test_every_default_is_a_valid_value_of_its_option():
     for option in HANDLER_OPTIONS:
         if option.default is not None and not isinstance(option.default, Derived):
             assert option.read(option.default) == option.default
             assert option.read(str(option.default)) == option.default
 
 
-def test_the_table_has_each_fact_of_an_option():
+def test_option_table_shows_variables_defaults_and_aliases():
     table = option_table((*HANDLER_OPTIONS, *BACKEND))
     assert len(table.splitlines()) == 2 + len(HANDLER_OPTIONS) + len(BACKEND)
     row = next(line for line in table.splitlines() if line.startswith("| `join_timeout`"))
@@ -422,7 +425,7 @@ ANYTHING = st.one_of(
 
 @pytest.mark.fuzz
 @given(st.sampled_from([option.name for option in (*HANDLER_OPTIONS, *BACKEND)]), ANYTHING)
-def test_any_value_is_taken_or_refused_by_name(name: str, value: Any):
+def test_any_value_is_accepted_or_the_error_names_the_option(name: str, value: Any):
     try:
         values = read({name: value})
     except OptionError as error:
@@ -436,5 +439,5 @@ def test_any_value_is_taken_or_refused_by_name(name: str, value: Any):
 
 
 @given(st.floats(min_value=1e-3, max_value=1e8))
-def test_durations_survive_text(seconds: float):
+def test_durations_round_trip_through_strings(seconds: float):
     assert read({"close_timeout": repr(seconds)})["close_timeout"] == seconds

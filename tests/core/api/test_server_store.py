@@ -36,7 +36,7 @@ class DictStore(ServerStore):
         return len(self.keys)
 
 
-def test_torch_can_use_it_when_python_has_dropped_it():
+def test_store_wrapped_by_torch_survives_garbage_collection():
     prefixed = dist.PrefixStore("p", DictStore())
     gc.collect()
     prefixed.set("a", "1")
@@ -57,7 +57,7 @@ def test_a_clone_has_the_same_keys_and_its_own_timeout():
     assert store.timeout == timedelta(seconds=7)
 
 
-def test_it_cannot_be_pickled():
+def test_store_cannot_be_pickled():
     with pytest.raises(TypeError, match="DictStore holds connections and cannot be pickled"):
         pickle.dumps(DictStore())
 
@@ -66,7 +66,7 @@ def test_it_cannot_be_pickled():
     ("error", "torchs"),
     [(RendezvousConnectionError, dist.DistNetworkError), (RendezvousStateError, dist.DistStoreError)],
 )
-def test_errors_of_the_server_are_raised_as_torchs(error, torchs):
+def test_server_errors_are_converted_to_torch_errors(error, torchs):
     def fail():
         raise error("no answer")
 
@@ -82,35 +82,35 @@ def test_a_timeout_names_the_first_missing_keys():
 
 
 @pytest.mark.parametrize("value", ["ä", b"\xc3\xa4", bytearray(b"\xc3\xa4"), memoryview(b"\xc3\xa4")])
-def test_text_and_bytes_are_values(value):
+def test_value_bytes_accepts_str_and_bytes(value):
     assert value_bytes(value) == b"\xc3\xa4"
 
 
 @pytest.mark.parametrize("value", [5, None, [65, 66], 1.5])
-def test_nothing_else_is_a_value(value):
+def test_value_bytes_rejects_other_types(value):
     with pytest.raises(TypeError, match="bytes-like object is required"):
         value_bytes(value)
 
 
 @pytest.mark.parametrize("amount", [0, -(2**63), 2**63 - 1, True])
-def test_whole_numbers_of_64_bits_can_be_added(amount):
+def test_addend_accepts_64_bit_integers(amount):
     assert addend(amount) == amount
     assert type(addend(amount)) is int
 
 
 @pytest.mark.parametrize("amount", [2**63, -(2**63) - 1])
-def test_longer_numbers_cannot(amount):
+def test_addend_rejects_integers_beyond_64_bits(amount):
     with pytest.raises(TypeError, match=f"Cannot add {amount}: it needs more than 64 bits"):
         addend(amount)
 
 
 @pytest.mark.parametrize("amount", [1.0, "1", None])
-def test_nothing_else_can_be_added(amount):
+def test_addend_rejects_non_integers(amount):
     with pytest.raises(TypeError, match="cannot be interpreted as an integer"):
         addend(amount)
 
 
-def test_keys_are_a_list():
+def test_key_list_accepts_an_iterable_but_rejects_a_string():
     assert key_list(iter(["a", "b"])) == ["a", "b"]
     with pytest.raises(TypeError, match=r"Expected a list of keys, not 'abc'; for one key write \['abc'\]\."):
         key_list("abc")

@@ -42,7 +42,7 @@ def said(caplog: pytest.LogCaptureFixture) -> list[str]:
 # --- the hooks ----------------------------------------------------------------------------------------------
 
 
-def test_hook_rdzv_event():
+def test_event_hook_gets_events_in_order_on_a_background_thread():
     got: list[tuple[Event, str]] = []
 
     def rdzv_event(event: Event) -> None:
@@ -56,7 +56,7 @@ def test_hook_rdzv_event():
     assert {thread for _, thread in got} == {"rdzv-event-hooks"}
 
 
-def test_a_slow_watcher_delays_nobody_and_loses_events_rather_than_memory(caplog: pytest.LogCaptureFixture):
+def test_slow_event_hook_drops_excess_events_without_blocking(caplog: pytest.LogCaptureFixture):
     entered, go_on = threading.Event(), threading.Event()
     got: list[Event] = []
 
@@ -90,6 +90,7 @@ if os.fork() == 0:
     sink.drain(30)
     print(*got)
 """
+
     assert subprocess.check_output([sys.executable, "-c", program], text=True, timeout=100) == "parent child\n"
 
 
@@ -112,7 +113,7 @@ def test_a_broken_event_hook_is_logged_once_and_others_get_all_events(caplog: py
     assert len([text for text in said(caplog) if "'b' failed in rdzv_event" in text]) == 1
 
 
-def test_hook_rdzv_node_attributes():
+def test_node_attributes_of_all_plugins_are_merged():
     hooks = hooks_of(
         slurm=plugin(rdzv_node_attributes=lambda: {"switch": "s1", "job": "9"}),
         rack=plugin(rdzv_node_attributes=lambda: {"rack": "r7"}),
@@ -121,7 +122,7 @@ def test_hook_rdzv_node_attributes():
     assert hooks.node_attributes() == {"switch": "s1", "job": "9", "rack": "r7"}
 
 
-def test_of_two_answers_the_plugin_that_is_called_first_wins():
+def test_conflicting_node_attribute_comes_from_the_first_plugin():
     first = Plugin({"rdzv_node_attributes": lambda: {"rack": "mine", "x": "1"}}, tryfirst=True)
     hooks = hooks_of(a=first, b=plugin(rdzv_node_attributes=lambda: {"rack": "theirs", "y": "2"}))
     assert hooks.node_attributes() == {"rack": "mine", "x": "1", "y": "2"}
@@ -147,14 +148,14 @@ def test_attributes_that_are_no_dictionary_are_reported(caplog: pytest.LogCaptur
     assert "'a' returned ['x'] from rdzv_node_attributes" in "\n".join(said(caplog))
 
 
-def test_hook_rdzv_after_join():
+def test_after_join_hook_can_veto_the_round():
     joined = JoinedRound(store=None, rank=3, world=4, addr="gpu-07", follows_failure=False, is_current=lambda: True)
     hooks = hooks_of(a=plugin(rdzv_after_join=lambda joined: f"{joined.addr} is slow."))
     assert hooks.observers("job-7").after_join("job-7", "n1", joined) == "gpu-07 is slow."
     assert hooks_of().veto_round("job-7", "n1", joined) is None
 
 
-def test_hook_rdzv_before_join():
+def test_before_join_hook_can_veto_the_join():
     asked: list[tuple[str, str]] = []
 
     def healthy(run_id: str, node_id: str) -> None:
@@ -169,7 +170,7 @@ def test_hook_rdzv_before_join():
     assert hooks_of().veto("job-7", "n1") is None
 
 
-def test_a_check_that_breaks_is_a_veto():
+def test_before_join_hook_that_raises_vetoes_the_join():
     def broken() -> None:
         raise RuntimeError("driver gone")
 
@@ -177,7 +178,7 @@ def test_a_check_that_breaks_is_a_veto():
     assert text == "The check of hook plugin 'gpu' failed: RuntimeError: driver gone"
 
 
-def test_a_veto_without_words_is_a_veto():
+def test_before_join_hook_that_returns_an_empty_string_vetoes_the_join():
     assert "'gpu' gives no reason" in (hooks_of(gpu=plugin(rdzv_before_join=lambda: "")).veto("job-7", "n1") or "")
 
 
@@ -187,7 +188,7 @@ MEMBERS = (
 )
 
 
-def test_hook_rdzv_place():
+def test_place_hook_gets_the_members_and_sets_their_order():
     seen: list[Any] = []
 
     def rdzv_place(run_id: str, members: tuple[Member, ...]) -> list[str]:
@@ -203,7 +204,7 @@ def test_hook_rdzv_place():
     ]
 
 
-def test_without_an_opinion_there_is_no_order_and_no_failure():
+def test_place_returns_no_order_and_no_failure_if_no_hook_answers():
     for hooks in (hooks_of(), hooks_of(a=plugin(rdzv_place=lambda: None))):
         placed = hooks.place("job-7", MEMBERS, {}, SOON)
         assert (placed.order, placed.failure) == (None, None)
@@ -220,7 +221,7 @@ def test_without_an_opinion_there_is_no_order_and_no_failure():
         (5, "TypeError"),
     ],
 )
-def test_an_order_must_hold_each_member_once(answer: Any, why: str):
+def test_place_rejects_an_order_that_does_not_list_each_member_once(answer: Any, why: str):
     placed = hooks_of(a=plugin(rdzv_place=lambda: answer)).place("job-7", MEMBERS, {}, SOON)
     assert placed.order is None
     assert why in (placed.failure or "")
@@ -235,7 +236,7 @@ def test_a_placement_that_raises_is_a_failure_with_its_reason(error: BaseExcepti
     assert (placed.order, placed.failure) == (None, f"It raised {type(error).__name__}: no map")
 
 
-def test_a_placement_that_hangs_is_left_to_itself_and_not_asked_twice():
+def test_hanging_place_hook_times_out_and_is_not_called_again_meanwhile():
     go_on = threading.Event()
     asked: list[int] = []
 
@@ -257,7 +258,7 @@ def test_a_placement_that_hangs_is_left_to_itself_and_not_asked_twice():
 # --- what a handler is given --------------------------------------------------------------------------------
 
 
-def test_a_handler_is_given_all_of_them(monkeypatch: pytest.MonkeyPatch):
+def test_observers_forward_to_the_event_attribute_join_and_place_hooks(monkeypatch: pytest.MonkeyPatch):
     got: list[Event] = []
     hooks = hooks_of(
         a=plugin(
@@ -268,8 +269,10 @@ def test_a_handler_is_given_all_of_them(monkeypatch: pytest.MonkeyPatch):
         )
     )
     monkeypatch.setattr(hooks, "place", partial(hooks.place, deadline=SOON))
+
     observers = hooks.observers("job-7")
     observers.events(EVENT)
+
     assert hooks.drain(SOON)
     assert got == [EVENT]
     assert observers.attributes == {"rack": "r7"}
@@ -280,7 +283,7 @@ def test_a_handler_is_given_all_of_them(monkeypatch: pytest.MonkeyPatch):
 # --- getting in ---------------------------------------------------------------------------------------------
 
 
-def test_nothing_is_loaded_before_the_first_call():
+def test_plugins_are_loaded_only_at_the_first_hook_call():
     made = []
 
     class Plugin:
@@ -293,7 +296,7 @@ def test_nothing_is_loaded_before_the_first_call():
     assert made
 
 
-def test_a_class_is_instantiated():
+def test_plugin_given_as_a_class_is_instantiated():
     class Check:
         @hookimpl
         def rdzv_before_join(self) -> str:

@@ -29,7 +29,7 @@ def v1(limit: int, used: int, cache: int = 0) -> dict[str, object]:
         pytest.param("4:memory:/docker/abc", {"memory": v1(500, 600)}, 0, id="a container on v1"),
     ],
 )
-def test_available_memory(tmp_path: Path, cgroup: str, groups: dict, available: int):
+def test_available_memory_respects_cgroup_limits(tmp_path: Path, cgroup: str, groups: dict, available: int):
     files = {"proc/meminfo": "MemTotal: 9 kB\nMemAvailable:  1 kB", "proc/self/cgroup": cgroup}
     files |= {f"sys/fs/cgroup/{group}/memory.{name}": text for group in groups for name, text in groups[group].items()}
     for name, text in files.items():

@@ -36,20 +36,20 @@ def server(monkeypatch):
         yield theirs
 
 
-def test_pauses_double_up_to_the_limit():
+def test_backoff_doubles_up_to_the_limit():
     backoff = Backoff(1, 5)
     for _ in range(2):
         assert all(limit / 2 <= backoff.next() <= limit for limit in (1, 2, 4, 5, 5))
         backoff.reset()
 
 
-def test_the_threads_of_a_process_share_one_value():
+def test_per_process_value_is_shared_by_all_threads():
     value = PerProcess(object)
     assert value.peek() is None
     assert set(together([value.get] * 4)) == {value.peek()}
 
 
-def test_reads_end_at_the_deadline_even_if_the_data_does_not(server):
+def test_stream_read_times_out_at_the_deadline_even_if_more_data_arrives(server):
     stream, deadline = Stream(HERE, None, later()), monotonic()
     server.send(b"a")
     assert stream.read(deadline) == b"a"
@@ -59,12 +59,12 @@ def test_reads_end_at_the_deadline_even_if_the_data_does_not(server):
     assert stream.read(later()) == b"b"
 
 
-def test_a_write_that_nobody_reads_ends(server):
+def test_stream_write_times_out_if_the_peer_does_not_read(server):
     with pytest.raises(TimeoutError):
         Stream(HERE, None, later()).write(bytes(10_000_000), monotonic() + 0.01)
 
 
-def test_a_line_outlasts_a_timeout_and_may_end_with_its_chunk(server):
+def test_read_lines_keeps_a_partial_line_across_a_timeout_and_splits_at_chunk_ends(server):
     connection = Connection(HERE, None, later())
     server.send(b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n2\r\n{a\r\n")
     assert connection.request("GET", "/", {}, b"", later()).status == 200
@@ -77,27 +77,30 @@ def test_a_line_outlasts_a_timeout_and_may_end_with_its_chunk(server):
 
 
 @pytest.mark.parametrize(("path", "value"), [("/a b", ""), ("/", "token\r\n")])
-def test_a_request_that_is_not_http_is_not_sent(server, path, value):
+def test_request_with_invalid_path_or_header_is_rejected(server, path, value):
     with pytest.raises(ConnectionError, match="does not allow"):
         Connection(HERE, None, later()).request("GET", path, {"Authorization": value}, b"", later())
 
 
-def test_a_pool_lends_a_connection_again_and_wakes_its_reader_when_it_closes(server):
+def test_pool_reuses_a_connection_and_close_interrupts_its_request(server):
     pool = Pool(lambda deadline: Connection(HERE, None, deadline))
     with pool.borrow(later()) as first:
         pass
+
     with pool.borrow(later()) as second:
         assert second is first
         asking = Waiting(lambda: second.request("GET", "/", {}, b"", later()))
         assert server.recv(1000)
+
         pool.close()
         with pytest.raises(ConnectionError):
             asking.result()
+
     with pytest.raises(ConnectionError, match="client is closed"):
         pool.take(later())
 
 
-def test_a_tls_error_is_found_inside_that_of_a_library(server):
+def test_diagnose_finds_a_tls_error_in_the_exception_chain(server):
     opening = Waiting(lambda: Stream(HERE, ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT), later(), server_name="other.test"))
     assert b"other.test" in server.recv(65536)
     server.send(b"-ERR unknown command\r\n")

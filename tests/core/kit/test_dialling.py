@@ -65,14 +65,14 @@ def listener() -> Iterator[tuple[str, int]]:
         yield listener.getsockname()
 
 
-def test_a_kind_of_address_that_this_machine_does_not_know_is_passed_over(monkeypatch, listener):
+def test_dial_skips_an_unsupported_address_family(monkeypatch, listener):
     found = [(family, socket.SOCK_STREAM, 6, "", listener) for family in (200, socket.AF_INET)]
     monkeypatch.setattr(socket, "getaddrinfo", lambda *_, **__: found)
     with dial("two.example", 7, 3.0) as connection:
         assert connection.getpeername() == listener
 
 
-def test_it_goes_on_to_the_next_address(resolve, black_hole, listener):
+def test_dial_tries_the_next_address_after_a_dead_one(resolve, black_hole, listener):
     closed = ("127.0.0.1", 1)
     resolve(lambda: [black_hole, closed, listener])
     with dial("three.example", 7, 3.0) as connection:
@@ -82,7 +82,7 @@ def test_it_goes_on_to_the_next_address(resolve, black_hole, listener):
 
 
 @pytest.mark.parametrize("dead", [1, 3])
-def test_dead_addresses_take_no_longer_than_one(resolve, black_hole, dead):
+def test_dial_times_out_if_all_addresses_are_dead(resolve, black_hole, dead):
     resolve(lambda: [black_hole] * dead)
     began = time.monotonic()
     with pytest.raises(TimeoutError):
@@ -106,7 +106,7 @@ def test_an_unknown_name_is_an_error(resolve):
 
 
 @pytest.mark.usefixtures("slow_resolver")
-def test_a_resolver_that_is_slow_is_not_waited_for():
+def test_dial_times_out_on_slow_dns():
     said = r"The name 'slow\.example' was not resolved within 0\.3 s: is DNS slow or down\?"
     with pytest.raises(OSError, match=said):
         dial("slow.example", 7, 0.3)
@@ -132,17 +132,17 @@ def connect(server: Any) -> Iterator[Callable[..., Any]]:
 
 
 @pytest.mark.slow
-def test_a_backend_has_time_for_the_answer_after_a_dead_address(resolve, black_hole, server, connect):
+def test_backend_call_succeeds_although_the_first_address_is_dead(resolve, black_hole, server, connect):
     resolve(lambda: [black_hole, (server.host, server.port)])
     assert connect(6.0).get_state() is None
 
 
-def test_a_backend_tells_of_a_slow_resolver(connect, slow_resolver):
+def test_backend_error_mentions_slow_dns(connect, slow_resolver):
     with pytest.raises(RendezvousConnectionError, match="DNS has not answered yet"):
         connect(0.3).get_state()
 
 
-def test_a_server_that_takes_a_request_bit_by_bit_does_not_prolong_it() -> None:
+def test_send_times_out_although_the_server_keeps_reading_slowly() -> None:
     ours, theirs = socket.socketpair()
 
     def take() -> None:

@@ -18,7 +18,7 @@ def chunk(data: bytes) -> bytes:
 @pytest.mark.parametrize(
     "data", [SIZED, CHUNKED + chunk(b"bo") + chunk(b"dy") + chunk(b""), b"HTTP/1.1 100 Continue\r\n\r\n" + SIZED]
 )
-def test_responses_follow_each_other_in_pieces_of_any_size(data, size):
+def test_consecutive_responses_are_parsed_from_pieces_of_any_size(data, size):
     response = Response()
     for _ in range(2):
         response.expect()
@@ -52,7 +52,7 @@ def test_a_wrong_response_is_refused(before, last, text):
         response.feed(last)
 
 
-def test_a_watch_may_be_endless_but_no_line_of_it(monkeypatch):
+def test_streamed_response_limits_line_length_but_not_total_size(monkeypatch):
     monkeypatch.setattr("rdzv_core.kit.http.response.LARGEST_ANSWER", 200)
     response = Response()
     response.feed(CHUNKED + chunk(b"li"))

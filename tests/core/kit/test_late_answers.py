@@ -97,9 +97,11 @@ def test_a_silent_connection_and_the_idle_ones_are_closed_when_a_new_one_has_ans
     client.open_idle(2)
     client.give_up("/first")
     client.let_pass(LONG)
+
     second = Waiting(lambda: client.get("/second"))
     assert client.server(2).recv(1000).startswith(b"GET /second")
     assert (client.pool.is_silent, client.pool.losses) == (True, 0)
+
     client.servers[2].send(answer(b"second"))
     assert second.result() == b"second"
     assert (client.pool.is_silent, client.pool.losses) == (False, 1)
@@ -107,7 +109,7 @@ def test_a_silent_connection_and_the_idle_ones_are_closed_when_a_new_one_has_ans
     assert [server.recv(1000) for server in client.servers[:2]] == [b"", b""]
 
 
-def test_a_silent_connection_and_the_idle_ones_serve_on_if_it_answers_first(client):
+def test_pool_keeps_its_connections_if_the_silent_one_answers_before_the_new_one(client):
     client.open_idle(2)
     client.give_up("/first")
     client.let_pass(LONG)
@@ -120,20 +122,23 @@ def test_a_silent_connection_and_the_idle_ones_serve_on_if_it_answers_first(clie
 
 
 @pytest.mark.parametrize("has_tls", [False, True])
-def test_only_handshakes_become_rarer_while_nothing_answers(client, has_tls):
+def test_pool_backs_off_reconnecting_to_a_silent_server_only_with_tls(client, has_tls):
     for connection in client.open_idle(1):
         connection.has_tls = client.has_tls = has_tls
+
     client.give_up("/first")
     client.let_pass(LONG)
     client.reach()
     client.give_up("/second")
     client.let_pass(LONG)
+
     taking = Waiting(client.reach)
     if has_tls:
         assert taking.blocks()
         assert len(client.servers) == 2
         client.let_pass(2.5 * LONG)
     taking.result()
+
     assert len(client.servers) == 3
 
 
@@ -165,14 +170,14 @@ def test_threads_share_one_attempt_to_connect(client):
     assert len(attempts) == 1
 
 
-def test_a_late_request_can_be_cancelled(client):
+def test_close_late_closes_the_connection_of_a_timed_out_request(client):
     client.give_up("/first")
     client.pool.close_late()
     assert client.servers[0].recv(1000)
     assert client.servers[0].recv(1000) == b""
 
 
-def test_a_store_waits_beyond_the_deadline_of_a_request(client):
+def test_waiting_until_extends_the_deadline_of_a_request(client):
     def get():
         with waiting_until(monotonic() + LONG):
             return client.get("/value", 0)

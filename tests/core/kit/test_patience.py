@@ -17,7 +17,7 @@ from rdzv_core.kit.patience import Connector, Patience, insisting, waiting_until
 LONG = 60.0
 
 
-def test_a_slow_answer_extends_the_limits_and_fast_ones_take_that_back():
+def test_timeouts_grow_after_a_slow_answer_and_shrink_after_fast_ones():
     patience = Patience(2.0)
     patience.note_answer(4.0)
     assert (patience.answer_due(2.0, 0.0, 0.0), patience.silence) == (8.0, 8.0)
@@ -28,14 +28,16 @@ def test_a_slow_answer_extends_the_limits_and_fast_ones_take_that_back():
     assert (patience.answer_due(2.0, 0.0, 0.0), patience.silence) == (2.0, 5.0)
 
 
-def test_a_call_that_succeeds_late_extends_the_limits_for_a_minute(monkeypatch):
+def test_late_success_extends_the_timeouts_for_a_minute(monkeypatch):
     now, patience = [0.0], Patience(2.0)
     monkeypatch.setattr("rdzv_core.kit.patience.monotonic", lambda: now[0])
     failed, late, quick = Future(), Future(), Future()
     assert not any(patience.wait_for(call, 0.0) for call in (failed, late))
+
     now[0] = 4.0
     failed.set_exception(TimeoutError())
     assert patience.delay == 0.0
+
     late.set_result(None)
     quick.set_result(None)
     for now[0], delay in ((5.0, 4.0), (63.0, 4.0), (65.0, 0.0)):
@@ -43,7 +45,7 @@ def test_a_call_that_succeeds_late_extends_the_limits_for_a_minute(monkeypatch):
         assert patience.delay == delay
 
 
-def test_a_store_waits_while_it_hears_the_server_and_longer_if_it_must_not_repeat():
+def test_answer_deadline_grows_with_server_activity_and_for_unrepeatable_requests():
     patience = Patience(2.0)
     with waiting_until(300.0):
         assert patience.answer_due(2.0, 0.0, patience.silent_at(20.0, 0)) == 25.0
@@ -86,7 +88,7 @@ def test_the_next_caller_gets_the_connection_of_one_that_gave_up():
 
 
 @pytest.mark.parametrize("outcome", [ConnectionRefusedError(), ""], ids=["failed", "closed since"])
-def test_an_attempt_that_came_to_nothing_does_not_fail_the_next_caller(outcome):
+def test_abandoned_failed_connection_attempt_does_not_fail_the_next_caller(outcome):
     attempts = Attempts(LONG)
     attempts.give_up(begun=1)
     attempts.begun[0].put(outcome)
@@ -96,7 +98,7 @@ def test_an_attempt_that_came_to_nothing_does_not_fail_the_next_caller(outcome):
 
 
 @pytest.mark.parametrize("winner", [0, 1])
-def test_a_second_attempt_runs_beside_a_silent_one_and_the_loser_is_closed(winner):
+def test_silent_connection_attempt_is_raced_by_a_second_and_the_loser_is_closed(winner):
     attempts = Attempts(LONG)
     attempts.give_up(begun=1)
     attempts.connector._unclaimed = {one: began - LONG for one, began in attempts.connector._unclaimed.items()}
@@ -112,7 +114,7 @@ def test_a_second_attempt_runs_beside_a_silent_one_and_the_loser_is_closed(winne
 
 
 @pytest.mark.parametrize(("pauses", "expected"), [(1.5, 1), (4, 2)], ids=["slow", "dripping"])
-def test_no_second_attempt_runs_beside_one_that_the_server_answers(pauses, expected):
+def test_second_connection_attempt_is_delayed_if_the_server_accepted_the_first(pauses, expected):
     attempts, dialled = Attempts(LONG), Queue()
 
     def connect(deadline):

@@ -37,7 +37,7 @@ def test_a_free_port_can_be_listened_on_and_leaves_room_for_a_cluster_bus(host, 
         ("", "The host to listen on is empty; is a variable unset?"),
     ],
 )
-def test_no_port_is_free_where_nothing_can_listen(host, why):
+def test_free_port_rejects_a_host_that_it_cannot_listen_on(host, why):
     with pytest.raises(ValueError, match=f"^{why}"):
         free_port(host)
 
@@ -65,7 +65,7 @@ time.sleep(60)
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="other kernels have no signal for the death of a parent")
-def test_what_is_spawned_dies_with_a_parent_that_is_killed(tmp_path):
+def test_spawned_process_dies_when_its_parent_is_killed(tmp_path):
     log = tmp_path / "log"
     parent = subprocess.Popen([sys.executable, "-c", PARENT, str(log)], stdout=subprocess.PIPE)
     with parent.stdout:
@@ -96,7 +96,7 @@ class Recorder(DevServer):
         self.calls.append("stop")
 
 
-def test_a_server_starts_on_entry_and_stops_whatever_happens():
+def test_server_context_manager_starts_it_and_stops_it_on_an_exception():
     server = Recorder()
     with pytest.raises(KeyError), server as entered:
         assert entered is server
@@ -105,7 +105,7 @@ def test_a_server_starts_on_entry_and_stops_whatever_happens():
     assert server.calls == ["start", "stop"]
 
 
-def test_a_server_answers_by_torchs_names_too():
+def test_server_has_torchs_getters_for_host_port_and_endpoint():
     server = Recorder()
     assert (server.get_host(), server.get_port(), server.get_endpoint()) == ("here", 7, "here:7")
 
@@ -121,16 +121,18 @@ def test_a_server_answers_by_torchs_names_too():
         pytest.param("rdzv_c10d.server", marks=[pytest.mark.needs_torch, pytest.mark.slow]),
     ],
 )
-def test_a_server_runs_as_a_program_until_it_is_told_to_end(module):
+def test_server_command_listens_until_sigterm(module):
     port = free_port("127.0.0.1")
     where = [f"127.0.0.1:{port}"] if module == "rdzv_c10d.server" else ["--port", str(port)]
     program = subprocess.Popen(
         [sys.executable, "-m", module, *where], stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True
     )
+
     try:
         assert program.stdout.readline() == f"ready at 127.0.0.1:{port}\n"
         with socket.create_connection(("127.0.0.1", port), timeout=60):
             pass
+
         program.send_signal(signal.SIGTERM)
         assert without_dns_warnings(program.communicate(timeout=60)[1]) == ""
         assert program.returncode == 0
@@ -142,7 +144,7 @@ def test_a_server_runs_as_a_program_until_it_is_told_to_end(module):
 
 
 @pytest.mark.parametrize(("module", "warned"), [("rdzv_etcd.server", True), ("rdzv_redis.server", False)])
-def test_a_server_that_is_open_to_all_says_so(module, warned):
+def test_server_command_warns_if_it_listens_publicly_without_a_password(module, warned):
     """That for Redis makes a password."""
     command = [sys.executable, "-m", module, "--host", "0.0.0.0"]
     program = subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True)
@@ -155,7 +157,7 @@ def test_a_server_that_is_open_to_all_says_so(module, warned):
         program.communicate()
 
 
-def test_a_server_that_cannot_have_its_port_says_so():
+def test_server_command_fails_if_its_port_is_taken():
     with socket.create_server(("127.0.0.1", 0)) as taken:
         port = taken.getsockname()[1]
         tried = subprocess.run(
@@ -165,20 +167,24 @@ def test_a_server_that_cannot_have_its_port_says_so():
             timeout=60,
             check=False,
         )
+
     assert tried.returncode == 1
     assert tried.stderr == (
         f"Port {port} of 127.0.0.1 is taken. Stop the program that uses it, or choose a free port with port=0.\n"
     )
 
 
-def test_a_server_that_ends_by_itself_ends_the_program():
+def test_server_command_exits_with_1_if_the_server_dies():
     program = subprocess.Popen(
         [sys.executable, "-m", "rdzv_redis.server"], stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True
     )
+
     try:
         assert program.stdout.readline().startswith("ready at 127.0.0.1:")
         (server,) = psutil.Process(program.pid).children()
+
         server.kill()
+
         assert "has ended. It said: " in program.communicate(timeout=60)[1]
         assert program.returncode == 1
     finally:
@@ -226,7 +232,7 @@ class EarlierBelowToday(Today):
 @pytest.mark.parametrize(
     ("kind", "said"), [(Today, "today new.\n"), (Earlier, "earlier old.\n"), (EarlierBelowToday, "below today new.\n")]
 )
-def test_a_subclass_starts_its_program_with_the_methods_of_any_release(kind, said):
+def test_server_subclass_starts_with_old_or_current_method_names(kind, said):
     with kind() as server:
         assert server.log == said
 
@@ -243,12 +249,14 @@ def test_the_port_of_a_killed_server_is_not_free_and_refuses_connections(kind, m
     with kind() as server:
         port = server.port
         server.kill()
+
         with monkeypatch.context() as patch:
             patch.setattr(servers, "_PORTS", range(port, port + 1))
             with pytest.raises(OSError, match="found no free port"):
                 free_port()
         with pytest.raises(ConnectionRefusedError):
             socket.create_connection((server.host, port))
+
         server.start()
         socket.create_connection((server.host, port)).close()
 

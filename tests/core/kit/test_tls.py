@@ -52,18 +52,18 @@ SAVED = {
 
 
 @pytest.mark.parametrize("how", SAVED)
-def test_files_work_as_people_save_them(tmp_path, how):
+def test_pem_files_load_in_all_common_text_formats(tmp_path, how):
     files = save(tmp_path, {name: SAVED[how](pem.decode()) for name, pem in PEM.items()})
     assert shake_hands(client_context(**files)) == ["client"]
 
 
-def test_der_and_a_key_beside_its_certificate_work_also_without_files_in_memory(monkeypatch):
+def test_der_ca_and_combined_key_and_certificate_load_without_memfd(monkeypatch):
     monkeypatch.delattr("os.memfd_create", raising=False)
     context = client_context(ca=ssl.PEM_cert_to_DER_cert(PEM["ca"].decode()), cert=PEM["key"] + PEM["cert"])
     assert shake_hands(context) == ["client"]
 
 
-def test_the_authorities_of_the_system_count_only_if_none_is_given(tmp_path, monkeypatch):
+def test_system_cas_are_trusted_only_if_no_ca_is_given(tmp_path, monkeypatch):
     public = trustme.CA()
     monkeypatch.setenv("SSL_CERT_FILE", str(save(tmp_path, {"system": public.cert_pem.bytes()})["system"]))
     assert shake_hands(client_context(**PEM | {"ca": None}), issuer=public)
@@ -92,12 +92,12 @@ WRONG = {
 
 
 @pytest.mark.parametrize("said", WRONG)
-def test_a_wrong_file_is_named_with_its_option(tmp_path, said):
+def test_error_for_an_invalid_file_names_its_option(tmp_path, said):
     with pytest.raises(ValueError, match=said):
         client_context(**save(tmp_path, PEM | WRONG[said]))
 
 
-def test_what_is_missing_is_named(tmp_path):
+def test_error_for_a_missing_ca_certificate_or_key_names_its_option(tmp_path):
     with pytest.raises(ValueError, match=r"'a': cannot read .*\(Is a directory\)"):
         client_context(ca=tmp_path, options=("a", "b", "c"))
     with pytest.raises(ValueError, match="Set 'ssl_cert_key' too"):

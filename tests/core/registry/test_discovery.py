@@ -55,8 +55,9 @@ def installed() -> FakeEntryPoints:
     return installed
 
 
-def test_listing_imports_nothing_and_reads_once(installed: FakeEntryPoints):
+def test_listing_imports_no_plugin_and_reads_metadata_once(installed: FakeEntryPoints):
     discovery = Discovery(installed.read)
+
     assert discovery.names(GROUP) == ("broken", "good", "leaver", "twice")
     assert [str(o) for o in discovery.offers(GROUP, "twice")] == [
         "'twice' of rdzv-one 1.0 (mod:twice)",
@@ -64,17 +65,18 @@ def test_listing_imports_nothing_and_reads_once(installed: FakeEntryPoints):
     ]
     assert len(discovery.offers(GROUP)) == 5
     assert discovery.names("other.group") == ()
+
     assert installed.loads == []
     assert installed.reads == [GROUP, "other.group"]
     assert discovery.failures(GROUP) == ()
 
 
-def test_making_one_reads_nothing(installed: FakeEntryPoints):
+def test_constructor_reads_no_metadata(installed: FakeEntryPoints):
     Discovery(installed.read)
     assert installed.reads == []
 
 
-def test_loading_one_loads_that_one_and_once(installed: FakeEntryPoints):
+def test_load_imports_only_the_requested_plugin_and_caches_it(installed: FakeEntryPoints):
     discovery = Discovery(installed.read)
     assert discovery.load(GROUP, "good") == "good plugin"
     assert discovery.load(GROUP, "good") == "good plugin"
@@ -96,11 +98,13 @@ def test_a_broken_plugin_is_remembered_and_not_tried_again(
     installed: FakeEntryPoints, name: str, said: str, cause: type[BaseException]
 ):
     discovery = Discovery(installed.read)
+
     for _ in range(2):
         with pytest.raises(PluginError) as caught:
             discovery.load(GROUP, name)
         assert str(caught.value) == said
         assert isinstance(caught.value.__cause__, cause)
+
     assert installed.loads == [name]
     (failure,) = discovery.failures(GROUP)
     assert str(failure) == said
@@ -108,7 +112,7 @@ def test_a_broken_plugin_is_remembered_and_not_tried_again(
     assert discovery.load(GROUP, "good") == "good plugin"
 
 
-def test_a_name_that_two_claim_is_refused_when_asked_for(installed: FakeEntryPoints):
+def test_load_rejects_a_name_that_two_distributions_offer(installed: FakeEntryPoints):
     discovery = Discovery(installed.read)
     with pytest.raises(PluginError, match=r"offer 'twice' .*: rdzv-one 1\.0 \(mod:twice\), rdzv-two 2\.0") as caught:
         discovery.load(GROUP, "twice")
@@ -127,11 +131,13 @@ def test_the_error_for_an_unknown_name_lists_the_installed_ones(installed: FakeE
     assert discovery.failures(GROUP) == ()
 
 
-def test_a_plugin_error_is_what_torch_raises_for_an_unknown_backend():
+def test_plugin_error_is_a_value_error():
     assert issubclass(PluginError, ValueError)
 
 
-def test_load_all_keeps_the_good_and_tells_of_the_bad(installed: FakeEntryPoints, caplog: pytest.LogCaptureFixture):
+def test_load_all_returns_working_plugins_and_logs_broken_ones(
+    installed: FakeEntryPoints, caplog: pytest.LogCaptureFixture
+):
     discovery = Discovery(installed.read, strict=False)
     assert discovery.load_all(GROUP) == {"good": "good plugin"}
     told = "\n".join(record.getMessage() for record in caplog.records)
@@ -147,7 +153,7 @@ def test_load_all_can_be_given_names(installed: FakeEntryPoints, caplog: pytest.
     assert installed.loads == ["good"]
 
 
-def test_strict_raises_what_would_be_remembered(installed: FakeEntryPoints):
+def test_load_all_raises_for_a_broken_plugin_in_strict_mode(installed: FakeEntryPoints):
     with pytest.raises(PluginError, match="cannot be imported"):
         Discovery(installed.read, strict=True).load_all(GROUP)
 
@@ -162,7 +168,7 @@ def test_the_environment_can_ask_for_strictness(monkeypatch: pytest.MonkeyPatch,
         Discovery().report(PluginError("broken"))
 
 
-def test_what_was_loaded_can_be_rejected(installed: FakeEntryPoints):
+def test_load_raises_for_a_plugin_that_was_rejected_after_loading(installed: FakeEntryPoints):
     discovery = Discovery(installed.read)
     discovery.load(GROUP, "good")
     error = discovery.reject(GROUP, "good", "is of no use.")
@@ -207,22 +213,26 @@ def test_installed_metadata_is_read_and_nothing_imported(site: Path):
         """,
         rdzv_shelf_test_module="create = 'the creator'",
     )
+
     offers = {offer.name: offer for offer in installed_offers(BACKENDS)}
     offer = offers["shelf-test"]
     assert (offer.group, offer.target) == (BACKENDS, "rdzv_shelf_test_module:create")
     assert offer.distribution == "rdzv-shelf-test 1.2"
     assert "rdzv_shelf_test_module" not in sys.modules
+
     discovery = Discovery()
     assert "shelf-test" in discovery.names(SERVERS)
     assert "shelf-test" not in discovery.names(HOOKS)
     assert "rdzv_shelf_test_module" not in sys.modules
+
     assert discovery.load(BACKENDS, "shelf-test") == "the creator"
     with pytest.raises(PluginError, match=r"rdzv-shelf-test 1\.2.*AttributeError"):
         discovery.load(SERVERS, "shelf-test")
+
     del sys.modules["rdzv_shelf_test_module"]
 
 
-def test_two_installed_distributions_may_clash(site: Path):
+def test_name_clash_error_names_both_installed_distributions(site: Path):
     for distribution in ("rdzv-clash-one", "rdzv-clash-two"):
         install(site, distribution, "1.0", "[rdzv_core.backends]\nclash-test = nowhere:create\n")
     with pytest.raises(PluginError) as caught:
@@ -231,7 +241,7 @@ def test_two_installed_distributions_may_clash(site: Path):
     assert "rdzv-clash-two 1.0" in str(caught.value)
 
 
-def test_listing_costs_no_client_library():
+def test_listing_backends_imports_neither_torch_nor_redis():
     program = (
         "import sys\n"
         "from rdzv_core.registry import rendezvous_handler_registry as registry\n"

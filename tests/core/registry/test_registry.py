@@ -73,7 +73,7 @@ def test_an_installed_backend_makes_the_handler():
     assert (handler.maker, handler.name) == ("installed", "file")
 
 
-def test_what_is_registered_wins_over_what_is_installed():
+def test_registered_backend_takes_precedence_over_an_installed_one():
     registry = RendezvousHandlerRegistry(installed(file=RuntimeError("must not be loaded")))
     registry.register("file", creator("registered"))
     assert registry.create_handler(params("file")).maker == "registered"
@@ -93,7 +93,7 @@ def test_an_empty_name_is_refused():
         RendezvousHandlerRegistry().register("", creator("x"))
 
 
-def test_names_are_those_of_both_and_import_nothing():
+def test_names_lists_registered_and_installed_backends_without_importing():
     registry = RendezvousHandlerRegistry(installed(b=RuntimeError("must not be loaded"), d=creator("x")))
     registry.register("c", creator("x"))
     registry.register("b", creator("x"))
@@ -114,7 +114,7 @@ def test_a_backend_that_is_installed_later_is_found():
     assert registry.create_handler(params("file")).maker == "installed"
 
 
-def test_a_backend_that_only_torchrun_knows_makes_the_handler():
+def test_backend_with_only_a_torchrun_entry_point_creates_a_handler():
     """Those of our plugins have a second name there, which nobody has to read twice."""
     offers = [
         offer("ours", creator("x"), distribution="rdzv-ours 1.0"),
@@ -166,14 +166,16 @@ def test_a_misspelt_name_is_answered_with_the_nearest():
     assert unknown(empty, "quux") == "There is no backend named 'quux'. Installed: none."
 
 
-def test_an_unknown_name_tells_what_is_broken_and_why():
+def test_unknown_backend_error_lists_broken_plugins_with_reasons():
     discovery = installed(
         redis=ModuleNotFoundError("No module named 'redis'"),
         leaver=SystemExit(1),
         text="not callable",
         good=creator("x"),
     )
+
     text = unknown(RendezvousHandlerRegistry(discovery), "goood")
+
     assert "Installed: good, leaver, redis, text. Did you mean 'good'?" in text
     assert "'redis' of rdzv-redis 1.0 (mod:redis) cannot be imported: ModuleNotFoundError" in text
     assert "'leaver' of rdzv-leaver 1.0 (mod:leaver) cannot be imported: SystemExit: 1" in text
@@ -188,21 +190,21 @@ def test_a_broken_backend_tells_why_and_keeps_the_cause():
     assert registry.create_handler(params("good")).maker == "x"
 
 
-def test_a_backend_that_is_no_creator_is_refused():
+def test_non_callable_backend_entry_point_is_rejected():
     registry = RendezvousHandlerRegistry(installed(file="text"))
     for _ in range(2):
         with pytest.raises(ValueError, match="is 'text', not a function that creates handlers"):
             registry.create_handler(params("file"))
 
 
-def test_a_handler_must_go_by_the_name_that_was_asked_for():
+def test_create_handler_rejects_a_handler_with_another_backend_name():
     registry = RendezvousHandlerRegistry()
     registry.register("file", creator("x", calls_itself="other"))
     with pytest.raises(RuntimeError, match="the handler of backend 'file' calls itself 'other'"):
         registry.create_handler(params("file"))
 
 
-def test_errors_of_a_creator_pass():
+def test_create_handler_propagates_errors_of_the_creator():
     def refuse(params: RendezvousParameters) -> Any:
         raise KeyError("mine")
 
@@ -255,13 +257,13 @@ class Health:
         return {"rack": "r7"}
 
 
-def test_without_hooks_nobody_observes():
+def test_handler_gets_no_observers_without_hooks():
     registry = RendezvousHandlerRegistry()
     registry.register("file", Observed)
     assert registry.create_handler(params("file")).observers == []
 
 
-def test_the_registry_of_the_process_is_what_launchers_ask(monkeypatch: pytest.MonkeyPatch):
+def test_get_rendezvous_handler_uses_the_global_registry(monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setattr(rendezvous_handler_registry, "_creators", {"file": creator("mine")})
     assert get_rendezvous_handler(params("file")).maker == "mine"
 
@@ -272,7 +274,7 @@ def extras_of_the_core() -> dict[str, list[str]]:
 
 
 @pytest.mark.parametrize("plugin", ["rdzv_c10d", "rdzv_etcd", "rdzv_redis"])
-def test_every_backend_of_ours_is_known_with_its_extra(plugin: str):
+def test_every_bundled_backend_maps_to_the_extra_that_installs_it(plugin: str):
     project = tomllib.loads((ROOT / "plugins" / plugin / "pyproject.toml").read_text())["project"]
     backends = project["entry-points"][BACKENDS]
     assert backends

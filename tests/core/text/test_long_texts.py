@@ -45,7 +45,7 @@ endpoint = partial(parse_endpoint, default_port=1, schemes=("s",), allow_list=Tr
         (endpoint, "", ","),
     ],
 )
-def test_a_long_text_is_read_or_refused(read, start, piece):
+def test_parsers_do_not_hang_on_very_long_input(read, start, piece):
     with suppress(ValueError):
         read(start + piece * 200_000 + "!")
 

@@ -26,7 +26,7 @@ from rdzv_core.text import clean, clean_secret, is_on, mask_secrets, read_flag, 
         ' " a b " ',
     ],
 )
-def test_a_text_loses_what_editors_and_shells_left_on_it(text: str):
+def test_clean_strips_surrounding_whitespace_quotes_and_invisible_characters(text: str):
     assert clean(text) == "a b"
 
 
@@ -36,7 +36,7 @@ def test_quotes_inside_a_text_stay(text: str):
 
 
 @pytest.mark.parametrize("text", ["s3 cret", "s3 cret\n", "s3 cret\r\n", "\ufeffs3 cret"])
-def test_a_secret_loses_marks_and_line_ends(text: str):
+def test_clean_secret_strips_invisible_characters_and_line_endings(text: str):
     assert clean_secret(text, "KEY") == "s3 cret"
 
 
@@ -59,7 +59,7 @@ def test_a_secret_in_quotes_is_refused_and_not_shown(text: str):
 @pytest.mark.parametrize(
     "text", ["s\u00e9 cret", "s\u00e9 cret\r\n", " s\u00e9 cret \nof the store\n", "\n\ns\u00e9 cret\r"]
 )
-def test_a_secret_in_a_file(tmp_path: Path, text: str, encoding: str):
+def test_secret_file_is_read_in_common_encodings(tmp_path: Path, text: str, encoding: str):
     path = tmp_path / "key"
     path.write_bytes(text.encode(encoding))
     assert read_secret_file("run_key_file", path) == "s\u00e9 cret"
@@ -77,7 +77,7 @@ def test_a_secret_in_a_file(tmp_path: Path, text: str, encoding: str):
         (b"s3cret\n" * 10000, "too large"),
     ],
 )
-def test_a_file_that_holds_no_secret_is_named(tmp_path: Path, data: bytes, why: str):
+def test_invalid_secret_file_error_names_the_option_and_path(tmp_path: Path, data: bytes, why: str):
     path = tmp_path / "key"
     path.write_bytes(data)
     with pytest.raises(ValueError, match=why) as caught:
@@ -87,7 +87,7 @@ def test_a_file_that_holds_no_secret_is_named(tmp_path: Path, data: bytes, why: 
     assert "s3cret" not in str(caught.value)
 
 
-def test_a_file_that_cannot_be_read_is_named(tmp_path: Path):
+def test_unreadable_secret_file_error_names_the_option_and_reason(tmp_path: Path):
     for path, why in ((tmp_path / "none", "No such file"), (tmp_path, "Is a directory"), ("a\0b", "null")):
         with pytest.raises(ValueError, match=r"^Option 'key_file': cannot read .*" + why):
             read_secret_file("key_file", path)
@@ -96,7 +96,7 @@ def test_a_file_that_cannot_be_read_is_named(tmp_path: Path):
 @pytest.mark.parametrize(
     ("text", "value"), [("1", True), (" Yes\n", True), ("'on'", True), ("F", False), ("off", False)]
 )
-def test_flags(text: str, value: bool):
+def test_read_flag_parses_spellings_of_true_and_false(text: str, value: bool):
     assert read_flag(text) is value
     assert is_on(text) is value
 
@@ -107,11 +107,11 @@ def test_the_error_for_an_invalid_flag_shows_it():
 
 
 @pytest.mark.parametrize(("text", "value"), [(None, False), ("", False), (" ", False), ("2", True), ("strict", True)])
-def test_a_switch_is_on_unless_it_says_no(text: str | None, value: bool):
+def test_is_on_is_true_unless_the_text_is_empty_or_false(text: str | None, value: bool):
     assert is_on(text) is value
 
 
-def test_what_is_shown_hides_secrets_and_nothing_else():
+def test_show_masks_secrets_and_escapes_invisible_characters():
     assert show("job\u200b\u00a07") == r"'job\u200b\xa07'"
     assert "s3cret" not in show("redis://ann:s3cret@h")
 
@@ -128,15 +128,17 @@ def test_any_text_can_be_cleaned_and_shown(text: str):
 
 @pytest.mark.fuzz
 @given(st.binary(max_size=40) | st.text(max_size=12).map(lambda text: text.encode("utf-16", "surrogatepass")))
-def test_any_file_holds_a_secret_or_is_refused_by_name(data: bytes):
+def test_read_secret_file_accepts_any_bytes_or_the_error_names_the_option(data: bytes):
     reader, writer = os.pipe()
     with os.fdopen(writer, "wb") as file:
         file.write(data)
+
     try:
         answer = f"Option 'key_file': {read_secret_file('key_file', f'/dev/fd/{reader}')}"
     except ValueError as error:
         answer = str(error)
     finally:
         os.close(reader)
+
     assert answer.startswith("Option 'key_file'")
     assert answer == answer.strip()
