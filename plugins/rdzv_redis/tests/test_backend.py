@@ -59,7 +59,7 @@ def test_keys_expire_after_the_last_record_has(backend, raw, run_id):
     eventually("all keys are gone", lambda: not keys_of(raw, run_id))
 
 
-def test_a_register_without_keep_stays_a_quarter_of_an_hour(backend, raw, run_id):
+def test_register_write_renews_a_default_expiry_of_15_minutes(backend, raw, run_id):
     token = backend.set_state(b"one")[1]
     raw.pexpire(f"rdzv:{{{run_id}}}:register", 50_000)
     backend.set_state(b"two", token)
@@ -79,18 +79,21 @@ def test_all_keys_of_a_run_lie_in_one_cluster_slot():
     assert len({key_slot(RunKeys(run_id=f"job-{n}").register.encode()) for n in range(20)}) > 10
 
 
-def test_it_works_on_a_node_of_a_cluster(connect):
+def test_backend_works_on_a_cluster_node(connect):
     with RedisServer(arguments=["--cluster-enabled", "yes"]) as server:
         with redis.Redis(host=server.host, port=server.port) as raw:
             raw.execute_command("CLUSTER", "ADDSLOTS", *range(16384))
             eventually("the cluster is up", lambda: raw.execute_command("CLUSTER INFO")["cluster_state"] == "ok")
+
         backend = connect(server.endpoint)
         token = use_everything(backend, ttl=LONG)
         assert ids(backend.roster()) == ["stays"]
+
         waiting = Waiting(lambda: backend.wait_state(token, LONG))
         assert waiting.blocks()
         assert backend.set_state(b"new", token)[2]
         assert waiting.result()[0] == b"new"
+
         backend.withdraw("stays", 2, 1.0)
         backend.forget()
 
@@ -112,7 +115,7 @@ def test_prefixes_keep_runs_apart(connect, valkey):
     assert there.get_state() is None
 
 
-def test_databases_of_one_server_keep_runs_apart(connect, valkey):
+def test_waits_ignore_writes_to_another_database(connect, valkey):
     """All databases of a server share its channels."""
     here, there = (connect(f"redis://{valkey.endpoint}/{number}") for number in (0, 1))
     register = Waiting(lambda: there.wait_state(None, LONG))
@@ -120,16 +123,19 @@ def test_databases_of_one_server_keep_runs_apart(connect, valkey):
     roster = Waiting(lambda: there.roster(seen, LONG))
     assert register.blocks()
     assert roster.blocks()
+
+    # Write to database 0 first. If its messages leaked, the reads would return its values.
     here.set_state(b"here")
     here.announce("n1", 1, b"here", LONG)
     there.set_state(b"there")
     there.announce("n2", 1, b"there", LONG)
+
     assert register.result()[0] == b"there"
     assert ids(roster.result()) == ["n2"]
 
 
 @pytest.mark.parametrize("run_id", ["job-7", "job {7}", "a:b", "ä/%"])
-def test_a_key_tells_its_run(run_id):
+def test_run_id_can_be_recovered_from_each_key(run_id):
     keys = RunKeys(run_id=run_id)
     assert {RunKeys.run_id_of(key) for key in keys.every} == {run_id}
     assert RunKeys.run_id_of("somebody:else") is None
@@ -138,7 +144,7 @@ def test_a_key_tells_its_run(run_id):
 # --- pages
 
 
-def test_pages_of_groups_whose_time_is_over_are_dropped(backend, raw, run_id):
+def test_publish_deletes_expired_pages(backend, raw, run_id):
     pages = f"rdzv:{{{run_id}}}:pages"
     for n in range(5):
         backend.publish(f"old-{n}", [b"page"] * 3, 0.05)
@@ -175,7 +181,7 @@ def test_sequence_numbers_beyond_a_double_are_distinct(backend):
 
 
 @pytest.mark.parametrize("node_id", ["a b", "7 a", "node:1", "ä", "a\nb", "+", "version", "x" * 500])
-def test_any_text_is_a_node_id(backend, node_id):
+def test_node_ids_may_contain_special_characters(backend, node_id):
     assert backend.announce(node_id, 1, b"\n 7 \0", LONG).leads
     seen = backend.roster()
     assert [(e.node_id, e.record) for e in seen.records] == [(node_id, b"\n 7 \0")]
@@ -188,14 +194,18 @@ def test_any_text_is_a_node_id(backend, node_id):
 def test_no_node_expires_a_fraction_of_a_millisecond_early(backend, raw, run_id):
     """The server's time has microseconds, but the scripts count in milliseconds."""
     live, nodes, gone = (f"rdzv:{{{run_id}}}:{part}" for part in ("live", "nodes", "gone"))
+
     for seq in range(1, 40, 2):
         seconds, micros = raw.time()
         earliest = seconds * 1000 + micros / 1000 + 60_000
+
         backend.announce("n1", seq, b"", LONG)
         assert raw.zscore(live, f"{seq} n1") >= earliest
         assert int(raw.hget(nodes, "lease")) >= earliest
+
         backend.keep_alive("n1", seq, LONG)
         assert raw.zscore(live, f"{seq} n1") >= earliest
+
         backend.withdraw("n1", seq + 1, LONG)
         assert int(raw.hget(gone, "n1").split()[1]) >= earliest
 
@@ -227,7 +237,7 @@ def test_a_reader_far_behind_gets_the_whole_roster(backend):
     assert ids(answer) == ["first", "busy"]
 
 
-def test_a_change_costs_only_what_changed(backend):
+def test_incremental_roster_contains_only_the_changed_nodes(backend):
     for n in range(50):
         backend.announce(f"n{n}", 1, b"record", LONG)
     seen = backend.roster()
@@ -269,31 +279,35 @@ def test_versions_are_not_used_twice_after_a_wipe(backend, raw, run_id):
     assert len(seen) == 3
 
 
-def test_a_rolled_back_store_answers_the_whole_roster(backend, raw, run_id):
+def test_roster_is_returned_in_full_after_a_rollback(backend, raw, run_id):
     backend.announce("early", 1, b"", LONG)
     saved = {key: (raw.pttl(key), raw.dump(key)) for key in keys_of(raw, run_id)}
     backend.announce("lost", 1, b"", LONG)
     seen = backend.roster()
+
     raw.delete(*keys_of(raw, run_id))
     for key, (ttl, value) in saved.items():
         raw.restore(key, ttl, value)
     backend.announce("late", 1, b"", LONG)
+
     answer = backend.roster(seen.version)
     assert answer.base is None
     assert ids(answer) == ["early", "late"]
 
 
 @pytest.mark.parametrize("evicted", ["nodes", "live", "log", "gone"])
-def test_a_run_outlives_an_evicted_key(backend, raw, run_id, evicted):
+def test_roster_recovers_after_redis_evicts_a_key(backend, raw, run_id, evicted):
     backend.announce("n1", 1, b"record", LONG)
     backend.announce("n2", 1, b"record", LONG)
     backend.withdraw("n2", 2, LONG)
     backend.announce("n3", 1, b"dead by now", LONG)
     seen = backend.roster()
+
     raw.delete(f"rdzv:{{{run_id}}}:{evicted}")
     known = backend.keep_alive("n1", 1, LONG).known
     assert known == (evicted in ("log", "gone"))
     assert ids(backend.roster()) == (["n1", "n3"] if known else [])
+
     assert backend.announce("n1", 2, b"again", LONG).known
     others = [("n3", b"dead by now")] if known else []
     answer = backend.roster(seen.version).onto(seen)
@@ -355,7 +369,7 @@ def test_a_writer_never_receives_an_older_write(connect, valkey):
         assert one.wait_state(token, 0.0) is None
 
 
-def test_a_closed_backend_refuses_with_a_sentence(backend):
+def test_closed_backend_rejects_reads_and_ends_waits(backend):
     backend.get_state()
     backend.close()
     with pytest.raises(RendezvousConnectionError, match="was closed"):
@@ -364,7 +378,7 @@ def test_a_closed_backend_refuses_with_a_sentence(backend):
     assert backend.roster("0", LONG) is None
 
 
-def test_threads_may_share_it(backend):
+def test_threads_sharing_a_backend_elect_one_stable_leader(backend):
     def live(name):
         assert backend.announce(name, 1, b"", LONG).known
         return [backend.keep_alive(name, 1, LONG).leads for _ in range(20)]
@@ -384,6 +398,7 @@ def test_a_forked_child_has_connections_of_its_own(backend, connect, valkey):
     token = backend.set_state(b"state")[1]
     waiting = Waiting(lambda: backend.wait_state(token, LONG))
     assert waiting.blocks()
+
     fork = multiprocessing.get_context("fork")
     answers = fork.SimpleQueue()
     with warnings.catch_warnings():
@@ -391,7 +406,9 @@ def test_a_forked_child_has_connections_of_its_own(backend, connect, valkey):
         child = fork.Process(target=_in_child, args=(backend, answers))
         child.start()
     child.join(LONG)
+
     assert child.exitcode == 0
     assert answers.get() == ((b"state", token), (b"state", token))
+
     new = connect(valkey.endpoint).set_state(b"new", token)
     assert waiting.result() == new[:2]

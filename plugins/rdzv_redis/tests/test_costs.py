@@ -128,12 +128,14 @@ def test_a_steady_keep_alive_is_cheap(node, counting, leads):
     assert counting.bytes <= (520 if leads else 400), f"{counting.bytes} bytes"
 
 
-def test_a_wait_asks_nothing_while_it_waits_and_nothing_afterwards(node, proxy, counting):
+def test_wait_state_sends_no_commands_after_its_first_read(node, proxy, counting):
     token = node.get_state()[1]
+
     with counting():
         assert node.wait_state(token, 0.0) is None
     assert calls(counting) == {}
     assert counting.commands["all"] == 1 + counting.overhead, "its announce has subscribed; it reads once"
+
     for turn in range(3):
         with counting():
             waiting = Waiting(lambda token=token: node.wait_state(token, LONG))
@@ -144,7 +146,7 @@ def test_a_wait_asks_nothing_while_it_waits_and_nothing_afterwards(node, proxy, 
         assert calls(counting) == {"evalsha": 1}, "only the write"
 
 
-def test_a_register_that_a_message_has_brought_is_not_sent_again(node, counting):
+def test_get_state_does_not_download_an_unchanged_register_again(node, counting):
     written = node.set_state(b"x" * 1000, node.get_state()[1])
     with counting():
         assert node.get_state() == written[:2]
@@ -156,12 +158,14 @@ def test_a_register_that_a_message_has_brought_is_not_sent_again(node, counting)
 def test_a_roster_wait_asks_once_for_each_change(node, counting):
     seen = node.roster()
     assert node.roster(seen.version, 0.01) is None
+
     with counting():
         before = counting.count("evalsha")
         waiting = Waiting(lambda: node.roster(seen.version, LONG))
         eventually("it has asked", lambda: counting.count("evalsha") > before)
         assert waiting.blocks()
     assert calls(counting) == {"evalsha": 1}
+
     with counting():
         node.announce("n2", 1, b"record", LONG)
         assert waiting.result() is not None
@@ -180,7 +184,7 @@ def test_a_burst_of_changes_is_read_in_few_commands(node, connect, proxy, counti
 
 
 @pytest.mark.parametrize(("protocol", "connections"), [(3, 1), (2, 2)])
-def test_the_connections_of_a_leader(connect, proxy, protocol, connections):
+def test_leader_opens_a_fixed_number_of_connections_for_concurrent_calls(connect, proxy, protocol, connections):
     backend = connect(proxy.endpoint, redis_protocol=protocol)
     version = backend.roster().version
     waits = [Waiting(lambda: backend.wait_state(None, LONG)), Waiting(lambda: backend.roster(version, LONG))]
@@ -200,17 +204,20 @@ def test_a_round_costs_a_node_at_most_six_commands_and_two_kilobytes(connect, pr
     leader.announce("leader", 1, b"x" * 120, LONG)
     leader.publish("a-round-id-12", [b"x" * 220], LONG)
     node = connect(proxy.endpoint, run=run)
+
     with counting():
         token = node.announce("node-0123456789ab", 1, b"x" * 120, LONG).token
         waiting = Waiting(lambda: node.wait_state(token, LONG))
         assert waiting.blocks()
     before = sum(calls(counting).values())
     spent, moved = counting.bytes, proxy.to_server + proxy.to_client
+
     leader.set_state(b"x" * 260)
     token = waiting.result()[1]
     with counting():
         assert node.page("a-round-id-12", 0) is not None
         assert node.get_state()[1] == token
+
     assert before + counting.commands["all"] - counting.overhead <= 6
     spent += proxy.to_server + proxy.to_client - moved
     assert spent <= 2000, "the message to it among them"

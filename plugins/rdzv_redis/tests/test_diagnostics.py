@@ -34,15 +34,17 @@ def elsewhere(monkeypatch):
     monkeypatch.setattr(Endpoint, "is_loopback", False)
 
 
-def test_the_user_in_the_readme(guarded_redis, certificates, trainer, elsewhere, examine):
+def test_doctor_accepts_the_acl_user_from_the_readme(guarded_redis, certificates, trainer, elsewhere, examine):
     where = f"rediss://{trainer}@127.0.0.1:{guarded_redis.port}?{urlencode(certificates.options)}"
     status, said = examine(where)
+
     assert status == 0, said
     assert "ok       TLS         The connection is encrypted." in said
     assert "ok       rights      This user may use only keys and channels that begin with 'rdzv:{'." in said
     needs_scripts = not has_functions(guarded_redis.binary)
     assert ("EVAL" in said) == needs_scripts
     assert "CONFIG" not in said
+
     assert "The server's settings and replicas are unknown, because this user may not run INFO." in said
     assert "Run 'ACL SETUSER trainer +info'." in said
     connections = 2 * connections_per_node(guarded_redis.binary)  # the doctor assumes two nodes
@@ -50,7 +52,7 @@ def test_the_user_in_the_readme(guarded_redis, certificates, trainer, elsewhere,
     assert "password" not in said
 
 
-def test_a_right_is_missing(tmp_path, acl_rule, trainer, examine):
+def test_doctor_fails_if_a_command_permission_is_missing(tmp_path, acl_rule, trainer, examine):
     rule = acl_rule.replace("+fcall", "+eval +evalsha").replace("+zadd ", "")
     (tmp_path / "users").write_text(f"user default off\nuser {ACL_USER} on >{ACL_PASSWORD} {rule}\n")
     with RedisServer(binary=valkey_binary(), acl_file=tmp_path / "users") as server:
@@ -62,7 +64,7 @@ def test_a_right_is_missing(tmp_path, acl_rule, trainer, examine):
     assert ACL_PASSWORD not in said
 
 
-def test_a_wrong_password(guarded_redis, certificates, examine):
+def test_doctor_reports_a_wrong_password_without_showing_it(guarded_redis, certificates, examine):
     where = f"rediss://{ACL_USER}:wr0ng@127.0.0.1:{guarded_redis.port}?{urlencode(certificates.options)}"
     status, said = examine(where)
     assert status == 1
@@ -71,7 +73,7 @@ def test_a_wrong_password(guarded_redis, certificates, examine):
     assert "wr0ng" not in said
 
 
-def test_a_server_that_is_open_to_all(valkey, elsewhere, examine):
+def test_doctor_warns_about_a_server_without_tls_password_or_acl(valkey, elsewhere, examine):
     status, said = examine(f"redis://{valkey.endpoint}")
     assert status == 0
     assert "warning  TLS         There is no TLS" in said
@@ -97,11 +99,11 @@ def change_user(own_server, acl_commands):
         yield change_user
 
 
-def test_a_password_is_useless_if_others_need_none(own_server, change_user, elsewhere, examine):
+def test_doctor_warns_if_the_default_user_needs_no_password(own_server, change_user, elsewhere, examine):
     assert OPEN in examine(f"redis://trainer:secret@{own_server.endpoint}")[1]
 
 
-def test_a_user_with_any_password(own_server, change_user, elsewhere, examine):
+def test_doctor_warns_if_the_user_accepts_any_password(own_server, change_user, elsewhere, examine):
     where = f"redis://trainer:secret@{own_server.endpoint}"
     with redis.Redis(host=own_server.host, port=own_server.port) as admin:
         admin.execute_command("ACL", "SETUSER", "default", "resetkeys")
@@ -114,7 +116,7 @@ def test_a_user_with_any_password(own_server, change_user, elsewhere, examine):
 @pytest.mark.parametrize(
     ("right", "what"), [("~rdzv:*", "keys"), ("~rdzv*", "keys"), ("~*", "keys"), ("&*", "channels")]
 )
-def test_a_right_to_the_runs_of_others(own_server, change_user, examine, right, what):
+def test_doctor_warns_about_access_to_keys_or_channels_of_other_teams(own_server, change_user, examine, right, what):
     where = f"redis://trainer:secret@{own_server.endpoint}"
     change_user(right)
     said = examine(where)[1]
@@ -130,7 +132,7 @@ def test_a_single_server_needs_a_replica_only_with_wait_replicas(valkey, connect
     assert [finding.level for finding in findings if finding.check == "failover"] == levels
 
 
-def test_settings_that_lose_nodes(examine):
+def test_doctor_reports_key_eviction_and_too_low_maxclients(examine):
     settings = ["--maxmemory", "100mb", "--maxmemory-policy", "allkeys-lru", "--maxclients", "20"]
     with RedisServer(arguments=settings) as server:
         status, said = examine(f"redis://{server.endpoint}", "--nodes=30")
@@ -142,15 +144,19 @@ def test_settings_that_lose_nodes(examine):
     assert f"and 30 nodes need {30 * connections_per_node(server.binary)}." in said
 
 
-def test_more_nodes_than_the_backlog_of_the_server(examine):
+def test_doctor_warns_if_nodes_exceed_the_tcp_backlog(examine):
     user = ["--user", "plain", "on", ">secret", "~*", "&*", "+@all", "-config"]
     with RedisServer(binary=valkey_binary(), arguments=["--tcp-backlog", "511", *user]) as server:
         where = f"redis://{server.endpoint}"
+
         said = examine(where, "--nodes=512")[1]
         assert "warning  server      512 nodes may connect at once; the server's tcp-backlog is 511." in said
         assert "Set tcp-backlog in redis.conf, and net.core.somaxconn on its host, to 512 or more." in said
+
         assert "tcp-backlog" not in examine(where, "--nodes=511")[1]
         assert "to 600 or more." in examine(f"{where}?redis_protocol=2", "--nodes=300")[1]
+
+        # This user may not read the server's settings.
         said = examine(f"redis://plain:secret@{server.endpoint}", "--nodes=512")[1]
         assert "ok       round trip " in said
         assert "tcp-backlog" not in said

@@ -84,7 +84,7 @@ def test_each_version_fails_over_with_tls(kind, binary, certificates, connect, r
 # --- Sentinel
 
 
-def test_a_sentinel_and_the_primary_are_killed(connect, run_id):
+def test_run_survives_the_loss_of_a_sentinel_and_the_primary(connect, run_id):
     with Sentinels() as servers:
         servers.sentinels[0].kill()
         goes_on_after(servers.fail_over, servers, connect, run_id, redis_protocol=2)
@@ -115,9 +115,10 @@ def test_the_password_of_the_sentinels_is_read_from_its_file(sentinels, connect,
     assert backend.set_state(b"state")[2]
 
 
-def test_an_endpoint_of_another_kind_is_named(sentinels, cluster, valkey, connect, run_id):
+def test_error_explains_a_mismatch_of_url_scheme_and_server_type(sentinels, cluster, valkey, connect, run_id):
     sentinel = sentinels.address(sentinels.sentinels[0])
     other = cluster.address(next(node for node in cluster.replicas if node is not cluster.primary(run_id)))
+
     for endpoint, words in {
         f"redis://root:root@{sentinel}": f"Write redis+sentinel://{sentinel}/SERVICE",
         f"redis://root:root@{other}": "begins with redis+cluster://",
@@ -129,7 +130,7 @@ def test_an_endpoint_of_another_kind_is_named(sentinels, cluster, valkey, connec
         assert error.permanent
 
 
-def test_the_doctor_behind_sentinels(sentinels, doctor):
+def test_doctor_checks_primary_and_replicas_behind_sentinels(sentinels, doctor):
     status, said = doctor(sentinels)
     assert status == 0
     assert "ok: Each server has this user and the functions (primaries: 1, replicas: 2)." in said
@@ -140,14 +141,14 @@ def test_the_doctor_behind_sentinels(sentinels, doctor):
 # --- Cluster
 
 
-def test_the_only_node_in_the_endpoint_is_killed(connect, run_id):
+def test_run_survives_the_loss_of_the_only_listed_cluster_node(connect, run_id):
     with Cluster() as servers:
         servers.where = servers.address(servers.primary(run_id))
         goes_on_after(servers.fail_over, servers, connect, run_id)
 
 
 @pytest.mark.parametrize("protocol", [3, 2])
-def test_the_slot_of_a_run_is_moved(cluster, connect, run_id, protocol):
+def test_run_survives_the_migration_of_its_cluster_slot(cluster, connect, run_id, protocol):
     calls = []
 
     def call_halfway():
@@ -161,7 +162,7 @@ def test_the_slot_of_a_run_is_moved(cluster, connect, run_id, protocol):
 
 
 @pytest.mark.needs_torch
-def test_a_store_follows_its_slot(cluster, run_id):
+def test_store_survives_the_migration_of_its_cluster_slot(cluster, run_id):
     one, other = (rdzv_redis.RedisStore(cluster.url(read_timeout=60), run_id) for _ in range(2))
     assert one.add("count", 1) == 1
     waiting = Waiting(lambda: other.get("key"))
@@ -206,24 +207,26 @@ def test_the_doctor_names_a_replica_without_the_user(doctor):
         assert f"warning: The replica {servers.address(replica)} would lock all nodes out" in doctor(servers)[1]
 
 
-def test_nobody_is_woken_for_a_decision_before_a_replica_has_it(connect):
+def test_wait_replicas_delays_waking_readers_until_a_replica_has_the_write(connect):
     with MovingAddress() as servers:
         primary, replica = servers.servers
         writer, reader = (connect(servers.url(wait_replicas=1)) for _ in range(2))
         assert reader.wait_state(None, 0.0) is None
         waiting = Waiting(lambda: reader.wait_state(None, LONG))
+
         replica.pause()
         assert writer.announce("n1", 1, b"", LONG).known, "only decisions wait"
         writing = Waiting(lambda: writer.set_state(b"decision"))
         until("the primary has it", lambda: servers.admin(primary).exists(writer._keys.register))
         assert writing.blocks()
         assert waiting.blocks()
+
         replica.resume()
         assert waiting.result() == writing.result()[:2]
         assert servers.admin(replica).hget(writer._keys.register, "state") == b"decision"
 
 
-def test_a_decision_without_replicas_is_an_outage(backend):
+def test_write_that_no_replica_confirms_raises_a_temporary_error(backend):
     backend._link.target = replace(backend._link.target, wait_replicas=1, read_timeout=0.5)
 
     def says_so():

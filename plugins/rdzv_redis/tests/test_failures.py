@@ -35,7 +35,7 @@ def one_try(monkeypatch):
 # --- lost answers
 
 
-def test_a_write_whose_answer_was_lost_finds_out(connect, proxy):
+def test_write_with_a_lost_reply_succeeds_and_is_applied_once(connect, proxy):
     backend = connect(proxy.endpoint)
     token = backend.set_state(b"before")[1]
     proxy.lose_replies(1)
@@ -44,9 +44,7 @@ def test_a_write_whose_answer_was_lost_finds_out(connect, proxy):
     assert new.startswith("2."), "it was written more than once"
 
 
-def test_a_write_whose_answer_was_lost_and_that_was_overtaken_says_that_it_is_unsure(
-    connect, proxy, valkey, monkeypatch
-):
+def test_overwritten_write_with_a_lost_reply_raises_maybe_applied(connect, proxy, valkey, monkeypatch):
     backend, other = connect(proxy.endpoint), connect(valkey.endpoint)
     token = backend.set_state(b"before")[1]
     proxy.lose_replies(1)
@@ -83,7 +81,7 @@ def test_a_write_whose_answer_was_lost_and_that_was_overtaken_says_that_it_is_un
     ],
     ids=["set_state", "announce", "keep_alive", "withdraw", "publish", "forget", "get_state", "page", "roster"],
 )
-def test_a_server_that_falls_silent_is_noticed_in_time(connect, proxy, call, may_have_run):
+def test_calls_fail_while_replies_are_dropped_and_recover_afterwards(connect, proxy, call, may_have_run):
     backend = connect(proxy.endpoint)
     backend.wait_state(None, 0.0)
     proxy.drop_replies = True
@@ -95,7 +93,7 @@ def test_a_server_that_falls_silent_is_noticed_in_time(connect, proxy, call, may
     call(backend)
 
 
-def test_a_write_that_loses_is_sure_of_that_also_with_wait_replicas(connect, own_server):
+def test_conflicting_write_returns_the_current_state_also_with_wait_replicas(connect, own_server):
     admin(own_server, "CONFIG", "SET", "repl-diskless-sync-delay", 0)
     follow = ["--replicaof", own_server.host, str(own_server.port)]
     with RedisServer(binary=own_server.binary, arguments=follow):
@@ -103,7 +101,7 @@ def test_a_write_that_loses_is_sure_of_that_also_with_wait_replicas(connect, own
         assert connect(own_server.endpoint, wait_replicas=1).set_state(b"second") == (*written[:2], False)
 
 
-def test_a_write_that_was_never_sent_is_sure(connect, own_server, one_try):
+def test_unsent_write_is_not_reported_as_maybe_applied(connect, own_server, one_try):
     backend = connect(own_server.endpoint)
     backend.get_state()
     own_server.kill()
@@ -112,7 +110,7 @@ def test_a_write_that_was_never_sent_is_sure(connect, own_server, one_try):
     assert "was not reached" in str(error)
 
 
-def test_a_short_outage_is_bridged(connect, proxy):
+def test_call_retries_through_a_short_outage(connect, proxy):
     backend = connect(proxy.endpoint)
     backend.get_state()
     proxy.refuse = True
@@ -124,7 +122,7 @@ def test_a_short_outage_is_bridged(connect, proxy):
 
 
 @pytest.mark.parametrize("answer", ["NOAUTH Authentication required.", "MOVED 3999 127.0.0.1:6381"])
-def test_a_single_refusal_is_no_wrong_setting_and_is_retried_after_a_pause(backend, monkeypatch, answer):
+def test_single_error_reply_is_retried_after_a_pause(backend, monkeypatch, answer):
     pause = 0.1
 
     def refuse(*_):
@@ -173,7 +171,7 @@ def test_a_wait_whose_connection_broke_says_so_and_the_next_one_reads_again(conn
     assert backend.wait_state(token, LONG) == written[:2]
 
 
-def test_a_wait_without_time_takes_the_message_that_has_come(backend, connect, valkey):
+def test_wait_with_zero_timeout_returns_a_pending_update(backend, connect, valkey):
     assert backend.wait_state(None, 0.0) is None  # it listens from now on
     connect(valkey.endpoint).set_state(b"state")
     eventually("a wait returns the write", lambda: backend.wait_state(None, 0.0))
@@ -210,29 +208,35 @@ def test_the_keep_alive_shows_what_a_wait_on_a_dead_connection_missed(connect, p
     backend.announce("n1", 1, b"", LONG)
     token = other.set_state(b"before")[1]
     assert backend.wait_state(token, 0.0) is None  # it listens from now on
+
     proxy.half_open()
     waiting = Waiting(lambda: backend.wait_state(token, LONG))
     new = other.set_state(b"after", token)[1]
+
     stream, backend._link.patience.ttl = backend._link._connections.get().stream, HASTY
     with hasty(backend):
         while stream.is_usable():
             fails(lambda: backend.keep_alive("n1", 1, LONG))
     with pytest.raises(RendezvousConnectionError, match="listen"):
         waiting.result()
+
     proxy.mend()
     proxy.cut()
     assert backend.keep_alive("n1", 1, LONG).token == new
     assert backend.get_state()[1] == new
 
 
-def test_an_answer_in_time_counts_although_the_thread_that_reads_is_late(connect, own_server, monkeypatch):
+def test_timely_reply_is_accepted_although_the_reader_thread_is_late(connect, own_server, monkeypatch):
     monkeypatch.setattr("rdzv_redis.loop._LONGEST_CATCH_UP", LONG)
     backend, busy, free = connect(own_server.endpoint), threading.Event(), threading.Event()
     backend.get_state()
     stream = backend._link._connections.get().stream
+
     request = stream._queue(["BLPOP", "list", 0])
     LOOP.get().call_soon_threadsafe(stream._has_work.set)
     eventually("it is sent", lambda: admin(own_server, "INFO")["blocked_clients"])
+
+    # Block the reader thread while the reply arrives.
     LOOP.get().call_soon_threadsafe(lambda: busy.set() or free.wait(LONG))
     assert busy.wait(LONG)
     admin(own_server, "RPUSH", "list", "answer")
@@ -240,6 +244,7 @@ def test_an_answer_in_time_counts_although_the_thread_that_reads_is_late(connect
     admin(own_server, "PING")
     has_waited = call.blocks()
     free.set()
+
     assert has_waited
     assert call.result() == [b"list", b"answer"]
 
@@ -248,57 +253,66 @@ def test_a_write_that_finds_its_connection_reset_is_sent_on_a_new_one(connect, p
     backend, busy, free = connect(proxy.endpoint), threading.Event(), threading.Event()
     backend.count()
     stream = backend._link._connections.get().stream
+
+    # Block the event loop, so that it cannot notice the reset before the write is queued.
     LOOP.get().call_soon_threadsafe(lambda: busy.set() or free.wait(LONG))
     assert busy.wait(LONG)
     proxy.cut()
     assert select.select([stream.tap.transport.get_extra_info("socket")], [], [], LONG)[0]
+
     call = Waiting(lambda: backend.remember(b"once", LONG))
     eventually("it is queued", lambda: stream._unsent)
     free.set()
     call.result()
+
     assert backend.history() == (b"once",)
 
 
 # --- the server
 
 
-def test_a_server_that_is_paused_and_goes_on(connect, own_server):
+def test_calls_and_waits_survive_a_server_pause(connect, own_server):
     backend = connect(own_server.endpoint)
     assert backend.announce("n1", 1, b"", LONG).known
     token = backend.set_state(b"before")[1]
     assert backend.wait_state(token, 0.0) is None  # it listens from now on
     waiting = Waiting(lambda: backend.wait_state(token, LONG))
+
     own_server.pause()
     call = Waiting(lambda: backend.keep_alive("n1", 1, LONG))
     assert call.blocks()
     assert waiting.blocks(), "a pause is no lost connection"
+
     own_server.resume()
     assert call.result().known
     written = backend.set_state(b"after", token)
     assert waiting.result() == written[:2]
 
 
-def test_a_server_that_comes_back_empty(connect, own_server):
+def test_node_can_rejoin_after_the_server_restarts_empty(connect, own_server):
     backend = connect(own_server.endpoint)
     backend.announce("n1", 1, b"", LONG)
     token = backend.set_state(b"before")[1]
     seen = backend.roster()
     assert backend.wait_state(token, 0.0) is None  # it listens from now on
     waiting = Waiting(lambda: backend.wait_state(token, LONG))
+
     own_server.kill()
     with pytest.raises(RendezvousConnectionError):
         waiting.result()
+
     own_server.start()
     answer = backend.keep_alive("n1", 1, LONG)
     assert (answer.known, answer.leads, answer.token) == (False, False, None)
     assert backend.wait_state(token, LONG) is None
     assert backend.set_state(b"stale", token) is None
+
     assert backend.announce("n1", 2, b"", LONG).leads
     again = backend.roster(seen.version)
     assert (again.base, [e.node_id for e in again.records]) == (None, ["n1"])
 
 
-def test_a_server_that_does_not_run(connect, own_server, one_try):
+def test_unreachable_server_error_names_the_endpoint(connect, own_server, one_try):
     own_server.kill()
     backend = connect(own_server.endpoint)
     error = fails(backend.get_state)
@@ -344,13 +358,13 @@ def test_a_wrong_password_ends_join_and_shutdown_at_once(own_server, run_id):
     handler.shutdown()
 
 
-def test_a_password_where_none_is_set(connect, own_server):
+def test_error_explains_that_the_server_expects_no_password(connect, own_server):
     admin(own_server, "CONFIG", "SET", "requirepass", "")
     backend = connect(f"redis://:{SECRET}@{own_server.endpoint}")
     assert "the server has none" in str(fails(backend.get_state))
 
 
-def test_a_user_without_rights(connect, own_server):
+def test_missing_key_permission_is_a_permanent_error_with_the_acl_rule(connect, own_server):
     admin(own_server, "ACL", "SETUSER", "ann", "on", f">{SECRET}", "~other:*", "+@all")
     backend = connect(f"redis://ann:{SECRET}@{own_server.endpoint}")
     for call in (backend.get_state, lambda: backend.set_state(b"x"), lambda: backend.announce("n", 1, b"", 1.0)):
@@ -359,7 +373,7 @@ def test_a_user_without_rights(connect, own_server):
         assert "'~rdzv:{*', '&rdzv:{*'" in str(error)
 
 
-def test_a_server_that_is_full(connect, own_server):
+def test_server_out_of_memory_is_a_temporary_error(connect, own_server):
     backend = connect(own_server.endpoint)
     admin(own_server, "CONFIG", "SET", "maxmemory", "1", "maxmemory-policy", "noeviction")
     error = fails(lambda: backend.set_state(b"x"))
@@ -385,7 +399,7 @@ def test_connections_to_a_demoted_primary_are_closed(connect, own_server, valkey
         eventually("none that leads to the old one is kept", lambda: proxy.open_connections == 1)
 
 
-def test_a_server_without_connections_left(connect, own_server, one_try):
+def test_connection_limit_error_suggests_raising_maxclients(connect, own_server, one_try):
     admin(own_server, "CONFIG", "SET", "maxclients", "1")
     with redis.Redis(host=own_server.host, port=own_server.port) as client:
         client.ping()
@@ -403,8 +417,10 @@ def test_calls_wait_while_a_script_blocks_the_server(connect, own_server, monkey
             eventually(
                 "the error names the script", lambda: "a long script blocks the server" in said(backend.get_state)
             )
+
         call = Waiting(backend.get_state)
         assert call.blocks()
+
         admin(own_server, "SCRIPT", "KILL")
         assert call.result() is None
         with pytest.raises(redis.ResponseError):
@@ -433,7 +449,7 @@ def test_a_server_that_does_not_know_a_command_is_refused_with_advice(backend):
 
 
 @pytest.mark.parametrize("said", [b"HTTP/1.1 400 Bad Request\r\n\r\n", b"<!DOCTYPE HTML>\n<html>\n", b"login: "])
-def test_another_kind_of_server_fails_at_once(connect, said):
+def test_non_redis_server_is_a_permanent_error(connect, said):
     with socket.create_server(("127.0.0.1", 0)) as listener:
 
         def answer_as_a_web_server() -> None:
@@ -465,7 +481,7 @@ def test_a_missing_password_fails_at_once(connect, valkey, call):
     assert error.permanent
 
 
-def test_programming_errors_pass(backend):
+def test_wrong_argument_type_raises_type_error(backend):
     with pytest.raises(TypeError):
         backend.announce("n1", 1, "text is no record", LONG)
 
@@ -474,7 +490,7 @@ def test_programming_errors_pass(backend):
     "answer",
     ["LOADING Redis is loading the dataset", "ERR max number of clients reached", "NOAUTH Authentication required."],
 )
-def test_a_call_that_was_refused_has_surely_done_nothing(connect, valkey, monkeypatch, answer, one_try):
+def test_refused_call_is_not_reported_as_maybe_applied(connect, valkey, monkeypatch, answer, one_try):
     backend = connect(valkey.endpoint)
 
     def refuse(*_):
@@ -496,7 +512,7 @@ def test_without_a_certificate_access_is_denied(connect, guarded_redis, certific
     assert "trainer:***@" in str(fails(backend.get_state))
 
 
-def test_a_server_that_we_do_not_trust(connect, guarded_redis, trainer):
+def test_untrusted_server_certificate_is_a_permanent_error(connect, guarded_redis, trainer):
     backend = connect(f"rediss://{trainer}@{guarded_redis.host}:{guarded_redis.port}")
     error = fails(backend.get_state)
     assert "its certificate is not accepted" in str(error)

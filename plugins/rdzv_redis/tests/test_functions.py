@@ -52,10 +52,12 @@ def test_nodes_meet_as_a_user_who_may_not_run_scripts(own_server, endpoint, inst
         pytest.raises(redis.exceptions.NoPermissionError),
     ):
         client.eval("while true do end", 0)
+
     parameters = RendezvousParameters("redis", endpoint, run_id, 2, 2, "127.0.0.1", join_timeout=600)
     handlers = [create_handler(parameters) for _ in range(2)]
     rounds = [Waiting(handler.next_rendezvous) for handler in handlers]
     assert sorted(found.result().rank for found in rounds) == [0, 1]
+
     for handler in handlers:
         handler.shutdown()
 
@@ -65,6 +67,7 @@ def test_a_team_has_no_access_to_the_runs_of_another(connect, own_server, admin,
     for team in teams:
         rule = acl_rule.replace("rdzv:", f"{team}:").split()
         admin.execute_command("ACL", "SETUSER", f"user-{team}", "on", ">secret", *rule)
+
     for team, prefix in itertools.product(teams, teams):
         login = {"redis_username": f"user-{team}", "redis_password": "secret"}
         backend = connect(own_server.endpoint, key_prefix=prefix, **login)
@@ -76,7 +79,7 @@ def test_a_team_has_no_access_to_the_runs_of_another(connect, own_server, admin,
 
 
 @pytest.mark.needs_torch
-def test_a_store_works_for_this_user(endpoint, installed, run_id):
+def test_store_works_for_a_user_who_may_not_run_scripts(endpoint, installed, run_id):
     from rdzv_redis import RedisStore
 
     store = RedisStore(endpoint, run_id, options={"read_timeout": LONG})
@@ -92,7 +95,7 @@ def test_a_store_works_for_this_user(endpoint, installed, run_id):
     store.close()
 
 
-def test_a_client_is_refused_once_and_then_calls_functions_only(connect, endpoint, installed, admin):
+def test_client_switches_to_functions_after_one_refused_script(connect, endpoint, installed, admin):
     backend = connect(endpoint)
     for seq in (1, 2, 3):
         assert backend.announce("n1", seq, b"record", LONG).leads
@@ -118,7 +121,7 @@ def test_without_functions_the_error_says_how_to_install_them(connect, endpoint,
     assert backend.announce("n1", 1, b"record", LONG).leads
 
 
-def test_what_is_printed_is_what_is_installed(admin, own_server, capsys):
+def test_print_flag_shows_the_source_that_gets_installed(admin, own_server, capsys):
     assert functions.main(["--print"]) == 0
     printed = capsys.readouterr().out
     assert not admin.function_list()
@@ -137,7 +140,7 @@ def test_only_an_administrator_installs_functions(endpoint, capsys):
     assert "secret" not in said
 
 
-def test_another_version_has_functions_of_its_own(monkeypatch, admin, own_server, installed):
+def test_function_libraries_of_two_versions_coexist(monkeypatch, admin, own_server, installed):
     ours = lua.library()
     monkeypatch.setattr(lua, "_LIBRARY_NAME", "rdzv_next")
     monkeypatch.setattr(functions, "library", lua.library.__wrapped__)
@@ -147,7 +150,7 @@ def test_another_version_has_functions_of_its_own(monkeypatch, admin, own_server
     assert ours.name in names
 
 
-def test_a_release_with_the_same_name_and_another_source_is_replaced(admin, own_server):
+def test_install_replaces_a_library_with_the_same_name_and_different_source(admin, own_server):
     ours = lua.library()
     admin.function_load(ours.source + "-- another comment\n")
     assert functions.main([own_server.endpoint]) == 0
@@ -155,7 +158,7 @@ def test_a_release_with_the_same_name_and_another_source_is_replaced(admin, own_
     assert found[-1].decode() == ours.source
 
 
-def test_a_changed_script_needs_a_decision_on_the_name_of_the_library():
+def test_library_source_matches_its_pinned_digest():
     digest = hashlib.sha256(lua.library().source.encode()).hexdigest()[:12]
     assert digest == "694905d3ac84", (
         "The source of the Redis functions has changed. If the scripts now behave differently, choose a new "

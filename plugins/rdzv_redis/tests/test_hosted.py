@@ -55,10 +55,13 @@ def test_with_full_memory_nodes_stay_alive_and_can_leave(hosted, admin, connect,
     backend.announce("silent", 1, b"record", 0.001)
     backend.set_state(b"state")
     backend.publish("group", [b"page"], LONG)
+
     admin.config_set("maxmemory", 1)
     assert "out of memory" in str(refusal(lambda: backend.announce("new", 1, b"record", LONG)))
+
     assert backend.keep_alive("n1", 1, LONG, keep=LONG, group="group").leads
     eventually("the silent node expires", lambda: len(backend.roster().records) == 1)
+
     backend.withdraw("silent", 2, LONG)
     backend.withdraw("n1", 2, LONG, keep=LONG)
     backend.forget()
@@ -73,9 +76,11 @@ def test_all_keys_expire_whichever_command_a_script_may_not_run(hosted, admin, c
         lambda: backend.publish("group", [b"page"], LONG),
         lambda: backend.remember(b"entry", LONG),
     )
+
     for command in ("hset", "hdel", "hmget", "zadd", "zcard", "zscore", "zremrangebyrank", "del"):
         change_user(admin, f"-{command}")
         errors = []
+
         for call in calls:
             admin.flushall()
             try:
@@ -83,6 +88,7 @@ def test_all_keys_expire_whichever_command_a_script_may_not_run(hosted, admin, c
             except RendezvousConnectionError as error:
                 errors.append(error)
             assert all(admin.pttl(key) > 0 for key in admin.scan_iter()), command
+
         assert {(error.permanent, error.maybe_applied) for error in errors} == {(True, True)}, command
         change_user(admin, f"+{command}")
 
@@ -95,10 +101,13 @@ def test_without_channels_a_node_polls_and_says_so_once(hosted, admin, connect, 
     seen = backend.roster().version
     waits = [Waiting(lambda: backend.wait_state(None, 10 * LONG)), Waiting(lambda: backend.roster(seen, 10 * LONG))]
     assert all(wait.blocks() for wait in waits)
+
     assert backend.set_state(b"state")[2]
     backend.announce("n2", 1, b"record", LONG)
+
     assert all(wait.result() for wait in waits)
     assert min(admin.pttl(key) for key in admin.scan_iter()) > 0
+
     lack = f"cannot {'publish' if rule == '-publish' else 'subscribe'} ("
     (warning,) = caplog.messages
     assert "This node polls" in warning
@@ -106,21 +115,21 @@ def test_without_channels_a_node_polls_and_says_so_once(hosted, admin, connect, 
     assert [found.level for found in backend.examine(2) if lack in found.text] == ["warning"]
 
 
-def test_the_user_of_the_readme_has_each_database(hosted, connect):
+def test_acl_user_from_the_readme_can_use_every_database(hosted, connect):
     for number in range(16):
         backend = connect(hosted.url(db=number))
         assert backend.set_state(b"state")[2]
         assert not [found for found in backend.examine(2) if found.check == "messages" or "other teams" in found.text]
 
 
-def test_reading_settings_is_not_called_dangerous(hosted, admin, connect):
+def test_doctor_warns_about_config_set_but_not_config_get(hosted, admin, connect):
     backend = connect(hosted.url())
     for right, is_dangerous in (("+config|get", False), ("+config|set", True)):
         change_user(admin, right)
         assert any("CONFIG" in found.text for found in backend.examine(2)) == is_dangerous
 
 
-def test_a_password_file_may_be_renewed_after_the_server(hosted, admin, connect, tmp_path):
+def test_backend_recovers_when_the_password_file_is_updated_after_a_rotation(hosted, admin, connect, tmp_path):
     (tmp_path / "password").write_text("PASSWORD\r\n", encoding="utf-8-sig")
     backend = connect(hosted.url("trainer"), password_file=str(tmp_path / "password"))
     backend.get_state()
@@ -131,16 +140,18 @@ def test_a_password_file_may_be_renewed_after_the_server(hosted, admin, connect,
     assert backend.get_state() is None
 
 
-def test_a_waiting_node_outlasts_that(hosted, admin, connect, tmp_path):
+def test_waiting_node_survives_a_password_rotation(hosted, admin, connect, tmp_path):
     (tmp_path / "password").write_text("PASSWORD")
     backend, events = connect(hosted.url("trainer"), password_file=str(tmp_path / "password")), []
     handler = DynamicRendezvousHandler.from_backend("run", None, backend, 2, 2, "127.0.0.1", None, 0.5, 100)
     handler.observe(Observers(events=events.append))
     joining = in_thread(handler.next_rendezvous)
     eventually("the node is accepted", lambda: handler._session._was_accepted)
+
     change_user(admin, "resetpass", ">new")
     admin.client_kill_filter(user="trainer")
     eventually("it is refused", lambda: "password is wrong" in handler._session.contact.cause)
+
     (tmp_path / "password").write_text("new")
     eventually("Redis takes it again", lambda: any(isinstance(event, StoreBack) for event in events))
     assert not joining.done()
@@ -171,7 +182,7 @@ def test_a_writer_gets_its_own_message_from_a_server_with_many_threads(binary, c
 # --- commands that are missing
 
 
-def test_a_proxy_that_closes_the_connection_at_unknown_commands(connect, proxy, caplog):
+def test_backend_works_through_a_proxy_that_disconnects_at_hello_and_subscribe(connect, proxy, caplog):
     """As twemproxy does."""
     backend = connect(proxy.endpoint)
     proxy.lose_replies(1000, to=b"HELLO")
@@ -217,11 +228,12 @@ def secured(request, certificates):
         yield secured
 
 
-def test_each_mistake_with_tls_is_named_and_final(secured, certificates, connect, tmp_path, monkeypatch):
+def test_tls_misconfiguration_is_a_permanent_error_with_a_reason(secured, certificates, connect, tmp_path, monkeypatch):
     strangers = trustme.CA()
     strangers.cert_pem.write_to_path(tmp_path / "ca.pem")
     strangers.issue_cert("node").private_key_and_cert_chain_pem.write_to_path(tmp_path / "both.pem")
     monkeypatch.setenv("SSL_CERT_FILE", str(certificates.ca))  # the system trusts the server
+
     for scheme, options, words in (
         ("redis", {}, "this port speaks TLS"),
         ("rediss", {}, "requires a client certificate"),
@@ -256,17 +268,19 @@ def test_large_values_and_messages_share_a_connection_with_tls(secured, connect)
 
 @pytest.mark.slow
 @pytest.mark.needs_redis_server
-def test_a_server_that_is_named_by_address_may_show_the_name_of_the_endpoint(connect, tmp_path):
+def test_certificate_of_a_primary_found_by_ip_may_match_the_endpoint_hostname(connect, tmp_path):
     authority, ca, both = trustme.CA(), tmp_path / "ca.pem", tmp_path / "both.pem"
     authority.cert_pem.write_to_path(ca)
     authority.issue_cert("localhost").private_key_and_cert_chain_pem.write_to_path(both)
     options = {"ssl_ca_certs": str(ca), "ssl_certfile": str(both), "sentinel_tls": False}
+
     with (
         RedisServer(binary="redis-server", tls_cert=both, tls_key=both, tls_ca=ca) as server,
         Sentinel() as sentinel,
         redis.Redis(sentinel.host, sentinel.port) as admin,
     ):
         admin.execute_command("SENTINEL", "MONITOR", "jobs", server.host, server.port, 2)
+
         assert connect(f"rediss+sentinel://localhost:{sentinel.port}/jobs", **options).get_state() is None
         for endpoint in (f"rediss+sentinel://{sentinel.endpoint}/jobs", server.endpoint):
             assert "certificate is not accepted" in str(refusal(connect(endpoint, **options).get_state))
@@ -291,7 +305,7 @@ def test_the_doctor_finds_each_missing_permission(hosted, admin, permission):
         assert any(f"these commands: {permission[1:].upper()}." in text for text in found)
 
 
-def test_a_server_that_refuses_time_in_scripts_says_so_for_good(connect):
+def test_server_that_forbids_time_in_scripts_is_a_permanent_error(connect):
     """TIME is here another name for a command that no script may call."""
     with RedisServer(arguments=["--rename-command", "TIME", "CLOCK", "--rename-command", "ROLE", "TIME"]) as server:
         error = refusal(lambda: connect(server.endpoint).announce("n1", 1, b"record", LONG))

@@ -104,7 +104,7 @@ def test_a_scan_without_an_end_is_given_up(connect, liar, monkeypatch):
 
 
 @pytest.mark.parametrize("begin", [b"$99999999999\r\n", b"*9\r\n$3000000\r\n", b"*9999999\r\n", b"+", b""], ids=repr)
-def test_an_answer_without_an_end_is_given_up(connect, liar, begin, monkeypatch):
+def test_endless_reply_is_rejected_at_the_size_limit(connect, liar, begin, monkeypatch):
     largest = 2**22
     monkeypatch.setattr("rdzv_redis.loop.LARGEST_ANSWER", largest)
     liar.answer = (begin, *repeat(b"x" * 65536, 1000))
@@ -143,7 +143,7 @@ def encode(value):
 
 @pytest.mark.fuzz
 @pytest.mark.parametrize("name", CALLS)
-def test_no_answer_raises_another_error_than_documented(connect, liar, name):
+def test_malformed_replies_raise_only_rendezvous_errors(connect, liar, name):
     call, valid = CALLS[name]
     backend = connect(liar.endpoint, read_timeout=0.1)
 
@@ -159,12 +159,12 @@ def test_no_answer_raises_another_error_than_documented(connect, liar, name):
     check()
 
 
-def test_the_text_of_a_refusal_cannot_command_a_terminal(connect, liar):
+def test_terminal_escapes_in_an_error_reply_are_replaced(connect, liar):
     liar.answer = (b"-ERR \x1b]0;title\x07\x1b[2J\r\n",)
     assert "?]0;title??[2J" in refused(connect(liar.endpoint).get_state)
 
 
-def test_lists_in_lists_are_given_up(connect, liar):
+def test_deeply_nested_reply_is_rejected(connect, liar):
     liar.answer = (b"*1\r\n" * 100_000,)
     assert "not a Redis server" in refused(connect(liar.endpoint).get_state)
 

@@ -97,7 +97,7 @@ def meet(handlers, meanwhile=lambda: None):
     ],
 )
 @pytest.mark.parametrize("kind", [Sentinels, Cluster])
-def test_all_nodes_return_from_the_same_round(kind, lost, number, connect, run_id):
+def test_all_nodes_agree_on_the_round_after_a_failover_loses_a_write(kind, lost, number, connect, run_id):
     with kind() as servers, ExitStack() as stack:
         loss = Loss(servers, run_id, lost, number)
         handlers = [

@@ -104,7 +104,7 @@ def disconnect(backend):
         ([(A, None), (A, None), (B, 1)], A),
     ],
 )
-def test_majority_and_epoch_decide(said, chosen):
+def test_primary_is_elected_by_sentinel_majority_and_epoch(said, chosen):
     views = [
         View(id=n, primary=one[0], epoch=one[1], replicas=(B,)) if one else OSError() for n, one in enumerate(said)
     ]
@@ -124,38 +124,43 @@ def test_a_new_node_waits_only_while_a_former_replica_takes_writes(start, connec
     until("it joins", lambda: works(connect(url(sentinel)).roster))
 
 
-def test_one_sentinel_dissents(start, sentinel_of, connect):
+def test_primary_named_by_a_minority_of_sentinels_is_never_used(start, sentinel_of, connect):
     ours, other = start(), start()
     sentinels = [sentinel_of(other), sentinel_of(ours), sentinel_of(ours)]
     nodes = [connect(url(*sentinels)) for _ in range(12)]
+
     assert sum(node.announce(f"n{n}", 1, b"", LONG).leads for n, node in enumerate(nodes)) == 1
     (failure,) = (one.text for one in nodes[0].examine(2) if one.level == "failure")
     assert f"{sentinels[0].endpoint}: the primary is {other.endpoint}" in failure
+
     sentinels[1].kill()
     assert "the Sentinels disagree" in outage(connect(url(*sentinels)).count)
     with FaultProxy(sentinels[0].host, sentinels[0].port) as second_address:
         assert "the Sentinels disagree" in outage(connect(url(second_address, *sentinels[::2])).count)
+
     sentinels[2].kill()
     disconnect(nodes[0])
     assert "too few Sentinels answer" in outage(nodes[0].count)
     assert not ask(other, "DBSIZE")
 
 
-def test_a_stranger_at_the_address_of_a_sentinel_neither_ends_nor_moves_a_job(start, sentinel_of, connect):
+def test_foreign_sentinel_at_a_known_address_neither_ends_nor_moves_a_job(start, sentinel_of, connect):
     ours, other = start(), start()
     first, second, stranger = sentinel_of(ours), sentinel_of(ours), sentinel_of(other)
     with FaultProxy(first.host, first.port) as address:
         of_two, of_one = connect(url(address, second)), connect(url(address))
         of_two.announce("n1", 1, b"", LONG)
         assert of_one.count() == 1
+
         address.lead_to(stranger.host, stranger.port)
         disconnect(of_two)
         assert of_two.count() == 1
+
         disconnect(of_one)
         assert f"{ours.endpoint} is a primary too" in outage(of_one.count)
 
 
-def test_each_address_of_a_name_is_asked(start, sentinel_of, connect, dns):
+def test_sentinels_are_queried_at_every_address_of_a_dns_name(start, sentinel_of, connect, dns):
     ours, first = start(), sentinel_of(start())
     dns["all.test"] = ["127.0.0.1", "127.0.0.2", "127.0.0.3", "::1"]
     for host in dns["all.test"][1:3]:
@@ -176,7 +181,7 @@ def test_a_sentinel_that_is_not_configured_ends_no_job(valkey, sentinel_of, conn
         node.count()
 
 
-def test_a_node_goes_back_to_its_primary_without_a_majority(valkey, sentinel_of, connect):
+def test_node_reconnects_to_its_known_primary_without_a_sentinel_majority(valkey, sentinel_of, connect):
     sentinels = [sentinel_of(valkey) for _ in range(3)]
     node = connect(url(*sentinels))
     node.count()
@@ -211,7 +216,7 @@ def test_the_doctor_counts_the_replicas_behind_sentinels_without_info(start, sen
     assert "no replica" in finding.text
 
 
-def test_the_right_to_ask_for_the_address_is_enough(valkey, sentinel_of, connect):
+def test_sentinel_user_needs_only_get_master_addr_by_name(valkey, sentinel_of, connect):
     sentinel = sentinel_of(valkey)
     ask(sentinel, "ACL", "SETUSER", "default", "-@all", "+sentinel|get-master-addr-by-name")
     assert connect(url(sentinel)).count() == 0
@@ -244,10 +249,12 @@ def test_a_new_node_waits_while_the_old_primary_takes_writes(connect, run_id):
         old, early, late = servers.primary(run_id), connect(servers.url()), connect(servers.url())
         early.announce("early", 1, b"", LONG)
         servers.wait_for_replicas()
+
         servers.ask(old, "ACL", "SETUSER", "peer", "-slaveof", "-replicaof")  # Sentinels would demote it in 10 s
         until("the failover begins", lambda: servers.ask(servers.sentinels[0], "SENTINEL", "FAILOVER", "jobs"))
         until("all name another primary", lambda: old.port not in servers._named())
         assert f"{old.endpoint} is a primary too" in outage(late.count)
+
         servers.ask(old, "CONFIG", "SET", "min-replicas-to-write", 3)
         until("it joins", lambda: works(lambda: late.announce("late", 1, b"", LONG)))
         until("the other follows", lambda: works(lambda: early.keep_alive("early", 1, LONG)))
@@ -255,7 +262,7 @@ def test_a_new_node_waits_while_the_old_primary_takes_writes(connect, run_id):
 
 
 @pytest.mark.slow
-def test_each_look_up_may_take_over_a_third_of_the_timeout(valkey, sentinel_of, connect, dns):
+def test_sentinel_discovery_succeeds_with_slow_dns(valkey, sentinel_of, connect, dns):
     dns.update({"slow.test": ["127.0.0.1"], "seconds": 0.8})
     names = ",".join(f"slow.test:{sentinel_of(valkey).port}" for _ in range(3))
     node = connect(f"redis+sentinel://{names}/jobs", read_timeout=2)
@@ -264,7 +271,7 @@ def test_each_look_up_may_take_over_a_third_of_the_timeout(valkey, sentinel_of, 
 
 @pytest.mark.slow
 @pytest.mark.needs_redis_server
-def test_each_host_has_its_own_certificate(start, sentinel_of, connect, dns, tmp_path):
+def test_certificate_of_the_primary_may_match_any_hostname_in_the_endpoint(start, sentinel_of, connect, dns, tmp_path):
     dns.update({"first.test": ["127.0.0.1"], "second.test": ["127.0.0.1"]})
     authority, ca, both = trustme.CA(), tmp_path / "ca.pem", tmp_path / "both.pem"
     authority.cert_pem.write_to_path(ca)
@@ -294,7 +301,7 @@ def view_of(*nodes):
         ((C,), [(A, B), (A, B), (C,)], False, (C,)),
     ],
 )
-def test_the_known_cluster_or_a_majority_of_seeds_decides(known, said, is_final, chosen):
+def test_cluster_is_chosen_by_known_nodes_or_a_majority_of_seeds(known, said, is_final, chosen):
     cluster, seeds = Cluster(dialler=None), (A, B, C)
     cluster._known = view_of(*known)
     answers = {
@@ -328,7 +335,7 @@ def test_runs_are_stored_and_listed_on_each_primary(two_primaries, connect):
     assert connect(endpoint).runs() == ("a", "b")
 
 
-def test_a_client_of_a_cluster_leads_to_each_primary(two_primaries, connect):
+def test_backend_from_a_redis_cluster_client_reaches_each_primary(two_primaries, connect):
     with redis.RedisCluster(two_primaries[0].host, two_primaries[0].port, socket_timeout=60) as client:
         assert [connect(client, run=run).count() for run in "ab"] == [0, 0]
 
@@ -351,24 +358,26 @@ def become_a_cluster(server):
 
 
 @pytest.mark.slow
-def test_an_address_of_the_endpoint_leads_to_another_cluster(cluster, start, connect):
+def test_nodes_ignore_a_seed_that_leads_to_another_cluster(cluster, start, connect):
     stranger, ours = start(arguments=["--cluster-enabled", "yes"]), cluster.servers[0]
     ask(stranger, "ACL", "SETUSER", "trainer", "on", ">PASSWORD", "~*", "&*", "+@all")
     with FaultProxy(ours.host, ours.port) as seed:
         endpoint = f"redis+cluster://trainer:PASSWORD@{seed.endpoint}"
         node = connect(endpoint)
         node.announce("n1", 1, b"", LONG)
+
         seed.lead_to(stranger.host, stranger.port)
         for change in (lambda _: "it is still empty", become_a_cluster):
             change(stranger)
             for _ in range(20):
                 disconnect(node)
                 assert node.count() == connect(f"{endpoint},{cluster.address(*cluster.servers[:2])}").count() == 1
+
         assert "do not agree on one cluster" in outage(connect(f"{endpoint},{ours.endpoint}").count)
 
 
 @pytest.mark.slow
-def test_servers_of_a_cluster_come_back_as_strangers(start, connect):
+def test_node_accepts_a_recreated_cluster_only_when_no_known_server_is_left(start, connect):
     settings = ["--cluster-enabled", "yes", "--cluster-require-full-coverage", "no"]
     ours, second, other = servers = [start(arguments=settings) for _ in range(3)]
     for server, slots in zip(servers, [(0, 5000), (5001, 9000), (9001, 16383)], strict=True):
@@ -376,8 +385,10 @@ def test_servers_of_a_cluster_come_back_as_strangers(start, connect):
     for server, met in combinations(servers, 2):
         ask(server, "CLUSTER", "MEET", met.host, met.port)
     until("all know all", lambda: all(len(ask(server, "CLUSTER", "SLOTS")) == 3 for server in servers))
+
     here, there = (connect(f"redis+cluster://{ours.endpoint}", run=run) for run in "ba")  # slots 3300 and 15495
     until("both work", lambda: works(here.roster) and works(there.roster))
+
     other.stop()
     other.start()
     become_a_cluster(other)
@@ -385,6 +396,7 @@ def test_servers_of_a_cluster_come_back_as_strangers(start, connect):
     disconnect(here)
     until("the other shards work", lambda: works(here.roster))
     outage(there.count)
+
     second.stop()
     ours.stop()
     ours.start()

@@ -29,14 +29,18 @@ def node(request, connect, valkey):
 
 
 @pytest.mark.parametrize("waits_first", [False, True])
-def test_a_member_wakes_once_and_has_its_page(backend, node, raw, waits_first):
+def test_member_is_woken_only_after_rank_0_writes_and_gets_its_page_pushed(backend, node, raw, waits_first):
     first, member, spare = node("first"), node(ODD, waits_first=waits_first), node("spare")
     backend.publish(AUDIENCE.group, [b"zero", b"@1 \r\n"], LONG)
+
     token = backend.set_state_for(b"round", None, AUDIENCE)[1]
     assert first.wait_state(None, LONG) == (b"round", token)
     assert member.wait_state(None, 0.1) is None
+
     released = first.set_state(b"address", token)[:2]
     assert member.wait_state(None, LONG) == spare.wait_state(None, LONG) == released
+
+    # With the stored pages gone, a page can only come from the message.
     raw.delete(backend._keys.pages)
     assert member.page(AUDIENCE.group, 0) is member.page("grü", 1) is spare.page(AUDIENCE.group, 1) is None
     assert member.page(AUDIENCE.group, 1) == b"@1 \r\n"
@@ -49,13 +53,13 @@ def test_all_are_woken_if_rank_0_does_not_listen(backend, node):
     assert member.wait_state(None, LONG) == written[:2]
 
 
-def test_lost_pages_do_not_hold_the_register_back(backend, node):
+def test_register_update_is_pushed_even_if_its_pages_are_missing(backend, node):
     first, member = node("first"), node(ODD)
     written = first.set_state(b"address", backend.set_state_for(b"round", None, AUDIENCE)[1])
     assert member.wait_state(None, LONG) == written[:2]
 
 
-def test_a_free_lease_is_reported_after_the_write_that_came_with_it(backend, node):
+def test_wait_returns_the_leaders_last_write_before_reporting_its_departure(backend, node):
     member = node("member")
     backend.announce("leader", 1, b"", LONG)
     token = backend.set_state(b"its last decision")[1]
@@ -74,7 +78,7 @@ def test_the_answer_to_the_first_announce_has_the_register(backend, connect, val
     assert waiting.result() == written[:2]
 
 
-def test_a_leader_takes_no_messages_in_a_storm_and_takes_them_again_after_it(backend, raw):
+def test_leader_unsubscribes_during_a_burst_of_joins_and_resubscribes_afterwards(backend, raw):
     def listens():
         return raw.pubsub_numsub(backend._keys.live)[0][1]
 

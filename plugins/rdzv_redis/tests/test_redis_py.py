@@ -31,7 +31,7 @@ class Tokens(redis.CredentialProvider):
         return "ann", "first"
 
 
-def test_a_client_gives_server_login_and_database(connect, tmp_path_factory):
+def test_backend_takes_address_login_and_database_from_a_client(connect, tmp_path_factory):
     path = str(tmp_path_factory.mktemp("unix") / "s")
     with RedisServer(password="s3cret", arguments=["--unixsocket", path]) as server:
         for n, where in enumerate(({"host": server.host, "port": server.port}, {"unix_socket_path": path}), 1):
@@ -44,7 +44,7 @@ def test_a_client_gives_server_login_and_database(connect, tmp_path_factory):
                 assert client.dbsize() == 1
 
 
-def test_a_client_gives_its_certificates(connect, guarded_redis, certificates):
+def test_backend_takes_tls_certificates_from_a_client(connect, guarded_redis, certificates):
     files = certificates.options | {"ssl_ca_certs": None, "ssl_ca_data": certificates.ca.read_text()}
     with redis.Redis(
         guarded_redis.host, guarded_redis.port, username="root", password="root", ssl=True, **files
@@ -53,7 +53,7 @@ def test_a_client_gives_its_certificates(connect, guarded_redis, certificates):
 
 
 @pytest.mark.slow
-def test_a_client_of_sentinels(connect, sentinels):
+def test_backend_accepts_a_sentinel_client(connect, sentinels):
     login = {"username": "finder", "password": "SENTINEL_PASSWORD"}
     finder = redis.Sentinel([(one.host, one.port) for one in sentinels.sentinels], sentinel_kwargs=login)
     written = connect(finder.master_for("jobs", username="trainer", password="PASSWORD")).set_state(b"state")
@@ -61,7 +61,7 @@ def test_a_client_of_sentinels(connect, sentinels):
 
 
 @pytest.mark.slow
-def test_a_client_of_a_cluster_remaps_addresses(connect, cluster, run_id):
+def test_backend_uses_the_address_remap_of_a_cluster_client(connect, cluster, run_id):
     primary = cluster.primary(run_id)
     with FaultProxy(primary.host, primary.port) as proxy:
 
@@ -93,7 +93,7 @@ def test_a_setting_that_cannot_work_is_refused(connect, client, options, words):
 
 
 @pytest.mark.parametrize("by_name", [True, False])
-def test_a_token_expires(connect, own_server, monkeypatch, by_name):
+def test_credential_provider_is_asked_again_after_a_token_expires(connect, own_server, monkeypatch, by_name):
     with redis.Redis(own_server.host, own_server.port) as admin:
         admin.execute_command("ACL", "SETUSER", "ann", "on", ">first", "~*", "&*", "+@all")
         if by_name:
@@ -101,12 +101,15 @@ def test_a_token_expires(connect, own_server, monkeypatch, by_name):
         else:
             backend = connect(redis.Redis(own_server.host, own_server.port, credential_provider=Tokens()))
         backend.announce("n1", 1, b"", LONG)
+
         admin.execute_command("ACL", "SETUSER", "ann", "resetpass", ">second")
         assert admin.client_kill_filter(user="ann")
+
     for give, words in ((Tokens.get_credentials, "is wrong"), (lambda _: 1 / 0, "failed"), (str, "must return")):
         monkeypatch.setattr(Tokens, "get_credentials", give)
         with pytest.raises(RendezvousConnectionError, match=words):
             backend.count()
+
     monkeypatch.setattr(Tokens, "get_credentials", lambda _: ("ann", "second"))
     assert backend.keep_alive("n1", 1, LONG).leads
 
@@ -119,7 +122,7 @@ def test_a_provider_that_hangs_does_not_hold_up_a_call(connect, valkey, monkeypa
     end.set()
 
 
-def test_a_url_of_redis_py_and_a_backend_that_is_dropped(valkey, raw, run_id):
+def test_redis_py_url_options_apply_and_garbage_collection_closes_the_connection(valkey, raw, run_id):
     def is_connected():
         return run_id in [client["name"] for client in raw.client_list()]
 

@@ -78,11 +78,11 @@ def test_a_refusal_is_quoted_with_advice(then, text, words):
     assert getattr(error, "permanent", False) == (then is Then.GIVE_UP)
 
 
-def test_no_row_is_hidden_by_another():
+def test_every_known_error_pattern_matches_a_sample_reply():
     assert {meaning_of(Refusal(text)) for texts in REPLIES.values() for text in texts} >= set(MEANINGS)
 
 
-def test_protected_mode_is_no_superfluous_password():
+def test_protected_mode_error_advises_setting_a_password():
     """The text of Redis 7."""
     text = (
         "DENIED Redis is running in protected mode because protected mode is enabled and no password is set for the "
@@ -104,7 +104,7 @@ def test_protected_mode_is_no_superfluous_password():
         ("NOPERM No permissions to access a key", False),
     ],
 )
-def test_a_script_that_may_have_begun_is_not_forbidden(text, forbids):
+def test_forbids_scripts_is_false_if_the_script_may_have_started(text, forbids):
     """It must not run a second time, as a function."""
     assert forbids_scripts(Refusal(text)) == forbids
 
@@ -131,11 +131,11 @@ def test_a_lost_answer_says_whether_it_may_have_been_done(writes, may_have_run):
     assert error.maybe_applied == ("may have been applied" in str(error)) == (writes and may_have_run)
 
 
-def test_a_refusal_does_not_repeat_what_it_was_asked():
+def test_error_reply_is_stripped_of_echoed_credentials():
     """If AUTH was renamed, the error quotes its arguments: user and password."""
     refusal = Refusal("ERR unknown command 'AUTH', with args beginning with: 'trainer' 's3cret-w0rd' ")
     assert str(refusal) == "ERR unknown command 'AUTH'"
 
 
-def test_a_refusal_after_a_lost_answer_is_still_unsure():
+def test_refusal_after_a_lost_reply_stays_maybe_applied():
     assert error_of(Refusal("READONLY"), writes=True, may_have_run=True).maybe_applied

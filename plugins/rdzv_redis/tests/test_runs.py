@@ -5,6 +5,7 @@ from rdzv_core.errors import RendezvousConnectionError
 
 def test_runs_are_listed_by_their_ids(own_server, connect):
     assert connect(own_server.endpoint).runs() == ()
+
     names = {f"job {n}" for n in range(30)} | {"ä:{x}"}
     for n, name in enumerate(sorted(names)):
         backend = connect(own_server.endpoint, run=name)
@@ -14,8 +15,10 @@ def test_runs_are_listed_by_their_ids(own_server, connect):
             backend.announce("n1", 1, b"record", 60.0)
     connect(own_server.endpoint, run="pages only").publish("g", [b"page"], 60.0)
     connect(own_server.endpoint, run="elsewhere", key_prefix="other").set_state(b"state")
+
     assert connect(own_server.endpoint).runs() == tuple(sorted(names))
     assert connect(own_server.endpoint, key_prefix="other").runs() == ("elsewhere",)
+
     connect(f"redis://{own_server.endpoint}/3", run="in another database").set_state(b"state")
     assert connect(f"redis://{own_server.endpoint}/3").runs() == ("in another database",)
 

@@ -32,7 +32,7 @@ def succeeds(call):
     eventually("the call succeeds", lambda: not said(call))
 
 
-def test_calls_that_give_up_share_one_login(connect, own_server, own_proxy, no_verdicts):
+def test_timed_out_calls_share_one_pending_login(connect, own_server, own_proxy, no_verdicts):
     own_server.pause()
     backend = connect(own_proxy.endpoint)
     with hasty(backend):
@@ -66,12 +66,14 @@ def test_a_late_answer_of_dns_is_used(connect, valkey, monkeypatch, no_verdicts)
 def test_a_node_sends_nothing_until_the_server_has_answered_a_late_call(connect, own_server, own_proxy, no_verdicts):
     backend = connect(own_proxy.endpoint)
     backend.publish("group", [b"first", b"second"], LONG)
+
     own_server.pause()
     with hasty(backend):
         fails(lambda: backend.page("group", 0))
         error = fails(lambda: backend.set_state(b"state"))
     assert "has not answered the last command" in str(error)
     assert not error.maybe_applied
+
     own_server.resume()
     assert backend.page("group", 1) == b"second"
     assert (backend.get_state(), own_proxy.connections) == (None, 1)
@@ -86,22 +88,22 @@ def test_calls_learn_to_wait_for_a_server_that_is_slower_than_their_timeout(conn
     assert proxy.connections == 1
 
 
-def test_a_frozen_server_is_left_in_a_time_that_follows_from_the_ttl(
-    connect, own_server, own_proxy, valkey, no_verdicts
-):
+def test_client_reconnects_away_from_a_frozen_server(connect, own_server, own_proxy, valkey, no_verdicts):
     """First the connection is silent, and then a new login. By then the address leads to another server."""
     backend = connect(own_proxy.endpoint)
     backend.announce("n1", 1, b"", 6 * HASTY)
+
     own_server.pause()
     with hasty(backend):
         eventually("it logs in again", lambda: said(backend.count) and own_proxy.connections > 1)
         own_proxy.lead_to(valkey.host, valkey.port)
         succeeds(backend.count)
+
     own_server.resume()
     eventually("the logins that lost are closed", lambda: own_proxy.open_connections == 1)
 
 
-def test_a_dropped_command_does_not_give_its_place_to_later_ones(connect, proxy):
+def test_dropped_reply_does_not_mix_up_later_replies(connect, proxy):
     backend = connect(proxy.endpoint)
     backend.publish("group", [b"first", b"second"], LONG)
     backend._link.patience.ttl = 6 * HASTY
@@ -114,7 +116,7 @@ def test_a_dropped_command_does_not_give_its_place_to_later_ones(connect, proxy)
     assert backend.page("group", 1) == b"second"
 
 
-def test_a_late_answer_that_never_ends_does_not_keep_its_connection(connect, proxy):
+def test_client_reconnects_if_a_late_reply_never_ends(connect, proxy):
     backend = connect(proxy.endpoint)
     backend.set_state(b"x" * 100_000)
     backend._link.patience.ttl = 6 * HASTY
@@ -146,7 +148,7 @@ def test_add_waits_for_a_server_that_holds_writes_also_if_another_thread_gives_u
 
 
 @pytest.mark.needs_torch
-def test_a_value_that_keeps_coming_is_read_to_its_end(no_verdicts, store, own_proxy):
+def test_store_reads_a_slowly_arriving_value_to_its_end(no_verdicts, store, own_proxy):
     store.set("key", b"x" * 200)
     own_proxy.drip = HASTY / 50
     with hasty(store):
