@@ -64,7 +64,7 @@ def round_of(waiting):
     return infos
 
 
-def test_a_round_completes_soon_after_there_is_a_new_leader(cluster, nodes):
+def test_round_completes_after_the_etcd_leader_is_killed(cluster, nodes):
     """The etcd leader is killed before the last node announces itself."""
     early = meet(handlers := nodes(3, 4, 4))
     eventually("three at the barrier", lambda: handlers[0].backend.count() == 3)
@@ -90,20 +90,24 @@ def test_a_temporary_loss_of_the_quorum_removes_no_node(cluster, nodes):
     """No write works for several TTLs. No node counts as dead, and a round that starts meanwhile completes once."""
     handlers = nodes(3, 3, 4, store_outage_timeout=60)
     round_of(meet(handlers))
+
     lost = cluster.members[:2]
     for member in lost:
         member.kill()
     lost_until = time.monotonic() + 3 * TTL
     late = meet(nodes(1, 3, 4, scale_up_delay=0.5, store_outage_timeout=60))
+
     while time.monotonic() < lost_until:
         assert [handler.num_nodes_waiting() for handler in handlers] == [0, 0, 0], handlers[0].news
         time.sleep(0.1)
     assert late[0].blocks()
+
     for member in lost:
         member.launch()
     for member in lost:
         member.wait_until_ready()
     cluster.leader()
+
     eventually("the newcomer is seen", lambda: all(h.num_nodes_waiting() for h in handlers))
     round_of([*meet(handlers), *late])
 

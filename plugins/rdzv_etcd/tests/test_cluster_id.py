@@ -27,7 +27,7 @@ def _a_patient_new_process(monkeypatch):
 
 
 @pytest.mark.parametrize("backend", ["etcd-v3", "etcd-v2"])
-def test_a_stranger_is_refused_and_a_restored_cluster_is_not(backend, etcd35, own_server, run_id):
+def test_member_of_another_cluster_is_refused_but_a_restored_cluster_is_accepted(backend, etcd35, own_server, run_id):
     def read():
         with open_run(endpoint, run_id, backend) as handler:
             return handler.backend.get_state()
@@ -49,7 +49,7 @@ def test_a_stranger_is_refused_and_a_restored_cluster_is_not(backend, etcd35, ow
         assert main(["doctor", "--backend", backend, "--endpoint", endpoint]) == 1
 
 
-def test_a_member_with_a_password_tells_its_cluster(binary):
+def test_cluster_id_mismatch_is_detected_on_a_password_protected_member(binary):
     with EtcdServer(binary=binary) as server:
         protect(server)
         with pytest.raises(cluster_id.EtcdError, match="different clusters"):

@@ -70,7 +70,7 @@ def counting(node, proxy):
     ],
     ids=["announce", "first announce", "keep_alive", "withdraw", "read", "read and write", "publish", "page", "roster"],
 )
-def test_requests_of_a_call(node, counting, call, calls):
+def test_each_call_sends_the_expected_number_of_requests(node, counting, call, calls):
     with counting():
         call(node)
     assert counting.calls == calls
@@ -105,7 +105,7 @@ def test_a_leaders_keep_alive_writes_one_key_that_no_node_watches(node, raw):
     assert {key for key in after if after[key] != before.get(key)} == {f"rdzv/{node._run_id}/run/beat"}
 
 
-def test_a_leader_renews_register_and_pages_now_and_then(node, counting):
+def test_leader_does_not_renew_register_and_pages_at_every_keep_alive(node, counting):
     for _ in range(3):
         node.keep_alive("other", 1, LONG, keep=60.0, group="g" * 16)
     with counting():
@@ -114,11 +114,13 @@ def test_a_leader_renews_register_and_pages_now_and_then(node, counting):
     assert counting.calls == 10
 
 
-def test_a_wait_asks_nothing_while_it_waits_and_nothing_afterwards(node, counting):
+def test_wait_state_sends_no_requests_once_its_watch_is_open(node, counting):
     token = node.get_state()[1]
+
     with counting():
         assert node.wait_state(token, 0.01) is None
     assert counting.calls == 2, "to read once, and to listen"
+
     for turn in range(3):
         with counting():
             waiting = Waiting(lambda token=token: node.wait_state(token, LONG))
@@ -129,7 +131,7 @@ def test_a_wait_asks_nothing_while_it_waits_and_nothing_afterwards(node, countin
         assert counting.calls == 1, "only the write"
 
 
-def test_a_roster_wait_asks_nothing_either(node, counting, connect, etcd35):
+def test_roster_wait_sends_no_requests_once_its_watch_is_open(node, counting, connect, etcd35):
     other = connect(etcd35.endpoint, run=node._run_id)
     seen = node.roster()
     assert node.roster(seen.version, 0.01) is None
@@ -163,7 +165,7 @@ def test_the_head_of_a_queue_is_read_without_the_other_values(backend, run_id):
     assert 0 < backend.usage.received - before < len(large)
 
 
-def test_every_key_ends_with_a_lease(node, raw):
+def test_every_key_is_attached_to_a_lease(node, raw):
     node.withdraw("node-0123456789ab", 2, 20.0, keep=20.0)
     node.set_state(b"again", node.get_state()[1])
     keys = raw.all(f"rdzv/{node._run_id}/")
@@ -219,6 +221,7 @@ def test_a_round_costs_a_node_six_requests(connect, proxy, etcd35):
     leader.publish("a-round-id-12", [b"x" * 1000], LONG)
     node = connect(proxy.endpoint, run=run)
     counting = Counter(node, proxy)
+
     for turn, allowed in enumerate((6, 4)):  # a later round needs no lease and no new watch
         with counting():
             token = node.announce("node-0123456789ab", 1 + turn, b"x" * 300, LONG).token
@@ -228,11 +231,12 @@ def test_a_round_costs_a_node_six_requests(connect, proxy, etcd35):
             token = waiting.result()[1]
             assert node.page("a-round-id-12", 0) is not None
             assert node.get_state()[1] == token
+
         assert counting.calls <= allowed
         assert counting.bytes <= 12_000, "JSON, base64 and HTTP's headers"
 
 
-def test_the_counter_counts(etcd35):
+def test_usage_counts_requests_and_sent_bytes(etcd35):
     backend = EtcdV3RendezvousBackend.connect(etcd35.endpoint, "count")
     backend.get_state()
     assert backend.usage.calls == 1

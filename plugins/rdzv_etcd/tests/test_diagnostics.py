@@ -25,7 +25,7 @@ def examine(capsys, monkeypatch):
     return examine
 
 
-def test_without_authentication(etcd35, examine):
+def test_doctor_warns_about_a_server_without_authentication_or_tls(etcd35, examine):
     status, said = examine(f"etcd://{etcd35.endpoint}")
     assert status == 0
     assert "warning  TLS         There is no TLS" in said
@@ -36,7 +36,7 @@ def test_without_authentication(etcd35, examine):
     assert "this version can lose data" in said
 
 
-def test_with_authentication(guarded_etcd, trainer, examine):
+def test_doctor_accepts_a_restricted_user_warns_about_root_and_fails_without_login(guarded_etcd, trainer, examine):
     status, said = examine(f"etcd://{trainer}@{guarded_etcd.endpoint}")
     assert status == 0
     assert "ok       rights      This user may not read keys outside 'rdzv/'." in said
@@ -52,7 +52,7 @@ def test_with_authentication(guarded_etcd, trainer, examine):
     assert "it requires a user and a password" in said
 
 
-def test_a_right_to_the_runs_of_others(guarded_etcd, examine):
+def test_doctor_warns_about_access_outside_the_key_prefix(guarded_etcd, examine):
     """Its role has the prefix without the slash at the end."""
     raw = Raw(guarded_etcd, password="root")
     raw.call("auth/user/add", {"name": "wide", "password": "secret"})
@@ -66,7 +66,7 @@ def test_a_right_to_the_runs_of_others(guarded_etcd, examine):
     assert "'etcdctl user get wide --detail' lists its permissions." in said
 
 
-def test_a_right_is_missing(guarded_etcd, trainer, examine):
+def test_doctor_fails_without_permission_for_the_key_prefix(guarded_etcd, trainer, examine):
     status, said = examine(f"etcd://{trainer}@{guarded_etcd.endpoint}?key_prefix=other")
     assert status == 1
     assert "this user may not use these keys" in said
@@ -85,7 +85,7 @@ def test_a_run_with_only_a_history_is_remembered(backend, run_id):
     assert run_id in set(backend.remembered_runs()) - set(backend.runs())
 
 
-def test_only_a_password_without_a_certificate_leaves_the_leases_open(certificates, monkeypatch):
+def test_lease_warning_applies_only_to_remote_password_logins_without_a_certificate(certificates, monkeypatch):
     def is_warned(user, options):
         return any(examine_leases(target_of(f"https://{user}127.0.0.1", options, {})))
 

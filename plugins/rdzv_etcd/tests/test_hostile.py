@@ -128,7 +128,7 @@ def answer_of(status, value):
 
 
 @pytest.mark.parametrize("begin", [HEAD % (200, 10**12), b"HTTP/1.1 200 OK\r\n\r\n", b"HTTP/1.1 200 OK\r\n", b""])
-def test_an_answer_without_an_end_is_given_up(opened, liar, begin, one_try):
+def test_endless_reply_is_rejected_at_the_size_limit(opened, liar, begin, one_try):
     liar.answers = [(begin, *repeat(b"x" * 65536, 10 * LARGEST_ANSWER // 65536))]
     refused(opened(liar.endpoint, read_timeout=5).get_state)
     assert liar.sent < 2 * LARGEST_ANSWER
@@ -154,7 +154,7 @@ JUNK = st.recursive(SIMPLE, lambda inner: st.lists(inner, max_size=3) | st.dicti
 
 
 @pytest.mark.fuzz
-def test_no_answer_raises_another_error_than_documented(opened, liar, etcd35, one_try):
+def test_malformed_replies_raise_only_rendezvous_errors(opened, liar, etcd35, one_try):
     liar.real = etcd35
     real, heard = opened(liar.endpoint), {}
     for name, call in CALLS.items():
@@ -201,6 +201,6 @@ def test_the_greeting_of_a_grpc_server_is_recognized(opened, liar):
     assert "gRPC only" in refused(opened(liar.endpoint, read_timeout=10).get_state)
 
 
-def test_lists_in_lists_are_given_up(opened, liar, one_try):
+def test_deeply_nested_reply_is_rejected(opened, liar, one_try):
     liar.answers = [(HEAD % (200, 200_000), b"[" * 200_000)]
     refused(opened(liar.endpoint).get_state)

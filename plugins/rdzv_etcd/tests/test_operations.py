@@ -53,14 +53,14 @@ def test_a_certificate_works_with_a_password_unless_it_has_a_common_name(
     assert caught.value.permanent
 
 
-def test_a_list_of_allowed_hosts_is_named(binary, connect):
+def test_host_whitelist_rejection_is_a_permanent_error_that_names_the_flag(binary, connect):
     with EtcdServer(binary=binary, arguments=["--host-whitelist=127.0.0.1"]) as server:
         expect_final_error_of_both_apis(connect, f"localhost:{server.port}", "--host-whitelist.*It said: etcd received")
 
 
 @pytest.mark.exhaustive
 @pytest.mark.needs_new_etcd
-def test_a_port_for_grpc_is_named(connect):
+def test_grpc_only_port_is_a_permanent_error_with_advice(connect):
     http, grpc = (f"http://127.0.0.1:{free_port()}" for _ in range(2))
     arguments = ["--listen-client-http-urls", http, "--listen-client-urls", grpc]
     with EtcdServer(binary=new_binary(), port=int(http.rpartition(":")[2]), arguments=arguments):
@@ -111,26 +111,32 @@ def test_a_node_logs_in_again_after_a_restore_from_a_snapshot(connect, trainer, 
         backend = connect(f"http://{trainer}@{server.endpoint}", read_timeout=1)
         backend._gateway.patience.ttl = 3.0
         eventually("it has written", lambda: result_or_none(lambda: backend.set_state(b"state")))
+
         for words in (
             ["save", f"--endpoints={server.endpoint}", "--user=root:root", "--dial-timeout=60s"],
             ["restore", "--data-dir=new", *member],
         ):
             subprocess.run([wheel_binary().with_name("etcdctl"), "snapshot", *words, "file"], cwd=tmp_path, check=True)
+
     with EtcdServer(tmp_path / "new", binary=wheel_binary(), port=server.port):
         eventually("it has read", lambda: result_or_none(backend.get_state))
 
 
-def test_open_leases_are_a_warning_only_where_a_stranger_can_renew_them(binary, connect, trainer, monkeypatch, caplog):
+def test_lease_warning_appears_only_if_an_anonymous_client_can_renew_leases(
+    binary, connect, trainer, monkeypatch, caplog
+):
     monkeypatch.setattr(Endpoint, "is_loopback", False)
     with EtcdServer(binary=binary) as server, gateway_to(server.endpoint) as stranger:
         protect(server)
         backend = connect(f"http://{trainer}@{server.endpoint}")
         for seq in (1, 2):
             backend.announce("node", seq, b"", LONG)
+
         is_open = False
         with suppress(EtcdError):
             is_open = stranger.keep_alive("renew", Raw(server, password="root").leases()[0])
         findings = {finding.check: finding.text for finding in backend.examine(1)}
+
     assert caplog.text.count("can renew the leases") == is_open == ("leases" in findings)
     assert findings["server"].startswith("This is etcd 3.")
 

@@ -126,23 +126,23 @@ def v2_backend(conf):
 
 @pytest.mark.parametrize("row", V3_OPTIONS, ids=str)
 @pytest.mark.parametrize("start", [v3_handler, v3_url, pytest.param(v3_store, marks=pytest.mark.needs_torch)])
-def test_an_option_arrives_with_the_v3_api(row, start):
+def test_option_takes_effect_with_the_v3_api(row, start):
     check_option(row, start)
 
 
 @pytest.mark.filterwarnings("ignore:The rendezvous backend 'etcd' is deprecated")
 @pytest.mark.parametrize("row", V2_OPTIONS, ids=str)
 @pytest.mark.parametrize("start", [v2_handler, legacy_handler, pytest.param(v2_backend, marks=pytest.mark.needs_torch)])
-def test_an_option_arrives_with_the_v2_api(row, start):
+def test_option_takes_effect_with_the_v2_api(row, start):
     check_option(row, start)
 
 
 @pytest.mark.parametrize("row", SERVER_FLAGS, ids=str)
-def test_a_flag_arrives(row):
+def test_flag_reaches_the_code_that_uses_it(row):
     check_flag(row, listens_at)
 
 
-def test_each_option_and_flag_has_a_row():
+def test_wiring_tables_cover_every_option_and_flag():
     check_table(V3_OPTIONS, options_of(options) | options_read_by(rdzv_etcd), __file__)
     check_table(V2_OPTIONS, options_of(options), __file__)
     check_table(SERVER_FLAGS, flags_of(serve), __file__)

@@ -46,7 +46,7 @@ def test_without_torch_the_store_says_what_to_install():
 
 @pytest.mark.filterwarnings("ignore:The rendezvous backend 'etcd':DeprecationWarning")
 @pytest.mark.parametrize("name", ["etcd", "etcd-v2", "etcd-v3"])
-def test_the_registry_knows_it_and_the_handler_echoes_the_name(name):
+def test_registry_creates_a_handler_for_each_backend_name(name):
     handler = get_rendezvous_handler(parameters(name))
     assert handler.get_backend() == name
     assert isinstance(handler, DynamicRendezvousHandler)
@@ -63,7 +63,7 @@ def test_the_legacy_name_warns_and_names_the_successor():
     assert handler.backend._names.all == "/custom/run.run"
 
 
-def test_the_legacy_certificates_are_understood(certificates):
+def test_legacy_certificate_option_names_are_accepted(certificates):
     options = {
         "protocol": "https",
         "cacert": str(certificates.ca),
@@ -77,7 +77,7 @@ def test_the_legacy_certificates_are_understood(certificates):
 @pytest.mark.needs_torch
 @pytest.mark.filterwarnings("ignore:The rendezvous backend 'etcd':DeprecationWarning")
 @pytest.mark.parametrize("name", ["etcd", "etcd-v2", "etcd-v3"])
-def test_two_nodes_meet_by_each_name(name, etcd35):
+def test_two_nodes_rendezvous_under_each_backend_name(name, etcd35):
     from rdzv_testing.conformance import Waiting
 
     run_id = f"meet-{uuid.uuid4().hex[:8]}"
@@ -93,16 +93,19 @@ def test_two_nodes_meet_by_each_name(name, etcd35):
 
 
 @pytest.mark.needs_torch
-def test_create_backend_answers_a_backend_and_a_store_as_torchs_does(etcd35):
+def test_create_backend_returns_a_working_backend_and_store(etcd35):
     asked = RendezvousParameters("etcd-v2", etcd35.endpoint, f"pair-{uuid.uuid4().hex[:8]}", 1, 1, read_timeout=60)
     backend, store = rdzv_etcd.create_backend(asked)
+
     assert rdzv_core.create_handler(store, backend, asked).get_backend() == "etcd-v2"
     assert backend.name == "etcd-v2"
     assert backend.get_state() is None
     assert backend.set_state(b"state")[2]
+
     store.set("a key of this test", "value")
     assert store.get("a key of this test") == b"value"
     assert store.delete_key("a key of this test")
+
     backend.forget()
     store.close()
     backend.close()
@@ -128,7 +131,7 @@ def test_an_import_brings_neither_torch_nor_python_etcd_nor_a_connection():
     assert said.split("\n")[:2] == ["[]", "[]"]
 
 
-def test_without_python_etcd_v3_works_and_v2_says_so_in_one_sentence(tmp_path, etcd35):
+def test_without_python_etcd_v3_works_and_v2_says_what_to_install(tmp_path, etcd35):
     said = run(
         "import importlib, pathlib, sys\n"
         "from rdzv_core import RendezvousParameters, RendezvousConnectionError, get_rendezvous_handler\n"
@@ -145,6 +148,7 @@ def test_without_python_etcd_v3_works_and_v2_says_so_in_one_sentence(tmp_path, e
         "    try: get_rendezvous_handler(p)\n"
         "    except RendezvousConnectionError as e: print(e)\n"
     )
+
     lines = said.splitlines()
     assert lines[::2] == ["None"] * 3
     assert len(lines) == 6
@@ -194,15 +198,17 @@ def test_invalid_parameters_give_a_clear_error(endpoint, options, said):
     assert "s3cret" not in str(caught.value)
 
 
-def test_endpoints_and_where_options_come_from():
+def test_target_combines_url_options_environment_and_defaults():
     target = target_of(
         "https://ann:p%40ss@a:1,[::1]:2,c?read_timeout=2", {"key_prefix": "x/y"}, {"RDZV_READ_TIMEOUT": "4"}
     )
+
     cluster = target.cluster
     assert cluster.members == (("a", 1), ("::1", 2), ("c", 2379))
     assert (cluster.tls, cluster.user, cluster.password, cluster.timeout) == (True, "ann", "p@ss", 2.0)
     assert target.key_prefix == "x/y"
     assert "p@ss" not in f"{target!r} {cluster!r} {target}"
+
     assert target_of("", {}, {}).cluster.members == (("localhost", 2379),)
     assert target_of("h", {"read_timeout": 60}, {}).cluster.timeout == 6.0
     assert target_of("h", {}, {}, V2_OPTIONS).key_prefix == "/torch/elastic/rendezvous"
@@ -214,7 +220,7 @@ def test_an_option_that_does_not_exist_is_refused_with_the_nearest_that_does():
 
 
 @pytest.mark.timeout(60)  # less than close_timeout
-def test_a_dead_endpoint_ends_a_join_with_the_whole_story(one_try):
+def test_join_error_names_the_unreachable_endpoint(one_try):
     handler = get_rendezvous_handler(parameters(endpoint="127.0.0.1:1", join_timeout=1, close_timeout=300))
     with pytest.raises(RendezvousConnectionError, match=r"127\.0\.0\.1:1"):
         handler.next_rendezvous()

@@ -82,7 +82,7 @@ class TestLaws(ServerStoreLaws):
 
 
 @pytest.mark.parametrize("wrap", [lambda s: s, lambda s: dist.PrefixStore("p", s)], ids=["bare", "prefixed"])
-def test_it_does_what_a_hash_store_does(store, wrap):
+def test_store_operations_match_torchs_hash_store(store, wrap):
     """Make the same calls on torch's store and on ours."""
 
     def play(s):
@@ -110,7 +110,7 @@ def test_it_does_what_a_hash_store_does(store, wrap):
     assert list(play(wrap(store))) == theirs
 
 
-def test_it_lists_and_counts_its_own_keys(store):
+def test_store_lists_and_counts_its_own_keys(store):
     names = ["a", "b/c", "d:e", "ü %"]
     for name in names:
         store.set(name, name)
@@ -166,21 +166,23 @@ def test_a_write_renews_the_lease_after_a_tenth_of_the_ttl(etcd35, run_id):
             assert keep_alive.call_count == renewals, f"after {now} s"
 
 
-def test_keys_end_with_a_lease_and_a_new_one_is_made(etcd35, raw):
+def test_keys_expire_with_their_lease_and_the_next_write_gets_a_new_lease(etcd35, raw):
     prefix = f"stores/{uuid.uuid4().hex}"
     store = EtcdStore(Gateway(target_of(etcd35.endpoint, {}, {}).cluster), prefix, ttl=timedelta(seconds=90))
     store.set("k", "v")
     store.add("n", 1)
     (lease,) = {int(kv["lease"]) for kv in raw.all(prefix).values()}
     assert seconds_of(lease) == 90
+
     raw.call("lease/revoke", {"ID": str(lease)})  # as if it had expired
     assert not raw.all(prefix)
+
     store.set("k", "again")
     assert store.get("k") == b"again"
     store.close()
 
 
-def test_a_lost_answer_is_found_again_and_counts_once(etcd35):
+def test_add_is_applied_once_after_a_lost_reply(etcd35):
     with FaultProxy(etcd35.host, etcd35.port) as proxy:
         store = EtcdStore.connect(proxy.endpoint, f"run-{uuid.uuid4().hex}", options={"read_timeout": 10})
         assert store.add("n", 1) == 1
@@ -190,34 +192,37 @@ def test_a_lost_answer_is_found_again_and_counts_once(etcd35):
         store.close()
 
 
-def test_without_etcd_it_is_a_network_error_of_torch(one_try):
+def test_unreachable_etcd_raises_dist_network_error(one_try):
     store = EtcdStore.connect("127.0.0.1:1", "run", timeout=SHORT)
     for call in (lambda: store.set("k", "v"), lambda: store.get("k"), lambda: store.add("n", 1)):
         with pytest.raises(dist.DistNetworkError, match=r"127\.0\.0\.1:1"):
             call()
 
 
-def test_a_wait_by_v2_goes_on_at_another_member(etcd35):
+def test_v2_wait_fails_over_to_another_member(etcd35):
     """The member fails when the wait has lasted longer than the timeout of a call."""
     with FaultProxy(etcd35.host, etcd35.port) as proxy:
         clients = [etcd.Client(host=at.host, port=at.port, read_timeout=1) for at in (proxy, etcd35)]
         store = EtcdStore(clients, f"/stores/{uuid.uuid4().hex}", LONG)
         store._keys._access._member = 0
         store._keys._access.timeout = 60  # for one call with its retries
+
         waiting = Waiting(lambda: store.get("k"))
         eventually("it waits at the first", lambda: proxy.open_connections == 1)
         began = time.monotonic()
         eventually("it waits for longer than a call may take", lambda: time.monotonic() - began > 1.5)
+
         proxy.refuse = True
         proxy.cut()
         store.set("k", "v")
+
         assert waiting.result() == b"v"
         store.close()
 
 
 @pytest.mark.parametrize("client", [Gateway, clients_of], ids=["v3", "v2"])
 @pytest.mark.parametrize("fault", ["outage", pytest.param("forgotten", marks=pytest.mark.slow)])
-def test_waits_outlast_passing_trouble(etcd35, run_id, client, fault):
+def test_waits_survive_an_outage_or_dropped_connections(etcd35, run_id, client, fault):
     def connect(at, seconds):
         return closing(EtcdStore(client(target_of(at.endpoint, {"read_timeout": seconds}, {}).cluster), run_id, LONG))
 
@@ -236,17 +241,19 @@ def test_waits_outlast_passing_trouble(etcd35, run_id, client, fault):
 
 
 @pytest.mark.parametrize("fault", ["outage", "pause"])
-def test_writes_outlast_passing_trouble(own_server, run_id, fault):
+def test_writes_survive_an_outage_or_a_server_pause(own_server, run_id, fault):
     with (
         FaultProxy(own_server.host, own_server.port) as proxy,
         closing(EtcdStore.connect(proxy.endpoint, run_id, timeout=LONG, options={"read_timeout": 0.1})) as store,
     ):
         store.add("sum", 1)
         begin, end = (proxy.die, proxy.revive) if fault == "outage" else (own_server.pause, own_server.resume)
+
         begin()
         writes = [Waiting(lambda: store.add("sum", 1)), Waiting(lambda: store.set("key", "value"))]
         has_waited = writes[0].blocks(0.5)
         end()
+
         assert has_waited
         assert [write.result(within=50) for write in writes] == [2, None]
 
@@ -255,7 +262,7 @@ def test_writes_outlast_passing_trouble(own_server, run_id, fault):
 
 
 @pytest.mark.parametrize("wrap", [lambda s: s, lambda s: s.clone()], ids=["bare", "cloned"])
-def test_queues_do_what_those_of_a_hash_store_do(store, wrap):
+def test_queue_operations_match_torchs_hash_store(store, wrap):
     def play(s):
         yield s.check(["q"]), s.queue_len("q")
         s.set("q!x", "no value of the queue")
@@ -310,6 +317,7 @@ def legacy(etcd35, run_id):
 
 def test_each_round_has_a_new_etcd_store(legacy, monkeypatch):
     monkeypatch.setattr("rdzv_etcd.round_store._LONGEST_COUNT", LONG)
+
     for value in (b"x" * 2_000_000, b"second"):
         one, other = together([node.next_rendezvous for node in legacy])
         assert isinstance(one.store, EtcdStore)
@@ -317,6 +325,7 @@ def test_each_round_has_a_new_etcd_store(legacy, monkeypatch):
         assert one.store.underlying_store.port == one.bootstrap_store_info.master_port
         one.store.set("key", value)
         assert other.store.get("key") == value
+
     for node in legacy:
         node.shutdown()
     with closing(one.store) as store:
