@@ -25,7 +25,7 @@ def server():
     return open_server()
 
 
-def test_shutting_it_down_ends_a_blocked_call(server):
+def test_socket_shutdown_ends_a_blocked_call(server):
     client, client_socket = create_with_socket(lambda: open_client(server.port))
     waiting = Waiting(lambda: client.wait(["never"], timedelta(seconds=50)))
     assert waiting.blocks()
@@ -36,7 +36,7 @@ def test_shutting_it_down_ends_a_blocked_call(server):
     client_socket.shut_down()
 
 
-def test_a_reused_descriptor_is_left_alone(server):
+def test_socket_shutdown_ignores_a_reused_descriptor(server):
     one, other = socket.socketpair()
     descriptor, stale = one.fileno(), os.fstat(one.fileno()).st_ino - 1
     with one, other:
@@ -46,7 +46,7 @@ def test_a_reused_descriptor_is_left_alone(server):
     ClientSocket(descriptor, stale).shut_down()
 
 
-def test_of_two_new_sockets_neither_is_taken(server):
+def test_create_with_socket_returns_no_socket_if_two_were_opened(server):
     kept = []
 
     def create_two() -> object:
@@ -63,8 +63,10 @@ def test_disconnect_ends_a_blocked_thread(server):
     thread.connected.result(20)
     assert begun.wait(20)
     assert not thread.join(0.2)
+
     thread.stop()
     thread.disconnect()
+
     assert thread.join(20)
     with pytest.raises(RuntimeError):
         future.result(0)

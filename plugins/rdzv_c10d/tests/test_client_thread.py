@@ -32,7 +32,7 @@ def test_stop_refuses_queued_jobs():
             future.result(SOON)
 
 
-def test_a_job_after_the_end_is_refused():
+def test_job_submitted_after_stop_is_refused():
     thread = ClientThread(lambda: (None, None))
     thread.stop()
     assert thread.join(SOON)

@@ -59,12 +59,14 @@ def fails(call) -> RendezvousConnectionError:
 def test_if_the_host_hangs_a_call_times_out_and_names_it(proxy, open_backend):
     backend = open_backend()
     backend.announce("n1", 1, b"", 300.0)
+
     proxy.half_open()
     backend._connection.call_timeout = HASTY
     failure = fails(lambda: backend.keep_alive("n1", 1, 300.0))
     assert proxy.endpoint in str(failure)
     assert "did not answer within 0.2 s" in str(failure)
     assert failure.maybe_applied
+
     proxy.mend()
     proxy.cut()
     backend._connection.call_timeout = PATIENT

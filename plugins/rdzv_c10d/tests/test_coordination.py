@@ -105,7 +105,7 @@ def test_a_tcp_store_gets_the_coordination_backend(store):
     assert isinstance(C10dRendezvousBackend(store, "run"), C10dCoordinationBackend)
 
 
-def test_the_number_of_commands_of_a_node(server, open_backend, request):
+def test_node_calls_send_the_expected_number_of_commands(server, open_backend, request):
     """It must not grow unnoticed."""
     leader = open_backend()
     leader.announce("leader", 1, b"", LONG)
@@ -219,6 +219,7 @@ def test_if_all_nodes_leave_they_wake_each_other_only_once(server, request, monk
     monkeypatch.setattr(waiter, "POLL_BEFORE_BLOCKING", LONG)
     monkeypatch.setattr(connection, "STOP_TIMEOUT", PATIENT)
     monkeypatch.setattr(waiter, "OLD_WAIT_TIMEOUT", PATIENT)
+
     sources = [CountingSource(server.port) for _ in range(5)]
     nodes = [C10dCoordinationBackend(source, request.node.name, call_timeout=PATIENT) for source in sources]
     token = nodes[0].set_state(b"state")[1]
@@ -226,10 +227,12 @@ def test_if_all_nodes_leave_they_wake_each_other_only_once(server, request, monk
     eventually("all nodes are blocked", lambda: all(node._state_waiter.is_blocked for node in nodes))
     back_door = StateBackDoor(open_client(server.port))
     before = back_door.read_state(request.node.name)
+
     for node, wait in zip(nodes, waiting, strict=True):
         node.close()
         assert wait.result() is None
         eventually("the others poll", lambda: not any(n._state_waiter.is_blocked for n in nodes))
+
     assert back_door.read_state(request.node.name).changes == before.changes + 1
 
 
@@ -299,13 +302,16 @@ def test_a_long_log_is_replaced_by_a_snapshot(open_backend, store, keys, monkeyp
         node.announce("n1", seq, b"record %d" % seq, LONG)
     node.announce("n2", 1, b"other", LONG)
     node.withdraw("n2", 2, LONG)
+
     before = leader.roster()
     assert leader.roster(before.version, 0.05) is None
     assert not store.check([keys.log_entry(1)])
     assert store.check([keys.log_snapshot])
+
     newcomer = open_backend().roster()
     assert [(e.node_id, e.record) for e in newcomer.records] == [("n1", b"record 39")]
     assert newcomer.withdrawn == {"n2"}
+
     node.announce("n3", 1, b"new", LONG)
     for each in (leader, open_backend()):
         assert [e.node_id for e in each.roster().records] == ["n1", "n3"]
@@ -322,7 +328,7 @@ def age(leader, rounds: range) -> None:
         leader.roster(None, LONG)
 
 
-def test_an_old_run_has_no_more_keys_than_a_young_one(open_backend, store, keys, monkeypatch):
+def test_key_count_does_not_grow_as_a_run_ages(open_backend, store, keys, monkeypatch):
     monkeypatch.setattr(sweeper, "SWEEP_SECONDS", LONG)
     counts = []
     for start in range(0, 256, 64):
@@ -334,7 +340,7 @@ def test_an_old_run_has_no_more_keys_than_a_young_one(open_backend, store, keys,
     assert [key for key in store.list_keys() if keys.prefix in key] == []
 
 
-def test_the_next_leader_finishes_a_sweep(open_backend, store, keys, monkeypatch):
+def test_next_leader_finishes_an_interrupted_log_cleanup(open_backend, store, keys, monkeypatch):
     monkeypatch.setattr(sweeper, "SWEEP_SECONDS", 0)
     age(open_backend(), range(25))
     assert [store.check([keys.log_entry(number)]) for number in (1, 10)] == [False, True]
@@ -416,7 +422,7 @@ def test_forget_deletes_every_key(open_backend, store, keys):
     assert peek(store, keys.state) is None
 
 
-def test_a_lease_that_is_given_up_between_two_waits_ends_the_second(open_backend):
+def test_wait_returns_if_the_leader_withdrew_since_the_previous_wait(open_backend):
     leader, member = open_backend(), open_backend()
     leader.announce("leader", 1, b"", LONG)
     leader.set_state(b"its last decision")

@@ -34,12 +34,12 @@ WORKER = {"w-0-0.w": ["192.0.2.46"]}  # resolved with a search domain
 
 
 @pytest.mark.parametrize(("interface", "mine"), [("192.0.2.46", True), ("192.0.2.47", False)])
-def test_a_short_name_counts_by_its_address(interface, mine):
+def test_short_hostname_is_local_only_if_it_resolves_to_a_local_address(interface, mine):
     assert check_host("w-0-0.w", Pretended("w-0-0", names=WORKER, interfaces=(interface,))).may_host is mine
 
 
 @pytest.mark.parametrize("host", ["node0i", "node0i.cluster", "198.51.100.10"])
-def test_every_interface_counts(host):
+def test_host_is_detected_on_any_network_interface(host):
     names = {"node0i": ["198.51.100.10"], "node0i.cluster": ["198.51.100.10"]}
     machine = Pretended("node0", names=names, interfaces=("192.0.2.10", "198.51.100.10"))
     assert check_host(host, machine).may_host is True
@@ -93,7 +93,7 @@ def test_this_machine_has_its_loopback_address_and_no_documentation_address():
     assert not machine.owns("no address")
 
 
-def test_if_any_address_can_be_bound_the_own_name_decides(monkeypatch):
+def test_machine_owns_only_loopback_and_hostname_addresses_with_nonlocal_bind(monkeypatch):
     """With net.ipv4.ip_nonlocal_bind, binding proves nothing."""
     monkeypatch.setattr("rdzv_c10d.detection._can_bind", lambda address: True)
     monkeypatch.setattr(Machine, "resolve", lambda self, host: ("192.0.2.10",))

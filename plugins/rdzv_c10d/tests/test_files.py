@@ -101,7 +101,7 @@ def test_a_file_that_stays_locked_holds_up_no_other_file(tmp_path):
         assert create_backend(parameters(tmp_path / "free"))[0].get_state() is None
 
 
-def test_an_entry_that_is_cut_short_later_ends_the_calls_and_hangs_no_destructor(tmp_path):
+def test_truncated_file_fails_calls_and_does_not_hang_the_destructor(tmp_path):
     backend, store = create_backend(parameters(tmp_path / "meet"))
     with open(tmp_path / "meet", "ab") as file:
         file.write(b"\2\0\0\0/k")

@@ -12,13 +12,14 @@ from rdzv_c10d.coordination import C10dCoordinationBackend
 from .stores import open_server, put
 
 
-def test_a_run_id_is_free_whatever_the_first_version_left():
+def test_backend_ignores_keys_left_by_the_first_version():
     store = open_server()
     node = b"live 7 1 15.0 0123456789abcdef 1 0"
     put(store, "rdzv/job/node/a", node)
     put(store, "rdzv/job/log/1", node + b'\n"a"\n{}')
     put(store, "rdzv/job/log/2", b'void 0 0 0.0 0123456789abcdef 0 0\n""\n')
     put(store, "rdzv/job/log", b"2")
+
     with closing(C10dCoordinationBackend(store, "job", call_timeout=60)) as backend:
         assert isinstance(backend, C10dRendezvousBackend)
         assert backend.roster().records == ()
@@ -26,7 +27,7 @@ def test_a_run_id_is_free_whatever_the_first_version_left():
         assert [entry.record for entry in backend.roster().records] == [b"new"]
 
 
-def test_the_doctor_of_the_plugin(capsys, monkeypatch):
+def test_plugin_doctor_keeps_its_json_fields_and_exit_codes(capsys, monkeypatch):
     monkeypatch.setenv("RDZV_CALL_TIMEOUT", "60")
     monkeypatch.setattr("rdzv_command.doctor.network.SLOW_DNS", math.inf)
     store = open_server()

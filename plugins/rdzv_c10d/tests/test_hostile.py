@@ -62,7 +62,7 @@ def backend_at(source):
 
 
 @pytest.mark.fuzz
-def test_no_stored_value_raises_another_error_than_documented():
+def test_malformed_stored_values_raise_only_rendezvous_errors():
     valid = Here()
     with backend_at(valid) as backend:
         for call in CALLS[1:6]:

@@ -99,7 +99,7 @@ def test_of_several_processes_on_one_machine_one_hosts(open_source, here):
     assert [client.get("key") for client in clients] == [b"value"] * 5
 
 
-def test_with_is_host_true_it_is_an_error_not_to_host(open_source, here):
+def test_is_host_true_fails_permanently_if_the_port_is_taken(open_source, here):
     with socket.create_server(("127.0.0.1", int(here.rpartition(":")[2]))):
         failure = refusal(open_source(here, is_host=True))
     assert failure.permanent
@@ -115,14 +115,14 @@ def test_with_is_host_false_a_node_does_not_host(open_source, here):
     assert not failure.permanent
 
 
-def test_an_address_of_another_machine_where_nobody_listens(open_source, here):
+def test_refused_connection_error_explains_that_the_address_is_not_local(open_source, here):
     failure = refusal(open_source(here, Pretended()))
     assert "connection refused" in str(failure)
     assert "is not an address of this machine" in str(failure)
     assert "If no other node hosts it" in str(failure)
 
 
-def test_an_address_that_does_not_answer(open_source):
+def test_connect_timeout_error_suggests_is_host(open_source):
     with ExitStack() as stack:
         listener = stack.enter_context(socket.socket())
         listener.bind(("127.0.0.1", 0))
@@ -131,7 +131,9 @@ def test_an_address_that_does_not_answer(open_source):
             filler = stack.enter_context(socket.socket())
             filler.setblocking(False)
             filler.connect_ex(listener.getsockname())
+
         failure = refusal(open_source(f"127.0.0.1:{listener.getsockname()[1]}", Pretended()))
+
     assert "no answer" in str(failure)
     assert "is_host=true" in str(failure)
     assert isinstance(failure.__cause__, TimeoutError)
@@ -157,7 +159,7 @@ def web_server() -> Iterator[str]:
             chatting.join(10)
 
 
-def test_a_program_that_is_not_a_store(open_source, monkeypatch, capfd):
+def test_error_says_that_a_web_server_is_not_a_tcp_store(open_source, monkeypatch, capfd):
     monkeypatch.setattr("rdzv_c10d.hosting.PROBE_TIMEOUT", 30)
     with web_server() as address:
         failure = refusal(open_source(address, is_host=False))
@@ -165,7 +167,7 @@ def test_a_program_that_is_not_a_store(open_source, monkeypatch, capfd):
     assert "[c10d]" not in capfd.readouterr().err
 
 
-def test_a_list_passes_over_a_program_that_is_not_a_store(open_source, here):
+def test_endpoint_list_skips_a_server_that_is_not_a_store(open_source, here):
     with web_server() as address:
         source = open_source(f"{address},{here}", failover_timeout=1e-9)
         source.open()
@@ -179,7 +181,7 @@ def test_a_service_address_works_with_is_host_true_on_one_node(open_source, here
     assert open_source(here, Pretended()).open()[0].get("key") == b"value"
 
 
-def test_a_name_that_dns_does_not_know(open_source):
+def test_unresolvable_host_error_mentions_dns(open_source):
     failure = refusal(open_source("no-such-host.invalid:29400"))
     assert "DNS does not know 'no-such-host.invalid'" in str(failure)
     assert isinstance(failure.__cause__, socket.gaierror)
@@ -195,7 +197,7 @@ def test_a_name_that_dns_does_not_know_yet_is_resolved_again(open_source, here, 
     assert sum("this process hosts the store" in line for line in logged(caplog)) == 1
 
 
-def test_the_decision_is_logged_once(open_source, here, caplog):
+def test_hosting_decision_is_logged_once(open_source, here, caplog):
     source = open_source(here, Pretended())
     with caplog.at_level(logging.INFO, "rdzv_core.c10d"):
         for _ in range(3):
@@ -247,11 +249,13 @@ def test_a_forked_child_does_not_wait_for_the_store(open_source, here, monkeypat
     source.open()
     source.keep_hosting(60.0)
     asked = []
+
     with monkeypatch.context() as patch:
         patch.setattr(source._hosted, "_await_departures", asked.append)
         parent = os.getpid()
         patch.setattr(os, "getpid", lambda: parent + 1)
         source._hosted._at_exit()
+
     assert not asked
     assert not source._hosted._exiting.is_set()
 
@@ -268,7 +272,7 @@ def test_a_forked_child_that_drops_a_hosted_store_does_not_run_its_destructor():
     assert kept() is None, "the parent still stops it"
 
 
-def test_the_exit_ends_when_another_thread_stops_the_store(open_source, here):
+def test_exit_handler_stops_waiting_when_another_thread_stops_the_store(open_source, here):
     source = open_source(here, is_host=True)
     source.open()
     source.stay.left_early, source.stay.for_first_node = True, 1000
@@ -278,16 +282,19 @@ def test_the_exit_ends_when_another_thread_stops_the_store(open_source, here):
     exiting.result()
 
 
-def test_a_host_that_left_early_outlasts_the_silence_of_its_nodes(open_source, here, caplog):
+def test_exiting_host_keeps_the_store_until_a_silent_node_withdraws(open_source, here, caplog):
     source = open_source(here, is_host=True)
     source.stay.left_early, source.stay.for_silent_nodes = True, 1000
     with closing(C10dCoordinationBackend(source, "run", call_timeout=PATIENT)) as node:
         node.announce("member", 1, b"", 300)
+
         exiting = Waiting(source._hosted._at_exit)
         eventually("the host says why it stays", lambda: "hosts their store" in caplog.text)
+
         node.keep_alive("member", 1, 0.01)
         eventually("the member counts as dead", lambda: not node.roster().records)
         assert exiting.blocks(0.3)
+
         node.withdraw("member", 2, 300)
         exiting.result()
 
@@ -386,14 +393,14 @@ def test_if_the_host_dies_the_next_one_hosts_and_nodes_announce_themselves_again
         pytest.param((b"1", {"a": 1}), (b"1", {"a": 2}), None, id="one store at two addresses"),
     ],
 )
-def test_which_of_two_stores_wins(first, second, winner):
+def test_exactly_one_of_two_competing_stores_wins(first, second, winner):
     one, other = (Census(place=place, host=host, seqs=seqs) for place, (host, seqs) in enumerate((first, second)))
     assert (one.beats(other), other.beats(one)) == (winner == 0, winner == 1)
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("second_is_a_server", [False, True])
-def test_a_store_that_hangs_is_replaced_and_the_two_become_one_when_it_goes_on(open_source, second_is_a_server):
+def test_hung_store_is_replaced_and_nodes_return_when_it_recovers(open_source, second_is_a_server):
     first, second = open_server(), open_server()
 
     def announce() -> bool:
@@ -417,7 +424,7 @@ def test_a_store_that_hangs_is_replaced_and_the_two_become_one_when_it_goes_on(o
 
 
 @pytest.mark.parametrize(("fewest", "warns"), [(2, True), (3, False)])
-def test_a_list_warns_if_two_halves_could_train(caplog, fewest, warns):
+def test_endpoint_list_warns_if_min_nodes_allows_split_brain(caplog, fewest, warns):
     handler = create_handler(RendezvousParameters("c10d", ",".join(two_addresses()), "run", fewest, 4, "127.0.0.1"))
     with suppress(RendezvousError):
         handler.next_rendezvous(0.05)
@@ -452,7 +459,7 @@ def test_create_backend_gives_up_after_the_read_timeout(here):
         create_backend(parameters(here, is_host=False, read_timeout=0.3))
 
 
-def test_create_backend_over_a_file(tmp_path):
+def test_create_backend_shares_state_through_a_file_store(tmp_path):
     path = tmp_path / "store"
     backend, store = create_backend(parameters(str(path), store_type="file"))
     assert type(store).__name__ == "FileStore"
@@ -461,12 +468,12 @@ def test_create_backend_over_a_file(tmp_path):
     assert other.get_state()[0] == b"state"
 
 
-def test_create_backend_over_a_temporary_file():
+def test_create_backend_uses_a_temporary_file_without_an_endpoint():
     backend, _ = create_backend(parameters("", max_nodes=1, store_type="file"))
     assert backend.set_state(b"state")[2]
 
 
-def test_a_file_that_cannot_be_created(tmp_path):
+def test_create_backend_names_a_file_that_cannot_be_created(tmp_path):
     with pytest.raises(RendezvousConnectionError, match=r"no-such-folder.*No such file"):
         create_backend(parameters(str(tmp_path / "no-such-folder" / "store"), store_type="file"))
 
@@ -512,7 +519,7 @@ def test_local_addr_is_published(here):
 # --- the server
 
 
-def test_a_server():
+def test_standalone_server_serves_backends_and_rejects_a_taken_port():
     with C10dServer() as server:
         backend, _ = create_backend(parameters(server.endpoint))
         assert not backend._source.hosts
@@ -542,7 +549,7 @@ def test_the_server_explains_its_options(capsys):
         (["[::]:7000"], "[::]:7000"),
     ],
 )
-def test_the_address_of_the_server(arguments, endpoint):
+def test_server_address_is_parsed_from_its_arguments(arguments, endpoint):
     assert str(server._own_address(server._parse_arguments(arguments))) == endpoint
 
 
@@ -606,10 +613,13 @@ def test_ctrl_c_ends_the_server_quietly():
         # In the background of a script SIGINT is ignored, and children inherit that.
         preexec_fn=lambda: signal.signal(signal.SIGINT, signal.SIG_DFL),
     )
+
     try:
         assert program.stdout.readline().startswith("ready at 127.0.0.1:")
+
         program.send_signal(signal.SIGINT)
         stdout, stderr = program.communicate(timeout=60)
+
         assert (stdout, without_dns_warnings(stderr)) == ("", "")
         assert program.returncode == 0
     finally:

@@ -150,13 +150,13 @@ DOCTOR_FLAGS = [
 
 
 @pytest.mark.parametrize("row", OPTIONS, ids=str)
-def test_an_option_arrives(row, monkeypatch, tmp_path):
+def test_option_reaches_the_code_that_uses_it(row, monkeypatch, tmp_path):
     monkeypatch.chdir(tmp_path)  # with store_type=file, the endpoint is a file here
     check_option(row)
 
 
 @pytest.mark.parametrize("row", SERVER_FLAGS + SERVE_FLAGS + DOCTOR_FLAGS, ids=str)
-def test_a_flag_arrives(row):
+def test_flag_reaches_the_code_that_uses_it(row):
     check_flag(row)
 
 
@@ -167,7 +167,7 @@ def test_the_server_refuses_a_flag_that_its_endpoint_would_override(flag, capsys
     assert "give either" in capsys.readouterr().err
 
 
-def test_each_option_and_flag_has_a_row():
+def test_wiring_tables_cover_every_option_and_flag():
     check_table(OPTIONS, options_of(options) | options_read_by(rdzv_c10d), __file__)
     check_table(SERVER_FLAGS, flags_of(server.main), __file__)
     check_table(SERVE_FLAGS, flags_of(main, "serve", "c10d"), __file__)

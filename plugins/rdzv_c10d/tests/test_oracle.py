@@ -197,10 +197,11 @@ def with_store(seed: int) -> object:
 
 @pytest.mark.before_release
 @pytest.mark.parametrize(("seed", "open_store"), [with_store(seed) for seed in SEEDS], indirect=["open_store"])
-def test_the_same_calls_have_the_same_results(open_store, seed, monkeypatch):
+def test_handler_gives_the_same_results_as_torchs_for_random_scripts(open_store, seed, monkeypatch):
     # Else torch's rank 0 publishes its address in the first round only, and a later node waits for it in vain.
     monkeypatch.setenv("TORCH_DISABLE_SHARE_RDZV_TCP_STORE", "1")
     low, high, steps = script(seed)
+
     for _ in range(2):  # on a busy machine torch's nodes may miss each other once
         worlds = [with_ours(low, high, open_store()), with_torch(low, high, open_store())]
         with ThreadPoolExecutor(2) as pool:
@@ -209,6 +210,7 @@ def test_the_same_calls_have_the_same_results(open_store, seed, monkeypatch):
             world.end()
         if outcomes[0] == outcomes[1]:
             return
+
     report = "\n".join(
         f"{step}: ours {mine}, torch's {theirs}"
         for step, mine, theirs in zip(steps, outcomes[0], outcomes[1], strict=True)

@@ -34,13 +34,14 @@ def test_every_public_name_exists():
         _ = rdzv_c10d.nothing
 
 
-def test_the_entry_points():
+def test_entry_points_load_the_expected_objects():
     offers = {
         (group, point.name): point.load()
         for group in ("rdzv_core.backends", "rdzv_core.servers", "torchrun.handlers")
         for point in entry_points(group=group)
         if point.value.startswith("rdzv_c10d")
     }
+
     assert offers == {
         ("rdzv_core.backends", "c10d"): rdzv_c10d.create_handler,
         ("rdzv_core.backends", "static"): rdzv_c10d.create_static_handler,

@@ -24,7 +24,7 @@ def here():
     return f"127.0.0.1:{free_port()}"
 
 
-def test_the_registry_creates_it(here):
+def test_registry_creates_the_static_handler(here):
     handler = get_rendezvous_handler(parameters(here, rank=1))
     assert isinstance(handler, StaticTCPRendezvous)
     assert handler.get_backend() == "static"
@@ -42,7 +42,7 @@ def test_all_nodes_share_the_store(here):
     assert handlers[0].use_agent_store
 
 
-def test_every_rendezvous_is_the_same(here):
+def test_repeated_rendezvous_shares_one_store_and_never_closes(here):
     handler = create_static_handler(parameters(here, nodes=1, rank=0))
     first, second = handler.next_rendezvous(), handler.next_rendezvous()
     first.store.set("key", b"value")
@@ -67,7 +67,7 @@ def test_every_rendezvous_is_the_same(here):
         ("127.0.0.1:1", {"rank": 0, "last_call_timeout": 3}, "no option 'last_call_timeout'"),
     ],
 )
-def test_errors_name_what_is_wrong(endpoint, options, said):
+def test_invalid_parameters_are_rejected_with_a_reason(endpoint, options, said):
     with pytest.raises(ValueError, match=said):
         create_static_handler(parameters(endpoint, **options))
 
@@ -83,7 +83,7 @@ def test_rank_0_reports_that_nodes_are_missing(here):
         handler.next_rendezvous()
 
 
-def test_the_other_ranks_report_the_address_of_rank_0(here):
+def test_connection_error_names_the_address_of_rank_0(here):
     handler = create_static_handler(parameters(here, rank=1, timeout=1))
     with pytest.raises(RendezvousConnectionError, match=f"could not connect to rank 0 at {here}"):
         handler.next_rendezvous()

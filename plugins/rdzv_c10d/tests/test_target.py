@@ -27,7 +27,7 @@ def target(text: str, max_nodes: int = 2, **options: object) -> Target:
         ("h1,h2", ["h1:29400", "h2:29400"]),
     ],
 )
-def test_endpoints_of_several_nodes(text, addresses):
+def test_multi_node_endpoints_are_parsed_into_addresses(text, addresses):
     assert [str(address) for address in target(text).addresses] == addresses
 
 
@@ -45,7 +45,7 @@ def test_endpoints_of_several_nodes(text, addresses):
         ("h:1,h:1", "twice"),
     ],
 )
-def test_endpoints_that_do_not_work_for_several_nodes(text, said):
+def test_unusable_multi_node_endpoints_are_rejected(text, said):
     with pytest.raises(ValueError, match=said):
         target(text)
 
@@ -72,6 +72,6 @@ def test_one_node_may_ask_for_a_port_or_an_address():
         ("node0", 2, "192.0.2.1", False),
     ],
 )
-def test_when_other_machines_may_reach_a_store_at_localhost(text, nodes, local_addr, is_open):
+def test_localhost_store_opens_to_other_machines_depending_on_nodes_and_local_addr(text, nodes, local_addr, is_open):
     options = {"is_host": None, "failover_timeout": 3.0, "use_libuv": None}
     assert target_of(text, nodes, options, local_addr).opens_localhost is is_open
