@@ -72,7 +72,7 @@ USES = {
 
 
 @pytest.mark.parametrize("name", USES)
-def test_in_which_waits_a_use_is_work(name: str):
+def test_cpu_and_io_count_as_work_depending_on_what_the_worker_waits_for(name: str):
     threads, expected = USES[name]
     assert [situation for situation in SITUATIONS if find_work(threads, situation)] == expected.split()
 
@@ -82,20 +82,20 @@ def test_in_which_waits_a_use_is_work(name: str):
     [(Bytes(300, 300), ""), (Bytes(sent=20 * KB), UNLESS_PEERS), (Bytes(received=10 * MB), ALWAYS)],
     ids=["heartbeat", "slow upload", "download"],
 )
-def test_in_which_waits_traffic_is_work(carried: Bytes, expected: str):
+def test_network_traffic_counts_as_work_depending_on_what_the_worker_waits_for(carried: Bytes, expected: str):
     traffic = {MAIN: Bytes(carried.sent * INTERVAL, carried.received * INTERVAL)}
     works = [situation for situation in SITUATIONS if find_work(steady(PYTHON), situation, lambda _: traffic)]
     assert works == expected.split()
 
 
-def test_a_sign_names_its_kind_and_the_process_that_has_done_most():
+def test_each_kind_of_activity_is_attributed_to_the_busiest_process():
     def threads(t):
         return steady(PYTHON, cpu=0.01, wrote=MB)(t) | steady(CHILD, cpu=1, wrote=KB)(t)
 
     assert find_work(threads) == {"wrote": MAIN, "computed": CHILD}
 
 
-def test_real_threads_are_read(tmp_path):
+def test_read_threads_reports_state_and_written_bytes(tmp_path):
     own = threading.get_native_id()
     before = read_threads([os.getpid()])[own]
     (tmp_path / "file").write_bytes(bytes(MB))

@@ -61,31 +61,36 @@ def agent_store(below: Any = None, rank: int = 1, world: int = 2) -> tuple[Agent
     return AgentStore(below, rendezvous, rank, world, rendezvous.await_outcome), rendezvous
 
 
-def test_a_store_passes_everything_on():
+def test_agent_store_forwards_operations_to_the_wrapped_store():
     below = dist.HashStore()
     store, rendezvous = agent_store(below)
+
     store.set("a", "1")
     assert below.get("a") == store.get("a") == b"1"
     assert store.add("n", 2) == 2
     assert store.add("n", 3) == 5
+
     assert store.compare_set("a", "1", "2") == b"2"
     assert store.check(["a"])
     assert not store.check(["b"])
     store.append("a", "3")
     assert store.get("a") == b"23"
+
     store.multi_set(["x", "y"], ["8", "9"])
     assert store.multi_get(["x", "y"]) == [b"8", b"9"]
     store.wait(["a", "x"])
     assert store.num_keys() == below.num_keys() == 4
     assert store.delete_key("x")
     assert not store.check(["x"])
+
     store.set_timeout(timedelta(seconds=7))
     assert store.timeout == below.timeout == timedelta(seconds=7)
     assert store.has_extended_api() == below.has_extended_api()
+
     assert rendezvous.finished == 0
 
 
-def test_a_store_passes_on_whatever_this_torch_has():
+def test_agent_store_forwards_all_other_methods_with_their_arguments():
     below = Mock()
     store, _ = agent_store(below)
     methods = {name for name in dir(dist.Store) if name[0] != "_"} - {
@@ -96,6 +101,7 @@ def test_a_store_passes_on_whatever_this_torch_has():
         "add",
         "wait",
     }
+
     for name in (*methods, "of_this_store_only"):
         assert getattr(store, name)("key", block=False) is getattr(below, name).return_value
         getattr(below, name).assert_called_once_with("key", block=False)
@@ -155,7 +161,7 @@ def test_agents_do_not_wait_for_the_role_of_a_member_that_is_lost(rank):
     assert not store.has_ranks
 
 
-def test_workers_with_assumed_ranks_are_restarted_even_if_the_round_stands_again(cluster: HandlerCluster):
+def test_workers_without_exchanged_ranks_trigger_a_restart(cluster: HandlerCluster):
     handler = torchrun_handler(cluster, 1, 1, stores=hash_stores())
     store = handler.next_rendezvous().store
     assert handler.num_nodes_waiting() == 0
@@ -177,7 +183,7 @@ def test_agents_do_not_fail_when_rank_0_dies_while_they_exchange_roles():
     assert waiting.result(within=SOON) == [(2, 4, 2, 4), (3, 4, 3, 4)]
 
 
-def test_the_exchange_of_roles_has_the_end_that_torch_gives_it():
+def test_role_exchange_times_out_with_the_store_timeout():
     store, _ = agent_store()
     store.set_timeout(timedelta(seconds=0.3))
     with pytest.raises(dist.DistStoreError, match=r"timeout: .* within 0.3 s; missing keys: .*assigned_ranks/1"):
@@ -222,7 +228,7 @@ def test_a_store_passes_on_the_arguments_of_a_later_torch(method: str, known: tu
     getattr(below, method).assert_called_once_with(*known, "by position", by="name")
 
 
-def test_the_last_member_that_finishes_tells_all():
+def test_exit_barrier_completes_for_all_when_the_last_member_arrives():
     below, complete = dist.HashStore(), [threading.Event(), threading.Event()]
     first = ExitBarrier(below, 1, 2, complete[0].set)
     eventually("the first is counted", below.num_keys, within=SOON)
@@ -232,7 +238,7 @@ def test_the_last_member_that_finishes_tells_all():
     first.close(), last.close()
 
 
-def test_a_count_that_is_given_up_is_no_success():
+def test_exit_barrier_closed_early_does_not_report_completion():
     complete = Mock()
     ExitBarrier(dist.HashStore(), 1, 2, complete).close()
     complete.assert_not_called()
@@ -249,7 +255,7 @@ def test_rank_0_leaves_last_after_a_success(monkeypatch):
     host.result(within=SOON)
 
 
-def test_a_node_that_dies_after_its_report_does_not_hold_rank_0(monkeypatch):
+def test_rank_0_leaves_the_exit_barrier_although_another_node_never_does(monkeypatch):
     monkeypatch.setattr(tallies, "PASS_SECONDS", 0.1)
     Waiting(lambda: ExitBarrier(dist.HashStore(), 0, 2, Mock()).close(has_succeeded=True)).result(within=SOON)
 
@@ -276,7 +282,7 @@ def test_a_whole_round_passes_the_exit_barrier(cluster: HandlerCluster):
     assert cluster.register.closed.outcome == "success"
 
 
-def test_a_finished_node_that_loses_the_store_knows_no_outcome(cluster: HandlerCluster, monkeypatch):
+def test_finished_node_that_loses_the_store_exits_with_75(cluster: HandlerCluster, monkeypatch):
     stores = hash_stores()
     first, _ = handlers = [torchrun_handler(cluster, 2, 2, stores=stores) for _ in range(2)]
     together([handler.next_rendezvous for handler in handlers])
@@ -299,7 +305,7 @@ def default_job(spec: Any, handler: Any) -> Job:
         ({"local_world_size": 2}, 2, False),
     ],
 )
-def test_what_tells_two_jobs_with_a_default_id_apart(
+def test_jobs_with_the_default_run_id_are_distinguished_by_their_worker_spec(
     cluster: HandlerCluster, other: dict, max_nodes: int, differs: bool
 ):
     first = {"role": "", "entrypoint": "a/run", "local_world_size": 1, "rdzv_handler": None}
@@ -343,14 +349,14 @@ def test_nobody_returns_before_all_members_have_reached_the_store():
     assert [waiting.result(within=SOON) for waiting in early] == [(True, 3)] * 2
 
 
-def test_a_round_that_does_not_stand_any_more_is_not_waited_for():
+def test_arrival_barrier_gives_up_on_an_outdated_round_or_a_timeout():
     looks = [False, True]
     assert Waiting(lambda: all_arrive(dist.HashStore(), 2, looks.pop, PATIENT)).result(within=SOON) is False
     assert looks == []
     assert Waiting(lambda: all_arrive(dist.HashStore(), 2, lambda: True, 0.1)).result(within=SOON) is False
 
 
-def test_once_one_has_given_up_nobody_completes_the_round():
+def test_arrival_barrier_fails_for_all_once_one_member_gives_up():
     store, broken = dist.HashStore(), threading.Event()
     first = Waiting(lambda: all_arrive(store, 3, lambda: not broken.is_set(), PATIENT))
     second = Waiting(lambda: all_arrive(store, 3, lambda: True, PATIENT))
@@ -361,13 +367,13 @@ def test_once_one_has_given_up_nobody_completes_the_round():
     assert all_arrive(store, 3, lambda: True, PATIENT) is False, "the last to come is too late"
 
 
-def test_once_all_have_come_nobody_gives_up():
+def test_arrival_barrier_stays_passed_once_all_have_arrived():
     store = dist.HashStore()
     assert together([lambda: all_arrive(store, 2, lambda: True, PATIENT)] * 2) == [True, True]
     assert all_arrive(store, 4, lambda: False, PATIENT), "who comes or gives up later finds the verdict"
 
 
-def test_a_store_whose_host_has_frozen_holds_nobody(monkeypatch: pytest.MonkeyPatch):
+def test_arrival_barrier_gives_up_although_the_store_is_frozen(monkeypatch: pytest.MonkeyPatch):
     """A call of it does not come back, whatever its timeout; the main thread is to stay free for signals."""
     monkeypatch.setattr(arrival, "VERDICT_SECONDS", 0.5)
     server = dist.TCPStore("127.0.0.1", 0, is_master=True, wait_for_workers=False)
@@ -381,7 +387,7 @@ def test_a_store_whose_host_has_frozen_holds_nobody(monkeypatch: pytest.MonkeyPa
         assert waiting.result(within=SOON) is False
 
 
-def test_a_store_that_has_gone_is_no_fault_of_the_launcher():
+def test_arrival_barrier_returns_false_if_the_store_dies():
     server = dist.TCPStore("127.0.0.1", 0, is_master=True, wait_for_workers=False)
     client = dist.TCPStore("127.0.0.1", server.port, is_master=False, timeout=timedelta(seconds=SOON))
     waiting = Waiting(lambda: all_arrive(client, 2, lambda: True, PATIENT))

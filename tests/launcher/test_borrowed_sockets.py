@@ -31,7 +31,7 @@ def test_a_socket_keeps_its_mode_while_it_is_borrowed(owned, is_blocking):
 
 
 @pytest.mark.needs_torch
-def test_the_check_of_torch_leaves_the_sockets_of_the_program_alone(owned):
+def test_tcp_store_check_leaves_other_sockets_blocking(owned):
     from rdzv_launcher.private_torch.assumptions import _check_tcp_store
 
     assert _check_tcp_store()

@@ -96,7 +96,7 @@ def test_a_script_that_was_edited_before_a_restart_is_logged(meet, nodes, checks
     assert ["the script train.py has changed" in text for text in members[-1].warnings] == [True] * warnings
 
 
-def test_a_late_member_of_a_large_job_needs_one_call_for_its_samples():
+def test_late_member_of_a_large_job_compares_its_settings_in_one_store_call():
     store = Mock(wraps=dist.HashStore())
     for number in range(100):
         store.reset_mock()
@@ -116,7 +116,7 @@ def test_a_late_member_of_a_large_job_needs_one_call_for_its_samples():
         (print, ["data.txt"], ""),
     ],
 )
-def test_which_file_is_the_script(entrypoint, arguments, path):
+def test_find_script_picks_the_script_from_entrypoint_and_arguments(entrypoint, arguments, path):
     name = os.path.basename(entrypoint) if isinstance(entrypoint, str) else entrypoint.__name__
     assert find_script(SimpleNamespace(entrypoint=entrypoint, args=arguments, get_entrypoint_name=lambda: name)) == path
 

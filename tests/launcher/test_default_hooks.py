@@ -70,7 +70,7 @@ print(sorted(set(sys.modules) - {"rdzv_launcher", "rdzv_launcher.default_hooks"}
 
 
 @pytest.mark.parametrize("path", [None, "", ":own", "own", "own:"])
-def test_a_healthy_script_sees_nothing(monkeypatch, path):
+def test_hooks_are_invisible_to_a_healthy_script(monkeypatch, path):
     Path("own").mkdir()
     Path("own/sitecustomize.py").write_text("print('my own')")
     monkeypatch.delenv("PYTHONPATH", raising=False)
@@ -118,23 +118,23 @@ def test_only_the_exception_that_ends_the_worker_is_shown(program, text):
     assert compare(program) == text
 
 
-def test_a_file_with_the_name_of_a_module_of_python_does_not_run():
+def test_hooks_do_not_import_a_user_file_that_shadows_a_stdlib_module():
     Path("json.py").write_text("print('it runs')")
     assert compare(RAISES) == KEY_ERROR
 
 
 @pytest.mark.skipif(sys.version_info < (3, 11), reason="needs ExceptionGroup")
-def test_a_group_shows_its_member():
+def test_exception_group_is_reported_by_its_inner_exception():
     assert compare(f"try: {RAISES}\nexcept KeyError as e: error = e\nraise ExceptionGroup('', [error])") == KEY_ERROR
 
 
 @pytest.mark.slow
-def test_a_process_of_torch_shows_its_own_error():
+def test_torch_multiprocessing_failure_is_reported_by_the_childs_exception():
     run(f"import torch.multiprocessing as mp\ndef main(_): {RAISES}\nmp.start_processes(main, start_method='fork')")
     assert describe_failure(3, 1, ERROR_FILE).text == KEY_ERROR
 
 
-def test_a_module_records_its_exception():
+def test_exception_is_recorded_under_python_dash_m():
     assert compare(RAISES, sys.executable, "-m", "train") == KEY_ERROR
 
 
@@ -144,7 +144,7 @@ def test_an_isolated_python_and_its_children_record_nothing():
 
 
 @pytest.mark.parametrize(("command", "has_hooks"), [(sys.executable, True), ("./python", False), ("python0", False)])
-def test_a_wrapper_with_the_name_of_python_keeps_its_variables(command, has_hooks):
+def test_hooks_leave_the_environment_of_a_wrapper_named_python_unchanged(command, has_hooks):
     Path("python").write_text('#!/bin/sh\nPYTHONPATH=${PYTHONPATH:-/project} exec python3 "$@"')
     Path("python").chmod(0o755)
     spec = SimpleNamespace(entrypoint=command, get_entrypoint_name=lambda: Path(command).name)
@@ -160,7 +160,7 @@ def test_a_python_without_our_package_runs_as_before():
 
 
 @pytest.mark.slow
-def test_torchs_record_keeps_its_file():
+def test_hooks_add_no_second_error_file_beside_torchs_record_decorator():
     program = (
         f"from torch.distributed.elastic.multiprocessing.errors import record\n@record\ndef main(): {RAISES}\nmain()"
     )
@@ -169,19 +169,19 @@ def test_torchs_record_keeps_its_file():
 
 
 @pytest.mark.parametrize("program", [RAISES, "import json; json.loads('')", "(("])
-def test_the_place_is_the_programs_own_line(program):
+def test_exception_location_is_a_line_of_the_users_script(program):
     run(program)
     assert locate_exception(ERROR_FILE).endswith("/train.py:2")
 
 
-def test_a_worker_that_has_not_exited_gives_no_evidence():
+def test_exception_of_a_still_running_worker_is_shown_but_not_used_for_blame():
     run(RAISES)
     failure = describe_failure(3, None, ERROR_FILE)
     assert (failure.evidence, failure.symptom, failure.shown) == (Evidence.LOST_PEER, "", Evidence.OWN_ERROR)
 
 
 @pytest.mark.parametrize("order", [list, reversed])
-def test_a_node_shows_the_abort_and_not_its_victim(order):
+def test_node_reports_the_aborted_worker_rather_than_its_disconnected_peer(order):
     run("raise RuntimeError('[gloo/transport/tcp/pair.cc:547] Connection closed by peer')")
     failure = combine(order([describe_failure(0, 1, ERROR_FILE), describe_failure(1, -signal.SIGABRT, "")]))
     assert (failure.text, failure.evidence) == ("rank 1 was killed by SIGABRT", Evidence.UNEXPLAINED)
@@ -194,7 +194,7 @@ list(DataLoader(["0007.jpg"], num_workers=1, multiprocessing_context="fork", col
 
 
 @pytest.mark.slow
-def test_a_loaders_error_shows_its_text_and_keeps_its_symptom():
+def test_dataloader_failure_shows_the_original_exception():
     run(LOADS.format("open(names[0])"))
     os.rename(ERROR_FILE + ".uncaught", ERROR_FILE)  # as with our module
     failure = describe_failure(3, 1, ERROR_FILE)
@@ -203,14 +203,14 @@ def test_a_loaders_error_shows_its_text_and_keeps_its_symptom():
 
 
 @pytest.mark.slow
-def test_a_loader_that_is_killed_for_memory_is_shown_so():
+def test_oom_killed_dataloader_is_shown_as_out_of_memory():
     run(LOADS.format("os.kill(os.getpid(), 9)"))
     failure = describe_failure(3, 1, ERROR_FILE, lacked_memory=True)
     assert (failure.evidence, failure.shown) == (Evidence.UNEXPLAINED, Evidence.OUT_OF_MEMORY)
     assert "killed by signal" in failure.text
 
 
-def test_the_variable_of_the_manual_shows_a_native_crash(monkeypatch):
+def test_pythonfaulthandler_prints_the_stack_of_a_segfault(monkeypatch):
     monkeypatch.setenv("PYTHONFAULTHANDLER", "1")
     status, _, printed = run("import ctypes; ctypes.string_at(0)")
     assert status == -signal.SIGSEGV

@@ -52,19 +52,19 @@ def test_nobody_stops_its_workers_before_all_have_been_told():
 
 
 @pytest.mark.usefixtures("_patient")
-def test_if_a_member_is_lost_meanwhile_nobody_waits():
+def test_departure_barrier_ends_if_a_member_is_lost():
     looks = [False, True]
     Waiting(lambda: await_all_notified(dist.HashStore(), 2, looks.pop)).result(within=SOON)
     assert looks == []
 
 
-def test_an_agent_that_never_asks_is_not_awaited_for_ever(monkeypatch: pytest.MonkeyPatch):
+def test_departure_barrier_times_out_if_an_agent_never_arrives(monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setattr(departure, "LONGEST_WAIT", 0.1)
     Waiting(lambda: await_all_notified(dist.HashStore(), 2, lambda: True)).result(within=SOON)
 
 
 @pytest.mark.usefixtures("_patient")
-def test_if_rank_0_has_gone_nobody_waits():
+def test_departure_barrier_ends_if_the_store_of_rank_0_dies():
     server = dist.TCPStore("127.0.0.1", 0, is_master=True, wait_for_workers=False)
     client = dist.TCPStore("127.0.0.1", server.port, is_master=False, timeout=timedelta(seconds=SOON))
     waiting = Waiting(lambda: await_all_notified(client, 2, lambda: True))

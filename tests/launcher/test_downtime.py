@@ -18,7 +18,7 @@ def resumed(outage: float) -> list[Emit]:
     return [Emit(ProgressResumed, {"rank": 0, "outage": outage, "last_round": 1, "repeated": None})]
 
 
-def test_it_runs_from_the_last_progress_to_the_next_over_rounds_without_any():
+def test_downtime_spans_from_the_last_step_to_the_next_across_failed_rounds():
     downtime, only_paused = begun(Downtime), Signs(stepped=11, paused_until=71)
     assert look(downtime, 1, Signs(stepped=1, calls=1)) == [], "the first start is no restart"
     list(downtime.end(scene(10, Signs(stepped=9, calls=5), Signs(stepped=10, calls=6))))
@@ -29,7 +29,7 @@ def test_it_runs_from_the_last_progress_to_the_next_over_rounds_without_any():
 
 
 @pytest.mark.parametrize(("rounds", "actions"), [((2, 3), resumed(600)), ((3,), [])])
-def test_a_node_that_has_missed_a_round_does_not_know_the_cost(rounds: tuple[int, ...], actions: list[Emit]):
+def test_downtime_is_not_reported_by_a_node_that_missed_a_round(rounds: tuple[int, ...], actions: list[Emit]):
     downtime = begun(Downtime)
     list(downtime.end(scene(1, Signs(stepped=1, calls=1))))
     for number in (1, *rounds):
@@ -52,13 +52,13 @@ def stepping(first: int, step: int, calls: int, **more: bool) -> Signs:
         pytest.param(stepping(1, 7, 57, recounts=True), stepping(3, 3, 1), None, id="each epoch counts anew"),
     ],
 )
-def test_steps_that_are_done_twice(before: Signs, after: Signs, repeated: int | None):
+def test_downtime_counts_the_steps_repeated_after_a_restart(before: Signs, after: Signs, repeated: int | None):
     downtime = begun(Downtime)
     list(downtime.end(scene(10, before)))
     assert [action.facts["repeated"] for action in look(downtime, 21, after)] == [repeated]
 
 
-def test_repeated_steps_take_as_long_as_before_without_the_warm_up():
+def test_time_for_repeated_steps_is_estimated_without_the_warm_up():
     downtime = begun(Downtime)
     for calls, second in ((1, 1), (2, 100)):
         look(downtime, second, Signs(stepped=second, first_step=10, step=10 * calls, calls=calls))
@@ -67,7 +67,7 @@ def test_repeated_steps_take_as_long_as_before_without_the_warm_up():
     assert (action.facts["repeated"], action.facts["repeated_seconds"]) == (20, 6.0)
 
 
-def test_a_first_step_of_0_says_nothing_until_the_second():
+def test_downtime_report_is_deferred_if_the_first_step_is_0():
     downtime, first = begun(Downtime), Signs(stepped=14, first_step=0, step=0, calls=1)
     list(downtime.end(scene(10, Signs(stepped=10, first_step=0, step=57, calls=58))))
     assert look(downtime, 15, first) == []

@@ -76,7 +76,7 @@ def ask(
 
 
 @pytest.mark.parametrize("is_torchrun", [True, False])
-def test_the_entry_pauses_the_collector_and_freezes_only_torchrun(monkeypatch: pytest.MonkeyPatch, is_torchrun: bool):
+def test_entry_point_pauses_gc_and_freezes_it_only_under_torchrun(monkeypatch: pytest.MonkeyPatch, is_torchrun: bool):
     seen = []
     monkeypatch.setattr(building, "build_handler", lambda *_: seen.append(gc.isenabled()))
     monkeypatch.setattr("rdzv_launcher.private_torch.agent.under_the_launcher", lambda: is_torchrun)
@@ -86,7 +86,7 @@ def test_the_entry_pauses_the_collector_and_freezes_only_torchrun(monkeypatch: p
     assert gc.isenabled()
 
 
-def test_the_entry_hands_on_what_torch_was_given(monkeypatch: pytest.MonkeyPatch):
+def test_entry_point_passes_torchs_parameters_to_the_backend(monkeypatch: pytest.MonkeyPatch):
     registry = OneBackend()
     handler = ask(monkeypatch, registry, endpoint="  h:1 ", timeout=900)
     (params,) = registry.asked
@@ -118,7 +118,7 @@ def test_a_wrong_argument_ends_torchrun_without_a_trace(monkeypatch: pytest.Monk
     assert capsys.readouterr().err == said
 
 
-def test_a_name_of_our_own_may_stand_for_another_of_the_registry(monkeypatch: pytest.MonkeyPatch):
+def test_torchrun_backend_name_can_alias_a_registry_backend(monkeypatch: pytest.MonkeyPatch):
     registry = OneBackend()
     monkeypatch.setattr(building, "rendezvous_handler_registry", registry)
     params = TorchParameters("rdzv-c10d", "", "job-7", 1, 1)
@@ -146,7 +146,9 @@ def test_the_run_id_none_is_refused_on_a_shared_store(monkeypatch: pytest.Monkey
         ("db.example", "job-7", {}),
     ],
 )
-def test_other_runs_are_let_in(monkeypatch: pytest.MonkeyPatch, endpoint: str, run_id: str, config: dict):
+def test_run_id_is_accepted_if_explicit_local_or_allowed_by_option(
+    monkeypatch: pytest.MonkeyPatch, endpoint: str, run_id: str, config: dict
+):
     assert ask(monkeypatch, OneBackend(endpoint), run_id, **config).get_run_id() == run_id
 
 
@@ -242,7 +244,7 @@ def test_a_job_is_warned_if_its_restarts_end_before_a_bad_node_is_found(monkeypa
     assert re.findall(r"--max-restarts=(\d) ends the job before max_node_failures=3", caplog.text) == ["2"]
 
 
-def test_events_reach_torchs_recorder_if_somebody_listens(monkeypatch: pytest.MonkeyPatch):
+def test_events_reach_torchs_recorder_if_it_has_a_handler(monkeypatch: pytest.MonkeyPatch):
     heard: list[Any] = []
 
     class Collector(logging.Handler):
@@ -296,7 +298,7 @@ def test_our_lines_are_seen_if_nobody_has_configured_logging():
 @pytest.mark.parametrize(
     ("level", "seen"), [("WARNING\r", False), ("debug", True), ("nonsense", True), ("Level 7", True)]
 )
-def test_loglevel_is_heard(level: str, seen: bool):
+def test_loglevel_variable_sets_the_log_level(level: str, seen: bool):
     assert ("hello" in log_of(SPEAK, LOGLEVEL=level)) is seen
 
 

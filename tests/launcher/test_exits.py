@@ -20,11 +20,11 @@ from rdzv_launcher.rules.signs import Signs
         pytest.param(Signs(raised=100, saving=150, computed=160), 163, id="it computes between two files"),
     ],
 )
-def test_when_a_worker_has_failed(signs: Signs, fails_at: float):
+def test_worker_that_hangs_at_exit_fails_after_the_timeout(signs: Signs, fails_at: float):
     assert may_hang_at_exit(signs)
     assert [hangs_at_exit(signs, now, 20) for now in (fails_at - 0.1, fails_at)] == [False, True]
 
 
 @pytest.mark.parametrize("signs", [Signs(), Signs(recorded=100)], ids=["no error", "it may have caught its exception"])
-def test_these_never_fail(signs: Signs):
+def test_healthy_worker_never_counts_as_hanging_at_exit(signs: Signs):
     assert not hangs_at_exit(signs, 1e9, 20)

@@ -38,7 +38,7 @@ def found(first: int) -> Family:
 
 
 @pytest.mark.usefixtures("either_kernel")
-def test_it_has_all_descendants_and_no_stranger(start_process):
+def test_family_contains_all_descendants_and_no_unrelated_process(start_process):
     worker, _stranger = start_process(*SHELL), start_process()
     child, daemon = worker.fork(), worker.fork("first=os.setsid")
     family = found(worker.process.pid)
@@ -56,7 +56,7 @@ def test_a_child_of_another_thread_is_found(start_process):
 
 
 @pytest.mark.usefixtures("either_kernel")
-def test_an_orphan_is_found_although_no_look_has_seen_it_before(start_process):
+def test_orphan_is_found_although_no_earlier_scan_saw_it(start_process):
     worker, other = start_process(), start_process()
     family, child, _ = Family(worker.pid), worker.fork(), other.fork()
     for parent in (worker, other):
@@ -66,13 +66,13 @@ def test_an_orphan_is_found_although_no_look_has_seen_it_before(start_process):
     assert family.attached == [child]
 
 
-def test_a_function_in_the_session_of_its_launcher_gets_none_of_the_other_children(start_process):
+def test_worker_in_the_launchers_session_does_not_claim_sibling_processes(start_process):
     worker, _sibling = start_process(new_session=False), start_process(new_session=False)
     child = worker.fork()
     assert set(found(worker.pid).attached) == {worker.pid, child}
 
 
-def test_a_look_reads_nothing_of_other_processes(start_process, monkeypatch):
+def test_scan_reads_no_proc_files_of_unrelated_processes(start_process, monkeypatch):
     if not processes.kernel_lists_children():
         pytest.skip("this kernel has no lists of children")
     worker, read, paths = start_process(), processes.read, []
@@ -83,7 +83,7 @@ def test_a_look_reads_nothing_of_other_processes(start_process, monkeypatch):
     assert {int(path.partition("/")[0]) for path in paths} == {os.getpid(), worker.pid}
 
 
-def test_a_process_that_has_got_the_id_of_a_member_is_not_signalled_and_is_no_member(start_process):
+def test_process_with_a_reused_pid_is_neither_killed_nor_a_member(start_process):
     stranger = start_process()
     family = Family(stranger.pid)
     family.members[stranger.pid] = family.members[stranger.pid]._replace(started=1)
@@ -144,14 +144,14 @@ def test_any_name_of_a_process_can_be_read(start_process):
 
 
 @pytest.mark.usefixtures("either_kernel")
-def test_a_thread_is_no_member(start_process):
+def test_threads_are_not_listed_as_processes(start_process):
     worker = start_process(*SHELL)
     worker.do("import _thread; _thread.start_new_thread(wait, ())")
     assert set(found(worker.process.pid).members) == {worker.process.pid, worker.pid}
 
 
 @pytest.mark.parametrize(("threads", "reads_each_thread"), [(10, True), (100, False)])
-def test_children_come_from_the_hosts_processes_if_those_are_fewer_than_the_threads(
+def test_find_children_scans_all_processes_if_they_are_fewer_than_the_threads(
     start_process, monkeypatch, threads, reads_each_thread
 ):
     worker, paths = start_process(), []

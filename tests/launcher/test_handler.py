@@ -52,9 +52,11 @@ def test_the_exception_in_flight_is_the_reason_of_a_shutdown(make, outcome: str 
     assert words in reason
 
 
-def test_torch_gets_its_own_classes(cluster: HandlerCluster):
+def test_handler_and_its_results_are_instances_of_torchs_classes(cluster: HandlerCluster):
     handler = torchrun_handler(cluster, 1, 1, stores=hash_stores())
+
     info = handler.next_rendezvous()
+
     assert isinstance(handler, torch_api.RendezvousHandler)
     assert isinstance(info, torch_api.RendezvousInfo)
     assert isinstance(info.bootstrap_store_info, torch_api.RendezvousStoreInfo)
@@ -63,11 +65,12 @@ def test_torch_gets_its_own_classes(cluster: HandlerCluster):
     assert isinstance(info.store, dist.Store)
     assert (handler.get_backend(), handler.get_run_id(), handler.use_agent_store) == ("redis", "job-7", True)
     assert (handler.num_nodes_waiting(), handler.is_closed()) == (0, False)
+
     handler.set_closed()
     assert handler.is_closed()
 
 
-def test_torch_gets_its_own_errors(cluster: HandlerCluster):
+def test_handler_raises_torchs_error_classes(cluster: HandlerCluster):
     with pytest.raises(torch_api.RendezvousTimeoutError, match="did not complete"):
         torchrun_handler(cluster, 2, 2, join=0.2).next_rendezvous()
     cluster.store.cut()
@@ -164,13 +167,13 @@ def succeed(cluster: HandlerCluster, monkeypatch: pytest.MonkeyPatch):
     return start
 
 
-def test_a_launcher_gives_the_end_up_after_close_timeout(succeed, caplog):
+def test_shutdown_gives_up_storing_the_outcome_after_close_timeout(succeed, caplog):
     assert succeed(0.3).result(within=SOON) is False
     assert WAITS in caplog.text
     assert GIVES_UP in caplog.text
 
 
-def test_a_launcher_stores_the_end_when_the_store_is_back(succeed, cluster: HandlerCluster, caplog):
+def test_shutdown_stores_the_outcome_when_the_store_is_back(succeed, cluster: HandlerCluster, caplog):
     ending = succeed(600.0)
     cluster.until("it waits", lambda: WAITS in caplog.text)
     handler = cluster.nodes[0].handler
@@ -183,7 +186,7 @@ def test_a_launcher_stores_the_end_when_the_store_is_back(succeed, cluster: Hand
     assert GIVES_UP not in caplog.text
 
 
-def test_it_does_not_wait_for_a_store_that_has_gone_after_the_end(succeed, caplog):
+def test_shutdown_does_not_wait_for_a_lost_store_if_the_outcome_is_stored(succeed, caplog):
     """A node may host the store, and exit first."""
     succeed(600.0, is_end_stored=True).result(within=SOON)
     assert WAITS not in caplog.text

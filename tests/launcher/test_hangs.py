@@ -46,19 +46,19 @@ def test_a_worker_is_reported_after_the_timeout_and_then_once_a_minute():
 
 
 @pytest.mark.parametrize("move", ["counted", "stepped"])
-def test_a_worker_that_moves_costs_no_report(move):
+def test_worker_that_makes_progress_is_not_reported(move):
     assert watch(lambda now: still(**{move: now})) == {}
 
 
-def test_without_the_option_nothing_is_reported():
+def test_nothing_is_reported_without_hang_timeout():
     assert report(1e9, still(), hang_timeout=None, stall_timeout=LIMIT) is None
 
 
-def test_a_report_is_taken_back():
+def test_hang_report_is_withdrawn_when_the_worker_resumes():
     assert list(watch(lambda now: still(counted=now if now > 110 else 1)).items())[1:] == [(111, None)]
 
 
-def test_the_time_of_a_worker_that_has_never_moved_counts_from_its_start():
+def test_idle_time_counts_from_the_round_start_if_the_worker_never_progressed():
     assert idle_from(watch(lambda _: Signs(), round=Round(began=51))) == 151
 
 
@@ -80,7 +80,7 @@ def test_the_time_of_a_worker_that_has_never_moved_counts_from_its_start():
         pytest.param(still(ended=2), Position(rank=0, exited=True, begun=COUNTS), id="exited"),
     ],
 )
-def test_where_a_worker_is(signs, position):
+def test_hang_report_describes_the_position_of_a_worker(signs, position):
     assert report(200, signs).positions == (position,)
 
 
@@ -98,7 +98,7 @@ def test_where_a_worker_is(signs, position):
         ("paused_until", "it has announced a pause"),
     ],
 )
-def test_a_worker_is_reported_with_its_sign_of_work_and_is_idle_a_timeout_after_the_last(sign, text):
+def test_busy_worker_counts_as_idle_one_timeout_after_its_last_activity(sign, text):
     reports = watch(lambda now: still(**{sign: min(now, 151)}, doers={sign: "process 7"}))
     assert reports[101].positions[0].sign == text
     assert idle_from(reports) == 251
@@ -108,7 +108,7 @@ def test_the_pause_of_a_callback_hides_no_hang():
     assert idle_from(watch(lambda _: still(stepped=1, step_paused_until=1800))) == 101
 
 
-def test_the_time_of_a_suspension_or_a_notice_does_not_count():
+def test_hang_timer_restarts_after_a_suspension_or_a_notice():
     reports = watch(lambda _: still(), timers_reset=151)
     assert (min(reports), idle_from(reports)) == (251, 251)
 
@@ -152,7 +152,7 @@ def test_stall_timeout_is_the_hard_limit(workers, overdue_at):
     assert [report(now, *workers, stall_timeout=LIMIT).overdue for now in (overdue_at - 1, overdue_at)] == [False, True]
 
 
-def test_it_holds_also_if_it_is_shorter_than_hang_timeout():
+def test_stall_timeout_applies_even_if_shorter_than_hang_timeout():
     assert report(30, still(), stall_timeout=30) is None
     assert report(31, still(), stall_timeout=30).overdue
 
@@ -169,11 +169,11 @@ def test_it_holds_also_if_it_is_shorter_than_hang_timeout():
         pytest.param(still(unknown=1e6), {}, id="an unknown worker"),
     ],
 )
-def test_these_have_no_hard_limit(signs, more):
+def test_exempt_workers_never_exceed_the_hard_limit(signs, more):
     assert not report(1e6, signs, still(), **{"stall_timeout": LIMIT, **more}).overdue
 
 
-def test_a_program_that_reported_steps_in_an_earlier_round_has_none_at_its_start():
+def test_hard_limit_skips_the_startup_of_a_program_that_reported_steps_before():
     hangs = begun(Hangs, hang_timeout=TIMEOUT, stall_timeout=LIMIT)
     look(hangs, 1, still(stepped=1, calls=1))
     hangs.begin(Round(number=2))
@@ -194,7 +194,7 @@ def test_the_stacks_are_needed_when_a_reported_hang_ends_the_round(signs, restar
 
 
 @pytest.mark.parametrize(("now", "remedy"), [(200, "raise hang_timeout"), (400, "raise stall_timeout")])
-def test_the_last_report_has_the_places_of_the_stacks_and_the_log_names_the_option(now, remedy):
+def test_final_hang_report_has_stack_locations_and_the_log_names_the_option(now, remedy):
     hangs, workers = begun(Hangs, hang_timeout=TIMEOUT, stall_timeout=LIMIT), [still(stack=STACK)] * 2
     look(hangs, now, *workers)
     actions = list(hangs.explain(scene(now, *workers), {0: Place(rank=0, where="load (data.py:3)"), 1: Place(rank=1)}))
@@ -205,7 +205,7 @@ def test_the_last_report_has_the_places_of_the_stacks_and_the_log_names_the_opti
 
 
 @pytest.mark.parametrize(("signs", "reports"), [(still(), 1), (Signs(), 0), (still(missing_data="no counters"), 0)])
-def test_a_stall_gets_the_counts_too_if_all_are_known(signs, reports):
+def test_stall_report_includes_collective_counts_only_if_all_are_known(signs, reports):
     assert len(list(begun(Hangs, stall_timeout=10).explain(scene(50, still(), signs), {}))) == reports
 
 
@@ -223,11 +223,11 @@ def test_a_stall_gets_the_counts_too_if_all_are_known(signs, reports):
         (still(missing_data="no sample"), 101, "PYTHONPATH"),
     ],
 )
-def test_what_cannot_be_counted_is_said_once(signs, warns_at, word):
+def test_gap_in_hang_detection_is_logged_once(signs, warns_at, word):
     hangs = begun(Hangs, hang_timeout=TIMEOUT)
     lines = {now: said(look(hangs, now, signs, signs)).count(word) for now in (1, 100, 101, 200)}
     assert {now: count for now, count in lines.items() if count} == {warns_at: 1}
 
 
-def test_a_raised_timeout_within_hang_timeout_needs_no_warning():
+def test_process_group_timeout_within_hang_timeout_gets_no_warning():
     assert not said(look(begun(Hangs, hang_timeout=7200), 1, still(raised_timeout=7200)))

@@ -146,7 +146,9 @@ SCENES = {
 
 
 @pytest.mark.parametrize(("happened", "outcome", "lines"), SCENES.values(), ids=SCENES)
-def test_one_line_for_each_thing(happened: list, outcome: str | None, lines: list[str], caplog, monkeypatch):
+def test_node_log_writes_the_expected_lines_for_its_events(
+    happened: list, outcome: str | None, lines: list[str], caplog, monkeypatch
+):
     monkeypatch.setattr(logging.getLogger("rdzv_core"), "propagate", True)
     caplog.set_level(logging.DEBUG, "rdzv_core")
     log = NodeLog(lambda: outcome, iter([second for second, _ in happened] + [happened[-1][0]]).__next__)
@@ -156,7 +158,7 @@ def test_one_line_for_each_thing(happened: list, outcome: str | None, lines: lis
     assert [record.rdzv_event for record in caplog.records] == [event.to_dict() for _, event in happened]
 
 
-def test_a_node_without_its_store_sums_up_once(caplog, monkeypatch):
+def test_summary_is_logged_once_if_the_store_is_unreachable(caplog, monkeypatch):
     monkeypatch.setattr(logging.getLogger("rdzv_core"), "propagate", True)
     caplog.set_level(logging.INFO, "rdzv_core")
     log = NodeLog(lambda: "success", iter([0, 0, 0, 30, 31]).__next__)

@@ -25,7 +25,7 @@ def error_file_of(logs) -> str:
     return envs[0]["TORCHELASTIC_ERROR_FILE"]
 
 
-def test_a_program_can_pass_its_configuration_to_its_workers(logs):
+def test_logs_specs_stay_picklable_with_absolute_error_files(logs):
     from rdzv_launcher.launch.log_folder import absolute_error_files
 
     with absolute_error_files(SimpleNamespace(logs=logs)):
@@ -33,7 +33,7 @@ def test_a_program_can_pass_its_configuration_to_its_workers(logs):
         assert pickle.loads(pickle.dumps(logs)).root_log_dir == logs.root_log_dir
 
 
-def test_the_logs_of_a_plugin_may_have_no_folder(logs, monkeypatch):
+def test_logs_specs_without_a_folder_are_not_wrapped(logs, monkeypatch):
     from rdzv_launcher.launch.log_folder import absolute_error_files
 
     monkeypatch.setattr(type(logs), "root_log_dir", None)

@@ -28,7 +28,7 @@ def test_only_temporary_logs_of_old_rounds_are_deleted(tmp_path, monkeypatch, ro
 
 
 @pytest.mark.parametrize(("root", "is_cut"), [("tmp/torchelastic_a1b2_c3d", True), ("tmp/logs", False)])
-def test_only_a_temporary_log_is_cut_to_its_end(tmp_path, monkeypatch, root, is_cut):
+def test_only_temporary_logs_are_truncated_to_their_tail(tmp_path, monkeypatch, root, is_cut):
     monkeypatch.setattr(tempfile, "tempdir", str(tmp_path / "tmp"))
     log = tmp_path / root / "job_x/attempt_0/0/stderr.log"
     log.parent.mkdir(parents=True)
@@ -57,7 +57,7 @@ def test_an_exit_without_an_exception_is_unexplained_in_a_full_folder(tmp_path, 
 
 @pytest.mark.needs_torch
 @pytest.mark.parametrize(("encoding", "is_printed"), [("utf-8", True), ("ascii", False)])
-def test_a_log_was_not_printed_if_torch_has_failed_at_that(tmp_path, encoding, is_printed):
+def test_printed_logs_excludes_a_log_that_torch_failed_to_tail(tmp_path, encoding, is_printed):
     from torch.distributed.elastic.multiprocessing.tail_log import TailLog
 
     (log := tmp_path / "stderr.log").write_text("loss: 0.5 ± 0.1\n")

@@ -41,7 +41,7 @@ def reported(handler: Mock, kind: type) -> list[Any]:
     return [call.args[0] for call in handler.report_workers.call_args_list if isinstance(call.args[0], kind)]
 
 
-def test_a_new_watcher_needs_only_its_place_in_the_list(create, start_process, monkeypatch, caplog):
+def test_monitor_calls_a_newly_listed_watcher_and_executes_its_actions(create, start_process, monkeypatch, caplog):
     heard = []
 
     class New(Watcher):
@@ -82,7 +82,7 @@ def test_the_time_of_a_suspension_or_a_notice_does_not_count_towards_a_hang(crea
 
 
 @pytest.mark.parametrize(("busy_share", "finds_hang"), [(1.0, True), (0.1, False)], ids=["it works", "it is suspended"])
-def test_the_launchers_own_work_is_no_suspension(create, start_process, monkeypatch, busy_share, finds_hang):
+def test_busy_launcher_is_not_mistaken_for_a_suspended_one(create, start_process, monkeypatch, busy_share, finds_hang):
     now = 0
     monkeypatch.setattr(processes, "read_own_busy_time", lambda: busy_share * now)
     (monitor, handler), worker = create(hang_timeout=100.0), start_process()
@@ -102,7 +102,7 @@ def test_a_notice_reaches_the_workers(create, start_process):
 
 
 @pytest.mark.parametrize("saves", [False, True])
-def test_a_node_is_not_out_of_time_at_a_soft_notice_while_a_child_of_its_worker_saves(create, start_process, saves):
+def test_soft_notice_does_not_expire_while_a_child_of_the_worker_saves(create, start_process, saves):
     (monitor, handler), worker = create(), start_process()
     monitor.begin(Round(), {0: worker.pid})
     handler.notice = board.Notice("a node joins", 5)
@@ -139,30 +139,36 @@ def test_the_stacks_of_stalled_workers_are_logged_and_reported_once(create, star
     monitor.begin(Round(check_interval=1e9), {0: worker.pid, 1: start_process().pid})
     worker.tell("import train; worker.progress(1); worker.progress(2); train.step()")
     worker.process.stdout.readline()
+
     monitor.check(0)
     monitor.explain(0)
     assert not caplog.messages, "they have not stalled yet"
+
     monitor.check(now := monitor.samplers[0].signs.stepped + 11)
     monitor.explain(now)
     monitor.explain(now)
+
     places = reported(handler, WorkersStalled)[-1].stall.places
     assert [(place.where, place.waits) for place in places] == [("step (train.py:3)", True), ("", False)]
     assert [caplog.text.count(text) for text in ("The stacks of rank 0", "Rank 1 gave no stack")] == [1, 1]
 
 
-def test_the_place_of_a_hung_dataloader_has_the_line_in_its_own_process(create, start_process, tmp_path):
+def test_hang_location_includes_the_line_in_the_dataloader_process(create, start_process, tmp_path):
     (tmp_path / "data.py").write_text("import signal\ndef fetch():\n    while True: signal.pause()")
     monitor, handler = create(hang_timeout=100.0)
     worker = start_process("env", "-u", VARIABLE, rank=0)  # so only the test writes samples
     monitor.begin(Round(check_interval=1e9), {0: worker.pid})
+
     worker.do("def _worker_loop(then): then()")
     worker.do("import data")
     for then in ("wait", "data.fetch"):
         await_state(worker.fork(f"lambda: _worker_loop({then})"), "S")
     find_samples().write(0, Sample(worker.pid, 200, 1.0, 1.0, {"0g": 7}, [], awaited=Awaited.LOADER))
+
     monitor.check(200)
     handler.news = News(restart=Restart.STALL)
     monitor.explain(200)
+
     (position,) = reported(handler, WorkersCounted)[-1].standstill.positions
     assert position.where.endswith("waiting for a DataLoader in fetch (data.py:3)")
 
@@ -178,7 +184,7 @@ def test_if_a_hung_worker_gives_no_stack_the_log_has_that_of_its_last_sample(cre
     assert stack.rstrip() in caplog.text
 
 
-def test_without_shared_memory_the_workers_seem_silent(create, start_process, monkeypatch, caplog):
+def test_shared_memory_failure_is_logged_and_workers_are_reported_as_silent(create, start_process, monkeypatch, caplog):
     monkeypatch.setattr(board, "share_memory", Mock(side_effect=OSError("no memory")))
     monitor, handler = create(stall_timeout=10.0)
     monitor.begin(Round(), {0: start_process().pid})

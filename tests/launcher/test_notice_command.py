@@ -21,7 +21,7 @@ class ThreeRuns(threading.Event):
         return self.is_set()
 
 
-def test_the_first_success_gives_notice(tmp_path, monkeypatch, caplog):
+def test_notice_is_given_when_the_command_first_succeeds(tmp_path, monkeypatch, caplog):
     monkeypatch.chdir(tmp_path)
     stop, notices = ThreeRuns(), []
     notice_command.watch_command("test -e ran || ! touch ran", lambda: notices.append(stop.pauses), stop)

@@ -50,7 +50,7 @@ def test_the_log_claims_a_save_only_if_each_worker_has_reported_one(rank_0: Sign
     assert ("have saved" in text, "without reporting a save: 0." in text) == (claims_save, not claims_save)
 
 
-def test_the_leader_hears_it_once_in_each_round():
+def test_save_is_reported_to_the_leader_once_per_round():
     notices = begun(Notices)
     for _ in range(2):
         assert WorkersSaved() in look(notices, 105, Signs(saved=101), notice=NOTICE)
@@ -66,7 +66,7 @@ def test_the_log_says_what_sigterm_does_only_with_leave_notice():
 
 
 @pytest.mark.parametrize(("seconds", "asks"), [(25.0, True), (25.0, False), (0.0, True)])
-def test_the_leader_hears_once_in_each_round_that_the_workers_would_save(seconds: float, asks: bool):
+def test_ability_to_save_at_a_notice_is_reported_once_per_round(seconds: float, asks: bool):
     notices, workers = Notices({"leave_notice": seconds}), (Signs(), Signs(asks_for_notices=asks))
     for _ in range(2):
         list(notices.begin(Round()))
@@ -102,5 +102,5 @@ def test_a_soft_notice_is_over_on_a_node_when_no_worker_saves(workers_by_time, r
     assert out_of_time_reports(workers_by_time) == reports
 
 
-def test_the_leader_alone_ends_a_hard_notice():
+def test_node_never_reports_a_hard_notice_as_expired():
     assert out_of_time_reports({}, is_soft=False) == {}

@@ -15,7 +15,7 @@ from tests.process_state import is_subreaper
 
 
 @pytest.mark.usefixtures("start_process")
-def test_a_launcher_adopts_until_it_leaves_and_a_program_that_did_so_before_goes_on():
+def test_close_restores_the_previous_subreaper_state():
     with closing(Orphans(owns_process=False)):
         Orphans(owns_process=False).close()
         assert is_subreaper()

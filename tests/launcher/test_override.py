@@ -64,7 +64,7 @@ def typed(backend="c10d", run_id="none", nodes=(2, 2), endpoint="algo-1:29500", 
         ("rdzv-c10d", "c10d", "algo-1:29500"),
     ],
 )
-def test_the_variable_takes_the_endpoints_of_the_command(value, backend, endpoint):
+def test_override_value_is_parsed_into_backend_and_endpoint(value, backend, endpoint):
     ours = read_override(typed(), {**NAMED, "RDZV_OVERRIDE": value, "RDZV_ENDPOINT": "theirs:1"}).parameters
     assert (ours.backend, ours.endpoint) == (backend, endpoint)
 
@@ -80,7 +80,7 @@ def test_the_variable_takes_the_endpoints_of_the_command(value, backend, endpoin
         (typed("etcd-v2"), NAMED, "asks for the backend 'etcd-v2'"),
     ],
 )
-def test_other_launchers_are_left_alone(params, variables, said, caplog):
+def test_override_is_skipped_for_launches_that_it_does_not_apply_to(params, variables, said, caplog):
     with caplog.at_level(logging.INFO, "rdzv_core"):
         assert read_override(params, variables) is None
     assert [said in message for message in caplog.messages] == [True] * bool(said)
@@ -158,13 +158,13 @@ def test_the_node_rank_is_a_hint_and_variables_win_over_typed_options(config, va
         ({"timeout": "10", "read_timeout": "5"}, {"RDZV_OVERRIDE": "c10d"}, {}),
     ],
 )
-def test_a_late_node_0_gets_the_time_that_was_typed(config, variables, waits):
+def test_torchs_timeout_options_map_to_connect_and_join_timeout(config, variables, waits):
     config = read_override(typed(**config), {**NAMED, **variables}).parameters.config
     assert {name: config[name] for name in ("connect_timeout", "join_timeout") if name in config} == waits
 
 
 @pytest.mark.parametrize("host", ["127.0.0.1", "0.0.0.0", "[::1]", "[::]", "LOCALHOST"])
-def test_a_node_0_that_names_itself_hosts_the_store_for_all(host):
+def test_master_address_that_means_this_machine_becomes_localhost(host):
     ours = read_override(typed("static", endpoint=f"{host}:29500"), {"RDZV_OVERRIDE": "c10d"}).parameters
     assert ours.endpoint == "localhost:29500"
 
@@ -182,7 +182,7 @@ def test_a_node_0_that_names_itself_hosts_the_store_for_all(host):
         ("node1:29500", "101", {"RDZV_RUN_ID": "mine"}, ["mine"]),
     ],
 )
-def test_the_runs_that_a_job_may_have(endpoint, given, variables, run_ids):
+def test_override_derives_candidate_run_ids_from_id_endpoint_and_variables(endpoint, given, variables, run_ids):
     assert list(read_override(typed(run_id=given, endpoint=endpoint), {**STORE, **variables}).run_ids) == run_ids
 
 
@@ -196,20 +196,20 @@ def test_the_runs_that_a_job_may_have(endpoint, given, variables, run_ids):
         ("not-yet", Master(typed="not-yet", port=29400, name="not-yet")),
     ],
 )
-def test_the_typed_master_is_resolved(endpoint, expected):
+def test_master_address_from_the_command_line_is_resolved(endpoint, expected):
     assert Master.read(endpoint) == expected
 
 
 @pytest.mark.parametrize(
     "variable", ["RDZV_HANG_TIMEOUT", "RDZV_MAX_RESTARTS", "RDZV_LEAVE_NOTICE", "RDZV_WARM_WORKERS"]
 )
-def test_one_node_with_an_option_gets_a_store_of_its_own(variable):
+def test_single_node_with_a_fault_tolerance_variable_gets_a_private_store(variable):
     first, second = (read_override(typed(nodes=(1, 1)), {**NAMED, variable: "1"}) for _ in range(2))
     assert (first.parameters.backend, first.parameters.endpoint, first.run_id) == ("c10d", "localhost:0", "none")
     assert first.parameters.run_id != second.parameters.run_id
 
 
-def test_one_node_may_have_its_option_in_the_command():
+def test_single_node_is_overridden_for_hang_timeout_in_rdzv_conf():
     override = read_override(typed(nodes=(1, 1), hang_timeout="5m"), NAMED)
     assert override.parameters.config == {"hang_timeout": "5m"}
     assert override.summary.endswith("for hang_timeout.")
@@ -221,7 +221,7 @@ def test_a_misspelled_argument_variable_is_named(caplog):
     assert "did you mean RDZV_MAX_RESTARTS?" in caplog.text
 
 
-def test_a_launcher_keeps_a_c10d_of_its_own(caplog):
+def test_override_skips_a_third_party_backend_named_c10d(caplog):
     with caplog.at_level(logging.INFO, "rdzv_core"):
         assert read_override(typed(), NAMED, is_torchs=False) is None
     assert "its own backend 'c10d'" in caplog.text
@@ -237,7 +237,7 @@ def test_a_launcher_keeps_a_c10d_of_its_own(caplog):
         ((1, 1), {"RDZV_LEAVE_NOTICE": "9"}, ""),
     ],
 )
-def test_how_to_end_the_job_in_place_of_a_restart(nodes, variables, said):
+def test_override_advises_how_to_turn_restarts_off(nodes, variables, said):
     override = read_override(typed(nodes=nodes), {**NAMED, **variables})
     text = override.describe_alternative({"hang_timeout": None, "stall_timeout": None}, 0)
     assert (said in text, bool(text)) == (True, bool(said))
@@ -268,7 +268,7 @@ def test_the_summary_has_all_changes_and_no_password():
     )
 
 
-def test_the_entry_point_of_the_core_is_no_backend():
+def test_override_entry_point_is_not_listed_as_a_backend():
     assert not [name for name in rendezvous_handler_registry.names() if "override" in name]
 
 
@@ -291,7 +291,7 @@ def test_the_entry_point_of_the_core_is_no_backend():
         ("--seed=1", "--seed=2", False),
     ],
 )
-def test_only_a_time_stamp_may_differ_between_two_starts_of_a_command(member, newcomer, are_alike):
+def test_commands_count_as_one_job_if_only_a_timestamp_differs(member, newcomer, are_alike):
     began, two_months_later = 1_798_296_735, 1_803_500_005
     job = with_arguments(Job(port=1), member.split(), began)
     assert compare(with_arguments(Job(port=1), newcomer.split(), two_months_later), job).may_join == are_alike
@@ -312,7 +312,7 @@ BY_ADDRESS, BY_NAME = "10.0.0.1:29500", "node1:29500"
         (BY_ADDRESS, {"RDZV_RUN_ID": "mine"}, "mine", ()),
     ],
 )
-def test_a_new_run_takes_the_typed_text(endpoint, variables, run_id, same_runs):
+def test_new_run_id_is_the_master_endpoint_as_given(endpoint, variables, run_id, same_runs):
     override = read_override(typed(endpoint=endpoint), {**STORE, **variables})
     assert (override.run_id, override.same_runs) == (run_id, same_runs)
 
@@ -338,12 +338,12 @@ RUNS = {"empty": {}, "stranger": {STRANGER: "settled"}} | {
         pytest.param("empty", "stranger", BY_NAME, BY_NAME, id="rather refused than twice"),
     ],
 )
-def test_all_spellings_come_to_one_run(by_address, by_name, with_address, with_name):
+def test_master_hostname_and_ip_address_choose_the_same_run(by_address, by_name, with_address, with_name):
     jobs = {BY_ADDRESS: RUNS[by_address], BY_NAME: RUNS[by_name]}
     assert [choose_run(jobs, OURS, [own], [*jobs]) for own in jobs] == [with_address, with_name]
 
 
-def test_a_bridge_for_containers_is_no_spelling_of_a_master_with_debians_own_name(monkeypatch):
+def test_master_aliases_exclude_container_bridge_addresses(monkeypatch):
     interfaces = {"10.0.0.1": "eth0", "10.1.0.1": "br-lan", "172.17.0.1": "docker0", "172.18.0.1": "br-0a1b2c3d4e5f"}
     monkeypatch.setattr("rdzv_core.kit.interfaces._ipv4_interfaces", lambda: interfaces)
     monkeypatch.setattr("rdzv_core.kit.interfaces._ipv6_interfaces", dict)
@@ -385,7 +385,9 @@ BRIDGE, FAST, MANAGEMENT, IPV6 = "172.17.0.1", "192.168.7.1", "192.168.9.1", "fd
         pytest.param([FAST, IPV6], IPV6, FAST, id="dual stack"),
     ],
 )
-def test_a_name_with_several_addresses_keeps_the_network_of_the_store(monkeypatch, of_name, to_store, chosen):
+def test_local_addr_prefers_the_stores_network_if_the_master_has_several_addresses(
+    monkeypatch, of_name, to_store, chosen
+):
     monkeypatch.setattr(master, "_resolve", lambda _: tuple(of_name))
     monkeypatch.setattr(master, "source_address", lambda address: address.host)
     monkeypatch.setattr("rdzv_core.kit.interfaces.source_address", Mock(side_effect=[to_store]))
@@ -416,7 +418,7 @@ def opens_port_everywhere(override, stores=(), use_agent_store=True) -> bool:
         ("static", 0, "node1", False),
     ],
 )
-def test_only_a_static_node_0_with_a_late_name_opens_its_port_everywhere(backend, rank, host, listens_everywhere):
+def test_only_static_node_0_with_an_unresolved_name_listens_on_all_interfaces(backend, rank, host, listens_everywhere):
     port = free_port()
     override = read_override(typed(backend, endpoint=f"{host}:{port}", rank=rank), STORE)
     assert opens_port_everywhere(override) == listens_everywhere
@@ -433,7 +435,9 @@ def test_only_a_static_node_0_with_a_late_name_opens_its_port_everywhere(backend
         pytest.param("192.0.2.1", False, False, False, id="a worker opens the TCPStore"),
     ],
 )
-def test_a_late_master_leaves_its_port_to_the_job(stores_host, has_same_port, use_agent_store, listens_everywhere):
+def test_unresolved_master_does_not_occupy_a_port_that_the_job_needs(
+    stores_host, has_same_port, use_agent_store, listens_everywhere
+):
     port = free_port()
     override = read_override(typed("static", endpoint=f"late:{port}", rank=0), STORE)
     store = Address(host=stores_host, port=port if has_same_port else 6379)
@@ -452,11 +456,11 @@ def test_a_late_master_leaves_its_port_to_the_job(stores_host, has_same_port, us
         ("node1", "late", 29400, False),
     ],
 )
-def test_only_a_store_in_the_masters_place_needs_its_port(typed, host, port, is_shared):
+def test_master_shares_its_port_only_with_a_store_on_the_same_host_and_port(typed, host, port, is_shared):
     assert Master.read(f"{typed}:29400").shares_port_with(Address(host=host, port=port)) == is_shared
 
 
-def test_a_busy_port_of_a_master_with_a_late_name_is_no_error(caplog):
+def test_busy_port_of_an_unresolved_master_is_no_error(caplog):
     with socket.create_server(("127.0.0.1", 0)) as other:
         port = other.getsockname()[1]
         with watching_for_clients(Master.read(f"not-known-yet:{port}"), may_listen_everywhere=True):
@@ -501,7 +505,9 @@ def test_the_placement_hint_takes_the_node_rank_of_a_c10d_command(monkeypatch, t
         pytest.param(1, {"RDZV_PLACEMENT": "natural"}, 1, 0, False, id="the user has chosen the order"),
     ],
 )
-def test_a_later_node_that_begins_as_rank_0_warns(typed_rank, variables, round_number, rank, warns, caplog):
+def test_warning_if_a_node_with_nonzero_node_rank_begins_as_rank_0(
+    typed_rank, variables, round_number, rank, warns, caplog
+):
     options = read_options(HANDLER_OPTIONS, config={}, environ=variables)
     warn_of_moved_rank_0(options, typed_rank, Mock(RoundCompleted, round=round_number, rank=rank))
     assert ["RDZV_PLACEMENT=hint" in message for message in caplog.messages] == [True] * warns

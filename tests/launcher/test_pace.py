@@ -28,12 +28,12 @@ def test_a_pace_is_reported_rarely_and_only_if_it_has_changed():
 
 
 @pytest.mark.parametrize("work", [0.001, 0.01])
-def test_work_that_is_a_tiny_part_of_the_step_shows_no_slow_node(work: float):
+def test_tiny_work_times_are_raised_to_a_minimum_share_of_the_step(work: float):
     assert walk(begun(Pace), 20, work=work) == [WorkersPaced(0.2)]
 
 
 @pytest.mark.parametrize("why", [{"pause": 60}, {"timers_reset": 1000}], ids=["pauses", "a suspension"])
-def test_some_steps_are_not_timed(why: dict[str, float]):
+def test_no_pace_is_reported_for_steps_excluded_from_timing(why: dict[str, float]):
     assert walk(begun(Pace), 20, **why) == []
 
 

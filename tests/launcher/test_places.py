@@ -27,7 +27,7 @@ def stack(*frames: str) -> str:
         ([], "main", False),
     ],
 )
-def test_a_place_is_a_public_function_and_a_line_of_the_program(frames, function, waits):
+def test_stack_location_names_a_public_function_and_the_users_line(frames, function, waits):
     assert describe_place(stack(*frames)) == f"{function} (train.py:1)"
     assert may_wait(main_thread(stack(*frames))[0], "pass") == waits
 
@@ -51,15 +51,15 @@ def test_a_line_that_needs_the_gpu_or_is_unknown_may_wait_for_others(source, wai
     [(["/work/data.py __getitem__", LOOP], " in __getitem__ (data.py:9)"), (["queue.py get", LOOP], ""), ([], "")],
     ids=["it fetches", "it waits for an order", "another fork"],
 )
-def test_the_place_of_a_wait_for_a_dataloader_has_that_of_its_process(frames, more):
+def test_location_of_a_dataloader_wait_includes_the_loaders_own_location(frames, more):
     where = describe_place(stack(LOADER), loads=True, loader=describe_fetch(stack(*frames)))
     assert where == f"__next__ (train.py:1), waiting for a DataLoader{more}"
 
 
-def test_no_stack_is_no_place():
+def test_empty_stack_gives_an_empty_location():
     assert describe_place("", loads=True) == ""
 
 
-def test_the_log_has_the_main_thread_first_and_none_of_ours():
+def test_logged_stacks_put_the_main_thread_first_and_omit_our_threads():
     ours = 'Thread 0x3 (most recent call first):\n  File "/lib/rdzv_launcher/worker/watch.py", line 5 in _run\n\n'
     assert [thread.split()[1] for thread in for_reading(ours + stack()).split("\n\n")] == ["0x1", "0x2"]

@@ -18,7 +18,7 @@ def test_the_file_of_a_killed_launcher_is_deleted(tmp_path):
 
 
 @pytest.mark.parametrize(("name", "said"), [("model", "exists"), (".", "exists"), ("no/ready", "is missing")])
-def test_a_wrong_name_is_refused_and_loses_nothing(tmp_path, name, said):
+def test_invalid_path_is_rejected_without_deleting_an_existing_file(tmp_path, name, said):
     (tmp_path / "model").write_text("weights")
     with pytest.raises(OptionError, match=said):
         keep_ready_file(str(tmp_path / name))

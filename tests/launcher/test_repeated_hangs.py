@@ -47,7 +47,7 @@ def hang(run: FailingRun, workers: list[Signs]) -> float:
         pytest.param(lambda n: [loads(65, 90 + n, counted=65, stepped=1, paused_until=9)] * 2, id="an early pause"),
     ],
 )
-def test_a_job_that_works_for_a_minute_before_each_hang_goes_on_and_loses_only_the_standstill(workers):
+def test_job_that_works_between_repeated_hangs_is_not_ended(workers):
     run = FailingRun("a", "max_hung_rounds=5")
     for number in range(7):
         assert hang(run, workers(number)) == TIMEOUT

@@ -51,7 +51,9 @@ FAR, NO_STEPS = after(*range(1, 51)), Signs(stepped=1, calls=500)
         pytest.param([FAR], NO_STEPS, None, id="no steps now"),
     ],
 )
-def test_which_rounds_have_started_over(earlier: list[Signs], now: Signs, first: int | None):
+def test_round_that_starts_over_instead_of_resuming_is_reported_once(
+    earlier: list[Signs], now: Signs, first: int | None
+):
     resumes = begun(Resumes)
     end_rounds(resumes, earlier)
     event = Emit(StartedOver, {"rank": 0, "step": first, "last_round": 1, "reached": earlier[0].step})
@@ -84,7 +86,7 @@ def test_the_leader_hears_whether_the_step_has_risen_within_a_round(signs: Signs
 
 
 @pytest.mark.parametrize(("next_round", "is_repeated"), [(Signs(), True), (after(7, 8), False)])
-def test_a_warning_is_one_event_and_ends_the_log_unless_a_later_round_trains_without_it(next_round, is_repeated):
+def test_resume_warning_is_emitted_once_and_repeated_at_exit_unless_resolved(next_round, is_repeated):
     resumes, warning = begun(Resumes), ResumeWarning("the batch has shrunk", 1200)
     event = Emit(TrainingChanged, {"rank": 0, "reason": warning.text, "left_out": 1200})
     assert [look(resumes, now, after(7, 8), resume_warning=warning) for now in (1, 2)] == [[event], []]

@@ -42,7 +42,7 @@ def saves(action: Callable[[], object], pids: list[int], connections: Connection
         ("pass", "sum(range(10**6))", False),
     ],
 )
-def test_what_shows_a_save(start_process, before, then, writes):
+def test_checkpoint_writes_count_as_a_save_and_other_file_use_does_not(start_process, before, then, writes):
     process = start_process()
     process.do(f"import tempfile; tempfile.gettempdir(); {before}" if "tempfile" in then else before)
     assert saves(lambda: process.do(then), [process.pid]) == writes
@@ -62,7 +62,7 @@ def test_what_shows_a_save(start_process, before, then, writes):
         ("pipe:[7]", False),
     ],
 )
-def test_which_paths_are_files(start_process, monkeypatch, path, is_file):
+def test_open_file_counts_as_a_save_depending_on_its_path(start_process, monkeypatch, path, is_file):
     process = start_process()
 
     def open_it() -> None:
@@ -79,7 +79,7 @@ def test_a_new_child_that_has_written_and_closed_its_file_saves(start_process):
     assert saves(lambda: pids.append(process.fork(write)), pids)
 
 
-def test_what_was_written_before_the_first_look_does_not_count(start_process):
+def test_writes_before_the_first_scan_do_not_count_as_a_save(start_process):
     process, watch = start_process(), Saves()
     process.do("with open('model', 'wb') as file: file.write(bytes(2**20))")
     watch.look([process.pid], 0.0, Connections())
@@ -115,7 +115,7 @@ class Carrying(Connections):
         pytest.param(Bytes(10**4, 0), False, id="a heartbeat"),
     ],
 )
-def test_which_traffic_is_a_save(start_process, carried, uploads):
+def test_network_traffic_counts_as_a_save_only_if_it_is_an_upload(start_process, carried, uploads):
     process = start_process()
     connect = partial(process.do, "import _socket; one = _socket.socket()")
     assert saves(connect, [process.pid], Carrying(process.pid, carried)) == uploads
@@ -142,7 +142,7 @@ def prepare():
 
 
 @pytest.mark.parametrize("close", ["near.close()", "_thread.start_new_thread(near.close, ())"], ids=["main", "thread"])
-def test_a_fork_that_only_waits_in_close_saves(start_process, close):
+def test_fork_blocked_in_close_counts_as_saving(start_process, close):
     worker = start_process()
     call = {"x86_64": b"3", "aarch64": b"57"}.get(os.uname().machine)
     if call is None or not processes.read(f"{worker.pid}/syscall"):
@@ -162,7 +162,7 @@ def test_a_fork_that_only_waits_in_close_saves(start_process, close):
 
 @pytest.mark.parametrize("who", ["the worker", "its fork"])
 @pytest.mark.parametrize(("path", "is_save"), [("model", True), (os.devnull, False)])
-def test_a_large_process_saves_if_it_opens_a_file_just_after_the_first_look(start_process, who, path, is_save):
+def test_newly_opened_file_is_detected_in_a_process_with_many_descriptors(start_process, who, path, is_save):
     worker, watch = start_process(), Saves()
     worker.do(f"{OPENS_MANY_FILES}; log = open('log', 'wb', buffering=0); log.write(bytes(1000))")
     worker.do(f"signal.signal(signal.SIGUSR1, lambda *_: os.open({path!r}, os.O_WRONLY | os.O_CREAT))")
@@ -177,7 +177,7 @@ def test_a_large_process_saves_if_it_opens_a_file_just_after_the_first_look(star
     assert (watch.last == 1.0) == is_save
 
 
-def test_a_fork_with_many_files_saves_when_it_goes_on_in_one(start_process):
+def test_continued_writes_are_detected_in_a_fork_with_many_descriptors(start_process):
     worker, watch = start_process(), Saves()
     worker.do(f"{OPENS_MANY_FILES}; signal.signal(signal.SIGUSR1, lambda *_: os.write(model, b'w'))")
     saver = worker.fork("first=lambda: globals().update(model=os.open('model', os.O_WRONLY | os.O_CREAT))")
@@ -206,7 +206,7 @@ def test_a_fork_with_many_files_saves_when_it_goes_on_in_one(start_process):
         pytest.param("", False, id="unknown"),
     ],
 )
-def test_which_calls_wait_for_the_file_system(start_process, monkeypatch, call, is_save):
+def test_blocking_file_system_calls_count_as_a_save(start_process, monkeypatch, call, is_save):
     process, read = start_process(), processes.read
     text = call.format(file=process.get("os.open('model', os.O_WRONLY | os.O_CREAT)")).encode()
     monkeypatch.setattr(processes, "read", lambda path: text if path.endswith("/syscall") else read(path))

@@ -28,7 +28,7 @@ pytestmark = [pytest.mark.needs_torch, pytest.mark.usefixtures("no_thread_stays"
 
 
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGHUP, signal.SIGQUIT])
-def test_in_the_first_wait_a_signal_is_a_leave_and_then_an_exit(leaves: LeaveRecorder, number: signal.Signals):
+def test_signal_during_the_first_rendezvous_leaves_the_run_and_exits(leaves: LeaveRecorder, number: signal.Signals):
     """torch has no handlers yet: without ours the process would die without a word to anybody."""
     with pytest.raises(SystemExit) as seen, LeaveSignals(leaves).handle_unhandled():
         kill(number)
@@ -37,13 +37,13 @@ def test_in_the_first_wait_a_signal_is_a_leave_and_then_an_exit(leaves: LeaveRec
     assert signal.getsignal(number) is signal.SIG_DFL, "as it was before"
 
 
-def test_in_the_first_wait_ctrl_c_stays_a_keyboard_interrupt(leaves: LeaveRecorder):
+def test_ctrl_c_during_the_first_rendezvous_stays_a_keyboard_interrupt(leaves: LeaveRecorder):
     """torch calls shutdown() for it, which leaves."""
     with LeaveSignals(leaves).handle_unhandled():
         assert signal.getsignal(signal.SIGINT) is signal.default_int_handler
 
 
-def test_in_the_first_wait_handlers_of_others_stay(leaves: LeaveRecorder):
+def test_existing_signal_handlers_are_kept_during_the_first_rendezvous(leaves: LeaveRecorder):
     def mine(*_: Any) -> None: ...
 
     signal.signal(signal.SIGTERM, mine)
@@ -52,7 +52,7 @@ def test_in_the_first_wait_handlers_of_others_stay(leaves: LeaveRecorder):
         assert signal.getsignal(signal.SIGHUP) is not signal.SIG_DFL
 
 
-def test_after_the_first_wait_a_handler_that_came_in_between_stays(leaves: LeaveRecorder):
+def test_signal_handler_installed_during_the_first_rendezvous_is_kept(leaves: LeaveRecorder):
     def mine(*_: Any) -> None: ...
 
     with LeaveSignals(leaves).handle_unhandled():
@@ -60,21 +60,24 @@ def test_after_the_first_wait_a_handler_that_came_in_between_stays(leaves: Leave
     assert signal.getsignal(signal.SIGTERM) is mine
 
 
-def test_between_the_first_wait_and_torchs_own_handlers_a_signal_is_still_a_leave(leaves: LeaveRecorder):
+def test_signal_before_torch_installs_its_handlers_still_leaves_the_run(leaves: LeaveRecorder):
     signals = LeaveSignals(leaves)
     with signals.handle_unhandled():
         pass
+
     with pytest.raises(SystemExit) as seen:
         kill(signal.SIGTERM)
     assert (seen.value.code, leaves.reasons) == (143, ["its launcher got SIGTERM"])
+
     signals.restore()
     assert signal.getsignal(signal.SIGTERM) is signal.SIG_DFL
+
     as_torch_installs_them()
     signals.restore()
     assert signal.getsignal(signal.SIGTERM) is torch_processes._terminate_process_handler
 
 
-def test_the_signals_are_those_that_torch_was_told(leaves: LeaveRecorder, monkeypatch: pytest.MonkeyPatch):
+def test_handled_signals_follow_torchelastic_signals_to_handle(leaves: LeaveRecorder, monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setenv("TORCHELASTIC_SIGNALS_TO_HANDLE", "SIGHUP, SIGNONSENSE,SIGUSR1")
     before = signal.getsignal(signal.SIGUSR1)
     signals = LeaveSignals(leaves)
@@ -93,7 +96,7 @@ def as_torch_installs_them() -> None:
 
 
 @pytest.mark.parametrize("number", SIGNALS)
-def test_a_wrapped_signal_is_a_leave_and_then_torchs(leaves: LeaveRecorder, number: signal.Signals):
+def test_wrapped_handler_leaves_the_run_and_then_raises_torchs_exception(leaves: LeaveRecorder, number: signal.Signals):
     as_torch_installs_them()
     LeaveSignals(leaves).wrap()
     with pytest.raises(SignalException) as seen:
@@ -103,15 +106,17 @@ def test_a_wrapped_signal_is_a_leave_and_then_torchs(leaves: LeaveRecorder, numb
     assert leaves.reasons == [f"its launcher got {number.name}"]
 
 
-def test_after_a_signal_to_save_the_node_stays_until_the_others_have_it_too(leaves: LeaveRecorder, monkeypatch):
+def test_sigusr1_leaves_the_run_only_after_a_delay(leaves: LeaveRecorder, monkeypatch):
     monkeypatch.setenv("TORCHELASTIC_SIGNALS_TO_HANDLE", "SIGUSR1")
     monkeypatch.setattr(threading, "Timer", timer := Mock())
     before = signal.signal(signal.SIGUSR1, torch_processes._terminate_process_handler)
     LeaveSignals(leaves).wrap()
+
     with pytest.raises(SignalException):
         kill(signal.SIGUSR1)
     signal.signal(signal.SIGUSR1, before)
     assert leaves.reasons == []
+
     _, later, arguments = timer.call_args.args
     later(*arguments)
     assert leaves.reasons == ["its launcher got SIGUSR1"]
@@ -140,12 +145,15 @@ def test_torchs_handlers_are_wrapped_once_and_anew_when_they_are_installed_anew(
     as_torch_installs_them()
     signals.wrap()
     first = signal.getsignal(signal.SIGTERM)
+
     signals.wrap()
     assert signal.getsignal(signal.SIGTERM) is first
+
     as_torch_installs_them()
     signals.wrap()
     second = signal.getsignal(signal.SIGTERM)
     assert second is not first
+
     with pytest.raises(SignalException):
         kill(signal.SIGTERM)
     assert len(leaves.reasons) == 1
@@ -191,7 +199,7 @@ def test_after_the_start_torchs_handlers_are_back_and_wrapped(leaves: LeaveRecor
     assert leaves.reasons == ["its launcher got SIGHUP"]
 
 
-def test_a_handler_that_a_later_torch_has_put_into_a_partial_holds_nothing_back_after_the_start(leaves: LeaveRecorder):
+def test_torch_handler_inside_a_partial_does_not_defer_signals_after_the_start(leaves: LeaveRecorder):
     with LeaveSignals(leaves).held_back():
         signal.signal(signal.SIGTERM, partial(torch_processes._terminate_process_handler))
     with pytest.raises(SignalException):
@@ -200,7 +208,7 @@ def test_a_handler_that_a_later_torch_has_put_into_a_partial_holds_nothing_back_
 
 
 @pytest.mark.parametrize("ignored", SIGNALS)
-def test_of_the_ignored_signals_only_sighup_stays_so_when_torch_starts_workers(leaves: LeaveRecorder, ignored: int):
+def test_only_sighup_stays_ignored_when_torch_starts_workers(leaves: LeaveRecorder, ignored: int):
     def note() -> None:
         seen.append({number for number in SIGNALS if signal.getsignal(number) is signal.SIG_IGN})
 
@@ -244,11 +252,14 @@ def test_only_the_main_thread_touches_signals(leaves: LeaveRecorder):
     assert handler is torch_processes._terminate_process_handler
 
 
-def test_a_signal_to_a_child_of_fork_is_no_leave_of_the_parents(leaves: LeaveRecorder, monkeypatch: pytest.MonkeyPatch):
+def test_signal_in_a_forked_child_does_not_make_the_parent_leave(
+    leaves: LeaveRecorder, monkeypatch: pytest.MonkeyPatch
+):
     as_torch_installs_them()
     signals = LeaveSignals(leaves)
     signals.wrap()
     wrapped = signal.getsignal(signal.SIGTERM)
+
     parent = os.getpid()
     monkeypatch.setattr(os, "getpid", lambda: parent + 1)
     with pytest.raises(SignalException):
@@ -256,12 +267,15 @@ def test_a_signal_to_a_child_of_fork_is_no_leave_of_the_parents(leaves: LeaveRec
     signal.signal(signal.SIGHUP, torch_processes._terminate_process_handler)
     signals.wrap()
     monkeypatch.undo()
+
     assert leaves.reasons == []
     assert signal.getsignal(signal.SIGHUP) is torch_processes._terminate_process_handler
 
 
 @pytest.mark.parametrize("call", ["num_nodes_waiting", "next_rendezvous"])
-def test_the_handler_wraps_when_the_main_thread_passes_by(cluster: HandlerCluster, leaves: LeaveRecorder, call: str):
+def test_rendezvous_handler_calls_wrap_torchs_signal_handlers(
+    cluster: HandlerCluster, leaves: LeaveRecorder, call: str
+):
     handler = torchrun_handler(cluster, 1, 1, stores=hash_stores())
     handler.next_rendezvous()
     as_torch_installs_them()
@@ -272,7 +286,7 @@ def test_the_handler_wraps_when_the_main_thread_passes_by(cluster: HandlerCluste
     assert cluster.register.closed is None
 
 
-def test_a_signal_in_the_first_wait_withdraws_the_node(cluster: HandlerCluster, leaves: LeaveRecorder):
+def test_signal_during_the_first_rendezvous_withdraws_the_node(cluster: HandlerCluster, leaves: LeaveRecorder):
     handler = torchrun_handler(cluster, 2, 2)
 
     def once_it_waits() -> None:

@@ -44,9 +44,7 @@ def warnings_at_start(monkeypatch):
 
 
 @pytest.mark.parametrize("system", SYSTEMS)
-def test_a_missing_source_is_named_by_the_doctor_and_by_a_launcher_with_a_timeout(
-    monkeypatch, warnings_at_start, system
-):
+def test_missing_system_metric_is_reported_by_doctor_and_launcher(monkeypatch, warnings_at_start, system):
     *change, source = SYSTEMS[system]
     monkeypatch.setattr(*change)
     assert warnings_at_start() == []

@@ -72,7 +72,7 @@ def test_a_node_stalls_when_the_time_of_its_last_worker_is_over(timeout, workers
         pytest.param(10, stepped(1, ended=2), id="ended"),
     ],
 )
-def test_these_never_stall(timeout, signs):
+def test_exempt_workers_are_never_reported_as_stalled(timeout, signs):
     assert news(begun(Stalls, stall_timeout=timeout), 1e9, signs).stall is None
 
 
@@ -90,20 +90,20 @@ def test_the_suspect_has_an_odd_state_or_else_the_lowest_step_or_else_stopped_fi
     [([1, 1, 1], 30), ([900, *[8] * 50], 80), ([8, 8, 100, 8], 200)],
     ids=["fast", "first", "long"],
 )
-def test_auto_learns_from_all_steps_and_forgets_the_first(seconds, timeout):
+def test_auto_timeout_adapts_to_step_durations_and_forgets_the_first_steps(seconds, timeout):
     stalls = begun(Stalls, stall_timeout="auto")
     signs = walk(stalls, seconds)
     assert stalls_after(signs.stepped + timeout, stalls, signs)
 
 
 @pytest.mark.parametrize(("check_interval", "timeout"), [(0.1, 30), (60, 200)])
-def test_auto_ends_a_hang_that_began_before_the_second_check(check_interval, timeout):
+def test_auto_timeout_detects_a_hang_that_began_before_the_second_check(check_interval, timeout):
     stalls = begun(Stalls, Round(check_interval=check_interval), stall_timeout="auto")
     assert stalls_after(100 + timeout, stalls, stepped(100))
 
 
 @pytest.mark.parametrize("calls", [1, 9])
-def test_auto_remembers_a_long_step_that_short_ones_follow_before_the_next_check(calls):
+def test_auto_timeout_remembers_a_long_step_followed_by_short_ones(calls):
     stalls = begun(Stalls, stall_timeout="auto")
     look(stalls, 1, stepped(1, calls))
     for more in range(1, 9):
@@ -113,7 +113,7 @@ def test_auto_remembers_a_long_step_that_short_ones_follow_before_the_next_check
 
 
 @pytest.mark.parametrize("signs", [Signs(), stepped(1, 1)])
-def test_a_worker_before_its_second_call_is_silent_and_hides_no_stall(signs):
+def test_worker_before_its_second_progress_call_neither_stalls_nor_hides_a_stall(signs):
     stalls = begun(Stalls, stall_timeout=10)
     assert [news(stalls, now, signs) for now in (10, 11)] == [HEALTHY, SILENT]
     assert news(begun(Stalls), 1e9, signs) == HEALTHY
@@ -127,7 +127,7 @@ def test_a_worker_before_its_second_call_is_silent_and_hides_no_stall(signs):
     ids=["usual", "it compiles", "first round", "no limit for the start"],
 )
 @pytest.mark.parametrize("calls", [1, 2])
-def test_after_a_restart_the_limit_of_the_start_holds_for_the_first_steps(last_round, pause, limit, calls):
+def test_first_steps_after_a_restart_get_the_startup_timeout(last_round, pause, limit, calls):
     stalls = begun(Stalls, stall_timeout="auto")
     list(stalls.end(scene(500, walk(stalls, last_round))))
     stalls.begin(Round(number=2))
@@ -138,7 +138,7 @@ def test_after_a_restart_the_limit_of_the_start_holds_for_the_first_steps(last_r
         assert stalls_after(100 + limit, stalls, stepped(100, calls))
 
 
-def test_the_time_of_a_suspension_or_a_notice_does_not_count():
+def test_stall_timer_restarts_after_a_suspension_or_a_notice():
     assert stalls_after(510, begun(Stalls, stall_timeout=10), stepped(100), timers_reset=500)
 
 
@@ -151,7 +151,7 @@ def test_a_stall_is_reported_once_and_taken_back():
     assert unsaid(look(stalls, 113, stepped(113))) == [HEALTHY]
 
 
-def test_the_leader_hears_that_a_worker_has_just_ended_and_then_that_the_node_knows_nothing():
+def test_exited_worker_is_reported_as_just_ended_and_after_the_timeout_as_silent():
     stalls, signs = begun(Stalls, stall_timeout=10), stepped(100, ended=105, has_exited=True)
     assert [look(stalls, now, signs) for now in (105, 115, 116)] == [[JUST_ENDED], [], [SILENT]]
 
@@ -165,13 +165,13 @@ def test_the_leader_hears_that_a_worker_has_just_ended_and_then_that_the_node_kn
         pytest.param(stepped(50), Restart.STALL, False, id="healthy"),
     ],
 )
-def test_when_the_stacks_are_needed(signs, restart, needs_stacks):
+def test_stacks_are_collected_only_when_a_stall_ends_the_round(signs, restart, needs_stacks):
     stalls = begun(Stalls, stall_timeout=10)
     look(stalls, 50, signs)
     assert stalls.needs_stacks(scene(50, signs, restart=restart)) == needs_stacks
 
 
-def test_the_last_report_has_the_places():
+def test_final_stall_report_includes_stack_locations():
     place = Place(rank=0, where="main (train.py:7)")
     actions = begun(Stalls, stall_timeout=10).explain(scene(50, stepped(1, step=3)), {0: place})
     assert list(actions) == [WorkersStalled(Stall(rank=0, step=3, seconds=49, places=(place,)))]
@@ -188,7 +188,7 @@ def test_the_last_report_has_the_places():
         ({}, 2, Signs(), ""),
     ],
 )
-def test_the_log_says_once_if_the_option_has_no_effect(options, world, signs, remedy):
+def test_ineffective_stall_timeout_is_logged_once(options, world, signs, remedy):
     stalls = begun(Stalls, **options)
     early, due, later = (said(look(stalls, now, signs, round=Round(world=world))) for now in (15, 31, 32))
     assert (early, bool(due), later) == ("", bool(remedy), "")
@@ -196,7 +196,7 @@ def test_the_log_says_once_if_the_option_has_no_effect(options, world, signs, re
 
 
 @pytest.mark.parametrize(("restart", "warns"), [(None, True), (Restart.LOSS, False)])
-def test_a_short_job_gets_that_warning_at_its_end_unless_it_was_stopped(restart, warns):
+def test_short_job_warns_of_an_ineffective_stall_timeout_unless_it_was_stopped(restart, warns):
     assert bool(said(begun(Stalls, stall_timeout=10).end(scene(2, Signs(ended=1), restart=restart)))) == warns
 
 

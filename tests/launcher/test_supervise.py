@@ -89,7 +89,7 @@ if is_accepting():
 
 
 @pytest.mark.parametrize("stanza", [pytest.param(stanza, id=stanza.title) for stanza in stanzas(TABLE)])
-def test_how_a_launcher_goes_on(stanza: Stanza):
+def test_supervisor_decisions_match_the_table(stanza: Stanza):
     assert list(play(stanza)) == list(stanza.lines)
 
 
@@ -112,18 +112,21 @@ CHANGES = st.fixed_dictionaries(
 
 
 @given(st.lists(st.tuples(st.floats(0, 40), CHANGES), max_size=8))
-def test_whatever_happens_status_0_needs_a_success_and_no_process_goes_into_the_next_round(moments):
+def test_supervisor_exits_with_0_only_on_success_and_rejoins_only_without_processes(moments):
     state, facts, said = State(), Facts(now=0), []
     for seconds, changes in moments:
         facts = changed(facts, facts.now + seconds, dict(changes))
         state, given = follow(state, facts, Limits(finish_timeout=60))
         said += map(type, given)
+
         last = given[-1]
         assert not isinstance(last, orders.Wait) or last.until > facts.now
         assert not isinstance(last, orders.Exit) or last.status or facts.news.outcome == "success"
         assert not isinstance(last, orders.Rejoin) or (orders.Terminate in said and not facts.has_processes)
         if facts.has_notice and facts.now >= facts.notice_ends_at + orders.LEADER_SECONDS and not facts.news.outcome:
             assert not isinstance(last, orders.GoOn)
+
         if isinstance(last, orders.Rejoin | orders.Exit):
             break
+
     assert all(said.count(kind) <= 1 for kind in (orders.Terminate, orders.Kill, orders.ReportEnd))

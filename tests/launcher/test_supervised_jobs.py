@@ -193,7 +193,7 @@ def override(typed_port, tmp_path) -> Override:
     return read_override(typed, {"RDZV_OVERRIDE": str(tmp_path), "RDZV_RUN_ID": "job-7", "RDZV_MAX_RESTARTS": "1"})
 
 
-def test_the_typed_port_leads_to_the_store_of_each_round(job, override, typed_port):
+def test_master_port_from_the_command_line_forwards_to_the_store_of_each_round(job, override, typed_port):
     with socket.create_server(("127.0.0.1", 0)) as first, socket.create_server(("127.0.0.1", 0)) as second:
         stores = {1: first, 2: second}
         job.stores.host = lambda place: Bootstrap(addr="127.0.0.1", port=stores[place.round].getsockname()[1])

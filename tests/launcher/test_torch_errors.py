@@ -34,7 +34,7 @@ KINDS = [
 
 
 @pytest.mark.parametrize("kind", KINDS)
-def test_an_error_of_ours_is_torchs_of_the_same_name_and_text(kind: str):
+def test_converted_error_inherits_from_ours_and_torchs_and_keeps_its_text(kind: str):
     ours = getattr(errors, kind)("What happened.", story=("  12:00  joined",))
     for both in (as_torch_error(ours), pickle.loads(pickle.dumps(as_torch_error(ours)))):
         assert type(both).__bases__ == (type(ours), getattr(torch_api, kind))
@@ -69,7 +69,7 @@ def test_an_error_is_converted_once():
     assert seen.value is both
 
 
-def test_an_error_that_torch_does_not_know_is_its_base():
+def test_error_unknown_to_torch_converts_to_torchs_base_error():
     class Strange(errors.RendezvousError):
         pass
 
@@ -77,7 +77,7 @@ def test_an_error_that_torch_does_not_know_is_its_base():
 
 
 @pytest.mark.parametrize("kind", KINDS)
-def test_only_torchs_error_is_seen(kind: str):
+def test_converted_error_suppresses_the_original_in_the_traceback(kind: str):
     with pytest.raises(getattr(torch_api, kind)) as seen, torch_errors():
         raise getattr(errors, kind)("What happened.")
     assert seen.value.__suppress_context__
@@ -98,7 +98,7 @@ def test_other_errors_pass_unchanged(other: BaseException):
         ("run", False),
     ],
 )
-def test_the_launcher_is_known_by_its_module(module: str, launcher: bool):
+def test_torchrun_is_detected_by_the_calling_module(module: str, launcher: bool):
     assert called_from(module, under_the_launcher) is launcher
 
 

@@ -28,7 +28,7 @@ def exchange(process, far: socket.socket, sent: int, received: int) -> None:
     process.do(f"near.recv({received}, _socket.MSG_WAITALL)")
 
 
-def test_each_look_gives_the_bytes_since_the_last(connected):
+def test_each_scan_returns_the_bytes_since_the_previous_one(connected):
     (process, far), traffic = connected, Traffic()
     exchange(process, far, 900, 900)
     assert traffic.look([process.pid], Connections()) == {}
@@ -54,12 +54,12 @@ def test_a_new_connection_counts_from_its_start_and_a_closed_one_not_at_all(conn
     assert traffic.look([process.pid], Connections()) == {}
 
 
-def test_a_system_that_does_not_tell_shows_no_traffic(connected, monkeypatch):
+def test_no_traffic_is_reported_without_netlink(connected, monkeypatch):
     monkeypatch.delattr(socket, "AF_NETLINK")
     assert Traffic().look([connected[0].pid], Connections()) == {}
 
 
-def test_a_little_traffic_adds_up_until_its_owner_is_worth_a_search(connected):
+def test_small_transfers_accumulate_until_they_are_attributed(connected):
     (process, far), traffic = connected, Traffic()
     traffic.look([process.pid], Connections())
     total = Bytes()
@@ -70,7 +70,7 @@ def test_a_little_traffic_adds_up_until_its_owner_is_worth_a_search(connected):
     assert total == Bytes(5000, 50)
 
 
-def test_the_connections_of_strangers_do_not_count(connected, start_process):
+def test_connections_of_unrelated_processes_do_not_count(connected, start_process):
     (stranger, far), traffic = connected, Traffic()
     pids = [start_process().pid]
     traffic.look(pids, Connections())

@@ -87,7 +87,7 @@ def register_handler(lib, error: Exception | None = None) -> None:
     lib.package.rendezvous_handler_registry.register("alone", lambda _: Alone())
 
 
-def test_the_api_module_has_each_name(lib):
+def test_api_module_exports_every_name_of_torchs(lib):
     for name in import_module(f"{TORCH}.api").__all__:
         assert name in lib.api.__all__
         assert getattr(lib.api, name) is getattr(lib.package, name)
@@ -95,11 +95,11 @@ def test_the_api_module_has_each_name(lib):
 
 
 @pytest.mark.parametrize(("backend", "config"), [("c10d", {}), ("static", {"rank": 0})])
-def test_a_handler_by_its_name(lib, backend, config):
+def test_handler_created_by_backend_name_completes_a_rendezvous(lib, backend, config):
     meet(lib.registry.get_rendezvous_handler(params(lib, backend, **config)))
 
 
-def test_a_handler_from_a_backend(lib):
+def test_handler_from_a_backend_completes_a_rendezvous(lib):
     backend, store = lib.c10d.create_backend(params(lib))
     timeout = lib.dynamic.RendezvousTimeout(join=None, close=timedelta(seconds=40))
     handler = lib.dynamic.DynamicRendezvousHandler.from_backend("job", store, backend, 1, 1, HERE, timeout)
@@ -107,7 +107,7 @@ def test_a_handler_from_a_backend(lib):
     meet(handler)
 
 
-def test_the_options_in_the_tables_of_the_creators(lib):
+def test_create_handler_accepts_torchs_documented_options(lib):
     of_store = {"store_type": "tcp", "read_timeout": 50}
     asked = params(lib, join_timeout=70, last_call_timeout="3", close_timeout=40, heartbeat=9, **of_store)
     backend, store = lib.c10d.create_backend(asked)
@@ -117,7 +117,7 @@ def test_the_options_in_the_tables_of_the_creators(lib):
     meet(handler)
 
 
-def test_a_backend_of_ones_own(lib):
+def test_custom_backend_completes_a_rendezvous(lib):
     from torch.distributed import HashStore
 
     class InMemory(lib.dynamic.RendezvousBackend):
@@ -142,7 +142,7 @@ def test_a_registered_handler_is_launched(lib, tmp_path):
     assert (tmp_path / "ran").exists()
 
 
-def test_both_classes_catch_the_error_of_a_registered_handler(lib, tmp_path):
+def test_handler_error_is_caught_by_our_class_and_by_torchs(lib, tmp_path):
     register_handler(lib, lib.package.RendezvousConnectionError(OSError("No route.")))
     with pytest.raises(lib.package.RendezvousConnectionError, match="No route") as caught:
         launch(tmp_path, "alone")
@@ -150,7 +150,7 @@ def test_both_classes_catch_the_error_of_a_registered_handler(lib, tmp_path):
 
 
 @pytest.mark.slow
-def test_both_classes_catch_the_timeout_of_a_launch(lib, tmp_path):
+def test_launch_timeout_is_caught_by_our_class_and_by_torchs(lib, tmp_path):
     with pytest.raises(lib.package.RendezvousTimeoutError) as caught:
         launch(tmp_path, lib.c10d_name, nodes=2, join_timeout=2, last_call_timeout=1, is_host=True)
     assert isinstance(caught.value, import_module(TORCH).RendezvousTimeoutError)
@@ -181,7 +181,7 @@ def test_subclasses_add_attributes_and_override_properties(lib):
 
 
 @pytest.mark.parametrize("run_id", [123, uuid.UUID(int=1)])
-def test_a_run_id_that_is_no_string(lib, run_id):
+def test_non_string_run_id_is_accepted(lib, run_id):
     assert str(params(lib, run_id=run_id).run_id) == str(run_id)
 
 
@@ -215,11 +215,11 @@ def test_the_pickle_of_an_earlier_release_opens(name, second):
         *(f"rdzv_core:{name}" for name in ("create_handler", "open_handler", "DynamicRendezvousHandler.from_backend")),
     ],
 )
-def test_the_help_of_each_creator_leads_to_its_options(creator):
+def test_docstring_of_each_creator_refers_to_its_options(creator):
     names = re.findall(r"`([\w.]+_OPTIONS)`", inspect.getdoc(pkgutil.resolve_name(creator)))
     assert names[0].startswith(creator.partition(":")[0])
     assert all("RDZV_" in option_table(pkgutil.resolve_name(name)) for name in names)
 
 
-def test_the_handler_gets_no_further_public_member():
+def test_number_of_public_handler_attributes_does_not_grow():
     assert len([name for name in dir(rdzv_core.DynamicRendezvousHandler) if not name.startswith("_")]) <= 41

@@ -45,7 +45,7 @@ def test_a_new_round_resets_all_state_that_is_not_meant_to_last(kind):
 
 
 @pytest.mark.parametrize("sign", [{"paused_until": 999}, {"counted": 150}, {"debugged": 150}])
-def test_one_worker_holds_off_the_limit_between_collectives(sign):
+def test_one_active_worker_keeps_the_node_within_the_hard_hang_limit(sign):
     def is_overdue(first: Signs) -> bool:
         hangs = begun(Hangs, hang_timeout=10, stall_timeout=100)
         (news,) = unsaid(look(hangs, 200, first, Signs(), round=TWO))
@@ -82,7 +82,7 @@ def standstill_of(*workers: Signs):
     return news.standstill
 
 
-def test_a_standstill_has_the_longest_wait_and_any_move():
+def test_hang_report_has_the_longest_wait_and_whether_any_worker_progresses():
     standstill = standstill_of(Signs(counted=150), Signs(counted=199))
     assert (standstill.seconds, standstill.moves) == (50, True)
     assert standstill_of(Signs(counted=150), Signs(counted=150, ran=180)).seconds == 20
@@ -92,7 +92,7 @@ def test_one_worker_that_reports_steps_lifts_the_limit_between_collectives():
     assert not standstill_of(Signs(), Signs(calls=1, stepped=1)).overdue
 
 
-def test_counts_explain_a_stall_only_if_all_are_known():
+def test_collective_counts_explain_a_stall_only_if_all_are_known():
     def explains(second: Signs) -> bool:
         return bool([*begun(Hangs).explain(scene(9, Signs(has_joined=True), second, round=TWO), {})])
 
@@ -114,12 +114,12 @@ STALLED = Signs(calls=5, step=5, stepped=1)
         ((STALLED, Signs(calls=9, stepped=195)), None),
     ],
 )
-def test_one_worker_shows_a_stall_and_one_excuses_it(workers, rank):
+def test_stall_needs_one_stalled_worker_and_no_active_one(workers, rank):
     news = unsaid(look(begun(Stalls, stall_timeout=10), 200, *workers, round=TWO))
     assert next((one.stall.rank for one in news if one.stall), None) == rank
 
 
-def test_the_steps_of_one_worker_time_a_stall_and_use_the_option():
+def test_steps_of_one_worker_time_the_stall_and_prevent_the_unused_option_warning():
     stalls, seen = begun(Stalls, stall_timeout=10), scene(200, STALLED, Signs())
     assert next(stalls.explain(seen, {})).stall.seconds == 199
     assert not [*stalls.end(scene(200, Signs(stepped=1, ended=2), Signs(ended=2)))]
@@ -133,7 +133,7 @@ def test_the_steps_of_one_worker_time_a_stall_and_use_the_option():
         ((Signs(first_step=5), Signs(recounts=True)), True),
     ],
 )
-def test_the_lowest_first_step_or_one_new_epoch_shows_an_advance(workers, advanced):
+def test_round_counts_as_progress_by_its_lowest_first_step_or_a_new_epoch(workers, advanced):
     resumes = begun(Resumes)
     list(resumes.end(scene(1, Signs(first_step=5), Signs(first_step=9))))
     assert [*resumes.end(scene(2, *workers))] == [WorkersEnded(None, advanced=advanced)]

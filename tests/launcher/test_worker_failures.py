@@ -113,7 +113,7 @@ def test_in_a_shared_file_a_worker_gets_only_its_own_line_of_this_round(log):
     assert kinds == ["WAITED", "ABORTED", "GPU_FAULT", "GPU_FAULT", "ABORTED", "ABORTED"]
 
 
-def test_nothing_is_taken_from_a_pipe(log):
+def test_stderr_that_is_a_pipe_is_not_consumed(log):
     os.mkfifo(log)
     with open(os.open(log, os.O_RDWR | os.O_NONBLOCK), "r+b", buffering=0) as pipe:
         worker = Stderr(0, "")
@@ -122,7 +122,7 @@ def test_nothing_is_taken_from_a_pipe(log):
         assert pipe.read(len(said)) == said
 
 
-def test_the_line_shows_no_password(log):
+def test_failure_text_from_stderr_masks_passwords(log):
     log.write_text("  what():  cannot open redis://me:secret@db\n")
     assert "secret" not in exits.describe_failure(0, 134, "", Stderr(0, str(log))).text
 
@@ -137,13 +137,13 @@ def test_the_line_shows_no_password(log):
         (-9, "KeyError: 1", Evidence.OWN_ERROR),
     ],
 )
-def test_sigkill_is_a_lack_of_memory_if_the_kernel_has_killed_for_it(tmp_path, status, error, kind):
+def test_sigkill_counts_as_out_of_memory_only_after_an_oom_kill(tmp_path, status, error, kind):
     (file := tmp_path / "error.json").write_text(f'{{"message": {{"message": "{error}"}}}}')
     assert exits.describe_failure(0, status, str(file), lacked_memory=True).evidence is kind
     assert exits.describe_failure(0, status, str(file)).evidence is Evidence.OWN_ERROR
 
 
-def test_the_kernels_count_is_read(tmp_path, monkeypatch):
+def test_oom_kill_count_is_read_from_vmstat(tmp_path, monkeypatch):
     monkeypatch.setattr(exits, "KERNEL_COUNTERS", tmp_path / "vmstat")
     assert exits.count_memory_kills() == 0
     exits.KERNEL_COUNTERS.write_text("drop_slab 1\noom_kill 12\n")
@@ -173,7 +173,7 @@ def judge(tmp_path, monkeypatch):
 @pytest.mark.parametrize("error", [None, KeyError("no result")], ids=["no exception", "a later exception"])
 @pytest.mark.parametrize(("case", "rank"), FAILING_RANKS.items())
 @pytest.mark.parametrize("recording", RECORDINGS)
-def test_the_first_error_of_the_watchdog_decides(judge, recording, case, rank, error):
+def test_first_nccl_watchdog_error_decides_the_kind_of_failure(judge, recording, case, rank, error):
     kind = Evidence.GPU_FAULT if case == "ecc-error" else Evidence.WAITED
     assert judge(rank, RECORDINGS[recording][case]["stderr"], error) is kind
 
@@ -189,7 +189,7 @@ def test_the_first_error_of_the_watchdog_decides(judge, recording, case, rank, e
     ],
 )
 @pytest.mark.parametrize("recording", RECORDINGS)
-def test_a_timeout_does_not_excuse_each_exception(judge, recording, rank, before, error, kind):
+def test_nccl_timeout_in_stderr_does_not_excuse_unrelated_exceptions(judge, recording, rank, before, error, kind):
     assert judge(rank, [*before, *RECORDINGS[recording]["nccl-timeout"]["stderr"]], error) is kind
 
 
@@ -201,6 +201,6 @@ def test_a_timeout_does_not_excuse_each_exception(judge, recording, rank, before
         ("DistBackendError", False, Evidence.HIDDEN),
     ],
 )
-def test_without_stderr_a_failure_of_the_backend_blames_nobody(judge, monkeypatch, name, has_given_up, kind):
+def test_nccl_failure_without_stderr_blames_nobody(judge, monkeypatch, name, has_given_up, kind):
     monkeypatch.setattr(collectives, "has_given_up", lambda: has_given_up)
     assert judge(0, [], type(name, (Exception,), {})("NCCL operation failed")) is kind

@@ -96,7 +96,7 @@ def exits(worker: ScriptedProcess, status: int) -> None:
 
 
 @pytest.mark.parametrize(("status", "work"), [(0, Work.FINISHED), (3, Work.FAILED)])
-def test_the_work_ends_with_the_last_worker(launch, start_process, status, work):
+def test_node_keeps_running_until_its_last_worker_exits(launch, start_process, status, work):
     node = launch(first := start_process(), last := start_process())
     exits(first, 0)
     assert (node.look(), node.workers.has_workers) == (Work.RUNNING, True)
@@ -113,7 +113,7 @@ def test_a_worker_that_fails_during_the_check_of_the_agent_does_not_let_torch_st
 
 
 @pytest.mark.parametrize("in_torchrun", [True, False])
-def test_a_crash_is_seen_at_the_very_next_look(launch, start_process, monkeypatch, in_torchrun):
+def test_crash_is_detected_at_the_next_poll(launch, start_process, monkeypatch, in_torchrun):
     monkeypatch.setattr(worker_processes, "under_the_launcher", lambda: in_torchrun)
     node = launch(worker := start_process())
     node.look()
@@ -140,7 +140,7 @@ def test_a_worker_that_hangs_after_its_exception_has_failed(launch, start_proces
     assert node.workers.failure().text == "rank 0 raised an exception (ValueError: no step)"
 
 
-def test_a_worker_that_waits_before_a_retry_of_its_recorded_function_is_only_reported(launch, start_process, caplog):
+def test_running_worker_with_an_error_file_is_logged_but_not_failed(launch, start_process, caplog):
     node = launch(worker := start_process())
     worker.do(f"open({worker.error_file!r}, 'w').close()")
     assert {node.look() for _ in range(20)} == {Work.RUNNING}
@@ -180,8 +180,10 @@ def test_a_worker_has_ended_when_its_program_has_and_succeeds_only_with_its_wrap
 ):
     node = launch(worker := start_process(*SHELL, rank=0))
     worker.do("worker.progress(1)")
+
     end(worker.process.pid, ends_wrapper)
     assert (node.look(), node.look(), node.workers.has_workers) == (Work.RUNNING, Work.RUNNING, True)
+
     exits(worker, status)
     assert node.look() is (Work.FAILED if failure else Work.FINISHED)
     assert (node.workers.failure() and node.workers.failure().text) == failure
@@ -261,11 +263,14 @@ def test_sigkill_reaches_the_workers_that_are_left_and_their_detached_servers(la
     node = launch(obeys := start_process(), stays := start_process())
     server = stays.fork("first=os.setsid")
     stays.do(IGNORES)
+
     node.workers.terminate()
     await_end(obeys.pid)
     assert node.has_processes()
+
     stays.do("file = open('model', 'wb')")  # the worker's own save says nothing about its server
     assert node.has_processes()
+
     assert node.workers.kill() == [1]
     await_end(stays.pid, server)
     assert not node.has_processes()
@@ -279,35 +284,44 @@ def test_sigkill_spares_a_detached_process_that_saves(launch, start_process, cap
     worker.do(f"import socket; files, (near, far) = [], connect(); {IGNORES}")
     worker.do(f"signal.signal(signal.SIGUSR1, lambda *_: ({work}, near.sendall(b'.'), near.recv(1), near.send(b'.')))")
     saver = worker.fork("first=lambda: (os.setsid(), far.close())")
+
     node.workers.terminate()
     assert [node.has_processes(), node.has_processes()] == [True, True]
+
     os.kill(saver, signal.SIGUSR1)
     worker.do(f"far.recv({sent} + 1, socket.MSG_WAITALL); far.send(b'.'); far.recv(1)")  # all is acknowledged
     assert node.has_processes()
+
     node.workers.kill()
     await_end(worker.pid, server)
     assert not node.has_processes()
+
     os.kill(saver, signal.SIGSTOP)
     await_state(saver, "T")
     assert f"so they are not killed: {saver}." in caplog.text
 
 
-def test_a_save_counts_while_its_worker_lives_and_so_does_a_pause(launch, start_process):
+def test_open_file_of_a_live_worker_or_a_requested_pause_counts_as_saving(launch, start_process):
     node = launch(saves := start_process(), pauses := start_process(rank=1))
     node.has_processes()
+
     saves.do("file = open('model', 'wb')")
     node.has_processes()
     assert node.workers.wrote_at(99) == node.now
+
     exits(saves, 0)
     node.has_processes()
     assert node.workers.wrote_at(99) < 0
+
     pauses.do("worker.progress(pause=600)")
     node.has_processes()
     assert node.workers.wrote_at(99) == 99
 
 
 @pytest.mark.parametrize(("restart", "wrote_at"), [(Restart.LOSS, 99), (Restart.STALL, NEVER)])
-def test_after_a_hang_the_pause_of_a_callback_is_no_save_and_a_file_is(launch, start_process, restart, wrote_at):
+def test_after_a_hang_an_open_file_counts_as_saving_but_a_callback_pause_does_not(
+    launch, start_process, restart, wrote_at
+):
     node = launch(worker := start_process(rank=0))
     worker.do("worker._pause_steps(600)")
     supervision = Supervision(Mock(news=News(waiting=1, restart=restart)), Limits(), Mock(), None, lambda: None)
@@ -419,7 +433,7 @@ def start_manager(worker: ScriptedProcess) -> int:
     return worker.fork("first=lambda: (os.setsid(), rename())")
 
 
-def test_the_tracker_outlives_sigkill_and_the_next_round_waits_for_it(launch, start_process, make_segment, look_after):
+def test_resource_tracker_is_spared_by_sigkill_and_awaited(launch, start_process, make_segment, look_after):
     node = launch(worker := start_process(*SHELL))
     segment, tracker = make_segment(worker)
     worker.fork("first=os.setsid")  # a server, which holds the tracker's pipe
@@ -436,7 +450,7 @@ def test_the_tracker_outlives_sigkill_and_the_next_round_waits_for_it(launch, st
 
 
 @pytest.mark.parametrize(("has_manager", "seconds"), [(False, 2), (True, 4)])
-def test_the_wait_for_a_tracker_ends_although_its_pipe_stays_open(
+def test_wait_for_the_resource_tracker_times_out_if_its_pipe_stays_open(
     launch, start_process, make_segment, look_after, has_manager, seconds
 ):
     node = launch(worker := start_process())
@@ -453,7 +467,7 @@ def test_the_wait_for_a_tracker_ends_although_its_pipe_stays_open(
     assert segment.exists(), "the next round may have made a segment of this name"
 
 
-def test_the_log_claims_no_kill_if_only_the_tracker_is_left(launch, start_process, make_segment):
+def test_kill_reports_no_rank_if_only_the_resource_tracker_is_left(launch, start_process, make_segment):
     node = launch(worker := start_process())
     make_segment(worker)
     with open(f"/proc/{worker.pid}/fd/{worker.get('resource_tracker.getfd()')}", "wb"):
@@ -462,7 +476,9 @@ def test_the_log_claims_no_kill_if_only_the_tracker_is_left(launch, start_proces
         assert (node.has_processes(), node.workers.kill()) == (True, [])
 
 
-def test_beside_a_stuck_worker_the_tracker_is_not_named(launch, start_process, make_segment, look_after, monkeypatch):
+def test_abandon_lists_the_stuck_worker_but_not_its_resource_tracker(
+    launch, start_process, make_segment, look_after, monkeypatch
+):
     node = launch(worker := start_process())
     make_segment(worker)
     monkeypatch.setattr(processes, "send", Mock())  # no signal arrives
@@ -481,7 +497,7 @@ def test_beside_a_stuck_worker_the_tracker_is_not_named(launch, start_process, m
         ("import sys; from multiprocessing.resource_tracker import main", False),
     ],
 )
-def test_a_tracker_is_known_by_its_command(launch, start_process, source, is_spared):
+def test_resource_tracker_is_recognized_by_its_command_line(launch, start_process, source, is_spared):
     node = launch(worker := start_process())
     worker.do(f"import subprocess; child = subprocess.Popen(['sh', '-c', 'kill -STOP $$', '-c', {source!r}])")
     child = worker.own(worker.get("child.pid"))
@@ -499,7 +515,7 @@ def test_the_command_of_a_process_that_is_stuck_in_the_kernel_is_not_read(start_
 
 
 @pytest.mark.parametrize("new_session", [True, False], ids=["command", "function"])
-def test_torchs_manager_gets_no_signal_and_is_not_waited_for(launch, start_process, new_session):
+def test_torch_shm_manager_is_neither_signalled_nor_awaited(launch, start_process, new_session):
     node = launch(worker := start_process(new_session=new_session))
     manager = start_manager(worker)
     worker.do(IGNORES)
@@ -518,7 +534,7 @@ def test_torchs_manager_gets_no_signal_and_is_not_waited_for(launch, start_proce
 @pytest.mark.parametrize(
     ("line", "are_unaware"), [("pass", True), ("worker.notice()", False), ("worker.saved()", False)]
 )
-def test_one_worker_may_hear_of_a_notice_for_all(launch, start_process, line, are_unaware):
+def test_notice_counts_as_seen_if_one_worker_has_read_it(launch, start_process, line, are_unaware):
     node = launch(asks := start_process(rank=0), other := start_process(rank=1))
     asks.do("worker.notice()")
     node.memory.post(Notice("a node joins", time.monotonic() + 600))
@@ -537,7 +553,7 @@ def test_sigterm_for_the_last_worker_counts_although_another_has_finished(launch
     assert (node.look(), node.workers.died_of_sigterm) == (Work.FINISHED, True)
 
 
-def test_the_time_for_orphans_counts_from_the_last_crash(launch, start_process):
+def test_grace_period_for_orphans_starts_at_the_last_crash(launch, start_process):
     node = launch(*(workers := (start_process(), start_process())))
     for worker in workers:
         worker.fork()
@@ -546,7 +562,7 @@ def test_the_time_for_orphans_counts_from_the_last_crash(launch, start_process):
         assert node.workers.orphaned_at == node.now
 
 
-def test_the_save_of_a_worker_that_has_left_no_process_behind_gives_no_time_to_orphans(launch, start_process):
+def test_worker_that_saved_and_left_no_orphans_starts_no_grace_period(launch, start_process):
     node = launch(worker := start_process(), start_process())
     node.has_processes()
     worker.do("file = open('model', 'wb')")
@@ -556,7 +572,7 @@ def test_the_save_of_a_worker_that_has_left_no_process_behind_gives_no_time_to_o
     assert (node.workers.orphaned_at, node.workers.orphans_wrote_at(node.now)) == (NEVER, NEVER)
 
 
-def test_one_living_program_keeps_the_whole_timeout(launch, start_process, clock):
+def test_close_waits_the_whole_timeout_while_one_program_is_alive(launch, start_process, clock):
     node = launch(stays := start_process(*SHELL), ends := start_process(*SHELL))
     stays.do(IGNORES)
     clock.tick = lambda: await_end(ends.pid)
@@ -588,7 +604,7 @@ def test_after_a_failure_one_function_that_has_not_returned_may_still_save(launc
 
 
 @pytest.mark.parametrize(("suffix", "has_error"), [("", True), (".uncaught", False)])
-def test_one_recorded_exception_is_evidence_unless_the_default_hooks_wrote_it(launch, start_process, suffix, has_error):
+def test_error_file_counts_as_a_failure_unless_the_default_hooks_wrote_it(launch, start_process, suffix, has_error):
     raises = start_process()
     raises.error_file += "-of-rank-1"
     node = launch(start_process(), raises)
@@ -628,7 +644,7 @@ def count_reads_of_a_stop(launch, worker: ScriptedProcess, monkeypatch) -> int:
 
 
 @pytest.mark.parametrize("what", HAS_SIZE)
-def test_a_stop_reads_hardly_more_of_a_worker_that_is_ten_times_as_large(launch, start_process, monkeypatch, what):
+def test_proc_reads_during_a_stop_barely_grow_with_worker_size(launch, start_process, monkeypatch, what):
     reads = []
     for size in (80, 800):
         worker = start_process()
@@ -649,7 +665,7 @@ def test_each_process_gets_the_signal_of_the_launcher(launch, start_process, cap
     assert "Killing" not in caplog.text
 
 
-def test_the_node_leaves_when_its_workers_have_ended_and_learns_if_it_asks_too_late(launch, start_process):
+def test_close_callback_runs_after_workers_end_and_is_refused_after_close(launch, start_process):
     node = launch(worker := start_process())
     was_alive = []
 
@@ -662,7 +678,7 @@ def test_the_node_leaves_when_its_workers_have_ended_and_learns_if_it_asks_too_l
     assert not node.workers.call_when_closed(leave)  # as after SIGUSR1
 
 
-def test_also_if_the_wrapper_had_ended_before_the_launcher_first_looked(launch, start_process):
+def test_close_stops_a_program_whose_wrapper_exited_before_the_first_scan(launch, start_process):
     worker = start_process(*SHELL)
     end(worker.process.pid, signal.SIGUSR1)
     launch(worker).context.close()

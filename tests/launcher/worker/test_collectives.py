@@ -88,7 +88,9 @@ IDLE = "sleeping-loader", SLEEPER
         pytest.param([(OLDER, *IDLE), (OLDER, *FSDP), (NEWER, *LOADER)], "1n 2n", "1n 2n", id="two backends"),
     ],
 )
-def test_pending_groups(torch: Torch, groups: list[tuple[str, str, int]], roughly: str, exactly: str):
+def test_find_pending_lists_the_groups_with_an_unfinished_collective(
+    torch: Torch, groups: list[tuple[str, str, int]], roughly: str, exactly: str
+):
     """Each recorded worker stands for one process group of a single worker."""
     counters, statuses, entries = [], [], []
     for number, recorded in enumerate(groups):
@@ -104,9 +106,13 @@ def test_pending_groups(torch: Torch, groups: list[tuple[str, str, int]], roughl
 @pytest.mark.parametrize("rank", [WAITER, SLEEPER])
 @pytest.mark.parametrize("case", HANGS)
 @pytest.mark.parametrize("recording", RECORDINGS)
-def test_a_sample_shows_who_waits_or_says_that_it_cannot(torch: Torch, recording: str, case: str, rank: int):
+def test_sample_shows_whether_a_rank_waits_for_peers_or_that_this_is_unknown(
+    torch: Torch, recording: str, case: str, rank: int
+):
     torch.replay(recording, case, rank)
+
     sample = torch.sample()
+
     assert (sample.begun, sample.has_counts) == ({"0n": torch.told["begun"]["0"]}, True)
     if rank == SLEEPER:
         assert sample.awaited is not Awaited.PEERS
@@ -119,17 +125,17 @@ def test_a_sample_shows_who_waits_or_says_that_it_cannot(torch: Torch, recording
 
 
 @pytest.mark.parametrize(("name", "value"), [("TORCH_FR_BUFFER_SIZE", "0"), ("TORCH_NCCL_BLOCKING_WAIT", "1")])
-def test_a_first_collective_may_be_complete_if_the_recorder_does_not_work(torch: Torch, monkeypatch, name, value):
+def test_first_collective_is_not_pending_if_the_flight_recorder_is_off(torch: Torch, monkeypatch, name, value):
     torch.replay(OLDER, "hung-start", WAITER)
     monkeypatch.setenv(name, value)
     assert torch.sample().pending == []
 
 
-def test_a_first_collective_that_the_recorder_has_seen_is_no_connect():
+def test_group_with_a_recorded_first_collective_is_not_connecting():
     assert collectives.find_connecting([Counter("0", "nccl", 1), Counter("1", "nccl", 0)], [Status("nccl", 1, 1)]) == []
 
 
-def test_a_sleep_beside_an_open_transfer_is_no_wait(torch: Torch):
+def test_sleep_during_a_pending_send_or_recv_is_not_a_wait_for_peers(torch: Torch):
     torch.replay(OLDER, "send-recv", WAITER)
     torch.block_in("train", "sleep")
     sample = torch.sample()
@@ -139,7 +145,7 @@ def test_a_sleep_beside_an_open_transfer_is_no_wait(torch: Torch):
 @pytest.mark.parametrize(
     ("case", "then", "moves"), [("hung-fsdp", SLEEPER, False), ("hung-fsdp", WAITER, True), ("send-recv", WAITER, True)]
 )
-def test_a_collective_and_a_transfer_are_moves(torch: Torch, case: str, then: int, moves: bool):
+def test_collectives_and_point_to_point_transfers_count_as_progress(torch: Torch, case: str, then: int, moves: bool):
     torch.replay(OLDER, case, SLEEPER)
     before = torch.sample()
     torch.replay(OLDER, case, then)
@@ -147,14 +153,14 @@ def test_a_collective_and_a_transfer_are_moves(torch: Torch, case: str, then: in
 
 
 @pytest.mark.parametrize(("recording", "case"), [(UNRECORDED, "hung-pipeline"), (OLDER, "blocking-wait")])
-def test_a_pipeline_moves_although_no_status_shows_it(torch: Torch, recording: str, case: str):
+def test_send_counts_as_progress_although_the_nccl_status_is_unchanged(torch: Torch, recording: str, case: str):
     torch.replay(recording, case, WAITER)
     torch.sample()
     assert torch.group().send() == "sent"
     assert torch.sample(1).counted_at == torch.now
 
 
-def test_without_a_recorder_a_pipeline_moves_after_its_only_collective(torch: Torch, monkeypatch):
+def test_recv_counts_as_progress_without_the_flight_recorder(torch: Torch, monkeypatch):
     torch.replay(OLDER, "hung-start", WAITER)
     monkeypatch.setenv("TORCH_FR_BUFFER_SIZE", "0")
     torch.sample()
@@ -165,7 +171,7 @@ def test_without_a_recorder_a_pipeline_moves_after_its_only_collective(torch: To
 @pytest.mark.parametrize(
     ("new", "old", "blocks"), [(None, None, False), (None, "1", True), ("True", None, True), ("0", "1", False)]
 )
-def test_which_variable_makes_waits_block(torch: Torch, monkeypatch, new, old, blocks: bool):
+def test_nccl_blocking_wait_is_detected_from_the_new_or_old_variable(torch: Torch, monkeypatch, new, old, blocks: bool):
     for name, value in (("TORCH_NCCL_BLOCKING_WAIT", new), ("NCCL_BLOCKING_WAIT", old)):
         if value:
             monkeypatch.setenv(name, value)
@@ -173,7 +179,7 @@ def test_which_variable_makes_waits_block(torch: Torch, monkeypatch, new, old, b
     assert not collectives.waits_blocking([Counter("0", "gloo", 7)])
 
 
-def test_each_replay_of_a_cuda_graph_is_a_move(torch: Torch):
+def test_cuda_graph_replay_counts_as_progress(torch: Torch):
     assert torch.sample().gaps == []
     for _ in range(3):
         assert torch.graph().replay() == "replayed"
@@ -191,13 +197,15 @@ def test_each_replay_of_a_cuda_graph_is_a_move(torch: Torch):
         ("send-recv", "item", False),
     ],
 )
-def test_when_a_wait_is_certain(torch: Torch, case: str, call: str, is_blocked: bool):
+def test_worker_counts_as_blocked_only_if_its_call_certainly_waits_for_peers(
+    torch: Torch, case: str, call: str, is_blocked: bool
+):
     torch.replay(OLDER, case, WAITER)
     torch.block_in("train", call)
     assert torch.sample().is_blocked == is_blocked
 
 
-def test_if_a_guess_fails_the_worker_seems_to_work_and_is_still_counted(torch: Torch, monkeypatch):
+def test_failed_stack_analysis_counts_as_activity_and_keeps_collective_counts(torch: Torch, monkeypatch):
     monkeypatch.delattr(watch, "find_awaited")
     sample = torch.sample(10)
     assert (sample.is_readable, sample.counted_at, sample.moved_at) == (True, 2, 10)

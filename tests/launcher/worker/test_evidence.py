@@ -45,13 +45,13 @@ def test_an_uncaught_exception_is_recorded(run, error_file, capfd):
     assert "ValueError: no step" in capfd.readouterr().err
 
 
-def test_also_after_a_cleaner_has_removed_its_folder(run, tmp_path):
+def test_exception_is_recorded_if_the_log_folder_is_missing(run, tmp_path):
     run(IMPORT + "os.environ['TORCHELASTIC_ERROR_FILE'] = 'logs/0/error.json'\nraise ValueError('no step')")
     assert recorded_exceptions(str(tmp_path / "logs/0/error.json"))[0].lines == ("ValueError: no step",)
 
 
 @pytest.mark.parametrize("program", [IMPORT + "{}", "{}\n" + IMPORT], ids=["after the import", "before it"])
-def test_also_if_the_program_has_its_own_hook(run, error_file, capfd, program):
+def test_exception_is_recorded_if_the_program_has_its_own_excepthook(run, error_file, capfd, program):
     _, slot, _ = run(program.format("sys.excepthook = lambda *_: print('own hook')") + "\nraise ValueError('no step')")
     assert recorded_exceptions(error_file)[0].lines == ("ValueError: no step",)
     assert (slot.pause, capfd.readouterr().out) == (RAISED, "own hook\n")
@@ -108,7 +108,7 @@ def test_the_exception_of_a_fork_does_not_end_the_worker(run):
 
 
 @pytest.mark.parametrize("content", [b"", b"[]", b"\xff", b'{"message": "text"}', b'{"message": {"message": ""}}'])
-def test_an_error_file_of_another_form_says_nothing(tmp_path, content):
+def test_malformed_error_file_gives_no_exceptions(tmp_path, content):
     (tmp_path / "error.json").write_bytes(content)
     assert recorded_exceptions(str(tmp_path / "error.json")) == []
 
@@ -131,7 +131,7 @@ def test_sigterm_is_recorded_before_the_handler_of_the_program_runs(run, capfd, 
     assert (status, note.got_sigterm, capfd.readouterr().out) == (0, is_recorded, "handled\n")
 
 
-def test_the_program_sees_only_its_own_handlers_and_the_default_one_still_ends_it(run):
+def test_sigterm_wrapper_is_invisible_to_the_program_and_keeps_the_default_action(run):
     status, _, _ = run(f"""signal.signal(signal.SIGTERM, print)
 {IMPORT}
 assert signal.getsignal(signal.SIGTERM) is print
@@ -153,5 +153,5 @@ def test_the_program_can_set_tmpdir_after_the_import(run, tmp_path, capfd, befor
 
 
 @pytest.mark.parametrize(("steps", "first"), [([0, 1], 0), ([5, 5, 6], 5), ([5, 6, 0, 7], RECOUNTED)])
-def test_the_board_shows_where_a_worker_began_or_that_it_counts_anew(run, steps, first):
+def test_progress_records_the_first_step_or_a_counter_reset(run, steps, first):
     assert run(f"from rdzv_core import worker\nfor step in {steps}: worker.progress(step)")[1].first == first

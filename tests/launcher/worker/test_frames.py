@@ -98,7 +98,7 @@ class Program:
         ("os.wait(1)", "train", Awaited.UNKNOWN),
     ],
 )
-def test_whom_a_thread_waits_for(source: str, module: str, awaited: Awaited):
+def test_find_awaited_classifies_a_wait_from_the_stack_frames(source: str, module: str, awaited: Awaited):
     with Program(source, module) as program:
         assert find_awaited(program.frames()) is awaited
 

@@ -48,5 +48,5 @@ def results(tmp_path_factory: pytest.TempPathFactory) -> dict[str, list[str]]:
 
 
 @pytest.mark.parametrize("scene", SCENES)
-def test_who_saves_after_sigterm(results: dict[str, list[str]], scene: str):
+def test_callback_saves_at_a_notice_and_the_trainer_at_other_sigterms(results: dict[str, list[str]], scene: str):
     assert results[scene] == SCENES[scene][1]

@@ -43,7 +43,9 @@ STACKS = {
         pytest.param("dddd", "++++", id="a loader without processes"),
     ],
 )
-def test_when_it_has_moved(monkeypatch: pytest.MonkeyPatch, looks: str, moves: str):
+def test_probe_detects_progress_from_python_activity_and_stack_changes(
+    monkeypatch: pytest.MonkeyPatch, looks: str, moves: str
+):
     has_run = (letter != "." for letter in looks)
     monkeypatch.setattr(main_thread, "_PendingCall", lambda: SimpleNamespace(has_run=has_run.__next__))
     probe = main_thread.MainThreadProbe()

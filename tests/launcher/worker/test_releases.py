@@ -74,7 +74,7 @@ def test_a_callback_without_collectives_refuses_nobody(all_reduce):
 @pytest.mark.parametrize(
     ("other", "numbers"), [("0.1.17", 2), ("0.1.17, after a restart", 1), ("after a round of three", 2)]
 )
-def test_a_check_adds_as_many_numbers_as_that_of_the_other_worker(all_reduce, other, numbers):
+def test_all_reduce_size_matches_the_release_of_the_other_worker(all_reduce, other, numbers):
     loop = begin_second_step_beside(other)
     with mock.patch("rdzv_launcher.worker.training._has_peers", return_value=True):
         loop.check(2, "cpu")
@@ -82,12 +82,12 @@ def test_a_check_adds_as_many_numbers_as_that_of_the_other_worker(all_reduce, ot
 
 
 @pytest.mark.parametrize("other", ["after a round of three", "0.1.17, after a round of three"])
-def test_a_job_may_shrink_in_a_store_that_torch_keeps(all_reduce, other):
+def test_shrunk_job_in_a_reused_store_is_not_taken_for_mixed_releases(all_reduce, other):
     begin_second_step_beside(other)
     assert not all_reduce.called
 
 
-def test_a_job_with_a_callback_on_one_rank_may_shrink_there_too(all_reduce):
+def test_shrunk_job_with_a_callback_on_one_rank_is_not_taken_for_mixed_releases(all_reduce):
     import torch
 
     store = torch.distributed.HashStore()

@@ -82,13 +82,13 @@ def results(tmp_path_factory: pytest.TempPathFactory) -> dict[str, Any]:
 
 @pytest.mark.before_release
 @pytest.mark.parametrize("name", RIGHT)
-def test_a_right_resume_gets_no_warning(results: dict[str, Any], name: str):
+def test_correct_resume_gets_no_warning(results: dict[str, Any], name: str):
     assert results[name] == {"repeated": 0, "left_out": 0, "said": []}
 
 
 @pytest.mark.before_release
 @pytest.mark.parametrize("name", SPOILT)
-def test_the_warning_has_the_true_numbers(results: dict[str, Any], name: str):
+def test_resume_warning_has_the_true_counts_of_repeated_and_skipped_samples(results: dict[str, Any], name: str):
     _, step, before, changes = SPOILT[name]
     (said,) = results[name]["said"]
     assert f"after step {step} " in said

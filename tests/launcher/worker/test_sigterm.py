@@ -48,7 +48,7 @@ def start():
             process.kill()
 
 
-def test_a_worker_lives_until_its_launcher_stops_it_even_if_it_hangs(board, start):
+def test_worker_survives_sigterm_until_its_launcher_stops_it(board, start):
     worker = start(f"worker.notice(); terminate(); terminate(); time.sleep(0.2); print('saved', flush=True); {HANG}")
     assert worker.stdout.readline() == "saved\n"
     board.sigterm = Sigterm.ENDS
@@ -61,7 +61,7 @@ def test_a_signal_for_the_worker_alone_ends_it(board, start):
 
 
 @pytest.mark.parametrize("order", ["{}; worker.notice()", "worker.notice(); {}"])
-def test_the_programs_own_handler_counts(board, start, order):
+def test_programs_own_sigterm_handler_still_runs(board, start, order):
     program = order.format("signal.signal(signal.SIGTERM, lambda *_: sys.exit(7))")
     assert start(f"{program}; terminate()").wait(60) == 7
 
@@ -81,7 +81,7 @@ def test_a_trainers_handler_gets_only_a_signal_that_is_no_notice(board, start, m
 @pytest.mark.slow
 @pytest.mark.needs_torch
 @pytest.mark.parametrize("method", ["fork", before_release("forkserver")])  # the default from Python 3.14 on
-def test_the_processes_of_a_dataloader_outlive_it_too_and_do_not_hold_up_the_exit(board, start, tmp_path, method):
+def test_dataloader_processes_survive_sigterm_and_do_not_block_the_exit(board, start, tmp_path, method):
     # A fork server gets the function by its name, so it must be in a module.
     (tmp_path / "asking.py").write_text("from rdzv_core import worker\ndef ask(_): worker.notice()")
     program = f"""
@@ -100,7 +100,9 @@ loaders = [
 for batches in zip(*loaders):
     os.system(f"trap '' TERM; kill -TERM -{{os.getpid()}}")  # torch's handler tells its parent from a scheduler
 """
+
     worker = start(program)
+
     assert (worker.communicate(timeout=100)[0], worker.returncode) == ("", 0)
 
 
@@ -125,7 +127,7 @@ terminate_all = lambda: os.system(f"trap '' TERM; kill -TERM -{os.getpid()}")
         pytest.param([], "os.kill(os.getpid(), signal.SIGKILL)", -9, id="only the loader has it; the worker is killed"),
     ],
 )
-def test_a_loader_of_a_fork_server_outlives_it_and_ends_with_its_worker(board, start, preloaded, end, status):
+def test_forkserver_dataloader_survives_sigterm_and_ends_with_its_worker(board, start, preloaded, end, status):
     program = f"""
 from torch.utils.data import DataLoader
 multiprocessing.set_forkserver_preload({preloaded})
@@ -135,8 +137,10 @@ for batch in loader:
 print("saved", flush=True)
 {end}
 """
+
     worker = start(WITH_A_FORK_SERVER + program)
     output = worker.communicate(timeout=100)[0]
+
     assert (output.splitlines()[0], worker.returncode) == ("saved", status), output
 
 
@@ -152,6 +156,7 @@ for _ in range(30):
     terminate_all()
 print([status for status, _server in statuses])
 """
+
     assert start(WITH_A_FORK_SERVER + program).communicate(timeout=60)[0] == "[-15]\n"
 
 
@@ -165,7 +170,9 @@ print("signalled", flush=True)
 print(os.waitstatus_to_exitcode(os.waitpid(server, 0)[1]))
 os.kill(process.pid, signal.SIGKILL)
 """
+
     worker = start(WITH_A_FORK_SERVER + program)
     assert worker.stdout.readline() == "signalled\n"
+
     board.sigterm = Sigterm.ENDS
     assert worker.stdout.readline() == "-15\n"

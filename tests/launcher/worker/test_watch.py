@@ -41,7 +41,7 @@ def await_sample(samples: Samples, *, is_readable: bool):
 @pytest.mark.parametrize(
     ("module", "name"), [(watch, "MainThreadProbe"), (collectives, "read_counters"), (collectives, "read_statuses")]
 )
-def test_the_counts_are_unknown_for_as_long_as_an_error_lasts(module, name):
+def test_collective_counts_are_unknown_until_a_sampling_error_clears(module, name):
     """The last good sample would grow old, and the launcher would take that for a hang."""
     samples = Samples(mmap.mmap(-1, 2**17))
     with pytest.MonkeyPatch.context() as patch:
@@ -96,7 +96,7 @@ def test_the_thread_may_start_while_a_module_that_it_needs_is_half_imported(monk
 
 @pytest.mark.usefixtures("at_exit")
 @pytest.mark.parametrize("length", [170, 100_000])
-def test_no_error_is_cut_before_the_launcher_masks_it(length, monkeypatch):
+def test_secret_in_a_long_sampling_error_is_still_masked(length, monkeypatch):
     """A part of a token no longer looks like one."""
     error = KeyError(f"{'.' * length} hf_{'s3cret' * 6}")
     monkeypatch.setattr(collectives, "read_counters", Mock(side_effect=error))

@@ -52,7 +52,7 @@ def test_a_long_reason_is_cut_between_characters(board):
 
 
 @pytest.mark.parametrize("why", ["no launcher", "launcher is dead", "another file", "another launcher in between"])
-def test_without_its_own_launcher_a_worker_does_nothing(board, why):
+def test_worker_api_does_nothing_without_its_own_launcher(board, why):
     board.post(Notice("gpu-07 leaves", time.monotonic() + 600))
     variables = {
         "no launcher": {VARIABLE: ""},
