@@ -85,10 +85,14 @@ def localhost(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -
     return request.param
 
 
-def test_nodes_can_meet(redis: RedisServer, localhost, examine, capsys: pytest.CaptureFixture[str], monkeypatch):
+def test_doctor_passes_a_healthy_backend_and_removes_its_trial_run(
+    redis: RedisServer, localhost, examine, capsys: pytest.CaptureFixture[str], monkeypatch
+):
     monkeypatch.setenv("RDZV_READ_TIMEOUT", "60")
     monkeypatch.setenv("RDZV_RUN_KEY", "secret")
+
     status, found = examine(f"redis://localhost:{redis.port}")
+
     assert status == 0
     assert found[:4] == [
         ("ok", "name", f"The name 'localhost' resolves to {', '.join(localhost)}. DNS took N ms."),
@@ -102,11 +106,14 @@ def test_nodes_can_meet(redis: RedisServer, localhost, examine, capsys: pytest.C
         ("ok", "latency", "A call to the backend takes N ms, the median of 9."),
         ("ok", "round trip", "A node joined a trial run, and left it."),
     ]
+
     assert main(["list", "--endpoint", f"redis://{redis.endpoint}"]) == 0
     assert "there are no runs" in capsys.readouterr().err, "the trial run is still there"
 
 
-def test_it_is_written_for_people(redis: RedisServer, capsys: pytest.CaptureFixture[str], monkeypatch):
+def test_doctor_prints_readable_findings_and_a_final_verdict(
+    redis: RedisServer, capsys: pytest.CaptureFixture[str], monkeypatch
+):
     monkeypatch.setenv("RDZV_READ_TIMEOUT", "60")
     assert main(["doctor", "--endpoint", f"redis://{redis.endpoint}"]) == 0
     said = capsys.readouterr().out.splitlines()
@@ -115,17 +122,19 @@ def test_it_is_written_for_people(redis: RedisServer, capsys: pytest.CaptureFixt
     assert said[-1] == "Nodes can meet here."
 
 
-def test_one_node_needs_no_address_for_others(redis: RedisServer, examine):
+def test_doctor_does_not_warn_about_a_loopback_address_for_one_node(redis: RedisServer, examine):
     assert ONLY_HERE not in examine(f"redis://{redis.endpoint}", "--nodes=1")[1]
 
 
-def test_a_store_for_many_nodes_needs_a_run_key(redis: RedisServer, examine, monkeypatch):
+def test_doctor_warns_about_a_remote_store_without_a_run_key(redis: RedisServer, examine, monkeypatch):
     monkeypatch.setattr(Endpoint, "is_loopback", False)
     text = "No run key is set: anyone who may write to the backend can join a job and become its rank 0."
     assert ("warning", "run key", text) in examine(f"redis://{redis.endpoint}")[1]
 
 
-def test_slow_dns(redis: RedisServer, localhost, capsys: pytest.CaptureFixture[str], monkeypatch):
+def test_doctor_gives_advice_for_slow_dns(
+    redis: RedisServer, localhost, capsys: pytest.CaptureFixture[str], monkeypatch
+):
     monkeypatch.setattr(network, "SLOW_DNS", 0.0)
     main(["doctor", "--endpoint", f"redis://localhost:{redis.port}"])
     said = capsys.readouterr().out
@@ -134,14 +143,14 @@ def test_slow_dns(redis: RedisServer, localhost, capsys: pytest.CaptureFixture[s
     assert 'RES_OPTIONS="timeout:1 attempts:1"' in said
 
 
-def test_dns_that_does_not_answer(monkeypatch):
+def test_dns_lookup_times_out_with_a_message(monkeypatch):
     monkeypatch.setattr(network, "DNS_TIMEOUT", 0.01)
     is_over = threading.Event()
     assert str(network._look_up(is_over.wait)[1]) == "DNS does not answer"
     is_over.set()
 
 
-def test_an_unknown_name(examine):
+def test_doctor_fails_for_an_unresolvable_hostname(examine):
     status, found = examine("redis://zeta.invalid")
     (level, check, text), *others = found
     assert (status, level, check, others) == (1, "failure", "name", [])
@@ -149,13 +158,13 @@ def test_an_unknown_name(examine):
 
 
 @pytest.mark.parametrize("scheme", ["redis", "etcd"])
-def test_nobody_listens(scheme: str, free_port: int, examine):
+def test_doctor_fails_if_the_connection_is_refused(scheme: str, free_port: int, examine):
     status, found = examine(f"{scheme}://127.0.0.1:{free_port}")
     text = f"This node cannot connect to 127.0.0.1:{free_port}: Connection refused."
     assert (status, found[-1]) == (1, ("failure", "port", text))
 
 
-def test_one_address_of_several_is_enough(free_port: int, examine, monkeypatch):
+def test_doctor_only_warns_if_one_of_several_addresses_is_down(free_port: int, examine, monkeypatch):
     from rdzv_etcd import EtcdServer
 
     monkeypatch.setenv("RDZV_READ_TIMEOUT", "6")
@@ -179,7 +188,9 @@ def test_one_address_of_several_is_enough(free_port: int, examine, monkeypatch):
         ),
     ],
 )
-def test_another_program_listens(scheme: str, other: str, said: str, request: pytest.FixtureRequest):
+def test_doctor_fails_if_another_kind_of_server_listens(
+    scheme: str, other: str, said: str, request: pytest.FixtureRequest
+):
     """In a process of its own: torch goes on trying to connect, which would delay other tests."""
     endpoint = f"{scheme}://127.0.0.1:{request.getfixturevalue(other)}"
     program = [Path(sys.executable).with_name("rdzv"), "doctor", "--endpoint", endpoint]
@@ -192,7 +203,7 @@ def test_another_program_listens(scheme: str, other: str, said: str, request: py
 
 
 @pytest.mark.needs_torch
-def test_a_store_that_a_node_hosts(free_port: int, examine, monkeypatch):
+def test_doctor_reports_which_process_hosts_the_c10d_store(free_port: int, examine, monkeypatch):
     from rdzv_c10d import C10dServer
 
     monkeypatch.setenv("RDZV_CALL_TIMEOUT", "60")
@@ -207,7 +218,7 @@ def test_a_store_that_a_node_hosts(free_port: int, examine, monkeypatch):
     assert ("ok", "server", "Another process hosts the store.") in found
 
 
-def test_a_store_that_loses_data(redis: RedisServer, examine, monkeypatch):
+def test_doctor_fails_if_the_store_loses_written_data(redis: RedisServer, examine, monkeypatch):
     from rdzv_redis import RedisRendezvousBackend
 
     monkeypatch.setattr(RedisRendezvousBackend, "page", lambda *_: None)
@@ -215,7 +226,7 @@ def test_a_store_that_loses_data(redis: RedisServer, examine, monkeypatch):
     assert (status, found[-1]) == (1, ("failure", "round trip", "The backend lost what a trial run had just written."))
 
 
-def test_each_limit_of_a_large_job_is_named(redis: RedisServer, examine, monkeypatch):
+def test_doctor_reports_system_limits_that_a_large_job_exceeds(redis: RedisServer, examine, monkeypatch):
     settings = {"somaxconn": (4096,), "gc_thresh3": (1024,), "ip_local_port_range": (32768, 60999)}
     monkeypatch.setattr(capacity, "read_sysctl", lambda name: settings[name.rpartition(".")[2]])
     monkeypatch.setattr(capacity, "raise_file_limit", lambda: 4096)
@@ -241,7 +252,7 @@ def test_each_limit_of_a_large_job_is_named(redis: RedisServer, examine, monkeyp
         (10_000, 131_072, "its backlog is 65535, the largest possible. The others are retried.", ""),
     ],
 )
-def test_no_backlog_is_larger_than_that_of_our_listeners(monkeypatch, nodes, somaxconn, limit, advised):
+def test_backlog_check_is_capped_by_the_backlog_of_our_listeners(monkeypatch, nodes, somaxconn, limit, advised):
     monkeypatch.setattr(capacity, "read_sysctl", lambda name: (somaxconn,))
     monkeypatch.setattr(capacity, "raise_file_limit", lambda: 4096)
     (found,) = (found for found in capacity.check_capacity(nodes, 8, None) if found.check == "backlog")
@@ -249,7 +260,7 @@ def test_no_backlog_is_larger_than_that_of_our_listeners(monkeypatch, nodes, som
     assert (found.level, found.advice.partition("somaxconn=")[2]) == ("warning" if advised else "ok", advised)
 
 
-def test_a_peer_that_does_not_come(examine, monkeypatch):
+def test_peer_check_fails_if_no_other_node_answers(examine, monkeypatch):
     monkeypatch.setenv("RDZV_READ_TIMEOUT", "60")
     with RedisServer() as server:
         status, found = examine(f"redis://{server.endpoint}", "--peer", "--wait=1")

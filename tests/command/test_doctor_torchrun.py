@@ -36,7 +36,7 @@ def put_on_path(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
 
 
 @pytest.mark.parametrize(("backend", "name"), [("folder", "folder"), ("c10d", "rdzv-c10d"), ("one-entry", "one-entry")])
-def test_the_torchrun_of_this_python_is_not_started(put_on_path, backend, name):
+def test_torchrun_of_the_same_python_is_checked_without_starting_it(put_on_path, backend, name):
     put_on_path(f"#!{sys.executable}\nfrom torch.distributed.run import main\n")
     (found,) = torchrun.check_torchrun(backend)
     assert found.level == "ok"
@@ -53,14 +53,14 @@ def test_a_script_whose_shell_starts_python_is_recognised(put_on_path, tmp_path,
 
 
 @pytest.mark.slow
-def test_a_wrapper_is_asked_whatever_the_variables_of_the_job_say(put_on_path, monkeypatch):
+def test_wrapper_script_is_probed_regardless_of_pet_variables(put_on_path, monkeypatch):
     put_on_path(f'#!/bin/sh\nexec {WORKS} "$@"\n')
     monkeypatch.setenv("PET_STANDALONE", "1")
     assert [found.level for found in torchrun.check_torchrun("folder")] == ["ok"]
     assert [found.level for found in torchrun.check_torchrun("missing-there")] == ["failure"]
 
 
-def test_a_name_that_torch_keeps_is_no_success():
+def test_backend_name_reserved_by_torch_gets_a_warning():
     (found,) = torchrun.check_torchrun("etcd")
     assert (found.level, found.advice) == ("warning", "Use --rdzv-backend=etcd-v3.")
 
@@ -88,7 +88,7 @@ def test_the_torchrun_of_another_python_fails_and_the_advice_works(put_on_path, 
         ("#!/bin/sh\nexit 0\n", "exited with 0."),
     ],
 )
-def test_no_answer_is_neither_success_nor_failure(put_on_path, tmp_path, capsys, script, said):
+def test_missing_or_broken_torchrun_gets_only_a_warning(put_on_path, tmp_path, capsys, script, said):
     if script:
         put_on_path(script)
     assert main(["doctor", "--json", "--local-addr=127.0.0.1", f"--endpoint={tmp_path}/rdzv"]) == 0
@@ -125,7 +125,7 @@ def test_a_torch_that_reads_no_plugins_fails(put_on_path, monkeypatch, has_torch
     assert "get_rendezvous_handler()" in found.advice
 
 
-def test_without_an_endpoint_it_checks_the_torchrun_and_still_fails(put_on_path, capsys):
+def test_doctor_without_an_endpoint_checks_torchrun_and_still_fails(put_on_path, capsys):
     put_on_path(f"#!{sys.executable}\nfrom torch.distributed.run import main\n")
     assert main(["doctor"]) == 1
     said = capsys.readouterr()

@@ -96,13 +96,16 @@ def test_workers_save_before_a_host_is_drained(node, rdzv):
     _, leaving = handlers = node("127.0.0.2", 2), node("127.0.0.3", 2)
     for join in [Waiting(handler.next_rendezvous) for handler in handlers]:
         join.result(within=60)
+
     rdzv("drain", "job", "127.0.0.3", "--notice", "10 min", "--yes")
     eventually("all have the notice", lambda: all(handler.notice for handler in handlers))
     assert "Its workers have 600 s to save: 127.0.0.3 leaves" in rdzv("show", "job")
     assert not any(handler.num_nodes_waiting() for handler in handlers)
+
     for handler in handlers:
         handler.report_saved()
     eventually("all restart", lambda: all(handler.restart_is_planned for handler in handlers))
     with pytest.raises(RendezvousGracefulExitError, match="ran `rdzv drain`"):
         leaving.next_rendezvous()
+
     assert re.search(r"127\.0\.0\.3 +drained .* ran `rdzv drain`", rdzv("show", "job"))

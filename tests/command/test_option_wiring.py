@@ -226,12 +226,12 @@ def rdzv(new_store, calls, monkeypatch: pytest.MonkeyPatch, capfd, tmp_path) -> 
 
 
 @pytest.mark.parametrize("row", ROWS, ids=str)
-def test_the_flag_arrives(row: Row, rdzv):
+def test_flag_reaches_the_code_that_uses_it(row: Row, rdzv):
     row.check(rdzv)
 
 
 @pytest.mark.parametrize("command", OWN)
-def test_each_flag_and_argument_has_a_row(command: str, rdzv):
+def test_wiring_table_covers_every_flag_and_argument(command: str, rdzv):
     (commands,) = (action for action in make_parser(command)._actions if isinstance(action, _SubParsersAction))
     actions = commands.choices[command]._actions
     names = {name for action in actions for name in action.option_strings or [action.metavar or action.dest]}
@@ -241,5 +241,5 @@ def test_each_flag_and_argument_has_a_row(command: str, rdzv):
     require_rows(names - {"-h", "--help", "..."}, present, "ROWS", __file__)
 
 
-def test_each_option_that_a_command_reads_has_a_row():
+def test_wiring_table_covers_every_option_that_a_command_reads():
     require_rows(map(environment_name, options_read_by(rdzv_command)), (row.name for row in ROWS), "ROWS", __file__)

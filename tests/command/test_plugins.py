@@ -97,26 +97,26 @@ def test_a_missing_command_says_what_to_install(command: str, plugin: str, capsy
         ),
     ],
 )
-def test_a_plugin_comes_from_where_the_core_came(origin: dict, arguments: str):
+def test_install_hint_uses_the_source_that_the_core_was_installed_from(origin: dict, arguments: str):
     core = Installation(plugins=Installation.read().plugins, origin=origin)
     assert core.hint("rdzv-etcd-v2") == f"To get it: pip install {arguments}"
     assert replace(core, installer="uv").command("etcd") == f"uv pip install {arguments}"
 
 
-def test_an_unpacked_sdist_has_no_plugins_to_install(tmp_path):
+def test_install_hint_for_an_unpacked_sdist_uses_find_links(tmp_path):
     (tmp_path / "PKG-INFO").touch()
     core = Installation(plugins=Installation.read().plugins, origin={"url": tmp_path.as_uri(), "dir_info": {}})
     assert core.command("etcd") == 'pip install --no-index --find-links FOLDER "rdzv-core[etcd]"'
 
 
-def test_the_metadata_of_an_old_build_in_a_clone_does_not_name_the_release(tmp_path, monkeypatch):
+def test_release_name_ignores_stale_egg_info(tmp_path, monkeypatch):
     (tmp_path / "rdzv_core.egg-info").mkdir()
     (tmp_path / "rdzv_core.egg-info/PKG-INFO").write_text("Name: rdzv-core\nVersion: 0.1.0\n")
     monkeypatch.syspath_prepend(tmp_path)
     assert name_release.__wrapped__() == f"rdzv-core {rdzv_core.__version__}"
 
 
-def test_no_name_of_a_plugin_is_in_the_core():
+def test_core_source_mentions_no_plugin_by_name():
     """Except in forwards for old names. ``c10d`` alone and ``etcd_prefix`` are names of torch."""
     plugins = [path.name.replace("_", "[-_]") + r"\b" for path in (ROOT / "plugins").glob("rdzv_*")]
     name = re.compile(
@@ -125,6 +125,7 @@ def test_no_name_of_a_plugin_is_in_the_core():
     files = [path.relative_to(ROOT) for path in FILES.values()]
     assert plugins
     assert files
+
     found = [
         f"{file}: {line.strip()}"
         for file in files
@@ -133,4 +134,5 @@ def test_no_name_of_a_plugin_is_in_the_core():
         if name.search(line) and not line.endswith("# names of torch")
         if not line.lstrip().startswith(">>> from rdzv_testing.memory import ")  # an example needs some store
     ]
+
     assert not found, "\n".join(found)

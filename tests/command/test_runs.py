@@ -49,14 +49,14 @@ CLOSED = RunClosed(run_id="a", node_id="b", backend="memory", by="b", outcome="s
         b'{"event": "run_closed", "at": "now", "sentence": "\\u001b[2J"}',
     ],
 )
-def test_what_others_write_into_the_history_is_left_out(foreign: bytes):
+def test_read_history_skips_foreign_entries(foreign: bytes):
     backend = MemoryBackend(MemoryStore(), "a")
     for entry in (foreign, json.dumps(CLOSED.to_dict()).encode(), foreign):
         backend.remember(entry, 60.0)
     assert list(read_history(backend)) == [CLOSED]
 
 
-def test_the_members_of_a_large_run_are_read_at_the_same_time():
+def test_member_pages_of_a_large_run_are_read_concurrently():
     """Otherwise each eight of them cost a round trip, and 1,000 on a server far away some seconds."""
 
     class Far(MemoryBackend):
@@ -151,7 +151,7 @@ def remembering(*events: Event) -> MemoryBackend:
         ([veto("gpu-3"), veto("gpu-3")], "unfit", "No node is here. Unfit: gpu-3."),
     ],
 )
-def test_a_run_of_which_only_the_history_is_left(events: list[Event], state: str, sentence: str):
+def test_run_state_is_derived_from_the_history_if_nothing_else_is_left(events: list[Event], state: str, sentence: str):
     seen = look(remembering(*events))
     assert (seen.state, seen.sentence) == (state, sentence)
 
@@ -166,7 +166,7 @@ def test_the_age_of_the_register_tells_since_when_a_run_is_lost(monkeypatch: pyt
     assert look(backend).sentence == "All nodes are lost since 1970-01-01 00:50 UTC: gpu-1, gpu-2."
 
 
-def test_a_run_that_was_killed_before_its_first_keep_alive_is_not_lost_since_later(monkeypatch: pytest.MonkeyPatch):
+def test_run_killed_before_its_first_keep_alive_is_dated_by_its_history(monkeypatch: pytest.MonkeyPatch):
     """Its register has the 15 minutes of a new one, and not the leader's ``keep``."""
     first = replace(FIRST, keep=330.0, at="1970-01-01 01:00:00.000 UTC")
     backend, rules = remembering(first), Rules(min_nodes=2, max_nodes=2, interval=5, ttl=15)
@@ -178,7 +178,7 @@ def test_a_run_that_was_killed_before_its_first_keep_alive_is_not_lost_since_lat
     assert re.fullmatch(r"All nodes are lost since .*01:00:00 UTC or later: gpu-1, gpu-2\.", look(backend).sentence)
 
 
-def test_a_round_is_decided_before_it_is_complete_even_if_the_leader_writes_late():
+def test_history_orders_round_decided_before_round_completed():
     first = RoundCompleted(**ABOUT, round=1, round_id="r1", rank=0, world=2, waited=0.1)
     second = RoundCompleted(**ABOUT, round=2, round_id="r2", rank=0, world=1, waited=0.1)
     in_order = [FIRST, first, LOSS, SECOND, second, END]
@@ -194,7 +194,7 @@ def test_the_history_names_the_host_of_each_node_once():
     ]
 
 
-def test_an_ended_run_says_that_it_needs_its_key():
+def test_signed_history_is_unreadable_without_the_right_run_key():
     backend = remembering()
     SignedBackend(backend, "a", "right").remember(json.dumps(END.to_dict()).encode(), 600.0)
     assert look(SignedBackend(backend, "a", "right")).state == "ended"
@@ -202,7 +202,7 @@ def test_an_ended_run_says_that_it_needs_its_key():
         assert (seen.state, "RDZV_RUN_KEY" in seen.sentence) == ("unreadable", True)
 
 
-def test_a_history_names_its_last_namesakes():
+def test_history_lists_the_latest_other_runs_with_the_same_id():
     backend = remembering(FIRST)
     for port in (*range(10), 9):
         note_namesake(backend, f"a@{port}", 600.0)
@@ -261,7 +261,7 @@ def killed(monkeypatch: pytest.MonkeyPatch):
 
 
 @pytest.mark.parametrize(("live", "shown"), [(0, ("a", "lost")), (1, ("a@0", "waiting")), (2, ("a", "lost"))])
-def test_a_lost_run_shows_its_one_live_namesake(killed, live, shown, capsys):
+def test_show_redirects_from_a_lost_run_to_the_only_live_job_with_its_id(killed, live, shown, capsys):
     killed(live)
     assert main(["show", "a", "--json"]) == 0
     answer = json.loads(capsys.readouterr().out)
@@ -270,13 +270,13 @@ def test_a_lost_run_shows_its_one_live_namesake(killed, live, shown, capsys):
 
 @pytest.mark.parametrize("live", [1, 2])
 @pytest.mark.parametrize("command", ["close a", "restart a", "drain a gpu-9", "drain a gpu-9 --undo"])
-def test_a_command_changes_neither_a_lost_run_nor_its_live_namesake(killed, live, command, capsys):
+def test_modifying_command_refuses_a_lost_run_if_a_live_job_has_its_id(killed, live, command, capsys):
     killed(live)
     assert main([*command.split(), "--yes"]) == 1
     assert "is lost, but a job with this id runs as 'a@0'" in capsys.readouterr().err
 
 
-def test_a_lost_run_can_be_closed_without_a_live_namesake_and_freed_with_one(killed):
+def test_lost_run_can_be_closed_and_freeing_it_spares_a_live_job_with_its_id(killed):
     killed(0)
     assert main(["close", "a", "--yes"]) == 0
     backends = killed(1)
