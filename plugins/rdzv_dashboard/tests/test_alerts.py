@@ -75,6 +75,7 @@ def test_a_rule_fires_in_just_these_minutes(tmp_path, series, values, alert, min
         ],
     }
     (tmp_path / "test.yml").write_text(json.dumps({"rule_files": [str(RULES)], "tests": [test]}))
+
     subprocess.run([program("promtool"), "test", "rules", tmp_path / "test.yml"], check=True)
 
 

@@ -169,10 +169,12 @@ def test_a_run_that_has_ended_stays_with_its_bad_hosts(dashboard: Dashboard, red
             RunClosed(**about, by="n1", outcome="failed", reason="no restart is left"),
         ):
             handler.backend.remember(json.dumps(event.to_dict()).encode(), 600.0)
+
     assert next(watch(dashboard))["runs"][0][:3] == ["old", "failed", 0]
     page = next(watch(dashboard, "old"))
     assert page["nodes"][0][1:3] == ["gpu-1", "unfit"]
     assert page["account"]["causes"] == [["failures", "2", "1", ""]]
+
     assert {
         'rdzv_run_state{run="old",state="ended",outcome="failed"} 1',
         'rdzv_run_end_timestamp_seconds{run="old"} 60.0',
@@ -351,13 +353,16 @@ def test_a_run_of_1000_nodes(dashboard: Dashboard, redis: RedisServer):
 def test_a_browser_sees_a_node_join(dashboard: Dashboard, redis: RedisServer, tmp_path: Path):
     crowd(redis, EVIL, range(1000))
     browser = Browser(dashboard.url, tmp_path)
+
     try:
         eventually("the run is listed", lambda: browser.evaluate("document.querySelector('#runs a')?.textContent"))
         browser.evaluate("document.querySelector('#runs a').click()")
         rows = "document.querySelectorAll('details:not([open]) tbody tr').length"
         eventually("its nodes are shown", lambda: browser.evaluate(rows), until=lambda shown: shown == 1000)
+
         crowd(redis, EVIL, range(1000, 1001))
         eventually("the new node is shown", lambda: browser.evaluate(rows), until=lambda shown: shown == 1001)
+
         assert browser.evaluate("document.getElementById('name').textContent") == EVIL
         assert browser.evaluate("document.images.length") == 1, "only the timeline"
         assert browser.evaluate("document.title") != "stolen"

@@ -75,6 +75,7 @@ def test_a_run_that_loses_a_node_and_gets_another():
         completed(302, 3),
         closed(400),
     ]
+
     assert told(events, now=999.0) == [
         (80, 110, None, "ab"),
         (110, 200, 1, "ab"),
@@ -172,12 +173,14 @@ def test_a_preemption_of_all_nodes_is_a_mark_and_a_gap():
         *(decided(100, 1, 1, joined=("a",)), completed(110, 1), NoticeGiven(**about, at=at(190), hosts=("a",))),
         *(JobStopped(**about, at=at(200)), decided(500, 2, 1, joined=("b",), left=("a",)), completed(500, 2)),
     ]
+
     assert told(events, now=600) == [
         (109, 110, None, "a"),
         (110, 200, 1, "a"),
         (499, 500, None, "b"),
         (500, 600, 2, "b"),
     ]
+
     picture = draw("job", events)
     assert (picture.count('class="preempted"'), picture.count(">no nodes<")) == (2, 1), "one mark is in the legend"
 

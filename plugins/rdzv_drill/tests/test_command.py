@@ -151,11 +151,14 @@ def test_a_signal_ends_all_processes_of_the_job_and_no_other(number):
     job = "trap '' INT TERM HUP; exec >job; (setsid sh -c 'echo up; exec tail -f /dev/null' &); exec sleep 600"
     shell = ["sh", "-c", 'setsid sleep 600 >/dev/null & echo $!; exec "$@"', "sh", *DRILL, "sh", "-c", job]
     options = {"stdout": subprocess.PIPE, "start_new_session": True, "preexec_fn": begin_like_a_command}
+
     with subprocess.Popen(shell, **options) as process, open("job", "rb", buffering=0) as pipe:
         stranger = psutil.Process(int(process.stdout.readline()))
         try:
             assert pipe.readline() == b"up\n"
+
             os.killpg(process.pid, number)
+
             assert process.wait() == (-number if number == signal.SIGKILL else 128 + number)
             assert select.select([pipe], [], [], 60 if number == signal.SIGKILL else 0)[0], "a process holds the pipe"
             assert pipe.read() == b""

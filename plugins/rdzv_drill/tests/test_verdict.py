@@ -325,6 +325,7 @@ def test_the_cost_is_the_time_until_the_job_is_back():
 
 def test_json_has_the_verdict_and_the_ranks():
     found = json.loads(report.as_json(judge(*STARTS["one rank"][:2]), Path("logs")))
+
     assert list(found) == [
         "verdict",
         "status",

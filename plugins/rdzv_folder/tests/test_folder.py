@@ -276,11 +276,14 @@ def test_stray_files_in_each_folder_harm_no_run(client, folder, clock):
     settle(leader)
     heir.announce("heir", 1, b"", LONG)
     assert alive(heir) == ["leader", "heir"]
+
     litter(folder, ".DS_Store", "Thumbs.db", "notes", "node.txt", "run.log")
     assert client().runs() == ("job",)
+
     clock.now = 16
     assert heir.keep_alive("heir", 1, LONG).leads
     assert (alive(heir), heir.count()) == (["heir"], 1)
+
     heir.withdraw("heir", 2, LONG)
     heir.forget()
     assert client().runs() == ()
@@ -329,11 +332,13 @@ def output(tmp_path):
 
 def test_a_node_makes_its_folder_again_when_the_parent_is_back(output):
     node, out = output
+
     shutil.rmtree(out)
     with pytest.raises(RendezvousConnectionError, match=f"run `mkdir -p {out}/rdzv`") as raised:
         node.announce("n1", 2, b"", LONG)
     assert not raised.value.permanent
     assert not out.exists()
+
     out.mkdir()
     assert (node.get_state(), node.keep_alive("n1", 1, LONG).known) == (None, False)
     assert node.announce("n1", 2, b"", LONG).leads
@@ -376,11 +381,13 @@ def test_a_job_goes_on_in_a_copy_with_two_heads_and_the_older_never_returns(clie
     node = client()
     node.announce("n2", 1, b"", 2 * LONG)
     assert node.roster().records[0].record == b"newer"
+
     clock.now = LONG
     assert node.keep_alive("n2", 1, LONG).leads
     assert alive(node) == alive(client()) == ["n2"]
     assert node.set_state(b"next", node.get_state()[1])[2]
     assert len([*folder.glob("*/run/run.register/*")]) == 1
+
     node.withdraw("n2", 2, LONG)
     node.forget()
     assert not [*folder.iterdir()]
@@ -499,10 +506,12 @@ def test_a_leader_that_failed_to_keep_the_register_tries_again_at_once(client, m
     leader.keep_alive("n1", 1, LONG, keep=LONG)
     leader.publish("g", [b"page"], LONG)
     before, real = leader.read_value(REGISTER)[1], os.rename
+
     with monkeypatch.context() as patch:
         patch.setattr(os, "rename", lambda old, new: no_space(old) if REGISTER in old else real(old, new))
         with pytest.raises(RendezvousConnectionError):
             leader.keep_alive("n1", 1, LONG, keep=LONG, group="g")
+
     leader.keep_alive("n1", 1, LONG, keep=LONG, group="g")
     assert leader.read_value(REGISTER)[1] > before
 
@@ -520,7 +529,9 @@ for _ in range(30):
         print(error)
 assert threading.active_count() <= 13
 """
+
     said = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=True, timeout=60)
+
     assert said.stdout.count("no answer within 0.001 s") == 30
 
 
@@ -547,13 +558,16 @@ def test_a_rename_that_worked_is_never_called_a_lost_race(client, monkeypatch, l
 def test_a_writer_that_pauses_blocks_nobody_and_is_seen_afterwards(client, monkeypatch):
     writer, reader = client(), client()
     writer.announce("n1", 1, b"old", LONG, lead=False)
+
     paused, goes_on = threading.Event(), threading.Event()
     replace_once(monkeypatch, "rename", lambda rename: (paused.set(), goes_on.wait(60), rename()))
     writing = Waiting(lambda: writer.announce("n1", 2, b"new", LONG, lead=False))
     assert paused.wait(60)
+
     assert reader.announce("n2", 1, b"", LONG).leads
     settle(reader)  # a new leader sweeps
     assert reader.roster().records[0].record == b"old"
+
     goes_on.set()
     assert writing.result().known
     assert reader.roster().records[0].record == b"new"
@@ -635,14 +649,17 @@ def test_one_bad_run_does_not_end_the_list(client, folder, capsys, damage):
     for run in ("bad", "good"):
         (node := client(run)).announce("n1", 1, b"", LONG)
         settle(node)
+
     for run in ("bad", "worse"):
         (group := folder / run_name(run) / "run").mkdir(parents=True, exist_ok=True)
         if damage == "loop of links":
             (group / REGISTER).symlink_to(REGISTER)
         else:
             (group / REGISTER / "v2.1").mkdir(parents=True)
+
     assert main(["list", "--json", f"--endpoint=folder://{folder}"]) == 0
     bad, good = json.loads(capsys.readouterr().out)
+
     assert (bad["run"], bad["state"], good["run"]) == ("bad", "unreadable", "good")
     assert "Cannot use the folder" in bad["sentence"]
     assert good["state"] != "unreadable"
@@ -705,9 +722,11 @@ def test_a_writer_with_a_wrong_clock_takes_no_node_for_dead(client, mount, clock
     (leader := client()).announce("n1", 1, b"", LONG)
     token = leader.set_state(b"state")[1]
     settle(leader)
+
     clock.ahead = ahead
     wrong = client()
     wrong.get_state(), wrong.roster()  # what it believes before its first write must not count afterwards
+
     if first_write == "announce":
         assert not wrong.announce("n2", 1, b"", LONG).leads
     elif first_write == "set_state":
@@ -715,6 +734,7 @@ def test_a_writer_with_a_wrong_clock_takes_no_node_for_dead(client, mount, clock
     else:
         with pytest.raises(RendezvousStateError, match="1 of its nodes are alive"):
             wrong.forget()
+
     assert ("n1" in alive(wrong), wrong.get_state()) == (True, (b"state", token))
 
 
@@ -735,10 +755,12 @@ def test_a_neighbour_leaves_a_run_alone_that_ended_hours_ago_and_its_id_is_free(
     settle(ended)
     make_older(folder, 20 * 3600)
     before = {*folder.rglob("*")}
+
     (neighbour := client("other")).announce("n1", 1, b"", LONG)
     settle(neighbour)
     assert before < {*folder.rglob("*")}
     assert client().runs() == ("other",)
+
     assert (successor := client()).announce("heir", 1, b"", LONG).leads
     assert successor.set_state(b"new")[2]
     assert (alive(client()), client().get_state()[0]) == (["heir"], b"new")
@@ -766,8 +788,10 @@ def test_commands_that_look_change_nothing(client, folder, mount, kind):
     litter(folder, ".DS_Store")
     make_older(folder, DAYS)
     before = snapshot(folder)
+
     for words, status in ((["list", "--all"], 0), (["show", "job"], 1), (["history", "job"], 1)):
         assert main([*words, f"--endpoint=folder://{folder}"]) == status
+
     assert snapshot(folder) == before
 
 
@@ -800,9 +824,11 @@ def test_a_poll_is_one_listing_for_any_number_of_nodes(client, folder, clock, mo
     token = writer.set_state(b"state")[1]
     version = reader.roster().version
     reader.wait_state(token, 0)
+
     opened, real, listdir = [], os.open, os.listdir
     monkeypatch.setattr(os, "open", lambda path, *rest, **more: opened.append(Path(path)) or real(path, *rest, **more))
     monkeypatch.setattr(os, "listdir", lambda path: opened.append(Path(str(path))) or listdir(path))
+
     assert (reader.roster(version), reader.wait_state(token, 0), reader.count()) == (None, None, 20)
     assert [path.name for path in opened if folder in path.parents] == ["node", "run", "node"]
 

@@ -163,9 +163,11 @@ def test_the_fabric_is_the_domain(check, install, gpu: dict, domain: str | None)
 def test_the_command_runs_the_same_checks(check, capsys: pytest.CaptureFixture[str]):
     assert main(["health"]) == 1
     assert "No check of this node is turned on" in capsys.readouterr().err
+
     assert check(command="echo all is well") is None
     assert main(["health"]) == 0
     assert capsys.readouterr().out == "ok       command: all is well\n"
+
     assert check(command="exit 3") is not None
     for line in (["health", "--json"], ["--json", "health"]):
         assert main(line) == 1

@@ -92,8 +92,10 @@ def test_a_new_round_wakes_the_members_only_if_they_must_read_their_page(client,
     first.announce("first", 1, b"", 600, lead=False)
     member.announce("member", 1, b"", 600, lead=False)
     leader.publish("round", [random.Random(0).randbytes(size)], 600)
+
     _, token, _ = leader.set_state_for(b"round", None, Audience(first="first", group="round", readers=[]))
     assert first.wait_state(None, 600) == tool.wait_state(None, 600) == member.wait_state(None, 0) == (b"round", token)
+
     waiting = Waiting(lambda: member.wait_state(None, 600))
     if not wakes_members:
         assert waiting.blocks()
@@ -119,9 +121,11 @@ def test_a_later_round_of_64_nodes_needs_few_requests(client):
         DynamicRendezvousHandler.from_backend("run", None, each, 64, 64, "host", stores=Stores(), options=options)
         for each in backends
     ]
+
     try:
         together([node.next_rendezvous for node in nodes])
         before = sum(each.api.requests for each in backends)
+
         together([node.next_rendezvous for node in nodes])
         assert 1 < (sum(each.api.requests for each in backends) - before) / 64 <= 3.5
     finally:

@@ -75,13 +75,16 @@ def test_the_runtime_for_kubeflow_trains(namespace, kubelet):
 def test_the_job_with_redis_trains_and_a_drained_pod_fails(namespace, kubelet):
     namespace.kubectl("create", "secret", "generic", "redis", "--from-literal=password=sesame")
     namespace.kubectl("apply", "-f", "redis.yaml")
+
     with RedisServer(password="sesame") as redis:
         kubelet.services["redis:6379"] = f"{redis.host}:{redis.port}"
         for pod in kubelet.start(3, **PATIENT):
             pod.says("step 10 on 3 workers")
+
         node_id = pod.says(r"joins run .* as (\w+)")[1]
         drain = [Path(sys.executable).with_name("rdzv"), "drain", "train-redis", node_id]
         store = ["--backend=redis", f"--endpoint={redis.host}:{redis.port}"]
         subprocess.run([*drain, *store, "--yes"], env={"RDZV_REDIS_PASSWORD": "sesame"}, check=True)
+
         assert pod.process.wait(120) == 69
     assert not namespace.lease_names()

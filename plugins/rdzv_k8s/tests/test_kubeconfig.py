@@ -156,6 +156,7 @@ def test_a_prompt_of_the_login_is_shown_at_once_and_stays_out_of_json(write, tmp
     login = plugin("printf 'Enter QX7: ' >&2; cat browser; cat answer")
     path = write("it", address_of(server), login, namespace=namespace.name)
     command = [Path(sys.executable).with_name("rdzv"), "list", "--json", "--backend=k8s"]
+
     with subprocess.Popen(command, env={"KUBECONFIG": path}, stdout=subprocess.PIPE, stderr=subprocess.PIPE) as rdzv:
         try:
             assert rdzv.stderr.read(11) == b"Enter QX7: "

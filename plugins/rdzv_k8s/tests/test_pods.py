@@ -116,11 +116,13 @@ def test_a_leader_that_leaves_deletes_what_has_expired_and_nothing_else(namespac
     for each in (ending, client(run="live")):
         each.announce("a", 1, b"", LONG)
     kept = namespace.lease_names()
+
     old.announce("a", 1, b"", LONG, lead=False)
     form_round(old)
     old.remember(b"entry", 0)
     old.withdraw("a", 2, 0, keep=0)
     assert len(namespace.lease_names()) == len(kept) + 4
+
     ending.withdraw("a", 2, LONG)
     ending.after_leaving()
     assert namespace.lease_names() == kept
@@ -132,11 +134,13 @@ def test_the_last_node_of_an_ended_run_leaves_only_register_and_history(namespac
         each.announce(name, 1, b"", LONG)
     form_round(a)
     a.remember(b"entry", LONG)
+
     early.withdraw("c", 2, LONG)
     early.after_leaving()
     a.withdraw("a", 2, LONG, keep=LONG)
     a.after_leaving()
     assert b.page("round", 0) == b"page"
+
     b.withdraw("b", 2, LONG, keep=LONG)
     b.after_leaving()
     assert len(namespace.lease_names()) == 2
@@ -238,13 +242,16 @@ def delete(namespace, name):
 def test_a_pod_gives_notice_and_then_fails_so_that_it_is_replaced(namespace, node, end, reason):
     a, b = node("a"), node("b")
     together([a.next_rendezvous, b.next_rendezvous])
+
     records = [decode_record(entry.record) for entry in a.backend.roster().records]
     facts = {(record.node_id[:2], record.domain, record.attrs["k8s.node"]) for record in records}
     assert facts == {(f"{name}-", f"zone-{name}", f"{namespace.name}-{name}") for name in "ab"}
+
     end(namespace, "b")
     for each in (a, b):
         assert reason in eventually("a notice", lambda each=each: each.notice).reason
         each.report_saved()
+
     eventually("a restart", b.num_nodes_waiting)
     with pytest.raises(RendezvousVetoError, match=reason):
         b.next_rendezvous()

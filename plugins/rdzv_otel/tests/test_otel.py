@@ -58,6 +58,7 @@ def test_a_join_is_a_span_with_its_phases_at_the_time_when_it_happened(cluster: 
     nodes = [cluster.node(2, 2) for _ in range(2)]
     infos = cluster.meet(*nodes)
     after = now()
+
     for node, info in zip(nodes, infos, strict=True):
         waiting, connecting, join = spans = trace(*node.events)
         assert names(spans) == ["wait for nodes", "connect to rank 0", "join"]
@@ -67,10 +68,12 @@ def test_a_join_is_a_span_with_its_phases_at_the_time_when_it_happened(cluster: 
         assert waiting.end_time == connecting.start_time
         assert connecting.end_time == join.end_time <= after
         assert not failures(spans)
+
         expected = {"run_id": RUN, "node_id": node.handler.node_id, "backend": "memory"}
         expected |= {"round": 1, "rank": info.rank, "world": 2}
         for span in spans:
             assert {f"rdzv.{name}": value for name, value in expected.items()}.items() <= span.attributes.items()
+
     (leader,) = [node for node in nodes if "RoundDecided" in node.kinds()]
     assert "round_decided" in [event.name for event in trace(*leader.events)[-1].events]
 
@@ -88,11 +91,13 @@ def test_a_join_that_times_out_has_an_error_with_the_reason(cluster: HandlerClus
 def test_a_round_that_is_given_up_is_an_error_of_its_phase_only(cluster: HandlerCluster):
     nodes: list[HandlerNode] = [cluster.node(2, 2) for _ in range(2)]
     nodes[1].stores.refuses_to_connect.append(TimeoutError("no route to host"))
+
     joining = [node.joins() for node in nodes]
     joining[0].result(within=SOON)
     cluster.until("the first is told", lambda: nodes[0].handler.num_nodes_waiting() > 0)
     cluster.meet(nodes[0])
     joining[1].result(within=SOON)
+
     spans = trace(*nodes[1].events)
     assert names(spans) == ["wait for nodes", "connect to rank 0"] * 2 + ["join"]
     assert [span.attributes["rdzv.round"] for span in spans] == [1, 1, 2, 2, 2]

@@ -186,8 +186,10 @@ def test_nine_tenths_of_the_imports_run_ahead_and_give_the_same_worker(name, tmp
     Path("program/model.py").write_text(MODEL)
     Path("program/.env").write_text("HF_HOME=${HOME}/models\n")
     Path("sitecustomize.py").write_text(NO_PAUSES)
+
     share, where = compare(PROGRAMS[name])
     print(f"{name}: {share:.0%} ahead, waits at {where}")
+
     if name == "Lightning with Hydra":  # the one of ten that must wait early
         assert re.search(r"rank_zero\.py:\d+, which uses RANK", where)
     else:

@@ -359,12 +359,14 @@ def test_a_library_waits_before_it_creates_locks_or_changes_what_others_see(star
     Path("shared/file").touch()
     install(library=f"import contextlib, fcntl, os, pathlib, sqlite3, tempfile\n{source}")
     before = traces()
+
     standby = start(command())
     assert f"library.py:2, which calls {event}" in until(standby.news)
     assert traces() == before
     with open("shared/file", "w") as file:
         fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
         fcntl.lockf(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
+
     standby.kill()
     standby = start(command())
     until(standby.news)
@@ -414,8 +416,10 @@ def test_a_package_of_the_user_may_look_up_versions(start, installed_later: str 
     lookups = "[metadata.version('trainer'), *(found.version for found in metadata.distributions(name='optional'))]"
     write(train="import trainer\nprint(trainer.SAW)", trainer=f"from importlib import metadata\nSAW = {lookups}")
     add_distribution("trainer", "1")
+
     standby = start(command())
     assert until(standby.news).endswith("train.py:2")
+
     if installed_later:
         add_distribution(installed_later, "2.0")
         with pytest.raises(Unusable, match=r"site-packages.* has changed"):
@@ -645,6 +649,7 @@ if torch.cuda.is_available():  # waits
 @record  # waits
 def main(): ...  # waits
 """
+
     marked = {number for number, line in enumerate(source.split("\n"), 1) if line.endswith("waits")}
     assert lines_that_wait(source.encode()) == marked
 
@@ -793,6 +798,7 @@ def test_a_hard_link_is_no_change_but_an_edit_that_keeps_size_and_time_is(start,
     install(library="a = 1")
     file, standby = Path("site-packages/library.py"), start(command())
     until(standby.news)
+
     if is_linked:
         os.link(file, "another-environment")
         assert warm(standby, command()) == (0, "", "")
@@ -841,8 +847,10 @@ def count(caplog, text: str) -> int:
 def test_a_standby_that_has_died_or_has_old_code_is_replaced(caplog, event: str):
     write(train="import module, library\nprint(module.A, library.A)", module="A = 1")
     install(library="A = 1")
+
     with closing(pool.Pool([command()])) as kept:
         until(lambda: count(caplog, "is ready"))
+
         if event in ("kill", "interrupt"):
             standbys()[0].send_signal(signal.SIGKILL if event == "kill" else signal.SIGINT)
         elif event == "install":
@@ -851,6 +859,7 @@ def test_a_standby_that_has_died_or_has_old_code_is_replaced(caplog, event: str)
         else:
             write(new="A = 22" if event == "module" else "print('edited')")
             os.replace("new.py", "module.py" if event == "module" else "train.py")
+
         until(lambda: count(caplog, "is ready") == 2)
         assert count(caplog, "Local rank 0 gets a new standby: ") == 1
         assert outcome(lambda *outputs: kept.take(0, command(), outputs)) == cold(command())

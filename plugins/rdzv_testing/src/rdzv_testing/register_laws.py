@@ -113,6 +113,7 @@ class RegisterConformance(ConformanceSuite):
         for state in (b"one", b"two", b"three"):
             _, token, did_set = written(backend.set_state(state, token))
             assert did_set
+
             assert backend.get_state() == (state, token)
             content = other.get_state()
             assert content is not None
@@ -338,6 +339,7 @@ class RegisterConformance(ConformanceSuite):
     def test_it_survives_pickling_or_refuses_with_a_sentence(self, backend: RendezvousBackend) -> None:
         """A client can be pickled, or the error names its class."""
         written(backend.set_state(b"state"))
+
         try:
             pickled = pickle.dumps(backend)
         except (TypeError, pickle.PicklingError, RendezvousError) as refusal:

@@ -166,9 +166,11 @@ class RecordLaws(CoordinationSuite):
         """A client that opens after a record and a lease have expired does not wait for another TTL."""
         if self.late_notice is None:
             pytest.skip(f"{type(self).__name__} declares no late_notice")
+
         assert backend.announce("dead", 1, EMPTY_RECORD, self.ttl).leads
         backend.close()
         time.sleep(self.ttl + self.late_notice)  # nobody may look meanwhile
+
         assert ids(read(open_backend(run_id))) == [], "a new client takes an expired record for a live one"
         assert open_backend(run_id).announce("heir", 1, EMPTY_RECORD, LONG).leads, (
             "a new client waits for an expired lease"
