@@ -133,11 +133,14 @@ def test_nodes_that_were_all_killed_meet_again_at_once(make, end):
     settings = {"run_id": f"again-{uuid.uuid4().hex[:8]}", "conf": {**CONF, "keep_alive_interval": 100}}
     killed = make("2", worker="alone", arguments=[f"--until={end}"], **settings)
     again = make("2", worker="alone", arguments=["--steps=3"], **settings)
+
     for name in "ab":
         killed.start(name)
     wait_for_world(killed, 2, *"ab")
+
     for node in killed.nodes.values():
         node.kill()
+
     for name in "ab":
         again.start(name)
     again.expect_to_end_well()

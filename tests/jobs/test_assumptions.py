@@ -115,7 +115,9 @@ def test_a_hang_and_a_failure_are_noticed_whatever_the_agent_calls_its_methods(e
         worker.progress(2)
         time.sleep(100)
     """
+
     log = torchrun(HARMLESS, endpoint, program, RDZV_STALL_TIMEOUT="1").stderr
+
     assert "rank 0 exited with status 7; no restart was left" in log
     assert "does not recognize" not in log
 

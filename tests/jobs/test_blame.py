@@ -157,8 +157,10 @@ def test_workers_get_the_notice_of_their_launcher_while_the_store_is_frozen(make
     job = make("1", conf={**STEADY, "leave_notice": 600})
     node = start(job, "a", HEAD + "while not worker.notice(): time.sleep(0.02)\nworker.saved(wait=True)")
     wait_until_all_say(job, WATCHES)
+
     port = int(job.endpoint.rpartition(":")[2])
     (server,) = (p for p in psutil.Process().children() if any(c.laddr.port == port for c in p.net_connections()))
+
     server.suspend()
     try:
         node.signal(signal.SIGTERM)

@@ -83,7 +83,9 @@ def test_a_job_that_loses_its_store_for_good_is_told_which_host_it_was(c10d_job,
         job = c10d_job("2", endpoint=server.endpoint, worker="alone", arguments=[f"--until={end}"], conf=conf)
         nodes = [job.start(name) for name in "ab"]
         wait_for_world(job, 2, *"ab")
+
         server.kill()
+
         assert job.statuses() == {"a": 1, "b": 1}, job.story()
     for node in nodes:
         last = node.log().splitlines()[-1]
@@ -120,9 +122,11 @@ def test_a_drained_host_keeps_the_store_for_the_others(c10d_job, end, ending):
     job = c10d_job("1:2", worker="alone", arguments=[f"--until={end}"])
     first, guest = host_and_guest(job)
     wait_for_world(job, 2, "host", "guest")
+
     assert main(["drain", "--yes", job.run_id, "127.0.0.1", "--backend", job.backend, "--endpoint", job.endpoint]) == 0
     wait_for_world(job, 1, "guest")
     job.wait(lambda: STAYS in first.log(), "the host to say why it stays")
+
     if ending == "a signal":
         first.signal(signal.SIGTERM)
         job.expect_to_end_well("host")
@@ -131,6 +135,7 @@ def test_a_drained_host_keeps_the_store_for_the_others(c10d_job, end, ending):
     else:
         end.touch()
         job.expect_to_end_well()
+
     assert "Traceback" not in first.log()
 
 
@@ -157,11 +162,14 @@ def test_a_host_that_hangs_is_replaced_and_joins_again_when_it_goes_on(c10d_job,
     conf = {**FEWER_AT_FIRST, "failover_timeout": 1}
     job = three_at_work(c10d_job, worker="alone", endpoint=endpoint, conf=conf, arguments=[f"--until={end}"])
     victim = host(job)
+
     victim.signal(signal.SIGSTOP)
     job.wait(lambda: work_in_one_round([job.nodes[name] for name in others(job, victim)]), "a round of the others")
+
     victim.signal(signal.SIGCONT)
     job.wait(lambda: work_in_one_round([*job.nodes.values()]), "a round of all three")
     job.wait(lambda: "stops hosting the one at" in victim.log(), "the end of the first store")
+
     end.touch()
     job.expect_to_end_well()
 

@@ -127,6 +127,7 @@ def test_a_leader_whose_requests_get_no_answers_loses_its_lease(etcd_job, server
     """etcd renews a lease at a request that needs no answer before it."""
     conf = {**CONF, **FEWER_AT_FIRST, "peer_connections": False, "last_call_timeout": 0.2, "read_timeout": 0.5}
     job = etcd_job("1:2", worker="alone", arguments=[f"--until={end}"], conf=conf)
+
     with FaultProxy(server.host, server.port) as way:
         job.endpoint = way.endpoint
         job.start("leader")
@@ -134,5 +135,6 @@ def test_a_leader_whose_requests_get_no_answers_loses_its_lease(etcd_job, server
         job.endpoint = server.endpoint
         job.start("other")
         wait_for_world(job, 2, "leader", "other")
+
         way.drop_replies = True
         wait_for_world(job, 1, "other")

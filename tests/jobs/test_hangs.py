@@ -156,7 +156,9 @@ def test_a_job_that_always_hangs_ends(tmp_path):
             time.sleep(3600)
         barrier()
     """
+
     status, log = launch_program(tmp_path, "hang_timeout=2", program, *FORKS)
+
     assert status == 70, log
     assert re.search("5 rounds have hung without progress.* reported steps would show", log.splitlines()[-1])
     assert "Restarting" not in log
@@ -178,7 +180,9 @@ def test_with_no_restart_left_a_worker_that_waits_completes_its_background_save(
         threading.Thread(target=save).start()
         dist.init_process_group("gloo")
     """
+
     status, log = launch_program(tmp_path, "hang_timeout=1h,exit_timeout=1h", program, *FORKS)
+
     assert (status, (tmp_path / "model").exists()) == (1, True), log
 
 
@@ -193,7 +197,9 @@ def test_a_wrapper_with_torch_does_not_restart_the_program_that_it_hides(tmp_pat
             time.sleep(0.1)
         os._exit(0)
     """
+
     status, log = launch_program(tmp_path, "hang_timeout=4,stall_timeout=10", program, *FORKS)
+
     assert (status, "has stalled" in log, "does not see the program" in log) == (0, False, True), log
 
 

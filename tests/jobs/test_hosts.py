@@ -225,11 +225,13 @@ def test_the_host_of_the_store_may_call_itself_localhost(over_c10d, lan):
 def test_two_doctors_find_the_port_that_a_firewall_closes(lan):
     first, second, _ = gpus(lan)
     ip("rule", "add", "ipproto", "tcp", "dport", "29502", "unreachable", within=second.namespace)
+
     with lan.hosts["store"].serve("rdzv_etcd.server") as endpoint:
         command = [Path(sys.executable).with_name("rdzv"), "doctor", "--peer", "--json", "--backend=etcd-v3"]
         command += [f"--endpoint={endpoint}", "--bootstrap-ports=29500-29502", "--wait=60"]
         doctors = [host.start(*command) for host in (first, second)]
         said = [doctor.communicate(timeout=150)[0] for doctor in doctors]
+
     assert [doctor.returncode for doctor in doctors] == [1, 1]
     for findings in map(json.loads, said):
         assert {found["text"] for found in findings if found["check"] == "path"} == {

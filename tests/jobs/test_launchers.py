@@ -216,10 +216,12 @@ def test_a_program_that_dials_the_typed_master_gets_a_warning(job):
     program = f"import socket; socket.create_connection(({host!r}, {port})).close(); print('is open', flush=True)\n"
     program += f"while not __import__('os').path.exists({str(job.folder / 'dial')!r}): pass\n"
     program += f"with socket.create_connection(({host!r}, {port})) as master: master.send(b'?'); master.recv(1)"
+
     first = start(job, "first", STATIC, 0, str(WORKERS / "snippet.py"), program)
     start(job, "other", STATIC, 1, "--no-python", "true")
     job.wait(lambda: "is open" in first.log(), "a wait for the port")
     assert "the master address on the command line" not in first.log()
+
     (job.folder / "dial").touch()
     job.expect_to_end_well()
     assert f"connects to {job.endpoint}, the master address on the command line" in first.log()

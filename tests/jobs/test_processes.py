@@ -49,13 +49,16 @@ wait_for("shell is gone")
 Path("checkpoint").touch()
 worker.saved(wait=True)
 """
+
     job, node = start(program, shell=SHELL, leave_notice=600)
     wait_for_log(job, node, "SIGTERM gives the workers")
+
     node.signal(signal.SIGTERM)
     wait_for_log(job, node, "restarts when all workers have saved")
     below(node)[0].terminate()
     wait_for_log(job, node, "The wrapper of local rank 0 has ended with status -15")
     (job.folder / "shell is gone").touch()
+
     assert job.statuses() == {"a": 143}
     assert (job.folder / "checkpoint").exists()
 
@@ -66,12 +69,15 @@ def save(*_):
     print("SAVES", flush=True); wait_for("saved"); sys.exit()
 signal.signal(signal.SIGTERM, save); ready(); wait_for("never")
 """
+
     job, node = start(program, shell=f"trap '' TERM; sleep 600 & trap - TERM; {SHELL}")
     processes = below(node)
+
     node.signal(signal.SIGTERM)
     wait_for_log(job, node, "SAVES")
     job.let_pass(3)
     assert node.process.poll() is None
+
     (job.folder / "saved").touch()
     assert job.statuses() == {"a": 1}
     job.wait(lambda: not any(map(is_running, processes)), "the end of all its processes")

@@ -304,15 +304,18 @@ def test_a_member_that_is_cut_off_hears_from_the_other_that_the_run_is_closed(re
     key = {"RDZV_RUN_KEY": "a key that only this job has"}
     conf = {**CONF, "exit_timeout": 0, "store_outage_timeout": 3600}
     job = redis_job("2", worker="alone", arguments=[f"--until={end}"], conf=conf, environment=key)
+
     with FaultProxy(server.host, server.port) as way:
         job.conf["placement"] = "hint"
         job.start("a", RDZV_RANK_HINT=str(1 - rank))
         job.endpoint = way.endpoint
         victim = job.start("b", RDZV_RANK_HINT=str(rank))
         wait_for_world(job, 2, "a", "b")
+
         way.half_open()
         with mock.patch.dict(os.environ, key):
             main(["--endpoint", f"redis://{server.endpoint}", "close", job.run_id, "--yes"])
+
         assert job.statuses() == {"a": 71, "b": 71}
         assert "another node has told it" in victim.log()
         assert "Closed by hand after 1 round" in victim.log().splitlines()[-1]

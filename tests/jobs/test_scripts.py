@@ -96,6 +96,7 @@ def test_a_script_that_is_started_twice_makes_two_jobs(make_job, lan, shape, way
         job = make_job("2", backend="", endpoint="", patience=180)
         override = {"torch alone": "", "redis": endpoint, "c10d": "c10d"}[way]
         job.environment = {"RDZV_OVERRIDE": override, "END": str(job.folder / "end")}
+
         for name in "a0", "b1", "b0", "a1":
             variables, words = typed_on(lan, name, SHAPES[shape])
             job.run(name, words, **variables, **lan.hosts[name].environment)
@@ -106,6 +107,7 @@ def test_a_script_that_is_started_twice_makes_two_jobs(make_job, lan, shape, way
         )
         (job.folder / "end").touch()
         job.expect_to_end_well()
+
     for name, node in job.nodes.items():
         assert set(re.findall(r"trains with (\w+ \w+ in try \d)", node.log())) == {f"{name[0]}0 {name[0]}1 in try 0"}
         assert ("RDZV_OVERRIDE replaces" in node.log()) == bool(override)

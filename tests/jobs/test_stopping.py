@@ -130,10 +130,12 @@ with open("model", "wb", buffering=0) as model:
         model.write(b"w"); time.sleep(0.02)
 Path("complete").touch()
 """
+
     job, first, _ = run(program, "2", conf={"exit_timeout": 3})
     wait_for_log(job, first, "to end by themselves")
     job.let_pass(5)
     (job.folder / "enough").touch()
+
     assert set(job.statuses().values()) == {1}
     assert (job.folder / "complete").exists()
 
@@ -148,10 +150,12 @@ if rank == 0:
 wait_for("cleaned up")
 raise ValueError("sample 4711 has no label")
 """
+
     job, victim, cause = run(program, "2", conf={"exit_timeout": 600})
     (job.folder / "go").touch()
     wait_for_log(job, cause, "to end by themselves")
     (job.folder / "cleaned up").touch()
+
     assert job.statuses() == {"a": 1, "b": 1}
     for node in (victim, cause):
         line = "ERROR Failed: the workers on 127.0.0.2 failed: rank 1 exited with status 1 (ValueError: sample 4711"
@@ -189,7 +193,7 @@ def test_a_worker_whose_handler_does_not_end_it_is_killed_after_a_loss(run, vari
     assert f"{KILLS} 0: they have not ended {seconds:g} s after SIGTERM" in first.log()
 
 
-def test_so_is_the_sibling_of_a_failed_worker_although_it_writes_a_log(run):
+def test_sibling_of_a_failed_worker_is_killed_soon_although_it_writes_a_log(run):
     chatty = """
 def chat():
     with open(f"log-{rank}", "a", buffering=1) as log:
@@ -197,10 +201,13 @@ def chat():
             print("waiting", flush=True); print("waiting", file=log); time.sleep(0.1)
 threading.Thread(target=chat, daemon=True).start()
 """
+
     job, node = run(chatty + DEAF, "1", 1, workers_per_node=2, max_restarts=1)
     wait_for_log(job, node, "waiting\nwaiting\nwaiting")
+
     crash_worker(node)
     job.expect_to_end_well()
+
     assert "they have not ended 2 s after SIGTERM" in node.log()
 
 
@@ -218,12 +225,15 @@ def save(*_):
     sys.exit(1)
 signal.signal(signal.SIGTERM, save); ready(); life or wait_for("never")
 """
+
     job, first, second = run(program, "1:2")
+
     second.kill()
     wait_for_log(job, first, "so it gets 30 s to end after SIGTERM")
     job.let_pass(3)
     (job.folder / "saved").touch()
     job.expect_to_end_well("a")
+
     assert (job.folder / "complete").exists()
     assert KILLS not in first.log()
 
@@ -283,7 +293,9 @@ if not life and not os.fork():
     os.setpgid(0, 0); signal.signal(signal.SIGTERM, signal.SIG_IGN); ready(); wait_for("never")
 life or wait_for("never")
 """
+
     job, node = run(program, "1", 1, {"kill_timeout": 0.2}, max_restarts=1)
+
     crash_worker(node)
     job.expect_to_end_well()
 
@@ -327,8 +339,10 @@ def main():
     raise RuntimeError("uncorrectable ECC error")
 ready(); life or main()
 """
+
     job, node = run(program, "1", 1, {"stall_timeout": 1}, max_restarts=1)
     job.expect_to_end_well()
+
     assert "has failed, and does not end: rank 0 raised an exception (RuntimeError: uncorrectable ECC" in node.log()
     assert node.progress("begun")[-1]["restart_count"] == 1
 
@@ -348,8 +362,10 @@ while not life:
     time.sleep(0.002)
 """
     program = "if not life and os.fork(): wait_for('never')" + program
+
     job, node = run(program, "1", 1, {"kill_timeout": 0.3}, max_restarts=1)
     (job.folder / "dodge").touch()
+
     crash_worker(node)
     job.expect_to_end_well()
 
@@ -385,12 +401,14 @@ EXITS_AT_ONCE = "ready(); life or (wait_for('peer is gone'), os._exit(1))"
 def test_a_loss_costs_no_restart_although_the_workers_notice_it_first(run, tmp_path, restarts, number):
     logs = {"PET_LOG_DIR": str(tmp_path / "logs")}
     job, first, second = run(EXITS_AT_ONCE, "1:2", max_restarts=restarts, environment=logs)
+
     second.signal(signal.SIGSTOP)
     (job.folder / "peer is gone").touch()
     wait_for_log(job, first, "has failed: rank 0 exited with status 1")
     second.signal(number)
     second.signal(signal.SIGCONT)
     job.expect_to_end_well("a")
+
     assert [life["restart_count"] for life in first.progress("begun")] == [0, 1]
     assert "This node has used" not in first.log()
     assert "set max_rounds_without_progress" in first.log()
@@ -401,10 +419,12 @@ def test_all_workers_are_told_the_restarts_of_the_job_and_temporary_logs_do_not_
     program = "print('errors:', os.environ['TORCHELASTIC_ERROR_FILE']); ready(); wait_for('never')"
     job, first = run(program, "1:2", 1, {"last_call_timeout": 0.1})
     logs, second = Path(first.log().partition("errors: ")[2].splitlines()[0]).parents[2], add(job)
+
     for lives in range(1, KEPT_ROUNDS + 1):
         job.wait(lambda lives=lives: (first.lives(), second.lives()) == (lives + 1, lives), "the next round")
         assert [node.progress("begun")[-1]["restart_count"] for node in (first, second)] == [lives, lives]
         assert main(["restart", job.run_id, f"--endpoint=redis://{endpoint}", "--yes"]) == 0
+
     job.wait(lambda: not (logs / "attempt_1").exists(), "the end of old logs")
     shared = Path(f"/proc/{first.process.pid}/maps").read_text().count("memfd:rdzv-workers")
     assert shared <= 4, "only the last two rounds may keep their memory"

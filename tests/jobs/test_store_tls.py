@@ -62,12 +62,14 @@ def test_workers_train_in_each_round_and_strangers_are_refused(job_over_any_stor
     environment = {**KEY, "TORCH_DISABLE_SHARE_RDZV_TCP_STORE": own_store}
     conf = {**CONF, "keep_alive_interval": 5, "last_call_timeout": 1}
     job = job_over_any_store("1:2", conf=conf, max_restarts=3, environment=environment, arguments=[f"--until={end}"])
+
     for world, name in enumerate("ab", start=1):
         node = job.start(name)
         wait_for_world(job, world, *job.nodes)
         expect_refusal(node.progress("begun")[-1]["master"])
     if job.backend == "rdzv-c10d":
         expect_refusal(job.endpoint)
+
     end.touch()
     job.expect_to_end_well()
     assert not any("rdzv-derived" in node.log() or "no TLS" in node.log() for node in job.nodes.values())

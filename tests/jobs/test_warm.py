@@ -80,6 +80,7 @@ def test_under_nohup_the_launcher_and_its_workers_outlive_sighup_in_each_round(m
     options = ["--max-restarts=1", "--rdzv-backend=redis", f"--rdzv-endpoint={job.endpoint}", f"--rdzv-id={job.run_id}"]
     command = ["nohup", sys.executable, "-m", "torch.distributed.run", *options, str(WORKERS / "warm.py")]
     node = job.run("node", command, **variables)
+
     for lives in (1, 2):
         job.wait(lambda lives=lives: len(node.progress("given")) == lives, "the worker")
         if variables:
@@ -87,6 +88,7 @@ def test_under_nohup_the_launcher_and_its_workers_outlive_sighup_in_each_round(m
         for pid in (node.process.pid, *node.worker_pids()):
             os.kill(pid, signal.SIGHUP)
         (node.folder / "fail-0").touch()
+
     assert job.statuses() == {"node": 1}
     assert "status 42" in node.log()
     assert "SIGHUP" not in node.log()
