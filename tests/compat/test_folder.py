@@ -62,10 +62,12 @@ def test_nodes_of_both_releases_meet_and_one_outlives_the_other(start, tmp_path,
     where = {"backend": "folder", "endpoint": str(tmp_path / "rdzv")}
     with Job(folder=tmp_path, nnodes="1:2", conf=conf, max_restarts=20, **where) as job:
         job.worker, job.arguments = "alone", [f"--until={tmp_path / 'end'}"]
+
         leader = start(job, dies)
         train_together(job, leader)
         survivor = start(job, stays)
         train_together(job, leader, survivor)
+
         leader.kill()
         train_together(job, survivor)
         end_well(job, survivor)

@@ -79,6 +79,7 @@ def today(tmp_path_factory) -> dict:
 def test_each_public_name_is_still_there_and_takes_the_same_arguments(release, commit, today, tmp_path):
     offered = json.loads(run(release(commit).python, DESCRIBE, cwd=tmp_path))
     assert {"rdzv_core:create_handler", "rdzv-core[redis]", "python -m rdzv_redis.server"} <= offered.keys()
+
     faults = []
     for name, parameters in sorted(offered.items()):
         owner, _, member = name.rpartition(".")
@@ -92,6 +93,7 @@ def test_each_public_name_is_still_there_and_takes_the_same_arguments(release, c
             faults.append(f"takes other arguments: {name}")
         elif None not in (parameters, today[name]) and (added := unmarked_parameters(name, parameters, today[name])):
             faults.append(f"breaks overrides with {sorted(added)}: {name}")
+
     assert not faults, "\n".join(faults)
 
 

@@ -177,11 +177,13 @@ def test_etcd_installs_beside_it_and_v3_needs_no_python_etcd(python, dist, tmp_p
     run(python, "-m", "pip", "-q", "install", "--find-links", dist, "rdzv-core[etcd]==0.1.*", cwd=tmp_path)
     names = "import rdzv_core; print(*rdzv_core.rendezvous_handler_registry.names())"
     assert {"etcd", "etcd-v2", "etcd-v3", "redis"} <= set(run(python, "-c", names, cwd=tmp_path).split())
+
     make = (
         "import sys; from rdzv_core import RendezvousParameters as P, get_rendezvous_handler as get;"
         "print(get(P(sys.argv[1], '127.0.0.1:1', 'run', 1, 1, '127.0.0.1')).get_backend())"
     )
     assert run(python, "-c", make, "etcd-v2", cwd=tmp_path).strip() == "etcd-v2"
+
     try:
         run(python, "-m", "pip", "-q", "uninstall", "--yes", "python-etcd", cwd=tmp_path)
         assert run(python, "-c", make, "etcd-v3", cwd=tmp_path).strip() == "etcd-v3"
@@ -202,7 +204,9 @@ def test_the_extra_k8s_brings_all_that_its_handler_needs(python, dist, tmp_path)
         "print(get(P('k8s', 'http://127.0.0.1:1/training', 'run', 1, 1, '127.0.0.1')).get_backend())"
     )
     before = set(run(python, "-m", "pip", "freeze").split())
+
     run(python, "-m", "pip", "-q", "install", "--find-links", dist, "rdzv-core[k8s]==0.1.*", cwd=tmp_path)
+
     try:
         came = set(run(python, "-m", "pip", "freeze").split()) - before
         assert {line.partition("==")[0] for line in came} <= {"rdzv-k8s", "httptools"}
@@ -256,6 +260,7 @@ def test_torchrun_finds_what_an_extra_installed(python, dist, torch_alone, tmp_p
     run(python, "-m", "pip", "-q", "install", "--find-links", dist, f"rdzv-core[{extra}]==0.1.*", cwd=tmp_path)
     worker = tmp_path / "worker.py"
     worker.write_text(r"import os; os.write(1, 'rank {RANK} of {WORLD_SIZE}\n'.format_map(os.environ).encode())")
+
     try:
         came = set(run(python, "-m", "pip", "freeze").split()) - before
         assert not [line for line in came if line.startswith(("torch", "nvidia-cu", "triton"))]
@@ -263,6 +268,7 @@ def test_torchrun_finds_what_an_extra_installed(python, dist, torch_alone, tmp_p
         ours, theirs = paths.split()
         assert str(python.parents[1]) in ours
         assert str(torch_alone) in theirs
+
         with server() if server is not None else nullcontext() as serving:
             said = run(
                 *(python, "-m", "torch.distributed.run", "--nnodes=1", "--nproc-per-node=2"),
@@ -275,6 +281,7 @@ def test_torchrun_finds_what_an_extra_installed(python, dist, torch_alone, tmp_p
             )
     finally:
         run(python, "-m", "pip", "-q", "uninstall", "--yes", *set(PLUGINS) - {"rdzv_redis"}, cwd=tmp_path)
+
     assert sorted(said.split("\n"))[-2:] == ["rank 0 of 2", "rank 1 of 2"]
 
 

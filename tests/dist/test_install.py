@@ -142,8 +142,10 @@ def test_the_example_of_two_nodes_trains(shell, tmp_path):
             )
             for commands in (*code["2. The program"], *code["3. Both nodes"][:2])
         )
+
         shell(f"cd rdzv-core\n{copy}{install}")
         said = "".join(on_two_nodes(shell, train))
+
     assert re.search(r"^step 400 of 400 on 4 workers: 9\d% ", said, flags=re.MULTILINE), said
 
 

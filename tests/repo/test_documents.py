@@ -78,10 +78,12 @@ def test_all_declarations_have_a_table():
         names = re.findall(r"^([A-Z][A-Z0-9_]*): tuple\[Option, \.\.\.\]", path.read_text(), flags=re.MULTILINE)
         assert names, f"{path.relative_to(ROOT)} declares no tuple of options"
         found |= {f"{path.parent.name}.options:{name}" for name in names}
+
     shown = [where.split()[0] for where in TABLES]
     missing = [f"<!-- table of {where} -->\n<!-- end -->" for where in sorted(found - set(shown))]
     assert not missing, "\n".join(["docs/options.md or the plugin's README needs each of these lines:", *missing])
     assert set(shown) == found, "a table has no declaration"
+
     for declaration in found:
         rows = [option for where in TABLES if where.split()[0] == declaration for option in declared(where)]
         expected = [option.name for option in declared(declaration) if not is_of_earlier_releases(option)]

@@ -30,12 +30,14 @@ def test_links_inside_the_repository_lead_somewhere():
     for name, text in tracked_texts().items():
         if not name.endswith(".md"):
             continue
+
         prose = re.sub(r"^```.*?^```", "", text, flags=re.MULTILINE | re.DOTALL)
         for target in re.findall(r"\]\(([^)\s]+)\)", prose):
             if "://" in target or target.startswith(("#", "mailto:")):
                 continue
             if not (ROOT / name).parent.joinpath(target.partition("#")[0]).exists():
                 broken.append(f"{name} -> {target}")
+
     assert not broken, "\n".join(broken)
 
 

@@ -76,6 +76,7 @@ def test_a_leader_reads_the_roster_again_after_it_was_frozen():
         PauseDecider(at=11.927, seconds=8.884),
     )
     nodes = (NodePlan(), NodePlan(), NodePlan(), NodePlan(start=8.242))
+
     assert_invariants_hold(
         Plan(seed=6769, nodes=nodes, min_nodes=1, max_nodes=6, collective="hang", max_restarts=0, faults=faults)
     )
@@ -93,9 +94,11 @@ def test_a_node_of_the_old_primary_replaces_neither_the_round_nor_the_end_of_the
         Partition(at=36.99, seconds=away, nodes=(0,)),
     )
     nodes = NodePlan(), NodePlan(start=0.3), NodePlan(start=0.5)
+
     outcome = play(
         Plan(seed=1, nodes=nodes, min_nodes=min_nodes, max_nodes=3, work=90.0, faults=faults), transcript=True
     )
+
     assert outcome.ok, explain(outcome)
     assert not [line for line in outcome.transcript if "n0.0 restored" in line]
 

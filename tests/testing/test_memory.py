@@ -48,6 +48,7 @@ def test_listeners_hear_of_each_change_at_once(backend: MemoryBackend, changes: 
     backend.set_state(b"two", token)
     backend.keep_alive("n1", 1, TTL, lead=False)
     backend.withdraw("n1", 2, TTL)
+
     kinds = [change for _, change in changes]
     assert kinds == [Change.ROSTER, Change.REGISTER, Change.REGISTER, Change.LEASE, Change.ROSTER]
     assert {run_id for run_id, _ in changes} == {RUN}
@@ -66,14 +67,17 @@ def test_next_expiry_is_when_somebody_should_sweep(
     store: MemoryStore, backend: MemoryBackend, time: Time, changes: list
 ):
     assert store.next_expiry() is None
+
     backend.announce("n1", 1, b"", 20.0)
     backend.announce("n2", 1, b"", 10.0)
     assert store.next_expiry() == 10.0
+
     time.now = 9.0
     backend.keep_alive("n2", 1, 10.0)
     assert store.next_expiry() == 19.0
     backend.keep_alive("n1", 1, 1.0)
     assert (store.next_expiry(), store.next_expiry("another run")) == (10.0, None)
+
     changes.clear()
     time.now = 10.0
     store.sweep()
@@ -116,6 +120,7 @@ def test_a_restored_store_gives_out_no_token_and_no_version_again(store: MemoryS
     token = backend.set_state(b"base")[1]
     backend.announce("n1", 1, b"", TTL)
     snapshot = store.snapshot()
+
     given: set[object] = set()
     for turn in range(3):
         _, token, did_set = backend.set_state(b"next", backend.get_state()[1])
@@ -124,6 +129,7 @@ def test_a_restored_store_gives_out_no_token_and_no_version_again(store: MemoryS
         now = {token, backend.roster().version}
         assert not now & given
         given |= now
+
         store.restore(snapshot)
         assert backend.get_state()[0] == b"base"
         assert [e.node_id for e in backend.roster().records] == ["n1"]
@@ -154,12 +160,15 @@ def test_a_reader_that_is_far_behind_gets_everything(backend: MemoryBackend):
     """The store forgets departures in the end; it never forgets to say so."""
     backend.announce("stays", 1, b"", 1e9)
     seen = backend.roster()
+
     for n in range(5000):
         backend.announce(f"n{n}", 1, b"", 1e9, lead=False)
         backend.withdraw(f"n{n}", 2, 1.0)
+
     answer = backend.roster(seen.version)
     assert answer.base is None
     assert [e.node_id for e in answer.records] == ["stays"]
+
     recent = answer
     backend.withdraw("stays", 2, 1.0)
     assert backend.roster(recent.version).gone == {"stays"}

@@ -201,11 +201,13 @@ def test_leaving_it_ends_all_connections(echo):
 def test_a_dead_proxy_refuses_connections_and_returns_on_the_same_port(proxy):
     with connected(proxy) as connection:
         port = proxy.port
+
         proxy.die()
         with pytest.raises(ConnectionResetError):
             connection.recv(1)
     with pytest.raises(ConnectionRefusedError):
         socket.create_connection((proxy.host, port), timeout=60)
+
     proxy.revive()
     assert proxy.port == port
     with connected(proxy) as connection:

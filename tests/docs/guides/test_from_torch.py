@@ -101,6 +101,7 @@ def test_every_name_of_ours_is_there(name):
             module, _, last = module.rpartition(".")
             assert module, f"nothing of {name} can be imported"
             rest.insert(0, last)
+
     for part in rest:
         thing = getattr(thing, part)
 

@@ -110,10 +110,12 @@ def test_its_option_is_read_and_others_are_refused(
     create, plain = module["create_handler"], module["MyStoreBackend"]
     made: list[float] = []
     monkeypatch.setitem(module, "MyStoreBackend", lambda *args: made.append(args[2]) or plain(*args))
+
     create(asked(tmp_path / "rdzv.db", lock_timeout="1", join_timeout="5m"))
     monkeypatch.setenv("RDZV_LOCK_TIMEOUT", "0.5")
     create(asked(tmp_path / "rdzv.db"))
     assert made == [1.0, 0.5]
+
     with pytest.raises(OptionError, match=r"'5 min' is not a duration in seconds above 0 and at most [14]"):
         create(asked(tmp_path / "rdzv.db", lock_timeout="5 min"))
     with pytest.raises(OptionError, match="Did you mean 'lock_timeout'"):

@@ -66,6 +66,7 @@ def run_project(tmp_path: Path, declared: str, *options: str) -> Reports:
 
 def test_a_law_that_needs_an_undeclared_power_is_skipped_with_a_reason(tmp_path: Path):
     reports = run_project(tmp_path, "pass")
+
     skipped = {name for name, outcome in reports.outcomes.items() if outcome == "skipped"}
     assert skipped == {
         "test_a_forked_child_has_its_own_connections",
