@@ -153,21 +153,21 @@ CASES = {
 
 
 @pytest.mark.parametrize(("events", "causes", "is_complete"), CASES.values(), ids=CASES)
-def test_faults_restarts_and_seconds_by_cause(events: list[Event], causes: dict, is_complete: bool):
+def test_account_sums_faults_restarts_and_lost_time_by_cause(events: list[Event], causes: dict, is_complete: bool):
     found = account(begins(1), *events)
     assert {cause: (cost.faults, cost.restarts, cost.seconds) for cause, cost in found.causes.items()} == causes
     assert found.is_time_complete == is_complete
 
 
 @pytest.mark.parametrize(("events", "causes", "_"), CASES.values(), ids=CASES)
-def test_the_events_show_the_same_outages_and_losses(events: list[Event], causes: dict, _):
+def test_event_list_shows_the_same_outages_and_losses_as_the_account(events: list[Event], causes: dict, _):
     shown = [*read_events(map(encode_event, [begins(1), *events]), has_nodes=False)]
     stops = ("outage" in causes) + bool(account(begins(1), *events).stopped)
     assert sum(isinstance(one, JobStopped) for one in shown) == stops
     assert sum(one.lost for one in shown if isinstance(one, MembersLost)) == causes.get("loss", [0])[0]
 
 
-def test_the_summary_is_the_same_if_the_pause_outlasts_the_register():
+def test_account_is_the_same_whether_or_not_the_register_expired_during_a_pause():
     def after_pause(number: int, *found: Event) -> Account:
         before = [begins(1), failed(1, "a"), begins(2), resumed(2, 5), alive(60, 2), *found]
         return account(
@@ -210,16 +210,17 @@ def test_the_pause_after_ctrl_c_is_no_part_of_the_job(number: int):
     assert (found.sentence, found.causes, found.row[1]) == ("Succeeded after 2 rounds in 90 s.", {}, "0")
 
 
-def test_totals_count_nothing_twice_when_a_sign_of_life_is_replaced():
+def test_totals_count_nothing_twice_when_a_liveness_entry_is_replaced():
     entries = long_job(30)
     totals = add_up([*entries, encode_event(alive(5, 30))]).new_totals
     later = [encode_event(one) for one in (alive(9, 30), *all_new(20, 31))]
     assert read_account([*entries, totals, *later]) == read_account([*entries, *later])
 
 
-def test_the_account_for_people():
+def test_account_is_rendered_as_a_summary_and_a_table_of_causes():
     first = [begins(1), lost(1, "gpu-7"), begins(2, idle=50, short=45), resumed(2, 60, repeated=1200)]
     second = [failed(2, "gpu-7"), begins(3), resumed(3, 35), ends(7800)]
+
     assert account_lines(account(*first, *second)) == [
         "",
         "Succeeded after 3 rounds in 2 h 10 min; at least 95 s were lost to 2 restarts, plus 1,200 repeated steps.",
@@ -258,7 +259,7 @@ def test_the_account_for_people():
         ),
     ],
 )
-def test_what_is_not_known_is_left_out(events: list[Event], now: float | None, sentence: str):
+def test_summary_sentence_omits_unknown_figures(events: list[Event], now: float | None, sentence: str):
     assert account(*events, now=now).sentence == sentence
 
 
@@ -292,12 +293,14 @@ def long_job(rounds: int) -> list[bytes]:
 def test_totals_give_the_same_account_as_all_entries_and_do_not_grow(delay: int):
     """Other nodes write ``delay`` entries while one adds them up."""
     everything, kept, due, sizes = long_job(1000), [], {}, []
+
     for index, entry in enumerate(everything):
         kept.append(entry)
         if index % 12 == 0 and (totals := add_up(kept).new_totals):
             due[index + delay] = totals
             sizes.append(len(totals))
         kept = [*kept, *([due[index]] if index in due else [])][-200:]
+
     whole, cut = read_account(everything), read_account(kept)
     assert replace(cut, dropped=0) == whole
     assert cut.dropped + len(list(read_events(kept))) == len(everything)
@@ -313,7 +316,7 @@ FIELDS = ("round", "lost", "idle", "short", "outage", "seconds", "last_round", "
 @given(
     st.lists(st.tuples(st.sampled_from(long_job(6)), st.dictionaries(st.sampled_from(FIELDS), numbers)), max_size=60)
 )
-def test_any_numbers_can_be_added_up(changes: list[tuple[bytes, dict]]):
+def test_account_tolerates_arbitrary_numbers_in_history_entries(changes: list[tuple[bytes, dict]]):
     entries = [json.dumps(json.loads(entry) | change).encode() for entry, change in changes]
     if found := read_account(entries):
         assert account_lines(found)

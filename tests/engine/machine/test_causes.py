@@ -56,7 +56,7 @@ def stalled(*places) -> list[Record]:
         (["", OWN, OWN, "", ""], "h1"),
     ],
 )
-def test_the_errors_decide_and_not_their_order(failures, host):
+def test_blamed_host_is_chosen_by_the_errors_and_not_their_order(failures, host):
     reports = ({"failure": f.text, "evidence": f.evidence, "symptom": f.symptom} for f in map(read_failure, failures))
     assert failure_cause(members(reports), 1).host == host
 
@@ -72,7 +72,7 @@ def test_the_errors_decide_and_not_their_order(failures, host):
         (OWN, "fail fail fail", "h0"),
     ],
 )
-def test_the_first_host_to_meet_a_fault_of_most_is_not_blamed(error, checks, host):
+def test_first_host_to_fail_is_not_blamed_if_most_hosts_fail_their_checks(error, checks, host):
     failure, reports = read_failure(error), [{"unfit": "no data" * (word == "fail")} for word in checks.split()]
     reports[0] |= {"failure": failure.text, "evidence": failure.evidence, "symptom": failure.symptom}
     records, rules = members(reports), Rules(min_nodes=1, max_nodes=9, interval=5.0, ttl=15.0)
@@ -143,7 +143,7 @@ def failing(kinds: list[str]) -> list[Record]:
         ("OWN_ERROR UNEXPLAINED/PROGRAM", "h0", f"h0 failed: rank 0; the workers on h1 {BY_PROGRAM}: rank 1"),
     ],
 )
-def test_the_default_hooks_choose_the_words(kinds, host, words):
+def test_failure_reason_uses_the_exception_that_the_default_hooks_recorded(kinds, host, words):
     cause = failure_cause(failing(kinds.split()), 1)
     assert (cause.host, cause.reason) == (host, f"the workers on {words}")
 
@@ -165,7 +165,7 @@ def test_a_gpu_fault_counts_although_only_the_default_hooks_have_seen_it(kinds, 
     assert (cause.host, cause.is_own_gpu) == (host, is_own_gpu)
 
 
-def test_the_default_hooks_change_no_other_verdict():
+def test_non_gpu_errors_seen_only_by_the_default_hooks_do_not_change_the_blame():
     def verdict(*kinds: str) -> tuple:
         cause = failure_cause(failing([*kinds]), 1)
         return cause.host, cause.symptom, cause.suspects, cause.is_gpu_fault

@@ -19,7 +19,7 @@ def count_calls(work, view) -> int:
 
 @pytest.mark.parametrize("work", [lead, show])
 @pytest.mark.parametrize("name", SITUATIONS)
-def test_four_times_the_nodes_take_four_times_the_calls(name, work):
+def test_decision_cost_grows_linearly_with_the_number_of_nodes(name, work):
     work(SITUATIONS[name](Crowd(48)))  # the first call in a process also imports modules and compiles patterns
     small, large = (count_calls(work, SITUATIONS[name](Crowd(size))) for size in (96, 384))
     assert 2 * small < large < 4.5 * small

@@ -34,13 +34,15 @@ def is_inside(record: Record, register: Register, members: dict[str, int] | None
 
 
 @given(scenes)
-def test_a_round_has_its_number_of_nodes_all_at_the_barrier(scene):
+def test_new_round_has_between_min_and_max_distinct_waiting_nodes(scene):
     view, rules, *_ = scene
     decision = asked(*scene)
     if not decision.member_ids:
         return
+
     assert rules.min_nodes <= len(decision.member_ids) <= rules.max_nodes
     assert len(set(decision.member_ids)) == len(decision.member_ids) == decision.register.world
+
     seated = [r for r in view.records if r.node_id in decision.member_ids]
     assert len(seated) == len(decision.member_ids)
     for record in seated:
@@ -50,7 +52,7 @@ def test_a_round_has_its_number_of_nodes_all_at_the_barrier(scene):
 
 
 @given(scenes)
-def test_a_new_round_is_above_all_that_anybody_has_seen(scene):
+def test_new_round_number_exceeds_every_round_seen_so_far(scene):
     view, decision = scene[0], asked(*scene)
     if decision.member_ids:
         seen = [r.last_round for r in view.records] + [view.register.round if view.register else 0]
@@ -64,11 +66,12 @@ def test_a_new_round_is_above_all_that_anybody_has_seen(scene):
 
 
 @given(scenes)
-def test_no_round_completes_over_the_head_of_a_live_node(scene):
+def test_new_round_waits_for_live_members_until_leave_timeout(scene):
     view, _, policy, memory, now = scene
     decision = asked(*scene)
     if not decision.member_ids or view.register is None:
         return
+
     still = [r for r in view.records if is_inside(r, view.register, view.members)]
     finished = [r for r in still if r.done and view.register.must_restart]
     if len(still) > len(finished):  # then they have overstayed: told long ago, as this leader saw
@@ -79,7 +82,7 @@ def test_no_round_completes_over_the_head_of_a_live_node(scene):
 
 
 @given(scenes)
-def test_a_member_is_replaced_only_if_its_end_is_known(scene):
+def test_member_is_replaced_only_after_it_has_withdrawn_or_is_known_lost(scene):
     view, decision = scene[0], asked(*scene)
     if not decision.member_ids or view.register is None or view.is_informed or view.members is None:
         return
@@ -99,7 +102,7 @@ def test_the_nodes_of_a_closed_run_write_nothing_more(scene):
 
 
 @given(scenes)
-def test_one_write_is_one_revision_of_the_same_life(scene):
+def test_each_write_increments_the_revision_and_keeps_job_identity_and_rules(scene):
     view, decision = scene[0], asked(*scene)
     if decision.register is None:
         return
@@ -113,7 +116,7 @@ def test_one_write_is_one_revision_of_the_same_life(scene):
 
 
 @given(scenes)
-def test_the_same_question_has_the_same_answer(scene):
+def test_decide_is_deterministic(scene):
     assert asked(*scene) == asked(*scene)
 
 
@@ -126,7 +129,7 @@ def test_a_leader_that_waits_is_never_woken_in_the_past(scene):
 
 
 @given(scenes)
-def test_a_leader_comes_to_rest(scene):
+def test_leader_stops_writing_when_nothing_changes(scene):
     """It says what there is to say in a few writes, and then nothing until something changes."""
     view, rules, policy, memory, now = scene
     for step in range(4):
@@ -145,12 +148,13 @@ def test_a_leader_comes_to_rest(scene):
     st.sampled_from([(2, 6), (2, 9), (3, 9), (1, 9)]),
     st.sampled_from([5.0, 30.0]),
 )
-def test_last_call_ends_when_it_was_going_to_however_many_come_later(gaps, numbers, last_call):
+def test_last_call_deadline_is_not_extended_by_later_arrivals(gaps, numbers, last_call):
     rules = Rules(min_nodes=numbers[0], max_nodes=numbers[1], interval=5.0, ttl=15.0)
     policy = Policy(last_call=last_call)
     assume(len(gaps) >= rules.min_nodes)
     arrivals = [sum(gaps[: i + 1]) for i in range(len(gaps))]
     due = arrivals[rules.min_nodes - 1] + last_call
+
     memory, live, wake_at, formed = Timers(), [], None, None
     events = [(at, i) for i, at in enumerate(arrivals)]
     while formed is None:
@@ -165,29 +169,32 @@ def test_last_call_ends_when_it_was_going_to_however_many_come_later(gaps, numbe
             formed = now
         elif wake_at is not None:
             assert wake_at == due
+
     full = arrivals[rules.max_nodes - 1] if len(arrivals) >= rules.max_nodes else due
     assert formed == min(due, full)
 
 
 @given(st.lists(st.tuples(st.floats(0.1, 10.0), st.booleans()), min_size=1, max_size=12))
-def test_a_hold_lasts_two_intervals_and_not_longer(looks):
+def test_leader_waits_exactly_two_intervals_after_the_register_is_lost(looks):
     """A leader that met a loss looks again and again: it holds still up to the tenth second, and not after it."""
     rules = Rules(min_nodes=2, max_nodes=2, interval=5.0, ttl=15.0)
     records = tuple(replace(_node(n, rules), last_round=3) for n in "ab")
     memory, now, begun = Timers(), 0.0, None
+
     for gap, unfit in looks:
         now += gap
         begun = now if begun is None else begun
         view = View(register=None, records=records, is_informed=not unfit)
         decision = asked(view, rules, Policy(), memory, now)
         memory = decision.timers
+
         assert bool(decision.member_ids) == (now >= begun + 10.0)
         if decision.member_ids:
             return
 
 
 @given(st.lists(TIMES, min_size=2, max_size=6, unique=True).map(sorted))
-def test_the_time_to_leave_runs_from_the_first_sight(times):
+def test_leave_timeout_counts_from_when_the_leader_first_sees_the_restart(times):
     rules = Rules(min_nodes=1, max_nodes=3, interval=5.0, ttl=15.0)
     register = Register(
         life="life", revision=1, write_id="w", rules=rules, round=1, round_id="r1", world=2, waiting=1, reason="x"
@@ -199,9 +206,11 @@ def test_the_time_to_leave_runs_from_the_first_sight(times):
         is_informed=True,
     )
     policy, memory = Policy(leave_timeout=300.0), Timers()
+
     for now, _ in pairwise([*times, 0.0]):
         decision = asked(view, rules, policy, memory, now)
         memory = decision.timers
+
         assert bool(decision.member_ids) == (now >= times[0] + 300.0)
         if decision.member_ids:
             assert decision.member_ids == ("b",)

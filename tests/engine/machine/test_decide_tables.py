@@ -19,7 +19,7 @@ CASES = [
 
 
 @pytest.mark.parametrize("stanza", CASES)
-def test_what_a_leader_writes(stanza: Stanza):
+def test_leader_decisions_match_the_tables(stanza: Stanza):
     answers = [line for line in stanza.lines if line.startswith("->")]
     assert answers, "a stanza without an answer proves nothing"
     assert play(stanza) == stanza.lines

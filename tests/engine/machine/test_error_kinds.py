@@ -106,7 +106,7 @@ def raised(text: str, file: str = IN_PROGRAM) -> Raised:
 
 
 @pytest.mark.parametrize(("kind", "text"), [(kind, text) for kind, texts in ANYWHERE.items() for text in texts])
-def test_an_exception_is_judged_and_the_line_that_shows_it_is_kept(kind, text):
+def test_judge_exception_returns_the_error_kind_and_the_matching_line(kind, text):
     for file in (IN_PROGRAM, IN_TORCH):
         assert judge_exception([raised(text, file)]) == (kind, text.splitlines()[-1])
 
@@ -146,7 +146,7 @@ def test_an_abort_is_judged_only_by_a_known_line(line, kind):
     assert judge_abort(line) is kind
 
 
-def test_a_shell_does_not_hide_an_abort():
+def test_abort_is_recognized_from_shell_status_134_and_from_sigabrt():
     assert judge_status(134) is judge_status(-6) is Evidence.ABORTED
 
 
@@ -154,7 +154,7 @@ def test_a_shell_does_not_hide_an_abort():
     ("text", "kind"),
     [(CONTAINED, Evidence.OWN_ERROR), ("lost its peer", Evidence.LOST_PEER), ("KeyError: 'loss'", Evidence.OWN_ERROR)],
 )
-def test_in_words_alone_a_hint_of_a_peer_counts_unless_the_error_is_known(text, kind):
+def test_error_text_that_mentions_a_peer_counts_as_lost_peer_unless_the_error_is_known(text, kind):
     assert judge_words(text) is kind
 
 

@@ -113,20 +113,23 @@ def told(answer: Any) -> str:
 
 
 @pytest.mark.parametrize(("node", "knew", "stored", "its_page", "answer"), cases())
-def test_what_the_register_means(node: str, knew: str, stored: str, its_page: str, answer: str):
+def test_follow_returns_the_expected_answer_for_each_register_state(
+    node: str, knew: str, stored: str, its_page: str, answer: str
+):
     assert told(follow(me(node), register(stored), register(knew), page(its_page), now=0.0)) == answer
 
 
-def test_every_answer_has_a_case():
+def test_case_table_covers_every_kind_of_answer():
     given_ = {case.values[4].split()[0].rstrip(":") for case in cases()}
     assert given_ == {kind.__name__ for kind in module.Answer.__subclasses__()}
 
 
-def test_a_node_is_done_only_on_a_whole_round():
+def test_join_completes_only_in_an_intact_round_with_a_rank_and_a_store():
     """It tries all combinations: random scenes are almost never whole."""
     traits = ("boot", "closed", "lost=1", "waiting=1", "rules=1:3", "life=new")
     stored_ones = [register(" ".join(("r4", *chosen))) for chosen in product(*(("", trait) for trait in traits))]
     completed = 0
+
     for node, stored, known, looked in product(
         map(me, ("joining", "joining left=3", "joining left=4", "in=4/r4")),
         stored_ones,
@@ -146,11 +149,14 @@ def test_a_node_is_done_only_on_a_whole_round():
                 stored.world,
             )
             assert assignment.rank == looked.rank is not None
+
     assert completed
 
 
 @given(nodes(), registers() | known_registers(), registers() | known_registers(), lookups())
-def test_closed_is_believed_by_all_who_do_not_know_better(node: OwnState, stored: Any, known: Any, looked: PageLookup):
+def test_closed_register_ends_a_node_unless_it_is_new_or_knows_a_newer_register(
+    node: OwnState, stored: Any, known: Any, looked: PageLookup
+):
     answer = follow(node, stored, known, looked, now=0.0)
     if stored is not None and stored.closed is not None:
         assert isinstance(answer, Ended | Republish | BeginAnew)

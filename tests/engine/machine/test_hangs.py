@@ -57,7 +57,7 @@ def standing(*positions):
         ([{**waits(a=8), "state": "stuck in the kernel"}, rests(a=7)], "h1"),
     ],
 )
-def test_the_suspect_is_behind_and_waits_for_nobody(positions, host):
+def test_hang_is_blamed_on_the_rank_that_is_behind_and_not_waiting(positions, host):
     assert stall_cause(standing(*positions), 1).host == host
 
 
@@ -84,7 +84,7 @@ def test_a_pause_is_no_hang(positions):
         ([waits(a=8), {**rests(a=8), "loads": True}], True),
     ],
 )
-def test_a_member_that_cannot_report_may_work_unless_the_others_show_a_cause(positions, hangs):
+def test_missing_report_prevents_a_hang_verdict_unless_other_nodes_show_a_cause(positions, hangs):
     assert (stall_cause(standing(*positions), 1, has_all_reports=False) is not None) == hangs
     delay = find_delay(standing(*positions), 1, has_all_reports=False)
     assert (
@@ -97,7 +97,7 @@ def test_a_member_that_cannot_report_may_work_unless_the_others_show_a_cause(pos
 @pytest.mark.parametrize(
     "positions", [[MUTE], [MUTE, MUTE], [MUTE, {"exited": True}], [MUTE, works(a=7)], [MUTE | works(), rests(a=7)]]
 )
-def test_a_mute_rank_may_compute_unless_another_one_is_idle(positions):
+def test_rank_without_samples_counts_as_a_delay_and_not_as_a_hang(positions):
     assert stall_cause(standing(*positions), 1) is None
     assert find_delay(standing(*positions), 1).is_complete
 
@@ -107,7 +107,7 @@ def with_standstill(records, **changes):
 
 
 @pytest.mark.parametrize("has_all_reports", [True, False])
-def test_the_limit_ends_a_round_only_when_all_are_overdue_and_a_program_is_left(has_all_reports):
+def test_hard_limit_ends_a_round_only_if_all_nodes_are_overdue_and_a_worker_lives(has_all_reports):
     first, second = standing(rests(a=7), works(a=7))
     assert stall_cause([first, *with_standstill([second], overdue=True)], 1, has_all_reports=has_all_reports) is None
     assert stall_cause(with_standstill([first, second], overdue=True), 1, has_all_reports=has_all_reports).host == ""
@@ -122,7 +122,7 @@ def test_a_rank_that_has_exited_is_named_and_its_host_is_not_blamed():
     assert (cause.host, cause.reason) == ("", "rank 1 on h1 has exited; rank 0 on h0 waits in backward")
 
 
-def test_at_a_stall_the_counts_replace_the_guess_from_the_stacks():
+def test_stall_blame_prefers_collective_counts_to_stack_traces():
     def stalled(record, guess):
         stall = Stall(rank=0, step=1, seconds=9, places=(Place(rank=0, where="x", waits=guess),))
         return replace(record, report=replace(record.report, stall=stall))
@@ -136,9 +136,11 @@ def test_a_delay_names_who_keeps_whom_waiting_for_how_long_and_where():
         "rank 0 on h0 has kept 9 ranks waiting in backward for 60 s; it works in save. "
         "No restart, because rank 0 may be at work"
     )
+
     assert find_delay(with_standstill(standing(works(a=7), rests(a=7)), moves=True), 1) is None
     assert delay.is_complete
     assert not find_delay(with_standstill(standing(works(a=7), waits(a=8)), moves=True), 1).is_complete
+
     assert find_delay(standing({**works(a=7), "sign": "process 9 (wandb) reads"}, rests(a=7)), 1).reason == (
         "the job has not moved for 60 s: rank 0 on h0 is in save; rank 1 on h1 is in load. "
         "No restart, because rank 0 may be at work: process 9 (wandb) reads"
@@ -147,7 +149,7 @@ def test_a_delay_names_who_keeps_whom_waiting_for_how_long_and_where():
 
 
 @pytest.mark.parametrize("last", [{"works": True}, {"waits": True}, {}])
-def test_any_node_fits_into_a_record_and_keeps_each_kind_of_position(last):
+def test_oversized_hang_report_fits_a_record_and_keeps_each_kind_of_position(last):
     begun = {f"{group:08}n": 2**60 for group in range(100)}
     large = {"where": 'é"' * 200, "state": "x" * 200, "sign": "y" * 200, "exited": True, "begun": begun}
     kinds = [{"works": True}, {"waits": True}, {}]

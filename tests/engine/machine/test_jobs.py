@@ -41,7 +41,7 @@ TYPED = {  # what differs from JOB: what the node is before a first round, and a
 
 
 @pytest.mark.parametrize(("changes", "before", "after"), TYPED.values(), ids=TYPED)
-def test_what_was_typed(changes: dict, before: Relation, after: Relation):
+def test_compare_classifies_jobs_by_their_launch_arguments(changes: dict, before: Relation, after: Relation):
     own = replace(JOB, **changes)
     assert (compare(own, JOB, has_begun=False), compare(own, JOB)) == (before, after)
     assert compare(JOB, own) is after
@@ -60,7 +60,7 @@ def test_what_was_typed(changes: dict, before: Relation, after: Relation):
         pytest.param(replace(JOB, tag="a/m/"), Job(tag="b/n/"), LOOSE, id="another job of 0.1.8"),
     ],
 )
-def test_what_earlier_releases_know(own: Job, job: Job, kin: Relation):
+def test_compare_handles_job_descriptions_of_earlier_releases(own: Job, job: Job, kin: Relation):
     assert compare(own, job) is kin
 
 
@@ -78,26 +78,26 @@ def names(nodes: list[Record], last: Register | None = None, members: str = "") 
     return "".join(record.node_id for record in of_one_job(nodes, 2, last, set(members)))
 
 
-def test_a_first_round_goes_to_the_first_job_that_has_enough():
+def test_first_round_goes_to_the_first_job_with_enough_nodes():
     assert names([node("a"), node("x", port=1)]) == "a"
     assert names([node("a"), node("x", port=1), node("y", port=1)]) == "xy"
     assert names([node("l", **LOCAL), node("a"), node("x", **ELSEWHERE)]) == "la", "localhost joins no two masters"
 
 
-def test_a_job_stays_that_of_its_members_while_one_is_left():
+def test_run_stays_with_its_job_while_one_member_is_left():
     last, early = round_of(node("a"), node("b")), [node("x", arguments="b"), node("y", arguments="b")]
     assert names([*early, node("a"), node("c")], last, "ab") == "ac"
     assert names(early, last, "ab") == "xy"
 
 
 @pytest.mark.parametrize("members", [[node("a"), node("b", arguments="b")], [node("a")]], ids=["differ", "alone"])
-def test_arguments_are_evidence_only_if_several_members_have_the_same(members: list[Record]):
+def test_arguments_distinguish_jobs_only_if_several_members_share_them(members: list[Record]):
     assert compare(replace(JOB, arguments="c"), job_of(round_of(*members))) is SAME
 
 
 @pytest.mark.fuzz
 @given(st.text() | st.sampled_from(['{"port":"1"}', "[" * 9999, '{"port":1,"addresses":[1]}']))
-def test_any_origin_can_be_compared(origin: str):
+def test_compare_tolerates_any_origin_attribute(origin: str):
     record = Record(
         node_id="a", seq=1, addr="a", pid=1, local_id=0, min_nodes=1, max_nodes=1, attrs={ORIGIN_ATTRIBUTE: origin}
     )

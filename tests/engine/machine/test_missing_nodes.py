@@ -67,11 +67,11 @@ def view(*records: Record, members: dict[str, int] | None = None) -> View:
     ],
     ids=["nobody", "alone", "one stays, one has gone", "enough", "other rules", "ignored"],
 )
-def test_it_says_who_came_who_stays_and_who_has_gone(seen: View, expected: str):
+def test_timeout_message_lists_waiting_running_and_departed_nodes(seen: View, expected: str):
     assert describe_missing_nodes(seen, RULES) == expected
 
 
-def test_a_node_that_has_just_given_up_counts_so_that_all_errors_agree():
+def test_timeout_message_counts_a_node_that_has_just_left():
     said = describe_missing_nodes(View(register=None, records=(record("a"),), withdrawn=frozenset({"b"})), RULES)
     assert said.startswith("waiting: 1 of at least 2 nodes (a (host-a, pid 7)); left a moment ago: 1. ")
 
@@ -83,7 +83,7 @@ def test_of_many_nodes_the_first_eight_are_named():
     assert "n08" not in said
 
 
-def test_members_that_nobody_can_name_are_counted():
+def test_timeout_message_counts_departed_members_whose_names_are_unknown():
     register = Register(life="life", revision=1, write_id="w", rules=RULES, round=3, round_id="r3", world=3)
     here = record("a", claim=Claim(round=3, round_id="r3"))
     said = describe_missing_nodes(View(register=register, records=(here,)), RULES)

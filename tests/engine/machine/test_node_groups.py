@@ -37,7 +37,7 @@ def places(groups: NodeGroups, node_id: str) -> list[str]:
 
 
 @pytest.mark.parametrize(("where", "said", "place"), cases())
-def test_where_a_node_stands(where: str, said: str, place: str):
+def test_group_nodes_puts_a_node_in_the_expected_group(where: str, said: str, place: str):
     scene, words = Scene(), where.split()
     match words[0]:
         case "empty":
@@ -46,13 +46,15 @@ def test_where_a_node_stands(where: str, said: str, place: str):
             scene.play("round 4: a, b, c" + (" waiting=1" if "disturbed" in words else ""))
     if "unreadable" in words:
         scene.play("unreadable")
+
     node = record(said, scene.rules)
     view = replace(scene.view(), records=(node,))
+
     assert places(group_nodes(view, overstayed="late" in words), node.node_id) == [place]
 
 
 @given(views())
-def test_every_live_node_stands_in_one_place_at_most_and_keeps_its_turn(view: View):
+def test_node_groups_are_disjoint_and_keep_the_arrival_order(view: View):
     for overstayed in (False, True):
         groups = group_nodes(view, overstayed=overstayed)
         turn = {r.node_id: i for i, r in enumerate(view.records)}
@@ -66,7 +68,7 @@ def test_every_live_node_stands_in_one_place_at_most_and_keeps_its_turn(view: Vi
 
 
 @given(views())
-def test_only_an_informed_leader_counts_more_losses_than_are_proven(view: View):
+def test_leader_counts_unproven_losses_only_after_unbroken_store_contact(view: View):
     groups = group_nodes(view, overstayed=False)
     assert 0 <= groups.lost <= groups.absent
     if view.is_informed:
@@ -79,7 +81,7 @@ def test_only_an_informed_leader_counts_more_losses_than_are_proven(view: View):
     assert groups.lost >= len(proven)
 
 
-def test_more_claims_than_seats_are_no_negative_number_of_missing_members():
+def test_missing_count_is_not_negative_if_too_many_nodes_claim_a_round():
     """The list is lost and two nodes claim a round of one: somebody is wrong, and nobody is missing."""
     scene = Scene()
     for line in ("round 4: a rollcall", "unreadable", "live: a claim=4/r4, b claim=4/r4"):

@@ -29,7 +29,7 @@ OUTCOMES = ("success", "failed", "no progress", "closed", "ended", None)
         (LauncherResult.FAILED, [1] * 6),
     ],
 )
-def test_the_status(part, statuses):
+def test_exit_status_follows_from_job_outcome_and_node_result(part, statuses):
     assert [exit_status(outcome, part) for outcome in OUTCOMES] == statuses
 
 
@@ -49,11 +49,11 @@ def test_the_status(part, statuses):
         (errors.RendezvousConnectionError(permanent=True), None, True, LauncherResult.FAILED),
     ],
 )
-def test_the_part_after_a_join(error, outcome, is_replaced, part):
+def test_node_result_follows_from_the_join_error_and_job_outcome(error, outcome, is_replaced, part):
     assert result_after(error, outcome, is_replaced=is_replaced) is part
 
 
-def test_the_page_has_one_line_for_each_status():
+def test_troubleshooting_page_lists_every_exit_status():
     page = (Path(__file__).parents[3] / "docs/troubleshooting.md").read_text()
     statuses = {*BY_RESULT.values(), *BY_OUTCOME.values()}
     assert [int(number) for number in re.findall(r"^\| (\d+) \|", page, re.MULTILINE)] == sorted(statuses)
@@ -74,7 +74,7 @@ def test_diverged_histories_are_ordered_by_close_and_round_before_revision():
     assert not written(1, 4, "closed").precedes(replace(written(1, 1), life="next", after="life"))
 
 
-def test_programs_of_earlier_releases_still_catch_a_drain_for_failures():
+def test_drained_error_is_still_a_graceful_exit_error():
     assert issubclass(errors.RendezvousDrainedError, errors.RendezvousGracefulExitError)
 
 
@@ -89,5 +89,5 @@ def test_programs_of_earlier_releases_still_catch_a_drain_for_failures():
         (News(is_over=True), 0, True),
     ],
 )
-def test_when_an_unfit_member_leaves(news, unanswered, must_leave):
+def test_unhealthy_member_leaves_depending_on_the_leaders_answer_or_its_silence(news, unanswered, must_leave):
     assert must_leave_unfit(news, unanswered, ttl=15) is must_leave

@@ -33,7 +33,7 @@ def crews(draw: st.DrawFn) -> list[Record]:
 
 @pytest.mark.needs_torch
 @given(crews())
-def test_sorted_is_the_order_of_torch(crew: list[Record]):
+def test_sorted_placement_matches_torchs_order(crew: list[Record]):
     from torch.distributed.elastic.rendezvous.dynamic_rendezvous import _NodeDesc
 
     theirs = sorted(_NodeDesc(r.addr, r.pid, r.local_id) for r in crew)
@@ -42,13 +42,13 @@ def test_sorted_is_the_order_of_torch(crew: list[Record]):
     assert [(r.addr, r.pid, r.local_id) for r in ours] == [(d.addr, d.pid, d.local_id) for d in theirs]
 
 
-def test_natural_reads_numbers_as_numbers():
+def test_natural_placement_sorts_numbers_in_hostnames_numerically():
     crew = [node(name, name) for name in ("node66", "node7", "node70", "node8")]
     assert place("natural", crew, {}) == ("node7", "node8", "node66", "node70")
     assert place("sorted", crew, {}) == ("node66", "node7", "node70", "node8")
 
 
-def test_natural_reads_every_number_of_an_address():
+def test_natural_placement_compares_every_number_of_an_address():
     crew = [node(name, name) for name in ("10.0.0.10", "10.0.0.9", "9.1.1.1", "rack2-n1", "rack10-n1", "rack2-n10")]
     assert place("natural", crew, {}) == ("9.1.1.1", "10.0.0.9", "10.0.0.10", "rack2-n1", "rack2-n10", "rack10-n1")
 
@@ -63,7 +63,7 @@ def test_in_a_smaller_round_survivors_beyond_its_end_move_into_the_holes():
     assert place("stable", [node("b"), node("c"), node("d")], before) == ("d", "b", "c")
 
 
-def test_a_hint_is_a_wish():
+def test_hint_placement_orders_nodes_by_rank_hint():
     crew = [node("a", "h1", hint=3), node("b", "h2", hint=2), node("c", "h3", hint=1), node("d", "h4", hint=0)]
     assert place("hint", crew, {}) == ("d", "c", "b", "a")
     assert shared_hints(crew) == {}
@@ -76,7 +76,7 @@ def test_equal_hints_fall_back_on_the_address_and_none_comes_last():
 
 
 @given(st.sampled_from(PLACEMENTS), crews(), st.data())
-def test_every_policy_orders_everybody_once_and_alike_whoever_leads(policy: str, crew: list[Record], data):
+def test_every_policy_ranks_each_node_once_regardless_of_input_order(policy: str, crew: list[Record], data):
     previous = data.draw(st.permutations([r.node_id for r in crew] + ["gone-1", "gone-2"]))
     ranks = {node_id: rank for rank, node_id in enumerate(previous)}
     order = place(policy, crew, ranks)
@@ -114,9 +114,11 @@ def test_spares_of_the_same_domains_change_only_the_ranks_of_the_lost(domains: i
     ]
     by_id = {record.node_id: record for record in nodes}
     before = place("domain", choose(nodes, most, segment), {})
+
     lost = data.draw(st.sets(st.sampled_from(before)))
     left = [by_id[n] for n in before if n not in lost] + [record for record in nodes if record.node_id not in before]
     after = place("domain", choose(left, most, segment), {n: rank for rank, n in enumerate(before)})
+
     assert {old for old, new in zip(before, after, strict=True) if old != new} == lost
     for first in range(0, most, segment):
         assert len({by_id[n].domain for n in after[first : first + segment]}) == 1

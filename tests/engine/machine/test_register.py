@@ -43,17 +43,17 @@ def test_pages_hold_every_member_once_whatever_its_id(seats: list[str]):
 @pytest.mark.parametrize(
     ("world", "pages"), [(0, 1), (1, 1), (PAGE_SIZE, 1), (PAGE_SIZE + 1, 2), (2 * PAGE_SIZE, 2), (2 * PAGE_SIZE + 1, 3)]
 )
-def test_there_are_as_many_pages_as_are_needed(world: int, pages: int):
+def test_page_count_follows_from_the_world_size(world: int, pages: int):
     assert page_count(world) == pages
 
 
-def test_a_page_is_about_as_long_as_it_should_be():
+def test_pages_stay_below_three_times_the_page_size():
     sizes = [len(page.ranks) for page in paginate(members(node_ids(10_000)))]
     assert max(sizes) < 3 * PAGE_SIZE
 
 
 @pytest.mark.parametrize(("waiting", "lost", "told"), [(0, 0, False), (1, 0, True), (0, 1, True), (2, 3, True)])
-def test_a_round_is_disturbed_once_its_members_were_told_to_re_form(waiting: int, lost: int, told: bool):
+def test_must_restart_is_true_if_nodes_are_waiting_or_lost(waiting: int, lost: int, told: bool):
     register = Register(life="l", revision=1, write_id="w", rules=RULES, waiting=waiting, lost=lost)
     assert register.must_restart is told
 
@@ -70,14 +70,14 @@ def test_a_round_is_disturbed_once_its_members_were_told_to_re_form(waiting: int
         ({"ttl": 14.9}, "The TTL (14.9 s) must be at least three keep-alive intervals (15.0 s)."),
     ],
 )
-def test_rules_that_cannot_be_are_refused_with_their_number(wrong: dict, sentence: str):
+def test_invalid_rules_are_rejected_with_the_offending_value(wrong: dict, sentence: str):
     with pytest.raises(ValueError, match=r".") as refused:
         Rules(**{"min_nodes": 2, "max_nodes": 4, "interval": 5.0, "ttl": 15.0, **wrong})
     assert str(refused.value) == sentence
 
 
 @pytest.mark.parametrize("interval", [0.1, 0.2, 0.3, 1 / 3, 5.0])
-def test_three_intervals_are_enough_however_they_are_rounded(interval: float):
+def test_ttl_of_three_intervals_is_accepted_despite_float_rounding(interval: float):
     assert Rules(min_nodes=1, max_nodes=1, interval=interval, ttl=3 * interval)
 
 
@@ -95,7 +95,7 @@ def test_rules_are_shown_in_one_line():
         ({"placement": "random"}, f"placement is 'random'; expected one of {', '.join(PLACEMENTS)}."),
     ],
 )
-def test_a_policy_that_nobody_knows_is_refused(wrong: dict, sentence: str):
+def test_unknown_policy_value_is_rejected(wrong: dict, sentence: str):
     with pytest.raises(ValueError, match=r".") as refused:
         Policy(**wrong)
     assert str(refused.value) == sentence

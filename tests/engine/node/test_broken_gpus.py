@@ -61,27 +61,27 @@ def test_a_host_is_drained_at_its_second_gpu_fault(options, rounds, drained):
 
 
 @pytest.mark.parametrize(("options", "rounds"), [("", None), ("max_node_failures=3", 3), ("max_node_failures=1", 1)])
-def test_a_typed_threshold_applies_to_gpu_faults_too(options, rounds):
+def test_explicit_max_node_failures_applies_to_gpu_faults_too(options, rounds):
     run = FailingRun("abc", options)
     for number in range(1, 5):
         play(run, "B")
         assert bool(run.drained) == (rounds is not None and number >= rounds)
 
 
-def test_without_the_option_no_other_error_drains_a_host_after_a_gpu_fault():
+def test_non_gpu_errors_after_a_gpu_fault_drain_no_host_by_default():
     run = FailingRun("abc", DEFAULTS)
     play(run, "B b b b b")
     assert run.drained == []
 
 
-def test_without_the_option_the_next_error_is_not_taken_for_the_drained_one():
+def test_error_after_a_gpu_drain_is_attributed_to_its_own_host_by_default():
     run = FailingRun("abc", DEFAULTS)
     play(run, "B B c")  # c has got the rank of b, and the job has not got further
     assert run.cluster.register.ledger.failures[-1].name == "host-c"
 
 
 @pytest.mark.parametrize(("rounds", "must_wait"), [("B", True), ("b", False), ("B B", False)])
-def test_members_wait_for_their_own_errors_while_a_gpu_fault_counts(rounds, must_wait):
+def test_members_are_told_of_a_gpu_fault_while_it_still_counts(rounds, must_wait):
     run = FailingRun("abc", DEFAULTS)
     play(run, rounds)
     assert run.nodes["a"].session.follower.news.had_gpu_fault == must_wait
@@ -100,7 +100,7 @@ def test_a_host_that_the_job_needs_is_drained_only_when_a_spare_has_come(options
 
 @with_and_without_the_option
 @pytest.mark.parametrize(("names", "drained"), [("ab", ["a"]), ("a", [])])
-def test_the_same_holds_if_only_the_default_hooks_have_seen_the_faults(options, names, drained):
+def test_gpu_faults_seen_only_by_the_default_hooks_drain_a_replaceable_host(options, names, drained):
     run = FailingRun(names, options)
     failure = read_failure("rank 0 exited with status 1").shown_as(read_failure(ECC))
     for _ in range(2):
@@ -119,7 +119,7 @@ def test_a_gpu_fault_expires_also_in_rounds_that_end_for_another_reason(options,
     assert run.drained == drained
 
 
-def test_a_job_without_the_option_stores_failures_only_while_a_gpu_fault_may_count():
+def test_failures_are_stored_by_default_only_while_a_gpu_fault_counts():
     run = FailingRun("abc", f"{DEFAULTS} failure_window=100")
     play(run, "b")
     assert run.cluster.register.ledger is None
@@ -148,7 +148,9 @@ def test_an_early_drain_leaves_enough_rounds_to_find_a_host_with_another_error()
         pytest.param("ab", "KeyError", 3, [], id="another error"),
     ],
 )
-def test_a_gpu_fault_that_finds_no_restart_left_does_not_end_the_job(options, names, error, allowed, drained):
+def test_gpu_fault_with_no_restart_left_drains_the_host_instead_of_ending_the_job(
+    options, names, error, allowed, drained
+):
     run = FailingRun(names, options)
     run.do(f"{' '.join(names)}: stop", f"b: crash_for_good '{error}' 10 {allowed}")
     assert (run.cluster.register.closed is None) == bool(drained)
@@ -158,7 +160,7 @@ def test_a_gpu_fault_that_finds_no_restart_left_does_not_end_the_job(options, na
 
 
 @pytest.mark.parametrize("drains", [True, False])
-def test_a_gpu_fault_says_that_the_list_is_full_if_it_could_drain(drains):
+def test_gpu_fault_reports_a_full_drain_list_only_if_draining_is_enabled(drains):
     drained = {f"old-{number}": Exclusion(reason="by hand") for number in range(MOST_NAMES)}
     view, reporter = Crowd(4).view(fails, drained=drained), Mock()
     RoundFaults(1, reporter).end(view.register, view, Policy(drains_broken_gpus=drains), is_closed=False)

@@ -60,7 +60,7 @@ def test_a_member_that_still_finishes_a_job_that_succeeded_is_left_alone(cluster
     assert next_one.result(0).assignment.world == 1, "the next leader does not take it for a newcomer"
 
 
-def test_a_member_that_the_others_went_on_without_is_told_to_stop_also_after_they_have_succeeded(
+def test_dropped_member_is_told_to_stop_even_after_the_others_succeed(
     cluster: SessionCluster,
 ):
     stays, *others = in_a_round(cluster, "a", "b", "c", policy=Policy(last_call=1.0, regroup=0.5, leave_timeout=3.0))
@@ -68,8 +68,10 @@ def test_a_member_that_the_others_went_on_without_is_told_to_stop_also_after_the
         node.join()
     cluster.advance(10.0)
     assert cluster.register.round == 2
+
     others[0].close()
     cluster.advance(1.0)
+
     assert cluster.register.closed.outcome == "success"
     assert stays.session.follower.waiting == 1
 
@@ -87,7 +89,7 @@ def test_a_run_can_be_closed_by_hand_after_its_job_has_ended(cluster: SessionClu
         late.result(0)
 
 
-def test_a_run_does_not_stay_closed_for_ever_if_who_closed_it_is_killed(cluster: SessionCluster):
+def test_closed_run_expires_even_if_the_closing_node_is_killed(cluster: SessionCluster):
     closer = cluster.node("c", closed_ttl=60.0)
     closed_by_hand(closer)
     cluster.settle()

@@ -56,12 +56,13 @@ def test_a_running_job_costs_only_one_keep_alive_per_interval(cluster: SessionCl
         assert calls["roster"] <= calls["keep_alive"]
 
 
-def test_a_lost_push_costs_one_interval(cluster: SessionCluster):
+def test_lost_push_delays_an_update_by_one_keep_alive_interval(cluster: SessionCluster):
     nodes = in_a_round(cluster, "a", "b")
     cluster.pushes = False
     nodes[1].join()
     cluster.advance(0.1)
     cluster.changes.clear()
+
     cluster.back_door.set_state(
         encode_register(
             Register(**{**fields_of(cluster.register), "revision": 99, "write_id": "x", "waiting": 1, "reason": "come"})
@@ -69,11 +70,12 @@ def test_a_lost_push_costs_one_interval(cluster: SessionCluster):
         cluster.back_door.get_state()[1],
     )
     assert nodes[0].session.follower.waiting == 0
+
     cluster.advance(5.3)
     assert nodes[0].session.follower.waiting == 1
 
 
-def test_the_last_step_of_stopped_workers_costs_no_call(cluster: SessionCluster):
+def test_reporting_the_last_step_costs_no_extra_store_call(cluster: SessionCluster):
     (node,) = in_a_round(cluster, "a")
     node.tell(WorkersEnded(7))
     cluster.settle()

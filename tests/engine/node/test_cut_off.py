@@ -100,7 +100,7 @@ def test_the_end_of_an_earlier_job_does_not_end_one_whose_register_is_lost(clust
 
 
 @pytest.mark.parametrize("is_refused", [False, True])
-def test_a_node_waits_for_a_history_that_does_not_answer_but_not_for_one_that_refuses_it(
+def test_register_restore_waits_for_an_unreachable_history_but_not_a_forbidden_one(
     cluster: SessionCluster, is_refused: bool
 ):
     def fail(call: Call) -> None:
@@ -114,7 +114,7 @@ def test_a_node_waits_for_a_history_that_does_not_answer_but_not_for_one_that_re
     assert (cluster.register is not None) == is_refused
 
 
-def test_a_refusal_that_begins_with_the_history_does_not_hide_the_end(cluster: SessionCluster):
+def test_returning_node_learns_of_the_close_despite_a_temporary_password_error(cluster: SessionCluster):
     def change_password(call: Call) -> None:
         if refused or call.name == "history":
             refused.append(call)
@@ -136,7 +136,7 @@ def test_a_refusal_that_begins_with_the_history_does_not_hide_the_end(cluster: S
 # --- news from other nodes --------------------------------------------------------------------------------------
 
 
-def test_a_store_that_answers_counts_and_not_the_peer(cluster: SessionCluster):
+def test_register_from_a_peer_is_ignored_while_the_store_answers(cluster: SessionCluster):
     _, node = members(cluster, "a", "b")
     before = cluster.register
     node.tell(PeerTold(rewritten(before, "peer", restart=True)))
@@ -147,7 +147,7 @@ def test_a_store_that_answers_counts_and_not_the_peer(cluster: SessionCluster):
 
 
 @pytest.mark.parametrize("changes", [{"revision": 0}, {"life": "other", "revision": 99}])
-def test_old_news_and_that_of_another_job_stop_nobody(cluster: SessionCluster, changes: dict[str, Any]):
+def test_stale_or_foreign_register_from_a_peer_causes_no_restart(cluster: SessionCluster, changes: dict[str, Any]):
     _, node = members(cluster, "a", "b")
     node.cut = True
     cluster.advance(6.0)
@@ -167,7 +167,7 @@ def test_a_peer_confirms_what_the_store_pushed_just_before_it_went_away(cluster:
     assert node.session.follower.waiting == 1
 
 
-def test_news_that_the_store_brings_too_costs_no_call(cluster: SessionCluster):
+def test_update_from_both_peer_and_store_costs_no_store_call(cluster: SessionCluster):
     _, node = members(cluster, "a", "b")
     register = rewritten(cluster.register, "peer", restart=True)
     node.count()
@@ -206,7 +206,7 @@ def test_an_end_that_a_peer_has_told_is_not_undone_when_the_register_has_expired
         ([None, 1.3], False),
     ],
 )
-def test_when_a_node_lags(seconds: list[float | None], lags: bool):
+def test_lag_is_detected_from_slow_or_failed_keep_alives(seconds: list[float | None], lags: bool):
     """The times of its keep-alives; None for one that has failed."""
     contact = Contact(RULES, Random(0))
     for number, took in enumerate(seconds):
@@ -222,7 +222,7 @@ def test_when_a_node_lags(seconds: list[float | None], lags: bool):
 @pytest.mark.parametrize(
     ("fields", "is_able"), [({}, True), ({"lags": True}, False), ({"minor": 5}, False), ({"min_nodes": 2}, False)]
 )
-def test_to_which_node_a_slow_leader_gives_way(fields: dict[str, Any], is_able: bool):
+def test_slow_leader_hands_over_only_to_a_node_that_is_able_to_lead(fields: dict[str, Any], is_able: bool):
     record = Record(node_id="n", seq=1, addr="h", pid=1, local_id=0, min_nodes=1, max_nodes=2, minor=MINOR)
     stored = decode_record(encode_record(replace(record, **fields)))
     assert bool(able_to_lead([stored], RULES)) == is_able

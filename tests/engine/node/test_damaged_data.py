@@ -28,14 +28,17 @@ from tests.engine.node.sessions import RUN, SessionCluster, in_a_round
 def test_an_emptied_store_is_restored_without_a_restart(cluster: SessionCluster):
     nodes = in_a_round(cluster, "a", "b", "c")
     before = cluster.register
+
     cluster.store.wipe()
     cluster.advance(6.0)
+
     after = cluster.register
     assert (after.life, after.round_id, after.bootstrap) == (before.life, before.round_id, before.bootstrap)
     assert after.revision >= before.revision
     assert after.write_id != before.write_id
     records = [decode_record(entry.record) for entry in cluster.back_door.roster().records]
     assert {record.claim.round_id for record in records} == {before.round_id}
+
     cluster.advance(60.0)
     assert [node.session.follower.waiting for node in nodes] == [0, 0, 0]
     assert cluster.back_door.page(before.round_id, 0) is not None, "who once led has kept the pages"
@@ -45,21 +48,24 @@ def test_a_former_leader_restores_lost_pages(cluster: SessionCluster):
     a, b = in_a_round(cluster, "a", "b")
     pages = cluster.store._runs[RUN].pages
     before = {group: held.pages for group, held in pages.items()}
+
     pages.clear()
     a.deaf = True
     a.backend.keep_alive("a", 1, 15.0, lead=False)  # the lease is free, and b, which never saw the pages, takes it
     cluster.advance(0.5)
     assert b.watches
     assert cluster.register.rollcall
+
     cluster.advance(6.0)
     assert {group: held.pages for group, held in pages.items()} == before
     assert a.count()["publish"] == 1
+
     cluster.advance(30.0)
     assert a.count()["publish"] == 0
     assert [node.session.follower.waiting for node in (a, b)] == [0, 0]
 
 
-def test_pages_that_are_lost_for_good_cause_a_roll_call(cluster: SessionCluster):
+def test_members_reconfirm_their_round_if_the_pages_are_lost_for_good(cluster: SessionCluster):
     nodes = in_a_round(cluster, "a", "b", "c")
     cluster.store._runs[RUN].pages.clear()
     nodes[0].cut = True  # the only one that ever led
@@ -71,25 +77,27 @@ def test_pages_that_are_lost_for_good_cause_a_roll_call(cluster: SessionCluster)
     assert [node.session.follower.waiting for node in nodes[1:]] == [1, 1], "and a is missing"
 
 
-def test_a_node_of_an_old_life_learns_that_it_is_superseded(cluster: SessionCluster):
+def test_node_from_before_a_store_wipe_learns_that_a_new_job_replaced_it(cluster: SessionCluster):
     (old,) = in_a_round(cluster, "old")
     old.cut = True
     cluster.store.wipe()
     cluster.settle()
     (_,) = in_a_round(cluster, "new")
     life = cluster.register.life
+
     old.cut = False
     cluster.advance(6.0)
     assert old.session.follower.waiting == 1
     assert any(isinstance(e, NodeSuperseded) for e in old.events)
     assert cluster.register.life == life
+
     promise = old.close()
     cluster.settle()
     assert promise.result(0) is False
     assert cluster.register.closed is None
 
 
-def test_a_page_that_does_not_come_costs_a_round_and_no_more(cluster: SessionCluster):
+def test_node_with_a_missing_page_gives_up_the_round_and_joins_the_next(cluster: SessionCluster):
     a, b = cluster.node("a", 2, 2), cluster.node("b", 2, 2)
     joined = a.join()
     cluster.settle()
@@ -114,7 +122,7 @@ def test_a_page_that_does_not_come_costs_a_round_and_no_more(cluster: SessionClu
     assert waiting.result(0).assignment.round == again.result(0).assignment.round == 2
 
 
-def test_a_tombstone_from_the_future_is_waited_out_without_a_storm(cluster: SessionCluster):
+def test_node_waits_out_a_tombstone_with_a_higher_seq_without_flooding_the_store(cluster: SessionCluster):
     """A store that was rolled back, or a clock of seqs that was: the node cannot be heard until it has expired."""
     (a,) = in_a_round(cluster, "a")
     cluster.back_door.withdraw("a", 99, 15.0)
@@ -124,15 +132,17 @@ def test_a_tombstone_from_the_future_is_waited_out_without_a_storm(cluster: Sess
     assert a.count()["announce"] <= 90
 
 
-def test_records_that_cannot_be_read_or_are_not_what_they_say_are_passed_over(cluster: SessionCluster):
+def test_unreadable_or_mislabelled_records_are_ignored(cluster: SessionCluster):
     cluster.back_door.announce("x", 1, b"\x80 not ours", 60.0)
     z = Record(node_id="z", seq=1, addr="h", pid=1, local_id=0, min_nodes=2, max_nodes=4)
     cluster.back_door.announce("y", 1, encode_record(z), 60.0)
+
     a, b = cluster.node("a", 2, 4), cluster.node("b", 2, 4)
     joins = [a.join(), b.join()]
     cluster.settle()
     cluster.back_door.keep_alive("x", 1, 60.0, lead=False)  # whoever announced first holds the lease
     cluster.advance(3.0)
+
     assert {promise.result(0).assignment.world for promise in joins} == {2}
     told = {event.ignored: event.reason for event in (*a.events, *b.events) if isinstance(event, RecordIgnored)}
     assert "cannot be read" in told["x"]
@@ -152,13 +162,16 @@ def test_a_node_that_says_it_was_in_an_impossible_round_is_ignored(cluster: Sess
 def test_an_unreadable_register_fails_each_call(cluster: SessionCluster):
     (a,) = in_a_round(cluster, "a")
     cluster.store.poke(RUN, b"not ours")
+
     look = a.tell(Look(5.0, Future())).promise
     close = a.close()
     cluster.advance(1.0)
+
     for promise in (look, close):
         with pytest.raises(RendezvousStateError, match="register in the backend cannot be read"):
             promise.result(0)
     assert a.session.follower.waiting == 0, "its workers go on"
+
     a.leave()
     cluster.advance(3.0)
     assert a.session.has_withdrawn
@@ -202,11 +215,13 @@ def test_a_node_that_closes_an_old_round_after_a_loss_of_data_does_not_end_the_n
     survivor.join()
     cluster.advance(40.0)
     assert cluster.register.round == 2
+
     cluster.store.wipe()
     old.cut, survivor.cut = False, True
     old.close()
     cluster.advance(2.0)
     assert (cluster.register.round, cluster.register.closed.by) == (1, "old")
+
     old.leave()
     survivor.cut = False
     cluster.advance(6.0)

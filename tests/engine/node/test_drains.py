@@ -13,7 +13,7 @@ from tests.engine.node.story_player import FailingRun
 
 
 @pytest.mark.parametrize(("ranks", "drained"), [([0], ["a"]), ([-1], ["g"]), ([0, 1], ["a"]), (range(7), [])])
-def test_a_bug_costs_one_host_at_most_and_ends_the_job(ranks, drained):
+def test_program_bug_drains_at_most_one_host_and_ends_the_job(ranks, drained):
     run = FailingRun("abcdefg")
     for _ in range(6):
         run.end_round([run.members[rank] for rank in ranks])
@@ -31,14 +31,14 @@ def test_a_job_that_progresses_in_spite_of_its_bug_goes_on_beyond_the_window(ran
 
 
 @pytest.mark.parametrize(("steps", "drained"), [([40, 40, 40], ["b"]), ([40, None, None], ["b", "d"])])
-def test_the_same_error_on_a_second_host_is_a_bad_sample_if_it_comes_in_one_step(steps, drained):
+def test_same_error_at_the_same_step_does_not_drain_a_second_host(steps, drained):
     run = FailingRun("abcde")
     for host, step in zip("bbbddd", [30, 30, 30, *steps], strict=True):
         run.end_round(host, step)
     assert run.drained == drained
 
 
-def test_a_gpu_fault_is_never_the_programs_although_it_comes_back_on_the_same_rank():
+def test_repeated_gpu_fault_on_the_same_rank_drains_each_host():
     run = FailingRun("abcde")
     for host in "bbbccc":
         run.end_round(host, error="RuntimeError: CUDA error: uncorrectable ECC error encountered")
@@ -60,14 +60,14 @@ def test_two_bad_hosts_are_both_drained():
     assert run.members == [*"ade"]
 
 
-def test_a_round_that_has_advanced_is_progress_at_any_step():
+def test_job_whose_rounds_report_progress_goes_on_although_the_step_repeats():
     run = FailingRun("ab")
     for _ in range(8):
         run.end_round("ab", advanced=True)
     assert run.members == [*"ab"]
 
 
-def test_hosts_that_have_left_make_room_in_the_list():
+def test_full_drain_list_drops_the_oldest_departed_hosts():
     run = FailingRun(["a", "b0"], "max_node_failures=1")
     for number in range(MOST_NAMES + 2):
         run.end_round([f"b{number}"], number)
@@ -83,7 +83,7 @@ def test_a_failure_says_that_the_list_is_full_of_drains_by_hand(by_hand, is_full
     assert ("no host can be drained" in reporter.emit.call_args.kwargs["reason"]) == is_full
 
 
-def test_a_rank_with_more_to_do_costs_one_host():
+def test_rank_that_is_slow_on_every_host_drains_only_one_host():
     run = FailingRun("abcde", "drain_stragglers=1")
     for _ in range(2):
         first, *others = members = run.members
@@ -118,7 +118,9 @@ def use_up_restarts(run: FailingRun, hosts: str, error: str, steps, allowed: int
         ("b", 3, "b", GPU_ERROR, [10], 1, []),  # no node would be left
     ],
 )
-def test_who_is_drained_when_no_restart_is_left(names, failures, hosts, error, steps, allowed, drained):
+def test_exhausted_restarts_either_drain_the_failing_host_or_end_the_job(
+    names, failures, hosts, error, steps, allowed, drained
+):
     run = FailingRun(names, f"max_node_failures={failures}")
     use_up_restarts(run, hosts, error, steps, allowed)
     assert run.drained == drained
@@ -126,7 +128,7 @@ def test_who_is_drained_when_no_restart_is_left(names, failures, hosts, error, s
 
 
 @pytest.mark.parametrize(("error", "drained"), [(GPU_ERROR, ["b", "c"]), (EITHER, ["b"])])
-def test_a_rare_bug_costs_one_host_and_then_ends_the_job(error, drained):
+def test_rare_program_bug_drains_one_host_and_then_ends_the_job(error, drained):
     run = FailingRun("abcd", "max_node_failures=3 failure_window=1")
     use_up_restarts(run, "bb", error, [10, 20])
     use_up_restarts(run, "cc", error, [30, 40])
@@ -134,7 +136,7 @@ def test_a_rare_bug_costs_one_host_and_then_ends_the_job(error, drained):
     assert (run.cluster.register.closed is None) == (error == GPU_ERROR)
 
 
-def test_no_pause_while_a_node_of_an_older_release_is_here():
+def test_restart_backoff_is_off_while_a_node_of_an_older_release_is_present():
     run = FailingRun("ab", "")
     run.nodes["b"].describe(minor=4)
     for _ in range(3):

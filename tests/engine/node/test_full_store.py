@@ -55,7 +55,7 @@ def test_a_healthy_member_keeps_its_old_record_and_reports_later():
         pytest.param(Finish(1, True), id="the end"),
     ],
 )
-def test_a_member_that_needs_the_leader_gives_up(news):
+def test_member_fails_after_the_outage_timeout_if_an_urgent_report_is_refused(news):
     cluster, nodes = running(store_outage_timeout=PATIENCE)
     refuse(nodes, *NEED_SPACE)
     nodes[0].tell(news)
@@ -66,7 +66,7 @@ def test_a_member_that_needs_the_leader_gives_up(news):
         assert "It refuses announce" in str(nodes[0].session.failure)
 
 
-def test_a_standstill_that_ends_in_time_is_forgotten():
+def test_refused_hang_report_does_not_fail_the_node_if_the_hang_ends_in_time():
     cluster, nodes = running(store_outage_timeout=PATIENCE)
     refuse(nodes, *NEED_SPACE)
     for standstill in [Standstill(seconds=60, positions=(Position(rank=0, waits=True),)), None] * 2:
@@ -82,7 +82,7 @@ def test_a_standstill_that_ends_in_time_is_forgotten():
         pytest.param(NEED_SPACE, {"maybe_applied": True}, id="it may have the new record"),
     ],
 )
-def test_a_store_that_does_not_keep_the_record_has_an_outage(names, kind):
+def test_store_that_cannot_keep_the_record_alive_counts_as_an_outage(names, kind):
     cluster, nodes = running(store_outage_timeout=PATIENCE)
     refuse(nodes, *names, **kind)
     nodes[0].tell(WorkersPaced(2.0))

@@ -29,7 +29,7 @@ def test_a_slow_leader_does_not_use_the_pages_of_other_members(cluster):
     assert (cluster.register.round, [*leader.session.lease.term.members.ranks]) == (1, ["a", "c"])
 
 
-def test_each_process_and_release_looks_for_a_node_on_the_same_page():
+def test_page_index_of_a_node_id_is_stable():
     assert [page_index(node_id, 1000) for node_id in ("a", "abc", "123456789")] == [907, 578, 262]  # by CRC-32
 
 
@@ -57,7 +57,7 @@ def test_a_leader_ignores_a_roster_from_before_its_last_one(cluster):
     assert [record.node_id for record in term.records] == ["a"]
 
 
-def test_an_old_push_omits_no_live_member_although_another_has_withdrawn(cluster):
+def test_stale_roster_push_does_not_drop_a_live_member(cluster):
     leader, _, leaves = in_a_round(cluster, "a", "b", "c")
     cluster.advance(30)
     leaves.leave()

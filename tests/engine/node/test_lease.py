@@ -14,7 +14,7 @@ from rdzv_engine.node.orders import (
 from tests.engine.node.sessions import SessionCluster, in_a_round
 
 
-def test_a_leader_that_met_a_fault_gives_the_lease_up_at_once(cluster: SessionCluster):
+def test_leader_gives_up_the_lease_at_once_after_an_internal_error(cluster: SessionCluster):
     a, b = in_a_round(cluster, "a", "b")
     assert a.watches
     a.session.handle_fault(ZeroDivisionError())
@@ -39,7 +39,7 @@ def test_a_leader_that_cannot_write_lets_another_try(cluster: SessionCluster):
     assert not a.watches
 
 
-def test_a_leader_whom_the_others_contradict_steps_aside_and_learns_why(cluster: SessionCluster):
+def test_leader_with_minority_settings_steps_down_and_gets_an_error(cluster: SessionCluster):
     odd = cluster.node("odd", 3, 3)
     refused = odd.join()
     cluster.settle()

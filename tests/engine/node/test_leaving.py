@@ -21,7 +21,7 @@ from rdzv_engine.wire import decode_record, decode_register, encode_register
 from tests.engine.node.sessions import SessionCluster, fields_of, in_a_round, slow_down
 
 
-def test_a_close_looks_again_for_each_attempt(cluster: SessionCluster):
+def test_close_is_abandoned_if_a_new_round_forms_before_its_write(cluster: SessionCluster):
     """The others form a round between its reading and its writing: then it is not its run to close."""
     a, _ = in_a_round(cluster, "a", "b")
 
@@ -68,17 +68,20 @@ def test_only_the_node_that_has_given_notice_leaves_as_preempted(cluster: Sessio
     assert kinds == {"a": "other", "b": "preempted"}
 
 
-def test_a_leader_that_leaves_decides_once_more_and_takes_lease_and_record_along(cluster: SessionCluster):
+def test_leaving_leader_records_its_own_loss_and_hands_over_the_lease(cluster: SessionCluster):
     a, b = in_a_round(cluster, "a", "b")
     began = cluster.now
+
     a.leave()
     cluster.settle()
+
     assert a.session.has_withdrawn
     assert a.over
     assert [call.name for call in a.calls][-3:] == ["set_state", "withdraw", "count"]
     assert cluster.register.lost == 1
     assert b.session.follower.waiting == 1
     assert cluster.now == began, "nobody has waited for anything"
+
     cluster.advance(0.2)
     assert b.watches, "it leads now"
 
@@ -94,21 +97,23 @@ def test_the_end_of_a_run_is_logged_once_however_often_it_is_read(cluster: Sessi
 
 
 @pytest.mark.parametrize(("outcome", "seconds"), [("closed", 60.0), ("success", 330.0), ("failed", 330.0)])
-def test_the_news_that_a_run_is_closed_outlives_the_last_node_by_its_time(
+def test_closed_register_expires_a_set_time_after_the_last_node_leaves(
     cluster: SessionCluster, outcome: str, seconds: float
 ):
     (a,) = in_a_round(cluster, "a", closed_ttl=60.0)
     a.tell(Close(outcome, "it is over", outcome != "closed", 5.0, Future()))
     cluster.settle()
     a.leave()
+
     cluster.advance(seconds - 1.0)
     assert cluster.register.closed is not None
+
     cluster.advance(2.0)
     assert cluster.register is None
     assert in_a_round(cluster, "b"), "and then the id is free"
 
 
-def test_nodes_that_leave_together_cost_a_few_calls_each_and_one_notes_it(cluster: SessionCluster):
+def test_nodes_that_leave_together_need_few_calls_and_one_records_that_all_left(cluster: SessionCluster):
     leader, *nodes = in_a_round(cluster, *(f"n{number:02}" for number in range(40)))
     leader.leave()
     leader.go()
@@ -128,7 +133,7 @@ def test_nodes_that_leave_together_cost_a_few_calls_each_and_one_notes_it(cluste
     assert (cluster.register.lost, cluster.register.reason) == (40, "all members have left")
 
 
-def test_the_time_to_leave_ends_the_calls_of_the_last_node(cluster: SessionCluster):
+def test_last_node_leaves_within_its_timeout_on_a_slow_store(cluster: SessionCluster):
     *others, last = in_a_round(cluster, *(f"n{number:02}" for number in range(40)))
     for node in others:
         node.leave()
@@ -150,7 +155,7 @@ def test_a_leader_withdraws_although_its_last_decision_took_all_the_time(cluster
     assert cluster.back_door.roster().withdrawn == {"a"}
 
 
-def test_finished_is_said_once_and_a_new_join_takes_it_back(cluster: SessionCluster):
+def test_finish_is_announced_once_and_cleared_by_a_new_join(cluster: SessionCluster):
     a, b = in_a_round(cluster, "a", "b")
     a.tell(Finish())
     cluster.settle()

@@ -72,12 +72,12 @@ class RunWithLimits(FailingRun):
     ],
     ids=str,
 )
-def test_after_which_round_a_job_gives_up(options, rounds, last):
+def test_job_without_progress_gives_up_after_the_expected_round(options, rounds, last):
     assert RunWithLimits(options, rounds).play(rounds) == last
 
 
 @pytest.mark.parametrize("before", ["", "l", "LLLL", "hhhh", "bbb", "ccccH"])
-def test_the_default_outlasts_an_outage_of_two_minutes(before):
+def test_default_limit_lets_a_crashing_job_retry_for_two_minutes(before):
     job = RunWithLimits(TIMEOUT | DRAINS, before)
     assert job.play(before) is None
     began = job.cluster.now

@@ -23,15 +23,18 @@ from tests.engine.node.sessions import RUN, SessionCluster, in_a_round
 def test_a_leader_that_shared_the_outage_calls_no_member_lost(cluster: SessionCluster):
     nodes = in_a_round(cluster, "a", "b", "c")
     cluster.advance(20.0)
+
     for node in nodes:
         node.cut = True
     cluster.advance(30.0)
     assert not cluster.back_door.roster().records, "all have expired"
+
     b = nodes[1]
     b.cut = False
     cluster.advance(14.0)
     assert b.watches
     assert cluster.register.lost == 0
+
     cluster.advance(6.0)
     assert cluster.register.lost == 2, "after a whole TTL of unbroken contact silence is death"
 
@@ -55,9 +58,11 @@ def test_survivors_are_told_at_once_if_the_process_of_a_member_has_died(
     cluster: SessionCluster, dead: int, reporter: int
 ):
     nodes = in_a_round(cluster, "a", "b", "c", low=2)
+
     nodes[dead].over = True
     nodes[reporter].tell(PeerDied(nodes[dead].session.reporter.node_id))
     cluster.advance(0.5)
+
     assert [node.session.follower.waiting for node in nodes if not node.over] == [1, 1]
     (died,) = [event for event in nodes[reporter].events if isinstance(event, LauncherDied)]
     assert died.addr == f"host-{died.dead}"
@@ -69,18 +74,20 @@ def test_a_leader_that_restored_the_register_calls_no_silent_member_lost(cluster
     """The store has lost it, and perhaps records too: b's is gone, and b will say so with its next keep-alive."""
     a, b = in_a_round(cluster, "a", "b")
     cluster.advance(22.0)
+
     b.deaf = True
     run = cluster.store._runs[RUN]
     run.register = None
     run.remove("b")
     cluster.changes |= {Change.REGISTER, Change.ROSTER}
     cluster.advance(8.0)
+
     assert len(cluster.back_door.roster().records) == 2
     assert not any(isinstance(e, MembersLost) for e in a.events)
     assert [node.session.follower.waiting for node in (a, b)] == [0, 0]
 
 
-def test_a_new_leader_finds_the_host_of_the_last_one_in_the_history(cluster: SessionCluster):
+def test_new_leader_names_the_lost_leaders_host_from_the_history(cluster: SessionCluster):
     a, b = in_a_round(cluster, "a", "b")
     (decided,) = [event for event in a.events if isinstance(event, RoundDecided)]
     for entry in (b"[", b"7", json.dumps(decided.to_dict()).encode()):
@@ -91,15 +98,15 @@ def test_a_new_leader_finds_the_host_of_the_last_one_in_the_history(cluster: Ses
 
 
 @pytest.mark.parametrize("are_dead", [True, False])
-def test_more_silent_hosts_than_the_register_takes_are_asked_in_turn_if_the_first_are_dead(
-    cluster: SessionCluster, are_dead
-):
+def test_many_silent_hosts_are_probed_in_batches_and_removed_only_if_dead(cluster: SessionCluster, are_dead):
     first, *others = in_a_round(cluster, *(f"n{number}" for number in range(71)), low=71)
     revision = cluster.register.revision
+
     for node in others:
         node.over = are_dead
         first.tell(PeerSilent(node.session.reporter.node_id, True))
     cluster.advance(4.5)
+
     assert len(cluster.back_door.roster().withdrawn) == (70 if are_dead else 0)
     assert are_dead or cluster.register.revision == revision + 2
     assert not cluster.register.asked

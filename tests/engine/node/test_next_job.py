@@ -28,7 +28,7 @@ NEXT = {  # the commands of the first job, of the next one, its size and options
 @pytest.mark.parametrize("pause", [0, 100])
 @pytest.mark.parametrize("how", ["left", "killed", "killed at the barrier"])
 @pytest.mark.parametrize(("first", "then", "size", "options", "number"), NEXT.values(), ids=NEXT)
-def test_whatever_comes_after_a_job_without_nodes_runs(first, then, size, options, number, how, pause, typed):
+def test_next_job_runs_once_the_previous_job_has_no_live_nodes(first, then, size, options, number, how, pause, typed):
     cluster, old = running(first, typed=typed)
     end(cluster, old, how)
     cluster.advance(pause)
@@ -116,7 +116,7 @@ def test_a_stray_node_does_not_end_a_job_that_is_cut_off():
     assert cluster.register.closed is None
 
 
-def test_with_a_node_of_an_earlier_release_the_rounds_go_on():
+def test_next_job_continues_the_round_numbers_if_it_has_a_node_of_an_older_release():
     cluster, old = running()
     end(cluster, old, "left")
     new = start(cluster, "bb")
@@ -129,6 +129,7 @@ def test_with_a_node_of_an_earlier_release_the_rounds_go_on():
 def test_a_member_that_was_cut_off_stops_and_joins_no_later_job(later_jobs):
     cluster, (killed, away) = running()
     cluster.history_ttl, killed.over, away.cut = 1000.0, True, True
+
     new, heard = [], []
     for command in "bc"[:later_jobs]:
         end(cluster, new, "left")
@@ -136,9 +137,11 @@ def test_a_member_that_was_cut_off_stops_and_joins_no_later_job(later_jobs):
         for node in new:
             node.session.reporter.add_listener(heard.append)
         cluster.advance(40)
+
     before, away.cut = cluster.register, False
     cluster.advance(10)
     assert (away.session.follower.waiting, away.session.follower.news.outcome) == (1, "failed")
+
     again = away.join()
     cluster.advance(30)
     assert isinstance(again.exception(0), RendezvousClosedError)

@@ -40,13 +40,16 @@ def test_a_job_that_wakes_beside_a_successor_with_another_key_stops_and_says_why
     new = start(cluster, "a" * size, size, key=then)
     cluster.advance(70)
     before = cluster.store.peek(RUN)
+
     cut(old, off=False)
     cluster.advance(5)
+
     assert (work(old), work(new), cluster.store.peek(RUN)) == ({False}, {True}, before)
     for node in old:
         news = node.session.follower.news
         assert news.is_left_behind, "its workers would get time to overwrite a checkpoint"
         assert "another run key" in news.reason
+
     for node in new:  # the records of the old nodes may be the majority
         node.joined = node.join()
     again = old[0].join()
@@ -88,7 +91,7 @@ def test_data_that_is_no_register_does_not_stop_a_job():
 
 
 @with_two_keys
-def test_a_count_that_includes_the_dead_keeps_no_job_out(first, then):
+def test_stale_node_count_does_not_block_a_new_job(first, then):
     cluster, old = running(key=first)
     end(cluster, old, "killed")
     new = start(cluster, "aa", key=then)
@@ -146,22 +149,25 @@ STRANGERS = {
 
 @pytest.mark.parametrize(("first", "commands", "then"), STRANGERS.values(), ids=STRANGERS)
 @pytest.mark.parametrize("trouble", ["restarts empty", "is away for long"])
-def test_a_waiting_stranger_that_reaches_the_store_first_does_not_win_the_run(first, commands, then, trouble):
+def test_waiting_job_cannot_take_over_the_run_by_reconnecting_first(first, commands, then, trouble):
     cluster, old = running(**first)
     new = start(cluster, commands, **then)
     cluster.advance(3)
+
     cut(old + new)
     cluster.store.wipe(RUN) if trouble == "restarts empty" else cluster.advance(100)
+
     cut(new, off=False)
     cluster.advance(6)
     cut(old, off=False)
     cluster.advance(60)
+
     assert work(old) == {True}
     assert all(isinstance(node.joined.exception(0), RendezvousStateError) for node in new)
 
 
 @pytest.mark.parametrize(("first", "commands", "then"), STRANGERS.values(), ids=STRANGERS)
-def test_it_gets_the_run_if_nobody_writes_the_register_again(first, commands, then):
+def test_waiting_job_gets_the_run_if_nobody_restores_the_wiped_register(first, commands, then):
     cluster, old = running(**first)
     new = start(cluster, commands, **then)
     cluster.advance(3)
@@ -175,7 +181,7 @@ def test_it_gets_the_run_if_nobody_writes_the_register_again(first, commands, th
 @pytest.mark.parametrize(
     ("state", "is_there"), [("waits", True), ("runs", True), ("suspended", True), ("left", False), ("success", False)]
 )
-def test_the_first_look_finds_a_job_with_any_key_until_it_has_left(theirs, own, state, is_there):
+def test_read_jobs_finds_a_job_with_any_run_key_until_it_has_left(theirs, own, state, is_there):
     cluster, nodes = running("a" if state == "waits" else "aa", typed=True, key=theirs)
     if state not in ("waits", "runs"):
         end(cluster, nodes, state)
@@ -207,7 +213,7 @@ def test_a_job_keeps_its_run_after_its_register_has_expired(events, scheduler, i
     assert [job.port for job in read_jobs(cluster.back_door, Job(scheduler=scheduler))] == [1] * is_taken
 
 
-def test_the_first_look_leaves_damaged_data_to_the_join():
+def test_read_jobs_ignores_an_unreadable_register():
     cluster = SessionCluster()
     cluster.store.poke(RUN, b"of another program")
     assert read_jobs(cluster.back_door, Job()) == {}
@@ -218,16 +224,18 @@ def refuse(_call: object) -> None:
 
 
 @pytest.mark.parametrize(("begins", "lasts", "meets"), [(0, 0, False), (10, 200, True), (10, 310, False)])
-def test_a_refusal_is_final_at_the_start_and_an_outage_later(begins, lasts, meets):
+def test_wrong_password_is_fatal_at_the_start_and_an_outage_later(begins, lasts, meets):
     cluster = SessionCluster()
     (node,) = start(cluster, "a")
     if begins:
         cluster.advance(begins)
+
     accept, node.before = node.before, refuse
     cluster.advance(lasts)
     node.before = accept
     start(cluster, "a")
     cluster.advance(20)
+
     assert any(isinstance(event, StoreLost) for event in node.events)
     assert rounds([node]) == {1} if meets else "The password is wrong" in str(node.joined.exception(0))
 
@@ -264,7 +272,7 @@ def test_a_leader_that_leaves_a_job_without_restarts_says_why(kind, cause):
 
 
 @pytest.mark.parametrize("is_refused", [False, True])
-def test_the_first_look_does_without_a_history_only_if_it_may_not_read_it(is_refused):
+def test_read_jobs_ignores_a_forbidden_history_but_raises_for_an_unreachable_one(is_refused):
     backend = SessionCluster().back_door
     backend.history = Mock(side_effect=RendezvousConnectionError("No history.", permanent=is_refused))
     with nullcontext() if is_refused else pytest.raises(RendezvousConnectionError):

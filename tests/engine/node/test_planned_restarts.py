@@ -69,7 +69,7 @@ each_restart = pytest.mark.parametrize("restart", PLANNED.values(), ids=PLANNED)
 
 @each_restart
 @pytest.mark.parametrize("meanwhile", MEANWHILE.values(), ids=MEANWHILE)
-def test_the_restart_begins_with_the_last_save(restart, meanwhile):
+def test_planned_restart_begins_when_the_last_member_has_saved(restart, meanwhile):
     run = FailingRun()
     run.do(*restart, *meanwhile, "c: save", "wait 45")
     assert run.told == SAVES
@@ -79,7 +79,7 @@ def test_the_restart_begins_with_the_last_save(restart, meanwhile):
 
 @each_restart
 @pytest.mark.parametrize(("asking", "told"), [("", AT_ONCE), ("a", SAVES)])
-def test_only_a_job_that_asks_for_notices_waits(restart, asking, told):
+def test_planned_restart_waits_for_saves_only_if_workers_ask_for_notices(restart, asking, told):
     run = FailingRun(asking)
     run.do(*restart)
     assert run.told == told
@@ -144,7 +144,7 @@ def test_a_hard_notice_replaces_a_soft_one_and_is_never_put_off(first, second, s
         ("rdzv_drain 90", (90, False)),
     ],
 )
-def test_a_command_may_set_the_time(command, notice):
+def test_rdzv_commands_can_set_the_notice_period(command, notice):
     run = FailingRun()
     run.do(command)
     assert (run.announced and (run.announced.seconds, run.announced.soft)) == notice
@@ -174,7 +174,7 @@ def test_hooks_hear_the_cause_of_the_restart(lines, cause):
 
 
 @pytest.mark.parametrize(("minor", "told"), [(0, AT_ONCE), (7, SAVES)])
-def test_a_node_of_an_earlier_release_joins(minor, told):
+def test_notice_before_a_scale_up_depends_on_the_newcomers_release(minor, told):
     run = FailingRun()
     run.do(f"new: join minor={minor}", "wait 16")
     assert run.told == told
@@ -188,7 +188,7 @@ def test_the_overview_says_what_the_job_waits_for():
 
 
 @pytest.mark.parametrize("restart", [["rdzv_drain"], ["c: give_notice 20"]])
-def test_hooks_hear_of_a_drain_as_of_a_preemption_and_of_no_loss(restart):
+def test_drain_and_preemption_emit_notice_given_and_not_members_lost(restart):
     run = FailingRun()
     run.do(*restart, "a b c: save", "c: leave", "a b: join", "wait 20")
     assert run.cluster.register.round == 2

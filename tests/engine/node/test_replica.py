@@ -35,7 +35,7 @@ FIRST, FIRST_CLOSED, SECOND = written("a", 1), written("a", 3, closed=ENDED), wr
         pytest.param([SECOND], FIRST_CLOSED, True, id="the life before, to a node of the next"),
     ],
 )
-def test_it_notices_that_the_store_has_lost_data(seen: list[Register], found: Register, has_lost: bool):
+def test_replica_detects_that_the_store_has_lost_data(seen: list[Register], found: Register, has_lost: bool):
     replica = Replica(Clock())
     for token, register in enumerate(seen):
         replica.adopt(encode_register(register), token)

@@ -35,7 +35,7 @@ def test_a_member_that_has_finished_one_round_and_dies_in_the_next_is_lost(clust
     assert (cluster.register.round, cluster.register.lost, cluster.register.closed) == (2, 1, None)
 
 
-def test_only_the_restart_after_a_loss_is_free(cluster):
+def test_only_the_first_round_after_a_node_loss_is_marked_as_following_it(cluster):
     leader, member = in_a_round(cluster, "a", "b")
     member.leave()
     cluster.advance(1)
@@ -64,7 +64,7 @@ def test_a_notice_ends_with_its_round(cluster, soft):
     assert (node.session.follower.workers.notice, node.session.follower.news.has_soft_notice) == (None, False)
 
 
-def test_a_member_answers_each_question_of_a_round(cluster):
+def test_member_answers_every_liveness_probe_in_a_round(cluster):
     in_a_round(cluster, "a", "b")
     for _ in range(3):
         before = stored_record(cluster, "b").seq
@@ -73,7 +73,7 @@ def test_a_member_answers_each_question_of_a_round(cluster):
         assert stored_record(cluster, "b").seq > before
 
 
-def test_rank_0_vouches_only_within_its_round_and_also_without_its_store(cluster):
+def test_rank_0_relays_peer_heartbeats_of_the_current_round_only(cluster):
     nodes = in_a_round(cluster, "a", "b", "c")
     old_id = cluster.register.round_id
     next_round(cluster, *nodes)

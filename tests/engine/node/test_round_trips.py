@@ -34,7 +34,7 @@ def test_a_leader_does_not_read_what_it_has_just_seen(cluster: SessionCluster, s
 
 
 @pytest.mark.parametrize(("seconds", "goes_first"), [(1.0, True), (3.0, True), (4.0, True), (4.9, False)])
-def test_a_keep_alive_that_waits_for_the_round_is_still_in_time(
+def test_keep_alive_deferred_during_round_setup_is_sent_within_the_ttl(
     cluster: SessionCluster, seconds: float, goes_first: bool
 ):
     leader, rank_0 = cluster.node("z", 2, 2), cluster.node("a", 2, 2)
@@ -73,9 +73,7 @@ def times_of(cluster: SessionCluster, kind: type) -> list[float]:
 
 
 @pytest.mark.parametrize(("seconds", "within"), [(0.15, 2.0), (0.3, 4.0)])
-def test_a_host_without_power_is_missed_also_if_the_store_is_far(
-    cluster: SessionCluster, seconds: float, within: float
-):
+def test_powered_off_host_is_detected_in_time_with_a_slow_store(cluster: SessionCluster, seconds: float, within: float):
     a, _, c = far_from_the_store(cluster, seconds)
     c.over, began = True, cluster.now
     a.tell(PeerSilent("c", True))
@@ -93,7 +91,7 @@ def test_the_node_that_withdraws_the_leader_takes_its_place_without_a_push(clust
     assert not b.count()["history"]
 
 
-def test_a_member_behind_a_slow_store_has_the_time_for_its_answer(cluster: SessionCluster):
+def test_probed_member_gets_enough_time_to_answer_through_a_slow_store(cluster: SessionCluster):
     a, _, c = far_from_the_store(cluster, 0.7)
     asked_at = []
 
@@ -113,7 +111,7 @@ def test_a_member_behind_a_slow_store_has_the_time_for_its_answer(cluster: Sessi
     assert not times_of(cluster, HostSilent)
 
 
-def test_a_member_that_connects_again_while_its_answer_is_checked_stays(cluster: SessionCluster):
+def test_silent_member_that_reconnects_during_the_probe_is_kept(cluster: SessionCluster):
     a, _, c = far_from_the_store(cluster, 0.15)
     c.over = True
     a.tell(PeerSilent("c", True))
@@ -123,7 +121,7 @@ def test_a_member_that_connects_again_while_its_answer_is_checked_stays(cluster:
     assert not times_of(cluster, HostSilent)
 
 
-def test_nobody_is_asked_if_the_ttl_is_faster(cluster: SessionCluster):
+def test_silent_peer_is_not_probed_if_its_ttl_would_expire_sooner(cluster: SessionCluster):
     a, _, _ = far_from_the_store(cluster, 1.0)
     revision = cluster.register.revision
     a.tell(PeerSilent("c", True))

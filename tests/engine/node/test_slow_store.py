@@ -120,7 +120,7 @@ def test_a_late_decision_gets_new_pages_if_its_members_have_changed(cluster: Ses
     assert joined[0].result(0).assignment.round == joined[2].result(0).assignment.round == 1
 
 
-def test_a_leader_that_stood_still_while_it_read_the_roster_reads_it_again(cluster: SessionCluster):
+def test_leader_rereads_the_roster_if_it_was_paused_during_the_read(cluster: SessionCluster):
     """One slow read is not a slow store. Its answer is old: it has a node that has left since."""
     a, b = cluster.node("a", 2, 4), cluster.node("b", 2, 4)
     a.join()

@@ -40,13 +40,16 @@ def test_an_announcement_whose_answer_was_lost_is_made_again_with_a_higher_seq(c
 def test_a_failed_keep_alive_is_tried_again_within_a_second(cluster: SessionCluster):
     (node,) = in_a_round(cluster, "a")
     cluster.advance(4.0)
+
     node.cut = True
     tries: list[float] = []
     node.before = lambda call: tries.append(cluster.now)
     cluster.advance(8.0)
+
     assert len(tries) >= 6
     assert max(b - a for a, b in pairwise(tries)) <= 1.0
     assert [type(e) for e in node.events if isinstance(e, StoreLost | StoreBack)] == [StoreLost]
+
     node.cut = False
     cluster.advance(1.0)
     (back,) = [e for e in node.events if isinstance(e, StoreBack)]
@@ -55,11 +58,14 @@ def test_a_failed_keep_alive_is_tried_again_within_a_second(cluster: SessionClus
 
 def test_a_node_outlasts_an_outage_of_thousands_of_tries(cluster: SessionCluster):
     (node,) = in_a_round(cluster, "a", store_outage_timeout=3600.0)
+
     node.cut = True
     cluster.advance(2000.0)
     assert node.count().total() > 1100, "more than the exponent of a float can bear"
+
     node.cut = False
     cluster.advance(1.0)
+
     told = [e for e in node.events if isinstance(e, StoreLost | StoreBack)]
     assert [type(e) for e in told] == [StoreLost] * 34 + [StoreBack], "at once, and each minute"
     assert all(event.at_work for event in told[:-1])
@@ -68,7 +74,7 @@ def test_a_node_outlasts_an_outage_of_thousands_of_tries(cluster: SessionCluster
     assert node.session.failure is None
 
 
-def test_a_node_that_waits_says_for_how_long_it_goes_on_trying(cluster: SessionCluster):
+def test_store_lost_event_reports_the_remaining_retry_time(cluster: SessionCluster):
     node = cluster.node("a", 1, 2, connect_timeout=3600.0)
     node.cut = True
     node.join(timeout=90.0)
@@ -102,7 +108,7 @@ def test_a_node_that_leaves_withdraws_although_it_cannot_read_the_register(clust
     assert [entry.node_id for entry in cluster.back_door.roster().records] == ["a"]
 
 
-def test_news_that_was_known_already_does_not_put_off_a_read_that_is_due(cluster: SessionCluster):
+def test_duplicate_push_does_not_postpone_a_pending_read(cluster: SessionCluster):
     """A keep-alive said that there is more, and the push of that was lost."""
     _, node = in_a_round(cluster, "a", "b")
     cluster.pushes = False
@@ -110,9 +116,11 @@ def test_news_that_was_known_already_does_not_put_off_a_read_that_is_due(cluster
     closed = Closed(by="somebody", outcome="closed", reason="enough", at="noon")
     changed = Register(**{**fields_of(cluster.register), "revision": 99, "write_id": "x", "closed": closed})
     cluster.back_door.set_state(encode_register(changed), known[1])
+
     while not node.count()["keep_alive"]:
         cluster.advance(0.1)
     assert not [event for event in node.events if isinstance(event, RunClosed)]
+
     node.tell(StateSeen(*known))
     cluster.advance(0.3)
     assert [event.by for event in node.events if isinstance(event, RunClosed)] == ["somebody"]
@@ -156,7 +164,7 @@ def test_each_join_has_the_whole_connect_timeout(cluster: SessionCluster):
     assert not second.done()
 
 
-def test_the_dead_of_this_host_are_withdrawn_also_if_the_first_try_fails(cluster: SessionCluster):
+def test_dead_nodes_of_this_host_are_withdrawn_even_if_the_first_try_fails(cluster: SessionCluster):
     for node in in_a_round(cluster, "a", "b", low=2):
         node.over = True  # killed
     again = cluster.node("c", 2, 2)

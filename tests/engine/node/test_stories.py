@@ -33,5 +33,5 @@ if is_accepting():
 @pytest.mark.parametrize(
     "story", [pytest.param(story, id=f"{path.stem}: {story.title}") for path in FILES for story in stanzas(path)]
 )
-def test_story(story: Stanza):
+def test_scenario_produces_the_messages_in_its_story_file(story: Stanza):
     assert played(story) == list(story.lines)

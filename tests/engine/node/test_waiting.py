@@ -120,7 +120,7 @@ def test_a_leader_says_who_was_started_with_another_number_of_nodes(cluster: Ses
     assert [(e.present, e.others) for e in told if e.present] == [(("host-a", "host-b"), ("host-c",))]
 
 
-def test_a_launcher_for_each_gpu_is_warned_of_once(cluster: SessionCluster):
+def test_too_many_launchers_on_one_host_are_warned_of_once(cluster: SessionCluster):
     nodes = [cluster.node(name, 1, 2) for name in ("a", "b", "c", "d")]
     for node in nodes:
         node.session.presence.identity = replace(node.session.presence.identity, addr="10.0.0.1")
@@ -134,13 +134,16 @@ def test_an_interrupted_join_leaves_no_record_at_the_barrier(cluster: SessionClu
     node = cluster.node("a", 2, 2)
     interrupted = node.join()
     cluster.settle()
+
     node.tell(Abandon())
     cluster.settle()
     assert interrupted.done()
     assert not cluster.back_door.roster().records
+
     others = [cluster.node(name, 2, 2).join() for name in ("b", "c")]
     cluster.advance(2.0)
     assert [promise.result(0).assignment.world for promise in others] == [2, 2]
+
     again = node.join()
     cluster.settle()
     assert not again.done(), "it may wait once more, as anybody"
@@ -159,13 +162,16 @@ def test_a_join_that_times_out_reads_once_more_and_goes_on_if_it_has_a_rank(clus
     a, b = cluster.node("a", 2, 2), cluster.node("b", 2, 2)
     joined = a.join()
     cluster.settle()
+
     b.deaf = True
     promise = b.join(timeout=3.0)
     cluster.advance(2.9)
     assert cluster.register.world == 2
     assert not promise.done()
+
     cluster.advance(0.2)
     b.deaf = False
+
     assert "withdraw" not in b.count(), "the others were not told that it leaves"
     assert promise.result(0).assignment.world == joined.result(0).assignment.world == 2
     assert cluster.register.lost == 0
@@ -176,10 +182,12 @@ def test_the_time_as_a_spare_does_not_count_against_the_join_timeout(cluster: Se
     c = cluster.node("c", 2, 2)
     promise = c.join(timeout=10.0)
     cluster.advance(60.0)
+
     a.leave()  # and b does not come back
     cluster.advance(8.0)
     assert b.session.follower.waiting > 0
     assert not promise.done()
+
     cluster.advance(4.0)
     with pytest.raises(RendezvousTimeoutError, match=r"did not complete in 7\d s"):
         promise.result(0)
@@ -188,8 +196,10 @@ def test_the_time_as_a_spare_does_not_count_against_the_join_timeout(cluster: Se
 def test_a_join_that_times_out_names_who_is_there(cluster: SessionCluster):
     patient, hasty = cluster.node("a", 3, 4), cluster.node("b", 3, 4)
     patient.join()
+
     promise = hasty.join(timeout=5.0)
     cluster.advance(5.0)
+
     with pytest.raises(RendezvousTimeoutError) as told:
         promise.result(0)
     assert told.value.message == (
@@ -217,8 +227,10 @@ def test_a_join_that_times_out_names_who_keeps_the_others_waiting_and_who_has_go
     cluster.advance(2.0)
     nodes[1].leave()
     cluster.settle()
+
     promise = cluster.node("c", 2, 3).join(timeout=5.0)
     cluster.advance(5.0)
+
     with pytest.raises(RendezvousTimeoutError) as told:
         promise.result(0)
     said = told.value.message
@@ -226,16 +238,19 @@ def test_a_join_that_times_out_names_who_keeps_the_others_waiting_and_who_has_go
     assert "; still in round 1: 1 (stuck (host-stuck, pid 1)); gone from round 1: 1 (gone). A new round waits" in said
 
 
-def test_a_rank_0_that_never_publishes_is_given_up(cluster: SessionCluster):
+def test_round_is_retried_if_rank_0_never_publishes_its_store(cluster: SessionCluster):
     nodes = [cluster.node(name, 2, 2, bootstrap_timeout=10.0) for name in "ab"]
     nodes[0].hosts = False
+
     joins = [node.join() for node in nodes]
     cluster.advance(9.9)
     assert not any(isinstance(event, RoundGivenUp) for node in nodes for event in node.events)
+
     nodes[0].hosts = True
     cluster.advance(0.2)
     reasons = [event.reason for node in nodes for event in node.events if isinstance(event, RoundGivenUp)]
     assert any("rank 0 of round 1 did not publish its TCPStore within" in reason for reason in reasons), reasons
+
     cluster.advance(2.0)
     assert [promise.result(0).assignment.round for promise in joins] == [2, 2]
 

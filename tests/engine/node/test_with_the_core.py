@@ -10,7 +10,7 @@ SECRET = "Zq8xW3vT1rLm"
 
 
 @pytest.mark.parametrize("interval", [2.0, 5.0, 60.0])
-def test_a_node_leaves_a_dead_server_before_it_counts_as_dead_itself(interval):
+def test_client_abandons_a_dead_server_before_the_nodes_ttl_expires(interval):
     patience = Patience(2.0)
     patience.ttl = ttl = 3 * interval
     assert interval + patience.silence + SLOWEST_RETRY < ttl, "its record expires"

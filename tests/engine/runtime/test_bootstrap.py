@@ -56,7 +56,7 @@ def test_members_of_a_round_share_what_they_write(rank0: TCPBootstrap):
 
 
 @pytest.mark.needs_torch
-def test_the_store_of_one_node_answers_at_localhost_too_and_nowhere_else():
+def test_single_node_store_listens_only_on_its_address_and_localhost():
     stores, alone = tcp(local_addr="127.0.0.2"), Assignment(life="life", round=1, round_id="id", rank=0, world=1)
     address = stores.host(alone)
     stores.connect(alone, address).set("key", value := "x" * 1_000_000)
@@ -79,7 +79,7 @@ def test_the_port_after_master_port_stays_free_for_the_program(cluster: HandlerC
 
 
 @pytest.mark.needs_torch
-def test_a_store_that_is_lost_before_workers_were_told_costs_a_round_and_no_more(cluster: HandlerCluster, monkeypatch):
+def test_round_is_retried_if_its_store_dies_before_sharing_the_worker_address(cluster: HandlerCluster, monkeypatch):
     """With stores of their own for workers, rank 0 tells where by the round's store; it may die before it does."""
     monkeypatch.setenv("TORCH_DISABLE_SHARE_RDZV_TCP_STORE", "1")
 
@@ -132,24 +132,27 @@ def test_each_round_has_a_new_server_also_when_rank_0_stays(rank0: TCPBootstrap)
 
 
 @pytest.mark.needs_torch
-def test_a_late_connection_of_a_round_that_was_given_up_takes_no_newer_store_away(rank0: TCPBootstrap):
+def test_late_connection_to_an_abandoned_round_closes_no_newer_store(rank0: TCPBootstrap):
     other = tcp()
     slow = other.host(assignment(1))
     ours = rank0.host(assignment(2))
+
     rank0.connect(assignment(1, rank=1), slow)
     gc.collect()
     assert accepts(ours.port)
+
     rank0.connect(assignment(2), ours)
     rank0.connect(assignment(1, rank=1), slow)
     later = rank0.host(assignment(3))
     gc.collect()
     assert accepts(ours.port), "that of the round before may still be in use"
     assert accepts(later.port)
+
     other.close()
 
 
 @pytest.mark.needs_torch
-def test_the_same_store_is_another_one_for_each_run_and_round():
+def test_shared_store_isolates_keys_by_run_and_round():
     from torch.distributed import HashStore
 
     shared = HashStore()
@@ -202,7 +205,7 @@ def test_workers_may_be_told_to_open_a_store_of_their_own(cluster: HandlerCluste
 
 
 @pytest.mark.needs_torch
-def test_open_files_count_against_the_limit_unless_they_are_the_last_stores(rank0: TCPBootstrap, monkeypatch):
+def test_open_file_limit_check_discounts_the_previous_rounds_store(rank0: TCPBootstrap, monkeypatch):
     rank0.connect(assignment(1), rank0.host(assignment(1)))
     monkeypatch.setattr("rdzv_engine.runtime.bootstrap.raise_file_limit", lambda: 1024)
     monkeypatch.setattr("rdzv_engine.runtime.bootstrap.count_open_files", lambda: 1020)
@@ -286,6 +289,7 @@ def test_libuv_gets_no_socket_where_torch_would_print_an_error(monkeypatch, vers
 def test_stores_open_at_the_ports_that_were_allowed(free_ports: range):
     stores = tcp(ports=free_ports[:2])
     found = []
+
     for number in (1, 2, 3, 4):
         given_up = stores.host(assignment(number, round_id=f"given-up-{number}"))
         assert given_up.port in free_ports
@@ -296,21 +300,25 @@ def test_stores_open_at_the_ports_that_were_allowed(free_ports: range):
         assert mine.get("key") == b"value"
         del mine, theirs
         gc.collect()
+
     assert found == [*free_ports[:2], *free_ports[:2]], "that of the round before the last is free again"
     assert [accepts(port) for port in free_ports] == [True, True, False]
+
     stores.close()
     gc.collect()
     assert not any(accepts(port) for port in free_ports)
 
 
 @pytest.mark.needs_torch
-def test_when_all_allowed_ports_are_taken_the_error_says_how_many_it_takes(free_ports: range, cluster: HandlerCluster):
+def test_error_for_exhausted_bootstrap_ports_says_how_many_are_needed(free_ports: range, cluster: HandlerCluster):
     with ExitStack() as others:
         for port in free_ports[:2]:
             others.enter_context(listen_everywhere(port))
         node = cluster.node(1, 1, HERE, stores=tcp(ports=free_ports[:2]))
+
         with pytest.raises(RendezvousConnectionError) as told:
             node.joins().result(within=SOON)
+
     text = told.value.message
     assert f"no port of bootstrap_ports ({free_ports[0]}-{free_ports[1]}) is free on this machine" in text
     assert "Address already in use" in text
@@ -340,7 +348,7 @@ def test_only_rank_0_needs_a_free_port_for_the_workers(rank0: TCPBootstrap):
 
 
 @pytest.mark.needs_torch
-def test_the_option_reaches_the_stores(free_ports: range, cluster: HandlerCluster):
+def test_master_port_lies_within_bootstrap_ports(free_ports: range, cluster: HandlerCluster):
     handler = DynamicRendezvousHandler.from_backend(
         RUN,
         None,
@@ -350,6 +358,7 @@ def test_the_option_reaches_the_stores(free_ports: range, cluster: HandlerCluste
         HERE,
         options={**PATIENT, "bootstrap_ports": f"{free_ports[0]}-{free_ports[-1]}"},
     )
+
     assert handler.next_rendezvous().bootstrap_store_info.master_port in free_ports
     handler.shutdown()
 
@@ -363,7 +372,7 @@ def test_use_agent_store_follows_torchs_switch(cluster: HandlerCluster, monkeypa
     assert cluster.node(1, 1).handler.use_agent_store is shares
 
 
-def test_without_torch_the_sentence_says_what_to_install(monkeypatch: pytest.MonkeyPatch):
+def test_missing_torch_error_says_what_to_install(monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setitem(__import__("sys").modules, "torch.distributed", None)
     with pytest.raises(RendezvousConnectionError, match=r'pip install "rdzv-core\[torch\]"') as told:
         tcp().host(assignment(1))
@@ -384,12 +393,12 @@ def test_a_local_addr_that_is_not_ours_is_refused_in_one_sentence(cluster: Handl
 
 
 @pytest.mark.parametrize("address", [HERE, "127.0.0.2", "localhost"])
-def test_our_own_addresses_are_ours(address: str):
+def test_check_own_address_accepts_local_addresses(address: str):
     check_own_address(address)
 
 
 @pytest.mark.parametrize("address", ["192.0.2.1", "no such name.invalid", ""])
-def test_other_addresses_are_not(address: str, monkeypatch: pytest.MonkeyPatch):
+def test_check_own_address_rejects_foreign_or_unresolvable_addresses(address: str, monkeypatch: pytest.MonkeyPatch):
     def resolve(host: str, *args: Any, **kwargs: Any) -> Any:
         if host == "192.0.2.1":
             return real(host, *args, **kwargs)
@@ -424,7 +433,7 @@ def dns(monkeypatch: pytest.MonkeyPatch) -> dict[str, str]:
 @pytest.mark.parametrize(
     ("known", "listened_at"), [("192.0.2.7", "192.0.2.7"), ("127.0.1.1", "everywhere"), (HERE, "everywhere")]
 )
-def test_a_name_with_one_address_is_listened_at_there_only(dns, monkeypatch, known: str, listened_at: str):
+def test_listener_binds_only_to_the_single_address_of_a_hostname(dns, monkeypatch, known: str, listened_at: str):
     """Loopback it may mean here alone, as in Debian's /etc/hosts."""
     dns["node-0"] = known
     monkeypatch.setattr(socket, "create_server", lambda address, **_: address[0])
@@ -432,7 +441,7 @@ def test_a_name_with_one_address_is_listened_at_there_only(dns, monkeypatch, kno
     assert listen_at("node-0", None) == listened_at
 
 
-def test_an_address_in_another_spelling_is_listened_at_there_only(monkeypatch):
+def test_listener_binds_only_to_the_normalized_ipv6_address(monkeypatch):
     monkeypatch.setattr(socket, "create_server", lambda address, **_: address[0])
     assert listen_at("0:0:0:0:0:0:0:1", None) == "::1"
 
@@ -445,7 +454,7 @@ def test_the_own_address_is_the_one_that_leads_to_the_store(dns, shared: bool):
 
 
 @pytest.mark.parametrize("shared", [True, False])
-def test_the_own_address_is_loopback_if_the_store_is_no_place_and_nothing_leads_abroad(dns, shared: bool):
+def test_own_address_is_loopback_without_a_network_endpoint_or_default_route(dns, shared: bool):
     assert own_address(None, shared=shared) == HERE
     assert own_address(parse_endpoint("unix:///run/x", default_port=0, schemes=("unix",)), shared=shared) == HERE
 
@@ -470,12 +479,12 @@ def test_the_own_address_is_ipv4_on_loopback_but_stays_ipv6_between_hosts(monkey
     assert own_address(endpoint, shared=shared) == expected
 
 
-def test_the_second_host_is_asked_if_the_first_is_not_known(dns):
+def test_own_address_uses_the_second_endpoint_host_if_the_first_does_not_resolve(dns):
     dns["alpha.example"] = HERE
     assert own_address(at("zeta.example", "alpha.example"), shared=False) == HERE
 
 
-def test_a_name_that_is_not_known_yet_is_no_reason_to_be_called_loopback(dns):
+def test_own_address_raises_a_temporary_error_if_the_endpoint_does_not_resolve(dns):
     with pytest.raises(RendezvousConnectionError) as told:
         own_address(at("zeta.example", "alpha.example"), shared=True)
     assert "there is no route to the backend at 'zeta.example:6379,alpha.example:6379'" in told.value.message
@@ -484,7 +493,7 @@ def test_a_name_that_is_not_known_yet_is_no_reason_to_be_called_loopback(dns):
     assert not told.value.permanent, "DNS may know it in a moment"
 
 
-def test_a_name_that_means_this_machine_alone_is_no_address_for_others(dns):
+def test_own_address_rejects_a_hostname_that_resolves_to_loopback_for_several_nodes(dns):
     """As 127.0.1.1 in Debian's /etc/hosts: the others would look for rank 0 at home."""
     dns["node-0"] = "127.0.1.1"
     with pytest.raises(RendezvousConnectionError) as told:
@@ -509,14 +518,16 @@ def test_without_a_default_route_the_only_interface_has_the_own_address(dns, mon
 
 
 @pytest.mark.needs_torch
-def test_a_node_waits_for_the_name_of_its_store(cluster: HandlerCluster, dns):
+def test_join_waits_until_the_stores_hostname_resolves(cluster: HandlerCluster, dns):
     endpoint, options = at("zeta.example"), {**PATIENT, "store_outage_timeout": 600}
     backend = MemoryBackend(cluster.store, RUN)
     handler = DynamicRendezvousHandler.from_backend(RUN, None, backend, 1, 1, endpoint=endpoint, options=options)
+
     try:
         joining = Waiting(handler.next_rendezvous)
         cluster.until("it has asked", lambda: any("there is no route" in line for line in handler.story))
         assert not cluster.records
+
         dns["zeta.example"] = HERE
         assert joining.result(within=SOON).bootstrap_store_info.master_addr == HERE
         assert [record.addr for record in cluster.records.values()] == [HERE]

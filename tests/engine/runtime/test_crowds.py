@@ -24,10 +24,13 @@ ROOT = Path(__file__).parents[3]
 def test_a_round_costs_a_node_the_same_however_many_there_are(backend: str, nodes: int, commands: int, size: int):
     program = [sys.executable, "-m", "benchmarks.rounds.handlers", f"--backend={backend}", "--json"]
     program += ["--nodes", "16", str(nodes)]
+
     ended = subprocess.run(program, cwd=ROOT, capture_output=True, text=True, timeout=900, check=False)
+
     assert ended.returncode == 0, ended.stderr
     rows = json.loads(ended.stdout)
     assert [row["nodes"] for row in rows] == [16, 16, nodes, nodes]
+
     for row in rows:
         # On a busy machine some nodes read again what was pushed too late, and among few these weigh more.
         spare = 1.4 if row["nodes"] == 16 else 1.0

@@ -54,7 +54,7 @@ def create() -> Iterator[Any]:
 
 
 @pytest.mark.parametrize("name", NEWER)
-def test_an_option_of_a_backend_hides_a_newer_one_and_the_core_keeps_its_default(create, monkeypatch, name):
+def test_backend_option_shadows_a_core_option_of_the_same_name(create, monkeypatch, name):
     results = [create(own(name)), create(own(name), **{name: "typed"}), create(own("mine", name), **{name: "alias"})]
     monkeypatch.setenv(f"RDZV_{name.upper()}", "variable")
     results.append(create(own(name)))
@@ -65,7 +65,7 @@ def test_an_option_of_a_backend_hides_a_newer_one_and_the_core_keeps_its_default
 
 
 @pytest.mark.parametrize("order", [1, -1])
-def test_a_backend_that_reads_all_options_itself_gets_its_own(order):
+def test_read_options_gives_a_clashing_option_to_the_backend(order):
     groups = [HANDLER_OPTIONS, [own("drain_bad_nodes")]][::order]
     values = read_options(*groups, config={"drain_bad_nodes": "typed"})
     assert values["drain_bad_nodes"] == "typed"
@@ -75,7 +75,7 @@ def test_a_backend_that_reads_all_options_itself_gets_its_own(order):
 
 
 @pytest.mark.parametrize("name", NEWER_THAN_HOOKS)
-def test_an_option_of_a_hook_plugin_hides_a_newer_one(create, name):
+def test_hook_plugin_option_shadows_a_core_option_of_the_same_name(create, name):
     seen = []
     site = plugin(rdzv_options=lambda: [own(name)], rdzv_node_attributes=lambda options: seen.append(options[name]))
     handler, _ = create(hooks=hooks_of(site=site), **{name: "typed"})
@@ -93,7 +93,7 @@ def test_a_hook_plugin_cannot_take_the_run_key(create):
     assert handler.options["run_key"] == "k" * 32
 
 
-def test_a_wrong_variable_of_a_plugin_stops_only_a_node(create, monkeypatch, caplog):
+def test_invalid_plugin_variable_fails_only_a_handler_that_joins(create, monkeypatch, caplog):
     monkeypatch.setenv("RDZV_SWITCH_DEPTH", "deep")
     hooks = hooks_of({"RDZV_SWITCH_DEPTH": "deep"}, switch=plugin(rdzv_options=lambda: [DEPTH]))
     assert create(hooks=hooks, joins=False)[0].options["switch_depth"] == 1
@@ -145,12 +145,15 @@ def test_a_subclass_of_hooks_is_called_and_the_plugins_still_get_their_options(h
         rdzv_after_join=lambda options: f"after {options['switch_depth']}",
         rdzv_place=lambda options: placed.append(options["switch_depth"]),
     )
+
     kind = type("Old", (OldHooks, Hooks), {})
     kind = type("New", (NewHooks, kind), {}) if has_new_subclass else kind
     hooks = kind(hooks_of(site=site)._discovery, environ={})
+
     observers = hooks.observers("job", {"switch_depth": 3})
     assert observers.attributes == {"depth": "3", "rack": "r1"}
     assert (observers.before_join("job", "n"), observers.after_join("job", "n", None)) == ("before 3!", "after 3!")
+
     observers.place([], {})
     assert placed == [3]
     assert hooks.node_attributes()["depth"] == "1"
@@ -192,7 +195,7 @@ class OldHandler(DynamicRendezvousHandler):
 
 
 @pytest.mark.needs_torch
-def test_a_subclass_of_the_handler_takes_the_calls_of_a_launcher(create, monkeypatch):
+def test_handler_subclass_with_old_signatures_accepts_the_launchers_calls(create, monkeypatch):
     handler, _ = create(kind=OldHandler)
     assert handler.next_rendezvous(30.0).world_size == 1
     posted, post = [], handler._runner.post
@@ -206,7 +209,7 @@ def test_a_subclass_of_the_handler_takes_the_calls_of_a_launcher(create, monkeyp
 
 
 @pytest.mark.parametrize("endpoint", ["./rdzv", "/shared/rdzv", "~/rdzv", "file:///shared/rdzv"])
-def test_a_path_names_the_plugin_that_is_missing(monkeypatch, endpoint):
+def test_path_endpoint_suggests_installing_the_folder_plugin(monkeypatch, endpoint):
     monkeypatch.setattr(opening, "registry", RendezvousHandlerRegistry(Discovery(lambda group: [])))
     monkeypatch.setattr(Installation, "read", lambda: Installation(plugins={"folder": "rdzv-folder"}))
     with pytest.raises(ValueError, match=r"rdzv-core\[folder\]"):

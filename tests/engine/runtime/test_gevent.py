@@ -18,14 +18,14 @@ def make_handler(monkeypatch: pytest.MonkeyPatch, *patched: str) -> DynamicRende
     return DynamicRendezvousHandler.from_backend("job", None, MemoryBackend(MemoryStore(), "job"), 2, 2, "127.0.0.1")
 
 
-def test_greenlets_get_no_event_loop_for_the_peers(monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture):
+def test_peer_connections_are_disabled_under_gevent(monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture):
     assert make_handler(monkeypatch)._runner._peers is not None
     assert make_handler(monkeypatch, "threading", "socket", "queue")._runner._peers is None
     assert "gevent has patched threading" in caplog.text
 
 
 @pytest.mark.parametrize("module", ["socket", "queue"])
-def test_real_threads_with_gevents_modules_are_refused(monkeypatch: pytest.MonkeyPatch, module: str):
+def test_gevent_patching_without_threading_is_rejected(monkeypatch: pytest.MonkeyPatch, module: str):
     with pytest.raises(RendezvousError, match="gevent has patched queue or socket, but not threading"):
         make_handler(monkeypatch, module)
 

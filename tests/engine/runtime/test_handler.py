@@ -47,18 +47,20 @@ def test_a_handler_shows_its_settings(backend: MemoryBackend):
     handler = DynamicRendezvousHandler.from_backend(
         RUN, None, backend, 2, 4, "host-a", RendezvousTimeout(join=timedelta(seconds=7)), 1.5, 4
     )
+
     assert (handler.get_backend(), handler.get_run_id()) == ("memory", RUN)
     settings = handler.settings
     assert (settings.run_id, settings.min_nodes, settings.max_nodes) == (RUN, 2, 4)
     assert settings.timeout.join == timedelta(seconds=7)
     assert settings.keep_alive_interval == timedelta(seconds=1.5)
     assert settings.keep_alive_max_attempt == 4
+
     assert handler.options["join_timeout"] == 7
     assert handler.options["leave_timeout"] == 3.5, "half of the join timeout"
     assert handler.options["scale_up_delay"] == 6, "one TTL"
 
 
-def test_each_handler_is_a_node_of_its_own(backend: MemoryBackend):
+def test_each_handler_has_a_unique_node_id(backend: MemoryBackend):
     handlers = [DynamicRendezvousHandler.from_backend(RUN, None, backend, 1, 1, "host-a") for _ in range(3)]
     assert len({handler.node_id for handler in handlers}) == 3
     assert all(len(handler.node_id) == 12 for handler in handlers)
@@ -79,12 +81,12 @@ def test_invalid_arguments_are_refused_when_the_handler_is_created(backend: Memo
     assert sentence in str(refused.value)
 
 
-def test_an_unknown_option_is_refused_with_its_neighbour(backend: MemoryBackend):
+def test_unknown_option_is_rejected_with_the_closest_name(backend: MemoryBackend):
     with pytest.raises(OptionError, match="last_call_timeout"):
         DynamicRendezvousHandler.from_backend(RUN, None, backend, 1, 1, options={"last_cal_timeout": 3})
 
 
-def test_a_level_1_backend_is_wrapped_for_level_2(backend: MemoryBackend):
+def test_register_only_backend_is_wrapped_in_the_coordination_adapter(backend: MemoryBackend):
     register = MemoryRegister(MemoryStore(), RUN)
     handler = DynamicRendezvousHandler.from_backend(RUN, None, register, 1, 1, "host-a", stores=Stores())
     assert isinstance(handler.backend, RegisterCoordination)
@@ -94,11 +96,14 @@ def test_a_level_1_backend_is_wrapped_for_level_2(backend: MemoryBackend):
 
 def test_a_creator_reads_the_options_and_warns_of_likely_mistakes(backend: MemoryBackend, caplog):
     caplog.set_level(logging.INFO, "rdzv_core")
+
     handler = create_handler(
         None, backend, parameters(last_call_timeout="900", join_timeout=900, keep_alive_interval="2")
     )
+
     assert handler.options["join_timeout"] == 900
     assert handler.settings.keep_alive_interval == timedelta(seconds=2)
+
     ours = [r for r in caplog.records if r.name == "rdzv_core.dynamic"]
     (doubt,) = [r.getMessage() for r in ours if r.levelno == logging.WARNING]
     assert doubt.startswith("run 'job-7': last_call_timeout (900 s) is not below join_timeout (900 s)")
@@ -110,16 +115,19 @@ def test_a_creator_reads_the_options_and_warns_of_likely_mistakes(backend: Memor
     )
 
 
-def test_a_backends_own_options_are_known_and_not_the_handlers(backend: MemoryBackend):
+def test_backend_options_go_to_the_backend_and_not_to_the_handler(backend: MemoryBackend):
     colour = Option(name="colour", kind="text", default="red", sentence="Of the store.")
     seen = []
+
     handler = open_handler(
         parameters(colour="blue"), lambda options: (seen.append(dict(options)) or backend, None), options=(colour,)
     )
     assert "colour" not in handler.options
     assert seen == [{"colour": "blue"}]
+
     with pytest.raises(OptionError, match="colour"):
         create_handler(None, backend, parameters(colour="blue"))
+
     backend.options = (colour,)
     assert "colour" not in create_handler(None, backend, parameters(colour="blue")).options
 
@@ -127,6 +135,7 @@ def test_a_backends_own_options_are_known_and_not_the_handlers(backend: MemoryBa
 def test_the_local_address_is_found_by_the_endpoint():
     store = MemoryStore()
     endpoint: Endpoint = parse_endpoint("127.0.0.7:6379", default_port=6379)
+
     for where, given, expected in (
         (endpoint, None, "127.0.0.1"),
         (endpoint, "node-7.example", "node-7.example"),
@@ -135,10 +144,12 @@ def test_the_local_address_is_found_by_the_endpoint():
         params = RendezvousParameters("memory", "", RUN, 2, 2, given)
         handler = create_handler(None, MemoryBackend(store, RUN), params, endpoint=where)
         look = MemoryBackend(store, RUN)
+
         joining = Waiting(handler.next_rendezvous)
         eventually("it is announced", lambda look=look: look.roster().records, within=SOON)
         (entry,) = look.roster().records
         assert decode_record(entry.record).addr == expected
+
         handler.leave("the test is over")
         with suppress(RendezvousError):
             joining.result(within=SOON)
@@ -154,7 +165,7 @@ def test_an_endpoint_that_no_other_machine_can_reach_gives_a_warning(backend: Me
     assert "use an endpoint that all nodes can reach" in caplog.text
 
 
-def test_an_option_by_name_counts_as_the_argument_does(backend: MemoryBackend):
+def test_timeouts_given_as_options_appear_in_the_settings(backend: MemoryBackend):
     handler = DynamicRendezvousHandler.from_backend(
         RUN, None, backend, 1, 1, "host-a", options={"join_timeout": 5, "heartbeat_timeout": 2}, stores=Stores()
     )
@@ -178,13 +189,13 @@ def reporter() -> Reporter:
     return Reporter(CountingClock(), lambda _: None, run_id=RUN, node_id="a", backend="memory")
 
 
-def test_the_story_has_a_sentence_once_with_its_first_time(reporter: Reporter):
+def test_recent_log_collapses_consecutive_duplicates(reporter: Reporter):
     for sentence in ("waits", "waits", "goes", "waits"):
         reporter.note(sentence)
     assert reporter.story == ("  1 o'clock  waits", "  2 o'clock  goes", "  3 o'clock  waits")
 
 
-def test_the_story_has_the_last_sentences_only(reporter: Reporter):
+def test_recent_log_keeps_only_the_latest_lines(reporter: Reporter):
     for number in range(3 * LENGTH):
         reporter.note(str(number))
     assert len(reporter.story) == LENGTH

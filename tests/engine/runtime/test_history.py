@@ -47,8 +47,9 @@ def backend() -> MemoryBackend:
     return MemoryBackend(MemoryStore(), "job-7")
 
 
-def test_what_concerns_the_run_is_written_by_the_node_that_it_concerns(backend: MemoryBackend):
+def test_node_writes_only_the_run_events_that_it_is_responsible_for(backend: MemoryBackend):
     history = History(backend, 60.0)
+
     for event in (
         RoundCompleted(**ABOUT, round=1, round_id="r", rank=0, world=2, waited=0.1),
         RoundCompleted(**ABOUT, round=1, round_id="r", rank=1, world=2, waited=0.1),
@@ -58,6 +59,7 @@ def test_what_concerns_the_run_is_written_by_the_node_that_it_concerns(backend: 
     ):
         history(event)
     history.close()
+
     assert [b'"rank": 0' in entry for entry in backend.history()] == [True, False]
 
 
@@ -97,14 +99,16 @@ def test_an_entry_waits_for_a_store_that_is_away(backend: MemoryBackend, monkeyp
 
 
 @pytest.mark.parametrize("vetoes", [0, 300])
-def test_the_totals_outlive_the_entries(backend: MemoryBackend, vetoes: int):
+def test_totals_survive_the_trimming_of_old_entries(backend: MemoryBackend, vetoes: int):
     history = History(backend, 60.0)
+
     for number in range(1, 301):
         history(RoundDecided(**ABOUT, round=number, round_id=f"r{number}", world=1, reason="", idle=2.0))
         history(NodeFailed(**ABOUT, round=number, host="gpu-7", reason="it failed"))
     for number in range(vetoes):
         history(JoinVetoed(**ABOUT, reason=f"it is unfit for the {number}th time"))
     history.close()
+
     account = read_account(backend.history())
     assert account.causes == {"failure": Cost(faults=300, restarts=299, seconds=598.0)}
     assert account.dropped + len(list(read_history(backend))) == 600 + vetoes
@@ -122,7 +126,7 @@ def test_the_totals_outlive_the_entries_of_a_job_that_never_gets_beyond_round_1(
     assert account.dropped + len(list(read_history(backend))) == 300
 
 
-def test_the_history_of_a_long_round_is_kept(backend: MemoryBackend):
+def test_history_expiry_is_renewed_during_a_long_round(backend: MemoryBackend):
     kept = []
     backend.remember = lambda entry, keep: kept.append((entry, keep))
     history = History(backend, 0.1)
@@ -155,14 +159,14 @@ def completed(rank: int) -> RoundCompleted:
         ([completed(0), CLOSED], None),
     ],
 )
-def test_who_writes_signs_of_life(events, waited: float | None):
+def test_liveness_entries_are_written_only_by_the_responsible_nodes(events, waited: float | None):
     witness = Witness()
     for second, event in enumerate(events):
         witness.hear(event, second)
     assert getattr(witness.testify("", 10, "noon"), "waited", None) == waited
 
 
-def test_a_sign_of_life_replaces_the_one_before(backend: MemoryBackend, monkeypatch: pytest.MonkeyPatch):
+def test_liveness_entry_replaces_the_previous_one(backend: MemoryBackend, monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setattr("rdzv_engine.history.witness.SHORTEST_PAUSE", 0.01)
     history, seen = History(backend, 600.0), set()
     history(completed(0))

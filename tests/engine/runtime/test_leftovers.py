@@ -38,10 +38,10 @@ OTHER = replace(OWN, node_id="old", pid=os.getppid())
         pytest.param({"done": True}, False, id="it has finished"),
     ],
 )
-def test_which_launcher_is_a_leftover(changes, is_leftover):
+def test_find_leftover_recognizes_a_launcher_from_an_earlier_attempt(changes, is_leftover):
     other = replace(OTHER, **changes)
     assert find_leftover(OWN, [other, OWN]) == (other if is_leftover else None)
 
 
-def test_only_the_newer_one_warns():
+def test_launcher_that_joined_later_is_not_a_leftover():
     assert find_leftover(OWN, [OWN, OTHER]) is None

@@ -26,7 +26,7 @@ class NoStores:
         pass
 
 
-def test_nodes_meet_and_part_over_a_bare_register():
+def test_handlers_rendezvous_and_close_over_a_register_only_backend():
     """A round completes with ranks that are exactly 0 to n-1; who closes it closes it for all."""
     store = MemoryStore()
     registers = [MemoryRegister(store, "job-7") for _ in range(NODES)]
@@ -36,13 +36,16 @@ def test_nodes_meet_and_part_over_a_bare_register():
         )
         for register in registers
     ]
+
     try:
         joining = [Waiting(handler.next_rendezvous) for handler in handlers]
         infos = [waiting.result(within=20.0) for waiting in joining]
+
         assert sorted(info.rank for info in infos) == list(range(NODES))
         assert {info.world_size for info in infos} == {NODES}
         assert [handler.num_nodes_waiting() for handler in handlers] == [0] * NODES
         assert sum(register.writes for register in registers) <= 10 * NODES
+
         handlers[0].set_closed()
         for handler in handlers:
             eventually("everybody sees it closed", handler.is_closed, within=20.0)

@@ -80,7 +80,7 @@ def test_the_folder_of_another_user_is_not_trusted(folder: Path, monkeypatch: py
     assert LockFiles("run", "me", folder).find_dead() == frozenset()
 
 
-def test_files_that_nobody_came_for_are_cleared_away(folder: Path):
+def test_old_lock_files_are_deleted(folder: Path):
     old, new = leave_behind("old", "x", folder), leave_behind("new", "x", folder)
     of_an_earlier_version = folder / "0123-x"
     for path in (old, of_an_earlier_version):
@@ -92,7 +92,7 @@ def test_files_that_nobody_came_for_are_cleared_away(folder: Path):
     files.close()
 
 
-def test_the_next_launcher_does_not_look_at_other_runs(folder: Path):
+def test_lock_files_of_other_runs_are_not_swept_again_right_away(folder: Path):
     files = LockFiles("run", "me", folder)
     files.find_dead()
     old = leave_behind("old", "x", folder)
@@ -118,7 +118,7 @@ def test_a_file_that_goes_away_meanwhile_hides_no_other(folder: Path, monkeypatc
     mine.close()
 
 
-def test_a_node_that_could_not_say_that_it_leaves_is_found(folder: Path):
+def test_node_that_exited_without_withdrawing_is_found_dead(folder: Path):
     files = LockFiles("run", "silent", folder)
     files.find_dead()
     files.close(left=False)
@@ -137,15 +137,18 @@ def test_without_a_writable_folder_nobody_is_found(monkeypatch: pytest.MonkeyPat
     files.close()
 
 
-def test_a_crowd_on_one_host_shares_its_checks(folder: Path, monkeypatch: pytest.MonkeyPatch):
+def test_many_launchers_on_one_host_share_their_lock_checks(folder: Path, monkeypatch: pytest.MonkeyPatch):
     checked, is_dead = [], LockFiles._delete_if_dead
     monkeypatch.setattr(LockFiles, "_delete_if_dead", lambda self, path: checked.append(path) or is_dead(self, path))
     monkeypatch.setattr(lockfiles, "SHARED_SECONDS", 1000)
     crowd = [LockFiles("run", f"node{number}", folder) for number in range(200)]
+
     assert not any(files.find_dead() for files in crowd)
     assert len(checked) < len(crowd)
+
     crowd[7].close(left=False)
     monkeypatch.setattr(lockfiles, "SHARED_SECONDS", 0)
     assert crowd[0].find_dead() == {"node7"}
+
     for files in crowd:
         files.close()

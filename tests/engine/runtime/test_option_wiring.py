@@ -127,14 +127,14 @@ def create(line: str, look: Callable[[Node], Any]) -> Any:
 
 
 @pytest.mark.parametrize("row", ROWS, ids=str)
-def test_the_option_arrives(row: Row, tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
+def test_option_reaches_the_code_that_uses_it(row: Row, tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setattr("rdzv_core.kit.store_tls.torch_has_tls", lambda: True)
     monkeypatch.chdir(tmp_path)
     Path("key.txt").write_text("key-in-file\n")
     row.check(create)
 
 
-def test_each_option_has_a_row():
+def test_wiring_table_covers_every_option():
     of_launcher = {name for name, option in OPTIONS.items() if option.needs_launcher}
     of_launcher |= {"allow_default_run_id", "record_exceptions", "supervise"}  # these ask for no protection
     names = (OPTIONS.keys() - of_launcher) | options_read_by(rdzv_engine)

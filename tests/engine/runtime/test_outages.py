@@ -32,14 +32,16 @@ def about(node: HandlerNode, error: RendezvousError) -> None:
     assert (str(again), again.__dict__) == (str(error), error.__dict__)
 
 
-def test_a_job_bears_an_outage_without_a_restart(cluster: HandlerCluster):
+def test_job_survives_a_store_outage_without_a_restart(cluster: HandlerCluster):
     nodes = [cluster.node(1, 2, options=BRISK) for _ in range(2)]
     cluster.meet(*nodes)
     revision = cluster.register.revision
+
     cluster.store.cut()
     for node in nodes:
         assert "cut off" in node.event(StoreLost).error
     assert [node.handler.num_nodes_waiting() for node in nodes] == [0, 0]
+
     cluster.store.mend()
     for node in nodes:
         assert node.event(StoreBack).outage > 0
@@ -60,7 +62,7 @@ def test_rank_0_vouches_for_a_member_that_has_lost_only_its_store(cluster: Handl
     cluster.until("it vouches", lambda: cluster.seen(first).report.vouches == (1,))
 
 
-def test_a_job_bears_a_store_that_has_lost_everything(cluster: HandlerCluster):
+def test_job_survives_a_wiped_store_without_a_restart(cluster: HandlerCluster):
     nodes = [cluster.node(1, 2, options=BRISK) for _ in range(2)]
     cluster.meet(*nodes)
     before = cluster.register
@@ -123,7 +125,7 @@ def test_a_permanent_error_ends_the_join_at_once(cluster: HandlerCluster):
     about(node, told.value)
 
 
-def test_after_an_outage_a_request_has_its_own_deadline(cluster: HandlerCluster):
+def test_set_closed_and_is_closed_time_out_during_an_outage(cluster: HandlerCluster):
     node = cluster.node(1, 1, close_timeout=0.3)
     cluster.meet(node)
     cluster.store.cut()
@@ -134,7 +136,7 @@ def test_after_an_outage_a_request_has_its_own_deadline(cluster: HandlerCluster)
     assert cluster.register.closed is None
 
 
-def test_an_answer_that_was_lost_is_no_second_close(cluster: HandlerCluster):
+def test_set_closed_succeeds_although_a_reply_is_lost(cluster: HandlerCluster):
     node = cluster.node(1, 1)
     cluster.meet(node)
     cluster.store.lose_answers(1)
@@ -142,7 +144,7 @@ def test_an_answer_that_was_lost_is_no_second_close(cluster: HandlerCluster):
     assert cluster.register.closed.by == node.handler.node_id
 
 
-def test_foreign_bytes_end_the_join_with_a_sentence(cluster: HandlerCluster):
+def test_unreadable_register_fails_the_join_with_a_state_error(cluster: HandlerCluster):
     cluster.store.poke(RUN, b"\x80\x04\x95 a pickle")
     node = cluster.node(1, 1)
     with pytest.raises(RendezvousStateError, match="The register in the backend cannot be read") as told:
@@ -150,7 +152,7 @@ def test_foreign_bytes_end_the_join_with_a_sentence(cluster: HandlerCluster):
     about(node, told.value)
 
 
-def test_other_rules_name_both_sets(cluster: HandlerCluster):
+def test_settings_mismatch_error_shows_the_settings_of_both_sides(cluster: HandlerCluster):
     cluster.meet(cluster.node(1, 1, options=BRISK))  # the refusal takes a TTL
     other = cluster.node(2, 4, options=BRISK)
     with pytest.raises(RendezvousStateError) as told:
@@ -162,7 +164,7 @@ def test_other_rules_name_both_sets(cluster: HandlerCluster):
     cluster.until("it has withdrawn", lambda: other.handler.node_id not in cluster.records)
 
 
-def test_a_name_that_nobody_could_read_is_the_error_of_its_node(cluster: HandlerCluster):
+def test_overlong_address_fails_only_its_own_node(cluster: HandlerCluster):
     node = cluster.node(1, 1, "x" * 300)
     with pytest.raises(RendezvousStateError, match="could not be read by the others") as told:
         node.handler.next_rendezvous()
@@ -170,7 +172,7 @@ def test_a_name_that_nobody_could_read_is_the_error_of_its_node(cluster: Handler
     assert cluster.meet(cluster.node(1, 1, last_call_timeout=0.1))[0].world_size == 1
 
 
-def test_a_join_timeout_tells_its_story(cluster: HandlerCluster):
+def test_join_timeout_error_carries_the_context_of_its_node(cluster: HandlerCluster):
     node = cluster.node(2, 2, join=0.3)
     with pytest.raises(RendezvousTimeoutError) as told:
         node.handler.next_rendezvous()
@@ -196,7 +198,7 @@ def test_an_internal_error_fails_waiting_calls_and_the_node_goes_on(alone: Handl
 
 
 @pytest.mark.parametrize("kind", [SystemExit, StopIteration])
-def test_an_unusual_exception_of_a_backend_is_a_fault_like_any_other(alone: HandlerNode, monkeypatch, kind):
+def test_unusual_backend_exception_is_an_internal_error_and_the_node_recovers(alone: HandlerNode, monkeypatch, kind):
     def announce(*_: Any, **__: Any) -> None:
         raise kind
 
@@ -207,9 +209,7 @@ def test_an_unusual_exception_of_a_backend_is_a_fault_like_any_other(alone: Hand
     assert alone.handler.next_rendezvous().world_size == 1
 
 
-def test_a_fault_of_ours_leaves_the_workers_alone_and_the_node_is_heard_of_again(
-    cluster: HandlerCluster, caplog, monkeypatch
-):
+def test_internal_error_does_not_stop_the_workers_and_the_node_recovers(cluster: HandlerCluster, caplog, monkeypatch):
     """They may end well without another round; torch's agent would stop them at once for an error here."""
     nodes = [cluster.node(1, 2) for _ in range(2)]
     cluster.meet(*nodes)
@@ -236,7 +236,7 @@ def test_a_fault_of_ours_leaves_the_workers_alone_and_the_node_is_heard_of_again
     nodes[1].handler.leave("the test is over")
 
 
-def test_a_leader_that_meets_a_fault_lets_another_lead(cluster: HandlerCluster, monkeypatch):
+def test_leader_with_an_internal_error_lets_another_node_lead(cluster: HandlerCluster, monkeypatch):
     nodes = [cluster.node(1, 3) for _ in range(3)]
     cluster.meet(*nodes)
     (leader,) = [node for node in nodes if node.handler._session.lease.term is not None]
@@ -249,9 +249,7 @@ def test_a_leader_that_meets_a_fault_lets_another_lead(cluster: HandlerCluster, 
     cluster.meet(leader, other)
 
 
-def test_a_fault_that_stays_for_a_ttl_ends_the_node_for_the_others(
-    cluster: HandlerCluster, alone: HandlerNode, monkeypatch
-):
+def test_internal_error_that_lasts_a_ttl_ends_the_node(cluster: HandlerCluster, alone: HandlerNode, monkeypatch):
     cluster.meet(alone)
     monkeypatch.setattr(alone.handler._session.follower, "react", lambda *_: 1 / 0)
     cluster.until("its session has ended", lambda: alone.handler._runner.ended)
@@ -261,7 +259,7 @@ def test_a_fault_that_stays_for_a_ttl_ends_the_node_for_the_others(
             call()
 
 
-def test_a_fault_that_stays_does_not_keep_a_node_from_ending(cluster: HandlerCluster, alone: HandlerNode, monkeypatch):
+def test_leave_returns_despite_a_persistent_internal_error(cluster: HandlerCluster, alone: HandlerNode, monkeypatch):
     cluster.meet(alone)
     for name in ("keep_alive", "withdraw"):
         monkeypatch.setattr(alone.backend, name, lambda *args, **kwargs: 1 / 0)

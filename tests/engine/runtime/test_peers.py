@@ -128,12 +128,15 @@ def test_a_connection_that_was_only_cut_is_made_again(launcher, rank_0, way, mon
     one, other = launcher("a"), launcher("b")
     one.joins(way.port)
     rank_0.meets("a")
+
     way.cut()
     eventually("it has connected again", lambda: way.connections == 2)
     rank_0.meets("a")
+
     other.joins(rank_0.peers.listen("127.0.0.1"))
     rank_0.meets("a", "b")
     one.meets("rank 0")
+
     way.refuse = True
     way.cut(reset=False)
     rank_0.reports("a")  # once
@@ -265,12 +268,14 @@ def test_a_peer_that_says_goodbye_has_not_died(launcher, rank_0, way):
     for member in (leaver, mover, killed):
         member.joins(way.port)
     rank_0.meets("a", "b", "c")
+
     next_rank_0 = launcher("next")
     leaver.peers.close()
     mover.joins(next_rank_0.peers.listen("127.0.0.1"), round=2)
     next_rank_0.meets("b")
     mover.joins(way.port)  # a thread of the last round that was late
     rank_0.meets("c")
+
     killed.meets("rank 0")
     way.refuse = True
     way.cut(reset=False)
@@ -286,7 +291,7 @@ def test_a_rank_0_that_says_goodbye_has_not_died(launcher, rank_0, way):
     assert member.reported == []
 
 
-def test_the_port_stays_the_same_and_is_one_of_those_allowed(launcher):
+def test_listening_port_is_stable_and_within_the_allowed_range(launcher):
     with listen_everywhere(0) as taken:
         first = taken.getsockname()[1]
         node = launcher("a", range(first, first + 20))
@@ -299,12 +304,14 @@ def test_a_child_that_was_forked_does_not_hide_a_death(launcher, rank_0):
     member = launcher("a")
     member.joins(rank_0.peers.listen("127.0.0.1"))
     rank_0.meets("a")
+
     reader, writer = os.pipe()
     child = os.fork()
     if child == 0:
         os.close(writer)
         os.read(reader, 1)  # lives as long as the test
         os._exit(0)
+
     try:
         member.peers.close(left=False)
         rank_0.reports("a")
@@ -313,7 +320,7 @@ def test_a_child_that_was_forked_does_not_hide_a_death(launcher, rank_0):
         os.waitpid(child, 0)
 
 
-def test_without_a_descriptor_left_a_round_goes_on_alone(launcher, monkeypatch: pytest.MonkeyPatch):
+def test_listen_returns_no_port_while_file_descriptors_are_exhausted(launcher, monkeypatch: pytest.MonkeyPatch):
     def refuse() -> None:
         raise OSError(errno.EMFILE, "Too many open files")
 
@@ -324,7 +331,7 @@ def test_without_a_descriptor_left_a_round_goes_on_alone(launcher, monkeypatch: 
     assert node.peers.listen("127.0.0.1") > 0
 
 
-def test_nothing_begins_after_the_end(launcher):
+def test_listen_after_close_opens_no_port(launcher):
     node = launcher("a")
     node.peers.close()
     assert node.peers.listen("127.0.0.1") == 0
@@ -336,11 +343,14 @@ def test_a_reset_is_a_suspicion_on_both_ends_until_the_connection_is_back(launch
     member.joins(way.port)
     rank_0.meets("a")
     member.meets("rank 0")
+
     way.refuse = True
     way.cut()
     eventually("both suspect", lambda: rank_0.silent and member.silent)
+
     way.refuse = False
     eventually("both have heard", lambda: rank_0.heard and member.heard)
+
     assert (rank_0.silent, rank_0.heard, rank_0.reported) == ([("a", True)], ["a"], [])
     assert (member.silent, member.heard, member.reported) == ([("rank 0", False)], ["rank 0"], [])
 
@@ -370,17 +380,19 @@ def test_an_older_release_gets_no_heartbeat_because_it_would_take_it_for_a_goodb
         assert [lines.readline(), lines.readline()] == [b"rank 0  \n", GOODBYE]
 
 
-def test_a_heartbeat_is_answered_with_each_news_once_and_a_silent_member_gets_it_only_at_the_goodbye(launcher, rank_0):
+def test_rank_0_sends_updates_in_reply_to_heartbeats_and_otherwise_at_its_goodbye(launcher, rank_0):
     cut_off, other = launcher("a"), launcher("b")
     cut_off.peers.send_heartbeats_with(lambda: PeerHeartbeat("r1", (1,)), 0.01)
     for member in (cut_off, other):
         member.joins(rank_0.peers.listen("127.0.0.1"))
     rank_0.meets("a", "b")
+
     for rank_0.news in (b"quiet", b"restart"):
         eventually("it has heard", lambda: rank_0.news in cut_off.told)
     rank_0.peers.close()
     for member in (cut_off, other):
         eventually("it has read the goodbye", member.peers._to_rank_0.done)
+
     assert (cut_off.told, other.told, other.reported) == ([b"quiet", b"restart"], [b"restart"], [])
 
 
@@ -420,13 +432,13 @@ def test_rank_0_listens_at_each_address_that_it_has_published(rank_0):
             assert connection.recv(100) == b"rank 0  \n"
 
 
-def test_few_files_are_left_to_the_store(rank_0, monkeypatch, caplog):
+def test_rank_0_accepts_no_peers_if_the_open_file_limit_is_too_low(rank_0, monkeypatch, caplog):
     monkeypatch.setattr("rdzv_engine.runtime.peers.raise_file_limit", lambda: 1024)
     assert [rank_0.peers.listen("127.0.0.1", 500) for _ in range(2)] == [0, 0]
     assert caplog.text.count("it is limited to 1024 open files, and 500 nodes need 1564") == 1
 
 
-def test_a_lack_of_files_is_said_once_and_members_are_accepted_later(launcher, rank_0, monkeypatch, caplog):
+def test_file_descriptor_shortage_is_logged_once_and_members_are_accepted_later(launcher, rank_0, monkeypatch, caplog):
     port, accept = rank_0.peers.listen("127.0.0.1"), socket.socket.accept
     errors = [OSError(errno.EMFILE, "Too many open files")] * 3
 

@@ -78,7 +78,7 @@ def test_the_options_of_the_health_checks_work_in_the_configuration(create):
 
 
 @pytest.mark.parametrize("plugins", [{}, {"warm": warm}], ids=["alone", "with the plugin"])
-def test_programs_still_read_warm_workers(create, monkeypatch: pytest.MonkeyPatch, plugins):
+def test_warm_workers_remains_readable_as_a_handler_option(create, monkeypatch: pytest.MonkeyPatch, plugins):
     assert create(hooks_of(**plugins), warm_workers="false").options["warm_workers"] is False
     monkeypatch.setenv("RDZV_WARM_WORKERS", "true")
     assert create(hooks_of(**plugins)).options["warm_workers"] is True

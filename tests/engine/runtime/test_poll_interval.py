@@ -50,6 +50,6 @@ def test_a_short_ttl_needs_no_option_and_a_long_interval_gives_silent_members_mo
     assert handler_on(register, keep_alive_interval=20, store_poll_interval=20)._session._settings.poll_delay == 19.5
 
 
-def test_a_backend_that_rdzv_core_does_not_poll_refuses_it():
+def test_poll_interval_is_rejected_for_a_backend_that_is_not_polled():
     with pytest.raises(OptionError, match="'store_poll_interval' cannot work"):
         handler_on(MemoryBackend(MemoryStore(), "job"), store_poll_interval=0.5)

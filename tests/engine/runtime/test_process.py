@@ -79,7 +79,7 @@ while handler._runner.is_running:
     assert run(program) == (0, "stored\n0 records, 1 withdrawn, open\n", "")
 
 
-def test_a_process_that_was_shut_down_has_nothing_left_to_say():
+def test_process_exits_quietly_after_shutdown():
     assert run("handler.next_rendezvous(); print(handler.shutdown())") == (
         0,
         "True\n0 records, 1 withdrawn, closed\n",
@@ -87,7 +87,7 @@ def test_a_process_that_was_shut_down_has_nothing_left_to_say():
     )
 
 
-def test_a_process_in_the_middle_of_a_join_ends_when_it_is_told_to():
+def test_process_exit_during_a_join_withdraws_its_nodes():
     status, said, _ = run(
         "threading.excepthook = lambda _: None  # Python may abort if a daemon thread prints during its exit\n"
         "waiter = make()\n"
@@ -110,6 +110,7 @@ def test_a_signal_that_does_not_wake_the_waiting_thread_is_not_lost():
         "threading.Thread(target=interrupt, daemon=True).start()\n"
         "handler.next_rendezvous()\n"
     )
+
     assert (status, said) == (-signal.SIGINT, "0 records, 2 withdrawn, open\n")
 
 
@@ -133,7 +134,7 @@ def child(does, looks=False):
 """
 
 
-def test_a_child_of_fork_neither_hangs_nor_speaks_for_its_parent():
+def test_forked_child_neither_hangs_nor_changes_its_parents_node():
     children = [
         "pass",
         "handler.num_nodes_waiting()",
@@ -141,18 +142,20 @@ def test_a_child_of_fork_neither_hangs_nor_speaks_for_its_parent():
         "handler.leave('here')",
         "del handler",
     ]
+
     status, said, errors = run(
         f"{FORK}\nhandler.next_rendezvous()\n"
         f"for does in {children}: child(does)\n"
         "print(handler.num_nodes_waiting(), handler.is_closed(), flush=True)"
     )
+
     assert (status, said.splitlines()) == (
         0,
         ["child 0"] * len(children) + ["0 False", "0 records, 1 withdrawn, open"],
     ), errors
 
 
-def test_a_handler_in_a_child_of_fork_says_where_it_lives():
+def test_inherited_handler_refuses_to_join_in_a_forked_child():
     status, said, errors = run(f"{FORK}\nhandler.next_rendezvous(); child('handler.next_rendezvous()')")
     assert (status, said.splitlines()[0]) == (0, "child 1")
     assert "belongs to the process that created it, not to this child of fork()" in errors

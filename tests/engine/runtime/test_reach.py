@@ -26,8 +26,10 @@ def test_the_error_names_both_nodes_the_cause_and_the_remedy():
     with socket.socket() as closed:
         closed.bind((HERE, 0))
         port = closed.getsockname()[1]
+
         with pytest.raises(RendezvousConnectionError) as told:
             tcp(local_addr="127.0.0.2").connect(assignment(1, rank=1), Bootstrap(addr=HERE, port=port))
+
     text = told.value.message
     assert text.startswith(f"127.0.0.2 cannot reach rank 0 at 127.0.0.1:{port}: Connection refused")
     assert "bootstrap_ports" in text
@@ -49,7 +51,7 @@ def test_the_error_names_both_nodes_the_cause_and_the_remedy():
         (OSError(errno.EMFILE, "Too many open files"), "192.0.2.1", "ulimit"),
     ],
 )
-def test_causes(error: OSError, other: str, said: str):
+def test_explain_names_the_likely_cause_of_each_connection_error(error: OSError, other: str, said: str):
     assert said in " ".join(reach.explain(error, "192.0.2.2", other))
 
 
@@ -94,7 +96,7 @@ def test_a_node_raises_its_soft_limit_on_open_files():
 
 
 @pytest.mark.needs_torch
-def test_a_rank_0_without_a_file_for_each_member_ends(monkeypatch):
+def test_hosting_fails_if_the_open_file_limit_is_below_the_node_count(monkeypatch):
     monkeypatch.setattr(bootstrap, "raise_file_limit", lambda: 1024)
     with pytest.raises(RendezvousConnectionError, match=r"limited to 1024 open files.* 2000 nodes.*ulimit") as told:
         tcp().host(replace(assignment(1), world=2000))

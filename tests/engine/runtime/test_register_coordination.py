@@ -138,10 +138,11 @@ def test_nodes_that_join_at_once_need_few_writes(nodes: int, writes_at_most: int
     assert stage.now < 3.0
 
 
-def test_a_call_that_says_something_is_one_read_and_one_write(store: MemoryStore):
+def test_announce_keep_alive_and_withdraw_each_cost_one_read_and_one_write(store: MemoryStore):
     machine = Machine(store)
     machine.backend.publish("g", [b"page"], 60.0)
     machine.backend.set_state(b"state")
+
     for call in (
         lambda: machine.backend.announce("n1", 1, b"", TTL),  # takes the lease too
         lambda: machine.backend.keep_alive("n1", 1, TTL, keep=600.0, group="g"),  # prolongs three other things
@@ -165,7 +166,7 @@ def test_a_refused_call_writes_nothing(store: MemoryStore):
     assert machine.register.writes == before
 
 
-def test_a_wait_looks_often_at_first_and_then_less(store: MemoryStore):
+def test_wait_polls_often_at_first_and_then_backs_off(store: MemoryStore):
     machine = Machine(store)
     machine.backend.announce("n1", 1, b"", 1000.0)
     version = machine.backend.roster().version
@@ -180,24 +181,26 @@ def test_a_wait_looks_often_at_first_and_then_less(store: MemoryStore):
 # --- whose clock
 
 
-def test_no_two_clocks_are_compared(store: MemoryStore):
+def test_expiry_is_unaffected_by_clock_skew_between_machines(store: MemoryStore):
     """Machines whose clocks are years apart see each other live and die all the same."""
     early, late = Machine(store, start=0.0), Machine(store, start=1e9)
     early.announce("early")
     late.announce("late")
+
     for _ in range(4):
         early.clock.now += TTL / 2
         late.clock.now += TTL / 2
         assert early.keep_alive("early")
         assert late.keep_alive("late")
         assert early.ids() == late.ids() == ["early", "late"]
+
     for _ in range(2):
         early.clock.now += TTL / 2
         assert early.keep_alive("early")
     assert early.ids() == ["early"]
 
 
-def test_silence_counts_from_when_i_began_to_watch(store: MemoryStore):
+def test_ttl_counts_from_when_the_reader_first_saw_the_record(store: MemoryStore):
     """A record that I see for the first time may be a second old or a year: it has its whole TTL."""
     Machine(store).announce("n1")
     reader = Machine(store, start=5000.0)
@@ -208,7 +211,7 @@ def test_silence_counts_from_when_i_began_to_watch(store: MemoryStore):
     assert reader.ids() == []
 
 
-def test_a_gap_between_my_reads_is_held_against_nobody(store: MemoryStore):
+def test_long_gap_between_reads_does_not_expire_a_renewed_node(store: MemoryStore):
     """I slept for an hour; whoever said something in that hour is alive, however long ago it was for me."""
     node, reader = Machine(store), Machine(store)
     node.announce("n1")
@@ -219,7 +222,7 @@ def test_a_gap_between_my_reads_is_held_against_nobody(store: MemoryStore):
     assert reader.ids() == ["n1"]
 
 
-def test_only_who_watched_may_bury(store: MemoryStore):
+def test_silent_node_is_removed_only_by_a_client_that_watched_it_for_a_ttl(store: MemoryStore):
     """A newcomer's write leaves the silent in their place; that of one who watched for a TTL drops them."""
     Machine(store).announce("silent")
     watcher = Machine(store)
@@ -227,9 +230,11 @@ def test_only_who_watched_may_bury(store: MemoryStore):
     watcher.clock.now += TTL / 2
     watcher.keep_alive("watcher")
     watcher.clock.now += TTL / 2
+
     newcomer = Machine(store, start=77.0)
     newcomer.announce("newcomer")
     assert {n.id for n in decode(store.peek(RUN)).nodes} == {"silent", "watcher", "newcomer"}
+
     assert watcher.keep_alive("watcher")
     assert {n.id for n in decode(store.peek(RUN)).nodes} == {"watcher", "newcomer"}
 
@@ -239,19 +244,22 @@ def test_an_expired_node_stays_expired_and_learns_it(store: MemoryStore):
     frozen, judge = Machine(store), Machine(store)
     frozen.announce("frozen")
     judge.announce("judge")
+
     judge.clock.now += TTL / 2
     judge.keep_alive("judge")
     judge.clock.now += TTL / 2
     assert judge.ids() == ["judge"]
+
     assert frozen.keep_alive("frozen"), "its own clock stood still, and nobody has written since"
     assert judge.ids() == ["judge"]
     assert judge.keep_alive("judge")
     assert not frozen.keep_alive("frozen")
+
     assert frozen.announce("frozen", 2)
     assert judge.ids() == ["judge", "frozen"]
 
 
-def test_i_hold_myself_dead_first(store: MemoryStore):
+def test_node_does_not_renew_its_record_after_its_own_ttl_has_passed(store: MemoryStore):
     """By my own clock my time is over: I do not renew, though nobody else has looked."""
     machine = Machine(store)
     machine.announce("n1")
@@ -317,7 +325,7 @@ class Doubtful(MemoryRegister):
 @pytest.mark.parametrize(
     ("fate", "writes"), [("lost", 2), ("unanswered", 1), ("late", 3)], ids=["lost", "unanswered", "late"]
 )
-def test_an_unanswered_write_is_found_by_its_stamp(store: MemoryStore, fate: str, writes: int):
+def test_unanswered_write_succeeds_and_is_applied_once(store: MemoryStore, fate: str, writes: int):
     """Applied once, told truly, whatever became of it; the late one was written twice and won once."""
     register = Doubtful(store, [fate])
     machine = Machine(store, register=register)
@@ -328,7 +336,7 @@ def test_an_unanswered_write_is_found_by_its_stamp(store: MemoryStore, fate: str
 
 
 @pytest.mark.parametrize("fate", ["lost", "unanswered", "late"])
-def test_an_unsure_announce_is_made_once(store: MemoryStore, fate: str):
+def test_unanswered_announce_is_applied_once(store: MemoryStore, fate: str):
     register = Doubtful(store, [fate])
     machine = Machine(store, register=register)
     answer = machine.backend.announce("n1", 1, b"record", TTL)
@@ -337,7 +345,7 @@ def test_an_unsure_announce_is_made_once(store: MemoryStore, fate: str):
     assert [(e.node_id, e.arrival) for e in machine.backend.roster().records] == [("n1", 1)]
 
 
-def test_an_unsure_write_that_was_overwritten_is_not_made_again(store: MemoryStore):
+def test_unanswered_write_that_was_overwritten_is_not_repeated(store: MemoryStore):
     """It was applied, and someone has built on it since: the answer is what is there now."""
     rival = Machine(store)
 
@@ -416,7 +424,7 @@ GOOD = encode(msgspec.structs.replace(EMPTY, writes=("w",)))
         b"\xff\xfe",
     ],
 )
-def test_strange_bytes_are_refused_with_a_story(store: MemoryStore, stored: bytes):
+def test_unreadable_register_raises_a_state_error_and_is_not_overwritten(store: MemoryStore, stored: bytes):
     """Whatever stands in the register: one error of ours, that names backend and run; and nothing is overwritten."""
     store.poke(RUN, stored)
     machine = Machine(store)
@@ -471,7 +479,7 @@ def test_close_closes_the_register_underneath(store: MemoryStore):
     machine.backend.close()
 
 
-def test_a_lease_that_is_given_up_between_two_waits_ends_the_second_only(store: MemoryStore):
+def test_leader_withdrawal_between_waits_ends_only_the_next_wait(store: MemoryStore):
     leader, member = Machine(store), Machine(store)
     leader.announce("leader")
     leader.backend.set_state(b"its last decision")

@@ -36,7 +36,9 @@ def sharing(run: str, key: str, known: Register | None = None) -> tuple[Register
         (("other", "key"), ("job", "key"), False),
     ],
 )
-def test_only_the_key_of_the_run_counts(sender: tuple[str, str], receiver: tuple[str, str], is_believed: bool):
+def test_register_from_a_peer_is_accepted_only_with_the_same_run_and_key(
+    sender: tuple[str, str], receiver: tuple[str, str], is_believed: bool
+):
     packed, (taker, posted) = sharing(*sender, REGISTER)[0].pack(), sharing(*receiver)
     for _ in range(2):
         taker.take(packed)
@@ -44,7 +46,7 @@ def test_only_the_key_of_the_run_counts(sender: tuple[str, str], receiver: tuple
 
 
 @pytest.mark.parametrize("packed", [b"a", b"\xff", b64encode(b"{}"), b64encode(b"\x80\x04 a pickle")])
-def test_what_is_no_register_is_ignored(packed: bytes):
+def test_malformed_register_from_a_peer_is_ignored(packed: bytes):
     taker, posted = sharing("job", "")
     taker.take(packed)
     assert posted == []

@@ -33,11 +33,13 @@ def test_a_newcomer_waits_for_the_scale_up_delay(cluster: HandlerCluster):
     """A pod that crashes again and again must not restart a job that is well again and again."""
     member, late = [cluster.node(1, 3, last_call_timeout=0.3, scale_up_delay=60.0) for _ in range(2)]
     cluster.meet(member)
+
     joining = late.joins()
     cluster.seen(late)
     cluster.until("it knows that it was passed over", lambda: "runs with 1 members" in "".join(late.handler.story[-1:]))
     assert not cluster.seen(late).steady
     assert cluster.register.waiting == 0
+
     late.handler.leave("crashed")
     with pytest.raises(Exception, match="has left"):
         joining.result(within=SOON)
@@ -53,7 +55,7 @@ def test_each_round_has_a_store_of_its_own(cluster: HandlerCluster):
     assert [assignment.round for assignment in nodes[0].stores.hosted] == [1, 2, 3]
 
 
-def test_a_member_that_comes_back_is_waited_for(cluster: HandlerCluster):
+def test_member_that_rejoins_makes_its_peer_restart_with_it(cluster: HandlerCluster):
     """World 2, maximum 2: one worker group fails and restarts, and its peer must hear of it."""
     nodes = [cluster.node(2, 2) for _ in range(2)]
     cluster.meet(*nodes)
@@ -132,7 +134,7 @@ def test_when_rank_0_cannot_open_its_store_it_says_so_and_the_rest_goes_on(clust
     assert cluster.register.round == 2
 
 
-def test_a_store_that_cannot_be_reached_costs_a_round_and_no_more(cluster: HandlerCluster):
+def test_round_is_retried_if_a_member_cannot_reach_its_store(cluster: HandlerCluster):
     nodes = [cluster.node(2, 2) for _ in range(2)]
     nodes[1].stores.refuses_to_connect.append(TimeoutError("no route to host"))
     joining = [node.joins() for node in nodes]

@@ -49,6 +49,7 @@ def test_a_secret_is_never_shown(backend: str, endpoint: str, options: dict, cap
     caplog.set_level(logging.DEBUG)
     limits = {"join_timeout": 0.2, "last_call_timeout": 0.1, "connect_timeout": 0.2}
     seen = []
+
     try:
         handler = get_rendezvous_handler(RendezvousParameters(backend, endpoint, "run", 1, 1, **limits, **options))
         request.addfinalizer(handler.shutdown)  # or it would retry, and log, during other tests
@@ -57,6 +58,7 @@ def test_a_secret_is_never_shown(backend: str, endpoint: str, options: dict, cap
         handler.next_rendezvous()
     except (ValueError, RendezvousError) as error:
         seen += [*traceback.format_exception(error), repr(error), repr(vars(error))]
+
     assert len(seen) > 2, "it was refused, or it failed"
     assert SECRET not in "\n".join([*seen, caplog.text])
 

@@ -27,17 +27,21 @@ def store() -> MemoryStore:
     return MemoryStore()
 
 
-def test_nodes_with_the_key_meet_and_a_stranger_stays_alone(cluster: HandlerCluster, caplog: pytest.LogCaptureFixture):
+def test_nodes_with_the_run_key_meet_and_a_node_without_it_is_refused(
+    cluster: HandlerCluster, caplog: pytest.LogCaptureFixture
+):
     """The stranger is refused only after a TTL."""
     with_key = {"options": BRISK, "run_key": "s3cret", "last_call_timeout": 0.1}
     first = cluster.node(2, 3, **with_key)
     stranger = cluster.node(2, 3, options=BRISK)
     second = cluster.node(2, 3, **with_key)
+
     joins = [first.joins()]
     eventually("the first leads", lambda: "LeaderChanged" in first.kinds())
     waits = stranger.joins()
     eventually("it sees the stranger", lambda: "ignored node" in caplog.text)
     joins.append(second.joins())
+
     assert sorted(joined.result(within=60).rank for joined in joins) == [0, 1]
     with pytest.raises(RendezvousStateError, match="RDZV_RUN_KEY"):
         waits.result(within=60)
@@ -58,7 +62,7 @@ def test_a_node_with_another_key_that_came_first_does_not_keep_the_others_apart(
     assert {joined.result(within=60).world_size for joined in joins} == {2}
 
 
-def test_a_node_that_can_read_the_fewest_must_not_lead(store: MemoryStore):
+def test_roster_raises_for_a_node_whose_run_key_is_in_the_minority(store: MemoryStore):
     for node_id, key in (("a", "odd"), ("b", "key"), ("c", "key")):
         signed(store, key=key).announce(node_id, 1, b"record", LONG)
     with pytest.raises(
@@ -68,7 +72,7 @@ def test_a_node_that_can_read_the_fewest_must_not_lead(store: MemoryStore):
     assert len(signed(store).roster().records) == 2
 
 
-def test_strangers_are_counted_among_all_live_nodes_also_if_the_backend_gives_only_changes(store: MemoryStore):
+def test_nodes_with_another_key_are_counted_across_incremental_rosters(store: MemoryStore):
     ours = signed(store)
     for node_id in "ab":
         ours.announce(node_id, 1, b"record", LONG)
@@ -84,7 +88,7 @@ def test_strangers_are_counted_among_all_live_nodes_also_if_the_backend_gives_on
         ours.roster(change.version)
 
 
-def test_a_register_that_was_not_signed_is_no_register(store: MemoryStore):
+def test_unsigned_register_reads_as_empty(store: MemoryStore):
     (_, token, _) = MemoryBackend(store, "run").set_state(b"obey me")
     assert signed(store).get_state() == (b"", token)
     assert signed(store).set_state(b"mine") == (b"", token, False)
@@ -141,7 +145,7 @@ def test_one_of_two_nodes_with_another_key_is_named_as_a_cause():
     assert ours.doubt.startswith("Ignored 1 node with another run_key")
 
 
-def test_the_optional_members_of_a_backend_are_used_in_a_signed_run_too():
+def test_signed_backend_wraps_every_public_backend_member():
     members = {name for name in vars(CoordinationBackend) if not name.startswith("_")}
     assert members <= vars(SignedBackend).keys()
 

@@ -57,7 +57,7 @@ def test_keys_are_looked_for_ever_less_often(make_clock):
     assert len(clock.pauses) < 3600 / LONGEST_PAUSE + 40
 
 
-def test_it_stops_when_told_to(make_clock):
+def test_await_keys_returns_false_when_cancelled(make_clock):
     clock = make_clock(a=1.0)
     assert not await_keys(clock, ["a"], lambda seconds: clock.sleep(seconds) or len(clock.pauses) == 3)
     assert len(clock.pauses) == 3

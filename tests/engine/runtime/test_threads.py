@@ -60,7 +60,7 @@ def hanging_watcher(cluster: HandlerCluster, monkeypatch):
     raise AssertionError("the thread that reads the push never connects")
 
 
-def test_a_node_whose_watcher_hangs_at_rank_0_still_sees_the_register(cluster: HandlerCluster, hanging_watcher):
+def test_node_sees_a_close_while_its_connection_to_rank_0_hangs(cluster: HandlerCluster, hanging_watcher):
     first, _, joining, goes_on = hanging_watcher
     first.handler.set_closed()
     with pytest.raises(RendezvousClosedError):
@@ -78,7 +78,7 @@ def test_a_connection_that_hangs_does_not_delay_the_next_round(cluster: HandlerC
     goes_on.set()
 
 
-def test_the_thread_that_brings_news_runs_the_session_and_a_users_thread_never_does(cluster: HandlerCluster):
+def test_session_runs_on_the_delivering_thread_and_never_on_the_users(cluster: HandlerCluster):
     node, runner = resting_member(cluster)
     get_state, readers = node.backend.get_state, set()
     node.backend.get_state = lambda: readers.add(threading.current_thread()) or get_state()
@@ -90,7 +90,7 @@ def test_the_thread_that_brings_news_runs_the_session_and_a_users_thread_never_d
     )
 
 
-def test_a_time_that_was_set_in_another_thread_is_kept(cluster: HandlerCluster):
+def test_keep_alive_scheduled_from_another_thread_is_sent(cluster: HandlerCluster):
     node, runner = resting_member(cluster)
     keep_alive, is_sent = node.backend.keep_alive, threading.Event()
     node.backend.keep_alive = lambda *args, **kwargs: is_sent.set() or keep_alive(*args, **kwargs)
