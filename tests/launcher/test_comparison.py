@@ -67,7 +67,7 @@ def test_a_spare_that_differs_is_logged_once_on_each_node(meet, others, warning)
         assert [text[: len(warning)] for text in member.warnings] == [warning] * bool(warning)
 
 
-def test_unequal_nodes_and_a_range_get_no_warning(meet):
+def test_unequal_worker_counts_and_elastic_resizing_get_no_warning(meet):
     fixed = Member("a"), Member("b", workers=1)
     elastic = [Member(host, is_fixed=False) for host in "cde"]
     for members in (fixed, fixed, elastic, elastic[:2]):

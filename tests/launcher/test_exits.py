@@ -26,5 +26,5 @@ def test_worker_that_hangs_at_exit_fails_after_the_timeout(signs: Signs, fails_a
 
 
 @pytest.mark.parametrize("signs", [Signs(), Signs(recorded=100)], ids=["no error", "it may have caught its exception"])
-def test_healthy_worker_never_counts_as_hanging_at_exit(signs: Signs):
+def test_worker_without_an_uncaught_exception_never_counts_as_hanging_at_exit(signs: Signs):
     assert not hangs_at_exit(signs, 1e9, 20)

@@ -120,7 +120,7 @@ def test_a_shutdown_never_raises(cluster: HandlerCluster, caplog, monkeypatch: p
     assert "the others notice after the keep-alive TTL" in caplog.text
 
 
-def test_a_shutdown_is_over_in_seconds_when_the_store_is_away(cluster: HandlerCluster, monkeypatch: pytest.MonkeyPatch):
+def test_shutdown_returns_quickly_if_the_store_is_unreachable(cluster: HandlerCluster, monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setattr(leaving, "SHUTDOWN_SECONDS", 0.2)
     handler = torchrun_handler(cluster, 1, 1, stores=hash_stores(), close_timeout=600.0)
     handler.next_rendezvous()

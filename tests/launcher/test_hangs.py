@@ -104,7 +104,7 @@ def test_busy_worker_counts_as_idle_one_timeout_after_its_last_activity(sign, te
     assert idle_from(reports) == 251
 
 
-def test_the_pause_of_a_callback_hides_no_hang():
+def test_pause_requested_by_a_trainer_callback_does_not_delay_hang_detection():
     assert idle_from(watch(lambda _: still(stepped=1, step_paused_until=1800))) == 101
 
 
@@ -169,7 +169,7 @@ def test_stall_timeout_applies_even_if_shorter_than_hang_timeout():
         pytest.param(still(unknown=1e6), {}, id="an unknown worker"),
     ],
 )
-def test_exempt_workers_never_exceed_the_hard_limit(signs, more):
+def test_hard_limit_needs_a_fixed_stall_timeout_and_several_known_workers_without_steps(signs, more):
     assert not report(1e6, signs, still(), **{"stall_timeout": LIMIT, **more}).overdue
 
 

@@ -42,7 +42,7 @@ def test_only_temporary_logs_are_truncated_to_their_tail(tmp_path, monkeypatch, 
     ("total", "free", "is_full"),
     [(10**9, 0, True), (10**9, 10**6, False), pytest.param(0, 0, False, id="a mount that tells no size")],
 )
-def test_a_full_folder_is_named(tmp_path, monkeypatch, total, free, is_full):
+def test_full_log_folder_is_reported_with_its_path(tmp_path, monkeypatch, total, free, is_full):
     monkeypatch.setattr(shutil, "disk_usage", lambda _: SimpleNamespace(total=total, free=free))
     assert (f"{tmp_path} is full" in describe_full_folder(str(tmp_path / "error.json"))) == is_full
     assert not describe_full_folder("/dev/null")

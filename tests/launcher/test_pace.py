@@ -33,7 +33,7 @@ def test_tiny_work_times_are_raised_to_a_minimum_share_of_the_step(work: float):
 
 
 @pytest.mark.parametrize("why", [{"pause": 60}, {"timers_reset": 1000}], ids=["pauses", "a suspension"])
-def test_no_pace_is_reported_for_steps_excluded_from_timing(why: dict[str, float]):
+def test_steps_with_a_pause_or_a_suspension_are_not_timed(why: dict[str, float]):
     assert walk(begun(Pace), 20, **why) == []
 
 

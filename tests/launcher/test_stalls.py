@@ -72,7 +72,7 @@ def test_a_node_stalls_when_the_time_of_its_last_worker_is_over(timeout, workers
         pytest.param(10, stepped(1, ended=2), id="ended"),
     ],
 )
-def test_exempt_workers_are_never_reported_as_stalled(timeout, signs):
+def test_no_stall_without_the_option_or_for_a_starting_paused_or_ended_worker(timeout, signs):
     assert news(begun(Stalls, stall_timeout=timeout), 1e9, signs).stall is None
 
 
@@ -80,7 +80,7 @@ def test_exempt_workers_are_never_reported_as_stalled(timeout, signs):
     ("state", "stall"),
     [("", Stall(rank=2, step=7, seconds=48)), ("odd", Stall(rank=0, step=8, seconds=49, state="odd"))],
 )
-def test_the_suspect_has_an_odd_state_or_else_the_lowest_step_or_else_stopped_first(state, stall):
+def test_stall_suspect_is_chosen_by_process_state_then_lowest_step_then_earliest_stop(state, stall):
     workers = stepped(1, step=8, state=state), stepped(3, step=7), stepped(2, step=7), stepped(1, step=2, ended=5)
     assert news(begun(Stalls, stall_timeout=10), 50, *workers).stall == stall
 
@@ -165,7 +165,7 @@ def test_exited_worker_is_reported_as_just_ended_and_after_the_timeout_as_silent
         pytest.param(stepped(50), Restart.STALL, False, id="healthy"),
     ],
 )
-def test_stacks_are_collected_only_when_a_stall_ends_the_round(signs, restart, needs_stacks):
+def test_stacks_are_collected_from_workers_that_stalled_or_were_silent_in_a_stall(signs, restart, needs_stacks):
     stalls = begun(Stalls, stall_timeout=10)
     look(stalls, 50, signs)
     assert stalls.needs_stacks(scene(50, signs, restart=restart)) == needs_stacks

@@ -40,7 +40,7 @@ def template(request):
 
 
 @pytest.mark.parametrize("row", FLAGS, ids=str)
-def test_a_flag_arrives(row, monkeypatch, tmp_path):
+def test_flag_reaches_the_code_that_uses_it(row, monkeypatch, tmp_path):
     def write_backend(line):
         monkeypatch.chdir(mkdtemp(dir=tmp_path))
         assert main(["new-backend", *line]) == 0
@@ -58,6 +58,6 @@ def test_an_option_of_a_template_arrives(row, template, tmp_path):
     check_option(row, start)
 
 
-def test_each_option_and_flag_has_a_row(template):
+def test_wiring_tables_cover_every_option_and_flag(template):
     check_table(TEMPLATE_OPTIONS, options_of(template), __file__)
     check_table(FLAGS, flags_of(main, "new-backend"), __file__)

@@ -385,7 +385,7 @@ def test_pages_of_old_rounds_are_deleted(open_backend, store, keys):
 
 
 @pytest.mark.parametrize("stored", [b"", b"{}", b"\x80", b"\x81\xa1v\x01", b"pickle\n", b"\x81\xa8write_id\xa1\xff"])
-def test_a_foreign_value_is_refused(stored):
+def test_run_state_decode_rejects_a_value_of_another_program(stored):
     with pytest.raises(RendezvousStateError, match="'some/key' was not written by this version of rdzv-c10d"):
         RunState.decode(stored, "some/key")
 

@@ -206,7 +206,7 @@ def test_hosting_decision_is_logged_once(open_source, here, caplog):
     assert "does not host the store" in line
 
 
-def test_a_program_that_closes_connections_is_not_a_store(open_source, here):
+def test_error_reports_a_server_that_closes_connections_at_once(open_source, here):
     """A TCPStore client would hang there."""
     with socket.create_server(("127.0.0.1", int(here.rpartition(":")[2]))) as listener:
 

@@ -71,7 +71,7 @@ def _store(monkeypatch, tmp_path):
 
 @pytest.mark.usefixtures("_store")
 @pytest.mark.parametrize(("command", "row"), [(command, row) for command in FLAGS for row in FLAGS[command]], ids=str)
-def test_a_flag_arrives(command, row):
+def test_flag_reaches_the_code_that_uses_it(command, row):
     check_flag(row, lambda line: [command, *line])
 
 

@@ -51,7 +51,7 @@ FLAGS = [
 
 
 @pytest.mark.parametrize("row", FLAGS, ids=str)
-def test_a_flag_arrives(row, monkeypatch, tmp_path):
+def test_flag_reaches_the_code_that_uses_it(row, monkeypatch, tmp_path):
     monkeypatch.setattr("tempfile.tempdir", str(tmp_path))
     monkeypatch.setattr("rdzv_drill.drill.signal", Mock())  # the drill's handlers would stay in this process
     check_flag(row, lambda line: ["drill", *line, "train.py"])

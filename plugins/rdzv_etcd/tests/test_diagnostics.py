@@ -79,7 +79,7 @@ def test_both_apis_say_when_the_register_expires(backend, etcd35, run_id):
         assert 600 < each.expires_in() <= 900
 
 
-def test_a_run_with_only_a_history_is_remembered(backend, run_id):
+def test_run_with_only_a_history_is_listed_in_remembered_runs(backend, run_id):
     assert run_id not in backend.remembered_runs()
     backend.remember(b"entry", 600)
     assert run_id in set(backend.remembered_runs()) - set(backend.runs())

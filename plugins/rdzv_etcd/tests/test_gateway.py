@@ -34,7 +34,7 @@ def test_a_watch_logs_in_again_when_the_refusal_comes_in_pieces(member):
     assert member.watches == ["token-0", "token-1"]
 
 
-def test_a_web_server_is_not_etcd():
+def test_web_server_gives_a_permanent_not_etcd_error():
     with served(WebServer) as server:
         gateway = Gateway(Cluster(members=(("127.0.0.1", server.server_port),), timeout=60.0))
         with pytest.raises(EtcdError, match=r"this is not etcd \(HTTP status 501\)") as caught:

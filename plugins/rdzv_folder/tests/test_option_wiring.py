@@ -18,12 +18,12 @@ OPTIONS = [
 
 
 @pytest.mark.parametrize("row", OPTIONS, ids=str)
-def test_an_option_arrives(row, tmp_path):
+def test_option_reaches_the_code_that_uses_it(row, tmp_path):
     def start(conf):
         return create_handler(RendezvousParameters("folder", str(tmp_path), "run", 1, 1, **conf)).backend
 
     check_option(row, start)
 
 
-def test_each_option_has_a_row():
+def test_wiring_table_covers_every_option():
     check_table(OPTIONS, options_of(options) | options_read_by(rdzv_folder), __file__)

@@ -124,18 +124,18 @@ FLAGS = [
 @pytest.mark.parametrize(
     "row", [*OPTIONS, *(pytest.param(row, marks=pytest.mark.needs_torch) for row in PAIR_OPTIONS)], ids=str
 )
-def test_an_option_arrives(row, monkeypatch, tmp_path):
+def test_option_reaches_the_code_that_uses_it(row, monkeypatch, tmp_path):
     monkeypatch.setattr(hooks, "FABRIC_DEVICES", str(tmp_path / "no devices"))
     monkeypatch.setattr(hooks, "_was_fit", Mock())
     check_option(row, lambda conf: read_options(hooks.rdzv_options(), config=conf))
 
 
 @pytest.mark.parametrize("row", FLAGS, ids=str)
-def test_a_flag_arrives(row):
+def test_flag_reaches_the_code_that_uses_it(row):
     with patch("rdzv_health.checks._Check", return_value=FAILED_CHECK):
         check_flag(row, lambda line: printed(main, ["health", *line]))
 
 
-def test_each_option_and_flag_has_a_row():
+def test_wiring_tables_cover_every_option_and_flag():
     check_table(OPTIONS + PAIR_OPTIONS, options_of(options) | options_read_by(rdzv_health), __file__)
     check_table(FLAGS, flags_of(main, "health"), __file__)

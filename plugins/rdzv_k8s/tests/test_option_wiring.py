@@ -69,9 +69,9 @@ def _files(monkeypatch, tmp_path):
 
 
 @pytest.mark.parametrize("row", OPTIONS, ids=str)
-def test_an_option_arrives(row):
+def test_option_reaches_the_code_that_uses_it(row):
     check_option(row, lambda conf: create_handler(RendezvousParameters("k8s", f"{SERVER}/team", "run", 1, 1, **conf)))
 
 
-def test_each_option_has_a_row():
+def test_wiring_table_covers_every_option():
     check_table(OPTIONS, options_of(options) | options_read_by(rdzv_k8s), __file__)

@@ -315,7 +315,7 @@ def test_roster_recovers_after_redis_evicts_a_key(backend, raw, run_id, evicted)
     assert min(raw.pttl(key) for key in keys_of(raw, run_id)) > 0
 
 
-def test_a_lost_register_is_reported_once(backend, connect, valkey, raw, run_id):
+def test_deleted_register_ends_only_the_first_wait(backend, connect, valkey, raw, run_id):
     token = backend.set_state(b"state")[1]
     assert backend.wait_state(token, 0.0) is None
     raw.delete(f"rdzv:{{{run_id}}}:register")

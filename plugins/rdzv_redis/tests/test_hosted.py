@@ -250,7 +250,7 @@ def test_tls_misconfiguration_is_a_permanent_error_with_a_reason(secured, certif
         assert (error.permanent, error.maybe_applied) == (True, False)
 
 
-def test_maxclients_under_tls_is_named(secured, connect, monkeypatch):
+def test_connection_limit_error_mentions_maxclients_under_tls(secured, connect, monkeypatch):
     monkeypatch.setattr("rdzv_redis.link.Backoff.next", lambda _: float("inf"))  # one try
     secured.ask(secured.servers[0], "CONFIG", "SET", "maxclients", 1)
     error = refusal(connect(secured.url()).get_state)

@@ -50,11 +50,11 @@ def launch(conf):
 
 @pytest.mark.needs_torch
 @pytest.mark.parametrize("row", OPTIONS, ids=str)
-def test_an_option_arrives(row, monkeypatch):
+def test_option_reaches_the_code_that_uses_it(row, monkeypatch):
     for name in ("RDZV_WORKER_SAMPLES", "TORCH_TCPSTORE_TLS_PSK"):  # a standby would inherit them
         monkeypatch.delenv(name, raising=False)
     check_option(row, launch)
 
 
-def test_each_option_has_a_row():
+def test_wiring_table_covers_every_option():
     check_table(OPTIONS, options_of(options) | options_read_by(rdzv_warm), __file__)

@@ -320,7 +320,7 @@ def test_each_address_may_repeat_the_scheme(text: str):
     assert parse(text, allow_list=True) == parse("rediss://u:p@a:1,b:2", allow_list=True)
 
 
-def test_a_list_may_have_a_path():
+def test_url_with_several_addresses_may_have_a_path():
     endpoint = parse("redis+sentinel://a,b:2/main/1", schemes=("redis+sentinel",), allow_list=True)
     assert (len(endpoint.addresses), endpoint.path) == (2, "/main/1")
 

@@ -145,7 +145,7 @@ def test_server_command_listens_until_sigterm(module):
 
 @pytest.mark.parametrize(("module", "warned"), [("rdzv_etcd.server", True), ("rdzv_redis.server", False)])
 def test_server_command_warns_if_it_listens_publicly_without_a_password(module, warned):
-    """That for Redis makes a password."""
+    """The Redis server generates a password, so it needs no warning."""
     command = [sys.executable, "-m", module, "--host", "0.0.0.0"]
     program = subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True)
     try:

@@ -184,7 +184,7 @@ def test_non_gpu_errors_seen_only_by_the_default_hooks_do_not_change_the_blame()
         ("no " + "/path" * 9, 37, "no " + "/path" * 6 + "..."),
     ],
 )
-def test_a_reason_is_cut_between_words(text, size, kept):
+def test_long_reason_is_truncated_at_a_word_boundary(text, size, kept):
     assert abridged(text, size) == abridged(kept, size) == kept
 
 

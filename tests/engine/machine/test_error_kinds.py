@@ -112,7 +112,7 @@ def test_judge_exception_returns_the_error_kind_and_the_matching_line(kind, text
 
 
 @pytest.mark.parametrize("text", ONLY_IN_TORCH)
-def test_common_words_show_a_lost_peer_only_in_torch(text):
+def test_generic_error_text_means_a_lost_peer_only_if_raised_inside_torch(text):
     assert judge_exception([raised(text, IN_TORCH)])[0] is Evidence.LOST_PEER
     assert judge_exception([raised(text, IN_PROGRAM)])[0] is Evidence.OWN_ERROR
 

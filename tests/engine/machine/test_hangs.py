@@ -71,7 +71,7 @@ def test_hang_is_blamed_on_the_rank_that_is_behind_and_not_waiting(positions, ho
     ],
     ids=["nobody waits", "the late rank works", "it may wait for one that works", "asynchronous"],
 )
-def test_a_pause_is_no_hang(positions):
+def test_no_hang_while_a_rank_works_or_no_rank_waits(positions):
     assert stall_cause(standing(*positions), 1) is None
 
 

@@ -156,7 +156,7 @@ def test_stale_or_foreign_register_from_a_peer_causes_no_restart(cluster: Sessio
     assert node.session.follower.waiting == 0
 
 
-def test_a_peer_confirms_what_the_store_pushed_just_before_it_went_away(cluster: SessionCluster):
+def test_cut_off_node_obeys_a_pushed_restart_once_a_peer_confirms_it(cluster: SessionCluster):
     _, node = members(cluster, "a", "b")
     node.cut = True
     cluster.advance(6.0)

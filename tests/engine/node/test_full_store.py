@@ -90,7 +90,7 @@ def test_store_that_cannot_keep_the_record_alive_counts_as_an_outage(names, kind
     assert "longer than store_outage_timeout" in str(nodes[0].session.failure)
 
 
-def test_a_refused_restoration_warns_once_and_ends_nobody():
+def test_refused_register_restore_warns_once_and_fails_no_node():
     cluster, nodes = running(store_outage_timeout=10.0)
     refuse(nodes, "set_state", "set_state_for", "publish")
     cluster.store._runs["job-7"].register.expires = cluster.now

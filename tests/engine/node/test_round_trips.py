@@ -23,7 +23,7 @@ def cluster() -> SessionCluster:
         (4.0, "announce roster publish keep_alive roster set_state_for announce set_state roster"),
     ],
 )
-def test_a_leader_does_not_read_what_it_has_just_seen(cluster: SessionCluster, seconds: float, calls: str):
+def test_leader_forms_a_round_without_redundant_store_reads(cluster: SessionCluster, seconds: float, calls: str):
     a = cluster.node("a")
     slow_down(cluster, a, seconds)
     joined = a.join(timeout=600)

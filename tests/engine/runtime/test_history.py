@@ -136,7 +136,7 @@ def test_history_expiry_is_renewed_during_a_long_round(backend: MemoryBackend):
     assert kept[1] == (b"", 0.1)
 
 
-def test_a_store_that_hangs_does_not_hold_up_the_end(backend: MemoryBackend, monkeypatch: pytest.MonkeyPatch):
+def test_history_close_returns_although_the_store_hangs(backend: MemoryBackend, monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setattr("rdzv_engine.runtime.history.CLOSE_SECONDS", 0.05)
     backend.remember = lambda *_: threading.Event().wait()
     history = History(backend, 60.0)
@@ -159,7 +159,7 @@ def completed(rank: int) -> RoundCompleted:
         ([completed(0), CLOSED], None),
     ],
 )
-def test_liveness_entries_are_written_only_by_the_responsible_nodes(events, waited: float | None):
+def test_liveness_entries_are_written_by_rank_0_or_a_survivor_of_a_node_loss(events, waited: float | None):
     witness = Witness()
     for second, event in enumerate(events):
         witness.hear(event, second)

@@ -125,7 +125,7 @@ def test_node_that_exited_without_withdrawing_is_found_dead(folder: Path):
     assert LockFiles("run", "me", folder).find_dead() == {"silent"}
 
 
-def test_without_a_writable_folder_nobody_is_found(monkeypatch: pytest.MonkeyPatch):
+def test_find_dead_returns_nothing_without_a_writable_folder(monkeypatch: pytest.MonkeyPatch):
     def refuse(*_: object, **__: object) -> None:
         raise OSError("Read-only file system")
 

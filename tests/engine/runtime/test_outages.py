@@ -51,7 +51,7 @@ def test_job_survives_a_store_outage_without_a_restart(cluster: HandlerCluster):
 
 
 @pytest.mark.needs_torch
-def test_rank_0_vouches_for_a_member_that_has_lost_only_its_store(cluster: HandlerCluster):
+def test_rank_0_reports_a_member_alive_that_is_cut_off_only_from_the_store(cluster: HandlerCluster):
     """Rank 0 keeps that up for as long as the member lives, so a slow machine changes nothing."""
     often = {"keep_alive_interval": 0.2, "keep_alive_max_attempt": 10}
     nodes = [cluster.node(2, 2, "127.0.0.1", has_network=True, **often) for _ in range(2)]

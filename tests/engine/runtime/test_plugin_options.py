@@ -65,7 +65,7 @@ def test_a_wrong_option_of_a_plugin_is_refused(create, config, said: str):
         (lambda: 1 / 0, "failed in rdzv_options"),
     ],
 )
-def test_a_wrong_declaration_harms_no_job(create, caplog, declare, said: str):
+def test_invalid_option_declaration_of_a_plugin_is_logged_and_ignored(create, caplog, declare, said: str):
     hooks = hooks_of(bad=plugin(rdzv_options=declare), good=plugin(rdzv_options=lambda: [DEPTH]))
     handler = create(hooks, timeout=900, switch_depth=2)
     assert (handler.options["join_timeout"], handler.options["switch_depth"]) == (900, 2)

@@ -454,7 +454,7 @@ def test_a_value_beyond_the_limit_is_neither_read_nor_written(store: MemoryStore
         small.get_state()
 
 
-def test_the_value_does_not_grow_with_time(store: MemoryStore):
+def test_stored_value_does_not_grow_with_the_number_of_writes(store: MemoryStore):
     machine = Machine(store)
     machine.announce("n1")
     token = None

@@ -99,6 +99,7 @@ def test_find_pending_lists_the_groups_with_an_unfinished_collective(
         statuses += collectives.read_statuses(counters[-1:]) or []
         entries += [entry | {"process_group": [str(number)]} for entry in torch.told["active"]]
     torch.told["active"] = entries
+
     for is_exact, expected in ((False, roughly), (True, exactly)):
         assert [counter.name for counter in find_pending(counters, statuses, exactly=is_exact)] == expected.split()
 

@@ -74,7 +74,7 @@ def test_a_callback_without_collectives_refuses_nobody(all_reduce):
 @pytest.mark.parametrize(
     ("other", "numbers"), [("0.1.17", 2), ("0.1.17, after a restart", 1), ("after a round of three", 2)]
 )
-def test_all_reduce_size_matches_the_release_of_the_other_worker(all_reduce, other, numbers):
+def test_notice_check_all_reduces_as_many_numbers_as_the_other_worker(all_reduce, other, numbers):
     loop = begin_second_step_beside(other)
     with mock.patch("rdzv_launcher.worker.training._has_peers", return_value=True):
         loop.check(2, "cpu")
