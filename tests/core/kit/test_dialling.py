@@ -82,12 +82,24 @@ def test_dial_tries_the_next_address_after_a_dead_one(resolve, black_hole, liste
 
 
 @pytest.mark.parametrize("dead", [1, 3])
-def test_dial_times_out_if_all_addresses_are_dead(resolve, black_hole, dead):
+def test_dial_shares_one_timeout_among_dead_addresses(monkeypatch, resolve, black_hole, dead):
+    timeouts = []
+    real_connect = socket.socket.connect
+
+    def connect(connection, address):
+        if address == black_hole:
+            timeouts.append(connection.gettimeout())
+        real_connect(connection, address)
+
+    monkeypatch.setattr(socket.socket, "connect", connect)
     resolve(lambda: [black_hole] * dead)
+
     began = time.monotonic()
     with pytest.raises(TimeoutError):
         dial("dead.example", 7, 0.4)
+
     assert time.monotonic() - began >= 0.4
+    assert sum(timeouts) <= 0.4  # the elapsed time has no upper bound on a busy machine
 
 
 def test_a_name_without_an_address_is_an_error(resolve):
