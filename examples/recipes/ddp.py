@@ -19,6 +19,8 @@ world = int(os.environ["WORLD_SIZE"])
 if GLOBAL_BATCH % world:
     sys.exit(f"{world} workers cannot share a global batch of {GLOBAL_BATCH}. Change --nnodes, or the batch.")
 
+# In a GPU job, require CUDA: keep only the first branch. Otherwise a host whose CUDA cannot start picks gloo while its
+# peers pick NCCL, and all of them hang.
 if torch.cuda.is_available():
     device = torch.device(f"cuda:{os.environ['LOCAL_RANK']}")
     torch.cuda.set_device(device)
@@ -82,15 +84,17 @@ while step < STEPS:
     optimizer.step()
     schedule.step()
     step += 1
-    worker.progress(step)
 
     # A notice is the warning before a planned restart or a preemption.
     has_notice = torch.tensor(int(worker.notice() is not None), device=device)
     dist.all_reduce(has_notice)  # workers may first see a notice in different steps
     if has_notice or step % SAVE_EVERY == 0 or step == STEPS:
-        worker.progress(pause=600)  # a save of up to ten minutes is no hang
+        worker.progress(pause=600)  # a save of up to ten minutes is not a hang
         if rank == 0:
             save(step)
+        dist.barrier()  # the other ranks wait here, within their pause
+
+    worker.progress(step)  # also ends the pause, which would otherwise hide a hang in the next step
     if has_notice:
         worker.saved(wait=True)  # until the launcher stops this worker
 

@@ -1,8 +1,13 @@
-"""FSDP2 that ends with the same model after any restart. Run it with torchrun, in a folder that all nodes share."""
+"""FSDP2 that saves in the background, and ends with the same model after any restart.
+
+Run it with torchrun, in a folder that all nodes share.
+"""
 
 import os
 import shutil
 import sys
+import time
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import torch
@@ -14,9 +19,10 @@ from torch.distributed.fsdp import fully_shard
 
 from rdzv_core import worker
 
-STEPS = 60
+STEPS = int(sys.argv[1]) if len(sys.argv) > 1 else 60
 GLOBAL_BATCH = 48
-SAVE_EVERY = 10
+SAVE_SHARE = 0.1  # the share of the time in which a save may be running; a running save slows the training down
+LONGEST_SAVE = 600  # seconds; a save that takes up to this long is not a hang
 CHECKPOINTS = Path("checkpoints")
 
 rank = int(os.environ["RANK"])
@@ -24,6 +30,8 @@ world = int(os.environ["WORLD_SIZE"])
 if GLOBAL_BATCH % world:
     sys.exit(f"{world} workers cannot share a global batch of {GLOBAL_BATCH}. Change --nnodes, or the batch.")
 
+# In a GPU job, require CUDA: keep only the first branch. Otherwise a host whose CUDA cannot start picks gloo while its
+# peers pick NCCL, and all of them hang.
 if torch.cuda.is_available():
     device = torch.device(f"cuda:{os.environ['LOCAL_RANK']}")
     torch.cuda.set_device(device)
@@ -42,6 +50,9 @@ for module in (model[0], model[2], model):
 optimizer = torch.optim.AdamW(model.parameters(), lr=0.02)
 schedule = torch.optim.lr_scheduler.StepLR(optimizer, step_size=25, gamma=0.5)
 
+save_group = dist.new_group(backend="gloo")  # a save's collectives must not mix with the training's collectives
+background = ThreadPoolExecutor(max_workers=1)
+
 
 def samples_of(step):
     """Return this rank's sample indices for a step. The global batch does not depend on the world size."""
@@ -56,15 +67,26 @@ def state_after(step):
     return {"step": step, "model": weights, "optimizer": moments, "schedule": schedule.state_dict()}
 
 
-def save(step):
-    """Each worker writes its shard. When all have, torch adds the file .metadata by a rename."""
+def start_save(step):
+    """Copy the state to CPU memory, and write it in the background. Return a future for finish_save()."""
+    started_at = time.monotonic()
     folder = CHECKPOINTS / f"step-{step:09}"
-    dcp.save(state_after(step), checkpoint_id=folder)
+    writing = dcp.async_save(state_after(step), checkpoint_id=folder, process_group=save_group)
+    return background.submit(finish_save, writing, folder, started_at)
+
+
+def finish_save(writing, folder, started_at):
+    """Wait until the checkpoint is complete, and delete the older ones. Return the time at which to save again."""
+    # Each worker writes its shard. When all have, torch adds the file .metadata by a rename.
+    writing.result()  # raises if the write has failed on any rank
 
     if rank == 0:
         for older in CHECKPOINTS.glob("step-*"):
             if older < folder:  # with their leading zeros, the names sort by step
                 shutil.rmtree(older)
+
+    seconds = time.monotonic() - started_at
+    return started_at + seconds / SAVE_SHARE
 
 
 # Resume from the newest complete checkpoint, if there is one. A restart repeats the same command.
@@ -86,6 +108,9 @@ if newest:
     set_state_dict(model, optimizer, model_state_dict=state["model"], optim_state_dict=state["optimizer"])
     schedule.load_state_dict(state["schedule"])
 
+saving = None  # the future of the running save
+overdue_at = 0.0
+next_save_at = 0.0  # the first save follows the first step, and shows how long a save takes
 while step < STEPS:
     samples = samples_of(step)
     optimizer.zero_grad()
@@ -95,14 +120,30 @@ while step < STEPS:
     optimizer.step()
     schedule.step()
     step += 1
-    worker.progress(step)
+
+    # Wait for an overdue save. If the storage is stuck, the job would otherwise keep training without checkpoints.
+    if saving is not None and (saving.done() or time.monotonic() > overdue_at):
+        next_save_at = saving.result()  # raises if the save has failed
+        saving = None
 
     # A notice is the warning before a planned restart or a preemption.
-    has_notice = torch.tensor(int(worker.notice() is not None), device=device)
-    dist.all_reduce(has_notice)  # workers may first see a notice in different steps
-    if has_notice or step % SAVE_EVERY == 0 or step == STEPS:
-        worker.progress(pause=600)  # a save of up to ten minutes is no hang
-        save(step)
+    has_notice = worker.notice() is not None
+    is_too_early = saving is not None or time.monotonic() < next_save_at
+    votes = torch.tensor([has_notice, is_too_early], dtype=torch.int64, device=device)
+    dist.all_reduce(votes)  # workers may see a notice, or the end of a save, in different steps
+    has_notice, is_too_early = votes.tolist()
+
+    if has_notice or step == STEPS:
+        worker.progress(pause=2 * LONGEST_SAVE)
+        if saving is not None:
+            saving.result()  # one save at a time
+        start_save(step).result()
+    elif not is_too_early:
+        worker.progress(pause=LONGEST_SAVE)  # for the copy to CPU memory
+        saving = start_save(step)
+        overdue_at = time.monotonic() + LONGEST_SAVE
+
+    worker.progress(step)  # also ends the pause, which would otherwise hide a hang in the next step
     if has_notice:
         worker.saved(wait=True)  # until the launcher stops this worker
 

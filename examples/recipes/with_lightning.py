@@ -96,6 +96,8 @@ class Model(lightning.LightningModule):
         return {"optimizer": optimizer, "lr_scheduler": {"scheduler": schedule, "interval": "step"}}
 
 
+# In a GPU job, require CUDA: pass accelerator="cuda". Otherwise a host whose CUDA cannot start may pick gloo while its
+# peers pick NCCL, and all of them hang.
 trainer = lightning.Trainer(
     num_nodes=int(os.environ["GROUP_WORLD_SIZE"]),
     devices=int(os.environ["LOCAL_WORLD_SIZE"]),

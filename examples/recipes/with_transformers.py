@@ -58,6 +58,8 @@ arguments = transformers.TrainingArguments(
     learning_rate=0.02,
     save_steps=SAVE_EVERY,
     save_total_limit=3,  # not less: old ones are deleted before the new one is marked, and the best one counts too
+    # In a GPU job, require CUDA: call torch.cuda.init() first. Otherwise a host whose CUDA cannot start picks gloo
+    # while its peers pick NCCL, and all of them hang.
     use_cpu=not torch.cuda.is_available(),
     ddp_find_unused_parameters=False,
     report_to=[],

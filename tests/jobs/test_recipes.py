@@ -12,7 +12,6 @@ from pathlib import Path
 
 import pytest
 
-from tests.docs.guides.reader import blocks
 from tests.jobs.fork_server import ForkServer
 from tests.jobs.launcher import CONF, TRAINERS, Job, MakeJob
 from tests.jobs.queries import history, with_rank
@@ -29,6 +28,13 @@ RECIPES = Path(__file__).parents[2] / "examples" / "recipes"
 TORN_RANK = {"ddp": 0, "fsdp2": 2, "with_lightning": 0, "with_transformers": 2}
 """Where all ranks write a part of a checkpoint, rank 0 can finish its own."""
 SAMPLES, STEPS_IN_EPOCH, STEPS = 960, 20, 60
+SAVED_STEPS = {
+    "ddp": (10, 20, 30),
+    "fsdp2": (1, 11, 32),
+    "with_lightning": (10, 20, 30),
+    "with_transformers": (10, 20, 30),
+}
+"""The first two checkpoints, and the last one before step 33. FSDP2 saves the first step of a round, and each tenth."""
 
 
 @pytest.fixture(scope="module")
@@ -59,6 +65,17 @@ def final_history(job: Job) -> dict[int, list[dict]]:
     return {step: lines[step, number] for step, number in sorted(lines)}
 
 
+def beginnings(job: Job) -> list[tuple[int, int]]:
+    """The world size and the first step of each round in the final history."""
+    steps = final_history(job)
+    firsts = {(lines[0]["round"], lines[0]["world"]): step for step, lines in reversed(steps.items())}
+    return [(world, step) for (_, world), step in sorted(firsts.items())]
+
+
+def checkpoints(job: Job) -> list[str]:
+    return sorted(folder.name for folder in (job.folder / "work/checkpoints").iterdir())
+
+
 def samples_in(lines: list[dict]) -> list[float]:
     return sorted(sample for line in lines for sample in line["samples"])
 
@@ -71,8 +88,9 @@ def test_a_recipe_trains_as_if_nothing_had_happened(make_job: MakeJob, forks: Fo
 
         job.wait(are_held, f"{nodes} workers after step {step}")
 
+    before_tear, torn, before_loss = SAVED_STEPS[recipe]
     calm = start(make_job, forks, recipe, "2", "ab")
-    job = start(make_job, forks, recipe, "2:3", "abc", f"tear:20:{TORN_RANK[recipe]}", "hold:33:3", "notice:44")
+    job = start(make_job, forks, recipe, "2:3", "abc", f"tear:{torn}:{TORN_RANK[recipe]}", "hold:33:3", "notice:44")
     hold(33, 3)
     lost = with_rank(job, 0)
     lost.kill()
@@ -83,8 +101,7 @@ def test_a_recipe_trains_as_if_nothing_had_happened(make_job: MakeJob, forks: Fo
 
     steps, expected = final_history(job), final_history(calm)
     assert list(steps) == list(expected) == list(range(1, STEPS + 1))
-    beginnings = {(lines[0]["round"], lines[0]["world"]): step for step, lines in reversed(steps.items())}
-    assert [(world, step) for (_, world), step in sorted(beginnings.items())] == [(3, 1), (3, 11), (2, 31), (3, 45)]
+    assert beginnings(job) == [(3, 1), (3, before_tear + 1), (2, before_loss + 1), (3, 45)]
     taken = [line for node in job.nodes.values() for line in node.progress("step") if line["step"] > 33]
     assert len({(line["step"], line["round"]) for line in taken}) == STEPS - 33, "the join repeats no step"
     assert all(samples_in(steps[step]) == samples_in(expected[step]) for step in steps)
@@ -136,22 +153,56 @@ def test_a_recipe_refuses_nodes_that_do_not_share_its_folder(make_job: MakeJob, 
     job.arguments = first.arguments
     job.start("b")
     assert all(job.statuses().values())
-    assert any("different steps: [0, 10]. All nodes must share" in node.log() for node in job.nodes.values())
+    refusal = f"different steps: [0, {SAVED_STEPS[recipe][0]}]. All nodes must share"
+    assert any(refusal in node.log() for node in job.nodes.values())
     assert not final_history(job)
 
 
-@pytest.mark.before_release
-def test_the_manuals_loop_with_async_save_loses_no_step(make_job: MakeJob, forks: ForkServer, tmp_path: Path):
-    (shown,) = blocks("docs/resumable.md", "Save often")
-    head, tail = shown.text.split("    ...\n")
-    script = (RECIPES / "fsdp2.py").read_text().replace("while step < STEPS:\n", head)
-    script = script[: script.index("    if has_notice or")] + tail + script[script.index("\nwith torch.no_grad") :]
-    (tmp_path / "often.py").write_text(script)
-    job = start(make_job, forks, str(tmp_path / "often"), "1:2", "ab", "notice:27")
-    job.wait(lambda: all(node.progress("held") for node in job.nodes.values()), "step 27")
+def test_fsdp2_ends_with_the_same_model_after_a_killed_save_a_failed_write_and_a_notice(
+    make_job: MakeJob, forks: ForkServer
+):
+    calm = start(make_job, forks, "fsdp2", "2", "ab")
+    job = start(make_job, forks, "fsdp2", "2", "ab", "tear:21:1", "fail:32:1", "slow:43", "notice:46")
+
+    # The notice arrives while the save of step 43 is still running.
+    job.wait(lambda: all(node.progress("held") for node in job.nodes.values()), "step 46")
+    assert (job.folder / "work/checkpoints/step-000000033/.metadata").exists()
+    job.start("spare")
     job.nodes["b"].signal(signal.SIGTERM)
-    job.wait(lambda: job.nodes["a"].progress("step")[27:], "the next round")
-    assert job.nodes["a"].progress("step")[27]["step"] == 28
-    job.expect_to_end_well("a")
-    assert "step 60: loss 0.071" in job.nodes["a"].log()
-    assert (job.folder / f"work/checkpoints/step-{STEPS:09}/.metadata").exists()
+    job.expect_to_end_well("a", "spare")
+    calm.expect_to_end_well()
+
+    assert beginnings(job) == [(2, 1), (2, 12), (2, 23), (2, 47)]
+    assert any("No space left on device" in node.log() for node in job.nodes.values())
+    assert final_history(job)[STEPS][0]["weights"] == final_history(calm)[STEPS][0]["weights"]
+    assert checkpoints(job) == ["step-000000060"]
+
+
+def test_fsdp2_saves_for_a_tenth_of_the_time_and_waits_only_for_an_overdue_or_last_save(
+    make_job: MakeJob, forks: ForkServer
+):
+    job = start(make_job, forks, "fsdp2", "1", "a", "slow:21")
+
+    job.expect_to_end_well()
+
+    # The slow save is overdue after 13 steps, so the next one would be due after 130.
+    node = job.nodes["a"]
+    assert [line["step"] for line in node.progress("async_save")] == [1, 11, 21, 60]
+    assert [(line["step"], line["after"]) for line in node.progress("awaited")] == [(21, 34), (60, 60)]
+
+
+@pytest.mark.before_release
+@pytest.mark.parametrize(("recipe", "saved_step"), [("ddp", 20), ("fsdp2", 21)])
+def test_a_recipes_pause_covers_a_silent_save_but_not_a_hang_in_the_next_step(
+    make_job: MakeJob, forks: ForkServer, recipe: str, saved_step: int
+):
+    job = start(make_job, forks, recipe, "2", "", f"hang:{saved_step + 1}:1", f"silent:{STEPS}:0")
+    job.conf = {**job.conf, "hang_timeout": 5, "stall_timeout": 10}
+
+    job.start("a")
+    job.start("b")
+    job.expect_to_end_well()
+
+    assert (job.folder / "work/hung").exists()
+    assert (job.folder / "work/silent").exists()
+    assert [node.lives() for node in job.nodes.values()] == [2, 2]

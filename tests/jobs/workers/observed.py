@@ -1,11 +1,20 @@
 """Runs a recipe as it is, writes down the samples and weights of each step, and stops it where the test says.
 
-Its arguments are the recipe, a folder to work in, and the stops. ``tear:STEP:RANK`` kills that rank in the middle of
-the checkpoint after that step. ``hold:STEP:WORLD`` makes a world of that size wait after that step, once.
-``notice:STEP`` makes all wait after that step until they have a notice. ``async_save`` writes only when the script
-waits for it, as on a very slow disk.
+Its arguments are the recipe, a folder to work in, and the stops:
+
+- ``hold:STEP:WORLD`` makes a world of that size wait after that step, once.
+- ``notice:STEP`` makes all wait until they have a notice, so that the recipe saves that step.
+- ``hang:STEP:RANK`` makes that rank hang in that step, once.
+- ``tear:STEP:RANK`` kills that rank in the middle of the checkpoint of that step.
+- ``fail:STEP:RANK`` makes that rank's write of this checkpoint fail, once.
+- ``silent:STEP:RANK`` makes that rank's write of this checkpoint sleep for ``SILENT_SECONDS``.
+- ``slow:STEP`` delays the ``async_save`` of that step until the recipe waits for it, as on a very slow disk.
+
+Each other ``async_save`` lasts exactly one step, and the recipe's clock advances by ``STEP_SECONDS`` in each step.
+So a recipe that saves by the clock saves the same steps on any machine.
 """
 
+import errno
 import io
 import os
 import runpy
@@ -13,8 +22,8 @@ import signal
 import sys
 import threading
 import time
+from concurrent.futures import Future, ThreadPoolExecutor, wait
 from pathlib import Path
-from types import SimpleNamespace
 
 import torch
 import torch.distributed.checkpoint as dcp
@@ -25,13 +34,24 @@ from progress import Progress
 
 from rdzv_core import worker
 
+STEP_SECONDS = 50
+SILENT_SECONDS = 15
+
 signal.signal(signal.SIGTERM, signal.SIG_DFL)  # a fork has the handlers of its launcher
 recipe, folder, *stops = sys.argv[1:]
 os.chdir(folder)
 log, rank, world = Progress(), os.environ["RANK"], os.environ["WORLD_SIZE"]
 real_progress, real_save, real_async_save = worker.progress, torch.save, dcp.async_save
-is_awaited = threading.Event()
+real_monotonic, real_submit, real_result = time.monotonic, ThreadPoolExecutor.submit, Future.result
 last = {"step": 0, "samples": [], "weights": []}
+
+# A plain loop reports a step after it has saved it. The callbacks of the trainers report it first.
+unreported_steps = 0 if Path(recipe).name.startswith("with_") else 1
+
+clock = 0
+async_step = None  # of the last async_save
+futures = []
+may_write = threading.Event()
 
 
 def note_samples(module, arguments):
@@ -40,10 +60,41 @@ def note_samples(module, arguments):
         last["samples"] += arguments[0][:, 0].tolist()
 
 
+def hang(*_):
+    if f"hang:{last['step'] + 1}:{rank}" in stops and is_first("hung"):
+        time.sleep(3600)
+
+
 def note_weights(optimizer, *_):
     weights = (weight.detach() for group in optimizer.param_groups for weight in group["params"])
     whole = (weight.full_tensor() if hasattr(weight, "full_tensor") else weight for weight in weights)
     last["weights"] = torch.cat([weight.flatten() for weight in whole]).tolist()
+
+
+def advance_clock(*_):
+    """Let the time of one step pass, in which a save in the background ends."""
+    global clock
+    clock += STEP_SECONDS
+    if f"slow:{async_step}" not in stops:
+        may_write.set()
+        wait(futures)
+
+
+def monotonic():
+    is_for_recipe = sys._getframe(1).f_code.co_filename == recipe
+    return clock if is_for_recipe else real_monotonic()
+
+
+def submit(*arguments, **options):
+    futures.append(real_submit(*arguments, **options))
+    return futures[-1]
+
+
+def result(future, timeout=None):
+    if threading.current_thread() is threading.main_thread() and not future.done():
+        log.say("awaited", step=async_step, after=last["step"] + unreported_steps)
+        may_write.set()
+    return real_result(future, timeout)
 
 
 def progress(step=None, **more):
@@ -52,8 +103,8 @@ def progress(step=None, **more):
         last["step"] = step
         log.say("step", round=int(os.environ["RDZV_ROUND"]), world=int(world), **last)
         last["samples"] = []
-        if f"notice:{step}" in stops:
-            log.say("held", step=step)
+        if f"notice:{step + unreported_steps}" in stops:
+            log.say("held", step=step + unreported_steps)
             while worker.notice() is None:
                 time.sleep(0.02)
         if f"hold:{step}:{world}" in stops and is_first(f"held-{step}-{rank}"):
@@ -62,16 +113,26 @@ def progress(step=None, **more):
             threading.Event().wait()
 
 
-def async_save(*arguments, **options):
-    is_awaited.clear()
-    future = real_async_save(*arguments, **options)
-    return SimpleNamespace(result=lambda: is_awaited.set() or future.result())
+def async_save(state, **options):
+    global async_step
+    assert all(future.done() for future in futures), "two saves overlap"
+    async_step = state["step"]
+    log.say("async_save", step=async_step)
+    may_write.clear()
+    return real_async_save(state, **options)
 
 
 def save(thing, file, *more, **options):
+    step = last["step"] + unreported_steps
     if threading.current_thread() is not threading.main_thread():
-        is_awaited.wait()
-    if f"tear:{last['step']}:{rank}" in stops and is_first("torn"):
+        may_write.wait()
+        step = async_step
+
+    if f"silent:{step}:{rank}" in stops and is_first("silent"):
+        time.sleep(SILENT_SECONDS)
+    if f"fail:{step}:{rank}" in stops and is_first("failed"):
+        raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
+    if f"tear:{step}:{rank}" in stops and is_first("torn"):
         real_save(thing, whole := io.BytesIO())
         with file if hasattr(file, "write") else open(file, "wb") as opened:
             opened.write(whole.getvalue()[:100])
@@ -86,6 +147,9 @@ def is_first(name):
 
 
 torch.nn.modules.module.register_module_forward_pre_hook(note_samples)
+torch.nn.modules.module.register_module_forward_pre_hook(hang)
 register_optimizer_step_post_hook(note_weights)
+register_optimizer_step_post_hook(advance_clock)
+time.monotonic, ThreadPoolExecutor.submit, Future.result = monotonic, submit, result
 worker.progress, torch.save, dcp.async_save, sys.argv = progress, save, async_save, [recipe]
 runpy.run_path(recipe, run_name="__main__")
