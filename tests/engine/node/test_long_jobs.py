@@ -70,6 +70,17 @@ def test_a_second_rank_0_that_trains_between_its_crashes_is_drained_when_no_rest
     assert (job.drained, job.ranks) == (["a", "b"], "xy")
 
 
+def test_each_rank_0_that_keeps_hanging_is_drained():
+    job = LongJob(spares="xy")
+
+    for bad in "ab":
+        job.crash_on(job.ranks, BUG, trains=2 * HOUR)  # the last drain expires
+        for _ in range(3):
+            job.hang(behind=bad)
+
+    assert job.drained == ["a", "b"]
+
+
 # --- long rounds ---------------------------------------------------------------------------------------------
 
 
