@@ -98,6 +98,7 @@ while step < STEPS:
     if has_notice:
         worker.saved(wait=True)  # until the launcher stops this worker
 
+worker.progress(pause=600)  # for the final evaluation
 if rank == 0:
     with torch.no_grad():
         loss = torch.nn.functional.mse_loss(model(inputs.to(device)).cpu(), targets)
