@@ -43,6 +43,9 @@ DEADLINE = 300.0
 SETTLING_SECONDS = 5.0
 """A launcher polls a folder more often just after a round has formed."""
 
+TORCHRUN = str(Path(sys.executable).with_name("torchrun"))
+"""Not ``python -m torch.distributed.run``: a frame of runpy slows down each stack inspection in torch's rendezvous."""
+
 WORKER = """
 exec 3<&0
 for child in 1 2 3 4 5 6 7 8; do cat <&3 & done
@@ -73,7 +76,7 @@ class Launcher:
         (folder / "started").touch()
         (folder / "worker.sh").write_text(WORKER)
         where = [f"--rdzv-backend={kind.backend}", f"--rdzv-endpoint={kind.endpoint}", f"--rdzv-id={folder.name}"]
-        command = [sys.executable, "-m", "torch.distributed.run", *where, "--local-addr=127.0.0.1", *options]
+        command = [TORCHRUN, *where, "--local-addr=127.0.0.1", *options]
         command += [f"--nproc-per-node={workers}", "--no-python", "sh", "worker.sh"]
         path = os.pathsep.join(map(str, source_folders(kind.checkout)))
         environment = {**os.environ, "PYTHONPATH": path, "TMPDIR": str(folder)}

@@ -33,7 +33,7 @@ from typing import NamedTuple
 import psutil
 from rdzv_redis import RedisServer
 
-from benchmarks.overhead.busy_host import TORCH, Figures, Kind, enter_pid_namespace, reap_orphans
+from benchmarks.overhead.busy_host import TORCH, TORCHRUN, Figures, Kind, enter_pid_namespace, reap_orphans
 from benchmarks.rounds.beside_torch import leave_the_network
 from benchmarks.support.checkouts import read_checkout, source_folders
 from rdzv_launcher.proc.processes import read_cpu_clock
@@ -104,14 +104,7 @@ def launch(kind: Kind, *arguments: object) -> Iterator[Launcher]:
     with tempfile.TemporaryDirectory(prefix="run") as name:
         folder = Path(name)
         where = [f"--rdzv-backend={kind.backend}", f"--rdzv-endpoint={kind.endpoint}", f"--rdzv-id={folder.name}"]
-        command = [
-            sys.executable,
-            "-m",
-            "torch.distributed.run",
-            *where,
-            "--local-addr=127.0.0.1",
-            *map(str, arguments),
-        ]
+        command = [TORCHRUN, *where, "--local-addr=127.0.0.1", *map(str, arguments)]
         path = os.pathsep.join(map(str, source_folders(kind.checkout)))
         environment = {**os.environ, "PYTHONPATH": path, "TMPDIR": name, "OMP_NUM_THREADS": "1"}
         with (folder / "log").open("wb") as log:
