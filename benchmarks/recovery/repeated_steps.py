@@ -1,12 +1,16 @@
-"""The steps that a job repeats in a seeded series of preemptions and joins, beside torch's c10d.
+"""The steps that a job repeats after preemptions, joins and kills.
 
-    python -m benchmarks.recovery.repeated_steps [--events 20] [--seed 0]
+    python -m benchmarks.recovery.repeated_steps [--events 20] [--kills 9] [--seed 0]
 
+The first table compares rdzv-core with torch's c10d in a seeded series of preemptions and joins.
 The job has two to four nodes. A preemption is SIGTERM to a launcher, but never to the one that hosts torch's store.
 The script saves regularly, and at each notice. torch gives no notice, so it also runs with a script that notes SIGTERM,
 and saves after that step. The final weights are compared with those of one undisturbed worker.
 
-The exit status is 1 if rdzv-core repeats a step, or ends with another model.
+The second table compares blocking and background saves in the FSDP2 recipe: their cost in each step, and the steps
+that are repeated after a node is killed.
+
+The exit status is 1 if rdzv-core repeats a step in the first table, or ends with another model.
 """
 
 from __future__ import annotations
@@ -24,6 +28,7 @@ from pathlib import Path
 from rdzv_redis import RedisServer
 
 from benchmarks.recovery.next_step import listens
+from benchmarks.support.saves import compare_saves
 from rdzv_core.kit.servers import free_port
 from tests.jobs.fork_server import ForkServer
 from tests.jobs.launcher import Job
@@ -125,15 +130,8 @@ def measure(variant: str, events: Sequence[Event], given: argparse.Namespace) ->
         return repeated, count_repeated(job), difference
 
 
-def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--variants", nargs="+", choices=VARIANTS, default=list(VARIANTS))
-    parser.add_argument("--events", type=int, default=20)
-    parser.add_argument("--seed", type=int, default=0)
-    parser.add_argument("--save-every", type=int, default=100, help="steps between two regular checkpoints")
-    parser.add_argument("--gpu-seconds", type=float, default=0.03, help="a pause in each step, in place of a GPU")
-    given = parser.parse_args()
-    signal.signal(signal.SIGTERM, signal.default_int_handler)
+def compare_launchers(given: argparse.Namespace) -> bool:
+    """Print a table. Return whether rdzv-core has repeated a step, or has ended with another model."""
     events, has_failed = list(draw(given)), False
     joins = sum(event.is_join for event in events)
     print(f"| steps repeated | {joins} joins | {len(events) - joins} preemptions | largest difference of a weight |")
@@ -143,6 +141,31 @@ def main() -> None:
         at_joins = sum(steps for steps, event in zip(repeated, events, strict=True) if event.is_join)
         print(f"| {VARIANTS[variant]} | {at_joins} | {total - at_joins} | {difference:.0e} |", flush=True)
         has_failed |= variant == "ours" and not (total == 0 and difference < ROUNDING)
+    print()
+    return has_failed
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("--seed", type=int, default=0)
+    parser.add_argument("--gpu-seconds", type=float, default=0.03, help="a pause in each step, in place of a GPU")
+
+    first = parser.add_argument_group("the first table")
+    first.add_argument("--events", type=int, default=20, help="0 skips this table")
+    first.add_argument("--variants", nargs="+", choices=VARIANTS, default=list(VARIANTS))
+    first.add_argument("--save-every", type=int, default=100, help="steps between two regular checkpoints")
+
+    second = parser.add_argument_group("the second table")
+    second.add_argument("--kills", type=int, default=9, help="0 skips this table")
+    second.add_argument("--megabytes", type=int, default=32, help="the size of each worker's state")
+    given = parser.parse_args()
+    signal.signal(signal.SIGTERM, signal.default_int_handler)
+
+    has_failed = False
+    if given.events:
+        has_failed = compare_launchers(given)
+    if given.kills:
+        compare_saves(given)
     sys.exit(has_failed)
 
 

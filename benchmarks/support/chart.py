@@ -44,17 +44,21 @@ def stacked_bars(
     return _picture(height, shapes)
 
 
-def grouped_bars(title: str, groups: Mapping[str, Mapping[str, float]]) -> str:
-    """Draw a named bar for the seconds of each member of each group."""
-    scale = (WIDTH - LEFT - 130) / max(max(bars.values()) for bars in groups.values())
+def grouped_bars(title: str, groups: Mapping[str, Mapping[str, str]]) -> str:
+    """Draw a named bar for the seconds of each member of each group. A value that is not a number gets no bar."""
+
+    def seconds_in(value: str) -> float:
+        return float(value) if value[0].isdigit() else 0.0
+
+    scale = (WIDTH - LEFT - 130) / max(seconds_in(value) for bars in groups.values() for value in bars.values())
     shapes = [_text(MARGIN, 28, title, "bold")]
 
     y = 28 + LINE
     for group, bars in groups.items():
         shapes.append(_text(MARGIN, y, group))
-        for (name, seconds), colour in zip(bars.items(), COLOURS, strict=False):
-            width = scale * seconds
-            shapes += [_box(LEFT, y - 13, width, 16, colour), _text(LEFT + width + 6, y, f"{seconds:.1f} s, {name}")]
+        for (name, value), colour in zip(bars.items(), COLOURS, strict=False):
+            width = scale * seconds_in(value)
+            shapes += [_box(LEFT, y - 13, width, 16, colour), _text(LEFT + width + 6, y, f"{name}: {value}")]
             y += 20
         y += MARGIN
 

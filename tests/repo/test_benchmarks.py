@@ -13,7 +13,9 @@ from pathlib import Path
 
 import pytest
 
+from benchmarks.recovery.long_job import Run, print_tables
 from rdzv_core.kit.servers import spawn
+from tests.jobs.fork_server import ForkServer
 
 ROOT = Path(__file__).parents[2]
 IN_SECONDS = {
@@ -23,7 +25,7 @@ IN_SECONDS = {
     "overhead.large_node": "--runs=1 --workers=2 --layers=1 --seconds=1",
     "recovery.bursts": "--schedules=1",
     "recovery.long_job": "--runs=1 --faults=preemption --variants=ours",
-    "recovery.new_round": "--runs=1 --faults=power --variants=ours --chart={folder}/chart.svg",
+    "recovery.new_round": "--runs=1 --faults=power --variants=ours",
     "recovery.next_step": "--runs=1 --variants=cold --chart={folder}/chart.svg",
     "rounds.beside_torch": "--nodes=2 --processes=1 --rounds=1",
     "rounds.crowd": "--nodes=3 --rounds=1",
@@ -40,7 +42,7 @@ IN_SECONDS = {
 LONGER = {
     "hangs.verdicts": "--programs=ddp --scenarios 'bad sample'",
     "recovery.power": "--runs=1 --settings=default",
-    "recovery.repeated_steps": "--events=3",
+    "recovery.repeated_steps": "--events=3 --kills=1",
 }
 """`make test-release` only asks these for their help. `make test-exhaustive` runs them."""
 SMALLEST = IN_SECONDS | LONGER
@@ -112,3 +114,36 @@ def test_each_benchmark_and_each_shared_module_can_be_imported():
     shared = [f"support.{path.stem}" for path in ROOT.glob("benchmarks/support/*.py")]
     modules = ", ".join(f"benchmarks.{name}" for name in (*SMALLEST, *shared))
     subprocess.run([sys.executable, "-c", f"import {modules}"], cwd=ROOT, check=True, timeout=100)
+
+
+def test_long_job_counts_loops_and_failures_and_times_only_the_recovered_runs(capsys):
+    failed = Run(rounds=200)
+    mixed = [
+        Run(rounds=1, seconds=2.0, repeated_steps=50),
+        Run(rounds=5, seconds=8.0, repeated_steps=50),
+        failed,
+        Run(was_struck=False),
+    ]
+
+    print_tables({"hang": {"mixed": mixed, "failed": [failed]}})
+
+    assert re.findall(r"\| hang \| (.*) \|", capsys.readouterr().out) == [
+        "5.0 (2.0 to 8.0) | none",
+        "50 (50 to 50) | none",
+        "5 (1 to 200) | 200 (200 to 200)",
+        "2 of 4 | 1 of 1",  # loops
+        "1 of 4 | 1 of 1",  # not recovered
+        "1 of 4 | 0 of 1",  # failed before the fault
+    ]
+
+
+@pytest.mark.slow
+@pytest.mark.needs_torch
+def test_the_fork_server_starts_torchrun_without_runpy(tmp_path):
+    """A frame of runpy slows torch's rendezvous down. The traceback of an invalid argument shows the stack."""
+    with ForkServer() as server:
+        server.start(["--nnodes=1:2:3", "train.py"], dict(os.environ), tmp_path / "log").wait(60)
+
+    traceback = (tmp_path / "log").read_text()
+    assert "in run_launcher" in traceback
+    assert "runpy" not in traceback
