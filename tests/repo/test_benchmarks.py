@@ -14,7 +14,9 @@ from pathlib import Path
 import pytest
 
 from benchmarks.recovery.long_job import Run, print_tables
+from benchmarks.support.chart import grouped_bars
 from rdzv_core.kit.servers import spawn
+from tests.generated import is_accepting
 from tests.jobs.fork_server import ForkServer
 
 ROOT = Path(__file__).parents[2]
@@ -114,6 +116,19 @@ def test_each_benchmark_and_each_shared_module_can_be_imported():
     shared = [f"support.{path.stem}" for path in ROOT.glob("benchmarks/support/*.py")]
     modules = ", ".join(f"benchmarks.{name}" for name in (*SMALLEST, *shared))
     subprocess.run([sys.executable, "-c", f"import {modules}"], cwd=ROOT, check=True, timeout=100)
+
+
+def test_the_chart_of_recovery_times_shows_the_table_of_the_readme():
+    section = (ROOT / "README.md").read_text().partition("## How fast it recovers")[2].partition("\n## ")[0]
+    header, *rows = (row.split(" | ") for row in re.findall(r"(?m)^\| (.*) \|$", section.replace("**", "")))
+    table = {fault: dict(zip(header[1:], cells, strict=True)) for fault, *cells in rows}
+    path = ROOT / "docs/recovery.svg"
+
+    chart = grouped_bars("Seconds to recover from a fault on one of three nodes", table)
+    if is_accepting():
+        path.write_text(chart)
+
+    assert path.read_text() == chart, "run `make accept`"
 
 
 def test_long_job_counts_loops_and_failures_and_times_only_the_recovered_runs(capsys):
