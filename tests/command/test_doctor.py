@@ -194,7 +194,9 @@ def test_doctor_fails_if_another_kind_of_server_listens(
     """In a process of its own: torch goes on trying to connect, which would delay other tests."""
     endpoint = f"{scheme}://127.0.0.1:{request.getfixturevalue(other)}"
     program = [Path(sys.executable).with_name("rdzv"), "doctor", "--endpoint", endpoint]
+
     ended = subprocess.run(program, capture_output=True, text=True, timeout=100, check=False)
+
     assert (ended.returncode, without_dns_warnings(ended.stderr)) == (1, "")
     *_, last, _, verdict = ended.stdout.splitlines()
     assert last.startswith("failure  access ")

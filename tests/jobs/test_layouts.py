@@ -340,6 +340,7 @@ def test_a_node_hosts_the_backend_of_the_variable_although_it_first_looks_for_it
 def test_a_master_behind_the_default_gateway_says_nothing_about_the_shared_network(job, lan):
     """Each node has an uplink of its own, and a public address for the master."""
     first, second, server = lan.hosts.values()
+
     with server.serve("rdzv_redis.server") as endpoint:
         for rank, host in enumerate([first, second]):
             ip("link", "add", "uplink", "up", "type", "veth", "peer", "name", "nowhere", within=host.namespace)
@@ -348,4 +349,5 @@ def test_a_master_behind_the_default_gateway_says_nothing_about_the_shared_netwo
             ip("route", "add", "default", "via", f"10.80.{rank}.2", within=host.namespace)
             ip("rule", "add", "ipproto", "udp", "dport", "53", "unreachable", within=host.namespace)
             launch(job, host, rank, "10.99.0.1", TRAINS, RDZV_OVERRIDE=endpoint)
+
         job.expect_to_end_well()

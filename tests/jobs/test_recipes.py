@@ -147,11 +147,13 @@ def test_a_recipe_refuses_nodes_that_do_not_share_its_folder(make_job: MakeJob, 
     first = start(make_job, forks, recipe, "1", "a", "hold:11:1")
     first.wait(lambda: first.nodes["a"].progress("held"), "a checkpoint")
     first.clean_up()
+
     job = start(make_job, forks, recipe, "2", "")
     job.max_restarts = 0
     job.start("a")
     job.arguments = first.arguments
     job.start("b")
+
     assert all(job.statuses().values())
     refusal = f"different steps: [0, {SAVED_STEPS[recipe][0]}]. All nodes must share"
     assert any(refusal in node.log() for node in job.nodes.values())

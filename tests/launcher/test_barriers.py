@@ -382,8 +382,10 @@ def test_arrival_barrier_gives_up_although_the_store_is_frozen(monkeypatch: pyte
         stood = threading.Event()
         waiting = Waiting(lambda: all_arrive(store, 2, lambda: not stood.is_set(), PATIENT))
         have_arrived(server, 1)
+
         proxy.half_open()
         stood.set()
+
         assert waiting.result(within=SOON) is False
 
 
@@ -405,7 +407,9 @@ def test_when_a_member_never_reaches_the_store_the_others_join_again(cluster: Ha
     joining = [doomed.joins(), *(Waiting(handler.next_rendezvous) for handler in handlers)]
     assert joining[0].result(within=SOON).world_size == 3
     have_arrived(dist.PrefixStore(cluster.register.round_id, stores.shared), 2)
+
     doomed.handler.leave("its machine is cut off")
+
     infos = [waiting.result(within=SOON) for waiting in joining[1:]]
     assert sorted((info.rank, info.world_size) for info in infos) == [(0, 2), (1, 2)]
     assert cluster.register.round == 2

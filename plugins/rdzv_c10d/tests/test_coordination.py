@@ -243,9 +243,11 @@ def test_a_leader_reads_little_while_nothing_changes(server, request):
     for name in ("a", "b", "c"):
         leader.announce(name, 1, b"", LONG)
     version = leader.roster().version
+
     before = len(source.calls)
     assert leader.roster(version, 1.2) is None
     sent = len(source.calls) - before
+
     assert sent <= 4 * (1.2 / reader.LONGEST_CHECK_INTERVAL + 2), f"{source.calls[before:]}"
     leader.close()
 
@@ -284,9 +286,11 @@ def test_a_missing_log_entry_does_not_block_the_others(open_backend, store, keys
     """Its writer may have died, or write it later."""
     backend, late = open_backend(), open_backend()
     backend.announce("a", 1, b"", LONG)
+
     missing = store.add(keys.log, 1)
     backend.announce("c", 1, b"", LONG)
     assert [entry.node_id for entry in backend.roster().records] == ["a", "c"]
+
     late.announce("b", 1, b"", LONG)
     entry = store.get(keys.log_entry(missing + 2))
     store.delete_key(keys.log_entry(missing + 2))

@@ -34,6 +34,7 @@ def test_a_recipe_resumes_correctly(launcher, recipe, tmp_path):
     if recipe == "fsdp2":  # it saves by the clock, so its 60 steps would end before a second save
         job.append("100000")
     variables = {"PYTHONPATH": str(TRAINERS), "CUDA_VISIBLE_DEVICES": "", "RES_OPTIONS": "timeout:1 attempts:1"}
+
     done = subprocess.run(
         [Path(sys.executable).with_name("rdzv"), "drill", "--json", "--", *job],
         cwd=tmp_path,
@@ -41,6 +42,7 @@ def test_a_recipe_resumes_correctly(launcher, recipe, tmp_path):
         stdout=subprocess.PIPE,
         check=False,
     )
+
     found = json.loads(done.stdout)
     assert found["verdict"] == "right", found
     if recipe != "fsdp2":

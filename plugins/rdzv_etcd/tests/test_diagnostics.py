@@ -60,7 +60,9 @@ def test_doctor_warns_about_access_outside_the_key_prefix(guarded_etcd, examine)
     permission = {"permType": "READWRITE", "key": text("rdzv"), "range_end": text(after("rdzv"))}
     raw.call("auth/role/grant", {"name": "wide", "perm": permission})
     raw.call("auth/user/grant", {"user": "wide", "role": "wide"})
+
     status, said = examine(f"etcd://wide:secret@{guarded_etcd.endpoint}")
+
     assert status == 0
     assert "warning  rights      The user 'wide' may read keys outside 'rdzv/'" in said
     assert "'etcdctl user get wide --detail' lists its permissions." in said

@@ -122,7 +122,9 @@ def test_backend_with_only_a_torchrun_entry_point_creates_a_handler():
         offer("theirs", lambda: creator("theirs"), TORCHRUN),
         offer("broken", "text", TORCHRUN),
     ]
+
     registry = RendezvousHandlerRegistry(discovery_of(offers))
+
     assert registry.names() == ("broken", "ours", "theirs")
     assert registry.create_handler(params("theirs")).maker == "theirs"
     assert "(mod:broken) is 'text', not a function" in unknown(registry, "broken")

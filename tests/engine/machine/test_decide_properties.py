@@ -132,6 +132,7 @@ def test_a_leader_that_waits_is_never_woken_in_the_past(scene):
 def test_leader_stops_writing_when_nothing_changes(scene):
     """It says what there is to say in a few writes, and then nothing until something changes."""
     view, rules, policy, memory, now = scene
+
     for step in range(4):
         fresh = replace(FRESH, round_id=f"fresh-{step}", write_id=f"fresh-{step}")
         decision = asked(view, rules, policy, memory, now, fresh)
@@ -140,6 +141,7 @@ def test_leader_stops_writing_when_nothing_changes(scene):
         memory = decision.timers
         members = {n: rank for rank, n in enumerate(decision.member_ids)} if decision.member_ids else view.members
         view = replace(view, register=decision.register, members=members)
+
     raise AssertionError(f"still writes: {decision}")
 
 
