@@ -13,7 +13,7 @@ from rdzv_engine.machine.decide import Decision, Timers, WriteStamp, decide
 from rdzv_engine.machine.record import Record
 from rdzv_engine.machine.register import Closed, Register
 from rdzv_engine.machine.rules import Policy, Rules
-from rdzv_engine.machine.view import View
+from rdzv_engine.machine.view import View, group_nodes
 from tests.engine.machine.draw import FRESH, IDS, TIMES, all_rules, policies, timers, views
 
 pytestmark = pytest.mark.slow
@@ -57,7 +57,9 @@ def test_new_round_number_exceeds_every_round_seen_so_far(scene):
     if decision.member_ids:
         seen = [r.last_round for r in view.records] + [view.register.round if view.register else 0]
         assert decision.register.round == 1 + max(seen)
-        assert decision.register.round_id == FRESH.round_id
+
+        mark = "loss" if group_nodes(view, overstayed=False).lost else ""
+        assert decision.register.round_id == FRESH.round_id + mark
         assert (decision.register.bootstrap, decision.register.must_restart, decision.register.finished) == (
             None,
             False,
