@@ -82,4 +82,6 @@ def test_the_long_job_survives_a_broken_gpu_a_hang_a_preemption_and_a_killed_nod
     summary = history(job.endpoint, "long-job", "redis")[-1]
     restarts = {cause: cost["restarts"] for cause, cost in summary["causes"].items() if cost["restarts"]}
     assert restarts == {"failure": 2, "hang": 1, "notice": 1, "loss": 1}
-    assert any("steps done: 35" in node.log() for node in job.nodes.values()), "the preemption has cost steps"
+
+    # The notice comes when step 35 is reported. The recipe next checks for a notice at the end of step 36.
+    assert any("steps done: 36" in node.log() for node in job.nodes.values()), "the preemption has cost steps"
