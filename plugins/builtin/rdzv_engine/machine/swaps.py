@@ -30,9 +30,11 @@ class _Suspicion(NamedTuple):
     """The sort key of a member. The member with the lowest key is swapped out."""
 
     last_swap: int
+    """The round after which it was last swapped out; 0 if it was not."""
     has_not_failed: bool
     was_not_blamed_last: bool
     failed_after: float
+    """Seconds from the start of the round to its failure."""
     minus_rank: int
     """Rank 0 comes last, because its disk may have the checkpoint."""
 
@@ -63,7 +65,9 @@ def find_member_to_swap(register: Register, view: View, candidates: Sequence[Rec
 
     members = [record for record in candidates if record.node_id in (view.members or {})]
     last_swaps = {swap.node_id: swap.round for swap in ledger.swaps}
-    if ledger.gave_up:  # the job has already failed without each of the other members
+
+    # A job at its limit swaps no member out twice: it has already failed without that member.
+    if ledger.gave_up:
         members = [record for record in members if record.node_id not in last_swaps]
     if not members:
         return None
