@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from rdzv_core.errors import RendezvousConnectionError
-from rdzv_core.events import StoreBack, StoreLost
+from rdzv_core.events import LeaderGaveWay, StoreBack, StoreLost
 from rdzv_engine.machine.report import Position, Stall, Standstill
 from rdzv_engine.node.orders import Finish, WorkersCounted, WorkersEnded, WorkersPaced, WorkersStalled
 from rdzv_engine.wire import decode_record, read_failure
@@ -44,6 +44,20 @@ def test_a_healthy_member_keeps_its_old_record_and_reports_later():
     assert [decode_record(entry.record).report.pace for entry in cluster.back_door.roster().records] == [2.0, 2.0]
     assert told(nodes[0]) == [StoreLost] * 6 + [StoreBack], "at once, and then each minute"
     assert rounds(nodes) == {1}
+
+
+def test_leader_whose_record_is_refused_keeps_its_lease_after_one_late_keep_alive():
+    cluster, nodes = running(store_outage_timeout=PATIENCE)
+    (leader,) = (node for node in nodes if node.session.lease.term is not None)
+    refuse(nodes, *NEED_SPACE)
+    leader.tell(WorkersPaced(2.0))
+    cluster.advance(PATIENCE)
+
+    cluster.now += 1.6 * leader.session.presence.interval  # the host is busy for a moment
+    cluster.advance(PATIENCE)
+
+    assert [event for event in leader.events if isinstance(event, LeaderGaveWay)] == []
+    assert leader.session.lease.term is not None
 
 
 @pytest.mark.parametrize(
