@@ -74,13 +74,23 @@ def test_round_that_starts_over_instead_of_resuming_is_reported_once(
 )
 def test_the_leader_hears_how_far_a_round_has_got(rounds: list[Signs], step: int | None, advanced: bool):
     (ended,) = end_rounds(begun(Resumes), rounds)
-    assert ended == WorkersEnded(step, advanced=advanced, step_rose=ended.step_rose)
+    assert ended == WorkersEnded(step, advanced=advanced)
 
 
 @pytest.mark.parametrize(
-    ("signs", "step_rose"), [(after(5, 9), True), (after(5), False), (after(5, 5, 5), False), (Signs(), False)]
+    ("signs", "step_rose"),
+    [
+        pytest.param(after(41, 42, 43), True, id="from a checkpoint"),
+        pytest.param(after(500, 600, 700), True, id="the same in hundreds"),
+        pytest.param(after(1, 2, 3), False, id="each process counts from the beginning"),
+        pytest.param(after(100, 200, 300), False, id="each process counts its hundreds from the beginning"),
+        pytest.param(after(5, 5, 5), False, id="one long epoch"),
+        pytest.param(after(0, 5, 5, 5), False, id="step 0 before the checkpoint is loaded, and then one long epoch"),
+        pytest.param(after(4, 5, 5), False, id="the epoch of the checkpoint, and then the next one"),
+        pytest.param(Signs(), False, id="no steps"),
+    ],
 )
-def test_the_leader_hears_whether_the_step_has_risen_within_a_round(signs: Signs, step_rose: bool):
+def test_the_leader_hears_whether_a_round_has_counted_on_from_a_checkpoint(signs: Signs, step_rose: bool):
     (ended,) = end_rounds(begun(Resumes), [signs])
     assert ended.step_rose == step_rose
 

@@ -88,7 +88,7 @@ class Resumes(Watcher):
                 has_advanced = True
             self._last_first_step = first_step
 
-        step_rose = any(steps_advanced(signs) > 0 for signs in workers)
+        step_rose = any(self._has_counted_on_from_checkpoint(signs) for signs in workers)
         yield WorkersEnded(furthest_step(workers), advanced=has_advanced, step_rose=step_rose)
 
     def close(self) -> Iterator[Action]:
@@ -135,6 +135,17 @@ class Resumes(Watcher):
         if began_at_start and not has_loaded_checkpoint:
             facts = {"step": foremost.first_step, "last_round": furthest.round, "reached": furthest.step}
             yield Emit(StartedOver, {"rank": scene.round.node_rank, **facts})
+
+    def _has_counted_on_from_checkpoint(self, signs: Signs) -> bool:
+        """Whether the worker's steps surely show its position in the training."""
+        stride = self.furthest.stride
+
+        # A script that resumes may still count from the beginning in each process.
+        began_at_checkpoint = (signs.first_step or 0) > stride
+
+        # A single rise may only lead from the checkpoint's epoch to the next one.
+        has_kept_rising = steps_advanced(signs) > stride
+        return began_at_checkpoint and has_kept_rising
 
     def _update_furthest(self, signs: Signs, round_number: int) -> None:
         if signs.step is None:
