@@ -8,7 +8,7 @@ from rdzv_core.events import JoinGivenUp
 from rdzv_engine.machine.register import DrainKind, Exclusion, rewritten
 from rdzv_engine.node.orders import Abandon
 from rdzv_engine.wire import encode_register
-from tests.engine.node.long_jobs import BUG, HOUR, JOIN_TIMEOUT, OUTAGE, LongJob, raised
+from tests.engine.node.long_jobs import BUG, HOUR, JOIN_TIMEOUT, OUTAGE, SLOW_START, LongJob, raised
 from tests.engine.node.sessions import RUN
 
 RANK_0 = slice(1)
@@ -22,8 +22,9 @@ ILLEGAL_ACCESS = raised("RuntimeError: CUDA error: an illegal memory access was 
 
 @pytest.mark.parametrize("nodes", [{"spares": "xyz"}, {"members": "abcde", "spares": "", "min_nodes": 2}], ids=str)
 @pytest.mark.parametrize(("outages", "drained"), [([OUTAGE] * 3, "a"), ([OUTAGE, FULL_DISK] * 2, "ab")])
-def test_each_error_of_rank_0_drains_at_most_one_host(nodes, outages, drained):
-    job = LongJob(**nodes)
+@pytest.mark.parametrize("script", [{}, SLOW_START], ids=["quick start", "slow start"])
+def test_each_error_of_rank_0_drains_at_most_one_host(nodes, outages, drained, script):
+    job = LongJob(**nodes, **script)
     for failure in outages:
         job.have_outage(4, RANK_0, failure)
     assert (job.drained, job.swaps, job.has_ended) == (list(drained), {}, False)
@@ -61,13 +62,14 @@ def test_a_job_survives_two_bad_hosts_with_the_same_rank_and_error(rank, failure
     assert (len(job.drained), len(job.swaps), len(job.rounds)) == (drains, 2 - drains, rounds)
 
 
-def test_a_second_rank_0_that_trains_between_its_crashes_is_drained_when_no_restart_is_left():
-    job = LongJob(spares="xy", max_restarts=10)
+@pytest.mark.parametrize(("script", "crashes"), [({}, 3), (SLOW_START, 8)], ids=["with steps", "without steps"])
+def test_a_second_rank_0_that_trains_between_its_crashes_is_drained_before_it_uses_up_the_restarts(script, crashes):
+    job = LongJob("abcd", spares="", min_nodes=2, **script)
     job.have_bad_hosts("a", FULL_DISK)
 
     job.crash_on("b", FULL_DISK, trains=2 * HOUR)
     job.repeat(lambda: job.crash_on("b", FULL_DISK, trains=300), while_member="b")
-    assert (job.drained, job.ranks) == (["a", "b"], "xy")
+    assert (job.drained, job.rounds.count("bcd"), job.ranks) == (["a", "b"], crashes, "cd")
 
 
 def test_each_rank_0_that_keeps_hanging_is_drained():
