@@ -15,6 +15,8 @@ RANK_0 = slice(1)
 LOW_LIMIT = {"drain_bad_nodes": True, "max_rounds_without_progress": 5}
 FULL_DISK = raised("OSError: [Errno 28] No space left on device")
 ILLEGAL_ACCESS = raised("RuntimeError: CUDA error: an illegal memory access was encountered")
+ECC_FAULT = raised("RuntimeError: CUDA error: uncorrectable ECC error encountered")
+NVLINK_FAULT = raised("RuntimeError: CUDA error: uncorrectable NVLink error detected during the execution")
 
 
 # --- errors of rank 0 ----------------------------------------------------------------------------------------
@@ -81,6 +83,30 @@ def test_each_rank_0_that_keeps_hanging_is_drained():
             job.hang(behind=bad)
 
     assert job.drained == ["a", "b"]
+
+
+# --- GPU faults after a drain --------------------------------------------------------------------------------
+
+
+def test_a_passing_fault_of_an_nvlink_switch_drains_only_one_host():
+    job = LongJob("abcdef", spares="", min_nodes=2, options={})
+    job.have_outage(10, RANK_0, NVLINK_FAULT)
+    assert job.ranks == "bcdef"
+
+
+@pytest.mark.parametrize(
+    ("fault", "options", "faults"),
+    [
+        pytest.param(ECC_FAULT, {}, 2, id="ECC"),
+        pytest.param(NVLINK_FAULT, {"drain_bad_nodes": True}, 3, id="NVLink, at max_node_failures"),
+        pytest.param(NVLINK_FAULT, {"max_rounds_without_progress": 6}, 4, id="NVLink, instead of giving up"),
+        pytest.param(NVLINK_FAULT, {}, 11, id="NVLink, when no restart is left"),
+    ],
+)
+def test_a_replacement_on_the_same_broken_gpu_is_drained_too(fault, options, faults):
+    job = LongJob(spares="xy", options=options, max_restarts=10)
+    job.have_bad_hosts("bx", fault)
+    assert (job.rounds.count("ax"), job.ranks) == (faults, "ay")
 
 
 # --- long rounds ---------------------------------------------------------------------------------------------
