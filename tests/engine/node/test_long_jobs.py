@@ -194,3 +194,17 @@ def test_the_last_node_keeps_only_the_drains_that_a_person_has_requested():
 
     job.do("b x y: leave")
     assert job.drained == ["p"]
+
+
+def test_rounds_without_progress_still_count_after_a_requeue():
+    job = LongJob(spares="", options={"max_rounds_without_progress": 3})
+    for _ in range(2):
+        job.crash_on("ab", BUG)
+
+    job.do("a b: leave", "wait 120")
+    job.add("m")
+    job.add("n")
+    job.wait(10)
+
+    job.crash_on("mn", BUG)
+    assert job.cluster.register.ledger.gave_up

@@ -3,7 +3,7 @@
 It writes that all members have left, because the register stays longer than their tombstones. The next job could
 otherwise not tell whether they are only cut off from the store.
 
-It also removes the ledger and the automatic drains. They may come from a bug, which the user fixes before the next job.
+It also removes the automatic drains. They may come from a bug, which the user fixes before the next job.
 """
 
 from __future__ import annotations
@@ -36,8 +36,8 @@ def note_if_last(replica: Replica, presence: Presence, rng: Random, keep: float)
     if register is None or register.closed is not None:
         return  # the register already shows that no job runs
 
-    if register.has_verdicts:
-        register = rewritten(register.without_verdicts(), random_id(rng))
+    if register.has_automatic_drains:
+        register = rewritten(register.without_automatic_drains(), random_id(rng))
         is_written = yield from _write(register, replica, presence, keep)
         if not is_written:
             return  # another node that leaves was faster, or a new one has come
