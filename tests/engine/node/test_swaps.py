@@ -184,6 +184,15 @@ def test_a_job_that_trains_between_its_crashes_changes_no_rank(script, minutes):
     assert job.rounds == ["ab"] * 11
 
 
+@pytest.mark.parametrize("members", ["ab", "abcdefgh"])
+def test_a_job_without_steps_that_crashes_every_few_minutes_survives_a_broken_spare(members):
+    job = LongJob(members, reports_steps=False)
+    for _ in range(12):
+        job.crash_on(job.ranks[0], NO_MEMORY, trains=400)
+        job.have_bad_hosts("x")
+        assert sorted(job.ranks) == list(members)
+
+
 @with_each_start
 @pytest.mark.parametrize("minutes", [2, 20])
 def test_a_job_survives_another_crash_after_its_swap(script, minutes):

@@ -64,7 +64,11 @@ def find_member_to_swap(register: Register, view: View, candidates: Sequence[Rec
         return None
 
     members = [record for record in candidates if record.node_id in (view.members or {})]
-    last_swaps = {swap.node_id: swap.round for swap in ledger.swaps}
+    
+    # A swap may have brought a bad spare into a job that still made progress. That spare must be able to go at once,
+    # even if it was swapped out before.
+    swaps = _swaps_since_progress(ledger, register.round) if ledger.futile else ledger.swaps
+    last_swaps = {swap.node_id: swap.round for swap in swaps}
 
     # A job at its limit swaps no member out twice: it has already failed without that member.
     if ledger.gave_up:
@@ -89,9 +93,12 @@ def _is_swap_due(ledger: Ledger, last_round: int, policy: Policy) -> bool:
     if not ledger.failed_rounds:  # the last round has lost a node, which says nothing against the remaining members
         return False
 
+    return len(_swaps_since_progress(ledger, last_round)) < MOST_EXTRA_ROUNDS
+
+
+def _swaps_since_progress(ledger: Ledger, last_round: int) -> tuple[Swap, ...]:
     last_round_with_progress = last_round - ledger.futile
-    swaps_in_vain = [swap for swap in ledger.swaps if swap.round >= last_round_with_progress]
-    return len(swaps_in_vain) < MOST_EXTRA_ROUNDS
+    return tuple(swap for swap in ledger.swaps if swap.round >= last_round_with_progress)
 
 
 def _suspicion(member: Record, last_swap: int, ledger: Ledger, view: View) -> _Suspicion:
