@@ -64,7 +64,7 @@ def find_member_to_swap(register: Register, view: View, candidates: Sequence[Rec
         return None
 
     members = [record for record in candidates if record.node_id in (view.members or {})]
-    
+
     # A swap may have brought a bad spare into a job that still made progress. That spare must be able to go at once,
     # even if it was swapped out before.
     swaps = _swaps_since_progress(ledger, register.round) if ledger.futile else ledger.swaps
