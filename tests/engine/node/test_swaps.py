@@ -185,11 +185,12 @@ def test_a_job_that_trains_between_its_crashes_changes_no_rank(script, minutes):
 
 
 @pytest.mark.parametrize("members", ["ab", "abcdefgh"])
-def test_a_job_without_steps_that_crashes_every_few_minutes_survives_a_broken_spare(members):
+@pytest.mark.parametrize("fails_all_hosts", [False, True])
+def test_a_job_without_steps_that_crashes_every_few_minutes_survives_a_broken_spare(members, fails_all_hosts):
     job = LongJob(members, reports_steps=False)
     for _ in range(20):
         job.crash_on(job.ranks[0], NO_MEMORY, trains=400)
-        job.have_bad_hosts("x")
+        job.repeat(lambda: job.crash_on(job.ranks if fails_all_hosts else "x", NO_MEMORY), while_member="x")
 
     assert job.ranks == members
     assert job.swaps == {9: "a", 10: "x", 18: "a", 19: "x"}

@@ -29,6 +29,8 @@ MOST_EXTRA_ROUNDS = 5
 class _Suspicion(NamedTuple):
     """The sort key of a member. The member with the lowest key is swapped out."""
 
+    has_not_stopped_progress: bool
+    """False for a spare if the job has made progress until a swap brought it in."""
     last_swap: int
     """The round after which it was last swapped out; 0 if it was not."""
     has_not_failed: bool
@@ -64,11 +66,7 @@ def find_member_to_swap(register: Register, view: View, candidates: Sequence[Rec
         return None
 
     members = [record for record in candidates if record.node_id in (view.members or {})]
-
-    # A swap may have brought a bad spare into a job that still made progress. That spare must be able to go at once,
-    # even if it was swapped out before.
-    swaps = _swaps_since_progress(ledger, register.round) if ledger.futile else ledger.swaps
-    last_swaps = {swap.node_id: swap.round for swap in swaps}
+    last_swaps = {swap.node_id: swap.round for swap in ledger.swaps}
 
     # A job at its limit swaps no member out twice: it has already failed without that member.
     if ledger.gave_up:
@@ -76,7 +74,7 @@ def find_member_to_swap(register: Register, view: View, candidates: Sequence[Rec
     if not members:
         return None
 
-    member = min(members, key=lambda record: _suspicion(record, last_swaps.get(record.node_id, 0), ledger, view))
+    member = min(members, key=lambda record: _suspicion(record, last_swaps.get(record.node_id, 0), register, view))
     return member if _has_spare_for(member, candidates, register, policy) else None
 
 
@@ -93,17 +91,19 @@ def _is_swap_due(ledger: Ledger, last_round: int, policy: Policy) -> bool:
     if not ledger.failed_rounds:  # the last round has lost a node, which says nothing against the remaining members
         return False
 
-    return len(_swaps_since_progress(ledger, last_round)) < MOST_EXTRA_ROUNDS
-
-
-def _swaps_since_progress(ledger: Ledger, last_round: int) -> tuple[Swap, ...]:
     last_round_with_progress = last_round - ledger.futile
-    return tuple(swap for swap in ledger.swaps if swap.round >= last_round_with_progress)
+    swaps_in_vain = [swap for swap in ledger.swaps if swap.round >= last_round_with_progress]
+    return len(swaps_in_vain) < MOST_EXTRA_ROUNDS
 
 
-def _suspicion(member: Record, last_swap: int, ledger: Ledger, view: View) -> _Suspicion:
+def _suspicion(member: Record, last_swap: int, register: Register, view: View) -> _Suspicion:
+    ledger = register.ledger or Ledger()
     report = member.report_on(view.round)
+
+    was_just_swapped_in = register.new_swap is not None and register.new_swap.spare == member.node_id
+    has_stopped_progress = was_just_swapped_in and ledger.futile == 1
     return _Suspicion(
+        has_not_stopped_progress=not has_stopped_progress,
         last_swap=last_swap,
         has_not_failed=not report.failure,
         was_not_blamed_last=ledger.suspect not in (member.addr, member.node_id),
@@ -119,13 +119,16 @@ def _has_spare_for(member: Record, candidates: Sequence[Record], register: Regis
     return len(choose(others, max_nodes, policy.segment)) == len(choose(candidates, max_nodes, policy.segment))
 
 
-def note_swap(register: Register, member: Record) -> Register:
+def note_swap(register: Register, member: Record, next_members: Sequence[Record], view: View) -> Register:
     """Add to the ledger that ``member`` is swapped out after the register's round. The job then does not give up."""
     assert register.ledger is not None
 
-    # All nodes read the ledger, so only the latest swap keeps its host.
-    earlier = [replace(swap, host="") for swap in register.ledger.swaps if swap.node_id != member.node_id]
-    swaps = (*earlier, Swap(node_id=member.node_id, round=register.round, host=member.addr))
+    newcomers = (record.node_id for record in next_members if record.node_id not in (view.members or {}))
+    latest = Swap(node_id=member.node_id, round=register.round, host=member.addr, spare=next(newcomers, ""))
+
+    # All nodes read the ledger, so only the latest swap keeps its details.
+    earlier = [replace(swap, host="", spare="") for swap in register.ledger.swaps if swap.node_id != member.node_id]
+    swaps = (*earlier, latest)
     return replace(register, ledger=replace(register.ledger, swaps=swaps[-MOST_NAMES:], gave_up=False))
 
 
