@@ -72,6 +72,8 @@ def start_save(step):
     started_at = time.monotonic()
     folder = CHECKPOINTS / f"step-{step:09}"
     writing = dcp.async_save(state_after(step), checkpoint_id=folder, process_group=save_group)
+    if torch.__version__ < "2.7":  # it does not copy tensors that are on the CPU, so the next step would change them
+        writing.result()
     return background.submit(finish_save, writing, folder, started_at)
 
 
@@ -102,15 +104,21 @@ steps = step_of_rank.unique().tolist()
 if len(steps) > 1:
     sys.exit(f"The ranks would resume from different steps: {steps}. All nodes must share the checkpoint folder.")
 
+next_save_at = 0.0  # the first save follows the first step, and shows how long a save takes
 if newest:
     state = state_after(0)  # load() fills this in
+    load_started_at = time.monotonic()
     dcp.load(state, checkpoint_id=newest)  # cuts the shards anew for this world
     set_state_dict(model, optimizer, model_state_dict=state["model"], optim_state_dict=state["optimizer"])
     schedule.load_state_dict(state["schedule"])
 
+    # Assume that a save takes as long as the load. With a save right after each restart, a job that always crashes at
+    # the same step would seem to make progress, and use up its restarts.
+    load_seconds = time.monotonic() - load_started_at
+    next_save_at = time.monotonic() + load_seconds / SAVE_SHARE
+
 saving = None  # the future of the running save
 overdue_at = 0.0
-next_save_at = 0.0  # the first save follows the first step, and shows how long a save takes
 while step < STEPS:
     samples = samples_of(step)
     optimizer.zero_grad()

@@ -30,6 +30,7 @@ signal.signal(signal.SIGTERM, signal.SIG_DFL)  # a fork has the handlers of its 
 log = Progress()
 ballast = {f"ballast-{os.environ['RANK']}-{index}": torch.rand(250_000) for index in range(given.megabytes)}
 real_async_save = dcp.async_save
+real_load = dcp.load
 real_progress = worker.progress
 
 
@@ -44,6 +45,12 @@ def async_save(state, **options):
     return finished
 
 
+def load(state, **options):
+    whole = state | ballast
+    real_load(whole, **options)
+    state.update({name: whole[name] for name in state})
+
+
 def progress(step=None, **options):
     real_progress(step, **options)
     if step is not None:
@@ -52,6 +59,7 @@ def progress(step=None, **options):
 
 
 dcp.async_save = async_save
+dcp.load = load
 worker.progress = progress
 sys.argv = [str(RECIPE), str(10**8)]  # the benchmark ends the job
 source, replaced = re.subn(r"(?m)^SAVE_SHARE = \S+", f"SAVE_SHARE = {given.share}", RECIPE.read_text())

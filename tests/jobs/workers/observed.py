@@ -10,7 +10,7 @@ Its arguments are the recipe, a folder to work in, and the stops:
 - ``silent:STEP:RANK`` makes that rank's write of this checkpoint sleep for ``SILENT_SECONDS``.
 - ``slow:STEP`` delays the ``async_save`` of that step until the recipe waits for it, as on a very slow disk.
 
-Each other ``async_save`` lasts exactly one step, and the recipe's clock advances by ``STEP_SECONDS`` in each step.
+Each other ``async_save`` lasts exactly one step. The recipe's clock advances by ``STEP_SECONDS`` in each step or load.
 So a recipe that saves by the clock saves the same steps on any machine.
 """
 
@@ -41,7 +41,7 @@ signal.signal(signal.SIGTERM, signal.SIG_DFL)  # a fork has the handlers of its 
 recipe, folder, *stops = sys.argv[1:]
 os.chdir(folder)
 log, rank, world = Progress(), os.environ["RANK"], os.environ["WORLD_SIZE"]
-real_progress, real_save, real_async_save = worker.progress, torch.save, dcp.async_save
+real_progress, real_save, real_async_save, real_load = worker.progress, torch.save, dcp.async_save, dcp.load
 real_monotonic, real_submit, real_result = time.monotonic, ThreadPoolExecutor.submit, Future.result
 last = {"step": 0, "samples": [], "weights": []}
 
@@ -122,6 +122,12 @@ def async_save(state, **options):
     return real_async_save(state, **options)
 
 
+def load(state, **options):
+    global clock
+    clock += STEP_SECONDS
+    real_load(state, **options)
+
+
 def save(thing, file, *more, **options):
     step = last["step"] + unreported_steps
     if threading.current_thread() is not threading.main_thread():
@@ -151,5 +157,5 @@ torch.nn.modules.module.register_module_forward_pre_hook(hang)
 register_optimizer_step_post_hook(note_weights)
 register_optimizer_step_post_hook(advance_clock)
 time.monotonic, ThreadPoolExecutor.submit, Future.result = monotonic, submit, result
-worker.progress, torch.save, dcp.async_save, sys.argv = progress, save, async_save, [recipe]
+worker.progress, torch.save, dcp.async_save, dcp.load, sys.argv = progress, save, async_save, load, [recipe]
 runpy.run_path(recipe, run_name="__main__")
