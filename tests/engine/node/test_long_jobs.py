@@ -25,11 +25,21 @@ NVLINK_FAULT = raised("RuntimeError: CUDA error: uncorrectable NVLink error dete
 @pytest.mark.parametrize("nodes", [{"spares": "xyz"}, {"members": "abcde", "spares": "", "min_nodes": 2}], ids=str)
 @pytest.mark.parametrize(("outages", "drained"), [([OUTAGE] * 3, "a"), ([OUTAGE, FULL_DISK] * 2, "ab")])
 @pytest.mark.parametrize("script", [{}, SLOW_START], ids=["quick start", "slow start"])
-def test_each_error_of_rank_0_drains_at_most_one_host(nodes, outages, drained, script):
+def test_short_outages_on_rank_0_drain_one_host_for_each_error(nodes, outages, drained, script):
     job = LongJob(**nodes, **script)
     for failure in outages:
         job.have_outage(4, RANK_0, failure)
     assert (job.drained, job.swaps, job.has_ended) == (list(drained), {}, False)
+
+
+def test_a_second_outage_drains_no_host_although_its_first_retry_resumes_from_a_newer_checkpoint():
+    job = LongJob(spares="xy")
+    job.have_outage(3, RANK_0)
+
+    job.crash_on("b", OUTAGE, trains=2 * HOUR, step=20_050)
+    for advanced in (True, False, False):
+        job.crash_on("b", OUTAGE, step=20_010, advanced=advanced)
+        assert job.drained == ["a"]
 
 
 @pytest.mark.parametrize(("rounds", "has_ended"), [(3, False), (7, False), (10, False), (11, True)])
