@@ -23,6 +23,7 @@ STEPS = int(sys.argv[1]) if len(sys.argv) > 1 else 60
 GLOBAL_BATCH = 48
 SAVE_SHARE = 0.1  # the share of the time in which a save may be running; a running save slows the training down
 LONGEST_SAVE = 600  # seconds; a save that takes up to this long is not a hang
+LATEST_FIRST_SAVE = 600  # seconds after a resume; a load from cold storage can take much longer than a save
 CHECKPOINTS = Path("checkpoints")
 
 rank = int(os.environ["RANK"])
@@ -115,7 +116,7 @@ if newest:
     # Assume that a save takes as long as the load. With a save right after each restart, a job that always crashes at
     # the same step would seem to make progress, and use up its restarts.
     load_seconds = time.monotonic() - load_started_at
-    next_save_at = time.monotonic() + load_seconds / SAVE_SHARE
+    next_save_at = time.monotonic() + min(load_seconds / SAVE_SHARE, LATEST_FIRST_SAVE)
 
 saving = None  # the future of the running save
 overdue_at = 0.0
