@@ -78,7 +78,7 @@ def test_the_leader_hears_how_far_a_round_has_got(rounds: list[Signs], step: int
 
 
 @pytest.mark.parametrize(
-    ("signs", "step_rose"),
+    ("signs", "resumed"),
     [
         pytest.param(after(41, 42, 43), True, id="from a checkpoint"),
         pytest.param(after(500, 600, 700), True, id="the same in hundreds"),
@@ -90,9 +90,9 @@ def test_the_leader_hears_how_far_a_round_has_got(rounds: list[Signs], step: int
         pytest.param(Signs(), False, id="no steps"),
     ],
 )
-def test_the_leader_hears_whether_a_round_has_counted_on_from_a_checkpoint(signs: Signs, step_rose: bool):
+def test_the_leader_hears_whether_a_round_has_counted_on_from_a_checkpoint(signs: Signs, resumed: bool):
     (ended,) = end_rounds(begun(Resumes), [signs])
-    assert ended.step_rose == step_rose
+    assert ended.resumed == resumed
 
 
 @pytest.mark.parametrize(("next_round", "is_repeated"), [(Signs(), True), (after(7, 8), False)])

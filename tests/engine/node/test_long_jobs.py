@@ -125,11 +125,11 @@ def test_a_replacement_on_the_same_broken_gpu_is_drained_too(fault, options, fau
 @pytest.mark.parametrize(
     ("steps", "reported", "gives_up"),
     [
-        pytest.param([500] * 8, {"step_rose": True}, True, id="the same save fails in each round"),
+        pytest.param([500] * 8, {"resumed": True}, True, id="the same save fails in each round"),
         pytest.param([3] * 8, {}, False, id="the script reports only its long epochs"),
         pytest.param([3] + [None] * 7, {}, False, id="it reports them when they end"),
-        pytest.param([500] * 8, {"step_rose": True, "advanced": True}, False, id="it resumes from new checkpoints"),
-        pytest.param([900, *range(200, 900, 100)], {"step_rose": True}, False, id="it was rolled back"),
+        pytest.param([500] * 8, {"resumed": True, "advanced": True}, False, id="it resumes from new checkpoints"),
+        pytest.param([900, *range(200, 900, 100)], {"resumed": True}, False, id="it was rolled back"),
     ],
 )
 def test_a_long_round_is_no_progress_if_it_repeats_the_steps_up_to_the_same_crash(steps, reported, gives_up):

@@ -3,7 +3,8 @@
 It writes that all members have left, because the register stays longer than their tombstones. The next job could
 otherwise not tell whether they are only cut off from the store.
 
-It also removes the automatic drains. They may come from a bug, which the user fixes before the next job.
+If there are automatic drains, it removes them and the ledger. They may come from a bug, which the user fixes before
+the next job.
 """
 
 from __future__ import annotations

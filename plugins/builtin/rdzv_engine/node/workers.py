@@ -192,7 +192,7 @@ def _with_end(report: Report, news: WorkersEnded, *, lasted: float, restart: Res
 
     step = None if news.step is None else _storable_count(news.step)
     stopped = news.stopped or report.stopped  # once all workers have stopped, later news does not undo that
-    return replace(report, step=step, advanced=news.advanced, step_rose=news.step_rose, stopped=stopped)
+    return replace(report, step=step, advanced=news.advanced, resumed=news.resumed, stopped=stopped)
 
 
 def _with_failure(report: Report, failure: WorkerFailure, *, final: bool) -> Report:

@@ -88,8 +88,8 @@ class Resumes(Watcher):
                 has_advanced = True
             self._last_first_step = first_step
 
-        step_rose = any(self._has_counted_on_from_checkpoint(signs) for signs in workers)
-        yield WorkersEnded(furthest_step(workers), advanced=has_advanced, step_rose=step_rose)
+        resumed = any(self._has_counted_on_from_checkpoint(signs) for signs in workers)
+        yield WorkersEnded(furthest_step(workers), advanced=has_advanced, resumed=resumed)
 
     def close(self) -> Iterator[Action]:
         samples = self._left_out
