@@ -84,6 +84,16 @@ def test_a_second_rank_0_that_trains_between_its_crashes_is_drained_before_it_us
     assert (job.drained, job.rounds.count("bcd"), job.ranks) == (["a", "b"], crashes, "cd")
 
 
+@pytest.mark.parametrize(("limit", "minutes"), [(1, 90), (2, 40)])
+def test_a_low_max_node_failures_also_drains_a_second_rank_0_that_crashes_rarely(limit, minutes):
+    job = LongJob(spares="xy", options={"max_node_failures": limit})
+    job.have_bad_hosts("a", FULL_DISK)
+
+    job.crash_on("b", FULL_DISK, trains=2 * HOUR)
+    job.repeat(lambda: job.crash_on("b", FULL_DISK, trains=60 * minutes), while_member="b")
+    assert (job.drained, job.rounds.count("bx")) == (["a", "b"], limit)
+
+
 def test_each_rank_0_that_keeps_hanging_is_drained():
     job = LongJob(spares="xy")
 
