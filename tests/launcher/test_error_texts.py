@@ -184,8 +184,9 @@ def test_line_omits_the_frames_of_a_traceback_quoted_in_the_first_line(describe)
     assert quoted(failure) == "OSError: Traceback (most recent call last): KeyError: 7"
 
 
-def test_line_finds_a_quoted_exception_after_other_output(describe):
-    output = printed(chained(KeyError(7))).replace("KeyError: 7", "loading shard 3 of 9\nKeyError: 7")
+@pytest.mark.parametrize("other", ["loading shard 3 of 9", "WARNING: slow"])
+def test_line_finds_a_quoted_exception_after_other_output(describe, other):
+    output = printed(chained(KeyError(7))).replace("KeyError: 7", f"{other}\nKeyError: 7")
     assert quoted(describe(OSError(f"failed:\n{output}"))) == "OSError: failed: KeyError: 7"
 
 
