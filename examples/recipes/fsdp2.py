@@ -23,7 +23,7 @@ STEPS = int(sys.argv[1]) if len(sys.argv) > 1 else 60
 GLOBAL_BATCH = 48
 SAVE_SHARE = 0.1  # the share of the time in which a save may be running; a running save slows the training down
 LONGEST_SAVE = 600  # seconds; a save that takes up to this long is not a hang
-LATEST_FIRST_SAVE = 600  # seconds after a resume; a load from cold storage can take much longer than a save
+LATEST_FIRST_SAVE = 120  # seconds after a resume; a load from cold storage can take much longer than a save
 CHECKPOINTS = Path("checkpoints")
 
 rank = int(os.environ["RANK"])

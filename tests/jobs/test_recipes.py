@@ -30,11 +30,14 @@ TORN_RANK = {"ddp": 0, "fsdp2": 2, "with_lightning": 0, "with_transformers": 2}
 SAMPLES, STEPS_IN_EPOCH, STEPS = 960, 20, 60
 SAVED_STEPS = {
     "ddp": (10, 20, 30),
-    "fsdp2": (1, 11, 31),
+    "fsdp2": (1, 11, 24),
     "with_lightning": (10, 20, 30),
     "with_transformers": (10, 20, 30),
 }
-"""The first two checkpoints, and the last one before step 33. FSDP2 saves its first step, and then each tenth."""
+"""The first two checkpoints, and the last one before step 33.
+
+FSDP2 saves its first step, or the third after a resume, and then each tenth.
+"""
 
 
 @pytest.fixture(scope="module")
@@ -164,17 +167,17 @@ def test_fsdp2_ends_with_the_same_model_after_a_killed_save_a_failed_write_and_a
     make_job: MakeJob, forks: ForkServer
 ):
     calm = start(make_job, forks, "fsdp2", "2", "ab")
-    job = start(make_job, forks, "fsdp2", "2", "ab", "tear:21:1", "fail:31:1", "slow:41", "notice:46")
+    job = start(make_job, forks, "fsdp2", "2", "ab", "tear:21:1", "fail:24:1", "slow:37", "notice:46")
 
-    # The notice arrives while the save of step 41 is still running.
+    # The notice arrives while the save of step 37 is still running.
     job.wait(lambda: all(node.progress("held") for node in job.nodes.values()), "step 46")
-    assert (job.folder / "work/checkpoints/step-000000031/.metadata").exists()
+    assert (job.folder / "work/checkpoints/step-000000027/.metadata").exists()
     job.start("spare")
     job.nodes["b"].signal(signal.SIGTERM)
     job.expect_to_end_well("a", "spare")
     calm.expect_to_end_well()
 
-    assert beginnings(job) == [(2, 1), (2, 12), (2, 22), (2, 47)]
+    assert beginnings(job) == [(2, 1), (2, 12), (2, 15), (2, 47)]
     assert any("No space left on device" in node.log() for node in job.nodes.values())
     assert final_history(job)[STEPS][0]["weights"] == final_history(calm)[STEPS][0]["weights"]
     assert checkpoints(job) == ["step-000000060"]
