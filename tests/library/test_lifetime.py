@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import gc
+import threading
 
 import psutil
 import pytest
@@ -65,6 +66,30 @@ def test_a_new_handler_leaves_other_nodes_of_its_process_alone(run: Run, kept_be
     eventually("the new node is in the store", lambda: new_handler._session.presence.is_announced, within=SOON)
 
     assert runner.session.leaving is None
+
+
+@pytest.mark.parametrize("backend", ["c10d"])
+def test_a_hosted_store_stays_until_the_last_run_of_its_process_has_left(run: Run):
+    def leave(handler) -> None:
+        earlier_threads = set(threading.enumerate())
+        handler.shutdown()
+        for thread in set(threading.enumerate()) - earlier_threads:  # one of them stops the store
+            thread.join(SOON)
+
+    from torch.distributed import DistError, TCPStore
+
+    first, second = (run.handlers(1, 1, 1, run_id=run_id)[0] for run_id in ("first", "second"))
+    meet([first])
+    meet([second])
+    host, port = run.arguments(1, 1)["endpoint"].split(":")
+    client = TCPStore(host, int(port))
+
+    leave(first)
+    assert client.num_keys() > 0
+
+    leave(second)
+    with pytest.raises(DistError):
+        client.num_keys()
 
 
 @pytest.mark.before_release

@@ -31,7 +31,7 @@ from datetime import timedelta
 from functools import partial
 from time import monotonic
 from typing import Any
-from weakref import WeakSet
+from weakref import WeakKeyDictionary, WeakSet
 
 from rdzv_core.endpoint import Address
 from rdzv_core.errors import RendezvousConnectionError
@@ -65,6 +65,9 @@ PROBE_INTERVAL = 1.0
 FIRST_PAUSE = 0.05
 LONGEST_PAUSE = 1.0
 """Seconds between attempts to connect."""
+
+_own_stores: WeakKeyDictionary[HostedStore, Address] = WeakKeyDictionary()
+"""The stores that this process hosts at endpoints with one address."""
 
 
 class EndpointSource(Source):
@@ -107,6 +110,7 @@ class EndpointSource(Source):
         # Hosting it.
         self._checks: dict[Address, HostCheck] = {}
         self._hosted: HostedStore | None = None
+        self._shared: HostedStore | None = None  # a store that this process has opened for another run
         # A trial is needed only if the user has not said whether this node hosts.
         self._may_begin_trial = target.may_be_translated and target.is_host is None
         self._on_trial: HostedStore | None = None
@@ -195,7 +199,11 @@ class EndpointSource(Source):
 
         is_hosting = is_own_address and self._try_to_host(address)  # that fails if another process has the port
         if is_hosting:
+            assert self._hosted is not None
+            _own_stores[self._hosted] = self._address
             return
+        if is_own_address and self._shared is None:
+            self._share_own_store(address)
 
         # A foreign address may be translated to this machine. A name that DNS does not know gets no trial: it may yet
         # turn out to be this machine's own.
@@ -210,6 +218,18 @@ class EndpointSource(Source):
         if error is not None:
             raise self._unreachable({address: error})
         self._use_store(address)
+
+    def _share_own_store(self, address: Address) -> None:
+        """If this process hosts the store for another run, keep it from stopping when that run has left."""
+        for reference in _own_stores.keyrefs():  # a copy, since other threads may add stores
+            store = reference()
+            if store is None or _own_stores[store] != address:
+                continue
+
+            self._shared = store.share_with(self._run_id, self.stay)
+            if self._shared is not None:
+                _own_stores[self._shared] = address
+                return
 
     def _begin_trial(self, address: Address) -> None:
         with suppress(OSError):  # another node of this machine may have the port
@@ -524,7 +544,7 @@ class EndpointSource(Source):
     def close(self) -> None:
         """Open no more clients. A store that is hosted here stays until all nodes have left, or the process exits."""
         was_closed, self._closed = self._closed, True
-        store = self._hosted or self._on_trial
+        store = self._hosted or self._shared or self._on_trial
         if store is not None and not was_closed:
             store.stop_when_unused()
 
