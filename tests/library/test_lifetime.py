@@ -73,8 +73,9 @@ def test_a_hosted_store_stays_until_the_last_run_of_its_process_has_left(run: Ru
     def leave(handler) -> None:
         earlier_threads = set(threading.enumerate())
         handler.shutdown()
-        for thread in set(threading.enumerate()) - earlier_threads:  # one of them stops the store
-            thread.join(SOON)
+        for thread in set(threading.enumerate()) - earlier_threads:
+            if thread.name == "rdzv-c10d-host":  # it stops the store
+                thread.join(SOON)
 
     from torch.distributed import DistError, TCPStore
 
