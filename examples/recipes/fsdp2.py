@@ -73,7 +73,9 @@ def start_save(step):
     started_at = time.monotonic()
     folder = CHECKPOINTS / f"step-{step:09}"
     writing = dcp.async_save(state_after(step), checkpoint_id=folder, process_group=save_group)
-    if torch.__version__ < "2.7":  # it does not copy tensors that are on the CPU, so the next step would change them
+
+    # Older versions do not copy tensors that are already on the CPU, so the next step would change the checkpoint.
+    if torch.__version__ < "2.7":  # torch compares this as a version, not as text
         writing.result()
     return background.submit(finish_save, writing, folder, started_at)
 

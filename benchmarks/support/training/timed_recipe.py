@@ -46,6 +46,7 @@ def async_save(state, **options):
 
 
 def load(state, **options):
+    """Load the ballast too, because the recipe plans its first save from the duration of the load."""
     whole = state | ballast
     real_load(whole, **options)
     state.update({name: whole[name] for name in state})

@@ -100,6 +100,7 @@ def _suspicion(member: Record, last_swap: int, register: Register, view: View) -
     ledger = register.ledger or Ledger()
     report = member.report_on(view.round)
 
+    # A broken spare may fail all hosts at once. Its only sign is then that the round before it still made progress.
     was_just_swapped_in = register.new_swap is not None and register.new_swap.spare == member.node_id
     has_stopped_progress = was_just_swapped_in and ledger.futile == 1
     return _Suspicion(
