@@ -25,7 +25,7 @@ pytestmark = [
 KEY = {"RDZV_RUN_KEY": "0123456789abcdef" * 4}
 BY_HAND = {"TORCH_TCPSTORE_TLS_PSK": "k" * 32}
 OLD_TORCH = {"PYTHONPATH": ""}
-"""The torch of .venv."""
+"""The torch that is installed in this environment."""
 HAS_OLD_TORCH = os.getenv("PYTHONPATH") and Path(sysconfig.get_path("purelib"), "torch").is_dir()
 
 

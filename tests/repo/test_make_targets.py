@@ -76,6 +76,18 @@ def test_a_test_runs_in_one_tier(marks, targets):
     assert [target for target in ("test", "test-all", "test-release") if selects(target)] == targets
 
 
+@pytest.mark.parametrize("target", ["test-all", "test-release", "test-compat", "test-torch", "test-nccl", "bench"])
+def test_a_target_with_jobs_installs_the_wheels_once_and_then_uses_them(target):
+    def pythons_in(commands: str) -> set[str]:
+        lines = [line for line in commands.splitlines() if "not slow" not in line]  # quick tests stay editable
+        return set(re.findall(r"(\S+) -m (?:pytest|benchmarks|tests\.jobs)", "\n".join(lines)))
+
+    before, after = plan(target).split("scripts/install_wheels.sh")
+
+    assert pythons_in(before) == set()
+    assert pythons_in(after) == {"build/wheel-venv/bin/python"}
+
+
 ON_A_RUNNER = {"needs_git", "needs_ipv6", "needs_torch", "needs_etcd_server", "needs_redis_server"}
 """What each job of tests.yml has, also those without root."""
 
