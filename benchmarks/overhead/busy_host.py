@@ -35,7 +35,6 @@ from rdzv_redis import RedisServer
 from benchmarks.rounds.beside_torch import leave_the_network
 from benchmarks.support.checkouts import read_checkout, source_folders
 
-HERE = Path(__file__).resolve().parents[2]
 TORCH, LIMIT = "torch's c10d", 2.0
 WORKERS = 16
 DEADLINE = 300.0
@@ -65,7 +64,14 @@ class Kind:
     name: str
     backend: str
     endpoint: str
-    checkout: Path = HERE
+    checkout: Path | None = None
+    """Another version of rdzv-core; None for the installed version."""
+
+    @property
+    def python_path(self) -> str:
+        if self.checkout is None:
+            return ""
+        return os.pathsep.join(map(str, source_folders(self.checkout)))
 
 
 class Launcher:
@@ -78,8 +84,7 @@ class Launcher:
         where = [f"--rdzv-backend={kind.backend}", f"--rdzv-endpoint={kind.endpoint}", f"--rdzv-id={folder.name}"]
         command = [TORCHRUN, *where, "--local-addr=127.0.0.1", *options]
         command += [f"--nproc-per-node={workers}", "--no-python", "sh", "worker.sh"]
-        path = os.pathsep.join(map(str, source_folders(kind.checkout)))
-        environment = {**os.environ, "PYTHONPATH": path, "TMPDIR": str(folder)}
+        environment = {**os.environ, "PYTHONPATH": kind.python_path, "TMPDIR": str(folder)}
         with (folder / "log").open("wb") as log:
             self._process = subprocess.Popen(
                 command, cwd=folder, env=environment, stdin=subprocess.PIPE, stdout=log, stderr=log

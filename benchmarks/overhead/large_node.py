@@ -35,7 +35,7 @@ from rdzv_redis import RedisServer
 
 from benchmarks.overhead.busy_host import TORCH, TORCHRUN, Figures, Kind, enter_pid_namespace, reap_orphans
 from benchmarks.rounds.beside_torch import leave_the_network
-from benchmarks.support.checkouts import read_checkout, source_folders
+from benchmarks.support.checkouts import read_checkout
 from rdzv_launcher.proc.processes import read_cpu_clock
 
 SUPPORT = Path(__file__).resolve().parents[1] / "support"
@@ -105,8 +105,7 @@ def launch(kind: Kind, *arguments: object) -> Iterator[Launcher]:
         folder = Path(name)
         where = [f"--rdzv-backend={kind.backend}", f"--rdzv-endpoint={kind.endpoint}", f"--rdzv-id={folder.name}"]
         command = [TORCHRUN, *where, "--local-addr=127.0.0.1", *map(str, arguments)]
-        path = os.pathsep.join(map(str, source_folders(kind.checkout)))
-        environment = {**os.environ, "PYTHONPATH": path, "TMPDIR": name, "OMP_NUM_THREADS": "1"}
+        environment = {**os.environ, "PYTHONPATH": kind.python_path, "TMPDIR": name, "OMP_NUM_THREADS": "1"}
         with (folder / "log").open("wb") as log:
             process = subprocess.Popen(command, cwd=folder, env=environment, stdout=log, stderr=log)
         try:

@@ -7,6 +7,7 @@ The chart shows all jobs in the file of --keep: run it once for each, with --cha
 The variants take turns: torch's own c10d, and Redis with cold and with warm workers.
 All options have their defaults, but torch also runs with its shortest timeouts.
 A phase ends when the last node has ended it. Each column is the run with the median total.
+It fails if a standby has not imported torch, or if a worker of the warm variant restarts cold.
 """
 
 from __future__ import annotations
@@ -65,6 +66,8 @@ STEPS = 25
 STARTS_WORKERS = re.compile(r"^I(\d{4} [\d:.]+) .*Starting worker group", re.MULTILINE)
 """A line of torch's log. So the end of a rendezvous is measured alike for all variants."""
 
+STANDBY_IS_READY = re.compile(r"(The standby of .* is ready\..*)\n")
+
 Row = dict[str, float]
 
 
@@ -112,6 +115,10 @@ class TimedLaunchers:
 
     def log(self, node: str) -> str:
         return (self._folder / node).read_text()
+
+    def round_log(self, node: str) -> str:
+        """Return what a node has logged since it last started its workers."""
+        return STARTS_WORKERS.split(self.log(node))[-1]
 
     def times(self, node: str, phase: str) -> list[float]:
         """When the latest worker of a node has ended a phase."""
@@ -163,10 +170,27 @@ def begin(job: TimedLaunchers, port: int, *, spare: bool) -> None:
         job.wait("d", lambda node: "Rendezvous'ing" in job.log(node))
 
 
+def await_standbys(job: TimedLaunchers) -> None:
+    """Wait until each node's standby is ready. Exit if one lacks torch, because its restart would not be warm."""
+    job.wait(job.launchers, lambda node: STANDBY_IS_READY.search(job.round_log(node)))
+    for node in job.launchers:
+        for line in STANDBY_IS_READY.findall(job.round_log(node)):
+            if re.search(r"has not imported torch\b", line):
+                sys.exit(f"Warm workers cannot be measured. Node {node} has logged:\n{line}")
+
+
+def require_warm_starts(job: TimedLaunchers) -> None:
+    """Exit unless each node's standby has become its worker."""
+    for node in job.launchers:
+        log = job.round_log(node)
+        if "starts warm" not in log:
+            sys.exit(f"Warm workers cannot be measured. Node {node} has restarted cold:\n{log[:1000]}")
+
+
 def settle(job: TimedLaunchers, variant: str) -> float:
     """Wait until only the training computes. Return its steps per second."""
     if variant == "warm":
-        job.wait(job.launchers, lambda node: "is ready" in STARTS_WORKERS.split(job.log(node))[-1])
+        await_standbys(job)
     first = len(job.times("a", "step"))
     job.wait("a", lambda node: len(job.times(node, "step")) > first + STEPS)
     steps = job.times("a", "step")
@@ -198,8 +222,12 @@ def measure(variant: str, given: argparse.Namespace) -> Iterator[tuple[str, Row]
             name = given.script + " like NCCL" * given.like_nccl
             for scene in [f"{name} with a spare"] * given.spare + [name]:
                 row = {RATE: settle(job, variant), **lose_a_node(job)}
+                has_recovered = row[TOTAL] != math.inf
+                if has_recovered and variant == "warm":
+                    require_warm_starts(job)
+
                 yield scene, row
-                if row[TOTAL] == math.inf:
+                if not has_recovered:
                     return
 
 

@@ -18,6 +18,7 @@ from benchmarks.support.chart import grouped_bars
 from rdzv_core.kit.servers import spawn
 from tests.generated import is_accepting
 from tests.jobs.fork_server import ForkServer
+from tests.jobs.launcher import python_path
 
 ROOT = Path(__file__).parents[2]
 IN_SECONDS = {
@@ -28,7 +29,7 @@ IN_SECONDS = {
     "recovery.bursts": "--schedules=1",
     "recovery.long_job": "--runs=1 --faults=preemption --variants=ours",
     "recovery.new_round": "--runs=1 --faults=power --variants=ours",
-    "recovery.next_step": "--runs=1 --variants=cold --chart={folder}/chart.svg",
+    "recovery.next_step": "--runs=1 --variants cold warm --patience=400 --chart={folder}/chart.svg",
     "rounds.beside_torch": "--nodes=2 --processes=1 --rounds=1",
     "rounds.crowd": "--nodes=3 --rounds=1",
     "rounds.decisions": "--nodes=8",
@@ -112,10 +113,25 @@ def test_a_longer_benchmark_shows_its_options(name, tmp_path):
 @pytest.mark.slow
 @pytest.mark.needs_torch
 def test_each_benchmark_and_each_shared_module_can_be_imported():
-    """CI runs no benchmark, but notices one that uses a name which has gone."""
+    """CI runs no benchmark to its end, but notices one that uses a name which has gone."""
     shared = [f"support.{path.stem}" for path in ROOT.glob("benchmarks/support/*.py")]
     modules = ", ".join(f"benchmarks.{name}" for name in (*SMALLEST, *shared))
     subprocess.run([sys.executable, "-c", f"import {modules}"], cwd=ROOT, check=True, timeout=100)
+
+
+@pytest.mark.slow
+@pytest.mark.needs_torch
+@pytest.mark.timeout(900)
+def test_next_step_fails_without_a_time_if_a_standby_has_not_imported_torch(tmp_path, monkeypatch):
+    (tmp_path / "sitecustomize.py").write_text("import os; os.getenv('RANK')")  # a standby must wait there
+    monkeypatch.setenv("PYTHONPATH", python_path(tmp_path))
+
+    status, said = run("recovery.next_step", "--runs=1 --variants=warm", tmp_path)
+
+    assert status == 1, said
+    assert "Warm workers cannot be measured" in said
+    assert "sitecustomize.py:1" in said
+    assert "mlp, warm:" not in said
 
 
 def test_the_chart_of_recovery_times_shows_the_table_of_the_readme():
