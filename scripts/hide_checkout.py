@@ -14,7 +14,7 @@ class _FinderWithoutOurPackages:
     """Finds the modules in a folder, except for those that our wheels provide."""
 
     def __init__(self, folder: str) -> None:
-        make_usual_finder = sys.path_hooks[-1]
+        make_usual_finder = sys.path_hooks[-1]  # Python's own hook for folders comes last
         self._usual = make_usual_finder(folder)
 
     def find_spec(self, name: str, target: object = None) -> object:

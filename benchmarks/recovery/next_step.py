@@ -183,7 +183,7 @@ def require_warm_starts(job: TimedLaunchers) -> None:
     """Exit unless each node's standby has become its worker."""
     for node in job.launchers:
         log = job.round_log(node)
-        if "starts warm" not in log:
+        if "starts warm" not in log or re.search(r"has yet to import torch\b", log):
             sys.exit(f"Warm workers cannot be measured. Node {node} has restarted cold:\n{log[:1000]}")
 
 

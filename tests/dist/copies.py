@@ -8,6 +8,7 @@ from pathlib import Path
 from scripts.project_files import project_files
 from tests.compat.releases import SITE, make_environment
 from tests.dist.outside import ROOT
+from tests.repo.public import PACKAGES
 
 OFFLINE = ("--no-index", "--no-deps", "--no-build-isolation")
 
@@ -20,4 +21,5 @@ def copy_tree(tree: Path) -> None:
 
 def without_the_core(folder: Path) -> Path:
     """Return a Python that has all other libraries and plugins of the tests."""
-    return make_environment(folder, [path for path in SITE.iterdir() if "rdzv_core" not in path.name])
+    others = [path for path in SITE.iterdir() if not any(package.name in path.name for package in PACKAGES)]
+    return make_environment(folder, others)

@@ -16,7 +16,7 @@ SOURCES = [ROOT, *(path.parent for path in sorted(ROOT.glob("plugins/*/src/*")) 
 def brought_by(statement: str, before: str = "pass") -> list[str]:
     """The modules that a statement loads in a fresh interpreter that has run ``before``."""
     program = (
-        f"import sys; sys.path[:0] = {[str(path) for path in SOURCES]!r}\n"
+        f"import sys; sys.path += {[str(path) for path in SOURCES]!r}\n"  # for plugins that are not installed
         "import __future__, collections.abc, importlib, json, os, typing\n"
         f"{before}\n"
         "had = set(sys.modules)\n"

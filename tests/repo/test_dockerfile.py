@@ -4,8 +4,6 @@ from __future__ import annotations
 
 import re
 import shutil
-import sys
-import sysconfig
 
 import pytest
 
@@ -52,6 +50,6 @@ def test_every_entry_point_loads_from_what_the_dockerfile_copies(tmp_path):
     )
     (site,) = tmp_path.glob("image/lib/*/site-packages")
 
-    # With -S, Python reads no .pth file. So it finds our libraries, but not the editable install of this tree.
-    loaded = run(sys.executable, "-I", "-S", "-c", LOAD, site, sysconfig.get_path("purelib"))
+    # This Python has the libraries, but none of our packages. With -I, it does not search the checkout either.
+    loaded = run(python, "-I", "-c", LOAD, site)
     assert {"rdzv", "rdzv-override", "k8s", "redis"} <= set(loaded.split())

@@ -82,7 +82,7 @@ def test_a_target_with_jobs_installs_the_wheels_once_and_then_uses_them(target):
         lines = [line for line in commands.splitlines() if "not slow" not in line]  # quick tests stay editable
         return set(re.findall(r"(\S+) -m (?:pytest|benchmarks|tests\.jobs)", "\n".join(lines)))
 
-    before, after = plan(target).split("scripts/install_wheels.sh")
+    before, after = plan(target).split("scripts/wheel_venv.sh")
 
     assert pythons_in(before) == set()
     assert pythons_in(after) == {"build/wheel-venv/bin/python"}
