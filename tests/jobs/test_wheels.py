@@ -4,18 +4,17 @@ from __future__ import annotations
 
 import json
 import sys
-import sysconfig
 from importlib import import_module
 from pathlib import Path
 
 import pytest
 
+from tests.compat.releases import SITE
 from tests.jobs.launcher import MakeJob, python_path
 from tests.repo.public import PACKAGES, ROOT
 
 pytestmark = [pytest.mark.slow, pytest.mark.needs_torch, pytest.mark.needs_wheels]
 
-SITE = Path(sysconfig.get_path("purelib"))
 PLUGINS = [project.parent for project in ROOT.glob("plugins/*/pyproject.toml")]
 OURS = ["rdzv_core_torchrun", *(folder.name for folder in (*PACKAGES, *PLUGINS))]
 
