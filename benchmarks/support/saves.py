@@ -26,14 +26,14 @@ SECONDS_BEFORE_KILL = (4.0, 8.0)
 
 class Variant(NamedTuple):
     saves: str
-    share: float
+    every: int
 
 
-WITHOUT_SAVES = Variant("none", 1e-9)
+WITHOUT_SAVES = Variant("blocking", 10**9)
 VARIANTS = {
-    "blocking, a tenth of the time": Variant("blocking", 0.1),
-    "in the background, a tenth of the time": Variant("background", 0.1),
-    "in the background, nonstop": Variant("background", 1),
+    "blocking, every 20 steps": Variant("blocking", 20),
+    "in the background, every 20 steps": Variant("background", 20),
+    "in the background, every step": Variant("background", 1),
 }
 
 
@@ -58,7 +58,7 @@ def train(variant: Variant, lengths: Sequence[float], given: argparse.Namespace)
             arguments=[
                 folder,
                 f"--saves={variant.saves}",
-                f"--share={variant.share}",
+                f"--every={variant.every}",
                 f"--megabytes={given.megabytes}",
                 f"--gpu-seconds={given.gpu_seconds}",
             ],

@@ -47,7 +47,10 @@ for step in range(done + 1, arguments.steps + 1):
     must_save = has_notice or step % 10 == 0
     if must_save and os.environ["LOCAL_RANK"] == "0":  # one worker of each node
         draft = arguments.checkpoint.with_suffix(f".{rank}")  # renamed when complete: a kill leaves no half checkpoint
-        torch.save((step, weights.detach()), draft)
+        with draft.open("wb") as file:
+            torch.save((step, weights.detach()), file)
+            file.flush()
+            os.fsync(file.fileno())  # so that the checkpoint survives a power loss
         draft.replace(arguments.checkpoint)
         print(f"step {step} on {world} workers: loss {loss.item():.3f}", flush=True)
     if has_notice:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import shutil
 import signal
 import subprocess
 import sys
@@ -28,16 +29,6 @@ RECIPES = Path(__file__).parents[2] / "examples" / "recipes"
 TORN_RANK = {"ddp": 0, "fsdp2": 2, "with_lightning": 0, "with_transformers": 2}
 """Where all ranks write a part of a checkpoint, rank 0 can finish its own."""
 SAMPLES, STEPS_IN_EPOCH, STEPS = 960, 20, 60
-SAVED_STEPS = {
-    "ddp": (10, 20, 30),
-    "fsdp2": (1, 11, 24),
-    "with_lightning": (10, 20, 30),
-    "with_transformers": (10, 20, 30),
-}
-"""The first two checkpoints, and the last one before step 33.
-
-FSDP2 saves its first step, or the third after a resume, and then each tenth.
-"""
 
 
 @pytest.fixture(scope="module")
@@ -91,9 +82,8 @@ def test_a_recipe_trains_as_if_nothing_had_happened(make_job: MakeJob, forks: Fo
 
         job.wait(are_held, f"{nodes} workers after step {step}")
 
-    before_tear, torn, before_loss = SAVED_STEPS[recipe]
     calm = start(make_job, forks, recipe, "2", "ab")
-    job = start(make_job, forks, recipe, "2:3", "abc", f"tear:{torn}:{TORN_RANK[recipe]}", "hold:33:3", "notice:44")
+    job = start(make_job, forks, recipe, "2:3", "abc", f"tear:20:{TORN_RANK[recipe]}", "hold:33:3", "notice:44")
     hold(33, 3)
     lost = with_rank(job, 0)
     lost.kill()
@@ -104,7 +94,7 @@ def test_a_recipe_trains_as_if_nothing_had_happened(make_job: MakeJob, forks: Fo
 
     steps, expected = final_history(job), final_history(calm)
     assert list(steps) == list(expected) == list(range(1, STEPS + 1))
-    assert beginnings(job) == [(3, 1), (3, before_tear + 1), (2, before_loss + 1), (3, 45)]
+    assert beginnings(job) == [(3, 1), (3, 11), (2, 31), (3, 45)]
     taken = [line for node in job.nodes.values() for line in node.progress("step") if line["step"] > 33]
     assert len({(line["step"], line["round"]) for line in taken}) == STEPS - 33, "the join repeats no step"
     assert all(samples_in(steps[step]) == samples_in(expected[step]) for step in steps)
@@ -158,7 +148,7 @@ def test_a_recipe_refuses_nodes_that_do_not_share_its_folder(make_job: MakeJob, 
     job.start("b")
 
     assert all(job.statuses().values())
-    refusal = f"different steps: [0, {SAVED_STEPS[recipe][0]}]. All nodes must share"
+    refusal = "different steps: [0, 10]. All nodes must share"
     assert any(refusal in node.log() for node in job.nodes.values())
     assert not final_history(job)
 
@@ -167,41 +157,79 @@ def test_fsdp2_ends_with_the_same_model_after_a_killed_save_a_failed_write_and_a
     make_job: MakeJob, forks: ForkServer
 ):
     calm = start(make_job, forks, "fsdp2", "2", "ab")
-    job = start(make_job, forks, "fsdp2", "2", "ab", "tear:21:1", "fail:24:1", "slow:37", "notice:46")
+    job = start(make_job, forks, "fsdp2", "2", "ab", "tear:20:1", "fail:30:1", "slow:40", "notice:46")
 
-    # The notice arrives while the save of step 37 is still running.
+    # The notice arrives while the save of step 40 is still running.
     job.wait(lambda: all(node.progress("held") for node in job.nodes.values()), "step 46")
-    assert (job.folder / "work/checkpoints/step-000000027/.metadata").exists()
+    assert (job.folder / "work/checkpoints/step-000000030/.metadata").exists()
     job.start("spare")
     job.nodes["b"].signal(signal.SIGTERM)
     job.expect_to_end_well("a", "spare")
     calm.expect_to_end_well()
 
-    assert beginnings(job) == [(2, 1), (2, 12), (2, 15), (2, 47)]
+    assert beginnings(job) == [(2, 1), (2, 11), (2, 21), (2, 47)]
     assert any("No space left on device" in node.log() for node in job.nodes.values())
     assert final_history(job)[STEPS][0]["weights"] == final_history(calm)[STEPS][0]["weights"]
     assert checkpoints(job) == ["step-000000060"]
 
 
-def test_fsdp2_saves_for_a_tenth_of_the_time_and_waits_only_for_an_overdue_or_last_save(
-    make_job: MakeJob, forks: ForkServer
-):
-    job = start(make_job, forks, "fsdp2", "1", "a", "slow:21")
+def test_fsdp2_keeps_its_interval_after_a_slow_save_and_syncs_before_it_deletes(make_job: MakeJob, forks: ForkServer):
+    job = start(make_job, forks, "fsdp2", "1", "a", "slow:20")
 
     job.expect_to_end_well()
 
-    # The slow save is overdue after 13 steps, so the next one would be due after 130.
     node = job.nodes["a"]
-    assert [line["step"] for line in node.progress("async_save")] == [1, 11, 21, 60]
-    assert [(line["step"], line["after"]) for line in node.progress("awaited")] == [(21, 34), (60, 60)]
+    assert [line["step"] for line in node.progress("async_save")] == [10, 20, 30, 40, 50, 60]
+    assert [(line["step"], line["after"]) for line in node.progress("awaited")] == [(20, 30), (60, 60)]
+    assert all(line["has_writer"] for line in node.progress("async_save")), "the default writer uses GPU 0"
+    complete_at_sync = {line["path"]: line["complete"] for line in node.progress("synced")}
+    assert complete_at_sync["checkpoints/step-000000060/.metadata"] == ["step-000000050", "step-000000060"]
+
+
+def test_fsdp2_deletes_only_its_incomplete_folders_at_the_start(make_job: MakeJob, forks: ForkServer):
+    job = start(make_job, forks, "fsdp2", "1", "a", "hold:12:1", "hold:13:1")
+    node = job.nodes["a"]
+    job.wait(lambda: node.progress("held"), "a checkpoint")
+    folder = job.folder / "work/checkpoints"
+    shutil.copytree(folder / "step-000000010", folder / "step-000000005")
+    for name in ("step-000000007", "step-000000012", "step-000000010-exported"):
+        shutil.copytree(folder / "step-000000010", folder / name, ignore=shutil.ignore_patterns(".metadata"))
+
+    os.kill(node.progress("begun")[0]["pid"], signal.SIGKILL)
+    job.wait(lambda: len(node.progress("held")) == 2, "the restart")
+
+    assert checkpoints(job) == ["step-000000005", "step-000000010", "step-000000010-exported"]
+
+
+def test_transformers_syncs_each_file_before_it_marks_the_checkpoint(make_job: MakeJob, forks: ForkServer):
+    job = start(make_job, forks, "with_transformers", "1", "a")
+
+    job.expect_to_end_well()
+
+    work = job.folder / "work"
+    files = {str(path.relative_to(work)) for path in work.glob("checkpoints/checkpoint-60/*")}
+    synced = {line["path"] for line in job.nodes["a"].progress("synced") if "checkpoint-60" not in line["complete"]}
+    assert files - synced == {"checkpoints/checkpoint-60/whole"}
 
 
 @pytest.mark.before_release
-@pytest.mark.parametrize(("recipe", "saved_step"), [("ddp", 20), ("fsdp2", 21)])
+def test_a_stuck_save_of_fsdp2_ends_as_a_hang(make_job: MakeJob, forks: ForkServer):
+    job = start(make_job, forks, "fsdp2", "2", "", "slow:20", "stuck:20:1", "pauses:short")
+    job.conf = {**job.conf, "hang_timeout": 5, "stall_timeout": 10}
+
+    job.start("a")
+    job.start("b")
+    job.expect_to_end_well()
+
+    assert beginnings(job) == [(2, 1), (2, 11)]
+
+
+@pytest.mark.before_release
+@pytest.mark.parametrize("recipe", ["ddp", "fsdp2"])
 def test_a_recipes_pause_covers_a_silent_save_but_not_a_hang_in_the_next_step(
-    make_job: MakeJob, forks: ForkServer, recipe: str, saved_step: int
+    make_job: MakeJob, forks: ForkServer, recipe: str
 ):
-    job = start(make_job, forks, recipe, "2", "", f"hang:{saved_step + 1}:1", f"silent:{STEPS}:0")
+    job = start(make_job, forks, recipe, "2", "", "hang:21:1", f"silent:{STEPS}:0")
     job.conf = {**job.conf, "hang_timeout": 5, "stall_timeout": 10}
 
     job.start("a")

@@ -19,8 +19,8 @@ RECIPE = Path(__file__).parents[3] / "examples/recipes/fsdp2.py"
 
 parser = argparse.ArgumentParser()
 parser.add_argument("folder", type=Path)
-parser.add_argument("--saves", choices=("none", "blocking", "background"), required=True)
-parser.add_argument("--share", type=float, required=True, help="the recipe's SAVE_SHARE")
+parser.add_argument("--saves", choices=("blocking", "background"), required=True)
+parser.add_argument("--every", type=int, required=True, help="the recipe's SAVE_EVERY")
 parser.add_argument("--megabytes", type=int, required=True, help="added to the state of each worker")
 parser.add_argument("--gpu-seconds", type=float, required=True)
 given = parser.parse_args()
@@ -30,7 +30,6 @@ signal.signal(signal.SIGTERM, signal.SIG_DFL)  # a fork has the handlers of its 
 log = Progress()
 ballast = {f"ballast-{os.environ['RANK']}-{index}": torch.rand(250_000) for index in range(given.megabytes)}
 real_async_save = dcp.async_save
-real_load = dcp.load
 real_progress = worker.progress
 
 
@@ -38,18 +37,10 @@ def async_save(state, **options):
     if given.saves == "background":
         return real_async_save(state | ballast, **options)
 
-    if given.saves == "blocking":
-        dcp.save(state | ballast, **options)
+    dcp.save(state | ballast, **options)
     finished = Future()
     finished.set_result(None)
     return finished
-
-
-def load(state, **options):
-    """Load the ballast too, because the recipe plans its first save from the duration of the load."""
-    whole = state | ballast
-    real_load(whole, **options)
-    state.update({name: whole[name] for name in state})
 
 
 def progress(step=None, **options):
@@ -60,9 +51,8 @@ def progress(step=None, **options):
 
 
 dcp.async_save = async_save
-dcp.load = load
 worker.progress = progress
 sys.argv = [str(RECIPE), str(10**8)]  # the benchmark ends the job
-source, replaced = re.subn(r"(?m)^SAVE_SHARE = \S+", f"SAVE_SHARE = {given.share}", RECIPE.read_text())
+source, replaced = re.subn(r"(?m)^SAVE_EVERY = \S+", f"SAVE_EVERY = {given.every}", RECIPE.read_text())
 assert replaced == 1
 exec(compile(source, RECIPE, "exec"), {"__name__": "__main__"})

@@ -31,8 +31,6 @@ LAUNCHERS = {
 )
 def test_a_recipe_resumes_correctly(launcher, recipe, tmp_path):
     job = [sys.executable, "-m", *LAUNCHERS[launcher].split(), RECIPES / f"{recipe}.py"]
-    if recipe == "fsdp2":  # it saves by the clock, so its 60 steps would end before a second save
-        job.append("100000")
     variables = {"PYTHONPATH": str(TRAINERS), "CUDA_VISIBLE_DEVICES": "", "RES_OPTIONS": "timeout:1 attempts:1"}
 
     done = subprocess.run(
@@ -45,7 +43,7 @@ def test_a_recipe_resumes_correctly(launcher, recipe, tmp_path):
 
     found = json.loads(done.stdout)
     assert found["verdict"] == "right", found
-    if recipe != "fsdp2":
+    if recipe != "fsdp2":  # its first save may be complete only when the second begins
         assert found["cost"]["resumed_after"] == 10
     assert [row["ranks"] for row in found["findings"] if row["result"] == "restored"][:4] == [[0, 1]] * 4
     restored = {row["part"] for row in found["findings"] if row["result"] == "restored"}

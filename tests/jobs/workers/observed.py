@@ -8,10 +8,11 @@ Its arguments are the recipe, a folder to work in, and the stops:
 - ``tear:STEP:RANK`` kills that rank in the middle of the checkpoint of that step.
 - ``fail:STEP:RANK`` makes that rank's write of this checkpoint fail, once.
 - ``silent:STEP:RANK`` makes that rank's write of this checkpoint sleep for ``SILENT_SECONDS``.
+- ``stuck:STEP:RANK`` makes that rank's write of this checkpoint hang, once.
+- ``pauses:short`` cuts each announced pause to a hundredth.
 - ``slow:STEP`` delays the ``async_save`` of that step until the recipe waits for it, as on a very slow disk.
 
-Each other ``async_save`` lasts exactly one step. The recipe's clock advances by ``STEP_SECONDS`` in each step or load.
-So a recipe that saves by the clock saves the same steps on any machine.
+Each other ``async_save`` lasts exactly one step.
 """
 
 import errno
@@ -34,21 +35,19 @@ from progress import Progress
 
 from rdzv_core import worker
 
-STEP_SECONDS = 50
 SILENT_SECONDS = 15
 
 signal.signal(signal.SIGTERM, signal.SIG_DFL)  # a fork has the handlers of its launcher
 recipe, folder, *stops = sys.argv[1:]
 os.chdir(folder)
 log, rank, world = Progress(), os.environ["RANK"], os.environ["WORLD_SIZE"]
-real_progress, real_save, real_async_save, real_load = worker.progress, torch.save, dcp.async_save, dcp.load
-real_monotonic, real_submit, real_result = time.monotonic, ThreadPoolExecutor.submit, Future.result
+real_progress, real_save, real_async_save = worker.progress, torch.save, dcp.async_save
+real_fsync, real_submit, real_result = os.fsync, ThreadPoolExecutor.submit, Future.result
 last = {"step": 0, "samples": [], "weights": []}
 
 # A plain loop reports a step after it has saved it. The callbacks of the trainers report it first.
 unreported_steps = 0 if Path(recipe).name.startswith("with_") else 1
 
-clock = 0
 async_step = None  # of the last async_save
 futures = []
 may_write = threading.Event()
@@ -71,18 +70,17 @@ def note_weights(optimizer, *_):
     last["weights"] = torch.cat([weight.flatten() for weight in whole]).tolist()
 
 
-def advance_clock(*_):
-    """Let the time of one step pass, in which a save in the background ends."""
-    global clock
-    clock += STEP_SECONDS
+def complete_background_save(*_):
     if f"slow:{async_step}" not in stops:
         may_write.set()
         wait(futures)
 
 
-def monotonic():
-    is_for_recipe = sys._getframe(1).f_code.co_filename == recipe
-    return clock if is_for_recipe else real_monotonic()
+def fsync(descriptor):
+    real_fsync(descriptor)
+    path = os.path.relpath(os.readlink(f"/proc/self/fd/{descriptor}"))
+    marks = [*Path().glob("checkpoints/*/.metadata"), *Path().glob("checkpoints/*/whole")]
+    log.say("synced", path=path, complete=sorted(mark.parent.name for mark in marks))
 
 
 def submit(*arguments, **options):
@@ -98,6 +96,8 @@ def result(future, timeout=None):
 
 
 def progress(step=None, **more):
+    if "pauses:short" in stops and "pause" in more:
+        more["pause"] /= 100
     real_progress(step, **more)
     if step is not None:
         last["step"] = step
@@ -117,15 +117,9 @@ def async_save(state, **options):
     global async_step
     assert all(future.done() for future in futures), "two saves overlap"
     async_step = state["step"]
-    log.say("async_save", step=async_step)
+    log.say("async_save", step=async_step, has_writer="storage_writer" in options)
     may_write.clear()
     return real_async_save(state, **options)
-
-
-def load(state, **options):
-    global clock
-    clock += STEP_SECONDS
-    real_load(state, **options)
 
 
 def save(thing, file, *more, **options):
@@ -136,6 +130,8 @@ def save(thing, file, *more, **options):
 
     if f"silent:{step}:{rank}" in stops and is_first("silent"):
         time.sleep(SILENT_SECONDS)
+    if f"stuck:{step}:{rank}" in stops and is_first("stuck"):
+        time.sleep(3600)
     if f"fail:{step}:{rank}" in stops and is_first("failed"):
         raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
     if f"tear:{step}:{rank}" in stops and is_first("torn"):
@@ -155,7 +151,7 @@ def is_first(name):
 torch.nn.modules.module.register_module_forward_pre_hook(note_samples)
 torch.nn.modules.module.register_module_forward_pre_hook(hang)
 register_optimizer_step_post_hook(note_weights)
-register_optimizer_step_post_hook(advance_clock)
-time.monotonic, ThreadPoolExecutor.submit, Future.result = monotonic, submit, result
-worker.progress, torch.save, dcp.async_save, dcp.load, sys.argv = progress, save, async_save, load, [recipe]
+register_optimizer_step_post_hook(complete_background_save)
+os.fsync, ThreadPoolExecutor.submit, Future.result = fsync, submit, result
+worker.progress, torch.save, dcp.async_save, sys.argv = progress, save, async_save, [recipe]
 runpy.run_path(recipe, run_name="__main__")
