@@ -195,6 +195,24 @@ def test_a_preempted_job_saves_and_returns_to_the_queue(cluster, script, partiti
     assert {*cluster.jobs("JobState", "Restarts")} == {"PENDING 1"}
 
 
+@mark.parametrize("signalled", ["the job", "the job, with a grace time", "one launcher"])
+def test_a_script_that_saves_at_sigterm_completes_its_save(cluster, signalled):
+    program = (Path(__file__).parents[2] / "jobs/workers/saves_at_sigterm.py", cluster.folder, 10)
+    cluster.submit("spares", f"--partition={'grace' if 'grace' in signalled else 'all'}", program=program)
+    until("two workers train", lambda: len(list(cluster.folder.glob("trains-*"))) == 2)
+
+    if signalled == "one launcher":
+        _, worker = cluster.workers().popitem()
+        worker.parent().terminate()
+        assert cluster.await_end() == {"COMPLETED 0:0"}
+    else:
+        cluster.run("sbatch", "--partition=urgent", "--nodes=3", "--exclusive", "--wrap=touch urgent; sleep infinity")
+        until("the other job runs", (cluster.folder / "urgent").exists)
+
+    assert len(list(cluster.folder.glob("shard-*"))) == 2
+    assert "all workers have saved or ended" in (cluster.folder / "job.log").read_text()
+
+
 @each_script
 def test_a_job_that_is_drained_by_hand_below_its_minimum_fails(cluster, script):
     cluster.start(script, "--export=ALL,RDZV_JOIN_TIMEOUT=20")
