@@ -26,6 +26,7 @@ from rdzv_launcher.handler import TorchrunHandler
 from rdzv_launcher.launch.run_search import RunSearch
 from rdzv_launcher.private_torch import agent
 from rdzv_launcher.private_torch.torch_errors import torch_errors
+from rdzv_launcher.supervisor.signals import LeaveSignals
 
 FIRST_PAUSE = 0.1
 LONGEST_PAUSE = 5.0
@@ -38,7 +39,7 @@ class RunSwitchingHandler(torch_api.RendezvousHandler):  # type: ignore[misc] # 
     Args:
         search: Finds the run that this job should use now.
         build: Returns the handler for a run id.
-        same_runs: The ids that the job has with each alias of its master.
+        same_runs: The aliases of the job: runs in which its nodes may wait apart, as with two spellings of its master.
     """
 
     def __init__(self, search: RunSearch, build: Callable[[str], TorchrunHandler], same_runs: Collection[str]) -> None:
@@ -46,6 +47,7 @@ class RunSwitchingHandler(torch_api.RendezvousHandler):  # type: ignore[misc] # 
         self._build = build
         self._same_runs = same_runs
         self._tried_runs: list[str] = []
+        self._refusing_runs: set[str] = set()
         self._has_had_round = False
         self._enter_run(self._find_run())
 
@@ -72,8 +74,12 @@ class RunSwitchingHandler(torch_api.RendezvousHandler):  # type: ignore[misc] # 
         return self._handler.next_rendezvous()
 
     def _find_run(self) -> str:
-        with torch_errors():
-            return self._search.find_first()
+        # The search may wait for the store for minutes. A signal must end that wait too, but there is no run to leave.
+        signals = LeaveSignals(leave=lambda _reason, _kind: None)
+        with signals.handle_unhandled(), torch_errors():
+            run_id = self._search.find_first()
+        signals.restore()
+        return run_id
 
     def _find_run_after(self, error: Exception) -> str | None:
         """Return the run to try after a join has failed; None if the error ends the launcher."""
@@ -87,16 +93,17 @@ class RunSwitchingHandler(torch_api.RendezvousHandler):  # type: ignore[misc] # 
             return None
 
         # Another job may have taken the run just after our search, so search again. If that finds only a run that
-        # this node has tried before, give up: that run would refuse the node again.
+        # has refused this node, give up: that run would refuse the node again.
+        self._refusing_runs.add(self._tried_runs[-1])
         run_id = self._find_run()
-        return None if run_id in self._tried_runs else run_id
+        return None if run_id in self._refusing_runs else run_id
 
     def _enter_run(self, run_id: str) -> None:
         """Build the handler for this run, and a watcher that looks for a better run while the node waits."""
         self._tried_runs.append(run_id)
         self._handler = self._build(run_id)
 
-        # The node does not return to a run that it has left, unless that run is only another alias of its master.
+        # The node does not return to a run that it has left, unless that run is only another alias of its job.
         # It may have to return to such a run, because a node of an older release, which never moves, has come there.
         abandoned_runs = {tried for tried in self._tried_runs if tried not in self._same_runs}
         self._watcher = _RunWatcher(
