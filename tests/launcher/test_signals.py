@@ -21,6 +21,7 @@ if importlib.util.find_spec("torch") is not None:
     from torch.distributed.elastic.multiprocessing import api as torch_processes
 
     from rdzv_launcher.handler import TorchrunHandler
+    from rdzv_launcher.run_switching import RunSwitchingHandler
     from rdzv_launcher.supervisor import signals as launcher_signals
     from rdzv_launcher.supervisor.signals import ECHO_SECONDS, LeaveSignals
 
@@ -41,6 +42,30 @@ def test_ctrl_c_during_the_first_rendezvous_stays_a_keyboard_interrupt(leaves: L
     """torch calls shutdown() for it, which leaves."""
     with LeaveSignals(leaves).handle_unhandled():
         assert signal.getsignal(signal.SIGINT) is signal.default_int_handler
+
+
+@pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGQUIT])
+def test_signal_that_a_shell_script_ignores_ends_a_waiting_node(leaves: LeaveRecorder, number: signal.Signals):
+    signal.signal(number, signal.SIG_IGN)
+    with pytest.raises(SystemExit) as seen, LeaveSignals(leaves).handle_unhandled():
+        kill(number)
+    assert (seen.value.code, leaves.reasons) == (128 + number, [f"its launcher got {number.name}"])
+    assert signal.getsignal(number) is signal.SIG_IGN, "as it was before"
+
+
+@pytest.mark.parametrize("number", [signal.SIGHUP, signal.SIGTERM])
+def test_signal_that_nohup_or_the_user_ignores_stays_ignored(leaves: LeaveRecorder, number: signal.Signals):
+    signal.signal(number, signal.SIG_IGN)
+    with LeaveSignals(leaves).handle_unhandled():
+        assert signal.getsignal(number) is signal.SIG_IGN
+
+
+@pytest.mark.usefixtures("leaves")
+def test_ctrl_c_ends_a_background_node_that_still_searches_for_its_run():
+    signal.signal(signal.SIGINT, signal.SIG_IGN)
+    search = Mock(find_first=partial(kill, signal.SIGINT))
+    with pytest.raises(SystemExit, match="130"):
+        RunSwitchingHandler(search, Mock(), ())
 
 
 def test_existing_signal_handlers_are_kept_during_the_first_rendezvous(leaves: LeaveRecorder):
