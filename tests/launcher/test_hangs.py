@@ -13,7 +13,7 @@ from rdzv_launcher.rules.signs import Signs
 from rdzv_launcher.watchers.hangs import FIRST_GROUP, Hangs
 from rdzv_launcher.watchers.interface import Round
 from rdzv_launcher.worker.samples import Awaited, Gap
-from tests.launcher.scenes import begun, look, said, scene, unsaid
+from tests.launcher.scenes import OPTIONS, begun, look, said, scene, unsaid
 
 TIMEOUT, LIMIT = 100.0, 300.0
 COUNTS = {"0g": 7, "1g": 2}
@@ -216,6 +216,7 @@ def test_stall_report_includes_collective_counts_only_if_all_are_known(signs, re
         (still(gaps=frozenset([Gap.CUDA_GRAPHS])), 1, "CUDA graphs"),
         (still(gaps=frozenset([Gap.TRANSFERS])), 1, "send and recv"),
         (still(missing_data="no counters"), 1, "newer torch"),
+        (still(missing_data="no counters"), 1, "Only stall_timeout can end a hang"),
         (still(missing_data="no counters", gaps=frozenset([Gap.SEQUENCE_NUMBERS])), 1, "report the steps"),
         (still(missing_data="no counters", sampling_error="KeyError('pg')"), 101, "KeyError('pg')"),
         (still(missing_data="no counters", sampling_error="KeyError('pg')"), 101, "hang_timeout"),
@@ -227,6 +228,21 @@ def test_gap_in_hang_detection_is_logged_once(signs, warns_at, word):
     hangs = begun(Hangs, hang_timeout=TIMEOUT)
     lines = {now: said(look(hangs, now, signs, signs)).count(word) for now in (1, 100, 101, 200)}
     assert {now: count for now, count in lines.items() if count} == {warns_at: 1}
+
+
+def test_a_torch_without_counters_is_logged_at_the_start_and_never_again():
+    hangs = Hangs(OPTIONS | {"hang_timeout": TIMEOUT})
+    assert "Only stall_timeout can end a hang" in said(hangs.begin(Round(has_counters=False)))
+    assert not said(look(hangs, 1, still(missing_data="no counters")))
+    assert not said(hangs.begin(Round(number=2, has_counters=False)))
+
+
+@pytest.mark.parametrize(
+    ("timeout", "this"),
+    [(TIMEOUT, Round()), (None, Round(has_counters=False)), (TIMEOUT, Round(world=1, has_counters=False))],
+)
+def test_a_job_that_has_counters_or_needs_none_gets_no_warning(timeout, this):
+    assert not said(Hangs(OPTIONS | {"hang_timeout": timeout}).begin(this))
 
 
 def test_process_group_timeout_within_hang_timeout_gets_no_warning():

@@ -32,7 +32,6 @@ def warnings_at_start(monkeypatch):
     monkeypatch.setattr(processes, "kernel_lists_children", lambda: True)
     monkeypatch.setattr(sources, "missing", sources.missing.__wrapped__)
     monkeypatch.setattr(assumptions, "AT_START", ())
-    monkeypatch.setitem(vars(assumptions.COUNTERS), "holds", True)
 
     def start(**config) -> list[str]:
         warnings = []
@@ -82,3 +81,9 @@ def test_the_traffic_of_the_host_includes_that_of_a_worker(start_process):
     before = traffic.carried_by_host()
     start_process().do("one, other = connect(); one.sendall(bytes(20_000)); other.makefile('rb').read(20_000)")
     assert traffic.carried_by_host() >= before + 20_000
+
+
+def test_hang_timeout_is_accepted_if_torch_has_no_counters(warnings_at_start, monkeypatch):
+    monkeypatch.setitem(vars(assumptions.COUNTERS), "holds", False)
+    warnings_at_start(hang_timeout=300)
+    assert assumptions.COUNTERS.refusals({"hang_timeout": 300}) == [], "rdzv doctor would fail"

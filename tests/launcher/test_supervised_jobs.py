@@ -17,6 +17,7 @@ from rdzv_core.errors import RendezvousClosedError
 from rdzv_core.events import RoundStalled
 from rdzv_engine.machine.register import Bootstrap
 from rdzv_launcher.launch.override import Override, read_override
+from rdzv_launcher.private_torch import assumptions
 from rdzv_launcher.supervisor.logs import KEPT_BYTES
 from tests.engine.runtime.handlers import BRISK, SOON, HandlerCluster
 
@@ -44,6 +45,12 @@ def job(cluster: HandlerCluster, tmp_path, monkeypatch, caplog) -> Iterator[Agen
 
 def last_line(caplog) -> str:
     return [record.getMessage() for record in caplog.records if record.name.startswith("rdzv_core")][-1]
+
+
+def test_a_job_with_hang_timeout_runs_and_warns_if_torch_has_no_counters(job, monkeypatch, caplog):
+    monkeypatch.setitem(vars(assumptions.COUNTERS), "holds", False)
+    assert not job.start("pass", workers=2, hang_timeout=300).result().is_failed()
+    assert "Only stall_timeout can end a hang" in caplog.text
 
 
 def test_workers_whose_steps_have_stopped_are_restarted(job):
