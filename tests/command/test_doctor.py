@@ -132,6 +132,16 @@ def test_doctor_warns_about_a_remote_store_without_a_run_key(redis: RedisServer,
     assert ("warning", "run key", text) in examine(f"redis://{redis.endpoint}")[1]
 
 
+@pytest.mark.parametrize(("first_line", "level"), [("", "ok"), ("# the run key", "warning")])
+def test_doctor_warns_if_the_run_key_is_no_secret(
+    redis: RedisServer, examine, monkeypatch, tmp_path, first_line, level
+):
+    (tmp_path / "key").write_text(f"{first_line}\ns3cret\n")
+    monkeypatch.setenv("RDZV_RUN_KEY_FILE", str(tmp_path / "key"))
+    _, findings = examine(f"redis://{redis.endpoint}")
+    assert [found for found, check, _ in findings if check == "run key"] == [level]
+
+
 def test_doctor_gives_advice_for_slow_dns(
     redis: RedisServer, localhost, capsys: pytest.CaptureFixture[str], monkeypatch
 ):

@@ -121,6 +121,21 @@ def test_a_signature_is_short(store: MemoryStore):
     assert len(held) == SIGNATURE_LENGTH + len(b"state") <= 15
 
 
+def test_a_comment_stays_the_key_and_gets_one_warning(cluster: HandlerCluster, tmp_path: Path, caplog):
+    (tmp_path / "key").write_text("# of our team\ns3cret\n")
+    one = cluster.node(2, 2, run_key_file=str(tmp_path / "key"))
+    other = cluster.node(2, 2, run_key="# of our team")
+    assert "no secret" not in caplog.text, "a tool that only opens the run is not warned"
+
+    cluster.meet(one, other)
+    cluster.meet(one, other)
+
+    (warning,) = [text for text in caplog.messages if "no secret" in text]
+    assert "openssl rand -hex 32" in warning
+    assert "of our team" not in warning
+    assert "s3cret" not in warning
+
+
 def test_the_key_may_be_in_a_file(cluster: HandlerCluster, tmp_path: Path):
     path = tmp_path / "key"
     path.write_text("s3cret\n")

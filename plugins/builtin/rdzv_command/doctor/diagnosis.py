@@ -9,6 +9,7 @@ from rdzv_command.doctor.network import check_address, check_names, check_ports
 from rdzv_command.doctor.store import check_access, check_latency, check_round_trip, check_run_key, check_server
 from rdzv_core.backend import Finding
 from rdzv_core.errors import RendezvousError
+from rdzv_core.options.key_file import describe_public_key
 from rdzv_engine.for_command import DynamicRendezvousHandler
 
 
@@ -34,7 +35,7 @@ def diagnose(handler: DynamicRendezvousHandler, nodes: int, local_addr: str | No
         ("server", check_server(backend, nodes)),
         ("torch", check_torch(handler.options)),
         ("system", check_system()),
-        ("run key", check_run_key(endpoint, handler.local_addr, has_key)),
+        ("run key", check_run_key(endpoint, handler.local_addr, has_key, describe_public_key(handler.options))),
         ("latency", check_latency(backend)),
         ("round trip", check_round_trip(backend)),
     )

@@ -9,6 +9,7 @@ from time import monotonic
 from rdzv_command.doctor.findings import duration, warn_if
 from rdzv_core.backend import CoordinationBackend, Finding
 from rdzv_core.endpoint import Endpoint, is_loopback
+from rdzv_core.options.key_file import HOW_TO_MAKE_A_KEY
 
 SLOW_CALL = 0.1
 """Seconds from which a call to the store is too slow."""
@@ -31,8 +32,14 @@ def check_server(backend: CoordinationBackend, nodes: int) -> Iterator[Finding]:
     yield from backend.examine(nodes)
 
 
-def check_run_key(endpoint: Endpoint | None, own: str, has_key: bool) -> Iterator[Finding]:
-    """Warn if other machines may reach the store, and no run key is set. ``own`` is this node's address, if known."""
+def check_run_key(endpoint: Endpoint | None, own: str, has_key: bool, why_public: str = "") -> Iterator[Finding]:
+    """Warn if the run key is no secret, or if none is set although other machines may reach the store.
+
+    ``own`` is this node's address, if known. ``why_public`` is empty unless others can guess the key.
+    """
+    if why_public:
+        yield Finding(level="warning", check="run key", text=why_public, advice=HOW_TO_MAKE_A_KEY)
+        return
     if has_key:
         yield Finding(level="ok", check="run key", text="A run key is set, so nodes ignore unsigned data.")
         return
