@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import functools
 import inspect
+import re
 import socket
 from collections.abc import Callable
 from typing import Any
@@ -72,6 +73,29 @@ def verdict(name: str, kind: type[MemoryBackend]) -> BaseException | None:
 def test_each_flaw_is_caught_by_its_law(name: str):
     flaw = FLAWS[name]
     assert any(verdict(flaw.law, flaw.backend) for _ in range(TRIES)), f"{flaw.law} is green on {name}"
+
+
+@pytest.mark.parametrize(
+    ("name", "what_it_did", "remedy"),
+    [
+        ("RetriesAWrite", r"False\), but the store has applied that write", "Never send a write again"),
+        ("SureOfAnUnsureWrite", "raised an error with maybe_applied=False", "maybe_applied=True"),
+        ("TokenIsContent", "same bytes got the same token", "Store a new random token with each write"),
+        ("RunsShareTokens", "same bytes in another run", "Store a new random token with each write"),
+        ("TokenIsACounter", "After a rollback", "Store a new random token with each write"),
+        ("LeaksForeignErrors", r"get_state\(\) raised ConnectionResetError", "rdzv_core.RendezvousConnectionError"),
+        ("LeaksTheErrorOfAWrite", r"set_state\(\) raised TimeoutError", "Catch the errors of your client library"),
+        ("DamagedTokenCrashes", "with the token 0 raised AttributeError", "A damaged token can have any type"),
+        ("TrimsTokens", r"with the token '\S+ ' returned", "do not convert it"),
+        ("RunsMeet", "The new run 'a:blaw' already holds", "use a hash of the id"),
+        ("CloseTwiceCrashes", r"second close\(\) raised RuntimeError", "do nothing if it is called again"),
+        ("PicklesByAccident", "cannot pickle", "Inherit rdzv_core.backend.Unpicklable"),
+    ],
+)
+def test_a_failure_says_what_the_backend_did_and_names_the_remedy(name: str, what_it_did: str, remedy: str):
+    failure = str(verdict(FLAWS[name].law, FLAWS[name].backend))
+    assert re.search(what_it_did, failure)
+    assert remedy in failure
 
 
 @pytest.mark.parametrize(

@@ -38,8 +38,8 @@ class BackDoor(ProxyBackDoor):
         return b"before"
 
 
-@pytest.mark.parametrize(("maybe_applied", "text"), [(False, "as surely not applied"), (True, "write was not applied")])
-def test_it_says_which_answer_was_lost(maybe_applied, text):
+@pytest.mark.parametrize("maybe_applied", [False, True])
+def test_it_says_which_answer_was_lost(maybe_applied):
     def log_in_and_fail(state, token=None):
         if token is None:
             return WON
@@ -53,5 +53,5 @@ def test_it_says_which_answer_was_lost(maybe_applied, text):
     with socket.create_server(("127.0.0.1", 0)) as server, FaultProxy(*server.getsockname()) as proxy:
         server.settimeout(SOON)
         assert lost_answer(BackDoor(proxy)).startswith("The proxy dropped no answer.")
-        with pytest.raises(AssertionError, match=rf"{text}\. The proxy dropped the answer to b'LOGIN'\. .*`write`"):
+        with pytest.raises(AssertionError, match=r"not applied\. The proxy dropped the answer to b'LOGIN'\. .*`write`"):
             law(Mock(set_state=log_in_and_fail), BackDoor(proxy), "run")

@@ -15,6 +15,8 @@ from typing import NoReturn
 
 import pytest
 
+from rdzv_testing._remedies import FORK
+
 _DONE = b"done"
 
 
@@ -54,14 +56,14 @@ def _run_as_child(call: Callable[[], None], trap: socket.socket, result: socket.
 
 def _check_child(trap: socket.socket, result: socket.socket, within: float) -> None:
     if not wait([trap, result], within):
-        pytest.fail(f"a forked child hangs for {within:g} s: does it wait for a thread of its parent?")
+        pytest.fail(f"a forked child hangs for {within:g} s: does it wait for a thread of its parent? {FORK}")
     if wait([trap], 0):
-        pytest.fail("a forked child has used a connection of its parent: see rdzv_core.kit.forks.PerProcess")
+        pytest.fail(f"a forked child has used a connection of its parent. {FORK}")
 
     message = result.recv(65536)
     if message != _DONE:
         reason = message.decode(errors="replace") if message else "it crashed"
-        pytest.fail(f"a forked child has failed:\n{reason}")
+        pytest.fail(f"a forked child has failed:\n{reason}\n{FORK}")
 
 
 def _replace_sockets(trap: int, *, but: int) -> None:

@@ -186,6 +186,17 @@ class DamagedTokenCrashes(MemoryBackend):
         return super().set_state(state, token)
 
 
+@breaks("test_a_damaged_or_foreign_token_is_a_lost_race")
+class TrimsTokens(MemoryBackend):
+    def set_state(self, state, token=None):
+        return super().set_state(state, token.strip() if isinstance(token, str) else token)
+
+
+@breaks("test_a_damaged_or_foreign_token_is_a_lost_race")
+class RunsShareTokens(TokenIsContent):
+    pass
+
+
 # --- runs, life and death of a client
 
 
@@ -311,6 +322,21 @@ class DrawsFromTheSeededGenerator(MemoryBackend):
         except RendezvousConnectionError:
             time.sleep(random.uniform(0.001, 0.002))
             return super().get_state()
+
+
+@breaks("test_an_unsure_write_says_so_or_finds_out")
+class RetriesAWrite(MemoryBackend):
+    def set_state(self, state, token=None):
+        try:
+            return super().set_state(state, token)
+        except RendezvousConnectionError:
+            return super().set_state(state, token)
+
+
+@breaks("test_an_unsure_write_says_so_or_finds_out")
+class LeaksTheErrorOfAWrite(MemoryBackend):
+    def _broken(self, what, *, maybe_applied=False):
+        return TimeoutError("timed out")
 
 
 class SureOfTheUnsure(MemoryBackend):
