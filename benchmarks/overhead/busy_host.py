@@ -1,6 +1,6 @@
-"""What a launcher costs beside torch's c10d: a restart on a host with many processes, and its CPU time while idle.
+"""What a launcher costs beside torch's c10d: its start, a restart among many processes, and idling.
 
-    python -m benchmarks.overhead.busy_host [--before CHECKOUT] [--only restart|idle] [--runs 5] [--seconds 10] [--json]
+    python -m benchmarks.overhead.busy_host [--before CHECKOUT] [--only start|restart|idle] [--runs 5] [--json]
 
 Each launcher is a real torchrun of one node, with default options. Each worker is a shell with 8 children.
 A restart lasts from SIGKILL for one of 16 workers until all 16 new ones have their children. The launchers take turns.
@@ -30,6 +30,7 @@ from contextlib import ExitStack, closing, contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
 
+import psutil
 from rdzv_redis import RedisServer
 
 from benchmarks.rounds.beside_torch import leave_the_network
@@ -119,6 +120,10 @@ class Launcher:
             sys.exit(f"Cannot read the CPU time of {self.name}:\n{(self._folder / 'log').read_text()}")
         return time.clock_gettime(clock.value)
 
+    def megabytes(self) -> float:
+        """Return the resident memory."""
+        return float(psutil.Process(self._process.pid).memory_info().rss / 1e6)
+
     def close(self) -> None:
         """End the launcher, and then its workers by closing their pipe."""
         self._process.kill()
@@ -153,6 +158,19 @@ def idle_processes(count: int) -> Iterator[None]:
         os.close(writer)
         for process in started:
             process.wait()
+
+
+def measure_starts(kinds: Sequence[Kind], runs: int) -> dict[str, Figures]:
+    """Return what a launcher has used when its worker runs. That includes the import of torch."""
+    seconds: Figures = {kind.name: [] for kind in kinds}
+    megabytes: Figures = {kind.name: [] for kind in kinds}
+    for _ in range(runs):
+        for kind in kinds:
+            with launch([kind], 1) as (launcher,):
+                seconds[kind.name].append(launcher.cpu_seconds())
+                megabytes[kind.name].append(launcher.megabytes())
+    reap_orphans()
+    return {"seconds of CPU time for the start": seconds, "MB of memory after the start": megabytes}
 
 
 def measure_restarts(kinds: Sequence[Kind], processes: int, runs: int) -> Figures:
@@ -219,7 +237,7 @@ def main() -> int:
     """Measure, print a table or JSON, and return the exit status."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--before", type=read_checkout, metavar="CHECKOUT", help="also measure another version")
-    parser.add_argument("--only", choices=["restart", "idle"])
+    parser.add_argument("--only", choices=["start", "restart", "idle"])
     parser.add_argument("--processes", type=int, nargs="+", default=[500, 5000], help="idle ones, during the restarts")
     parser.add_argument("--workers", type=int, nargs="+", default=[1, WORKERS], help="of an idle launcher")
     parser.add_argument("--runs", type=int, default=5)
@@ -235,10 +253,13 @@ def main() -> int:
         kinds = [Kind(name=TORCH, backend="c10d", endpoint="127.0.0.1:0"), *ours]
         for name, at in stores.items() if given.before else ():
             kinds.append(Kind(name=f"the other checkout, {name}", backend=name, endpoint=at, checkout=given.before))
-        for count in given.processes if given.only != "idle" else ():
+        if given.only in (None, "start"):
+            print("the start", file=sys.stderr)
+            rows |= measure_starts(kinds, given.runs)
+        for count in given.processes if given.only in (None, "restart") else ():
             print(title := f"seconds for a first restart among {count:,} idle processes", file=sys.stderr)
             rows[title] = measure_restarts(kinds, count, given.runs)
-        for count in given.workers if given.only != "restart" else ():
+        for count in given.workers if given.only in (None, "idle") else ():
             print(title := f"ms of CPU time in an idle second, with --nproc-per-node={count}", file=sys.stderr)
             rows[title] = measure_idling(kinds, count, given.runs, given.seconds)
             reap_orphans()

@@ -93,6 +93,12 @@ def milliseconds_per_step(rounds: list[list[Progress]]) -> float:
     return 1000 * statistics.mean(seconds)
 
 
+def describe_step_times(rounds: list[list[Progress]]) -> str:
+    """The range of the rounds shows the noise. The last round is too short to be timed."""
+    means = [milliseconds_per_step([steps]) for steps in rounds[:-1] if len(steps) > WARM_UP + 1]
+    return f"{milliseconds_per_step(rounds):.1f} ({min(means):.1f} to {max(means):.1f})"
+
+
 def repeated_steps(rounds: list[list[Progress]]) -> list[int]:
     # A kill can fall between a complete save and the report of its step.
     return [max(0, before[-1]["step"] + 1 - after[0]["step"]) for before, after in pairwise(rounds)]
@@ -102,14 +108,13 @@ def compare_saves(given: argparse.Namespace) -> None:
     """Print a table. All variants are killed at the same seeded moments."""
     rng = random.Random(given.seed)
     lengths = [rng.uniform(*SECONDS_BEFORE_KILL) for _ in range(given.kills)]
-    baseline = milliseconds_per_step(train(WITHOUT_SAVES, lengths, given))
+    baseline = describe_step_times(train(WITHOUT_SAVES, lengths, given))
 
-    print("| saves | ms per step | ms per step for saving | steps repeated after a kill: mean (range) |")
-    print("|---|---|---|---|")
-    print(f"| none | {baseline:.1f} | 0 | all |", flush=True)
+    print("| saves | ms per step: mean (range of the rounds) | steps repeated after a kill: mean (range) |")
+    print("|---|---|---|")
+    print(f"| none | {baseline} | all |", flush=True)
     for title, variant in VARIANTS.items():
         rounds = train(variant, lengths, given)
-        per_step = milliseconds_per_step(rounds)
         steps = repeated_steps(rounds)
         repeated = f"{statistics.mean(steps):.0f} ({min(steps)} to {max(steps)})"
-        print(f"| {title} | {per_step:.1f} | {per_step - baseline:.1f} | {repeated} |", flush=True)
+        print(f"| {title} | {describe_step_times(rounds)} | {repeated} |", flush=True)
