@@ -26,7 +26,8 @@ def resolve(monkeypatch: pytest.MonkeyPatch) -> Callable[[Callable[[], list[Any]
 
     def install(look_up: Callable[[], list[Any]]) -> None:
         def getaddrinfo(host: str, *rest: Any, flags: int = 0, **more: Any) -> list[Any]:
-            if flags & socket.AI_NUMERICHOST:
+            # A thread of an earlier test may still be looking for its store, and must not get these addresses.
+            if flags & socket.AI_NUMERICHOST or not str(host).endswith(".example"):
                 return real(host, *rest, flags=flags, **more)
             return [(socket.AF_INET, socket.SOCK_STREAM, 6, "", address) for address in look_up()]
 
