@@ -4,6 +4,9 @@ from __future__ import annotations
 
 import os
 import signal
+import time
+from functools import partial
+from types import SimpleNamespace
 from unittest.mock import Mock
 
 import pytest
@@ -20,24 +23,25 @@ from tests.launcher.scripted import SHELL, ScriptedProcess, await_end
 
 pytestmark = pytest.mark.needs_torch
 
-# Each row has a worker's signs, whether it has a handler, the signs of its sibling, and whether it gets the signal.
+handling = partial(Signs, handles_sigterm=True)
+
+# Each row has the signs of a worker, those of its sibling, and whether the worker gets the signal.
 RULE = {
-    "it handles SIGTERM": (Signs(), True, Signs(), True),
-    "it handles SIGTERM, in a regular save": (Signs(saving=1.0), True, Signs(), True),
-    "it has no handler, in a regular save": (Signs(saving=1.0), False, Signs(), False),
-    "the system does not show handlers": (Signs(), None, Signs(), False),
-    "Slurm has signalled it": (Signs(got_sigterm=True), True, Signs(), False),
-    "only its sibling was signalled": (Signs(), True, Signs(got_sigterm=True), True),
-    "it has just begun to ask": (Signs(asks_for_notices=True), True, Signs(), False),
-    "its sibling has just begun to ask": (Signs(), True, Signs(asks_for_notices=True), False),
-    "our callback has not asked yet": (Signs(has_callback=True), True, Signs(), False),
-    "it exits after an exception": (Signs(raised=1.0, ended=1.0), True, Signs(), False),
+    "it handles SIGTERM": (handling(), Signs(), True),
+    "it handles SIGTERM, in a regular save": (handling(saving=1.0), Signs(), True),
+    "it has no handler, in a regular save": (Signs(saving=1.0), handling(), False),
+    "Slurm has signalled it": (handling(got_sigterm=True), Signs(), False),
+    "only its sibling was signalled": (handling(), handling(got_sigterm=True), True),
+    "it has just begun to ask": (handling(asks_for_notices=True), Signs(), False),
+    "its sibling has just begun to ask": (handling(), Signs(asks_for_notices=True), False),
+    "our callback has not asked yet": (handling(has_callback=True), Signs(), False),
+    "it exits after an exception": (handling(raised=1.0, ended=1.0), Signs(), False),
 }
 
 
-@pytest.mark.parametrize(("signs", "has_handler", "sibling", "expected"), RULE.values(), ids=RULE)
-def test_rule(signs, has_handler, sibling, expected):
-    assert needs_early_sigterm(signs, [signs, sibling], has_handler=has_handler) is expected
+@pytest.mark.parametrize(("signs", "sibling", "expected"), RULE.values(), ids=RULE)
+def test_rule(signs, sibling, expected):
+    assert needs_early_sigterm(signs, [signs, sibling]) is expected
 
 
 # --- with real processes -------------------------------------------------------------------------------------
@@ -67,13 +71,15 @@ def signals_of(worker: ScriptedProcess) -> int:
     return worker.get("len(got)")
 
 
-def run_notice(node: Node, looks: int = 5) -> None:
-    """The first look only notices the notice. Each later one may send a signal."""
-    for _ in range(looks):
-        node.now += SIGNAL_SECONDS
-        for sampler in node.samplers.values():
-            sampler.look(node.now, Mock())
-        node.workers.early_sigterm.send_if_due(node.now)
+def read_signs(node: Node) -> None:
+    for sampler in node.samplers.values():
+        sampler.look(node.now, Mock())
+
+
+def run_notice(node: Node, signals: int = 5) -> None:
+    for _ in range(signals):
+        read_signs(node)
+        node.workers.early_sigterm.send_next(node.now)
 
 
 @pytest.mark.parametrize("wrapper", [(), SHELL, TRAPS, (*TRAPS, *SHELL)], ids=["none", "shell", "trap", "two shells"])
@@ -95,7 +101,7 @@ def test_a_signal_that_a_wrapper_passes_on_stays_the_only_one(launch, start_coun
     worker = start_counter(*FORWARDS)
     node = launch(worker)
 
-    run_notice(node, looks=2)
+    run_notice(node, signals=1)
     eventually("the wrapper has passed it on", lambda: signals_of(worker))
     run_notice(node)
     node.workers.terminate()
@@ -128,17 +134,21 @@ def test_a_rank_without_a_handler_runs_until_the_end_of_the_notice(launch, start
     await_end(rank_1.pid)
 
 
-def test_a_schedulers_signal_that_comes_a_moment_later_is_not_repeated(launch, start_counter):
-    worker = start_counter()
-    node = launch(worker)
+NO_HANDLER = {
+    "it has removed its handler": f"{COUNTS}; signal.signal(signal.SIGTERM, signal.SIG_DFL)",
+    "it only dumps its stack": "import faulthandler; faulthandler.register(signal.SIGTERM, chain=True)",
+    "only its child had a handler": "fork(then=int, first=lambda: signal.signal(signal.SIGTERM, print))",
+}
 
-    run_notice(node, looks=1)
-    assert signals_of(worker) == 0
-    os.kill(worker.pid, signal.SIGTERM)
-    assert signals_of(worker) == 1
 
-    run_notice(node)
-    assert signals_of(worker) == 1
+@pytest.mark.parametrize("line", NO_HANDLER.values(), ids=NO_HANDLER)
+def test_only_the_programs_present_handler_in_python_counts(launch, start_process, line):
+    worker = start_process(rank=0)
+    worker.do(line)
+
+    run_notice(launch(worker))
+
+    assert worker.get("'it lives'")
 
 
 def test_a_program_without_the_worker_api_gets_the_signal_at_the_end(launch, start_counter):
@@ -152,25 +162,37 @@ def test_a_program_without_the_worker_api_gets_the_signal_at_the_end(launch, sta
     assert signals_of(worker) == 1
 
 
-def test_children_get_sigterm_only_when_the_program_has_ended(launch, start_counter):
+def start_echo(worker: ScriptedProcess) -> int:
+    """Start a child that answers. When the worker has ended, it waits for a named pipe."""
+    worker.do("from subprocess import PIPE, Popen")
+    worker.do("child = Popen(['cat', '-', 'fifo'], stdin=PIPE, stdout=PIPE, bufsize=0)")
+    return worker.own(worker.get("child.pid"))
+
+
+def does_echo_answer(worker: ScriptedProcess) -> bool:
+    return worker.get("child.stdin.write(b'?') and child.stdout.read(1)") == b"?"
+
+
+def test_a_loader_lives_until_the_end_of_the_notice_and_an_uploader_until_the_end_of_the_save(launch, start_counter):
     worker = start_counter()
-    worker.do(
-        "from subprocess import Popen, PIPE; child = Popen(['cat', '-', 'fifo'], stdin=PIPE, stdout=PIPE, bufsize=0)"
-    )
-    worker.do("os.mkfifo('fifo')")  # the child waits for it after the program has ended
-    child = worker.own(worker.get("child.pid"))
+    worker.do("os.mkfifo('fifo')")
+    loader = start_echo(worker)
     node = launch(worker)
 
     run_notice(node)
+    assert does_echo_answer(worker)
+    uploader = start_echo(worker)
+
     node.workers.terminate()
+    await_end(loader)
     node.has_processes()
-    assert worker.get("child.stdin.write(b'?') and child.stdout.read(1)") == b"?"
+    assert does_echo_answer(worker)
 
     worker.tell("os._exit(0)")
     await_end(worker.pid)
-    assert processes.is_alive(child)
+    assert processes.is_alive(uploader)
     node.has_processes()
-    await_end(child)
+    await_end(uploader)
 
 
 def test_a_program_that_asks_late_and_waits_in_saved_is_still_stopped(launch, start_counter):
@@ -202,17 +224,55 @@ def test_a_launcher_that_ends_passes_on_any_signal_but_a_second_sigterm(
     assert (saver.process.wait(), other.process.wait()) == (status, -number)
 
 
-@pytest.mark.parametrize("is_unasked", [True, False])
-def test_only_the_leaders_mark_releases_the_signal(launch, start_process, is_unasked):
+# --- in the supervisor ---------------------------------------------------------------------------------------
+
+
+@pytest.fixture
+def supervise(monkeypatch):
+    """Let the supervisor look twice. Return its waits, in their order."""
+    from rdzv_launcher.supervisor import supervision
+
+    def look(node: Node, news: News, during_pause=lambda: None) -> list[object]:
+        waits = []
+
+        def pause(seconds):
+            waits.append(seconds)
+            during_pause()
+
+        monkeypatch.setattr(supervision, "time", SimpleNamespace(monotonic=time.monotonic, sleep=pause))
+        monkeypatch.setattr(supervision, "await_all_before_early_sigterm", lambda *_: waits.append("all members"))
+        handler = Mock(news=news, notice=Notice("it leaves", 1e9))
+        monitor = Mock(samplers=node.samplers, check=lambda _: read_signs(node))
+        supervisor = supervision.Supervision(handler, Limits(), Mock(), monitor, lambda: None)
+        supervisor.workers = node.workers
+
+        for _ in range(2):
+            supervisor.take_over(node.agent, node.ask_agent)
+        return waits
+
+    return look
+
+
+def test_the_members_meet_before_they_send_the_signal(launch, start_counter, supervise):
+    worker = start_counter()
+    assert supervise(launch(worker), News(has_unasked_notice=True)) == ["all members", SIGNAL_SECONDS]
+    assert signals_of(worker) == 1
+
+
+def test_a_notice_without_the_leaders_mark_releases_no_signal(launch, start_counter, supervise):
     """Without the backend, or with an older leader, this node has only its own notice."""
-    from rdzv_launcher.supervisor.supervision import Supervision
+    worker = start_counter()
+    assert supervise(launch(worker), News(has_own_notice=True)) == []
+    assert signals_of(worker) == 0
 
-    node = launch(start_process())
-    node.workers.early_sigterm = Mock()
-    handler = Mock(news=News(has_own_notice=True, has_unasked_notice=is_unasked), notice=Notice("it leaves", 1e9))
-    supervision = Supervision(handler, Limits(), Mock(), Mock(samplers=node.samplers), lambda: None)
-    supervision.workers = node.workers
 
-    supervision.take_over(node.agent, node.ask_agent)
+def test_a_schedulers_signal_that_comes_a_moment_later_is_not_repeated(launch, start_counter, supervise):
+    worker = start_counter()
 
-    assert node.workers.early_sigterm.send_if_due.called == is_unasked
+    def signal_as_slurm():
+        os.kill(worker.pid, signal.SIGTERM)
+        assert signals_of(worker) == 1
+
+    supervise(launch(worker), News(has_unasked_notice=True), signal_as_slurm)
+
+    assert signals_of(worker) == 1
