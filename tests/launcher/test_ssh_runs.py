@@ -81,7 +81,7 @@ def store(monkeypatch) -> Store:
         pytest.param([ADOPTED, SSH], BATCH, MASTER, id="only some hosts adopt"),
         pytest.param([SSH], ADOPTED, MASTER, id="an adopted node moves too"),
         pytest.param([SSH], SRUN, "slurm-lab-7", id="srun beside a leftover launcher"),
-        pytest.param([SSH], SRUN | {"SLURM_STEP_NUM_TASKS": "1"}, MASTER, id="srun runs the script that uses ssh"),
+        pytest.param([SSH], SRUN | {"SLURM_STEP_NUM_TASKS": "1"}, "slurm-lab-7", id="one srun for each node"),
         pytest.param([SSH], SRUN | {"SLURM_PTY_PORT": "1"}, MASTER, id="an interactive shell"),
         pytest.param([SSH], BATCH | {"RDZV_RUN_ID": "slurm-lab-7"}, "slurm-lab-7", id="RDZV_RUN_ID"),
         pytest.param([SSH, BATCH], BATCH, MASTER, id="a spare"),

@@ -48,11 +48,11 @@ class SshRuns:
         return are_both_known and self.master_aliases.isdisjoint(their_addresses)
 
 
-def find_ssh_runs(run_id: str, master: Master, variables: Mapping[str, str], min_nodes: int) -> SshRuns | None:
+def find_ssh_runs(run_id: str, master: Master, variables: Mapping[str, str]) -> SshRuns | None:
     """Return where else a node with this run id must look for its job; None if nowhere."""
     if run_id != slurm.read_run_id(variables):
         return None  # ssh does not change an id that the command gives
-    if _has_srun_started_job(variables, min_nodes):
+    if _is_started_by_srun(variables):
         return None  # a launcher that an earlier job has left behind must not draw this job away
 
     # The runs of the nodes that know least come first, because these nodes cannot move.
@@ -72,14 +72,10 @@ def find_ssh_runs(run_id: str, master: Master, variables: Mapping[str, str], min
     )
 
 
-def _has_srun_started_job(variables: Mapping[str, str], min_nodes: int) -> bool:
-    """Whether one ``srun`` has started enough nodes for a round."""
-    if "SLURM_PTY_PORT" in variables:  # `srun --pty bash` has a task on each host, but the user types into only one
+def _is_started_by_srun(variables: Mapping[str, str]) -> bool:
+    if "SLURM_PTY_PORT" in variables:  # `srun --pty bash` has only started the user's shell
         return False
-
-    # A single task may be a script that goes on to start the other nodes.
-    _step, tasks = slurm.read_step(variables)
-    return tasks > 1 and tasks >= min_nodes
+    return "SLURM_STEP_NUM_TASKS" in variables
 
 
 def _list_runs_of(run_id: str, master: Master, *, scheduler_job: str) -> list[str]:
