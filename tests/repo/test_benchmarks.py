@@ -30,6 +30,7 @@ IN_SECONDS = {
     "recovery.long_job": "--runs=1 --faults=preemption --variants=ours",
     "recovery.new_round": "--runs=1 --faults=power --variants=ours",
     "recovery.next_step": "--runs=1 --variants cold warm --patience=400 --chart={folder}/chart.svg",
+    "recovery.scorecard": "--jobs=14 --save={folder}/scores.json",
     "rounds.beside_torch": "--nodes=2 --processes=1 --rounds=1",
     "rounds.crowd": "--nodes=3 --rounds=1",
     "rounds.decisions": "--nodes=8",

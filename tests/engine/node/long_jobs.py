@@ -7,12 +7,13 @@ from collections.abc import Callable
 
 from rdzv_core.events import Event, HostSwapped
 from rdzv_core.options import HANDLER_OPTIONS, read_options
-from rdzv_engine.machine.error_kinds import Raised, judge_abort, judge_exception
 from rdzv_engine.machine.record import COMMAND_ATTRIBUTE
 from rdzv_engine.machine.report import WorkerFailure
 from rdzv_engine.node.orders import WorkersEnded
 from rdzv_engine.runtime.building import _leader_policy
+from tests.engine.node.bad_hosts import Defect
 from tests.engine.node.story_player import FailingRun, StoryPlayer
+from tests.engine.node.worker_errors import NO_MEMORY, OUTAGE
 
 README_OPTIONS = {"drain_bad_nodes": True, "hang_timeout": "5m", "stall_timeout": "1h"}
 SLOW_START = {"start": 180, "reports_steps": False}
@@ -20,22 +21,6 @@ SLOW_START = {"start": 180, "reports_steps": False}
 
 HOUR = 3600
 JOIN_TIMEOUT = 900
-
-
-def raised(line: str) -> WorkerFailure:
-    """The failure of a worker with this exception."""
-    evidence, _ = judge_exception([Raised(name=line.partition(":")[0], lines=(line,))])
-    return WorkerFailure(text=line, evidence=evidence, symptom=line)
-
-
-def aborted(line: str) -> WorkerFailure:
-    """The failure of a worker that aborts after it has printed this line."""
-    return WorkerFailure(text=line, evidence=judge_abort(line), symptom=line)
-
-
-BUG = raised("KeyError: 'lr'")
-OUTAGE = raised("ConnectionError: the server has answered with status 503")
-NO_MEMORY = raised("OutOfMemoryError: CUDA out of memory. Tried to allocate 20.00 MiB.")
 
 
 class LongJob(FailingRun):
@@ -145,6 +130,25 @@ class LongJob(FailingRun):
     def have_bad_hosts(self, names: str, failure: WorkerFailure = NO_MEMORY) -> None:
         """These hosts fail in each round, until none is a member or the job has ended."""
         self.repeat(lambda: self.crash_on(self._members_among(names), failure), while_member=names)
+
+    def have_defect(self, name: str, defect: Defect) -> None:
+        """This host ends each round, until it is no member or the job has ended."""
+        if defect.first is not None:
+            self.crash_on(name, defect.first, trains=HOUR // 2)
+        self.repeat(lambda: self._show_defect(name, defect), while_member=name)
+
+    def _show_defect(self, name: str, defect: Defect) -> None:
+        match defect.shows_on, defect.error:
+            case "itself", None:
+                self.hang(behind=name)
+            case "itself", error:
+                self.crash_on(name, error)
+            case "all", None:
+                self.hang(collectives=0)
+            case "all", error:  # the bad host fails last, which is the worst case
+                self.crash_on(self.ranks.replace(name, "") + name, error)
+            case _:
+                raise NotImplementedError(defect)
 
     def repeat(self, end_round: Callable[[], None], while_member: str | None = None) -> None:
         """End each round in this way, as long as the job runs with one of the nodes in ``while_member``, or any."""

@@ -8,8 +8,9 @@ from rdzv_core.events import JoinGivenUp
 from rdzv_engine.machine.register import DrainKind, Exclusion, rewritten
 from rdzv_engine.node.orders import Abandon
 from rdzv_engine.wire import encode_register
-from tests.engine.node.long_jobs import BUG, HOUR, JOIN_TIMEOUT, OUTAGE, SLOW_START, LongJob, raised
+from tests.engine.node.long_jobs import HOUR, JOIN_TIMEOUT, SLOW_START, LongJob
 from tests.engine.node.sessions import RUN
+from tests.engine.node.worker_errors import BUG, OUTAGE, raised
 
 RANK_0 = slice(1)
 LOW_LIMIT = {"drain_bad_nodes": True, "max_rounds_without_progress": 5}

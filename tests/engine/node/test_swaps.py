@@ -7,7 +7,8 @@ import logging
 import pytest
 
 from rdzv_core.events import HostSwapped, JoinGivenUp, RoundDecided, RoundPaused
-from tests.engine.node.long_jobs import BUG, HOUR, NO_MEMORY, README_OPTIONS, SLOW_START, LongJob
+from tests.engine.node.long_jobs import HOUR, README_OPTIONS, SLOW_START, LongJob
+from tests.engine.node.worker_errors import BUG, NO_MEMORY
 
 with_each_start = pytest.mark.parametrize("script", [{}, SLOW_START], ids=["quick start", "slow start"])
 
