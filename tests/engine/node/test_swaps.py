@@ -37,17 +37,30 @@ def play(job: LongJob, rounds: str) -> None:
         pytest.param({"members": "b"}, {9: "b"}, 9, id="one member"),
         pytest.param({"options": {"max_node_failures": 3}}, {9: "b"}, 9, id="max_node_failures alone"),
         pytest.param({"max_restarts": 8}, {9: "b"}, 9, id="eight restarts"),
-        pytest.param({"max_restarts": 7}, {}, 8, id="seven restarts"),
         pytest.param({"spares": ""}, {}, 8, id="no spare"),
-        pytest.param({"members": "abc", "spares": "", "min_nodes": 2}, {}, 8, id="a range without a spare"),
         pytest.param({"options": {}, "max_restarts": 12}, {}, 13, id="no option"),
         pytest.param({"options": {"hang_timeout": "5m"}, "max_restarts": 12}, {}, 13, id="only a timeout"),
     ],
 )
-def test_a_swap_needs_the_option_a_spare_and_eight_restarts(settings, swaps, rounds):
+def test_a_swap_needs_the_option_and_a_spare(settings, swaps, rounds):
     job = LongJob(**settings)
     job.have_bad_hosts("b")
     assert (job.swaps, len(job.rounds), job.has_ended) == (swaps, rounds, not swaps)
+    assert job.drained == []
+
+
+@pytest.mark.parametrize(
+    "settings",
+    [
+        pytest.param({"max_restarts": 7}, id="seven restarts"),
+        pytest.param({"members": "abc", "spares": "", "min_nodes": 2}, id="a range without a spare"),
+        pytest.param({"records": {"x": {"minor": 11}}}, id="a spare of an older release"),
+    ],
+)
+def test_a_job_that_cannot_swap_drains_its_bad_host_as_a_last_resort(settings):
+    job = LongJob(**settings)
+    job.have_bad_hosts("b")
+    assert (job.swaps, job.drained, len(job.rounds), job.has_ended) == ({}, ["b"], 9, False)
 
 
 @pytest.mark.parametrize(("limit", "swaps"), [(4, []), (8, []), (10, [9, 10])])
@@ -80,7 +93,7 @@ def test_a_job_that_reaches_its_limit_by_losses_ends_without_a_swap():
 @pytest.mark.parametrize("old", "abx")
 def test_a_job_with_a_node_of_an_older_release_ends_without_a_swap(old):
     job = LongJob(records={old: {"minor": 11}})
-    job.have_bad_hosts("b")
+    job.have_bad_hosts("ab")  # the failures point to no single host, so the last resort does not apply
     assert (job.has_ended, len(job.rounds), job.swaps) == (True, 8, {})
 
 
