@@ -100,7 +100,7 @@ class RoundFaults:
         self.saw(register, view, now)
         if register.lost and not before.lost:
             unnamed = register.lost if view.members is None else 0  # without the list of members, only a number
-            self._emit_lost(register, view, view.gone, unnamed=unnamed)
+            self._emit_lost(register, view, view.lost, unnamed=unnamed)
 
         if before.must_restart:
             return  # the round was ending already, so new nodes are not the reason
