@@ -163,6 +163,8 @@ class NodeFailed(Event):
     """Which workers have failed, and how."""
     delay: str = ""
     """Where the ranks were, if the round was delayed until then. After torch's timeout, this names the real cause."""
+    named_host: str = ""
+    """The host that ``reason`` names, even if it is not blamed; empty if ``reason`` is about several nodes."""
 
     def _text(self) -> str:
         return _with_delay(Event._text(self), self.delay)

@@ -89,6 +89,43 @@ def test_a_run_that_loses_a_node_and_gets_another():
     assert [phase.end for phase in phases(events) if phase.lost == Counter("b")] == [200]
 
 
+def marks_by_row(events: list[Event]) -> list[tuple[str, list[str]]]:
+    rows = []
+    for element in fromstring(draw("job", events)):
+        is_row_name = element.tag == f"{SVG}text" and element.find(f"{SVG}title") is not None
+        if is_row_name:
+            rows.append((element.text, []))
+        elif rows and element.tag == f"{SVG}path":
+            rows[-1][1].append(element.get("class"))
+    return rows
+
+
+@pytest.mark.parametrize(
+    ("named_host", "rows"),
+    [
+        ("b", [("a", []), ("b", ["failed", "swapped"]), ("x", [])]),
+        ("", [("a", []), ("b", ["swapped"]), ("x", []), ("no single host", ["failed"])]),
+    ],
+)
+def test_a_swap_and_an_unblamed_failure_are_marked_on_the_row_of_the_host_that_they_name(named_host, rows):
+    values = {"round": 1, "host": "", "reason": "", "named_host": named_host}
+    events = [
+        decided(100, 1, 2, joined=("a", "b")),
+        completed(110, 1),
+        NodeFailed(run_id="job", node_id="a", backend="redis", at=at(120), **values),
+        decided(120, 2, 2, joined=("x",), left=("b",), swapped_out="b"),
+        completed(121, 2),
+        closed(200),
+    ]
+    assert marks_by_row(events) == rows
+
+
+def test_two_node_losses_in_one_round_give_each_host_one_row():
+    events = [decided(100, 1, 3, joined=("a", "b", "c")), completed(110, 1), lost(120, "b"), lost(130, "c")]
+    events += [decided(130, 2, 1, left=("b", "c")), completed(131, 2)]
+    assert marks_by_row(events) == [("a", []), ("b", ["lost"]), ("c", ["lost"])]
+
+
 def test_a_run_that_goes_on_ends_now():
     events = [decided(100, 1, 1, joined=("a",)), completed(110, 1)]
     assert told(events, now=150.0)[-1] == (110, 150, 1, "a")

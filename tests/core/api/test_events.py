@@ -72,6 +72,7 @@ VALUES: dict[str, Any] = {
     "cause": "loss",
     "standstill": 0.0,
     "swapped_out": "gpu-b",
+    "named_host": "gpu-b",
     "delay": "rank 1 has kept 1 rank waiting",
 }
 
@@ -128,7 +129,7 @@ class TestEveryEvent:
         if kind in (events.RunClosed, events.HostKeptOut):
             elsewhere.add("round")
         if kind in (events.RoundStalled, events.NodeFailed, events.RanksWaiting):
-            elsewhere.add("host")  # its reason names it
+            elsewhere |= {"host", "named_host"}  # its reason names them
         if kind is events.TrainingChanged:
             elsewhere.add("left_out")  # its reason names it
         if kind in (events.ProgressResumed, events.StartedOver, events.TrainingChanged):

@@ -6,7 +6,7 @@ import logging
 
 import pytest
 
-from rdzv_core.events import HostSwapped, JoinGivenUp, RoundDecided, RoundPaused
+from rdzv_core.events import HostSwapped, JoinGivenUp, NodeFailed, RoundDecided, RoundPaused
 from tests.engine.node.long_jobs import HOUR, README_OPTIONS, SLOW_START, LongJob
 from tests.engine.node.worker_errors import BUG, NO_MEMORY
 
@@ -253,3 +253,13 @@ def test_a_program_that_crashes_after_a_slow_start_ends_when_a_node_has_no_resta
     job = LongJob(max_restarts=20, **SLOW_START)
     play(job, "c" * 30)  # each node takes part in two of three rounds
     assert "no restart" in job.cluster.register.closed.reason
+
+
+@pytest.mark.parametrize(
+    ("failing", "failure", "blamed", "named"),
+    [("b", NO_MEMORY, "", "host-b"), ("ab", NO_MEMORY, "", ""), ("b", BUG, "host-b", "host-b")],
+)
+def test_the_event_of_a_failure_names_a_single_host_even_without_blame(failing, failure, blamed, named):
+    job = LongJob()
+    job.crash_on(failing, failure)
+    assert [(event.host, event.named_host) for event in job.events(NodeFailed)] == [(blamed, named)]

@@ -31,8 +31,8 @@ class RoundFaults:
         self._drained_by_hand: set[str] = set()
         """The ids of the members that a person has drained."""
         self._has_reported_notice = False
-        self._crash: tuple[str, str] | None = None
-        """Host and reason of a failure of workers. It is kept because their node may be lost before the round ends."""
+        self._crash: Cause | None = None
+        """A failure of workers. It is kept because their node may be lost before the round ends."""
         self.delay = ""
         """Where the ranks are in a delay that has not ended. Empty again when an event has reported it."""
 
@@ -86,9 +86,8 @@ class RoundFaults:
         if any(max(failure.evidence, failure.shown) >= Evidence.OWN_ERROR for failure in failures):
             cause = failure_cause(view.unfinished, self.number)  # among the live members that have not finished
             if cause is not None:
-                # Name the host only for a fault of its GPU. Any other error may still follow from the loss of a peer.
-                host = cause.host if cause.is_gpu_fault else ""
-                self._crash = (host, cause.reason)
+                # Blame the host only for a fault of its GPU. Any other error may still follow from the loss of a peer.
+                self._crash = cause if cause.is_gpu_fault else replace(cause, node=None)
 
         for record in reporting:
             notice = record.report.notice
@@ -136,10 +135,9 @@ class RoundFaults:
         elif before.restart_kind is Restart.STALL:  # the reports are gone, and only the register tells of the stall
             self._emit_stall(view, host="", reason=before.reason)
         elif cause is not None:  # without a stall, the cause is a failure of workers
-            self._emit_failure(cause.host, cause.reason)
+            self._emit_failure(cause)
         elif self._crash is not None:  # a failure that was reported earlier in the round
-            host, reason = self._crash
-            self._emit_failure(host, reason)
+            self._emit_failure(self._crash)
 
     def _count_idle_time(self, register: Register, view: View, now: float) -> None:
         """Add the time since the last call to ``idle_seconds``, and to ``short_seconds`` if nodes were lacking."""
@@ -207,8 +205,15 @@ class RoundFaults:
         self._emit(RoundStalled, round=self.number, host=host, reason=reason, seconds=seconds, step=_highest_step(view))
         self.delay = ""  # the stall says where the ranks were
 
-    def _emit_failure(self, host: str, reason: str) -> None:
-        self._emit(NodeFailed, round=self.number, host=host, reason=reason, delay=self.delay)
+    def _emit_failure(self, cause: Cause) -> None:
+        self._emit(
+            NodeFailed,
+            round=self.number,
+            host=cause.host,
+            reason=cause.reason,
+            delay=self.delay,
+            named_host=cause.named_host,
+        )
         self.delay = ""
 
 

@@ -27,7 +27,7 @@ from rdzv_core.events import (
 from rdzv_core.text import read_time
 
 NO_HOST = "no single host"
-"""The row for the faults that no host is blamed for."""
+"""The row for the faults that neither blame nor name a single host."""
 
 DAY = 86400
 
@@ -48,6 +48,8 @@ class Phase:
     """The host whose workers ended the round, and ``failed`` or ``hung``."""
     preempted: Counter[str] = field(default_factory=Counter)
     """The nodes that were about to leave, so that the workers got a notice."""
+    swapped_out: str = ""
+    """The host of the member that became a spare when this phase began."""
 
 
 def phases(events: Iterable[Event], now: float | None = None) -> list[Phase]:
@@ -83,6 +85,7 @@ class _Replay:
         """The number of the round that runs. It is None while the nodes wait for a round."""
         self._hosts = Counter[str]()
         self._preempted = Counter[str]()
+        self._swapped_out = ""
 
         self._lost = Counter[str]()
         """Members of the last round that were lost. They may be back in the next round."""
@@ -105,8 +108,8 @@ class _Replay:
                 self._lose_members(event)
             case NodeFailed() | RoundStalled():
                 self._fault = event
-                if event.host:  # empty if no single host is to blame
-                    self._ensure_members([event.host])
+                if host := _host_of(event):
+                    self._ensure_members([host])
             case NoticeGiven():
                 leaving = self._ensure_members(event.hosts)
                 self._preempted.update(leaving)
@@ -144,6 +147,7 @@ class _Replay:
         self._hosts = stayed + Counter(event.joined)
         self._lost = Counter()
         self._round = None
+        self._swapped_out = event.swapped_out
         self._hosts_of_leaders[event.node_id] = event.addr or event.node_id  # the leader has written this event
 
     def _end_old_round(self, decision: RoundDecided) -> None:
@@ -171,7 +175,7 @@ class _Replay:
         gone = self._ensure_members(event.hosts)
         self._end_phase(lost=gone.elements())
         self._hosts = self._hosts - gone
-        self._lost = gone
+        self._lost = self._lost + gone
         self._round = None
 
     def _stop_job(self, waited: float) -> None:
@@ -197,9 +201,11 @@ class _Replay:
             hosts=self._hosts.copy(),
             lost=Counter(lost),
             preempted=self._preempted.copy(),
+            swapped_out=self._swapped_out,
         )
         self._phases.append(phase)
         self._preempted.clear()
+        self._swapped_out = ""
         self._begin = end
 
     def _mark_fault(self) -> None:
@@ -217,7 +223,7 @@ class _Replay:
         for index in reversed(range(len(self._phases))):
             phase = self._phases[index]
             if phase.round == event.round:
-                self._phases[index] = replace(phase, trouble=(event.host or NO_HOST, kind))
+                self._phases[index] = replace(phase, trouble=(_host_of(event) or NO_HOST, kind))
                 return
 
     def _ensure_members(self, names: Iterable[str]) -> Counter[str]:
@@ -230,3 +236,10 @@ class _Replay:
         for phase in self._phases:
             phase.hosts.update(unknown)
         return members
+
+
+def _host_of(fault: NodeFailed | RoundStalled) -> str:
+    """Return the host on whose row a fault is drawn; empty if there is no single one."""
+    if isinstance(fault, NodeFailed):
+        return fault.host or fault.named_host
+    return fault.host

@@ -23,15 +23,21 @@ _Scale: TypeAlias = Callable[[float], float]
 """From a time to its place in the picture."""
 
 _Fate: TypeAlias = tuple[bool, str]
-"""What happened to a node in a phase: whether it was a member, and its fault (a key of ``MARKS``, or empty)."""
+"""What happened to a node in a phase: whether it was a member, and its mark (a key of ``MARKS``, or empty)."""
 
 MARKS = {
     "lost": "m-5 -5l10 10m0 -10l-10 10",
     "failed": "m0 -7l7 13h-14z",
     "hung": "m0 -8l8 8l-8 8l-8 -8z",
     "preempted": "m-6 0a6 6 0 1 0 12 0a6 6 0 1 0 -12 0",
+    "swapped": "m-6 -3h12l-4 -4m4 10h-12l4 4",
 }
-"""The shape of each fault, from its middle. Colour alone does not tell them apart."""
+"""The shape of each mark, from its middle. Colour alone does not tell them apart."""
+
+SWAP_OFFSET = 14
+"""A swap directly follows a failure, so its mark stands so many pixels to the right."""
+
+LEGEND_X = {"lost": 616, "failed": 670, "hung": 732, "preempted": 794, "swapped": 884}
 
 MINUTE = 60
 HOUR = 3600
@@ -47,6 +53,8 @@ TOP = 116
 """Where the first host is."""
 LAST_LABEL = 932
 """The rightmost place for the middle of a time on the axis, so that the picture does not cut it off."""
+LAST_MARK = WIDTH - 7
+"""The rightmost place for the middle of a mark."""
 LAST_ROUND_NAME = RIGHT - 40
 """The name of a round must begin to the left of this place, or the picture would cut it off."""
 ROUND_NAMES_Y = TOP - 14
@@ -79,6 +87,7 @@ text { fill: var(--ink) } .soft { fill: var(--soft); font-size: 11px } .title { 
 .lost { stroke: var(--lost); stroke-width: 2.5 } .phase { fill: transparent }
 .failed { fill: var(--lost) } .hung { fill: var(--hung) } .failed, .hung { stroke: var(--paper); stroke-width: 1 }
 .preempted { fill: var(--paper); stroke: var(--ink); stroke-width: 2 }
+.swapped { fill: none; stroke: var(--ink); stroke-width: 1.5 }
 .middle { text-anchor: middle }
 """
 
@@ -135,7 +144,7 @@ def _group_hosts(all_phases: Sequence[Phase]) -> dict[tuple[_Fate, ...], list[st
             fates = tuple(_fate(phase, host, node) for phase in all_phases)
             rows[fates].append(host)
 
-    # Failures and hangs that no host is blamed for get a row of their own.
+    # Failures and hangs without a single host get a row of their own.
     troubles = [phase.trouble for phase in all_phases]
     if any(host == NO_HOST for host, _ in troubles):
         fates = tuple(_fate(phase, NO_HOST, node=0) for phase in all_phases)
@@ -147,7 +156,8 @@ def _fate(phase: Phase, host: str, node: int) -> _Fate:
     """Return what happened in a phase to the node of this host that has the number ``node``.
 
     A phase only counts the nodes of a host. So the faults are dealt out by number: the highest numbers are the lost
-    nodes, the next lower ones are the preempted nodes, and node 0 gets a failure or a hang.
+    nodes, the next lower ones are the preempted nodes, and node 0 gets a failure or a hang. A node that was swapped
+    out is no member any more, so it has the first number beyond the count.
     """
     count = phase.hosts[host]
     first_lost = count - phase.lost[host]
@@ -156,6 +166,8 @@ def _fate(phase: Phase, host: str, node: int) -> _Fate:
         return True, "lost"
     if first_preempted <= node < count:
         return True, "preempted"
+    if host == phase.swapped_out and node == count:
+        return False, "swapped"
 
     was_there = node < count
     troubled_host, failed_or_hung = phase.trouble
@@ -179,18 +191,18 @@ def _add_heading(svg: Element, run: str, all_phases: Sequence[Phase], account: A
         # `dropped` counts the entries that the history has lost. None means that it has lost an unknown number.
         has_lost_entries = account is not None and account.dropped != 0
         if has_lost_entries:
-            period += " The backend has dropped older entries."
+            period += " Older entries were dropped."
         _add(svg, "text", css_class="soft", text=period, x=MARGIN, y=PERIOD_Y)
 
 
 def _add_legend(svg: Element) -> None:
-    _add(svg, "rect", "runs", x=550, y=60, width=12, height=12, rx=2)
-    _add(svg, "text", "soft", "runs", x=567, y=70)
-    _add(svg, "rect", "waits", x=610, y=64, width=12, height=4, rx=2)
-    _add(svg, "text", "soft", "waits", x=627, y=70)
-    for index, (fault, shape) in enumerate(MARKS.items()):
-        _add(svg, "path", css_class=fault, d=f"M{680 + 62 * index} 66{shape}")
-        _add(svg, "text", "soft", fault, x=691 + 62 * index, y=70)
+    _add(svg, "rect", "runs", x=496, y=60, width=12, height=12, rx=2)
+    _add(svg, "text", "soft", "runs", x=513, y=70)
+    _add(svg, "rect", "waits", x=551, y=64, width=12, height=4, rx=2)
+    _add(svg, "text", "soft", "waits", x=568, y=70)
+    for fault, shape in MARKS.items():
+        _add(svg, "path", css_class=fault, d=f"M{LEGEND_X[fault]} 66{shape}")
+        _add(svg, "text", "soft", fault, x=LEGEND_X[fault] + 11, y=70)
 
 
 def _add_axis(svg: Element, begin: float, end: float, x: _Scale, bottom: int) -> None:
@@ -240,7 +252,9 @@ def _add_row(
     for phase, (_, fault) in fates:
         if fault:
             # The path moves ("M") to the end of the phase, and draws the shape there.
-            _add(svg, "path", css_class=fault, d=f"M{x(phase.end):.1f} {middle}{MARKS[fault]}")
+            offset = SWAP_OFFSET if fault == "swapped" else 0
+            place = min(x(phase.end) + offset, LAST_MARK)
+            _add(svg, "path", css_class=fault, d=f"M{place:.1f} {middle}{MARKS[fault]}")
 
 
 def _row_name(hosts: Sequence[str]) -> str:
