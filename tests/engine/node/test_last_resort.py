@@ -117,10 +117,10 @@ def test_an_unblamed_error_does_not_keep_an_earlier_drain_from_expiring():
 @pytest.mark.parametrize("settings", [{}, {"max_restarts": 3}, {"max_restarts": 3, **SLOW_START}], ids=str)
 def test_a_script_that_runs_out_of_memory_on_rank_0_loses_one_host_and_ends_with_its_error(settings):
     job = LongJob(**RANGE | settings)
-    sizes = cycle(["20.00 MiB", "1.50 GiB", "512 bytes"])
+    other_text = raised("OutOfMemoryError: CUDA out of memory. Tried to allocate 1.50 GiB.")
 
-    while not job.has_ended:
-        job.crash_on(job.ranks[0], raised(f"OutOfMemoryError: CUDA out of memory. Tried to allocate {next(sizes)}."))
+    job.have_bad_hosts("a", NO_MEMORY)
+    job.repeat(lambda: job.crash_on(job.ranks[0], other_text))
 
     assert job.drained == ["a"]
     assert "OutOfMemoryError: CUDA out of memory" in job.cluster.register.closed.reason
