@@ -133,6 +133,13 @@ def test_an_error_that_returns_hours_later_on_another_rank_costs_no_second_host(
     assert (job.drained, job.has_ended) == (["a"], True)
 
 
+def test_a_script_with_two_errors_that_count_against_no_host_loses_only_one_host():
+    job = LongJob(**RANGE, max_restarts=3)
+    failures = cycle([NO_MEMORY] * 4 + [cuda("device-side assert triggered")] * 4)
+    job.repeat(lambda: job.crash_on(job.ranks[0], next(failures), trains=2 * HOUR))
+    assert job.drained == ["a"]
+
+
 @pytest.mark.parametrize(("limit", "max_restarts", "drained"), [(5, 100, []), (4, 3, []), (5, 3, ["a"])])
 def test_a_limit_that_the_user_has_set_is_not_extended(limit, max_restarts, drained):
     job = LongJob(**RANGE, max_restarts=max_restarts, options=README_OPTIONS | {"max_rounds_without_progress": limit})

@@ -70,7 +70,7 @@ def is_last_resort(cause: Cause, view: View, candidates: Sequence[Record], polic
         if max_restarts < policy.max_node_failures and not gets_further(register, view, policy):
             return False
 
-    if not _is_worth_trying(drain_for(cause, cause.suspect, view), register.ledger or Ledger()):
+    if not _is_worth_trying(cause, drain_for(cause, cause.suspect, view), register.ledger or Ledger()):
         return False
 
     ledger = next_ledger(register, view, cause, policy)
@@ -86,9 +86,13 @@ def is_last_resort(cause: Cause, view: View, candidates: Sequence[Record], polic
     return is_at_limit and find_member_to_swap(giving_up, view, candidates, policy) is None
 
 
-def _is_worth_trying(drain: Drain, before: Ledger) -> bool:
+def _is_worth_trying(cause: Cause, drain: Drain, before: Ledger) -> bool:
     """Whether the earlier failures support this drain. ``before`` does not yet include the last round."""
     if before.tried == drain.symptom:  # this error has already cost a host, and that has not helped
+        return False
+
+    # The ledger keeps only one such error, so a script with two blameless errors would lose a host at each change.
+    if before.tried and cause.node is None:
         return False
 
     # The last blame counts too, so that one lack of memory on another host does not hide a flaky host.
