@@ -189,7 +189,7 @@ ADOPTED = {"SLURM_JOB_ID": "7"}
 
 
 def start_until_end(job: Job, name: str, rank: int, variables: dict[str, str]) -> Node:
-    """Start a node without a run id, which trains until the file ``end`` exists."""
+    """Start a node that trains until the file ``end`` exists. By default, it has no run id."""
     variables = {"RDZV_RUN_ID": "", "RDZV_EXIT_TIMEOUT": "0", "END": str(job.folder / "end"), **variables}
     return start(job, name, STATIC, rank, str(WORKERS / "snippet.py"), UNTIL_A_FILE, **variables)
 
@@ -199,49 +199,29 @@ def wait_for_training(job: Job, run_id: str, *names: str) -> None:
 
 
 @pytest.mark.parametrize("through_ssh", [{}, before_release(ADOPTED)], ids=["plain", "adopted"])
-def test_a_slurm_node_and_its_replacement_meet_a_node_that_ssh_has_started(job, through_ssh):
+def test_with_a_run_id_a_slurm_node_meets_a_node_that_ssh_has_started(job, through_ssh):
     job.endpoint = job.endpoint.replace("127.0.0.1", "node0.invalid")
-    run_id = "slurm-7" if through_ssh else job.endpoint.replace(".invalid", "")
-    first = start_until_end(job, "first", 0, IN_SLURM)
-    job.wait(lambda: "joins run 'slurm-lab-7'" in first.log(), "the wait under the id of the Slurm job")
 
-    start_until_end(job, "other", 1, through_ssh)
-    wait_for_training(job, run_id, "first", "other")
+    start_until_end(job, "first", 0, IN_SLURM | {"RDZV_RUN_ID": "7"})
+    start_until_end(job, "other", 1, through_ssh | {"RDZV_RUN_ID": "7"})
 
-    first.kill()
-    start_until_end(job, "new", 0, IN_SLURM)
-    wait_for_training(job, run_id, "new")
-
-    (job.folder / "end").touch()
-    job.expect_to_end_well("new", "other")
-
-
-@pytest.mark.before_release
-def test_two_trainings_of_one_allocation_each_meet_their_own_ssh_node(job):
-    for training_name in "ab":
-        job.endpoint = f"node0.invalid:{free_port()}"
-        start_until_end(job, f"{training_name}0", 0, IN_SLURM)
-        start_until_end(job, f"{training_name}1", 1, ADOPTED)
-    wait_for_training(job, "slurm-7", *job.nodes)
-
+    wait_for_training(job, "7", "first", "other")
     (job.folder / "end").touch()
     job.expect_to_end_well()
-    runs = {name: re.findall("joins run '(.*?)'", node.log())[-1] for name, node in job.nodes.items()}
-    assert runs["a0"] == runs["a1"] != runs["b0"] == runs["b1"]
 
 
-@pytest.mark.before_release
-def test_a_slurm_job_with_ssh_trains_after_a_killed_one_with_the_same_master(job):
+def test_a_slurm_job_does_not_join_a_leftover_launcher_with_the_same_master(job):
     job.endpoint = job.endpoint.replace("127.0.0.1", "node0.invalid")
-    for job_id in "78":
-        for node in job.nodes.values():
-            node.kill()
-        start_until_end(job, f"first-{job_id}", 0, IN_SLURM | {"SLURM_JOB_ID": job_id})
-        start_until_end(job, f"other-{job_id}", 1, {})
-        wait_for_training(job, job.endpoint.replace(".invalid", ""), f"first-{job_id}", f"other-{job_id}")
+    leftover = start_until_end(job, "leftover", 1, {})
+    job.wait(lambda: "waits for 1 more node" in leftover.log(), "the wait of the leftover launcher")
 
+    start_until_end(job, "in-batch-script", 0, IN_SLURM)
+    start_until_end(job, "under-srun", 1, IN_SLURM | {"SLURM_STEP_NUM_TASKS": "1"})
+
+    wait_for_training(job, "slurm-lab-7", "in-batch-script", "under-srun")
     (job.folder / "end").touch()
-    job.expect_to_end_well("first-8", "other-8")
+    job.expect_to_end_well("in-batch-script", "under-srun")
+    assert "trains as" not in leftover.log()
 
 
 def test_nodes_of_one_job_may_have_their_own_programs_and_names_for_the_master(job):

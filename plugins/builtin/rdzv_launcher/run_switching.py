@@ -39,7 +39,7 @@ class RunSwitchingHandler(torch_api.RendezvousHandler):  # type: ignore[misc] # 
     Args:
         search: Finds the run that this job should use now.
         build: Returns the handler for a run id.
-        same_runs: The aliases of the job: runs in which its nodes may wait apart, as with two spellings of its master.
+        same_runs: The ids that the job has with each alias of its master.
     """
 
     def __init__(self, search: RunSearch, build: Callable[[str], TorchrunHandler], same_runs: Collection[str]) -> None:
@@ -47,7 +47,6 @@ class RunSwitchingHandler(torch_api.RendezvousHandler):  # type: ignore[misc] # 
         self._build = build
         self._same_runs = same_runs
         self._tried_runs: list[str] = []
-        self._refusing_runs: set[str] = set()
         self._has_had_round = False
         self._enter_run(self._find_run())
 
@@ -93,17 +92,16 @@ class RunSwitchingHandler(torch_api.RendezvousHandler):  # type: ignore[misc] # 
             return None
 
         # Another job may have taken the run just after our search, so search again. If that finds only a run that
-        # has refused this node, give up: that run would refuse the node again.
-        self._refusing_runs.add(self._tried_runs[-1])
+        # this node has tried before, give up: that run would refuse the node again.
         run_id = self._find_run()
-        return None if run_id in self._refusing_runs else run_id
+        return None if run_id in self._tried_runs else run_id
 
     def _enter_run(self, run_id: str) -> None:
         """Build the handler for this run, and a watcher that looks for a better run while the node waits."""
         self._tried_runs.append(run_id)
         self._handler = self._build(run_id)
 
-        # The node does not return to a run that it has left, unless that run is only another alias of its job.
+        # The node does not return to a run that it has left, unless that run is only another alias of its master.
         # It may have to return to such a run, because a node of an older release, which never moves, has come there.
         abandoned_runs = {tried for tried in self._tried_runs if tried not in self._same_runs}
         self._watcher = _RunWatcher(

@@ -32,7 +32,7 @@ FIRST_MINOR_THAT_MOVES = 9
 """Since this minor version, a node that waits for its first round also looks under other aliases of its master."""
 
 
-def read_jobs(backend: CoordinationBackend, own: Job, *, of_each_node: bool = False) -> dict[Job, str]:
+def read_jobs(backend: CoordinationBackend, own: Job) -> dict[Job, str]:
     """Return the job of the run's round, or those that wait for a first one. ``Job()`` stands for any job.
 
     Each has one of three states:
@@ -43,15 +43,13 @@ def read_jobs(backend: CoordinationBackend, own: Job, *, of_each_node: bool = Fa
 
     A silent job counts too, because it may be suspended. It does not if it has the same scheduler job as
     ``own``: the scheduler has then requeued it.
-
-    The job of a round has only what its members have in common. ``of_each_node`` adds the job of each live node.
     """
     with suppress(RendezvousStateError):  # a node that joins this run says what is wrong with it
-        return _read_jobs(backend.unsigned if isinstance(backend, SignedBackend) else backend, own, of_each_node)
+        return _read_jobs(backend.unsigned if isinstance(backend, SignedBackend) else backend, own)
     return {}
 
 
-def _read_jobs(backend: CoordinationBackend, own: Job, of_each_node: bool) -> dict[Job, str]:
+def _read_jobs(backend: CoordinationBackend, own: Job) -> dict[Job, str]:
     stored = backend.get_state()
     register = None
     if stored:
@@ -62,9 +60,7 @@ def _read_jobs(backend: CoordinationBackend, own: Job, of_each_node: bool) -> di
     # If the run has live nodes, the job of its round owns it. Without a round, their records say whose they are.
     node_count = backend.count()
     if node_count and job_of_round is not None:
-        roster = backend.roster() if of_each_node and node_count <= MOST_RECORDS else None
-        jobs_of_nodes = {} if roster is None else _waiting_jobs(roster, register)
-        return {**jobs_of_nodes, job_of_round: "settled"}
+        return {job_of_round: "settled"}
     if node_count > MOST_RECORDS:
         any_job = Job()
         return {any_job: "waiting"}

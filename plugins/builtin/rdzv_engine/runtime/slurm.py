@@ -17,11 +17,6 @@ def read_run_id(environ: Mapping[str, str]) -> str:
     return f"slurm-{cluster}-{job}" if cluster else f"slurm-{job}"
 
 
-def read_adopted_run_id(environ: Mapping[str, str]) -> str:
-    """Return the id that this job has in an ssh session. ``pam_slurm_adopt`` sets only one variable there."""
-    return read_run_id({"SLURM_JOB_ID": _variable(environ, "SLURM_JOB_ID")})
-
-
 def read_step(environ: Mapping[str, str]) -> tuple[str, int]:
     """Return the id of the ``srun`` that has started this process, and its number of tasks; 1 without Slurm."""
     tasks = _variable(environ, "SLURM_STEP_NUM_TASKS")

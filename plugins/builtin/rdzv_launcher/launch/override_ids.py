@@ -38,7 +38,7 @@ def choose_run_id(params: Any, variables: Mapping[str, str], master: Master, *, 
     # As with torch, nodes belong together if they name the same master. That does not hold for a "local" master such as
     # localhost, which any job may name.
     if not master.is_local:
-        return name_run_after(master), "from the master address"
+        return f"{master.short_name}:{master.port}", "from the master address"
 
     text = (
         f"{OVERRIDE} needs a run id, or this job would mix with others on that backend. The launcher gives none, no "
@@ -46,11 +46,6 @@ def choose_run_id(params: Any, variables: Mapping[str, str], master: Master, *, 
         f"not unique to this job. Set {RUN_ID} to the same name on all nodes."
     )
     raise OptionError([text])
-
-
-def name_run_after(master: Master) -> str:
-    """Return the run id of a node that knows only its master."""
-    return f"{master.short_name}:{master.port}"
 
 
 def read_run_id(variables: Mapping[str, str]) -> str:

@@ -24,7 +24,6 @@ from rdzv_core.options import OptionError
 from rdzv_core.registry import rendezvous_handler_registry
 from rdzv_core.runs import note_namesake
 from rdzv_engine.for_launcher import DynamicRendezvousHandler, Job, read_jobs
-from rdzv_launcher.launch.ssh_runs import SshRuns
 
 logger = logging.getLogger("rdzv_core.torchrun")
 
@@ -43,22 +42,15 @@ class RunSearch:
         own: What the job has typed.
         run_ids: The ids that it may take, best first.
         same_runs: Its id with each alias of its master, addresses first. It joins one only if that is in use.
-        ssh_runs: Where its nodes are if ssh has started them.
     """
 
     def __init__(
-        self,
-        parameters: RendezvousParameters,
-        own: Job,
-        run_ids: Sequence[str],
-        same_runs: Sequence[str] = (),
-        ssh_runs: SshRuns | None = None,
+        self, parameters: RendezvousParameters, own: Job, run_ids: Sequence[str], same_runs: Sequence[str] = ()
     ) -> None:
         self._parameters = parameters
         self._own = own
         self._run_ids = run_ids
         self._same_runs = same_runs
-        self._ssh_runs = ssh_runs
 
     def find_first(self) -> str:
         """Return the run to begin in.
@@ -84,27 +76,13 @@ class RunSearch:
         jobs = {run_id: self._read_jobs_in(run_id) for run_id in candidates}
         if current in self._same_runs and not jobs[current]:
             jobs[current] = {self._own: "waiting"}  # the store may not have this node's record yet
-        best_run = choose_run(jobs, self._own, self._run_ids, self._same_runs)
+        return choose_run(jobs, self._own, self._run_ids, self._same_runs)
 
-        has_begun = "settled" in jobs[best_run].values()
-        if has_begun:
-            return best_run
-        return self._find_ssh_run() or best_run
-
-    def _find_ssh_run(self) -> str | None:
-        """Return the run in which ssh has started nodes of this job, if some of them are alive."""
-        if self._ssh_runs is None:
-            return None
-
-        jobs = {run_id: self._read_jobs_in(run_id, of_each_node=True) for run_id in self._ssh_runs.run_ids}
-        own_runs = [run_id for run_id in jobs if self._ssh_runs.is_own(jobs[run_id])]
-        return _find_run_with_live_nodes(jobs, own_runs)
-
-    def _read_jobs_in(self, run_id: str, *, of_each_node: bool = False) -> dict[Job, str]:
+    def _read_jobs_in(self, run_id: str) -> dict[Job, str]:
         """Return the jobs in a run, each with its state."""
         try:
             with closing(_open_run(self._parameters, run_id).backend) as backend:
-                return read_jobs(backend, self._own, of_each_node=of_each_node)
+                return read_jobs(backend, self._own)
         except RendezvousConnectionError as error:
             if error.permanent and run_id not in self._run_ids:
                 return {}  # the store may let this user see only the run with the typed id
