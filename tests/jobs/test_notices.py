@@ -6,8 +6,6 @@ import signal
 
 import pytest
 
-from rdzv_core.runs import open_run
-from rdzv_engine.runs.present import read_view
 from tests.jobs.launcher import CONF, Job, MakeJob, Node
 from tests.jobs.queries import with_rank
 
@@ -92,7 +90,7 @@ def test_a_save_that_raises_is_named_and_not_claimed(make_job: MakeJob, tmp_path
     assert "have saved their work" not in node.log()
 
 
-# --- the early SIGTERM ---------------------------------------------------------------------------------------
+# --- scripts that handle SIGTERM -----------------------------------------------------------------------------
 
 each_preemption = pytest.mark.parametrize("by_command", [False, True], ids=["leave_notice", "notice_command"])
 
@@ -112,9 +110,9 @@ def preempt(job: Job, node: Node, *, by_command: bool) -> None:
 
 
 @each_preemption
-def test_a_script_that_saves_at_sigterm_does_not_wait_for_the_end_of_the_notice(make_job, tmp_path, by_command):
+def test_a_script_whose_flag_a_notice_sets_too_saves_before_any_sigterm(make_job, tmp_path, by_command):
     job = make_job("2", backend="folder", endpoint=f"{tmp_path}/rdzv", worker="saves_at_sigterm")
-    job.arguments = [str(tmp_path), "2"]
+    job.arguments = [str(tmp_path), "2", "asks"]
     start_preemptible(job, by_command=by_command)
     job.wait(lambda: len(list(tmp_path.glob("trains-*"))) == 2, "the training")
 
@@ -122,36 +120,36 @@ def test_a_script_that_saves_at_sigterm_does_not_wait_for_the_end_of_the_notice(
     job.start("replacement")
 
     job.expect_to_end_well("a", "replacement")
-    assert [shard.read_text() for shard in tmp_path.glob("shard-*")] == ["signals: 1"] * 2
+    assert [shard.read_text() for shard in tmp_path.glob("shard-*")] == ["signals: 0"] * 2
     assert "all workers have saved or ended" in job.nodes["a"].log()
 
 
-ONLY_RANK_0_ASKS = """
+WATCHES_THE_ANNOUNCEMENT = """
 import os, pathlib, signal, sys, time
-from rdzv_core import worker
+import rdzv_core.worker
 
 signal.signal(signal.SIGTERM, lambda *_: sys.exit(0))
-must_save = pathlib.Path(os.environ["RDZV_TEST_PROGRESS"]).with_name("must-save")  # stands for a broadcast
-while not must_save.exists():
-    if os.environ["RANK"] == "0" and worker.notice():
-        must_save.touch()
+print("has set its handler", flush=True)
+announcement = pathlib.Path(os.environ["ANNOUNCEMENT"])
+while not announcement.exists():
     time.sleep(0.02)
 time.sleep(3)  # the save
 print("has saved its shard", flush=True)
-worker.saved(wait=True)
 """
 
 
 @each_preemption
-def test_no_rank_gets_an_early_sigterm_if_a_rank_of_another_node_asks(make_job, tmp_path, by_command):
-    job = make_job("2", backend="folder", endpoint=f"{tmp_path}/rdzv", worker="snippet", arguments=[ONLY_RANK_0_ASKS])
+def test_a_notice_does_not_run_a_handler_that_would_end_a_save(make_job, tmp_path, by_command):
+    job = make_job("2", backend="folder", endpoint=f"{tmp_path}/rdzv", worker="snippet")
+    job.arguments = [WATCHES_THE_ANNOUNCEMENT]
+    job.environment["ANNOUNCEMENT"] = str(tmp_path / "announcement")
     start_preemptible(job, by_command=by_command)
-    job.wait(lambda: all(node.lives() for node in job.nodes.values()), "the workers")
-    with open_run(job.endpoint, job.run_id, job.backend) as run:
-        job.wait(lambda: any(record.report.asks for record in read_view(run.backend).records), "the report of rank 0")
+    job.wait(lambda: all("has set its handler" in node.log() for node in job.nodes.values()), "the handlers")
 
     leaving = with_rank(job, 1)
     preempt(job, leaving, by_command=by_command)
+    job.wait(lambda: "restarts when all workers have saved" in leaving.log(), "the notice")
+    (tmp_path / "announcement").touch()
 
     job.statuses(leaving.name)
     assert all("has saved its shard" in node.log() for node in job.nodes.values()), job.story()

@@ -100,33 +100,6 @@ def test_after_a_notice_no_step_is_lost_and_all_callbacks_have_saved(train, pack
     assert job.statuses("b") == {"b": 143}
 
 
-def test_the_jit_checkpoint_of_transformers_is_saved_at_the_start_of_a_notice(train, tmp_path):
-    job = train("transformers", ["no callback", "jit checkpoint"], hang_timeout=300)
-    node = job.nodes["a"]
-    job.wait(lambda: steps_in(node, 0) > 1, "the training")
-
-    node.signal(signal.SIGTERM)
-
-    assert job.statuses() == {"a": 143}
-    assert "all workers have saved or ended" in node.log()
-    assert any(tmp_path.glob("checkpoint-*/trainer_state.json"))
-
-
-@pytest.mark.before_release
-def test_lightning_without_our_callback_completes_its_regular_save_and_ends_the_notice(train, tmp_path, monkeypatch):
-    # Lightning exits with 0 at SIGTERM. torch notices that only of a command, and not of a forked function.
-    monkeypatch.setattr("tests.jobs.launcher.NEED_TORCH", ())
-    job = train("lightning", ["no callback", "long pauses"], hang_timeout=300)
-    node = job.nodes["a"]
-    job.wait(lambda: steps_in(node, 0) >= 7, "the step with the long save")
-
-    node.signal(signal.SIGTERM)
-
-    assert job.statuses() == {"a": 143}
-    assert "all workers have saved or ended" in node.log()
-    assert any(tmp_path.glob("weights/*step=7.ckpt"))
-
-
 @pytest.mark.parametrize("package", ["lightning", "transformers"])
 def test_a_drain_waits_for_an_evaluation_that_outlasts_the_notice(train, package, tmp_path):
     job = train(package, ["held evaluation"], ["held evaluation"], leave_notice=3, exit_timeout=3)

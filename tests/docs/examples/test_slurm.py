@@ -198,6 +198,8 @@ def test_a_preempted_job_saves_and_returns_to_the_queue(cluster, script, partiti
 @mark.parametrize("signalled", ["the job", "the job, with a grace time", "one launcher"])
 def test_a_script_that_saves_at_sigterm_completes_its_save(cluster, signalled):
     program = (Path(__file__).parents[2] / "jobs/workers/saves_at_sigterm.py", cluster.folder, 10)
+    if signalled == "one launcher":  # Slurm does not signal the workers then
+        program += ("asks",)
     cluster.submit("spares", f"--partition={'grace' if 'grace' in signalled else 'all'}", program=program)
     until("two workers train", lambda: len(list(cluster.folder.glob("trains-*"))) == 2)
 

@@ -14,7 +14,6 @@ A stanza is a title and indented lines. Lines set the scene, each until another 
     live: a rejoins, b final stopped    a launcher is done; one has failed with no restart left, and reported all
     round 1: a, b notice=60             a member has given notice
     live: a saved, b leaves=60          its workers have saved; it gives notice
-    live: a asks about=2                its workers have asked for notices; it reports about round 2, not round 1
     live: a vouches=1                   it has heard that rank 1 lives, but cannot reach the store
     live: a minor=0                     a node of an earlier format; all others have today's
     withdrawn: c                        tombstones
@@ -43,7 +42,7 @@ from rdzv_engine.machine.rules import Policy, Rules
 from rdzv_engine.machine.view import View
 
 FLAGS = {"steady", "done", "rejoins", "failed", "victim", "final", "stopped", "once"}
-FLAGS |= {"rollcall", "closed", "excused", "planned", "restart", "saved", "asks"}
+FLAGS |= {"rollcall", "closed", "excused", "planned", "restart", "saved"}
 LEADER = "leader"
 AT = "2026-11-30 12:00:00 UTC"
 
@@ -221,9 +220,8 @@ def record(text: str, default: Rules) -> Record:
 
 
 def _report(changes: dict[str, str]) -> Report:
-    """Return what the words of a node say about its workers."""
-    flags = ("final", "stopped", "rejoins", "saved", "asks")
-    facts: dict[str, object] = {name: True for name in flags if name in changes}
+    """Return what the words of a node say about its workers in round 1."""
+    facts: dict[str, object] = {name: True for name in ("final", "stopped", "rejoins", "saved") if name in changes}
     if "victim" in changes:
         facts |= {"failure": "it lost a peer", "evidence": Evidence.LOST_PEER}
     elif "failed" in changes or "final" in changes:
@@ -232,7 +230,7 @@ def _report(changes: dict[str, str]) -> Report:
         facts["vouches"] = (int(changes["vouches"]),)
     if "leaves" in changes:
         facts["notice"] = Notice(seconds=float(changes["leaves"]), reason="it is preempted")
-    return Report(round=int(changes.get("about", 1)), **facts) if facts else Report()
+    return Report(round=1, **facts) if facts else Report()
 
 
 def describe(decision: Decision, before: Register | None) -> str:
@@ -260,8 +258,7 @@ def describe(decision: Decision, before: Register | None) -> str:
         if after.done != before.done:
             return f"listed as finished{again}: bits {after.done}"
     if after.notice is not None and not after.must_restart:
-        kind = "unasked notice" if after.notice.unasked else "notice"
-        return f"{kind} of {after.notice.seconds:g} s: {after.reason}"
+        return f"notice of {after.notice.seconds:g} s: {after.reason}"
 
     counts = f"waiting={after.waiting} lost={after.lost}"
     if after.restart and after.notice is not None:

@@ -1,6 +1,7 @@
-"""Sets a flag at SIGTERM, finishes its step, and saves with all ranks. It knows nothing of rdzv-core.
+"""Sets a flag at SIGTERM, finishes its step, and saves with all ranks.
 
 Its arguments are a folder, and the seconds that a save takes. After a resume it finishes.
+It knows nothing of rdzv-core, unless a third argument is ``asks``. A notice then sets the flag too.
 """
 
 import signal
@@ -16,8 +17,18 @@ save_seconds = float(sys.argv[2])
 signals = []
 
 
-def has_any_rank_got_sigterm():
-    votes = torch.tensor(len(signals))
+def has_notice():
+    if "asks" not in sys.argv[3:]:
+        return False
+
+    from rdzv_core import worker
+
+    return worker.notice() is not None
+
+
+def must_any_rank_stop():
+    must_stop = bool(signals) or has_notice()
+    votes = torch.tensor(int(must_stop))
     dist.all_reduce(votes)
     return bool(votes)
 
@@ -28,7 +39,7 @@ shard = folder / f"shard-{dist.get_rank()}"
 
 if not shard.exists():
     (folder / f"trains-{dist.get_rank()}").touch()
-    while not has_any_rank_got_sigterm():
+    while not must_any_rank_stop():
         time.sleep(0.1)
     time.sleep(save_seconds)
     shard.write_text(f"signals: {len(signals)}")

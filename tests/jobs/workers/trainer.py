@@ -132,7 +132,6 @@ def with_transformers() -> None:
         str(FOLDER), use_cpu=True, eval_strategy="steps", eval_steps=EVALUATE_EVERY, disable_tqdm=True, report_to=[]
     )
     arguments.dataloader_num_workers = LOADERS
-    arguments.enable_jit_checkpoint = "jit checkpoint" in TRAITS
     trainer = Trainer(Model(), arguments, collate, DATA, EVALUATION, callbacks=[*ours, Later()])
     trainer.train(resume_from_checkpoint=any(FOLDER.glob("checkpoint-*")))
 

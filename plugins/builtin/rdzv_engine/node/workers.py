@@ -216,8 +216,8 @@ def _with_save(report: Report, news: WorkersSaved) -> Report:
     """Add one of the three things that a ``WorkersSaved`` can say."""
     if isinstance(news.out_of_time, bool):  # whether the time of a soft notice is over on this node
         return replace(report, out_of_time=news.out_of_time)
-    if news.would_within is not None:  # the workers want notices, and so many seconds to save
-        return replace(report, asks=True, time_to_save=min(news.would_within, LONGEST_TIME))
+    if news.would_within:  # the workers want notices, and so many seconds to save
+        return replace(report, time_to_save=min(news.would_within, LONGEST_TIME))
     return replace(report, saved=True)
 
 

@@ -13,7 +13,6 @@ from typing import Any
 from rdzv_core.kit.store_call import await_count
 
 COUNT = "rdzv/told"
-EARLY_COUNT = "rdzv/told-of-notice"
 
 LONGEST_WAIT = 5.0
 """Seconds to wait for the other agents: many times the usual pause between two checks of the workers."""
@@ -25,8 +24,3 @@ def await_all_notified(store: Any, world: int, planned: Callable[[], bool]) -> N
     ``planned`` returns whether all of them were at work when the restart was decided. Otherwise nobody waits.
     """
     await_count(store, COUNT, world, planned, LONGEST_WAIT)
-
-
-def await_all_before_early_sigterm(store: Any, world: int, should_wait: Callable[[], bool]) -> None:
-    """Wait until all members know of the notice. Ranks that get the signal in different steps may fail to save."""
-    await_count(store, EARLY_COUNT, world, should_wait, LONGEST_WAIT)

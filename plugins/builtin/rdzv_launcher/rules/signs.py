@@ -75,8 +75,6 @@ class Signs(Struct, frozen=True, kw_only=True):
     """Its program printed an uncaught exception, and still lives."""
     recorded: float = NEVER
     """Its error file was first seen."""
-    handles_sigterm: bool = False
-    """The program has a handler of SIGTERM in Python. Only a program with the worker API tells that."""
     got_sigterm: bool = False
     """A handler of the program has taken SIGTERM."""
 

@@ -187,7 +187,6 @@ class WorkerSampler:
             calls=int(slot.calls),
             work=slot.work,
             saved=_time_or_never(slot.saved),
-            handles_sigterm=bool(note.handles_sigterm),
             got_sigterm=bool(note.got_sigterm),
             asks_for_notices=bool(note.asks),
             got_notice=bool(note.got_notice),

@@ -57,15 +57,13 @@ class Notices(Watcher):
             yield from self._report_out_of_time(scene, scene.notice)
 
     def _report_would_save(self, scene: Scene) -> Iterator[Action]:
-        """Tell the leader once that the workers ask for notices.
-
-        No worker of the job then gets an early SIGTERM. With ``leave_notice``, a planned restart begins with a notice.
-        """
-        if self._would_save:
+        """Tell the leader once that the workers ask for notices, so that they get one before a planned restart."""
+        seconds = self.options["leave_notice"]
+        if not seconds or self._would_save:
             return
         if any(signs.asks_for_notices for signs in scene.workers.values()):
             self._would_save = True
-            yield WorkersSaved(would_within=self.options["leave_notice"])
+            yield WorkersSaved(would_within=seconds)
 
     def _report_saved(self, scene: Scene) -> Iterator[Action]:
         """Tell the leader when no worker of this node has anything left to save."""

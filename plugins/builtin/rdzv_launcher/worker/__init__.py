@@ -203,8 +203,7 @@ def _slot() -> memoryview[float] | None:
 
     slot = board.slot(int(rank))
     samples = find_samples()  # None unless hang_timeout or stall_timeout is set
-    evidence.record_sigterm(partial(_note_sigterm, slot, _note()), partial(_note_handler, slot, _note()))
-    _note_handler(slot, _note())  # after an os.exec*(), this process already has the slot
+    evidence.record_sigterm(partial(_note_sigterm, slot, _note()))
     if board.sigterm != Sigterm.ENDS:  # with leave_notice
         protect_fork_server()
 
@@ -247,7 +246,6 @@ def _claim(slot: memoryview[float]) -> None:
     if slot[PID] != os.getpid():
         slot[PAUSE] = max(slot[PAUSE], 0.0)  # clears RAISED: a shell may have run another program before
         slot[PID] = os.getpid()
-        _note_handler(slot, _note())
         evidence.record_uncaught_exceptions(partial(_note_raised, slot))
         evidence.offer_stacks()
 
@@ -260,11 +258,6 @@ def _note_raised(slot: memoryview[float]) -> None:
 def _note_sigterm(slot: memoryview[float], note: memoryview[float]) -> None:
     if slot[PID] == os.getpid():  # a pool ends its own processes with SIGTERM
         note[notes.GOT_SIGTERM] = 1.0
-
-
-def _note_handler(slot: memoryview[float], note: memoryview[float]) -> None:
-    if slot[PID] == os.getpid():  # a fork has inherited the hook
-        note[notes.HANDLES_SIGTERM] = float(callable(signal.getsignal(signal.SIGTERM)))
 
 
 def _forget_launcher() -> None:
