@@ -85,3 +85,16 @@ def test_the_connection_of_a_process_that_is_found_late_counts(connected):
     assert traffic.look([], Connections()) == {}
     exchange(process, far, 6000, 70)
     assert traffic.look([process.pid], Connections()) == {process.pid: Bytes(6000, 70)}
+
+
+def test_connections_that_no_process_has_accepted_do_not_hide_a_transfer(connected):
+    (process, far), traffic = connected, Traffic()
+    with socket.create_server(("127.0.0.1", 0)) as server:
+        with socket.create_connection(server.getsockname()) as busy:
+            busy.sendall(bytes(30_000))
+            traffic.look([process.pid], Connections())
+            server.accept()[0].close()
+
+        with socket.create_connection(server.getsockname()):  # the kernel lists it under the same inode, 0
+            exchange(process, far, 5000, 70)
+            assert traffic.look([process.pid], Connections()) == {process.pid: Bytes(5000, 70)}

@@ -218,8 +218,9 @@ def _list_connections(family: int) -> Iterator[tuple[str, Bytes]]:
                 attributes = dict(_split(message[_INODE.size :], _ATTRIBUTE))
                 tcp_info = attributes.get(_INET_DIAG_INFO, b"")
                 has_byte_counts = len(tcp_info) >= _BYTES.size
-                if has_byte_counts:
-                    (inode,) = _INODE.unpack_from(message)
+                (inode,) = _INODE.unpack_from(message)
+                has_owner = inode != 0  # all connections share that number before accept() and after close()
+                if has_byte_counts and has_owner:
                     yield f"socket:[{inode}]", Bytes(*_BYTES.unpack_from(tcp_info))
 
 
