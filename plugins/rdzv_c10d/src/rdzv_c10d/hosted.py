@@ -93,19 +93,16 @@ class HostedStore:
         atexit.register(self._at_exit)
 
     def share_with(self, run_id: str, stay: Stay) -> HostedStore | None:
-        """Keep the same store open for another handler too. None if this process does not host it."""
+        """Keep the same store open for another run too. None for the same run, or if this process does not host it."""
         server = self.server  # another thread may drop it
         is_forked_child = self._pid != os.getpid()
-        if server is None or is_forked_child:
+        # The same run must get a new store, or it would find itself closed after set_closed().
+        if server is None or is_forked_child or run_id == self._run_id:
             return None
         return HostedStore(server, self.own_host, run_id, stay)
 
-    def is_left_over_from(self, run_id: str) -> bool:
-        """Whether its handler was in that run, and is closed."""
-        return self._run_id == run_id and self._thread is not None
-
     def stop(self) -> None:
-        """Stop the store now, unless another handler shares it. torch closes it with its last reference."""
+        """Stop the store now, unless another run shares it. torch closes it with its last reference."""
         atexit.unregister(self._at_exit)
         self.server = None
 
