@@ -227,6 +227,12 @@ def test_a_job_that_is_drained_by_hand_below_its_minimum_fails(cluster, script):
     assert cluster.await_end() - {"FAILED 69:0"} == {"FAILED 75:0"}
 
 
+@mark.parametrize("script", ["elastic", "array"])
+def test_a_hopeless_job_ends_without_drain_bad_nodes_too(cluster, script):
+    cluster.submit(script, "--export=ALL,RDZV_DRAIN_BAD_NODES=false", program=("--no-python", "false"))
+    assert cluster.await_end() == {"FAILED 70:0"}
+
+
 @each_script
 def test_the_timeouts_of_each_script_reach_torchrun(cluster, script):
     cluster.start(script)
