@@ -94,7 +94,7 @@ def test_commands_name_benchmarks_that_exist():
 def test_a_benchmark_runs_at_its_smallest_size(name, tmp_path):
     status, said = run(name, SMALLEST[name], tmp_path)
     if name == "overhead.busy_host":  # its status judges times, which a busy machine changes
-        assert said.count(" times torch's\n") == 6, said
+        assert said.count(" times torch's\n") == 12, said  # four measures of three launchers
     elif name == "overhead.large_node":  # the same
         assert said.count("  rdzv-core ") == 5, said
     else:
