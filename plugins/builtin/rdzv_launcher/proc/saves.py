@@ -13,15 +13,11 @@ shows one as long as it is open.
 from __future__ import annotations
 
 import math
-import os
-import re
-import stat
 from collections.abc import Collection, Mapping
-from contextlib import suppress
-from typing import NamedTuple
 
 from rdzv_launcher.proc import processes
 from rdzv_launcher.proc.traffic import Bytes, Connections, Traffic
+from rdzv_launcher.proc.writes import File, Written, is_sending_file, read_written, written_files
 
 INTERVAL = 0.2
 """Seconds between two looks."""
@@ -49,52 +45,18 @@ UPLOAD = 64 * 1024
 UPLOAD_RATIO = 4
 """It also sends so many times what it receives. In a collective, a worker does both alike."""
 
-_FLUSHES = {
-    # close, msync, fsync, fdatasync, rename, sync, renameat, sync_file_range, syncfs, renameat2
-    "x86_64": {3, 26, 74, 75, 82, 162, 264, 277, 306, 316},
-    # renameat, close, sync, fsync, fdatasync, sync_file_range, msync, syncfs, renameat2
-    "aarch64": {38, 57, 81, 82, 83, 84, 227, 267, 276},
-}.get(os.uname().machine, set())
-"""The numbers of the system calls in which NFS and mounted buckets send a file."""
-
-_WRITES = {
-    "x86_64": {1, 18, 20, 296, 328},  # write, pwrite64, writev, pwritev, pwritev2
-    "aarch64": {64, 66, 68, 70, 287},  # write, writev, pwrite64, pwritev, pwritev2
-}.get(os.uname().machine, set())
-
-_STDOUT = 1
-_STDERR = 2
-
-_NO_FILE = re.compile(r"[^/]|/(proc/|sys/|memfd:|dev/(?!shm/))|.* \(deleted\)$")
-"""What cannot keep a save: a pipe or a socket, a file of the kernel, memory, a device, or a deleted file."""
-
-_POSITION_AND_FLAGS = re.compile(rb"pos:\s*(?P<position>\d+)\s+flags:\s*(?P<flags>[0-7]+)")
-"""The first two lines of a file in ``fdinfo``, such as ``pos: 4096`` and ``flags: 0100001``. The flags are octal."""
-
-
-class _File(NamedTuple):
-    path: str
-    position: int
-
-
-class _Written(NamedTuple):
-    """The kernel's two counts of the bytes that a process has written."""
-
-    to_disk: int = 0
-    anywhere: int = 0
-
 
 class _Process:
     """What is known of the files and the threads of one process."""
 
-    def __init__(self, pid: int, written: _Written, now: float, *, is_old: bool) -> None:
+    def __init__(self, pid: int, written: Written, now: float, *, is_old: bool) -> None:
         self._pid = pid
         self._is_old = is_old
         """The process was there at the first look."""
         found = processes.stat(pid)
         self._is_fork = found is not None and found.is_fork
 
-        self.files: dict[int, _File] | None = None
+        self.files: dict[int, File] | None = None
         """By descriptor: the files that were open for writing when :meth:`read_files` last read them; None before."""
         self.old_paths: set[str] = set()
         """The files that were open at the first look. The first :meth:`read_files` fills it."""
@@ -106,7 +68,7 @@ class _Process:
         """The earliest time at which its files may be read again."""
         self._threads_read_at = now
 
-    def may_have_other_files(self, written: _Written, *, is_first_look: bool) -> bool:
+    def may_have_other_files(self, written: Written, *, is_first_look: bool) -> bool:
         """Whether the open files may differ from :attr:`files`, and are worth the cost of reading them."""
         # Most workers end within the first interval after SIGTERM, so the first look must cost little. It leaves out
         # large processes, and forks: a process of a DataLoader may have inherited thousands of files.
@@ -121,13 +83,13 @@ class _Process:
         # Read them if the process has written since, or has opened or closed a descriptor.
         return written != self._written or processes.count_descriptors(self._pid) != self._descriptors
 
-    def read_files(self, written: _Written, now: float) -> dict[int, _File]:
+    def read_files(self, written: Written, now: float) -> dict[int, File]:
         """Bring :attr:`files` up to date and return them, unless they were read too recently."""
         if self.files is not None and now < self._next_read:
             return self.files
 
         links = processes.open_files(self._pid)
-        files = _written_files(self._pid, links)
+        files = written_files(self._pid, links)
         is_first_read = self.files is None
         if is_first_read and self._is_old:  # only an old process can have old files
             self.old_paths = self._find_old_paths(files, written, len(links))
@@ -138,7 +100,7 @@ class _Process:
         self._next_read = now + len(links) / DESCRIPTORS_PER_SECOND
         return files
 
-    def _find_old_paths(self, files: Mapping[int, _File], written: _Written, descriptors: int) -> set[str]:
+    def _find_old_paths(self, files: Mapping[int, File], written: Written, descriptors: int) -> set[str]:
         """Return those of these files that were open at the first look."""
         if descriptors <= self._descriptors:  # nothing shows that it has opened one since
             return _paths(files)
@@ -152,7 +114,7 @@ class _Process:
 
         Nothing else shows such a save: no counter changes meanwhile, and during ``close()`` the file is not listed.
         """
-        if self._is_sending_file(self._pid):  # the main thread, which has the id of the process
+        if is_sending_file(self._pid, self._pid):  # the main thread, which has the id of the process
             return True
 
         # Not every system shows the system call of a thread. A wait in the kernel with a file open then counts instead.
@@ -165,23 +127,10 @@ class _Process:
             return False
 
         others = (thread for thread in processes.list_numbers(f"{self._pid}/task") if thread != self._pid)
-        if any(self._is_sending_file(thread) for thread in others):
+        if any(is_sending_file(self._pid, thread) for thread in others):
             return True  # _threads_read_at stays, so that the next look sees whether the thread is still blocked
         self._threads_read_at = now
         return False
-
-    def _is_sending_file(self, thread: int) -> bool:
-        """Whether a thread is blocked in a system call that writes or sends a file."""
-        # The file has the number of the call, and then its arguments in hexadecimal.
-        words = processes.read(f"{self._pid}/task/{thread}/syscall").split()
-        if len(words) < 2 or not words[0].isdigit():  # it runs, or is in no call
-            return False
-        call = int(words[0])
-        first_argument = int(words[1], 16)
-
-        if call in _WRITES:  # it may also be blocked on a full pipe, which is no save
-            return _find_written_file(self._pid, first_argument) is not None
-        return call in _FLUSHES
 
 
 class Saves:
@@ -197,7 +146,7 @@ class Saves:
         self._traffic = Traffic()
 
         self._window_began = -math.inf
-        self._written: dict[int, _Written] = {}
+        self._written: dict[int, Written] = {}
         """By process: the bytes that it had written at the start of the present :data:`WINDOW`."""
         self._carried = Bytes()
         """The traffic of all processes since then."""
@@ -210,7 +159,7 @@ class Saves:
         """Bring :attr:`last` up to date."""
         is_first = self._looked_at == -math.inf
         self._looked_at = now
-        written = {pid: _read_written(pid) for pid in pids}
+        written = {pid: read_written(pid) for pid in pids}
         self._update_processes(written, now, is_first=is_first)
         uses_files = self._look_at_files(written, now, is_first=is_first)
 
@@ -223,15 +172,15 @@ class Saves:
         if uses_files or writes_much or self._is_any_waiting_for_file_system(now):  # the costliest test comes last
             self.last = now
 
-    def _update_processes(self, written: Mapping[int, _Written], now: float, *, is_first: bool) -> None:
+    def _update_processes(self, written: Mapping[int, Written], now: float, *, is_first: bool) -> None:
         """Forget the processes that have ended, and add the new ones."""
         self._processes = {pid: process for pid, process in self._processes.items() if pid in written}
         for pid in written.keys() - self._processes.keys():
             # What was written before the first look does not count. Of a later process, all bytes do.
-            baseline = written[pid] if is_first else _Written()
+            baseline = written[pid] if is_first else Written()
             self._processes[pid] = _Process(pid, baseline, now, is_old=is_first)
 
-    def _look_at_files(self, written: Mapping[int, _Written], now: float, *, is_first: bool) -> bool:
+    def _look_at_files(self, written: Mapping[int, Written], now: float, *, is_first: bool) -> bool:
         """Bring the open files and the old paths up to date. Return whether the files show a save."""
         has_advanced = self._read_files_again(written, now, is_first=is_first)
 
@@ -243,7 +192,7 @@ class Saves:
         self._old_paths &= open_paths
         return has_advanced or self._has_new_file(open_paths)
 
-    def _read_files_again(self, written: Mapping[int, _Written], now: float, *, is_first: bool) -> bool:
+    def _read_files_again(self, written: Mapping[int, Written], now: float, *, is_first: bool) -> bool:
         """Read the open files of each process where that is worth it. Return whether a position has moved in one."""
         has_advanced = False
         for pid, process in self._processes.items():
@@ -266,11 +215,11 @@ class Saves:
     def _has_new_file(self, paths: set[str]) -> bool:
         return not paths.issubset(self._old_paths)
 
-    def _look_at_amounts(self, written: Mapping[int, _Written], now: float, connections: Connections) -> bool:
+    def _look_at_amounts(self, written: Mapping[int, Written], now: float, connections: Connections) -> bool:
         """Return whether the processes have written or uploaded enough for a save in the present :data:`WINDOW`."""
         to_disk = anywhere = 0
         for pid, total in written.items():
-            before = self._written.get(pid, _Written())
+            before = self._written.get(pid, Written())
             to_disk += total.to_disk - before.to_disk
             anywhere += total.anywhere - before.anywhere
         is_some_in_both_counts = min(to_disk, anywhere) >= SOME
@@ -293,63 +242,17 @@ class Saves:
     def _is_any_waiting_for_file_system(self, now: float) -> bool:
         return any(process.waits_for_file_system(now) for process in self._processes.values())
 
-    def _begin_window(self, written: Mapping[int, _Written], now: float) -> None:
+    def _begin_window(self, written: Mapping[int, Written], now: float) -> None:
         self._written = dict(written)
         self._carried = Bytes()
         self._window_began = now
 
 
-def _read_written(pid: int) -> _Written:
-    to_disk, anywhere = processes.read_io(pid, b"write_bytes", b"wchar")
-    return _Written(to_disk, anywhere)
-
-
-def _paths(files: Mapping[int, _File] | None) -> set[str]:
+def _paths(files: Mapping[int, File] | None) -> set[str]:
     return {file.path for file in files.values()} if files else set()
 
 
-def _has_moved(before: Mapping[int, _File], files: Mapping[int, _File]) -> bool:
+def _has_moved(before: Mapping[int, File], files: Mapping[int, File]) -> bool:
     """Whether the position has changed in a file that was open at both times."""
     old_positions = {file.path: file.position for file in before.values()}
     return any(file.path in old_positions and file.position != old_positions[file.path] for file in files.values())
-
-
-def _written_files(pid: int, links: Mapping[int, str]) -> dict[int, _File]:
-    """Of these descriptors, return the files that are open for writing, except for logs and standard output."""
-    outputs = links.get(_STDOUT), links.get(_STDERR)
-    files = {}
-    for descriptor, path in links.items():
-        if path in outputs or _NO_FILE.match(path):
-            continue
-        if _is_read_only(pid, descriptor):  # this cheap test avoids reading fdinfo for most descriptors
-            continue
-        info = _POSITION_AND_FLAGS.match(processes.read(f"{pid}/fdinfo/{descriptor}"))
-        if info is None:  # closed meanwhile
-            continue
-
-        flags = int(info["flags"], base=8)
-        is_writable = flags & (os.O_WRONLY | os.O_RDWR)
-        is_log = flags & os.O_APPEND
-        if is_writable and not is_log:
-            files[descriptor] = _File(path, position=int(info["position"]))
-    return files
-
-
-def _find_written_file(pid: int, descriptor: int) -> _File | None:
-    """Return the file of one descriptor; None unless :func:`_written_files` would list it.
-
-    This reads ``/proc`` anew: a fork may block in a write before any counter has changed, so its files were never read.
-    """
-    links = {}
-    for number in (_STDOUT, _STDERR, descriptor):  # the file does not count if it is the same as an output
-        with suppress(OSError):
-            links[number] = os.readlink(f"/proc/{pid}/fd/{number}")
-    return _written_files(pid, links).get(descriptor)
-
-
-def _is_read_only(pid: int, descriptor: int) -> bool:
-    """The permissions of a descriptor's link show that, for a third of the cost of its ``fdinfo``."""
-    try:
-        return not os.lstat(f"/proc/{pid}/fd/{descriptor}").st_mode & stat.S_IWUSR
-    except OSError:  # closed meanwhile
-        return True
