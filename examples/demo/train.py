@@ -57,6 +57,7 @@ def build_network() -> nn.Module:
 def load(path: Path) -> dict[str, Any]:
     """(2) The last checkpoint as rank 0 finds it, the same for everybody; a fresh start if there is none."""
     saved = bytearray()
+    os.listdir(path.parent)  # on NFS, this shows what other nodes have just saved
     if dist.get_rank() == 0 and path.exists():
         saved = bytearray(path.read_bytes())
 
@@ -74,7 +75,10 @@ def load(path: Path) -> dict[str, Any]:
 def save(path: Path, **state: Any) -> None:
     """(3) Write beside, then rename: whoever looks sees the old checkpoint or the new one, never half of one."""
     draft = path.with_suffix(".new")
-    torch.save(state, draft)
+    with draft.open("wb") as file:
+        torch.save(state, file)
+        file.flush()
+        os.fsync(file.fileno())  # so that the checkpoint survives a power loss
     draft.replace(path)
 
 

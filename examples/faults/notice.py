@@ -10,6 +10,7 @@ import torch.distributed as dist
 from rdzv_core import worker
 
 dist.init_process_group("gloo")
+os.listdir(".")  # on NFS, this shows what other nodes have just saved
 done = int(Path("checkpoint").read_text()) if os.path.exists("checkpoint") else 0
 print(f"rank {dist.get_rank()} of {dist.get_world_size()} starts after step {done}", flush=True)
 

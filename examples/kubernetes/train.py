@@ -21,6 +21,7 @@ rank, world = dist.get_rank(), dist.get_world_size()
 
 # A checkpoint is a step and the weights. Each node has its own, and a new node has none, so all take the newest.
 own_checkpoint = (0, torch.zeros(8))
+os.listdir(arguments.checkpoint.parent)  # on NFS, this shows what other nodes have just saved
 if arguments.checkpoint.exists():
     own_checkpoint = torch.load(arguments.checkpoint, weights_only=True)
 checkpoints = [None] * world

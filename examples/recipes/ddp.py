@@ -58,6 +58,7 @@ def save(step):
 
 # Resume from the checkpoint, if there is one. A restart repeats the same command.
 step = 0
+os.listdir(CHECKPOINT.parent)  # on NFS, this shows what other nodes have just saved
 if CHECKPOINT.exists():
     state = torch.load(CHECKPOINT, map_location="cpu")
     step = state["step"]

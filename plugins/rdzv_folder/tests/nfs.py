@@ -41,14 +41,14 @@ def count_requests(mount: Path) -> dict[str, int]:
     return {row[0].rstrip(":"): int(row[1]) for row in rows}
 
 
-def run_python(*arguments: str) -> int:
+def run_python(*arguments: str, memory: str = "1G") -> int:
     """Boot, run Python, and return its exit status."""
     with tempfile.TemporaryDirectory() as name:
         folder = Path(name)
         (folder / "command").write_text(f"cd {shlex.quote(str(ROOT))} && {shlex.join([sys.executable, *arguments])}")
         # Small inodes have time stamps of whole seconds: the worst case for the caches of NFS 3.
         subprocess.run(["/sbin/mkfs.ext4", "-q", "-I", "128", folder / "disk", "256M"], check=True)
-        boot = ["linux.uml", "mem=1G", "quiet", "rootfstype=hostfs", "ro", "con=null", "con0=null,fd:1"]
+        boot = ["linux.uml", f"mem={memory}", "quiet", "rootfstype=hostfs", "ro", "con=null", "con0=null,fd:1"]
         boot += [f"init={Path(__file__).with_name('nfs_init.sh')}", f"ubd0={folder}/disk", f"uml_dir={folder}"]
         with subprocess.Popen(
             [*boot, f"EXCHANGE={folder}"],
