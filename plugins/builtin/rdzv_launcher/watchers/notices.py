@@ -40,7 +40,11 @@ class Notices(Watcher):
         seconds = self.options["leave_notice"]
         if seconds and not self._has_explained_sigterm:
             self._has_explained_sigterm = True
-            yield Say(INFO, f"From now on, SIGTERM gives the workers {seconds:g} s to save their work.")
+            text = (
+                f"From now on, SIGTERM gives the workers a notice of {seconds:g} s, and they get the signal itself "
+                "only afterwards. To save during the notice, a script needs worker.notice() or our callback."
+            )
+            yield Say(INFO, text)
 
     def look(self, scene: Scene, /) -> Iterator[Action]:
         yield from self._report_would_save(scene)
