@@ -27,6 +27,7 @@ IN_SECONDS = {
     "overhead.worker_start": "--runs=1",
     "overhead.large_node": "--runs=1 --workers=2 --layers=1 --seconds=1",
     "recovery.bursts": "--schedules=1",
+    "recovery.cut_saves": "--kills=1 --scripts=ddp --megabytes=4 --seed=1",
     "recovery.long_job": "--runs=1 --faults=preemption --variants=ours",
     "recovery.new_round": "--runs=1 --faults=power --variants=ours",
     "recovery.next_step": "--runs=1 --variants cold warm --patience=400 --chart={folder}/chart.svg",

@@ -10,7 +10,9 @@ import torch
 import torch.distributed as dist
 from progress import Progress
 
-timeout, at_closed_connection, at_sigterm = float(sys.argv[1]), sys.argv[2], sys.argv[3]
+timeout = float(sys.argv[1])
+at_closed_connection, at_sigterm, log_path = sys.argv[2:]
+log = os.open(log_path, os.O_WRONLY | os.O_CREAT)  # without append mode, it may be a checkpoint
 
 # A fork has the handler of its launcher. "ignore" stands for a handler in Python, which cannot run in a collective.
 signal.signal(signal.SIGTERM, signal.SIG_IGN if at_sigterm == "ignore" else signal.SIG_DFL)
