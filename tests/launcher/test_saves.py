@@ -201,6 +201,8 @@ def test_continued_writes_are_detected_in_a_fork_with_many_descriptors(start_pro
         pytest.param("82 0x7f00 0x7f80", True, id="rename"),
         pytest.param("1 {file:#x} 0x7f00", True, id="write to a file"),
         pytest.param("1 0x1 0x7f00", False, id="write to a full pipe"),
+        pytest.param("257 0xffffff9c 0x7f00 0x80241", True, id="open and truncate"),
+        pytest.param("257 0xffffff9c 0x7f00 0x80000", False, id="open for reading"),
         pytest.param("202 0x7f00 0x80", False, id="a lock"),
         pytest.param("running", False, id="no call"),
         pytest.param("", False, id="unknown"),

@@ -4,7 +4,7 @@ A stanza is one round. Each of its lines gives the time and the facts that have 
 the orders that follow, up to the first that waits or ends the round:
 
     limits exit_timeout=5               fields of ``Limits``
-    at 0: work=FAILED restarts_left=1   fields of ``Facts`` and of ``News``; ``restart=LOSS`` also sets ``waiting``
+    at 0: work=FAILED restarts_left=1   fields of ``Facts``, ``News`` and ``Programs``; a restart also sets ``waiting``
     at 2: gone                          no worker and no process is left
     next round follows_loss             asks what the restart has cost
 """
@@ -26,7 +26,7 @@ from rdzv_core.errors import RendezvousConnectionError
 from rdzv_engine.machine.news import News
 from rdzv_engine.machine.register import Outlook, Restart
 from rdzv_launcher.rules import supervise as orders
-from rdzv_launcher.rules.supervise import Facts, Limits, State, Work, costs_restart, supervise
+from rdzv_launcher.rules.supervise import Facts, Limits, Programs, State, Work, costs_restart, supervise
 from tests.engine.machine.script import Stanza, stanzas
 from tests.generated import is_accepting
 
@@ -46,7 +46,9 @@ def changed(facts: Facts, now: float, changes: dict[str, Any]) -> Facts:
     if "restart" in changes:
         changes["waiting"] = int(changes["restart"] is not None)
     news = {name: changes.pop(name) for name in News.__struct_fields__ if name in changes}
-    return replace(facts, now=now, news=replace(facts.news, **news), **changes)
+    programs = {name: changes.pop(name) for name in Programs.__struct_fields__ if name in changes}
+    changes |= {"news": replace(facts.news, **news), "programs": replace(facts.programs, **programs)}
+    return replace(facts, now=now, **changes)
 
 
 def describe(order: orders.Order) -> str:
@@ -105,6 +107,8 @@ CHANGES = st.fixed_dictionaries(
         "notice_ends_at": st.floats(0, 100),
         "is_peer_stopping": st.booleans(),
         "wrote_at": st.floats(0, 100),
+        "saved_at": st.floats(0, 100),
+        "may_be_saving": st.booleans(),
         "store_error": st.just(NAMED["away"]),
         **dict.fromkeys(("gone", "is_planned", "has_notice", "has_ranks", "hosts_store"), st.booleans()),
     },

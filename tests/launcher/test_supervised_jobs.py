@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import importlib.util
 import logging
+import signal
 import socket
 import sys
 import tempfile
@@ -26,7 +27,7 @@ if importlib.util.find_spec("torch") is not None:
     from torch.distributed.elastic.multiprocessing.errors import ChildFailedError
     from torch.distributed.elastic.rendezvous import api as torch_api
 
-    from tests.launcher.agents import Agents
+    from tests.launcher.agents import Agents, Launcher
 
 pytestmark = [pytest.mark.needs_torch, pytest.mark.skipif(sys.platform != "linux", reason="needs /proc")]
 
@@ -115,6 +116,51 @@ def test_the_loss_of_a_node_uses_up_no_restart(job):
     job.cluster.lose(lost.node)
     assert not staying.result().is_failed()
     assert job.cluster.register.round == 3
+
+
+SAVES_UNTIL_TOLD = """
+if number == 1:
+    with open("checkpoint", "wb") as file:
+        say("began")
+        while not os.path.exists("enough"):
+            file.seek(0)
+            file.write(bytes(2**20))
+            time.sleep(0.01)
+    say("saved")
+    wait_for("end")
+"""
+
+
+def lose_a_node_during_a_save(job: Agents, caplog, monkeypatch) -> Launcher:
+    """Return the launcher that stays, once it waits for the save."""
+    monkeypatch.setattr("rdzv_launcher.rules.supervise.SAVE_GAP", 600.0)  # a busy machine may pause the worker
+    monkeypatch.setattr("rdzv_launcher.supervisor.supervision.shutdown_timeout", lambda _: 600.0)
+    staying = job.start(SAVES_UNTIL_TOLD, (1, 2), options=BRISK)
+    job.cluster.seen(staying.node)  # so it leads
+    lost = job.start("say('began too'); wait_for('end')", (1, 2), options=BRISK)
+    job.wait_for("began", "began too")
+
+    job.cluster.lose(lost.node)
+    job.cluster.until("the wait", lambda: "A worker is saving, so SIGTERM waits" in caplog.text)
+    return staying
+
+
+def test_a_save_is_completed_after_the_loss_of_a_node(job, caplog, monkeypatch):
+    staying = lose_a_node_during_a_save(job, caplog, monkeypatch)
+    job.say("enough")
+    job.wait_for("saved")
+
+    monkeypatch.setattr("rdzv_launcher.rules.supervise.SAVE_GAP", 0.0)
+    assert not staying.result().is_failed()
+    assert job.cluster.register.round == 2
+
+
+def test_a_node_stops_its_save_when_it_is_cut_off_from_the_store(job, caplog, monkeypatch):
+    staying = lose_a_node_during_a_save(job, caplog, monkeypatch)
+    (worker,) = staying.agent.started
+
+    staying.node.backend.cut = True
+    job.cluster.until("SIGTERM", lambda: worker.proc.poll() == -signal.SIGTERM)
 
 
 def test_a_crash_uses_up_no_restart_if_a_node_turns_out_to_be_lost(job):

@@ -17,9 +17,9 @@ from rdzv_testing.suite import eventually
 
 from rdzv_core.errors import RendezvousConnectionError
 from rdzv_engine.for_launcher import News, Restart
-from rdzv_launcher.proc import processes
+from rdzv_launcher.proc import processes, programs
 from rdzv_launcher.rules.signs import NEVER
-from rdzv_launcher.rules.supervise import Kill, Limits, Rejoin, ReportEnd, Terminate, Work
+from rdzv_launcher.rules.supervise import Kill, Limits, Programs, Rejoin, ReportEnd, Terminate, Work
 from rdzv_launcher.sampling.sampler import WorkerSampler
 from rdzv_launcher.worker.board import Notice, Sigterm, find_board
 from tests.launcher.scenes import OPTIONS
@@ -393,6 +393,120 @@ def test_a_save_is_seen_when_the_backend_has_been_away_for_too_long(launch, star
     supervision._collect_facts(99, node.workers, 1)
     worker.do("file = open('model', 'wb')")
     assert supervision._collect_facts(100, node.workers, 1).wrote_at == 100
+
+
+# --- what SIGTERM would cut off ------------------------------------------------------------------------------
+
+WRITES = "with open('model', 'wb') as file: file.write(bytes(2**20))"
+HAS_CSV = "log = open('metrics.csv', 'wb', buffering=0)"
+
+
+def in_a_thread(statement: str) -> str:
+    return (
+        f"import threading; thread = threading.Thread(target=exec, args=[{statement!r}]); thread.start(); thread.join()"
+    )
+
+
+def look_at_programs(node: Node) -> Programs:
+    node.has_processes()
+    node.workers.look_at_programs(node.now)
+    return node.workers.describe_programs()
+
+
+@pytest.mark.parametrize("wrapper", [(), SHELL], ids=["alone", "in a shell"])
+@pytest.mark.parametrize(
+    ("then", "is_save"),
+    [
+        pytest.param(WRITES, True, id="a checkpoint"),
+        pytest.param(
+            "for name in range(8): open(f'shard-{name}', 'wb', buffering=0).write(bytes(2**16))", True, id="shards"
+        ),
+        pytest.param("pass", False, id="an idle CSV"),
+        pytest.param("for _ in range(100): log.write(b'1,0.25')", False, id="a CSV in each step"),
+        pytest.param(in_a_thread("open('events', 'wb', buffering=0).write(b'loss')"), False, id="a logging thread"),
+        pytest.param(in_a_thread(WRITES), False, id="a saving thread"),
+        pytest.param("os.system('head -c 1000000 /dev/zero > cache')", False, id="a child that fills a cache"),
+    ],
+)
+def test_only_large_writes_of_the_main_thread_are_a_save_of_the_program(launch, start_process, wrapper, then, is_save):
+    node = launch(worker := start_process(*wrapper), start_process())
+    worker.do(f"import threading; {HAS_CSV}")
+    look_at_programs(node)
+
+    worker.do(then)
+    assert (look_at_programs(node).saved_at == node.now) == is_save
+
+
+def test_a_save_of_the_program_counts_only_once_and_only_after_the_first_look(launch, start_process):
+    node = launch(worker := start_process())
+    worker.do(WRITES)
+    assert look_at_programs(node).saved_at == NEVER
+
+    worker.do(WRITES)
+    saved_at = look_at_programs(node).saved_at
+    assert look_at_programs(node).saved_at == saved_at > NEVER
+
+
+def test_a_program_that_is_blocked_in_writing_saves(launch, start_process, monkeypatch):
+    node = launch(worker := start_process())
+    monkeypatch.setattr(programs, "is_sending_file", lambda pid, thread: pid == thread == worker.pid)
+    assert look_at_programs(node).saved_at == node.now
+
+
+@pytest.mark.parametrize(
+    ("state", "may_be_saving"),
+    [
+        pytest.param("pass", False, id="it waits"),
+        pytest.param("worker.progress(pause=600)", False, id="an announced pause"),
+        pytest.param("log = open('events', 'a')", False, id="a log in append mode"),
+        pytest.param("data = open(sys.executable, 'rb')", False, id="a file that it reads"),
+        pytest.param(HAS_CSV, True, id="a log without append mode"),
+        pytest.param("shards = [os.open(sys.executable, os.O_RDONLY) for _ in range(600)]", True, id="600 descriptors"),
+    ],
+)
+def test_a_waiting_program_may_be_saving_only_if_it_may_have_a_file_open(launch, start_process, state, may_be_saving):
+    node = launch(worker := start_process(rank=0))
+    worker.do(state)
+    assert look_at_programs(node).may_be_saving == may_be_saving
+
+
+def test_a_busy_program_may_be_saving_until_it_has_recorded_an_exception(launch, start_process):
+    node = launch(worker := start_process())
+    worker.tell("while True: pass")
+    eventually("that it is busy", lambda: look_at_programs(node).may_be_saving)
+
+    Path(worker.error_file).write_text('{"message": {"message": "RuntimeError: Connection closed by peer"}}')
+    assert not look_at_programs(node).may_be_saving
+
+
+@pytest.mark.parametrize(
+    ("rank", "statements", "has_handler"),
+    [
+        pytest.param(None, "pass", False, id="none"),
+        pytest.param(None, EXITS_WITH_0, True, id="its own"),
+        pytest.param(0, "import faulthandler; faulthandler.register(signal.SIGTERM)", True, id="a native one"),
+        pytest.param(0, "worker.notice()", False, id="ours"),
+        pytest.param(0, f"{EXITS_WITH_0}; worker.notice()", True, id="its own, and then a question"),
+        pytest.param(0, f"worker.notice(); {EXITS_WITH_0}", True, id="ours, and then its own"),
+        pytest.param(0, f"worker.notice(); fork(first=lambda: {EXITS_WITH_0})", False, id="ours, and that of a fork"),
+    ],
+)
+@pytest.mark.parametrize("wrapper", [(), SHELL], ids=["alone", "in a shell"])
+def test_only_a_programs_own_sigterm_handler_counts(launch, start_process, wrapper, rank, statements, has_handler):
+    node = launch(worker := start_process(*wrapper, rank=rank), start_process())
+    worker.do(statements)
+    look_at_programs(node)
+    assert look_at_programs(node).has_handler == has_handler
+    node.workers.kill()  # the fork too
+
+
+def test_a_program_that_has_just_ended_has_no_handler(launch, start_process):
+    """Otherwise its neighbour would get SIGTERM during a save."""
+    node = launch(worker := start_process(*SHELL))
+    look_at_programs(node)
+    end(worker.pid)
+    worker.process.wait()
+    assert not node.workers.describe_programs().has_handler
 
 
 # --- the cleaners of shared memory ---------------------------------------------------------------------------

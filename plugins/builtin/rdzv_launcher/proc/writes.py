@@ -24,6 +24,8 @@ _WRITES = {
     "aarch64": {64, 66, 68, 70, 287},  # write, writev, pwrite64, pwritev, pwritev2
 }.get(os.uname().machine, set())
 
+_OPENAT = {"x86_64": 257, "aarch64": 56}.get(os.uname().machine)
+
 _STDOUT = 1
 _STDERR = 2
 
@@ -55,16 +57,19 @@ def read_written(pid: int | str) -> Written:
 
 
 def is_sending_file(pid: int, thread: int) -> bool:
-    """Whether a thread is blocked in a system call that writes or sends a file."""
+    """Whether a thread is blocked in a system call that truncates, writes or sends a file."""
     # The file has the number of the call, and then its arguments in hexadecimal.
     words = processes.read(f"{pid}/task/{thread}/syscall").split()
     if len(words) < 2 or not words[0].isdigit():  # it runs, or is in no call
         return False
     call = int(words[0])
-    first_argument = int(words[1], 16)
+    arguments = [int(word, 16) for word in words[1:]]
 
     if call in _WRITES:  # it may also be blocked on a full pipe, which is no save
-        return _find_written_file(pid, first_argument) is not None
+        return _find_written_file(pid, descriptor=arguments[0]) is not None
+    if call == _OPENAT:  # a save in place begins here, and truncating the last checkpoint may take seconds
+        flags = arguments[2]
+        return bool(flags & os.O_TRUNC)
     return call in _FLUSHES
 
 

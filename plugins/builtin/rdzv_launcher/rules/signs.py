@@ -77,6 +77,8 @@ class Signs(Struct, frozen=True, kw_only=True):
     """Its error file was first seen."""
     got_sigterm: bool = False
     """A handler of the program has taken SIGTERM."""
+    lacks_handler: bool = False
+    """The program has no SIGTERM handler of its own, although ours may catch that signal."""
 
     step: int | None = None
     first_step: int | None = None

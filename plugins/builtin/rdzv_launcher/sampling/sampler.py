@@ -188,6 +188,7 @@ class WorkerSampler:
             work=slot.work,
             saved=_time_or_never(slot.saved),
             got_sigterm=bool(note.got_sigterm),
+            lacks_handler=bool(note.lacks_handler),
             asks_for_notices=bool(note.asks),
             got_notice=bool(note.got_notice),
             has_callback=bool(note.has_callback),

@@ -109,8 +109,10 @@ def notice() -> Notice | None:
     thread, which lets this worker survive a SIGTERM that is sent to all processes.
     """
     # Tell the launcher that this program asks for notices, so that it gets one before a planned restart.
-    if _slot() is not None:
+    slot = _slot()
+    if slot is not None:
         _note()[notes.ASKS] = 1.0  # a note holds only floats, so 1.0 stands for true
+        _note_handler(slot, _note())
 
     board = _board()
     if board is None:
@@ -118,7 +120,7 @@ def notice() -> Notice | None:
     defer_sigterm(board)
 
     current = board.notice()
-    if current is not None and _slot() is not None:
+    if current is not None and slot is not None:
         # If this worker now exits with 0, the launcher knows that it may only have saved, and not have finished.
         _note()[notes.GOT_NOTICE] = 1.0
     return current
@@ -203,7 +205,7 @@ def _slot() -> memoryview[float] | None:
 
     slot = board.slot(int(rank))
     samples = find_samples()  # None unless hang_timeout or stall_timeout is set
-    evidence.record_sigterm(partial(_note_sigterm, slot, _note()))
+    evidence.record_sigterm(partial(_note_sigterm, slot, _note()), partial(_note_handler, slot, _note()))
     if board.sigterm != Sigterm.ENDS:  # with leave_notice
         protect_fork_server()
 
@@ -258,6 +260,12 @@ def _note_raised(slot: memoryview[float]) -> None:
 def _note_sigterm(slot: memoryview[float], note: memoryview[float]) -> None:
     if slot[PID] == os.getpid():  # a pool ends its own processes with SIGTERM
         note[notes.GOT_SIGTERM] = 1.0
+
+
+def _note_handler(slot: memoryview[float], note: memoryview[float]) -> None:
+    """:func:`notice` may catch SIGTERM, and the launcher must not take that for a handler of the program."""
+    if slot[PID] == os.getpid() and note[notes.ASKS]:  # the processes of a DataLoader have other handlers
+        note[notes.LACKS_HANDLER] = float(signal.getsignal(signal.SIGTERM) == signal.SIG_DFL)
 
 
 def _forget_launcher() -> None:

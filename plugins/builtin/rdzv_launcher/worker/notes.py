@@ -17,7 +17,7 @@ from rdzv_launcher.worker.board import find_memory, share_memory
 VARIABLE = "RDZV_WORKER_REMARK"
 """Tells the workers where the memory is, as the board's variable does."""
 
-IS_WRITTEN, PAUSED_UNTIL, GOT_SIGTERM, HAS_CALLBACK, ASKS, GOT_NOTICE = range(6)
+IS_WRITTEN, PAUSED_UNTIL, GOT_SIGTERM, HAS_CALLBACK, ASKS, GOT_NOTICE, LACKS_HANDLER = range(7)
 """The indexes in a slot; see :class:`Note`."""
 
 # The layout, in bytes. The warning is JSON, padded with zeros.
@@ -40,6 +40,8 @@ class Note(NamedTuple):
     """The program has asked whether there is a notice."""
     got_notice: float = 0.0
     """It has asked while there was one."""
+    lacks_handler: float = 0.0
+    """It has asked, and has no SIGTERM handler in Python. A handler that the kernel shows is then ours."""
 
 
 class ResumeWarning(NamedTuple):
