@@ -6,17 +6,19 @@ The frequencies of the faults are assumptions, so trust the rows more than the t
 possible    jobs that the oracle finishes
 ended       possible jobs that we do not finish
 drained     healthy hosts that we drain, in all jobs
+most        the same, in the worst job
 lost s      mean seconds more than the oracle, of the possible jobs that we finish
 moves       how often rank 0 moves away from a healthy host in those jobs
 hopeless s  geometric mean of the seconds from the last new step to the end, of the jobs that nobody finishes
 
-With --against, the last three columns count only the jobs that have the same outcome before and after.
+The rows below "all" are not a part of it. With --against, the last three columns count only the jobs that have the
+same outcome before and after.
 """
 
 from __future__ import annotations
 
 import argparse
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Container, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from statistics import fmean, geometric_mean
@@ -26,7 +28,7 @@ import msgspec
 from benchmarks.support.scorecard.engine_job import EngineJob
 from benchmarks.support.scorecard.job import Score, Setup
 from benchmarks.support.scorecard.oracle_job import OracleJob
-from benchmarks.support.scorecard.population import draw
+from benchmarks.support.scorecard.population import EXTRA_FAMILIES, FAMILIES, draw
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -51,11 +53,19 @@ GROUPINGS: dict[str, Callable[[Result], str]] = {
 """Each function returns the title of a job's row."""
 
 
-def play(seed: int) -> Result:
-    family, setup, faults = draw(seed)
+def play(seed: int, family: str | None = None) -> Result:
+    family, setup, faults = draw(seed, family)
     score = EngineJob(setup, faults).play()
-    best = OracleJob(setup, draw(seed).faults).play()
+    best = OracleJob(setup, draw(seed, family).faults).play()
     return Result(family=family, setup=setup, score=score, best=best)
+
+
+def play_all(first: int, jobs: int) -> list[Result]:
+    """Play these seeds, and then as many jobs of each extra family as each other family has."""
+    results = [play(seed) for seed in range(first, first + jobs)]
+    for family in EXTRA_FAMILIES:
+        results += [play(seed, family) for seed in range(first, first + jobs // len(FAMILIES))]
+    return results
 
 
 def summarize(jobs: Sequence[Result], other_policy: Sequence[Result]) -> dict[str, int]:
@@ -74,6 +84,7 @@ def summarize(jobs: Sequence[Result], other_policy: Sequence[Result]) -> dict[st
         "possible": len(possible),
         "ended": len([job for job in possible if not job.score.has_finished]),
         "drained": sum(job.score.healthy_drained for job in jobs),
+        "most": max((job.score.healthy_drained for job in jobs), default=0),
         "lost s": round(fmean(lost_seconds)) if finished else 0,
         "moves": sum(job.score.moves_of_rank_0 for job in finished),
         "hopeless s": round(geometric_mean(hopeless_seconds)) if hopeless else 0,
@@ -82,14 +93,24 @@ def summarize(jobs: Sequence[Result], other_policy: Sequence[Result]) -> dict[st
 
 def print_table(before: Sequence[Result], after: Sequence[Result], groupings: Sequence[str]) -> None:
     _print_cells("", list(summarize([], [])))
+
+    usual_before, usual_after = _of_families(before, FAMILIES), _of_families(after, FAMILIES)
     for grouping in groupings:
-        title_of = GROUPINGS[grouping]
-        for title in sorted({title_of(job) for job in after}):
-            old = [job for job in before if title_of(job) == title]
-            new = [job for job in after if title_of(job) == title]
-            _print_row(title, old, new)
+        _print_rows(GROUPINGS[grouping], usual_before, usual_after)
         print()
-    _print_row("all", before, after)
+    _print_row("all", usual_before, usual_after)
+    _print_rows(GROUPINGS["family"], _of_families(before, EXTRA_FAMILIES), _of_families(after, EXTRA_FAMILIES))
+
+
+def _of_families(jobs: Sequence[Result], families: Container[str]) -> list[Result]:
+    return [job for job in jobs if job.family in families]
+
+
+def _print_rows(title_of: Callable[[Result], str], before: Sequence[Result], after: Sequence[Result]) -> None:
+    for title in sorted({title_of(job) for job in after}):
+        old = [job for job in before if title_of(job) == title]
+        new = [job for job in after if title_of(job) == title]
+        _print_row(title, old, new)
 
 
 def _print_row(title: str, before: Sequence[Result], after: Sequence[Result]) -> None:
@@ -110,8 +131,8 @@ def print_comparison(before: Sequence[Result], after: Sequence[Result]) -> None:
     print(f"Seeds of the jobs that no longer finish: {harmed or 'none'}")
 
 
-def print_story(seed: int) -> None:
-    family, setup, faults = draw(seed)
+def print_story(seed: int, family: str | None) -> None:
+    family, setup, faults = draw(seed, family)
     job = EngineJob(setup, faults)
     outcome = "The job finishes." if job.play().has_finished else "The job does not finish."
     print(family, setup, *job.log, outcome, sep="\n")
@@ -125,19 +146,20 @@ def main() -> None:
     parser.add_argument("--save", type=Path, metavar="FILE", help="write the result of each job into this file")
     parser.add_argument("--against", type=Path, metavar="FILE", help="play the seeds of an earlier --save, and compare")
     parser.add_argument("--story", type=int, metavar="SEED", help="only print the rounds of this job")
+    parser.add_argument("--family", choices=EXTRA_FAMILIES, help="with --story: the job of this extra family")
     arguments = parser.parse_args()
 
     if arguments.story is not None:
-        print_story(arguments.story)
+        print_story(arguments.story, arguments.family)
         return
 
     if arguments.against:
         before = msgspec.json.decode(arguments.against.read_bytes(), type=list[Result])
-        results = [play(job.setup.seed) for job in before]
+        results = [play(job.setup.seed, job.family) for job in before]
         print_table(before, results, arguments.by)
         print_comparison(before, results)
     else:
-        results = [play(seed) for seed in range(arguments.first, arguments.first + arguments.jobs)]
+        results = play_all(arguments.first, arguments.jobs)
         print_table(results, results, arguments.by)
 
     if arguments.save:

@@ -5,11 +5,13 @@ from __future__ import annotations
 import math
 from collections.abc import Sequence
 from random import Random
+from string import ascii_lowercase
 from typing import Literal
 
 from benchmarks.support.scorecard.job import Fault, Interruption, Job, Node, RoundEnd
 from rdzv_engine.machine.report import WorkerFailure
 from tests.engine.node.bad_hosts import Defect
+from tests.engine.node.worker_errors import raised
 
 Place = float | Literal["all", "any"]
 """Whom a fault hits. A number is a fraction of the world size, so 0 is rank 0. With ``any``, it is drawn each time."""
@@ -147,6 +149,18 @@ class Bug(Fault):
 
     def end_of_round(self, job: Job) -> RoundEnd:
         return RoundEnd(job.seconds_until(self._step), _interrupt(job, self._place, self._error, self._random))
+
+
+class BugWithRandomText(Bug):
+    """Its error quotes the name of a temporary file, so it never looks like the last error."""
+
+    def __init__(self, random: Random, step: int, place: Place) -> None:
+        super().__init__(random, step, None, place)
+
+    def end_of_round(self, job: Job) -> RoundEnd:
+        name = "".join(self._random.choices(ascii_lowercase, k=8))
+        self._error = raised(f"FileNotFoundError: [Errno 2] No such file or directory: 'out/tmp{name}'")
+        return super().end_of_round(job)
 
 
 def log_uniform(random: Random, low: float, high: float) -> float:

@@ -9,7 +9,17 @@ from collections.abc import Callable, Mapping
 from random import Random
 from typing import NamedTuple
 
-from benchmarks.support.scorecard.faults import BadHost, Bug, FlakyHost, NodeLoss, Outage, Place, Transient, log_uniform
+from benchmarks.support.scorecard.faults import (
+    BadHost,
+    Bug,
+    BugWithRandomText,
+    FlakyHost,
+    NodeLoss,
+    Outage,
+    Place,
+    Transient,
+    log_uniform,
+)
 from benchmarks.support.scorecard.job import Fault, Setup
 from rdzv_engine.machine.report import Evidence
 from tests.engine.node import bad_hosts
@@ -40,12 +50,13 @@ class Scenario(NamedTuple):
     faults: list[Fault]
 
 
-def draw(seed: int) -> Scenario:
+def draw(seed: int, family: str | None = None) -> Scenario:
     """Return the job of a seed. Its faults keep state, so draw it again for each play."""
-    family = list(FAMILIES)[seed % len(FAMILIES)]
+    if family is None:
+        family = list(FAMILIES)[seed % len(FAMILIES)]
     random = Random(seed)
     setup = _draw_setup(random, seed, family)
-    return Scenario(family, setup, FAMILIES[family](random, setup))
+    return Scenario(family, setup, (FAMILIES | EXTRA_FAMILIES)[family](random, setup))
 
 
 def _draw_setup(random: Random, seed: int, family: str) -> Setup:
@@ -191,6 +202,11 @@ def _hopeless_bug(random: Random, setup: Setup) -> list[Fault]:
     return [Bug(random, step, error, _place_among(random, 0, random.random(), "all"))]
 
 
+def _bug_with_random_text(random: Random, _setup: Setup) -> list[Fault]:
+    step = random.choice([0, _early_step(random)])
+    return [BugWithRandomText(random, step, _place_among(random, 0, random.random(), "any"))]
+
+
 def _three_weeks(random: Random, setup: Setup) -> list[Fault]:
     """About one interruption in 50 days for each node, and an outage every two weeks."""
 
@@ -222,3 +238,6 @@ FAMILIES: dict[str, Callable[[Random, Setup], list[Fault]]] = {
     "hopeless bug": _hopeless_bug,
     "three weeks": _three_weeks,
 }
+
+EXTRA_FAMILIES: dict[str, Callable[[Random, Setup], list[Fault]]] = {"bug with a random text": _bug_with_random_text}
+"""The totals leave these out. One more entry in FAMILIES would change the job of each seed."""
