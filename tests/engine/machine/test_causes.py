@@ -7,10 +7,10 @@ from itertools import product
 
 import pytest
 
-from rdzv_engine.machine.bad_nodes import cause_of_end
-from rdzv_engine.machine.causes import failure_cause, stall_cause
+from rdzv_engine.machine.bad_nodes import cause_of_end, describe_lack_of_progress
+from rdzv_engine.machine.causes import failure_cause, stall_cause, with_early_exit
 from rdzv_engine.machine.record import Record
-from rdzv_engine.machine.register import Register
+from rdzv_engine.machine.register import Failure, Ledger, Register
 from rdzv_engine.machine.report import Evidence, Place, Stall, abridged
 from rdzv_engine.machine.rules import Policy, Rules
 from rdzv_engine.machine.view import View
@@ -113,6 +113,55 @@ def test_without_a_recorded_error_the_first_to_fail_is_named_and_not_blamed():
     assert cause.reason.startswith("the workers on h9 failed first")
     assert "the log of that node has the error" in cause.reason
     assert cause.node is None
+
+
+@pytest.mark.parametrize(("imports", "is_advised"), [([True, True], False), ([True, False], True)])
+def test_only_a_script_without_the_worker_api_is_advised_to_import_it(imports, is_advised):
+    exit_16 = {"failure": "rank 1 exited with status 16", "evidence": Evidence.UNEXPLAINED}
+    records = members({**exit_16, "records_exceptions": each} for each in imports)
+    together = [replace(record, report=replace(record.report, lasted=0.0)) for record in records]
+    assert ("import rdzv_core.worker" in failure_cause(together, 1).reason) == is_advised
+
+
+FINISHED = {"rejoins": True}
+LOST_PEER = {"failure": "lost it", "evidence": Evidence.LOST_PEER}
+SHOWN_LOST_PEER = {"failure": "lost it", "evidence": Evidence.UNEXPLAINED, "apparent": Evidence.LOST_PEER}
+OWN_ERROR = {"failure": "the disk is full", "evidence": Evidence.OWN_ERROR}
+
+
+@pytest.mark.parametrize(
+    ("reports", "who"),
+    [
+        pytest.param([FINISHED, LOST_PEER], "the workers on h0", id="a node"),
+        pytest.param([FINISHED, SHOWN_LOST_PEER], "the workers on h0", id="an unchanged script"),
+        pytest.param([LOST_PEER, FINISHED, FINISHED], "the workers on h1 and 1 more", id="two nodes"),
+        pytest.param([LOST_PEER, {**LOST_PEER, "exited_rank": 0}], "rank 0 on h1", id="one worker of a node"),
+        pytest.param([LOST_PEER, LOST_PEER], "", id="no exit"),
+        pytest.param([FINISHED, OWN_ERROR], "", id="the last node has an error of its own"),
+        pytest.param([FINISHED, LOST_PEER, OWN_ERROR], "", id="a victim beside that node"),
+        pytest.param([{**OWN_ERROR, "exited_rank": 0}], "", id="the last worker has an error of its own"),
+    ],
+)
+def test_an_early_exit_is_named_only_beside_lost_peers_and_changes_no_blame(reports, who):
+    records = members(reports)
+    cause = failure_cause(records, 1)
+
+    reason = f"{who} had already exited with 0; {cause.reason}" if who else cause.reason
+    assert with_early_exit(cause, records, 1) == replace(cause, reason=reason)
+
+
+@pytest.mark.parametrize(
+    ("names", "causes"),
+    [
+        ("aaa", "error 2"),
+        ("aba", "error 2; in earlier rounds: error 1"),
+        ("abc", "error 2; in earlier rounds: error 1; error 0"),
+    ],
+)
+def test_a_job_that_gives_up_shows_which_errors_are_from_earlier_rounds(names, causes):
+    failures = tuple(Failure(name=name, reason=f"error {number}") for number, name in enumerate(names))
+    reason = describe_lack_of_progress(Ledger(failures=failures, futile=3))
+    assert reason.startswith(f"{causes}; 3 rounds have failed without progress")
 
 
 def test_no_order_is_claimed_for_exits_in_the_same_moment():

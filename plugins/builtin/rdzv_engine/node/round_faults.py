@@ -5,8 +5,9 @@ from __future__ import annotations
 from dataclasses import replace
 
 from rdzv_core.events import MembersLost, NodeFailed, NodesWaiting, NoticeGiven, RoundStalled
-from rdzv_engine.machine.bad_nodes import cause_of_end, may_drain_for
+from rdzv_engine.machine.bad_nodes import cause_of_end, may_drain_for, next_ledger
 from rdzv_engine.machine.causes import Cause, failure_cause, stall_cause
+from rdzv_engine.machine.drain_limit import explain_limit
 from rdzv_engine.machine.hangs import Delay
 from rdzv_engine.machine.register import MOST_NAMES, DrainKind, Register, Restart
 from rdzv_engine.machine.report import Evidence
@@ -218,9 +219,18 @@ class RoundFaults:
 
 
 def _explained_cause(register: Register, view: View, policy: Policy) -> Cause | None:
-    """Return the cause of the round's end. If its host could be drained, but the list is full, the reason says so."""
+    """Return the cause of the round's end. If a limit keeps its host from being drained, the reason says so."""
     cause = cause_of_end(view, policy)
-    if cause is None or cause.node is None or not may_drain_for(cause, policy):
+    if cause is None:
+        return None
+
+    # The job may fail a hundred times more, so only the first report after the last drain explains that limit.
+    was_limit_explained = register.ledger is not None and register.ledger.drained_in_vain
+    ledger = next_ledger(register, view, cause, policy)
+    if ledger.drained_in_vain and not was_limit_explained:
+        return replace(cause, reason=explain_limit(cause.reason, ledger))
+
+    if cause.node is None or not may_drain_for(cause, policy):
         return cause  # no host is blamed, or this job drains none for such a failure
     if room_to_drain(register, view) is not None:
         return cause  # the list has room

@@ -189,6 +189,10 @@ def _with_end(report: Report, news: WorkersEnded, *, lasted: float, restart: Res
     if news.failure is not None and (news.final or may_be_cause):
         report = _with_failure(report, news.failure, final=news.final)
         report = replace(report, allowed=_storable_count(news.allowed))  # the launcher's --max-restarts
+        report = replace(report, records_exceptions=news.records_exceptions)
+
+    if news.exited_rank is not None:
+        report = replace(report, exited_rank=_storable_count(news.exited_rank))
 
     step = None if news.step is None else _storable_count(news.step)
     stopped = news.stopped or report.stopped  # once all workers have stopped, later news does not undo that

@@ -1,0 +1,33 @@
+"""The outer limit on drains for failures (rule 18).
+
+A scheduler may replace each drained host, so a bug that looks like a bad host could cost one host after another.
+"""
+
+from __future__ import annotations
+
+from rdzv_engine.machine.causes import Cause
+from rdzv_engine.machine.register import Ledger
+from rdzv_engine.machine.rules import Rules
+
+MOST_DRAINS = 10
+"""So many hosts may be drained until the job has progressed for certain, or a tenth of a larger job."""
+
+
+def counts_towards_limit(cause: Cause) -> bool:
+    """Whether a drain for this cause counts. No program can cause a GPU fault."""
+    return cause.suspect is not None and not cause.is_gpu_fault
+
+
+def is_over_limit(cause: Cause, ledger: Ledger, rules: Rules) -> bool:
+    """Whether the limit forbids a drain for this cause."""
+    limit = max(MOST_DRAINS, rules.max_nodes // 10)
+    return counts_towards_limit(cause) and ledger.drains >= limit
+
+
+def explain_limit(reason: str, ledger: Ledger) -> str:
+    """Return the reason of a failure. If the ledger shows that the drains were in vain, say that first."""
+    if not ledger.drained_in_vain:
+        return reason
+    return (
+        f"the limit of {ledger.drains} drains without progress is reached, so the program is the likely cause: {reason}"
+    )
