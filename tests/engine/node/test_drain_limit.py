@@ -9,12 +9,9 @@ from string import ascii_letters
 import pytest
 
 from rdzv_core.events import NodeFailed
-from rdzv_engine.machine.causes import Cause
-from rdzv_engine.machine.drain_limit import is_over_limit
-from rdzv_engine.machine.register import Ledger
+from rdzv_engine.machine.drain_limit import most_drains
 from rdzv_engine.machine.report import WorkerFailure
 from rdzv_engine.machine.rules import Rules
-from tests.engine.machine.reports import members
 from tests.engine.node.long_jobs import HOUR, README_OPTIONS, LongJob
 from tests.engine.node.worker_errors import ECC, raised
 
@@ -49,14 +46,9 @@ class ReplacedJob(LongJob):
             self.add(NAMES[len(self.nodes)])
 
 
-@pytest.mark.parametrize(
-    ("max_nodes", "drains", "is_over"),
-    [(2, 9, False), (2, 10, True), (109, 10, True), (110, 10, False), (1000, 99, False), (1000, 100, True)],
-)
-def test_the_limit_is_ten_hosts_or_a_tenth_of_the_maximum_size(max_nodes, drains, is_over):
-    (node,) = members([{}])
-    rules = Rules(min_nodes=1, max_nodes=max_nodes, interval=5, ttl=15)
-    assert is_over_limit(Cause(reason="any", node=node), Ledger(drains=drains), rules) == is_over
+@pytest.mark.parametrize(("max_nodes", "limit"), [(2, 10), (19, 10), (20, 20), (209, 20), (210, 21), (1000, 100)])
+def test_the_limit_grows_with_the_maximum_size(max_nodes, limit):
+    assert most_drains(Rules(min_nodes=1, max_nodes=max_nodes, interval=5, ttl=15)) == limit
 
 
 def test_a_bug_with_a_random_text_drains_ten_hosts_and_ends_with_its_error():

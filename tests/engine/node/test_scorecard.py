@@ -11,7 +11,7 @@ from benchmarks.recovery.scorecard import Result, print_comparison, summarize
 from benchmarks.support.scorecard.engine_job import EngineJob
 from benchmarks.support.scorecard.faults import BadHost
 from benchmarks.support.scorecard.job import Score, Setup
-from tests.engine.node.bad_hosts import DEFECTS
+from tests.engine.node.bad_hosts import BLAMED, DEFECTS
 from tests.engine.node.long_jobs import HOUR, LongJob
 
 WITH_SPARE = Setup(
@@ -58,6 +58,18 @@ def test_a_modelled_job_has_the_rounds_drains_and_outcome_of_real_sessions(kind,
     assert ["".join(hosts) for hosts in modelled.rounds] == real.rounds
     assert modelled.drained == real.drained
     assert score.has_finished == (not real.has_ended)
+
+
+def test_a_job_of_24_nodes_outlives_ten_bad_hosts_although_replacements_return_to_their_machines():
+    setup = replace(WITH_SPARE, seed=21, min_nodes=24, max_nodes=24, spares=2, gets_replacements=True)
+    random = Random(setup.seed)
+    defects = random.choices(list(BLAMED.values()), k=10)
+    job = EngineJob(setup, [BadHost(random, HOUR, defect, place=random.random()) for defect in defects])
+
+    score = job.play()
+
+    assert (score.has_finished, score.healthy_drained) == (True, 0)
+    assert len(job.drained) > 10
 
 
 def result(*, has_finished: bool, can_finish: bool = True, seed: int = 0) -> Result:

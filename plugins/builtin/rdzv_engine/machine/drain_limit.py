@@ -9,8 +9,19 @@ from rdzv_engine.machine.causes import Cause
 from rdzv_engine.machine.register import Ledger
 from rdzv_engine.machine.rules import Rules
 
-MOST_DRAINS = 10
-"""So many hosts may be drained until the job has progressed for certain, or a tenth of a larger job."""
+DRAINS_OF_SMALL_JOB = 10
+DRAINS_OF_LARGER_JOB = 20
+"""A larger job may lose ten hosts at once. Some replacements return to the broken machines, and need a drain too."""
+
+LARGER_JOB = 20
+"""A job counts as larger from this maximum size on."""
+
+
+def most_drains(rules: Rules) -> int:
+    """Return how many hosts a job may drain until it has progressed for certain."""
+    if rules.max_nodes < LARGER_JOB:
+        return DRAINS_OF_SMALL_JOB
+    return max(DRAINS_OF_LARGER_JOB, rules.max_nodes // 10)
 
 
 def counts_towards_limit(cause: Cause) -> bool:
@@ -20,8 +31,7 @@ def counts_towards_limit(cause: Cause) -> bool:
 
 def is_over_limit(cause: Cause, ledger: Ledger, rules: Rules) -> bool:
     """Whether the limit forbids a drain for this cause."""
-    limit = max(MOST_DRAINS, rules.max_nodes // 10)
-    return counts_towards_limit(cause) and ledger.drains >= limit
+    return counts_towards_limit(cause) and ledger.drains >= most_drains(rules)
 
 
 def explain_limit(reason: str, ledger: Ledger) -> str:
