@@ -163,6 +163,45 @@ def test_a_standby_has_the_gpu_of_a_virtual_local_rank(make: MakeJob):
     assert "cold:" not in node.log()
 
 
+PROJECT = {
+    "pyproject.toml": '[project]\nname = "mine"\nversion = "1"',
+    "src/mine.py": """
+import ctypes, os
+HAS_CHECKPOINT = ctypes.CDLL(None).access(os.fsencode(os.environ["CHECKPOINT"]), 0) == 0
+""",
+    "train.py": """
+import os, sys, time
+import mine
+print("has a checkpoint:", mine.HAS_CHECKPOINT)
+if os.environ["RDZV_ROUND"] == "1":
+    while not os.path.exists(os.environ["CHECKPOINT"]):
+        time.sleep(0.02)
+    sys.exit(42)
+""",
+}
+"""Its package looks for the checkpoint with native code, as safetensors does."""
+
+
+def test_after_pip_install_a_warm_worker_finds_the_new_checkpoint(make: MakeJob, tmp_path: Path):
+    project, site, checkpoint = tmp_path / "project", tmp_path / "site-packages", tmp_path / "last.safetensors"
+    (project / "src").mkdir(parents=True)
+    for name, text in PROJECT.items():
+        (project / name).write_text(text)
+    install = ["pip", "install", "--no-index", "--no-build-isolation", f"--target={site}", "."]
+    subprocess.run([sys.executable, "-m", *install], cwd=project, check=True)
+
+    job = make("1", environment={"PYTHONPATH": str(site), "CHECKPOINT": str(checkpoint)})
+    options = ["--max-restarts=1", "--rdzv-backend=redis", f"--rdzv-endpoint={job.endpoint}", f"--rdzv-id={job.run_id}"]
+    node = job.run("node", ["torchrun", *options, str(project / "train.py")], **WARM)
+    job.wait(lambda: "has a checkpoint: False" in node.log(), "the first worker")
+    job.wait(lambda: "is ready" in node.log().partition("Local rank 0 starts")[2], "the next standby")
+    checkpoint.touch()
+
+    assert job.statuses() == {"node": 0}
+    assert "has a checkpoint: True" in node.log()
+    assert "Local rank 0 starts warm" in node.log().partition("has a checkpoint: False")[2]
+
+
 ANOTHER_TORCH = """
 import sys
 if "torch" in sys.modules:

@@ -6,6 +6,7 @@ first thing that must happen in a round. When that call returns, the guards are 
 
 - ``guards`` and ``environ_guard`` catch what the program does, and ``frames`` finds out who does it.
 - The rules: ``leading`` for the script, ``calls`` for the user's modules, and ``effects`` for files and processes.
+- ``ownership`` tells the user's modules from libraries, and ``references`` finds all names of a guarded function.
 - ``environment`` stands in for the round's variables, and ``listings`` reads code that goes through them.
 - ``sources`` notices changed files, ``priority`` lets the workers go first, and ``compiler`` imports ``torch._dynamo``.
 - ``waiting`` talks to the launcher, and turns the process into the worker.

@@ -13,7 +13,7 @@ from inspect import getattr_static
 from types import BuiltinFunctionType, FrameType, FunctionType, MethodDescriptorType, MethodType, ModuleType
 
 from rdzv_warm import guesses
-from rdzv_warm.standby.sources import is_own
+from rdzv_warm.standby.ownership import is_own
 
 _LONGEST_CALLEE = 80
 """So many characters of a call go into the log."""

@@ -14,13 +14,15 @@ import signal
 from collections.abc import Sequence
 from importlib import import_module
 from importlib.util import find_spec
+from pathlib import Path
 from traceback import walk_stack
 from types import FrameType
 from typing import Any
 
 from rdzv_warm import guesses
 from rdzv_warm.standby.frames import module_of, package_of
-from rdzv_warm.standby.sources import Sources, is_own
+from rdzv_warm.standby.ownership import is_own
+from rdzv_warm.standby.sources import Sources
 
 FUNCTIONS = (
     *((os, name) for name in ("stat", "lstat", "access", "readlink", "mkfifo", "mknod")),
@@ -94,7 +96,7 @@ def may_run_ahead(
     is_read = opens_for_reading or event in ("os.stat", "os.access")
     may_read = path.endswith(guesses.SOURCE_SUFFIX) or not is_users_module
     is_allowed_read = is_read and may_read
-    if event in _FOLLOWS_LINKS or is_allowed_read:
+    if event in _FOLLOWS_LINKS or is_allowed_read or _is_check_for_loops(event, caller):
         if path:
             sources.note_file(path)
         return True
@@ -112,9 +114,24 @@ def may_run_ahead(
         # Allow only port 0, for which the kernel picks a free port. The running worker may need any fixed port.
         address = arguments[1]
         return isinstance(address, tuple) and address[1] == 0  # an IP address is (host, port, ...)
-    if event in _LISTS and path:
-        sources.note_listing(path)
+    if event in _LISTS and (folder := _listed_folder(arguments[0])):
+        sources.note_listing(folder, lister=module_of(caller))
     return True
+
+
+def _is_check_for_loops(event: str, caller: FrameType) -> bool:
+    """Before Python 3.13, ``Path.resolve()`` ends with ``Path.stat()``, only to detect a loop of links."""
+    outer = caller.f_back
+    return event == "os.stat" and outer is not None and outer.f_code is Path.resolve.__code__
+
+
+def _listed_folder(argument: object) -> str:
+    """Like :func:`_path`, for the argument of ``os.listdir()`` or ``os.scandir()``."""
+    if argument is None:
+        return os.curdir
+    if isinstance(argument, int):  # an open folder
+        return _path(_resolve(argument, None))
+    return _path(argument)
 
 
 def _only_reports(command: Sequence[Any], caller: FrameType) -> bool:

@@ -3,8 +3,7 @@
 That is a line of the script after its leading imports, a use of the round's variables, or a call that ``effects``
 or ``calls`` does not allow.
 
-Each ``_judge`` method returns where the program is if it must wait for the round, and otherwise None. A module belongs
-to the user if no installed library holds it.
+Each ``_judge`` method returns where the program is if it must wait for the round, and otherwise None.
 """
 
 from __future__ import annotations
@@ -38,7 +37,9 @@ from rdzv_warm.standby.frames import (
     stack,
 )
 from rdzv_warm.standby.leading import imported_packages, lines_that_wait
-from rdzv_warm.standby.sources import find_hidden_module, is_own, own_files
+from rdzv_warm.standby.ownership import is_own, own_files
+from rdzv_warm.standby.references import find_references
+from rdzv_warm.standby.sources import find_hidden_module
 from rdzv_warm.standby.waiting import Standby
 
 Result = TypeVar("Result")
@@ -74,8 +75,7 @@ class Guards:
 
         self._environ.install()
         self._watch_searches()
-        for module, name in effects.FUNCTIONS:  # such as os.stat(), which raises no audit event
-            self._watch_function(module, name)
+        self._watch_functions()
         self._watch_lines()
         self._watch_audit_events()
 
@@ -204,8 +204,15 @@ class Guards:
 
     # --- files, processes and the network ----------------------------------------------------------------
 
-    def _watch_function(self, module: ModuleType, name: str) -> None:
-        """Treat each call of a function as an audit event."""
+    def _watch_functions(self) -> None:
+        """Replace the functions that raise no audit event, such as ``os.stat()``, under each name that they have."""
+        wrappers = {getattr(module, name): self._wrap(module, name) for module, name in effects.FUNCTIONS}
+        for owner, name, function in find_references(wrappers):
+            self._standby.undo.callback(setattr, owner, name, vars(owner)[name])
+            setattr(owner, name, wrappers[function])
+
+    def _wrap(self, module: ModuleType, name: str) -> Callable[..., Any]:
+        """Return a wrapper of a function, which treats each call as an audit event."""
         plain = getattr(module, name)
         event = f"{module.__name__}.{name}"
 
@@ -216,13 +223,13 @@ class Guards:
             return plain(*arguments, **options)
 
         # A class may store the function as an attribute. Like a built-in function, it must not become a method then.
-        setattr(module, name, staticmethod(watched))
-        self._standby.undo.callback(setattr, module, name, plain)
+        wrapper = staticmethod(watched)
 
         # shutil and others look a function up in these sets, to learn what it can do. The wrapper must be found too.
         for functions in (os.supports_dir_fd, os.supports_fd, os.supports_follow_symlinks, os.supports_effective_ids):
             if plain in functions:
-                functions.add(getattr(module, name))
+                functions.add(wrapper)
+        return wrapper
 
     def _watch_searches(self) -> None:
         """``importlib.import_module()`` and ``find_spec()`` raise no audit event."""
