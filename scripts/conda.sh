@@ -1,15 +1,16 @@
 #!/bin/sh
-# Installs the servers of requirements/conda.txt into VENV/conda, without root: sh scripts/conda.sh VENV
-# Never fails: tests that need a missing server are left out, and counted.
+# Installs each line of a list from conda-forge into VENV/conda, without root: sh scripts/conda.sh VENV LIST
+# Never fails: tests that need a missing program are left out, and counted.
 set -u
 
 home=$(cd "$1" && pwd)/conda
+list=$2
 if ! installer=$(command -v micromamba || command -v mamba || command -v conda); then
-    echo "conda: micromamba, mamba and conda are not on PATH. Tests that need requirements/conda.txt will be left out."
+    echo "conda: micromamba, mamba and conda are not on PATH. Tests that need $list will be left out."
     exit 0
 fi
 
-grep '^[a-z]' "$(dirname "$0")/../requirements/conda.txt" | while read -r name packages; do
+grep '^[a-z]' "$list" | while read -r name packages; do
     [ "$(cat "$home/$name.made" 2>/dev/null)" != "$packages" ] || continue
     echo "conda: installing $packages"
     rm -rf "${home:?}/$name" "$home/$name.made"

@@ -1,4 +1,8 @@
-"""The servers of ``requirements/conda.txt``. A test that uses one is marked ``needs_conda(NAME)``."""
+"""The programs from conda-forge.
+
+A test that uses a server of ``requirements/conda.txt`` is marked ``needs_conda(NAME)``. A test that uses
+``requirements/pythons.txt`` is marked ``needs_pythons``.
+"""
 
 from __future__ import annotations
 
