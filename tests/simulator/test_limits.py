@@ -51,6 +51,23 @@ def test_a_spare_restores_a_loss_from_the_old_primary_and_costs_at_most_one_rest
     assert outcome.rounds <= 2
 
 
+def test_a_late_push_after_a_rollback_loses_a_member_whose_record_is_back():
+    """The second rollback drops the record of the new node, and the round forms from a push that still has it."""
+    nodes = (NodePlan(start=1.638), NodePlan(start=29.938))
+    faults = (Rollback(at=24.301, lost=5.0), Rollback(at=31.52, lost=5.0))
+    world = World(Plan(seed=2417, nodes=nodes, min_nodes=2, max_nodes=2, work=50.0, push_delay=3.0, faults=faults))
+    world.play_until(35.0)
+
+    while not world.register.lost:
+        assert world.nodes, "the job has ended without that loss"
+        world.agenda.step()
+    assert len(world.live_ids) == 2
+
+    outcome = world.play()
+    assert outcome.closed == "success", outcome.sentence
+    assert outcome.rounds <= 2
+
+
 @pytest.mark.parametrize(("has_history", "lives"), [(True, 1), (False, 2)])
 def test_only_the_history_keeps_a_frozen_node_out_of_the_next_job(has_history: bool, lives: int):
     next_job = NextJob(at=16.0, end="close", after=25.0, has_same_command=True, frozen_for=55.0)

@@ -14,6 +14,12 @@ LAG = 0.25
 LEADER_SECONDS = 2.0
 """Seconds that a launcher waits for the leader after the end of a notice (rule 19)."""
 
+PUSHES_TO_LEARN = 2
+"""Pushes in a row until a node learns of a change: one that is under way already, and the one with the change."""
+
+PUSHES_TO_RESTART = PUSHES_TO_LEARN + 1
+"""Pushes in a row from a report to the restart: the leader learns of the report, and the members of its decision."""
+
 _STRETCHES = ((1.0, 1), (2.0, 4))
 """The table in slow-stores.md: up to so many intervals for a keep-alive, and the factor for the node's TTL."""
 
