@@ -38,6 +38,5 @@ def explain_limit(reason: str, ledger: Ledger) -> str:
     """Return the reason of a failure. If the ledger shows that the drains were in vain, say that first."""
     if not ledger.drained_in_vain:
         return reason
-    return (
-        f"the limit of {ledger.drains} drains without progress is reached, so the program is the likely cause: {reason}"
-    )
+    limit = f"the limit of {ledger.drains} drains without progress is reached"
+    return f"{limit}, so the program is the likely cause: {reason}"

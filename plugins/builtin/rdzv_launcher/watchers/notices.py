@@ -41,8 +41,9 @@ class Notices(Watcher):
         if seconds and not self._has_explained_sigterm:
             self._has_explained_sigterm = True
             text = (
-                f"From now on, SIGTERM gives the workers a notice of {seconds:g} s, and they get the signal itself "
-                "only afterwards. To save during the notice, a script needs worker.notice() or our callback."
+                f"From now on, SIGTERM gives the workers a notice of {seconds:g} s (leave_notice), and they get the "
+                "signal itself only afterwards. To save during the notice, a script needs worker.notice(), or our "
+                "callback for Lightning or Transformers."
             )
             yield Say(INFO, text)
 
