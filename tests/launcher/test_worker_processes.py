@@ -467,7 +467,33 @@ def test_a_program_that_is_blocked_in_writing_saves(launch, start_process, monke
 def test_a_waiting_program_may_be_saving_only_if_it_may_have_a_file_open(launch, start_process, state, may_be_saving):
     node = launch(worker := start_process(rank=0))
     worker.do(state)
+    node.look()
+    node.look()  # so the bytecode that its imports may have written is old
     assert look_at_programs(node).may_be_saving == may_be_saving
+
+
+def test_a_program_that_waits_between_two_files_may_be_saving_for_two_polls(launch, start_process):
+    node = launch(worker := start_process())
+    node.look()
+    node.look()
+    worker.do(WRITES)
+
+    answers = []
+    for _ in range(3):
+        answers.append(look_at_programs(node).may_be_saving)
+        node.look()
+    assert answers == [True, True, False]
+
+
+def test_an_unknown_program_in_a_shell_may_be_saving_if_it_has_ever_written_much(launch, start_process):
+    """Only its shell was counted while it ran."""
+    node = launch(worker := start_process(*SHELL))
+    assert not look_at_programs(node).may_be_saving
+
+    worker.do(WRITES)
+    node.look()
+    node.look()
+    assert look_at_programs(node).may_be_saving
 
 
 def test_a_busy_program_may_be_saving_until_it_has_recorded_an_exception(launch, start_process):

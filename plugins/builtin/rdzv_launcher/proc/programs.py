@@ -7,6 +7,7 @@ time, and would delay each restart. :mod:`~rdzv_launcher.proc.saves` counts thos
 from __future__ import annotations
 
 import math
+from collections import deque
 from collections.abc import Iterable
 
 from rdzv_launcher.proc import processes
@@ -15,24 +16,42 @@ from rdzv_launcher.proc.writes import is_sending_file, read_written, written_fil
 
 
 class ProgramSaves:
-    """Watches the main threads of one worker's programs, from its first :meth:`look` on."""
+    """Watches the main threads of one worker's programs."""
 
     def __init__(self) -> None:
         self.last = -math.inf
-        """When one of these threads was last seen to save."""
+        """When a :meth:`look` last saw one of these threads save."""
         self._written: dict[int, int] = {}
         """By program: the bytes that its main thread had written when it last saved, or at the first look."""
+        self._counts: deque[tuple[int, int]] = deque(maxlen=2)
+        """The program and the bytes of the last two calls of :meth:`count`."""
+
+    def count(self, pid: int) -> None:
+        """Remember how much a program has written. Call this once a second while the worker runs."""
+        self._counts.append((pid, _written_by_main_thread(pid)))
+
+    def has_written_lately(self, pid: int) -> bool:
+        """Whether a program has written much in the last one or two seconds; or ever, if it was not counted then."""
+        before = 0
+        if len(self._counts) == self._counts.maxlen:
+            counted_pid, written = self._counts[0]
+            before = written if counted_pid == pid else 0
+        return _written_by_main_thread(pid) >= before + MUCH
 
     def look(self, programs: Iterable[int], now: float) -> None:
         """Bring :attr:`last` up to date."""
         for pid in programs:
-            written = max(read_written(f"{pid}/task/{pid}"))  # the main thread has the id of its process
+            written = _written_by_main_thread(pid)
             before = self._written.setdefault(pid, written)
 
             has_written_much = written >= before + MUCH  # a log writes too little
             if has_written_much or is_sending_file(pid, thread=pid):
                 self.last = now
                 self._written[pid] = written
+
+
+def _written_by_main_thread(pid: int) -> int:
+    return max(read_written(f"{pid}/task/{pid}"))  # the main thread has the id of its process
 
 
 def may_have_file_open(pid: int) -> bool:
