@@ -95,6 +95,13 @@ def test_supervisor_decisions_match_the_table(stanza: Stanza):
     assert list(play(stanza)) == list(stanza.lines)
 
 
+@pytest.mark.parametrize(("now", "is_explained"), [(0.01, False), (2.0, True)])
+def test_the_longer_time_of_a_saving_worker_is_logged_only_if_the_worker_needs_it(now, is_explained):
+    state = State(terminated_at=0.0, kill_timeout=2.0)
+    _, wait = supervise(state, Facts(now=now, wrote_at=-1.0), Limits())
+    assert (wait.until, bool(wait.why)) == (30, is_explained)
+
+
 CHANGES = st.fixed_dictionaries(
     {},
     optional={
