@@ -148,6 +148,8 @@ def main() -> None:
     parser.add_argument("--story", type=int, metavar="SEED", help="only print the rounds of this job")
     parser.add_argument("--family", choices=EXTRA_FAMILIES, help="with --story: the job of this extra family")
     arguments = parser.parse_args()
+    if arguments.family and arguments.story is None:
+        parser.error("--family needs --story")
 
     if arguments.story is not None:
         print_story(arguments.story, arguments.family)
