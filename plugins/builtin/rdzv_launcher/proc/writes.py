@@ -25,6 +25,7 @@ _WRITES = {
 }.get(os.uname().machine, set())
 
 _OPENAT = {"x86_64": 257, "aarch64": 56}.get(os.uname().machine)
+"""The number of the system call that opens a file."""
 
 _STDOUT = 1
 _STDERR = 2
