@@ -7,7 +7,8 @@ A restart lasts from SIGKILL for one of 16 workers until all 16 new ones have th
 It is the first restart of a new launcher: rdzv-core pauses before later ones, if the rounds fail without progress.
 The idle launchers all run at the same time, and all their threads count. Each figure is the median of the runs.
 
-The exit status is 1 if a figure of this checkout is more than twice torch's.
+The exit status is 1 if a figure of this checkout is more than twice torch's. An idle launcher on a folder may take
+four times torch's CPU time.
 Where the system allows it, all runs in a PID namespace of its own, so other programs do not see the idle processes.
 """
 
@@ -36,9 +37,16 @@ from rdzv_redis import RedisServer
 from benchmarks.rounds.beside_torch import leave_the_network
 from benchmarks.support.checkouts import read_checkout, source_folders
 
-TORCH, LIMIT = "torch's c10d", 2.0
+TORCH = "torch's c10d"
+IDLE_TITLE = "ms of CPU time in an idle second"
 WORKERS = 16
 DEADLINE = 300.0
+
+LIMIT = 2.0
+"""How many times torch's figure each of our figures may be."""
+
+IDLE_FOLDER_LIMIT = 4.0
+"""The limit for an idle launcher on a folder. A folder cannot push a change, so the launcher must poll it."""
 
 SETTLING_SECONDS = 5.0
 """A launcher polls a folder more often just after a round has formed."""
@@ -224,6 +232,17 @@ def ratio(figures: Figures, name: str) -> float:
     return statistics.median(figures[name]) / statistics.median(figures[TORCH])
 
 
+def describe_excesses(rows: dict[str, Figures], kinds: Sequence[Kind]) -> Iterator[str]:
+    """Yield a sentence for each figure of these launchers that exceeds its limit."""
+    for title, figures in rows.items():
+        for kind in kinds:
+            is_idle_folder = kind.backend == "folder" and title.startswith(IDLE_TITLE)
+            limit = IDLE_FOLDER_LIMIT if is_idle_folder else LIMIT
+            times = ratio(figures, kind.name)
+            if times > limit:
+                yield f"{kind.name}: {title}: {times:.2f} times torch's, and the limit is {limit:g}."
+
+
 def print_table(rows: dict[str, Figures]) -> None:
     """Print each median, its range, and its ratio to torch's."""
     for title, figures in rows.items():
@@ -260,14 +279,18 @@ def main() -> int:
             print(title := f"seconds for a first restart among {count:,} idle processes", file=sys.stderr)
             rows[title] = measure_restarts(kinds, count, given.runs)
         for count in given.workers if given.only in (None, "idle") else ():
-            print(title := f"ms of CPU time in an idle second, with --nproc-per-node={count}", file=sys.stderr)
+            print(title := f"{IDLE_TITLE}, with --nproc-per-node={count}", file=sys.stderr)
             rows[title] = measure_idling(kinds, count, given.runs, given.seconds)
             reap_orphans()
     if given.json:
         print(json.dumps(rows))
     else:
         print_table(rows)
-    return int(any(ratio(figures, kind.name) > LIMIT for figures in rows.values() for kind in ours))
+
+    excesses = list(describe_excesses(rows, ours))
+    for excess in excesses:
+        print(excess, file=sys.stderr)
+    return 1 if excesses else 0
 
 
 if __name__ == "__main__":

@@ -13,6 +13,7 @@ from pathlib import Path
 
 import pytest
 
+from benchmarks.overhead.busy_host import IDLE_TITLE, TORCH, Kind, describe_excesses
 from benchmarks.recovery.long_job import Run, print_tables
 from benchmarks.support.chart import grouped_bars
 from rdzv_core.kit.servers import spawn
@@ -147,6 +148,23 @@ def test_the_chart_of_recovery_times_shows_the_table_of_the_readme():
         path.write_text(chart)
 
     assert path.read_text() == chart, "run `make accept`"
+
+
+@pytest.mark.parametrize(
+    ("title", "backend", "limit"),
+    [
+        (f"{IDLE_TITLE}, with --nproc-per-node=1", "folder", 4),
+        (f"{IDLE_TITLE}, with --nproc-per-node=1", "redis", 2),
+        ("seconds of CPU time for the start", "folder", 2),
+    ],
+)
+def test_busy_host_allows_more_only_for_an_idle_folder(title, backend, limit):
+    def excesses(figure):
+        rows = {title: {TORCH: [1.0], "ours": [figure]}}
+        return list(describe_excesses(rows, [Kind(name="ours", backend=backend, endpoint="")]))
+
+    assert excesses(limit) == []
+    assert excesses(limit + 0.1) == [f"ours: {title}: {limit}.10 times torch's, and the limit is {limit}."]
 
 
 def test_long_job_counts_loops_and_failures_and_times_only_the_recovered_runs(capsys):
