@@ -47,6 +47,8 @@ class K8sRendezvousBackend(Unpicklable, CoordinationBackend):
         self._nodes = Nodes(self._leases, identity)
         self._pages = Pages(self._leases)
         self._announced: set[str] = set()
+        self._left_open_run: set[str] = set()
+        """The nodes that have withdrawn without ``keep``, and have not announced themselves since."""
         self._has_led = False
         self._has_ended = False
         """The last withdrawal was from a run that has ended."""
@@ -86,6 +88,7 @@ class K8sRendezvousBackend(Unpicklable, CoordinationBackend):
     def announce(self, node_id: str, seq: int, record: bytes, ttl: float, *, lead: bool = True) -> KeepAliveAnswer:
         """Write the node's Lease, and say who leads."""
         self._announced.add(node_id)
+        self._left_open_run.discard(node_id)
         self.api.patience.ttl = ttl  # the time limits of requests must fit into the TTL
         known = self._nodes.announce(node_id, seq, record, ttl)  # False if the store has a newer write of this node
 
@@ -107,14 +110,19 @@ class K8sRendezvousBackend(Unpicklable, CoordinationBackend):
         return answer
 
     def withdraw(self, node_id: str, seq: int, ttl: float, *, keep: float | None = None) -> None:
-        """Leave a tombstone. ``keep`` is given if the run has ended: its data expires after so many seconds."""
+        """Leave a tombstone. With ``keep``, the run's data expires after so many seconds."""
         has_withdrawn = self._nodes.withdraw(node_id, seq, ttl)
         if not has_withdrawn:
             return  # the node has written a newer record since
         run = self._run.resign(node_id)
-        self._has_ended = keep is not None
         if keep is None:
+            self._has_ended = False
+            self._left_open_run.add(node_id)
             return
+
+        # The last node of a run that was only stopped withdraws a second time, just to set the expiry. Such a run needs
+        # its pages when it resumes, as after a suspension.
+        self._has_ended = node_id not in self._left_open_run
 
         # Each write of the run's Lease goes to all nodes, and all of them leave at the end of a run. So skip the write
         # if another node has just set the same expiry.
