@@ -13,6 +13,7 @@ ATOMIC = (
 )
 WON = "After a write, return (the given bytes, their new token, True)."
 LOST = "If the token does not match, write nothing, and return (the stored bytes, the stored token, False)."
+ORDER = "Return the register's bytes first, and their token second."
 FRESH_READ = (
     "Return the tuple (bytes, token) of the last write. Read it from the store at each call, not from a cache or a "
     "replica, and commit each write before set_state() returns."
@@ -45,6 +46,7 @@ OUR_ERRORS = (
     "instead. rdzv-core then retries the call."
 )
 SENTENCE = "Write a sentence that says what has failed, at which store, and why."
+PERMANENT = "Set permanent=True only if a retry cannot help, as with a wrong password."
 NO_RETRY = (
     "Never send a write again, and turn off the retries of your client library. If the connection breaks after a "
     "write was sent, raise RendezvousConnectionError(..., maybe_applied=True)."

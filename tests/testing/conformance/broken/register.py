@@ -83,6 +83,41 @@ class TrimsNul(MemoryBackend):
         return super().set_state(state.rstrip(b"\0"), token)
 
 
+@breaks("test_the_first_write_needs_no_token")
+class SwapsInARead(MemoryBackend):
+    def get_state(self):
+        content = super().get_state()
+        return content and content[::-1]
+
+
+@breaks("test_a_write_without_a_token_never_overwrites")
+class SwapsInAWrite(MemoryBackend):
+    def set_state(self, state, token=None):
+        state, token, did_set = super().set_state(state, token)
+        return token, state, did_set
+
+
+@breaks("test_the_first_write_needs_no_token")
+class SwapsATokenOfBytes(MemoryBackend):
+    def set_state(self, state, token=None):
+        state, token, did_set = super().set_state(state, token)
+        return token.encode(), state, did_set
+
+
+@breaks("test_a_damaged_or_foreign_token_is_a_lost_race")
+class SwapsInALostWrite(MemoryBackend):
+    def set_state(self, state, token=None):
+        state, token, did_set = super().set_state(state, token)
+        return (state, token, True) if did_set else (token, state, False)
+
+
+@breaks("test_the_first_write_needs_no_token")
+class ReturnsText(MemoryBackend):
+    def set_state(self, state, token=None):
+        state, token, did_set = super().set_state(state, token)
+        return state.decode(), token, did_set
+
+
 # --- races
 
 
@@ -274,6 +309,14 @@ class CreatorForgetsTheRun(MemoryBackend):
 
 
 # --- trouble
+
+
+@breaks("test_a_lost_connection_is_a_connection_error_in_time")
+class OutageIsPermanent(MemoryBackend):
+    def _broken(self, what, *, maybe_applied=False):
+        error = super()._broken(what, maybe_applied=maybe_applied)
+        error.permanent = True
+        return error
 
 
 @breaks("test_a_lost_connection_is_a_connection_error_in_time")
