@@ -124,6 +124,14 @@ def test_an_empty_run_id_is_refused_if_there_can_be_several_nodes(make):
     assert "The run id is empty" in several.log()
 
 
+def test_a_run_id_with_a_slash_is_refused_without_a_traceback(make):
+    job = make("1", run_id="team/model")
+    node = job.start("a")
+    assert job.statuses() == {"a": 1}
+    assert "The run id is 'team/model'. torch names a folder after it, so it cannot have a slash." in node.log()
+    assert "Traceback" not in node.log()
+
+
 def test_a_node_that_is_not_fit_has_an_exit_status_of_its_own(make):
     job = make("1")
     node = job.start("a", PYTHONPATH=str(HERE / "journal"), RDZV_TEST_VETO="GPU 3 is missing")
