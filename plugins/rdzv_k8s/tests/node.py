@@ -12,6 +12,7 @@ import subprocess
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
+from typing import NamedTuple
 
 from rdzv_etcd import EtcdServer
 from rdzv_testing.conformance import eventually
@@ -70,9 +71,30 @@ class ServiceApiServer(ApiServer):
         ]
 
 
+class RealKubelet:
+    """A kubelet that can be killed and started again. Its containers keep running meanwhile."""
+
+    def __init__(self, server: ApiServer, settings: Path) -> None:
+        self._home = server.home
+        self._command = [conda_program("kubernetes", "kubelet"), server.kubeconfig(), f"--config={settings}"]
+        self._command += ["--hostname-override=machine", f"--node-ip={SERVICE}"]
+        self._process = ExitStack()
+
+    def start(self) -> None:
+        self._process.enter_context(running(self._home, *self._command))
+
+    def kill(self) -> None:
+        self._process.close()
+
+
+class Cluster(NamedTuple):
+    api_server: ApiServer
+    kubelet: RealKubelet
+
+
 @contextmanager
-def whole_cluster(home: Path) -> Iterator[ApiServer]:
-    """Start it. In the server's ``shell``, buildah stands in for `docker`, and Debian's Python for that image."""
+def whole_cluster(home: Path) -> Iterator[Cluster]:
+    """Start it. In the API server's ``shell``, buildah stands in for `docker`, and Debian's Python for that image."""
     assert (os.getppid(), os.listdir("/var/lib")) == (1, []), "Run these tests with `make test-cluster`."
 
     def write(name: str, content: object) -> Path:
@@ -98,9 +120,9 @@ def whole_cluster(home: Path) -> Iterator[ApiServer]:
         start("kube-scheduler", *alone)
         server.shell(f"docker build --push -t {REGISTRY}/python -f {write('Dockerfile', PYTHON_IMAGE)} {CACHE}")
         server.shell(f"buildah tag {REGISTRY}/python docker.io/library/$(sed -n 's/^FROM //p' Dockerfile)")
-        settings = write("kubelet.json", {**KUBELET, "volumePluginDir": f"{home}/flex"})
-        start(
-            "kubelet", server.kubeconfig(), "--config", settings, "--hostname-override=machine", f"--node-ip={SERVICE}"
-        )
+
+        kubelet = RealKubelet(server, write("kubelet.json", {**KUBELET, "volumePluginDir": f"{home}/flex"}))
+        kubelet.start()
+        stack.callback(kubelet.kill)
         eventually("the node is ready", lambda: " Ready" in server.shell("kubectl get nodes"), every=1)
-        yield server
+        yield Cluster(server, kubelet)
