@@ -41,7 +41,7 @@ from rdzv_core.api import Observers
 from rdzv_core.errors import RendezvousError
 from rdzv_core.events import Event, NodeJoining, RoundDecided
 from rdzv_core.kit.limits import available_memory
-from rdzv_engine.node.orders import Call, Connect, Connected, FindDead, Join, Message, Sleep, StateSeen
+from rdzv_engine.node.base.orders import Call, Connect, Connected, FindDead, Join, Message, Sleep, StateSeen
 
 DEADLINE = 300.0
 USUAL_FILES = 1024

@@ -13,7 +13,7 @@ import json
 import sys
 import time
 
-from rdzv_engine.machine.view import View
+from rdzv_engine.machine.state.view import View
 from tests.engine.machine.crowds import SITUATIONS, Crowd, lead
 
 MOST_SECONDS = 1.0

@@ -26,7 +26,7 @@ from rdzv_redis import RedisRendezvousBackend, RedisServer
 
 from rdzv_core.backend import CoordinationBackend
 from rdzv_engine.machine.follow import Assignment
-from rdzv_engine.machine.register import Bootstrap
+from rdzv_engine.machine.state.register import Bootstrap
 from rdzv_engine.runtime.handler import DynamicRendezvousHandler
 
 DEADLINE = 120.0

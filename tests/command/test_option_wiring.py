@@ -35,7 +35,7 @@ from rdzv_core.options import environment_name
 from rdzv_core.registry import rendezvous_handler_registry as registry
 from rdzv_core.runs import look
 from rdzv_engine.for_command import drain
-from rdzv_engine.machine.register import Register
+from rdzv_engine.machine.state.register import Register
 from rdzv_engine.wire import decode_register
 from tests.engine.runtime.handlers import RUN, HandlerCluster
 from tests.wiring import Row, options_read_by, require_rows, shell

@@ -26,10 +26,10 @@ from rdzv_core.events import (
     RunClosed,
 )
 from rdzv_core.runs import JobStopped, look, note_namesake, read_history, read_namesakes, sentences
-from rdzv_engine.machine.record import Record
-from rdzv_engine.machine.register import Page, Register
-from rdzv_engine.machine.rules import Rules
-from rdzv_engine.node.node_lists import publish
+from rdzv_engine.machine.state.record import Record
+from rdzv_engine.machine.state.register import Page, Register
+from rdzv_engine.machine.state.rules import Rules
+from rdzv_engine.node.base.node_lists import publish
 from rdzv_engine.runtime.signed import SignedBackend
 from rdzv_engine.wire import encode_record, encode_register
 

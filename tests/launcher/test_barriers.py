@@ -19,9 +19,9 @@ from rdzv_testing.suite import Waiting, eventually, together
 
 from rdzv_core import RendezvousInfo, errors
 from rdzv_core.events import NodeSpare
-from rdzv_engine.machine.jobs import Job, Relation, compare
 from rdzv_engine.machine.news import Trouble
-from rdzv_engine.machine.register import Restart
+from rdzv_engine.machine.state.jobs import Job, Relation, compare
+from rdzv_engine.machine.state.register import Restart
 from tests.engine.runtime.handlers import SOON, HandlerCluster
 from tests.launcher.parts import LeaveRecorder, called_from, hash_stores, kill, torchrun_handler
 

@@ -14,7 +14,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from rdzv_engine.machine.report import Evidence
+from rdzv_engine.machine.state.report import Evidence
 from rdzv_launcher.launch.environment import entering_workers, site_variables
 from rdzv_launcher.supervisor.worker_failures import combine, describe_failure, locate_exception
 

@@ -18,7 +18,7 @@ from zipfile import BadZipFile
 import pytest
 
 from rdzv_core import masking
-from rdzv_engine.machine.report import Evidence, WorkerFailure
+from rdzv_engine.machine.state.report import Evidence, WorkerFailure
 from rdzv_launcher.supervisor.torch_report import LONGEST_TRACEBACK, add_masked_error
 from rdzv_launcher.supervisor.worker_failures import describe_failure
 from rdzv_launcher.worker import evidence

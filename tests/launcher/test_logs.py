@@ -8,7 +8,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from rdzv_engine.machine.report import Evidence
+from rdzv_engine.machine.state.report import Evidence
 from rdzv_launcher.private_torch.agent import printed_logs
 from rdzv_launcher.supervisor.logs import KEPT_BYTES, cut_temporary_logs, describe_full_folder, prune_temporary_logs
 from rdzv_launcher.supervisor.worker_failures import describe_failure

@@ -24,7 +24,7 @@ from msgspec.structs import replace
 
 from rdzv_core.errors import RendezvousConnectionError
 from rdzv_engine.machine.news import News
-from rdzv_engine.machine.register import Outlook, Restart
+from rdzv_engine.machine.state.register import Outlook, Restart
 from rdzv_launcher.rules import supervise as orders
 from rdzv_launcher.rules.supervise import Facts, Limits, Programs, State, Work, costs_restart, supervise
 from tests.engine.machine.script import Stanza, stanzas

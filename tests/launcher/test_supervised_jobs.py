@@ -16,7 +16,7 @@ import pytest
 from rdzv_core.api import RendezvousParameters
 from rdzv_core.errors import RendezvousClosedError
 from rdzv_core.events import RoundStalled
-from rdzv_engine.machine.register import Bootstrap
+from rdzv_engine.machine.state.register import Bootstrap
 from rdzv_launcher.launch.override import Override, read_override
 from rdzv_launcher.private_torch import assumptions
 from rdzv_launcher.supervisor.logs import KEPT_BYTES

@@ -9,7 +9,7 @@ import sys
 
 import pytest
 
-from rdzv_engine.machine.report import Evidence
+from rdzv_engine.machine.state.report import Evidence
 from rdzv_launcher.supervisor import stderr
 from rdzv_launcher.supervisor import worker_failures as exits
 from rdzv_launcher.supervisor.stderr import Stderr

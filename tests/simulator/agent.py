@@ -9,10 +9,10 @@ from typing import TYPE_CHECKING
 from rdzv_core.errors import RendezvousGracefulExitError, RendezvousTimeoutError, RendezvousVetoError
 from rdzv_core.events import LeaveKind
 from rdzv_engine.machine import news as machine_news
-from rdzv_engine.machine.record import ONCE_ATTRIBUTE
-from rdzv_engine.machine.register import Restart
-from rdzv_engine.machine.report import Evidence, Notice, Place, Stall, WorkerFailure
-from rdzv_engine.node.orders import (
+from rdzv_engine.machine.state.record import ONCE_ATTRIBUTE
+from rdzv_engine.machine.state.register import Restart
+from rdzv_engine.machine.state.report import Evidence, Notice, Place, Stall, WorkerFailure
+from rdzv_engine.node.base.orders import (
     CheckFailed,
     Close,
     Finish,
@@ -23,7 +23,7 @@ from rdzv_engine.node.orders import (
     WorkersSaved,
     WorkersStalled,
 )
-from rdzv_engine.node.orders import Leave as LeaveOrder
+from rdzv_engine.node.base.orders import Leave as LeaveOrder
 from rdzv_launcher.rules import supervise as supervisor
 from rdzv_launcher.rules.supervise import Ending, Exit, Facts, Limits, State, Work
 from tests.simulator.checks.fair_failures import FairFailures

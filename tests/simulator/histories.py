@@ -13,8 +13,8 @@ from unittest.mock import Mock, patch
 from msgspec import structs
 
 from rdzv_core.events import RoundCompleted, RunClosed
-from rdzv_engine.machine.register import Bootstrap, Closed, Page, Register, rewritten
-from rdzv_engine.node.orders import Call
+from rdzv_engine.machine.state.register import Bootstrap, Closed, Page, Register, rewritten
+from rdzv_engine.node.base.orders import Call
 from rdzv_engine.wire import encode_page, encode_record, encode_register
 from tests.simulator.checks.i4_no_overlap import NoOverlap
 from tests.simulator.journal import Journal

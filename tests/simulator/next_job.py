@@ -5,9 +5,9 @@ from __future__ import annotations
 import math
 from typing import TYPE_CHECKING
 
-from rdzv_engine.machine.jobs import Job
-from rdzv_engine.machine.record import COMMAND_ATTRIBUTE, ORIGIN_ATTRIBUTE
-from rdzv_engine.machine.register import Register
+from rdzv_engine.machine.state.jobs import Job
+from rdzv_engine.machine.state.record import COMMAND_ATTRIBUTE, ORIGIN_ATTRIBUTE
+from rdzv_engine.machine.state.register import Register
 from tests.simulator.faults import schedule
 from tests.simulator.plan import Crash, FailWorkers, Leave, NextJob, OutsideWrite, Pause, PowerOff
 

@@ -13,10 +13,9 @@ from rdzv_core.backend import Roster
 from rdzv_core.errors import RendezvousConnectionError, RendezvousError
 from rdzv_core.events import Event, RunClosed
 from rdzv_engine.machine.follow import Assignment
-from rdzv_engine.machine.record import Record
-from rdzv_engine.machine.register import Bootstrap, Register
-from rdzv_engine.node.leading import LeaderTerm
-from rdzv_engine.node.orders import (
+from rdzv_engine.machine.state.record import Record
+from rdzv_engine.machine.state.register import Bootstrap, Register
+from rdzv_engine.node.base.orders import (
     Call,
     Connect,
     Connected,
@@ -35,8 +34,9 @@ from rdzv_engine.node.orders import (
     Sleep,
     WatchRoster,
 )
+from rdzv_engine.node.base.stage import Stage
+from rdzv_engine.node.leader.leading import LeaderTerm
 from rdzv_engine.node.session import Session
-from rdzv_engine.node.stage import Stage
 from rdzv_engine.runtime.peers import RECONNECT_SECONDS, REPORTERS
 from tests.simulator.agenda import NodeClock
 from tests.simulator.checks.sound import Sound

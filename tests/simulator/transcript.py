@@ -8,8 +8,8 @@ from typing import TYPE_CHECKING, Any
 
 from rdzv_core.backend import KeepAliveAnswer, Roster
 from rdzv_core.events import Event
-from rdzv_engine.machine.register import Register
-from rdzv_engine.node.orders import Call
+from rdzv_engine.machine.state.register import Register
+from rdzv_engine.node.base.orders import Call
 from rdzv_engine.wire import decode_record, decode_register, without_signature
 from tests.simulator.agenda import Agenda
 from tests.simulator.plan import Fault

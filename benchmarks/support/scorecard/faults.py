@@ -9,7 +9,7 @@ from string import ascii_lowercase
 from typing import Literal
 
 from benchmarks.support.scorecard.job import Fault, Interruption, Job, Node, RoundEnd
-from rdzv_engine.machine.report import WorkerFailure
+from rdzv_engine.machine.state.report import WorkerFailure
 from tests.engine.node.bad_hosts import Defect
 from tests.engine.node.worker_errors import raised
 

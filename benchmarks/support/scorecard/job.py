@@ -11,7 +11,7 @@ from itertools import count
 from random import Random
 from typing import NamedTuple
 
-from rdzv_engine.machine.report import NO_REPORT, Report, WorkerFailure
+from rdzv_engine.machine.state.report import NO_REPORT, Report, WorkerFailure
 from tests.engine.node.worker_errors import REMOTE, TIMEOUT
 
 STEPS_PER_CHECKPOINT = 300

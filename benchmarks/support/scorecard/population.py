@@ -21,7 +21,7 @@ from benchmarks.support.scorecard.faults import (
     log_uniform,
 )
 from benchmarks.support.scorecard.job import Fault, Setup
-from rdzv_engine.machine.report import Evidence
+from rdzv_engine.machine.state.report import Evidence
 from tests.engine.node import bad_hosts
 from tests.engine.node.bad_hosts import BLAMED, Defect
 from tests.engine.node.worker_errors import BUG, ECC, NO_MEMORY, OUTAGE, REMOTE, cuda, ended, raised

@@ -29,7 +29,7 @@ from rdzv_core.errors import RendezvousConnectionError
 from rdzv_core.events import JoinVetoed, NodeFailed, RunClosed
 from rdzv_core.registry import get_rendezvous_handler
 from rdzv_core.runs import open_run
-from rdzv_engine.machine.record import Record
+from rdzv_engine.machine.state.record import Record
 from rdzv_engine.wire import encode_record
 
 from .browser import Browser

@@ -8,10 +8,10 @@ from hypothesis import strategies as st
 
 from rdzv_engine.machine.decide import Hold, Timers, WriteStamp
 from rdzv_engine.machine.follow import Assignment, OwnState, PageLookup, PageState
-from rdzv_engine.machine.record import Claim, Record
-from rdzv_engine.machine.register import Bootstrap, Closed, Exclusion, Register
-from rdzv_engine.machine.rules import PLACEMENTS, RESTARTS, Policy, Rules
-from rdzv_engine.machine.view import View
+from rdzv_engine.machine.state.record import Claim, Record
+from rdzv_engine.machine.state.register import Bootstrap, Closed, Exclusion, Register
+from rdzv_engine.machine.state.rules import PLACEMENTS, RESTARTS, Policy, Rules
+from rdzv_engine.machine.state.view import View
 
 IDS = [*"abcdef"]
 FAULTY = Exclusion(reason="faulty")

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from rdzv_engine.machine.record import Record
-from rdzv_engine.machine.report import Report
+from rdzv_engine.machine.state.record import Record
+from rdzv_engine.machine.state.report import Report
 
 
 def members(reports) -> list[Record]:

@@ -30,9 +30,9 @@ from rdzv_core.text import show_duration
 from rdzv_engine.history.entries import KINDS, encode_event
 from rdzv_engine.history.stored_totals import add_up
 from rdzv_engine.machine.overview import overview
-from rdzv_engine.machine.register import Register
-from rdzv_engine.machine.rules import Rules
-from rdzv_engine.machine.view import View
+from rdzv_engine.machine.state.register import Register
+from rdzv_engine.machine.state.rules import Rules
+from rdzv_engine.machine.state.view import View
 from rdzv_engine.runs.past import past_of
 
 _writers = count()

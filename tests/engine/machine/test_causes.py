@@ -7,13 +7,13 @@ from itertools import product
 
 import pytest
 
-from rdzv_engine.machine.bad_nodes import cause_of_end, describe_lack_of_progress
-from rdzv_engine.machine.causes import failure_cause, stall_cause, with_early_exit
-from rdzv_engine.machine.record import Record
-from rdzv_engine.machine.register import Failure, Ledger, Register
-from rdzv_engine.machine.report import Evidence, Place, Stall, abridged
-from rdzv_engine.machine.rules import Policy, Rules
-from rdzv_engine.machine.view import View
+from rdzv_engine.machine.faults.bad_nodes import cause_of_end, describe_lack_of_progress
+from rdzv_engine.machine.faults.causes import failure_cause, stall_cause, with_early_exit
+from rdzv_engine.machine.state.record import Record
+from rdzv_engine.machine.state.register import Failure, Ledger, Register
+from rdzv_engine.machine.state.report import Evidence, Place, Stall, abridged
+from rdzv_engine.machine.state.rules import Policy, Rules
+from rdzv_engine.machine.state.view import View
 from rdzv_engine.wire import read_failure
 from tests.engine.machine.reports import members
 

@@ -10,10 +10,10 @@ from hypothesis import assume, given
 from hypothesis import strategies as st
 
 from rdzv_engine.machine.decide import Decision, Timers, WriteStamp, decide
-from rdzv_engine.machine.record import Record
-from rdzv_engine.machine.register import Closed, Register
-from rdzv_engine.machine.rules import Policy, Rules
-from rdzv_engine.machine.view import View, group_nodes
+from rdzv_engine.machine.state.record import Record
+from rdzv_engine.machine.state.register import Closed, Register
+from rdzv_engine.machine.state.rules import Policy, Rules
+from rdzv_engine.machine.state.view import View, group_nodes
 from tests.engine.machine.draw import FRESH, IDS, TIMES, all_rules, policies, timers, views
 
 pytestmark = pytest.mark.slow

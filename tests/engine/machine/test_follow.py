@@ -22,7 +22,7 @@ from rdzv_engine.machine.follow import (
     Republish,
     follow,
 )
-from rdzv_engine.machine.register import Bootstrap, Closed, Exclusion, Register
+from rdzv_engine.machine.state.register import Bootstrap, Closed, Exclusion, Register
 from tests.engine.machine.draw import known_registers, lookups, nodes, registers
 from tests.engine.machine.script import rules
 

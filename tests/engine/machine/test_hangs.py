@@ -7,10 +7,10 @@ from dataclasses import replace
 import pytest
 
 from rdzv_engine import wire
-from rdzv_engine.machine.causes import stall_cause
-from rdzv_engine.machine.hangs import find_delay
-from rdzv_engine.machine.report import Place, Position, Stall, Standstill
-from rdzv_engine.node.workers import _storable_standstill
+from rdzv_engine.machine.faults.causes import stall_cause
+from rdzv_engine.machine.faults.hangs import find_delay
+from rdzv_engine.machine.state.report import Place, Position, Stall, Standstill
+from rdzv_engine.node.follower.workers import _storable_standstill
 from tests.engine.machine.reports import members
 
 

@@ -7,10 +7,10 @@ from hypothesis import given
 from hypothesis import strategies as st
 from msgspec.structs import replace
 
-from rdzv_engine.machine.jobs import Job, Relation, common_origin, compare, job_of, of_one_job
-from rdzv_engine.machine.record import ORIGIN_ATTRIBUTE, Record
-from rdzv_engine.machine.register import Register
-from rdzv_engine.machine.rules import Rules
+from rdzv_engine.machine.state.jobs import Job, Relation, common_origin, compare, job_of, of_one_job
+from rdzv_engine.machine.state.record import ORIGIN_ATTRIBUTE, Record
+from rdzv_engine.machine.state.register import Register
+from rdzv_engine.machine.state.rules import Rules
 
 SAME, DOUBTFUL, LOOSE, COMMAND, LAUNCH = Relation
 JOB = Job(port=29500, host="node1", addresses=("10.0.0.1",), scheduler="7", program="train.py", arguments="a")

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import pytest
 
-from rdzv_engine.machine.missing_nodes import describe_missing_nodes
-from rdzv_engine.machine.record import Claim, Record
-from rdzv_engine.machine.register import Register
-from rdzv_engine.machine.rules import Rules
-from rdzv_engine.machine.view import View
+from rdzv_engine.machine.rounds.missing_nodes import describe_missing_nodes
+from rdzv_engine.machine.state.record import Claim, Record
+from rdzv_engine.machine.state.register import Register
+from rdzv_engine.machine.state.rules import Rules
+from rdzv_engine.machine.state.view import View
 
 RULES = Rules(min_nodes=2, max_nodes=4, interval=5.0, ttl=15.0)
 

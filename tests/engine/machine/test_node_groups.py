@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 from hypothesis import given
 
-from rdzv_engine.machine.view import NodeGroups, View, group_nodes
+from rdzv_engine.machine.state.view import NodeGroups, View, group_nodes
 from tests.engine.machine.draw import views
 from tests.engine.machine.script import Scene, record
 

@@ -6,9 +6,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from rdzv_engine.machine.placement import choose, place, shared_hints
-from rdzv_engine.machine.record import Record
-from rdzv_engine.machine.rules import PLACEMENTS
+from rdzv_engine.machine.state.placement import choose, place, shared_hints
+from rdzv_engine.machine.state.record import Record
+from rdzv_engine.machine.state.rules import PLACEMENTS
 
 
 def node(node_id: str, addr: str = "h", pid: int = 1, local_id: int = 0, hint: int | None = None) -> Record:

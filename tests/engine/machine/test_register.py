@@ -6,8 +6,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from rdzv_engine.machine.register import PAGE_SIZE, Page, Register, page_count, page_index, paginate
-from rdzv_engine.machine.rules import PLACEMENTS, RESTARTS, Policy, Rules
+from rdzv_engine.machine.state.register import PAGE_SIZE, Page, Register, page_count, page_index, paginate
+from rdzv_engine.machine.state.rules import PLACEMENTS, RESTARTS, Policy, Rules
 
 RULES = Rules(min_nodes=2, max_nodes=4, interval=5.0, ttl=15.0)
 

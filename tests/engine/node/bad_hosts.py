@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Literal
 
-from rdzv_engine.machine.report import Evidence, WorkerFailure
+from rdzv_engine.machine.state.report import Evidence, WorkerFailure
 from tests.engine.node.worker_errors import ECC, NO_MEMORY, REMOTE, aborted, cuda, ended, nccl, raised, watchdog
 
 

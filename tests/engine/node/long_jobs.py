@@ -7,9 +7,9 @@ from collections.abc import Callable
 
 from rdzv_core.events import Event, HostSwapped
 from rdzv_core.options import HANDLER_OPTIONS, read_options
-from rdzv_engine.machine.record import COMMAND_ATTRIBUTE
-from rdzv_engine.machine.report import WorkerFailure
-from rdzv_engine.node.orders import WorkersEnded
+from rdzv_engine.machine.state.record import COMMAND_ATTRIBUTE
+from rdzv_engine.machine.state.report import WorkerFailure
+from rdzv_engine.node.base.orders import WorkersEnded
 from rdzv_engine.runtime.building import _leader_policy
 from tests.engine.node.bad_hosts import Defect
 from tests.engine.node.story_player import FailingRun, StoryPlayer

@@ -22,10 +22,10 @@ from rdzv_core.events import (
     Event,
     RunClosed,
 )
-from rdzv_engine.machine.record import Record
-from rdzv_engine.machine.register import Bootstrap, Register
-from rdzv_engine.machine.rules import Policy, Rules
-from rdzv_engine.node.orders import (
+from rdzv_engine.machine.state.record import Record
+from rdzv_engine.machine.state.register import Bootstrap, Register
+from rdzv_engine.machine.state.rules import Policy, Rules
+from rdzv_engine.node.base.orders import (
     Call,
     Close,
     Connect,
@@ -42,8 +42,8 @@ from rdzv_engine.node.orders import (
     StateSeen,
     WatchRoster,
 )
+from rdzv_engine.node.base.settings import SessionSettings
 from rdzv_engine.node.session import Session
-from rdzv_engine.node.settings import SessionSettings
 from rdzv_engine.wire import decode_register
 
 RUN = "job-7"

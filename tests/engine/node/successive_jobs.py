@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from rdzv_engine.machine.jobs import Job
-from rdzv_engine.machine.record import COMMAND_ATTRIBUTE, ORIGIN_ATTRIBUTE
+from rdzv_engine.machine.state.jobs import Job
+from rdzv_engine.machine.state.record import COMMAND_ATTRIBUTE, ORIGIN_ATTRIBUTE
 from rdzv_engine.runtime.signed import SignedBackend
 from tests.engine.node.sessions import RUN, SessionCluster, SessionNode
 

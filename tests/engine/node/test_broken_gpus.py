@@ -6,10 +6,10 @@ from unittest.mock import Mock
 
 import pytest
 
-from rdzv_engine.machine.register import MOST_NAMES, Exclusion
-from rdzv_engine.machine.rules import Policy
-from rdzv_engine.node.orders import WorkersEnded
-from rdzv_engine.node.round_faults import RoundFaults
+from rdzv_engine.machine.state.register import MOST_NAMES, Exclusion
+from rdzv_engine.machine.state.rules import Policy
+from rdzv_engine.node.base.orders import WorkersEnded
+from rdzv_engine.node.leader.round_faults import RoundFaults
 from rdzv_engine.wire import read_failure
 from tests.engine.machine.crowds import Crowd, fails
 from tests.engine.node.story_player import FailingRun

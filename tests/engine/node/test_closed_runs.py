@@ -9,8 +9,8 @@ import pytest
 from rdzv_core.errors import (
     RendezvousClosedError,
 )
-from rdzv_engine.machine.rules import Policy
-from rdzv_engine.node.orders import (
+from rdzv_engine.machine.state.rules import Policy
+from rdzv_engine.node.base.orders import (
     Close,
 )
 from tests.engine.node.sessions import SessionCluster, SessionNode, in_a_round

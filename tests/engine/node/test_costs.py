@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from rdzv_engine.machine.register import Register
-from rdzv_engine.node.orders import (
+from rdzv_engine.machine.state.register import Register
+from rdzv_engine.node.base.orders import (
     WorkersEnded,
 )
 from rdzv_engine.wire import decode_record, encode_register

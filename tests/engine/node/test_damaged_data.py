@@ -16,8 +16,8 @@ from rdzv_core.events import (
     RoundGivenUp,
     StoreUnreadable,
 )
-from rdzv_engine.machine.record import Claim, Record
-from rdzv_engine.node.orders import (
+from rdzv_engine.machine.state.record import Claim, Record
+from rdzv_engine.node.base.orders import (
     Call,
     Look,
 )

@@ -9,9 +9,9 @@ from string import ascii_letters
 import pytest
 
 from rdzv_core.events import NodeFailed
-from rdzv_engine.machine.drain_limit import most_drains
-from rdzv_engine.machine.report import WorkerFailure
-from rdzv_engine.machine.rules import Rules
+from rdzv_engine.machine.faults.drain_limit import most_drains
+from rdzv_engine.machine.state.report import WorkerFailure
+from rdzv_engine.machine.state.rules import Rules
 from tests.engine.node.long_jobs import HOUR, README_OPTIONS, LongJob
 from tests.engine.node.worker_errors import ECC, raised
 

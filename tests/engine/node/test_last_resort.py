@@ -6,7 +6,7 @@ from itertools import cycle
 
 import pytest
 
-from rdzv_engine.node.orders import WorkersEnded
+from rdzv_engine.node.base.orders import WorkersEnded
 from tests.engine.node.long_jobs import HOUR, README_OPTIONS, SLOW_START, LongJob
 from tests.engine.node.worker_errors import BUG, NO_MEMORY, TIMEOUT, cuda, nccl, raised
 

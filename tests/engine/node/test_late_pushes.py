@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from rdzv_core.backend import Roster
-from rdzv_engine.node.orders import RosterSeen
+from rdzv_engine.node.base.orders import RosterSeen
 from tests.engine.node.sessions import SessionCluster, SessionNode, in_a_round, slow_down
 
 

@@ -8,7 +8,7 @@ from rdzv_core.errors import (
     RendezvousConnectionError,
     RendezvousStateError,
 )
-from rdzv_engine.node.orders import (
+from rdzv_engine.node.base.orders import (
     Call,
 )
 from tests.engine.node.sessions import SessionCluster, in_a_round

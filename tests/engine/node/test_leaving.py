@@ -10,9 +10,9 @@ from rdzv_core.events import (
     NodeLeft,
     RunClosed,
 )
-from rdzv_engine.machine.register import Register
-from rdzv_engine.machine.report import Notice
-from rdzv_engine.node.orders import (
+from rdzv_engine.machine.state.register import Register
+from rdzv_engine.machine.state.report import Notice
+from rdzv_engine.node.base.orders import (
     Call,
     Close,
     Finish,

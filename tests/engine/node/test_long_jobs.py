@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 
 from rdzv_core.events import JoinGivenUp
-from rdzv_engine.machine.register import DrainKind, Exclusion, rewritten
-from rdzv_engine.node.orders import Abandon
+from rdzv_engine.machine.state.register import DrainKind, Exclusion, rewritten
+from rdzv_engine.node.base.orders import Abandon
 from rdzv_engine.wire import encode_register
 from tests.engine.node.long_jobs import HOUR, JOIN_TIMEOUT, SLOW_START, LongJob
 from tests.engine.node.sessions import RUN

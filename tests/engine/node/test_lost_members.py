@@ -13,7 +13,7 @@ from rdzv_core.events import (
     RoundDecided,
     RoundDisturbed,
 )
-from rdzv_engine.node.orders import (
+from rdzv_engine.node.base.orders import (
     PeerDied,
     PeerSilent,
 )

@@ -11,9 +11,9 @@ import pytest
 from rdzv_core.errors import RendezvousClosedError, RendezvousConnectionError, RendezvousStateError
 from rdzv_core.events import RunClosed, StoreLost
 from rdzv_engine.history.entries import JobStopped, encode_event
-from rdzv_engine.machine.jobs import Job
-from rdzv_engine.machine.record import ONCE_ATTRIBUTE
-from rdzv_engine.node.orders import Leave, StateSeen
+from rdzv_engine.machine.state.jobs import Job
+from rdzv_engine.machine.state.record import ONCE_ATTRIBUTE
+from rdzv_engine.node.base.orders import Leave, StateSeen
 from rdzv_engine.runs.live_jobs import read_jobs
 from rdzv_engine.runtime.clock import Clock
 from rdzv_engine.runtime.signed import SignedBackend

@@ -6,9 +6,9 @@ import math
 
 import pytest
 
-from rdzv_engine.machine.register import Closed, Register
-from rdzv_engine.machine.rules import Rules
-from rdzv_engine.node.replica import Replica
+from rdzv_engine.machine.state.register import Closed, Register
+from rdzv_engine.machine.state.rules import Rules
+from rdzv_engine.node.base.replica import Replica
 from rdzv_engine.runtime.clock import Clock
 from rdzv_engine.wire import encode_register
 

@@ -7,7 +7,7 @@ from itertools import pairwise
 import pytest
 
 from rdzv_core.events import HostSilent, MembersLost
-from rdzv_engine.node.orders import Call, PeerHeard, PeerSilent
+from rdzv_engine.node.base.orders import Call, PeerHeard, PeerSilent
 from tests.engine.node.sessions import SessionCluster, SessionNode, in_a_round, run_until, slow_down
 
 

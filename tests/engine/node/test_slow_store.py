@@ -10,7 +10,7 @@ import pytest
 from rdzv_core.events import (
     DecisionDropped,
 )
-from rdzv_engine.node.orders import (
+from rdzv_engine.node.base.orders import (
     Call,
 )
 from tests.engine.node.sessions import SessionCluster, in_a_round, run_until, slow_down

@@ -15,8 +15,8 @@ from rdzv_core.events import (
     StoreBack,
     StoreLost,
 )
-from rdzv_engine.machine.register import Closed, Register
-from rdzv_engine.node.orders import (
+from rdzv_engine.machine.state.register import Closed, Register
+from rdzv_engine.node.base.orders import (
     Abandon,
     Call,
     Leave,

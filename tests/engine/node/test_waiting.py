@@ -16,9 +16,9 @@ from rdzv_core.events import (
     RoundAwaited,
     RoundGivenUp,
 )
-from rdzv_engine.machine.record import Record
-from rdzv_engine.machine.rules import Policy
-from rdzv_engine.node.orders import (
+from rdzv_engine.machine.state.record import Record
+from rdzv_engine.machine.state.rules import Policy
+from rdzv_engine.node.base.orders import (
     Abandon,
     Leave,
     LeaveLater,

@@ -3,8 +3,8 @@
 import pytest
 
 from rdzv_core.kit.patience import Patience
-from rdzv_engine.node.contact import SLOWEST_RETRY
-from rdzv_engine.node.workers import storable
+from rdzv_engine.node.follower.workers import storable
+from rdzv_engine.node.liveness.contact import SLOWEST_RETRY
 
 SECRET = "Zq8xW3vT1rLm"
 

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from rdzv_engine.machine.error_kinds import Raised, judge_abort, judge_exception
-from rdzv_engine.machine.report import Evidence, WorkerFailure
+from rdzv_engine.machine.faults.error_kinds import Raised, judge_abort, judge_exception
+from rdzv_engine.machine.state.report import Evidence, WorkerFailure
 
 
 class UncaughtException(WorkerFailure):

@@ -17,8 +17,8 @@ from rdzv_core.api import Observers, RendezvousInfo, RendezvousTimeout
 from rdzv_core.errors import RendezvousConnectionError
 from rdzv_core.events import Event
 from rdzv_engine.machine.follow import Assignment
-from rdzv_engine.machine.record import Record
-from rdzv_engine.machine.register import Bootstrap, Register
+from rdzv_engine.machine.state.record import Record
+from rdzv_engine.machine.state.register import Bootstrap, Register
 from rdzv_engine.runtime.handler import DynamicRendezvousHandler
 from rdzv_engine.wire import decode_record, decode_register
 

@@ -23,7 +23,7 @@ from rdzv_core.events import RoundGivenUp
 from rdzv_core.kit import tcp_store
 from rdzv_core.kit.tcp_store import listen_at, listen_everywhere, serve_tcp_store
 from rdzv_engine.machine.follow import Assignment
-from rdzv_engine.machine.register import Bootstrap
+from rdzv_engine.machine.state.register import Bootstrap
 from rdzv_engine.runtime.bootstrap import TCPBootstrap, shares_agent_store
 from rdzv_engine.runtime.handler import DynamicRendezvousHandler
 from rdzv_engine.runtime.localhost import check_own_address, own_address

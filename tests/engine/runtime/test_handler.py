@@ -18,7 +18,7 @@ from rdzv_core.endpoint import Endpoint, parse_endpoint
 from rdzv_core.errors import RendezvousError
 from rdzv_core.kit.register_coordination import RegisterCoordination
 from rdzv_core.options import Option, OptionError
-from rdzv_engine.node.reporter import LENGTH, Reporter
+from rdzv_engine.node.base.reporter import LENGTH, Reporter
 from rdzv_engine.runtime.clock import Clock
 from rdzv_engine.wire import decode_record
 from tests.engine.runtime.handlers import RUN, SOON, Stores

@@ -27,9 +27,9 @@ from rdzv_core.events import (
 from rdzv_core.runs import Cost, read_account, read_history
 from rdzv_engine.history.entries import JobStopped, decode_event
 from rdzv_engine.history.witness import Witness
-from rdzv_engine.machine.register import Restart
-from rdzv_engine.machine.report import Evidence, WorkerFailure
-from rdzv_engine.node.orders import WorkersEnded
+from rdzv_engine.machine.state.register import Restart
+from rdzv_engine.machine.state.report import Evidence, WorkerFailure
+from rdzv_engine.node.base.orders import WorkersEnded
 from rdzv_engine.runtime.history import History
 from tests.engine.runtime.handlers import SOON
 

@@ -7,8 +7,8 @@ from dataclasses import replace
 
 import pytest
 
-from rdzv_engine.machine.record import NODE_RANK_ATTRIBUTE, Record
-from rdzv_engine.machine.report import Notice, Report
+from rdzv_engine.machine.state.record import NODE_RANK_ATTRIBUTE, Record
+from rdzv_engine.machine.state.report import Notice, Report
 from rdzv_engine.runtime.leftovers import find_leftover
 
 NO_PROCESS = 2**22 + 1

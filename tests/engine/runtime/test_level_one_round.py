@@ -7,7 +7,7 @@ from typing import Any
 from rdzv_testing.conformance import Waiting, eventually
 from rdzv_testing.memory import MemoryRegister, MemoryStore
 
-from rdzv_engine.machine.register import Bootstrap
+from rdzv_engine.machine.state.register import Bootstrap
 from rdzv_engine.runtime.handler import DynamicRendezvousHandler
 
 NODES = 4

@@ -19,7 +19,7 @@ import rdzv_engine
 from rdzv_core import DynamicRendezvousHandler, RendezvousParameters, create_handler
 from rdzv_core.errors import RendezvousError
 from rdzv_core.options import OptionError
-from rdzv_engine.machine.rules import HUNG_ROUNDS
+from rdzv_engine.machine.state.rules import HUNG_ROUNDS
 from tests.wiring import OPTIONS, Row, options_read_by, require_rows, shell
 
 ROWS = [

@@ -17,7 +17,7 @@ from rdzv_core.errors import (
     RendezvousTimeoutError,
 )
 from rdzv_core.events import RegisterRepublished, StoreBack, StoreLost
-from rdzv_engine.node.orders import Nudge
+from rdzv_engine.node.base.orders import Nudge
 from rdzv_engine.runtime.watchers import WATCH_SECONDS
 from tests.engine.runtime.handlers import BRISK, PATIENT, RUN, SOON, HandlerCluster, HandlerNode
 

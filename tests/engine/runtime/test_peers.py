@@ -16,8 +16,8 @@ from rdzv_testing.suite import eventually
 
 from rdzv_core.kit.tcp_store import listen_everywhere
 from rdzv_engine.machine.follow import Assignment
-from rdzv_engine.machine.register import Bootstrap
-from rdzv_engine.node.orders import PeerHeartbeat
+from rdzv_engine.machine.state.register import Bootstrap
+from rdzv_engine.node.base.orders import PeerHeartbeat
 from rdzv_engine.runtime.peers import GOODBYE, LONGEST_PAUSE, Peers
 
 

@@ -24,7 +24,7 @@ def look():  # registered first, so it is called last
 
 atexit.register(look)
 
-from rdzv_engine.machine.register import Bootstrap
+from rdzv_engine.machine.state.register import Bootstrap
 from rdzv_engine.runtime import handler as module, lifetime
 
 lifetime.LEAVE_SECONDS = 20.0
@@ -62,7 +62,7 @@ def test_a_process_that_ends_withdraws_its_node_and_closes_nothing(ending: str, 
 def test_a_process_that_ends_just_after_it_has_left_waits_for_its_last_entries():
     """After a signal, torch ends the launcher while the history's writer may still be at work."""
     program = """
-from rdzv_engine.node.orders import Leave
+from rdzv_engine.node.base.orders import Leave
 from rdzv_engine.runtime import history, runner
 
 # The writer goes on only when the exit waits for it.

@@ -14,7 +14,7 @@ from rdzv_testing.suite import Waiting
 from rdzv_core.endpoint import Address
 from rdzv_core.errors import RendezvousConnectionError
 from rdzv_core.kit import interfaces
-from rdzv_engine.machine.register import Bootstrap
+from rdzv_engine.machine.state.register import Bootstrap
 from rdzv_engine.runtime import bootstrap, reach
 from tests.engine.runtime.tcp_stores import HERE, assignment, tcp
 

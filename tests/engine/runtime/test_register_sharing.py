@@ -7,9 +7,9 @@ from base64 import b64encode
 import pytest
 from rdzv_testing.memory import MemoryBackend, MemoryStore
 
-from rdzv_engine.machine.register import Register
-from rdzv_engine.node.orders import Message, PeerTold
-from rdzv_engine.node.replica import Replica
+from rdzv_engine.machine.state.register import Register
+from rdzv_engine.node.base.orders import Message, PeerTold
+from rdzv_engine.node.base.replica import Replica
 from rdzv_engine.runtime.clock import Clock
 from rdzv_engine.runtime.register_sharing import RegisterSharing
 from rdzv_engine.runtime.signed import SignedBackend

@@ -15,7 +15,7 @@ from rdzv_core.errors import RendezvousConnectionError
 from rdzv_core.kit import store_tls
 from rdzv_core.kit.store_tls import StoreTLS
 from rdzv_core.kit.tcp_store import listen, serve_tcp_store
-from rdzv_engine.machine.register import Bootstrap
+from rdzv_engine.machine.state.register import Bootstrap
 from tests.engine.runtime.tcp_stores import HERE, assignment, tcp
 
 PSK = "TORCH_TCPSTORE_TLS_PSK"

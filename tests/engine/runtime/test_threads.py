@@ -7,7 +7,7 @@ import threading
 import pytest
 
 from rdzv_core.errors import RendezvousClosedError
-from rdzv_engine.node.orders import Leave, Look, Nudge
+from rdzv_engine.node.base.orders import Leave, Look, Nudge
 from rdzv_engine.runtime.promises import Reply
 from tests.engine.runtime.handlers import BRISK, SOON, HandlerCluster
 
@@ -41,7 +41,8 @@ def hang_once(node) -> tuple[threading.Event, list[threading.Thread]]:
 @pytest.fixture
 def hanging_watcher(cluster: HandlerCluster, monkeypatch):
     """Repeats rounds until a watcher connects: it does not if the push finds the session busy."""
-    monkeypatch.setattr("rdzv_engine.node.waiting.WaitReports.report", lambda _: ())  # its timer would wake the session
+    # The timer of these reports would wake the session.
+    monkeypatch.setattr("rdzv_engine.node.follower.waiting.WaitReports.report", lambda _: ())
     first, second = (cluster.node(2, 2, join=1000.0, bootstrap_timeout=1000.0, **ASLEEP) for _ in range(2))
     leading = first.joins()
     cluster.seen(first)

@@ -12,7 +12,7 @@ import pytest
 from rdzv_testing.suite import eventually
 
 from rdzv_core.errors import RendezvousConnectionError
-from rdzv_engine.node.orders import Nudge, WatchRoster
+from rdzv_engine.node.base.orders import Nudge, WatchRoster
 from rdzv_engine.runtime.watchers import Watchers
 from tests.engine.runtime.handlers import SOON
 

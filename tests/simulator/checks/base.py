@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, ClassVar
 
 from rdzv_core.events import Event
-from rdzv_engine.node.orders import Joined
+from rdzv_engine.node.base.orders import Joined
 from tests.simulator.checks.ground_truth import Write
 from tests.simulator.plan import Fault
 from tests.simulator.workers import Crew

@@ -5,8 +5,8 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any, TypeVar, cast
 
 from rdzv_core.events import Event
-from rdzv_engine.machine.register import Register
-from rdzv_engine.node.orders import Call, Close, Joined
+from rdzv_engine.machine.state.register import Register
+from rdzv_engine.node.base.orders import Call, Close, Joined
 from rdzv_engine.wire import decode_record, decode_register
 from tests.simulator.checks.base import Invariant
 from tests.simulator.checks.calm import Calm

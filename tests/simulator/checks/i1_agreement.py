@@ -8,8 +8,8 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from rdzv_engine.machine.follow import Assignment
-from rdzv_engine.machine.register import Register
-from rdzv_engine.node.orders import Joined
+from rdzv_engine.machine.state.register import Register
+from rdzv_engine.node.base.orders import Joined
 from tests.simulator.checks.base import Invariant
 from tests.simulator.checks.ground_truth import Write
 from tests.simulator.journal import Broken

@@ -7,8 +7,8 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from rdzv_engine.machine.record import Record
-from rdzv_engine.machine.register import Register
+from rdzv_engine.machine.state.record import Record
+from rdzv_engine.machine.state.register import Register
 from tests.simulator.checks.base import Invariant
 from tests.simulator.checks.bounds import STALE
 from tests.simulator.checks.ground_truth import WINDOW, Write

@@ -9,7 +9,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from rdzv_engine.machine.follow import Assignment
-from rdzv_engine.machine.register import Register
+from rdzv_engine.machine.state.register import Register
 from tests.simulator.checks.base import Invariant, Stopwatch
 from tests.simulator.checks.ground_truth import SLACK
 from tests.simulator.journal import Broken

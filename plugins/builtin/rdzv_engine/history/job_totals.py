@@ -32,7 +32,7 @@ from rdzv_core.events import (
 )
 from rdzv_core.text import read_time
 from rdzv_engine.history.entries import JobStopped
-from rdzv_engine.machine.round_ids import facts_of
+from rdzv_engine.machine.state.round_ids import facts_of
 
 Cause: TypeAlias = Literal["loss", "failure", "hang", "notice", "other", "unknown", "waiting"]
 """Why time was lost. ``waiting`` ends no round: it is the part of a restart in which too few nodes were there."""

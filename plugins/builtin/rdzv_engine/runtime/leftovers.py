@@ -10,8 +10,8 @@ from contextlib import suppress
 from rdzv_core.backend import CoordinationBackend
 from rdzv_core.errors import RendezvousError
 from rdzv_core.events import Event, JobDiffers, NodeSpare, RankAssigned, RoundAwaited
-from rdzv_engine.machine.record import NODE_RANK_ATTRIBUTE, Record
-from rdzv_engine.node.node_lists import readable_records
+from rdzv_engine.machine.state.record import NODE_RANK_ATTRIBUTE, Record
+from rdzv_engine.node.base.node_lists import readable_records
 
 MOST_NODES = 64
 """The records of a larger run are not read: each node would read all."""

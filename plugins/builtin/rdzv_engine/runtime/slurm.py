@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 
 from rdzv_core.text import clean
-from rdzv_engine.machine.record import LONGEST_DOMAIN
+from rdzv_engine.machine.state.record import LONGEST_DOMAIN
 
 
 def read_run_id(environ: Mapping[str, str]) -> str:

@@ -1,0 +1,78 @@
+"""What a leader does when the store has lost data: it holds its decisions back for a while (rule 13).
+
+The list of a round's members is stored apart from the register. If a node must write its record again during a round,
+it adds a claim. So the leader asks all members to do that.
+"""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+from rdzv_engine.machine.state.decision import Decision, Hold, Timers, WriteStamp
+from rdzv_engine.machine.state.register import Register, rewritten
+from rdzv_engine.machine.state.rules import Rules
+from rdzv_engine.machine.state.view import View
+
+HOLD_INTERVALS = 2.0
+"""Keep-alive intervals that a leader waits after a loss of data, so that nodes can write what they know."""
+
+
+def find_data_loss(view: View) -> str | None:
+    """Say what shows that the store has lost data; None if nothing does."""
+    register = view.register
+    if register is None:
+        has_any_left_a_round = any(record.last_round > 0 for record in view.records)
+        if has_any_left_a_round or any(record.claim is not None for record in view.records):
+            return "the register is empty, yet nodes have been in rounds"
+        if view.seen_job:  # the leader has seen a job here that has not ended, or may have missed one in an outage
+            return "the register is empty, and may have had a job"
+        return None
+
+    # A round has formed, but the list of its members is missing.
+    if register.round_id and view.members is None:
+        return f"the members of round {register.round} ({register.round_id}) cannot be read"
+
+    for record in view.records:
+        claim = record.claim
+        if claim is None or claim.round < register.round:  # a claim of an older round only shows a node that is late
+            continue
+        if claim.round_id != register.round_id:
+            return f"a node claims round {claim.round} ({claim.round_id}), which the register does not know"
+    return None
+
+
+def hold_after_data_loss(
+    cause: str, view: View, rules: Rules, timers: Timers, now: float, stamp: WriteStamp
+) -> Decision | None:
+    """Wait for the nodes to write again what the store has lost. Return None when the wait is over.
+
+    The wait is limited, because perhaps no node knows what was lost. ``cause`` comes from :func:`find_data_loss`.
+    """
+    why = f"holding: {cause}"
+    claim_request = _ask_for_claims(view, stamp)
+
+    # Each loss starts one hold. A new request for claims starts one too, even for the same cause: the store may have
+    # lost the previous request, and the members need time to answer this one.
+    is_new_loss = timers.hold is None or timers.hold.cause != cause
+    if is_new_loss or claim_request is not None:
+        # The awaited nodes may belong to a job with another keep-alive interval.
+        awaited_rules = view.seen_job or rules
+        hold = Hold(cause=cause, until=now + HOLD_INTERVALS * awaited_rules.interval)
+        return Decision(register=claim_request, wake_at=hold.until, timers=replace(timers, hold=hold), why=why)
+
+    assert timers.hold is not None  # or the loss would be new
+    if now < timers.hold.until:
+        return Decision(wake_at=timers.hold.until, timers=timers, why=why)
+    return None
+
+
+def _ask_for_claims(view: View, stamp: WriteStamp) -> Register | None:
+    """Return the register that asks for claims if the list of members is lost; None if it is not, or already asks."""
+    register = view.register
+    if register is None or not register.round_id:
+        return None
+    if view.members is not None or register.rollcall:
+        return None
+
+    reason = "the list of members is lost: every member announces itself"
+    return rewritten(register, stamp.write_id, rollcall=True, reason=reason)

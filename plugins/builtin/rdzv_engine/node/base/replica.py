@@ -1,0 +1,248 @@
+"""The register as one node knows it: from the store, or during an outage from its peers."""
+
+from __future__ import annotations
+
+import math
+
+from rdzv_core.backend import Audience, CoordinationBackend
+from rdzv_core.errors import RendezvousStateError
+from rdzv_engine.machine.state.register import Register
+from rdzv_engine.node.base.clock import Clock
+from rdzv_engine.node.base.orders import StateSeen, Steps, ask
+from rdzv_engine.wire import decode_register, encode_register, peek_register
+
+GRACE = 0.2
+"""Seconds for which a node waits for the push of a register that it has heard of, before it reads that itself."""
+
+REMEMBERED_ROUNDS = 100
+"""For so many rounds, a node notices if the store has another round under the same number."""
+
+
+class Replica:
+    """Reads and writes the register, and knows when to read it again."""
+
+    def __init__(self, clock: Clock) -> None:
+        self._clock = clock
+        self.stored: Register | None = None
+        """As last read, or as a peer has told it during an outage; None if the store held none."""
+        self.known: Register | None = None
+        """The newest register of this node's own job that it has acted on; None if it has never seen the run open."""
+        self.token: object = None
+        self.is_read = False
+        """``stored`` and ``token`` come from the store; False until the first look, and after :meth:`believe_peers`."""
+        self.has_other_key = False
+        """The last register could not be read, because it has another run key than this node."""
+        self.is_taken = False
+        """A job with another run key has followed this node's job in the run. That is final."""
+        self.read_at: float | None = None
+        """When to read the register; None if no read is needed, because the store pushes each change."""
+        self.changes = 0
+        """Grows whenever ``stored`` changes."""
+        self.changed_at = 0.0
+        """When ``stored`` came."""
+        self.lost_at = -math.inf
+        """When the store was last seen to have lost data. For a TTL after that, silent nodes do not count as dead."""
+        self._round_ids: dict[tuple[str, int], str] = {}
+        """The last rounds that this node has seen, by life and number."""
+        self._from_peers: Register | None = None
+        """The newest register that peers have sent since the last read."""
+
+    def read_soon(self, delay: float = 0.0) -> None:
+        """Read within ``delay`` seconds."""
+        at = self._clock.monotonic() + delay
+        self.read_at = at if self.read_at is None else min(self.read_at, at)
+
+    @property
+    def is_due(self) -> bool:
+        """Whether the register is to be read now."""
+        return self.read_at is not None and self._clock.monotonic() >= self.read_at
+
+    def read(self) -> Steps[None]:
+        """Read the register."""
+        found = yield from ask(CoordinationBackend.get_state)
+        self.read_at = None
+        self._from_peers = None
+
+        data, token = found if found is not None else (None, None)
+        self.adopt(data, token)
+
+    def write(self, register: Register, audience: Audience | None = None) -> Steps[bool]:
+        """Write the register if the store still holds ``stored``; returns whether it did."""
+        if self.is_taken:
+            raise RendezvousStateError("A job with another run key has taken the run id.")
+
+        state = encode_register(register)
+        if audience is None:  # only a new round has one: it tells the store which nodes to wake first
+            answer = yield from ask(CoordinationBackend.set_state, state, self.token)
+        else:
+            answer = yield from ask(CoordinationBackend.set_state_for, state, self.token, audience)
+
+        # The answer has what the store holds now, also if another node has written first. None means an empty store.
+        data, token, is_written = answer if answer is not None else (None, None, False)
+        self.adopt(data, token)
+        return is_written
+
+    def adopt(self, data: bytes | None, token: object) -> None:
+        """Take in what the store holds; None if it holds nothing."""
+        if data is None:
+            self.has_other_key = False
+            self._note_missing(None)
+            return
+
+        theirs = peek_register(data)  # it decodes only a register with another run key, and returns None for ours
+        self.has_other_key = theirs is not None
+        if self.is_read and token == self.token:
+            return  # nothing new; ``read_at`` stays, because this node may have heard of a newer register
+
+        # Decode the register in two cases. Usually, it has our own key. Or this node is new, and has found another key:
+        # decode_register() then raises, which makes the session wait for the other job to end.
+        if theirs is None or self.known is None:
+            self._take(decode_register(data), token)
+            return
+
+        # This node has a job, and finds the register of a job with another run key (rule 10).
+        is_replacement_final = bool(theirs.round_id or theirs.after)  # their job has begun, or ours had ended
+        is_previous_job = theirs.life == self.known.after  # the store has lost data, and shows the job before ours
+        if is_replacement_final and not is_previous_job:
+            self.is_taken = True
+            self.token = token
+            self.changes += 1
+        else:
+            self._note_missing(token)  # so this node writes its own register again
+
+    def _note_missing(self, token: object) -> None:
+        """The store has no register that this node can use."""
+        self.stored = None
+        self._note_read(token)
+        if self.known is not None:
+            self.lost_at = self._clock.monotonic()
+
+    def _take(self, register: Register, token: object) -> None:
+        """Make ``register`` the stored one, and note whether it shows that the store has lost data."""
+        known_differs = self.known is not self.stored
+        if _shows_data_loss(self.stored, register) or (known_differs and _shows_data_loss(self.known, register)):
+            self.lost_at = self._clock.monotonic()
+        self._check_for_failover(register)
+
+        self.stored = register
+        self.changed_at = self._clock.monotonic()
+        self._note_read(token)
+
+    def _note_read(self, token: object) -> None:
+        self.token = token
+        self.is_read = True
+        self.read_at = None
+        self.changes += 1
+
+    def _check_for_failover(self, register: Register) -> None:
+        """Notice a failover of the store, and then adopt its register even if ``known`` seems newer.
+
+        The sign is a round that has the number of one that this node has seen, but another id. The node saw its round
+        on the old primary, and the others have gone on without that round (rule 13).
+        """
+        known = self.known
+        life_and_number = (register.life, register.round)
+        seen_id = self._round_ids.get(life_and_number)
+        has_other_round = seen_id is not None and seen_id != register.round_id
+        is_same_life = known is not None and known.life == register.life
+        is_final = known is not None and known.is_closed_by_hand  # not even a failover undoes that
+        is_failover = has_other_round and is_same_life
+        if is_failover and not is_final:
+            self.known = register
+            self.lost_at = self._clock.monotonic()
+            self._round_ids = {}
+
+        self._round_ids[life_and_number] = register.round_id
+        if len(self._round_ids) > REMEMBERED_ROUNDS:
+            oldest = next(iter(self._round_ids))
+            del self._round_ids[oldest]
+
+    def saw(self, seen: StateSeen) -> None:
+        """Take in a pushed register."""
+        if self.is_read and seen.token == self.token:
+            return  # this node has it already
+        has_other_key = peek_register(seen.data) is not None  # it decodes only a register with another run key
+        if has_other_key:
+            self.read_soon()  # read() passes the register to adopt(), which deals with other keys
+            return
+
+        register = decode_register(seen.data)
+        if self.stored is not None and register.precedes(self.stored):
+            self.read_soon()  # a push that came late, or a store that fell back: only a read can tell
+        else:
+            self._take(register, seen.token)
+
+    def hear(self, register: Register) -> None:
+        """A peer has sent its register. If that is newer, keep it for an outage, and read the store's own (rule 8)."""
+        if not self._is_news(register):
+            return
+        if self._from_peers is None or self._from_peers.precedes(register):
+            self._from_peers = register
+            self.read_soon(GRACE)
+
+    def believe_peers(self) -> bool:
+        """The store does not answer: take what peers have sent. Returns whether ``stored`` comes from them."""
+        register = self._from_peers
+        self._from_peers = None
+        if register is not None and self._is_news(register):
+            self._take(register, self.token)
+            self.is_read = False  # the token is that of an older register
+            self.read_soon()
+        return self.stored is not None and not self.is_read
+
+    def _is_news(self, register: Register) -> bool:
+        """Whether a peer's register is newer than the one that this node has acted on."""
+        if self.known is None or not self.known.precedes(register):
+            return False
+
+        # A register that equals ``stored`` is news too if the store went away before this node could act on it.
+        stored = self.stored
+        return stored is None or stored == register or stored.precedes(register)
+
+    def compare(self, token: object) -> None:
+        """A keep-alive has shown the register's present token."""
+        if token != self.token:
+            self.read_soon(GRACE)  # unless a push comes first
+        elif token is None:
+            # The store is empty, so a new node needs no read. A node that knows a register reads to confirm the loss.
+            self.is_read = True
+            if self.known is None:
+                self.read_at = None
+
+    def remember(self, *, own: bool = False) -> None:
+        """Set ``known`` to the register as last read, if that belongs to this node's job.
+
+        A new node belongs to the first job that it finds open. It changes to another job only if the store has lost its
+        own. After its own job has ended, it belongs to no later one.
+
+        ``own`` matters only for a new node. It makes a closed register count too: the caller knows that this is the end
+        of the node's own job.
+        """
+        stored = self.stored
+        known = self.known
+        if stored is None or stored is known:
+            return
+
+        if known is None:  # a new node
+            belongs = own or stored.closed is None
+        elif stored.life == known.life:
+            belongs = True
+        else:
+            # Another job has the run. This node's own job has ended if the node has seen it closed, or if the other job
+            # names it as the one before. Otherwise the store has lost it, and this node goes on in the other job.
+            has_own_life_ended = known.closed is not None or stored.after == known.life
+            belongs = not has_own_life_ended
+
+        if belongs:
+            self.known = stored
+
+
+def _shows_data_loss(old: Register | None, found: Register) -> bool:
+    """Whether the store fell back from ``old``, or somebody had to write ``old`` again."""
+    if old is None:
+        return False
+    if found.precedes(old):
+        return True
+
+    is_same_revision = found.life == old.life and found.revision == old.revision
+    return is_same_revision and found.write_id != old.write_id

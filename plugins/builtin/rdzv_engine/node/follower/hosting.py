@@ -1,0 +1,76 @@
+"""Rank 0's part in a new round: it opens the round's store, and publishes the address (rule 14).
+
+The address goes into the register, as its ``bootstrap``.
+
+The order ``Host`` opens the store in the background, and the message ``Hosted`` brings the result.
+"""
+
+from __future__ import annotations
+
+from random import Random
+
+from rdzv_engine.machine.follow import Assignment
+from rdzv_engine.machine.rounds.reach import ip_versions
+from rdzv_engine.machine.state.register import Bootstrap, Restart, rewritten
+from rdzv_engine.node.base.node_lists import read_roster, readable_records
+from rdzv_engine.node.base.orders import Host, Hosted, Steps
+from rdzv_engine.node.base.random_ids import random_id
+from rdzv_engine.node.base.replica import GRACE, Replica
+from rdzv_engine.node.base.reporter import Reporter
+
+
+class Hosting:
+    """Knows the store that this node opens as rank 0."""
+
+    def __init__(self, replica: Replica, rng: Random, reporter: Reporter) -> None:
+        self._replica = replica
+        self._rng = rng
+        self._reporter = reporter
+        self._hosted: Hosted | None = None
+        """The store that this node has ordered last. It has no address until it is open."""
+        self._versions: frozenset[int] = frozenset()
+        """The IP versions of the nodes' addresses, as last read."""
+
+    def forget(self) -> None:
+        """This node is back at the barrier."""
+        self._hosted = None
+
+    def take(self, message: Hosted) -> Exception | None:
+        """A store is open, or could not be opened. Returns the error if the store is still wanted."""
+        if self._hosted is None or message.round_id != self._hosted.round_id:
+            return None
+        self._hosted = message
+        return message.error
+
+    def host(self, assignment: Assignment) -> Steps[bool]:
+        """Order the round's store if that is still to do. Once it is open, publish its address and return True."""
+        hosted = self._hosted
+        if hosted is None or hosted.round_id != assignment.round_id:
+            # Each round gets a new store: workers that find the keys of the last round would hang.
+            versions = yield from self._ip_versions()
+            self._hosted = Hosted(assignment.round_id, address=None)  # stands in until take() gets the real result
+            yield Host(assignment, versions)
+            return False
+
+        if hosted.address is None:
+            return False  # it is still being opened
+        return (yield from self._publish_address(hosted.address))
+
+    def _ip_versions(self) -> Steps[frozenset[int]]:
+        """Return the nodes' IP versions if they differ. They are read only after a member has failed to connect."""
+        assert self._replica.stored is not None
+        if self._replica.stored.trouble is Restart.UNREACHABLE:
+            roster = yield from read_roster()
+            self._versions = ip_versions(readable_records(roster))
+        return self._versions if len(self._versions) > 1 else frozenset()
+
+    def _publish_address(self, address: Bootstrap) -> Steps[bool]:
+        assert self._replica.stored is not None
+        register = rewritten(self._replica.stored, random_id(self._rng), bootstrap=address)
+        is_written = yield from self._replica.write(register)
+        if not is_written:  # another node has written first
+            self._replica.read_soon(GRACE)
+            return False
+
+        self._reporter.note(f"as rank 0 published the TCPStore at {address.addr}:{address.port}")
+        return True

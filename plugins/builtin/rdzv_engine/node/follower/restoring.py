@@ -1,0 +1,97 @@
+"""What a node does when the store lacks something that the node knows (rule 13)."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from random import Random
+
+from rdzv_core.events import RegisterRepublished
+from rdzv_engine.machine.follow import Republish, may_have_missed_end
+from rdzv_engine.machine.state.register import Closed
+from rdzv_engine.node.base.node_lists import publish, read_end
+from rdzv_engine.node.base.orders import Steps
+from rdzv_engine.node.base.random_ids import random_id
+from rdzv_engine.node.base.replica import Replica
+from rdzv_engine.node.base.reporter import Reporter
+from rdzv_engine.node.base.settings import SessionSettings
+from rdzv_engine.node.leader.lease import Lease
+
+TAKEN = Closed(
+    by="another node", outcome="failed", reason="a job with another run key has taken the run id", at="an unknown time"
+)
+"""The end of a job whose run id was taken in this way, if neither its register nor the history has its real end."""
+
+
+class Restorer:
+    """Writes the register and the pages again, unless the history says that their life has ended."""
+
+    def __init__(
+        self, settings: SessionSettings, *, replica: Replica, lease: Lease, rng: Random, reporter: Reporter
+    ) -> None:
+        self._settings = settings
+        self._replica = replica
+        self._lease = lease
+        self._rng = rng
+        self._reporter = reporter
+        self.recorded_end: Closed | None = None
+        """How this node's life has ended, if the stored register does not show that any more."""
+        self._history_read_for = -1
+        """``Replica.changes`` when this node last looked for its end in the history; -1 before the first look."""
+
+    def look_for_end(self) -> Steps[None]:
+        """If the register of this node's job is gone, look in the history whether the job has ended (rule 10).
+
+        A closed register expires. A node that took that for lost data would write its register, and run the job again.
+        """
+        replica = self._replica
+        known = replica.known
+        if known is None or self.recorded_end is not None:
+            return  # this node has no job yet, or knows its end already
+        if self._history_read_for == replica.changes:
+            return  # one read for each change of the register is enough
+
+        if replica.is_taken:  # a job with another run key has the run, so this node's job is over in any case
+            end = known.closed
+            if end is None:
+                end = yield from read_end(known.life)
+            self.recorded_end = end or TAKEN
+        elif may_have_missed_end(replica.stored, known):  # the store has no register, or that of another job
+            self.recorded_end = yield from read_end(known.life)
+            self._history_read_for = replica.changes
+
+    def publish_pages_again(self) -> Steps[None]:
+        """Publish the pages once more if the leader misses them and this node, which once led, holds them."""
+        register = self._replica.stored
+        if register is None or not register.rollcall:
+            return
+        if self._lease.term is not None:
+            return  # this node is the leader that misses them
+        members = self._lease.members
+        if members is None or members.round_id != register.round_id:
+            return  # it does not have the members of this round
+
+        yield from publish(members, self._settings.keep)
+        self._lease.forget_members()  # only once: rollcall stays set until the round ends
+        self._reporter.note(f"published the members of round {register.round} again, as the former leader")
+
+    def republish(self, answer: Republish) -> Steps[None]:
+        """Write the newest register that this node knows. ``answer.why`` says, for the log, what the store has lost."""
+        known = self._replica.known
+        assert known is not None
+
+        # The pages come first, so that each node that reads the register finds them.
+        members = self._lease.members
+        if members is not None and members.round_id == known.round_id:
+            yield from publish(members, self._settings.keep)
+        self._reporter.note(f"{answer.why}; writing it again")
+
+        # Nodes of older releases go by the revision alone, so it must be higher than the stored one.
+        stored = self._replica.stored
+        revision = known.revision
+        if stored is not None and stored.life == known.life:
+            revision = max(revision, stored.revision + 1)
+
+        register = replace(known, revision=revision, write_id=random_id(self._rng))
+        is_written = yield from self._replica.write(register)
+        if is_written:  # the event names the revision that was restored, even if it was written with a higher number
+            self._reporter.emit(RegisterRepublished, revision=known.revision)

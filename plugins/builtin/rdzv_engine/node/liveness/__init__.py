@@ -1,0 +1,1 @@
+"""Who is alive: this node's record, its contact with the store, and the deaths of others."""

@@ -1,0 +1,243 @@
+"""How well a node reaches the store: outages, retries, and whether it may declare others dead.
+
+An *outage* begins with a failed call, and lasts until the store answers any call. It ends a node after
+``store_outage_timeout``. A *trouble* begins with an outage, but lasts until the call that failed works again. The two
+differ on a full store, which answers reads and refuses writes. The log reports each trouble once, and then each minute.
+
+A node *lags* if its keep-alives are slow or often fail.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import deque
+from itertools import pairwise
+from random import Random
+
+from rdzv_engine.machine.state.rules import Rules
+
+FIRST_RETRY = 0.05
+"""Seconds, about, until a failed call is tried again; twice as many each time."""
+
+SLOWEST_RETRY = 1.0
+"""Seconds; a failed call is tried again within this time (rule 3)."""
+
+REMINDER = 60.0
+"""Seconds between two reports of an outage."""
+
+SLOW = 0.5
+"""Seconds; a store that needs longer for most calls is called slow."""
+
+LAG = 0.25
+"""The part of an interval above which a keep-alive is slow. A leader makes several calls between two keep-alives."""
+
+LONGEST_GAP = 1.5
+"""Intervals without contact after which a node is no longer informed (rule 3)."""
+
+RISK_MARGIN = 1.5
+"""Intervals before its record expires, from which a node tells its peers that it lives without the store (rule 8)."""
+
+FORGOTTEN_AFTER = 2
+"""TTLs after which a trouble ends although its failed call was not made again. A leader would retry after one TTL."""
+
+_ROUTINE_CALLS = ("keep_alive", "get_state")
+"""A turn without a failure has made these calls, or has not needed them."""
+
+_MOST_DOUBLINGS = 10
+"""Only keeps the power small: after thousands of attempts, it would not fit into a float."""
+
+_TIMED_CALLS = 9
+"""The store's usual delay is the median of so many calls."""
+
+_RATED_KEEP_ALIVES = 6
+_LAG_POINTS = 2
+"""A node lags if its last ``_RATED_KEEP_ALIVES`` keep-alives have so many points for being slow, in total."""
+
+
+class Contact:
+    """Remembers which calls the store has answered."""
+
+    def __init__(self, rules: Rules, rng: Random) -> None:
+        self._rules = rules
+        self._rng = rng
+        self.outage_since: float | None = None
+        """When the current outage began, with its first failed call; None if the last call was answered."""
+        self.trouble_since: float | None = None
+        """When the current trouble began; None if there is none."""
+        self.failed_call = ""
+        """The name of the call that failed last; empty once such a call was answered."""
+        self.failed_call_since = 0.0
+        """Since when that call has only failed."""
+        self.has_succeeded = False
+        """The store has answered at least once."""
+        self.attempts = 0
+        """How many calls have failed in this trouble."""
+        self.cause = ""
+        """Why the last failed call failed."""
+        self.retry_at = 0.0
+        """No call is tried before this time."""
+        self.failed_at = -math.inf
+        """When the last call failed."""
+        self._unanswered_at = -math.inf
+        """The same, but without the records that a full store has refused. They say nothing about lag."""
+        self.kept_alive_at = -math.inf
+        """When the last keep-alive was sent that has renewed this node's record."""
+        self.at_risk_after = rules.ttl - RISK_MARGIN * rules.interval
+        """Seconds after that keep-alive from which the record may soon expire."""
+        self._report_at = 0.0
+        """When to report the trouble again."""
+        self._kept_alive: deque[float] = deque()
+        """When the keep-alives of the last TTL were sent, and one before. Emptied when the store lacks our record."""
+        self._call_seconds: deque[float] = deque(maxlen=_TIMED_CALLS)
+        """How long the last calls took."""
+        self._lag_points: deque[int] = deque(maxlen=_RATED_KEEP_ALIVES)
+        """The points for lag of the last keep-alives."""
+
+    @property
+    def delay(self) -> float:
+        """Seconds that the store has needed for a call of late: the median."""
+        if not self._call_seconds:
+            return 0.0
+        return sorted(self._call_seconds)[len(self._call_seconds) // 2]
+
+    @property
+    def last_delay(self) -> float:
+        """Seconds that the last answered call took."""
+        return self._call_seconds[-1] if self._call_seconds else 0.0
+
+    @property
+    def slowness(self) -> str:
+        """A sentence for errors if the store was slow in most of the last calls; otherwise empty."""
+        usual = self.delay
+        if usual <= SLOW:
+            return ""
+        return (
+            f" The backend is slow: a call takes {usual:.1f} s, and a round needs about seven in a row. Check the load "
+            "of the backend and of this host, or raise join_timeout and keep_alive_interval."
+        )
+
+    @property
+    def last_refusal(self) -> str:
+        """A sentence for the error of a timeout if there is a trouble; otherwise empty."""
+        if self.trouble_since is None:
+            return ""
+        return f" The backend has failed a call of this node: {self.cause.rstrip('.')}."
+
+    def answered(self, call: str, sent: float, now: float) -> bool:
+        """The store has answered a call. Returns whether this ends an outage."""
+        self._call_seconds.append(now - sent)
+        self.has_succeeded = True
+        if call == self.failed_call:
+            self.failed_call = ""
+
+        was_outage = self.outage_since is not None
+        self.outage_since = None
+        return was_outage
+
+    def failed(self, call: str, cause: str, now: float, *, is_refused_record: bool = False) -> bool:
+        """The store has not answered a call. Returns whether to report that: at once, and then each minute."""
+        if self.outage_since is None:
+            self.outage_since = now
+        if self.trouble_since is None:
+            self.trouble_since = now
+            self._report_at = now
+        if call != self.failed_call:
+            self.failed_call = call
+            self.failed_call_since = now
+
+        self.attempts += 1
+        self.cause = cause
+        self.failed_at = now
+        if not is_refused_record:
+            self._unanswered_at = now
+
+        doublings = min(self.attempts, _MOST_DOUBLINGS)
+        pause = min(SLOWEST_RETRY, FIRST_RETRY * 2**doublings)
+        self.retry_within(pause, now)
+
+        if now < self._report_at:
+            return False
+        self._report_at = now + REMINDER
+        return True
+
+    def end_trouble(self, now: float) -> float | None:
+        """Call it after a turn without a failure. Returns the length of the trouble that this ends, if it ends one."""
+        if self.trouble_since is None or self.outage_since is not None:
+            return None  # there is no trouble, or the store has not answered any call since
+
+        # The turn proves nothing about a call that it has not made: a full store may still refuse that call.
+        is_untried = self.failed_call != "" and self.failed_call not in _ROUTINE_CALLS
+        if is_untried and now < self.failed_at + FORGOTTEN_AFTER * self._rules.ttl:
+            return None
+
+        seconds = now - self.trouble_since
+        self.trouble_since = None
+        self.failed_call = ""
+        self.attempts = 0
+        return seconds
+
+    def begin_join(self) -> None:
+        """Start ``connect_timeout`` again if the store has never answered."""
+        if not self.has_succeeded:
+            self.outage_since = None
+            self.trouble_since = None
+
+    def retry_within(self, seconds: float, now: float) -> None:
+        """Pause for half to all of ``seconds``, at random, so that not all nodes retry at the same moment."""
+        self.retry_at = now + self._rng.uniform(0.5, 1.0) * seconds
+
+    def retry_by(self, at: float) -> None:
+        """The pause must end by then."""
+        self.retry_at = min(self.retry_at, at)
+
+    def kept_alive(self, sent: float, stretch: int = 1) -> None:
+        """The store has renewed this node's record, for ``stretch`` times the run's TTL."""
+        self.kept_alive_at = sent
+        self.at_risk_after = stretch * (self._rules.ttl - RISK_MARGIN * self._rules.interval)
+
+        # Keep one keep-alive that is a TTL old or older: it shows that the contact has lasted for a whole TTL.
+        self._kept_alive.append(sent)
+        while len(self._kept_alive) > 2 and self._kept_alive[1] <= sent - self._rules.ttl:
+            self._kept_alive.popleft()
+
+    def time_keep_alive(self, sent: float, now: float) -> None:
+        """Rate an answered keep-alive, for :attr:`lags` (rule 11). Call this before :meth:`kept_alive`."""
+        seconds = now - sent
+        interval = self._rules.interval
+        is_first = self.kept_alive_at == -math.inf
+        follows_failure = not is_first and self._unanswered_at > self.kept_alive_at  # since the last keep-alive
+
+        if seconds > interval:
+            points = _LAG_POINTS  # a single keep-alive this slow makes the node lag
+        elif seconds > LAG * interval or follows_failure:
+            points = 1  # the node lags only if this happens again
+        else:
+            points = 0
+        self._lag_points.append(points)
+
+    @property
+    def lags(self) -> bool:
+        """Whether this node's way to the store is slow or lossy. One short outage does not count."""
+        return sum(self._lag_points) >= _LAG_POINTS
+
+    def is_unanswered(self, now: float) -> bool:
+        """Whether no call has been answered for so long that this node must not renew its record and lease blindly."""
+        return self.outage_since is not None and now - self.outage_since > LONGEST_GAP * self._rules.interval
+
+    def forget_keep_alives(self) -> None:
+        """The store holds no record of this node, so its time of unbroken contact starts again."""
+        self._kept_alive.clear()
+
+    def is_informed(self, now: float) -> bool:
+        """Whether this node had contact for a whole TTL, and so may declare silent nodes dead (rule 3).
+
+        After an outage, all records have expired. The first node that returns must not take the others for dead.
+        """
+        sent = self._kept_alive
+        if not sent or sent[0] > now - self._rules.ttl:
+            return False
+
+        longest_gap = LONGEST_GAP * self._rules.interval
+        if now - sent[-1] > longest_gap:
+            return False
+        return all(later - earlier <= longest_gap for earlier, later in pairwise(sent))
