@@ -1,4 +1,4 @@
-"""The keys for TLS, with any torch. tests/jobs/test_store_tls.py has real stores."""
+"""The keys for TLS, with any torch. tests/jobs/backends/test_store_tls.py has real stores."""
 
 from __future__ import annotations
 

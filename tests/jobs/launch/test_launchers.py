@@ -27,7 +27,7 @@ from tests.tiers import before_release
 
 pytestmark = [pytest.mark.needs_torch, pytest.mark.slow, pytest.mark.timeout(600)]
 
-DOCS = Path(__file__).parents[2] / "docs"
+DOCS = Path(__file__).parents[3] / "docs"
 PAGE = ((DOCS / "override.md").read_text() + (DOCS / "launchers.md").read_text()).replace("\\\n", "")
 STEPS = 200
 WITH_TRAINERS = (pytest.mark.needs_trainers,)

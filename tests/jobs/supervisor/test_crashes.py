@@ -180,7 +180,7 @@ def test_a_warm_module_records_its_exception(job_over_any_store, tmp_path):
 
 
 def test_a_worker_ends_a_hopeless_job_as_the_manual_says(run, job_over_any_store):
-    page = (Path(__file__).parents[2] / "docs/fault-tolerance.md").read_text()
+    page = (Path(__file__).parents[3] / "docs/fault-tolerance.md").read_text()
     snippet = re.search(r"### End a hopeless job\n.*?```python\n(.*?)```", page, re.DOTALL)[1]
     endpoint = job_over_any_store("1").endpoint
     snippet = snippet.replace("redis.example:6379", endpoint).replace('"rdzv"', f'"{Path(sys.executable).parent}/rdzv"')

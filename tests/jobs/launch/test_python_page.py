@@ -12,7 +12,7 @@ import pytest
 
 from rdzv_core.kit.servers import free_port
 
-PAGES = [Path(__file__).parents[2] / "docs" / name for name in ("launchers.md", "extending/handler.md")]
+PAGES = [Path(__file__).parents[3] / "docs" / name for name in ("launchers.md", "extending/handler.md")]
 
 
 @pytest.mark.slow

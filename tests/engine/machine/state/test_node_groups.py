@@ -12,7 +12,7 @@ from rdzv_engine.machine.state.view import NodeGroups, View, group_nodes
 from tests.engine.machine.draw import views
 from tests.engine.machine.script import Scene, record
 
-TABLE = Path(__file__).parent / "tables" / "stand.txt"
+TABLE = Path(__file__).parents[1] / "tables" / "stand.txt"
 PLACES = {
     "in_round": "inside",
     "back_at_barrier": "returned",

@@ -17,7 +17,7 @@ from tests.jobs.queries import history
 
 pytestmark = [pytest.mark.needs_torch, pytest.mark.slow, pytest.mark.timeout(240)]
 
-HERE = Path(__file__).parent
+JOBS = Path(__file__).parents[1]
 
 
 @pytest.fixture(scope="module")
@@ -72,7 +72,7 @@ def test_a_worker_that_is_stuck_in_the_kernel_fails_the_job(make, endpoint):
         pytest.skip("this torch does not look for stuck workers")
     job = make("2")
     other = job.start("a")
-    job.start("b", PYTHONPATH=str(HERE / "stuck"), TORCHELASTIC_UNINTERRUPTIBLE_STATE_TIMEOUT="0.2")
+    job.start("b", PYTHONPATH=str(JOBS / "stuck"), TORCHELASTIC_UNINTERRUPTIBLE_STATE_TIMEOUT="0.2")
     assert job.statuses() == {"a": 1, "b": 1}
     assert outcomes(endpoint, job.run_id) == {"failed"}
     assert "stuck in the kernel" in other.log()
@@ -134,14 +134,14 @@ def test_a_run_id_with_a_slash_is_refused_without_a_traceback(make):
 
 def test_a_node_that_is_not_fit_has_an_exit_status_of_its_own(make):
     job = make("1")
-    node = job.start("a", PYTHONPATH=str(HERE / "journal"), RDZV_TEST_VETO="GPU 3 is missing")
+    node = job.start("a", PYTHONPATH=str(JOBS / "journal"), RDZV_TEST_VETO="GPU 3 is missing")
     assert job.statuses() == {"a": 69}
     assert "GPU 3 is missing" in node.log()
     assert "Traceback" not in node.log()
 
 
 def test_workers_from_a_fork_server_see_the_variables_of_their_own_round(make):
-    how = {"PET_RUN_PATH": "1", "PET_START_METHOD": "forkserver", "PYTHONPATH": python_path(HERE / "workers")}
+    how = {"PET_RUN_PATH": "1", "PET_START_METHOD": "forkserver", "PYTHONPATH": python_path(JOBS / "workers")}
     job = make("1", max_restarts=1, fork_server=None, environment=how)
     node = job.start("a", "--fail-at=1", "--steps=1")
     job.expect_to_end_well()

@@ -1,4 +1,4 @@
-"""A save in place outlives the loss of another node. ``tests/launcher/tables/supervise.txt`` has the conditions."""
+"""A save in place outlives the loss of another node. The table ``supervise.txt`` has the conditions."""
 
 from __future__ import annotations
 
