@@ -1,5 +1,7 @@
 """The command ``rdzv``. This package is private: plugins import from :mod:`rdzv_core.command`.
 
+Begin with ``parser``, which lists the commands. Most are in ``read_commands`` and ``change_commands``.
+
 The shared words are in ``docs/internals/glossary.md``.
 
 A *namesake* is another job that wanted the same run id, and runs as ``ID@...``.

@@ -1,6 +1,8 @@
 """The launcher: all that rdzv-core does inside torchrun. See ``docs/internals/inside-torch.md``.
 
-``entry`` and ``building`` make the ``handler`` that torch calls. Each folder imports only from those below it:
+Begin with ``entry`` and ``building``, which make the ``handler`` that torch calls.
+
+Each folder imports only from those below it:
 
 ================= =====================================================================================================
 ``supervisor``    carries out the rules: stops the workers, takes signals, counts restarts, and leaves the run

@@ -1,5 +1,8 @@
 """Look at runs from outside: what they do, and what has happened to them.
 
+Begin with ``present`` and ``past``, which read a run that ``opening`` has opened. ``attention`` and ``crash_loops`` say
+whether it needs a person, ``account`` sums it up, and ``changes`` asks for a restart or a drain.
+
 The shared words are in ``docs/internals/glossary.md``. A job has *stopped* if all its nodes have gone before its end.
 """
 

@@ -1,5 +1,12 @@
 """What a launcher was asked to run: its arguments, its variables, its job and its plugins.
 
+Begin with ``preparation``, which runs before the first join.
+
+- ``arguments`` checks the run id and the endpoint, and ``environment`` sets the workers' variables.
+- ``override`` reads ``RDZV_OVERRIDE``, and ``override_ids`` chooses the run id under it.
+- ``job_identity`` gathers the evidence of which job this is.
+- ``ignored`` and ``advice`` speak to a job that stays on torch's own backend.
+
 The shared words are in ``docs/internals/glossary.md``. This package adds:
 
 * The master is the host of ``--master-addr``, or of ``--rdzv-endpoint`` if the command has that.

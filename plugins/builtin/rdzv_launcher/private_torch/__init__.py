@@ -1,1 +1,4 @@
-"""What we use of torch beyond its public interface."""
+"""What we use of torch beyond its public interface.
+
+Begin with ``assumptions``, which lists and checks each use. ``agent`` finds torch's agent and torchrun's arguments.
+"""

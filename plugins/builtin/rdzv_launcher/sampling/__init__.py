@@ -1,1 +1,4 @@
-"""Gathers the signs of the workers, and shows them to the watchers."""
+"""Gathers the signs of the workers, and shows them to the watchers.
+
+Begin with ``monitor``, which calls the watchers. ``sampler`` keeps the signs of one worker.
+"""

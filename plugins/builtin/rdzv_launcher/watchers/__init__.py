@@ -1,5 +1,7 @@
 """One watcher for each question about the workers. To add one, write a :class:`Watcher`, and list it here.
 
+Begin with ``interface``. ``stalls`` judges one node by its steps, and ``hangs`` reports its collectives to the leader.
+
 A watcher reads no clock and no file, and never sleeps. ``sampling/monitor.py`` shows it the workers' signs, and carries
 out what it returns.
 
