@@ -51,10 +51,14 @@ def test_a_job_continues_when_a_node_is_killed(tmp_path):
     command += ["--rdzv-backend=mystore", f"--rdzv-endpoint={tmp_path}/rdzv.db", "--rdzv-id=job"]
     nodes = [subprocess.Popen([*command, tmp_path / "worker.py", tmp_path]) for _ in range(3)]
 
+    def has_started(worker):
+        assert any(node.poll() is None for node in nodes), "All nodes have exited. Fix the other failed tests first."
+        return (tmp_path / worker).exists()
+
     try:
-        conformance.eventually("three nodes work", (tmp_path / "node 2 of 3").exists, within=200)
+        conformance.eventually("three nodes work", lambda: has_started("node 2 of 3"), within=200)
         nodes[0].kill()
-        conformance.eventually("the other two work", (tmp_path / "node 1 of 2").exists, within=200)
+        conformance.eventually("the other two work", lambda: has_started("node 1 of 2"), within=200)
 
         (tmp_path / "end").touch()
         assert [node.wait(200) for node in nodes[1:]] == [0, 0]
