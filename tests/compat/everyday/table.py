@@ -75,6 +75,7 @@ HAND_PICKED = [
     Sequence("sigkill", "same_command", "at_once", "two_nodes", "override", "etcd_v3", "other_key"),
     Sequence("ctrl_c", "same_command", "at_once", "one_node", "option", "redis"),
     Sequence("sigterm", "same_command", "at_once", "one_node", "option", "redis"),  # a requeue
+    Sequence("failure", "other_arguments", "after_ttl", "two_nodes", "override", "folder"),
 ]
 ALL = [each for each in map(Sequence._make, product(*AXES.values())) if each.is_possible]
 WITH_ALL_PAIRS = cover_all_pairs(ALL, begin_with=HAND_PICKED)
