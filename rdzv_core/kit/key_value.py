@@ -308,7 +308,7 @@ class KeyValueBackend(CoordinationBackend):
             return  # the node may have come back since, and must keep its lease
 
         self._give_up_lease(node_id, ttl)
-        if keep is not None:  # the job has ended, and `keep` is how long its register and pages stay
+        if keep is not None:  # the job has ended or stopped, and `keep` is how long its register and pages stay
             self._keep_after_end(keep)
 
     def roster(self, seen: Hashable | None = None, timeout: float = 0.0) -> Roster | None:

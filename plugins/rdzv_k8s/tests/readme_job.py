@@ -89,7 +89,7 @@ class ReadmeJob:
         assert self.await_end()["type"] == "Complete"
 
     def repeated_steps(self):
-        """After :meth:`finish`: return how many steps were made once more."""
+        """After :meth:`finish`: return the number of repeated steps."""
         logs = "".join(self.last_log(pod) for pod in self._followers)
         steps = [int(step) for step in re.findall(r"rank 0 has made step (\d+)", logs)]
         assert set(steps) == set(range(1, max(steps) + 1)), "a log is incomplete"
@@ -118,6 +118,7 @@ class ReadmeJob:
         self.add_to_container(lines["containers"][0])
 
     def add_to_container(self, lines):
+        """Merge YAML from the docs into the container. A list gains the items that it lacks."""
         for key, value in lines.items():
             if isinstance(value, list):
                 present = self.container.setdefault(key, [])
