@@ -55,6 +55,25 @@ def test_worker_survives_sigterm_until_its_launcher_stops_it(board, start):
     assert worker.wait(60) == -signal.SIGTERM
 
 
+HANDLER_WITH_A_MODEL = """
+class Handler:
+    def __call__(self, number, frame):
+        pass
+
+    def __repr__(self):
+        print("the whole model")
+        return "Handler"
+
+worker.notice()
+signal.signal(signal.SIGTERM, Handler())
+print(worker.notice())
+"""
+
+
+def test_asking_for_a_notice_does_not_format_the_programs_handler(board, start):
+    assert start(HANDLER_WITH_A_MODEL).stdout.readline() == "None\n"
+
+
 def test_a_signal_for_the_worker_alone_ends_it(board, start):
     board.sigterm = Sigterm.MAY_BE_NOTICE
     assert start(f"worker.notice(); terminate(); {HANG}").wait(60) == -signal.SIGTERM
