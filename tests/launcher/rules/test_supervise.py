@@ -115,6 +115,7 @@ CHANGES = st.fixed_dictionaries(
         "is_peer_stopping": st.booleans(),
         "wrote_at": st.floats(0, 100),
         "saved_at": st.floats(0, 100),
+        "any_wrote_at": st.floats(0, 100),
         "may_be_saving": st.booleans(),
         "store_error": st.just(NAMED["away"]),
         **dict.fromkeys(("gone", "is_planned", "has_notice", "has_ranks", "hosts_store"), st.booleans()),

@@ -437,6 +437,24 @@ def test_only_large_writes_of_the_main_thread_are_a_save_of_the_program(launch, 
     assert (look_at_programs(node).saved_at == node.now) == is_save
 
 
+@pytest.mark.parametrize(
+    ("then", "has_written"),
+    [
+        pytest.param(in_a_thread(WRITES), True, id="a thread"),
+        pytest.param("os.system('head -c 1000000 /dev/zero > copy')", True, id="a child"),
+        pytest.param(in_a_thread("open('events', 'ab', buffering=0).write(b'loss')"), False, id="a logging thread"),
+        pytest.param("worker.progress(pause=600)", False, id="an announced pause"),
+    ],
+)
+def test_any_thread_or_child_may_write_the_copy_of_a_save(launch, start_process, then, has_written):
+    node = launch(worker := start_process(rank=0))
+    worker.do("import threading")
+    look_at_programs(node)
+
+    worker.do(then)
+    assert (look_at_programs(node).any_wrote_at == node.now) == has_written
+
+
 def test_a_save_of_the_program_counts_only_once_and_only_after_the_first_look(launch, start_process):
     node = launch(worker := start_process())
     worker.do(WRITES)
