@@ -135,13 +135,14 @@ def lose_a_node_during_a_save(job: Agents, caplog, monkeypatch) -> Launcher:
     """Return the launcher that stays, once it waits for the save."""
     monkeypatch.setattr("rdzv_launcher.rules.supervise.SAVE_GAP", 600.0)  # a busy machine may pause the worker
     monkeypatch.setattr("rdzv_launcher.supervisor.supervision.shutdown_timeout", lambda _: 600.0)
-    staying = job.start(SAVES_UNTIL_TOLD, (1, 2), options=BRISK)
+    staying = job.start(SAVES_UNTIL_TOLD, (1, 2), options=BRISK, leave_timeout=500)
     job.cluster.seen(staying.node)  # so it leads
     lost = job.start("say('began too'); wait_for('end')", (1, 2), options=BRISK)
     job.wait_for("began", "began too")
 
     job.cluster.lose(lost.node)
     job.cluster.until("the wait", lambda: "A worker is saving, so SIGTERM waits" in caplog.text)
+    assert "for at most 500 s" in caplog.text
     return staying
 
 
