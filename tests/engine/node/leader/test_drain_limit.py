@@ -28,6 +28,7 @@ class ReplacedJob(LongJob):
         defaults = {"options": FIRST_FAILURE_DRAINS, "max_restarts": 3, "start": 180, "reports_steps": False}
         super().__init__(NAMES[:2], NAMES[2], **defaults | settings)
         self._numbers = count()
+        self._losses = 0
 
     def new_error(self) -> WorkerFailure:
         """An error with a random file name. The engine ignores digits when it compares errors."""
@@ -41,8 +42,13 @@ class ReplacedJob(LongJob):
             self.crash_on(self.ranks[0], (error or self.new_error)(), **how)
             self.replace_drained()
 
+    def lose_rank_1(self) -> None:
+        self.lose(self.ranks[1])
+        self._losses += 1
+        self.replace_drained()
+
     def replace_drained(self) -> None:
-        while len(self.nodes) - len(self.drained) < 3:
+        while len(self.nodes) - len(self.drained) - self._losses < 3:
             self.add(NAMES[len(self.nodes)])
 
 
@@ -96,6 +102,13 @@ def test_the_time_of_a_hang_does_not_lift_the_limit():
     assert len(job.drained) == 10
 
 
+def test_an_hour_of_failed_rounds_does_not_lift_the_limit():
+    job = ReplacedJob(max_restarts=100)
+    job.fail_on_rank_0(10)
+    job.fail_on_rank_0(4, trains=25 * 60)
+    assert (len(job.drained), job.has_ended) == (10, False)
+
+
 # --- jobs with many hosts that are really bad ----------------------------------------------------------------
 
 
@@ -122,6 +135,20 @@ def test_a_long_round_after_the_limit_allows_drains_again():
 
     assert len(job.drained) == 11
     assert not job.cluster.register.ledger.drained_in_vain
+
+
+@pytest.mark.parametrize("interrupt", [ReplacedJob.restart_by_hand, ReplacedJob.lose_rank_1])
+@pytest.mark.parametrize(("rounds", "drains"), [(1, 10), (3, 11)])
+def test_short_healthy_rounds_allow_drains_again_after_an_hour_in_all(interrupt, rounds, drains):
+    job = ReplacedJob()
+    job.fail_on_rank_0(10)
+
+    for _ in range(rounds):
+        job.wait(25 * 60)
+        interrupt(job)
+    job.fail_on_rank_0(1)
+
+    assert len(job.drained) == drains
 
 
 def test_drains_for_gpu_faults_neither_count_nor_stop_at_the_limit():

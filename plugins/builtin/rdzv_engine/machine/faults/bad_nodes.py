@@ -218,6 +218,14 @@ def name_of(node: Record, view: View) -> str:
 def next_ledger(register: Register, view: View, cause: Cause | None, policy: Policy) -> Ledger:
     """Add the round that has ended to the ledger. Without a ``cause`` it did not fail."""
     ledger = _advance_ledger(register, view, policy)
+
+    # On spot instances, no single round may last long enough to prove progress. The drains have still helped if the
+    # last one has expired, and the workers now run until something else ends their round.
+    was_interrupted = cause is None or bool(view.gone)
+    have_drains_helped = was_interrupted and ledger.drain is None
+    if have_drains_helped or _has_progressed_for_certain(register, view, policy):
+        ledger = replace(ledger, drains=0, drained_in_vain=False)
+
     if cause is None:
         return replace(ledger, hangs=0, failed_rounds=0)
 
@@ -289,8 +297,6 @@ def _advance_ledger(register: Register, view: View, policy: Policy) -> Ledger:
         )
 
     ledger = replace(old, failures=failures, drain=drain, hang=_fingerprint_of_hang(register, view))
-    if _has_progressed_for_certain(register, view, policy):
-        ledger = replace(ledger, drains=0, drained_in_vain=False)
     if not has_progressed:
         return ledger
 
