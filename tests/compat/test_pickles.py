@@ -26,6 +26,7 @@ def test_events_and_other_values_have_all_their_fields(release, commit, tmp_path
 
 @pytest.mark.before_release
 @pytest.mark.needs_trainers
+@pytest.mark.timeout(0)  # it may be the first to install all these releases; each command has a deadline
 def test_callbacks_have_all_their_attributes_and_see_patches(release, tmp_path, monkeypatch):
     monkeypatch.setenv("PYTHONPATH", python_path(TRAINERS))
     for commit in PROMISED:
