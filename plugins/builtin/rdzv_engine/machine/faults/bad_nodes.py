@@ -219,11 +219,7 @@ def next_ledger(register: Register, view: View, cause: Cause | None, policy: Pol
     """Add the round that has ended to the ledger. Without a ``cause`` it did not fail."""
     ledger = _advance_ledger(register, view, policy)
 
-    # On spot instances, no single round may last long enough to prove progress. The drains have still helped if the
-    # last one has expired, and the workers now run until something else ends their round.
-    was_interrupted = cause is None or bool(view.gone)
-    have_drains_helped = was_interrupted and ledger.drain is None
-    if have_drains_helped or _has_progressed_for_certain(register, view, policy):
+    if _may_drains_have_helped(ledger, view, cause) or _has_progressed_for_certain(register, view, policy):
         ledger = replace(ledger, drains=0, drained_in_vain=False)
 
     if cause is None:
@@ -256,6 +252,15 @@ def next_ledger(register: Register, view: View, cause: Cause | None, policy: Pol
         drained_in_vain=ledger.drained_in_vain or is_over_limit(cause, ledger, register.rules),
     )
     return _count_failed_round(ledger, register, view, policy)
+
+
+def _may_drains_have_helped(ledger: Ledger, view: View, cause: Cause | None) -> bool:
+    """Whether the last drain has expired, and the workers have now run until something else ended their round.
+
+    On spot instances, no single round may last long enough to prove progress.
+    """
+    was_interrupted = cause is None or bool(view.gone)
+    return was_interrupted and ledger.drain is None
 
 
 def _count_failed_round(ledger: Ledger, register: Register, view: View, policy: Policy) -> Ledger:

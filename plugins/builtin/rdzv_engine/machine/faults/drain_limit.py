@@ -18,7 +18,7 @@ LARGER_JOB = 20
 
 
 def most_drains(rules: Rules) -> int:
-    """Return how many hosts a job may drain until it has proved to be healthy."""
+    """Return how many hosts a job may drain without a sign that the drains help."""
     if rules.max_nodes < LARGER_JOB:
         return DRAINS_OF_SMALL_JOB
     return max(DRAINS_OF_LARGER_JOB, rules.max_nodes // 10)
