@@ -5,6 +5,7 @@ from __future__ import annotations
 import importlib.util
 import os
 import signal
+import socket
 import time
 import weakref
 from functools import partial
@@ -453,6 +454,23 @@ def test_any_thread_or_child_may_write_the_copy_of_a_save(launch, start_process,
 
     worker.do(then)
     assert (look_at_programs(node).any_wrote_at == node.now) == has_written
+
+
+@pytest.mark.parametrize(("sent", "has_uploaded"), [(1 << 20, True), (100, False)], ids=["an upload", "a heartbeat"])
+def test_the_copy_of_a_save_may_be_an_upload(launch, start_process, sent, has_uploaded):
+    node = launch(worker := start_process(rank=0))
+    with socket.create_server(("127.0.0.1", 0)) as server:
+        worker.do(f"import socket, threading; near = socket.create_connection({server.getsockname()})")
+        far, _ = server.accept()
+
+    with far:
+        look_at_programs(node)
+        look_at_programs(node)  # traffic counts from the second look on
+        worker.do(f"threading.Thread(target=near.sendall, args=[bytes({sent})]).start()")
+        far.recv(sent, socket.MSG_WAITALL)
+        far.send(b".")
+        worker.do("near.recv(1)")  # all is acknowledged
+        assert (look_at_programs(node).any_wrote_at == node.now) == has_uploaded
 
 
 def test_a_save_of_the_program_counts_only_once_and_only_after_the_first_look(launch, start_process):
