@@ -456,7 +456,7 @@ def test_any_thread_or_child_may_write_the_copy_of_a_save(launch, start_process,
     assert (look_at_programs(node).any_wrote_at == node.now) == has_written
 
 
-@pytest.mark.parametrize(("sent", "has_uploaded"), [(1 << 20, True), (100, False)], ids=["an upload", "a heartbeat"])
+@pytest.mark.parametrize(("sent", "has_uploaded"), [(1 << 20, True), (1 << 13, False)], ids=["an upload", "metrics"])
 def test_the_copy_of_a_save_may_be_an_upload(launch, start_process, sent, has_uploaded):
     node = launch(worker := start_process(rank=0))
     with socket.create_server(("127.0.0.1", 0)) as server:
