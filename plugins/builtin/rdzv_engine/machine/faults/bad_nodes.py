@@ -255,7 +255,7 @@ def next_ledger(register: Register, view: View, cause: Cause | None, policy: Pol
 
 
 def _may_drains_have_helped(ledger: Ledger, view: View, cause: Cause | None) -> bool:
-    """Whether the last drain has expired, and the workers have now run until something else ended their round.
+    """Whether no drain is recent, and the round has ended without a failure or has lost a node.
 
     On spot instances, no single round may last long enough to prove progress.
     """
