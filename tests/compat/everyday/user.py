@@ -112,6 +112,8 @@ class User:
     def variables(self, end: str) -> dict[str, str]:
         """``closed_ttl`` is over long before the next job, or long after it. Plain torch reads none of these."""
         variables = {**self.access, "RDZV_CLOSED_TTL": "1s" if self.key == NEW_KEY else "1h"}
+        # All sequences have the same run id. On the backend `folder`, one could take the lock file of another.
+        variables["XDG_RUNTIME_DIR"] = str(self.folder)
         if end == "rdzv_close":
             variables |= {"RDZV_EXIT_TIMEOUT": "0", "RDZV_CLOSED_TTL": "1s" if "after_ttl" in self.sequence else "1h"}
         if "override" in self.sequence:  # one node needs a protection, or it keeps torch's rendezvous
