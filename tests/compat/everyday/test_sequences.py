@@ -23,14 +23,6 @@ ALLOWED = [
         ours="a free one",
         reason="Each round of several nodes has its own master.",
     ),
-    Allowed(
-        version="43817b82",
-        sequences="failure two_nodes override",
-        facts=r"first\.ended\.(list\.json\.0|show\.json)\.remark",
-        ours="The workers on 127.0.0.1 and 1 more failed together: rank 0 exited with status 3; their logs have the "
-        "error; no restart was left.",
-        reason="With hang_timeout, the workers have imported rdzv_core.worker, so the advice to add it was wrong.",
-    ),
 ]
 
 pytestmark = [pytest.mark.xdist_group("everyday"), *MARKS]
