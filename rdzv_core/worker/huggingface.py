@@ -1,5 +1,7 @@
-"""A callback for the ``Trainer`` of Hugging Face Transformers."""
+"""Callbacks and checkpoints for the ``Trainer`` of Hugging Face Transformers."""
 
 from rdzv_launcher.worker.huggingface import RendezvousCallback
+from rdzv_launcher.worker.trainer_checkpoints.huggingface import AtomicCheckpoints
+from rdzv_launcher.worker.trainer_checkpoints.marks import latest_checkpoint
 
-__all__ = ["RendezvousCallback"]
+__all__ = ["AtomicCheckpoints", "RendezvousCallback", "latest_checkpoint"]

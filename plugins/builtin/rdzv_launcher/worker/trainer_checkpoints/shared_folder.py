@@ -1,0 +1,37 @@
+"""Lists the folder of the checkpoints, and checks that all nodes share it."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterable
+from pathlib import Path
+
+
+def is_url(path: str | os.PathLike[str]) -> bool:
+    """Whether the path names a remote store, as ``s3://bucket`` does."""
+    return "://" in os.fspath(path)
+
+
+def local_folder(folder: str | os.PathLike[str]) -> Path:
+    """Reject a URL, which ``Path`` would take for a folder on each node's own disk."""
+    if is_url(folder):
+        raise ValueError("The checkpoint folder is a URL. Pass the path of a folder that all nodes have mounted.")
+    return Path(folder)
+
+
+def list_folder(folder: Path) -> list[Path]:
+    """Return the entries of the folder by name, and create the folder if it is missing."""
+    # NFS may remember that the folder was missing. The attempt to create it makes the client ask the server.
+    folder.mkdir(parents=True, exist_ok=True)
+
+    # glob() would take an unreadable folder for an empty folder, and the training would start over.
+    return sorted(folder.iterdir())
+
+
+def require_same_step(step_of_each_rank: Iterable[int]) -> None:
+    """Raise unless all ranks resume from the same step. With local disks, each node has a different checkpoint."""
+    steps = sorted(set(step_of_each_rank))
+    if len(steps) > 1:
+        raise RuntimeError(
+            f"The ranks would resume from different steps: {steps}. All nodes must share the checkpoint folder."
+        )

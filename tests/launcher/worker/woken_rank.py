@@ -1,0 +1,113 @@
+"""Runs the Lightning recipe in its argument as several jobs of one worker, in the current folder.
+
+The first job freezes at the end of its save of step 20. It wakes up when its replacement has written half of step 40.
+The replacement is then killed, and a third job finishes. The files after each event go into ``seen.json``.
+
+It also checks the callback beside other plugins, because a second import of Lightning would take seconds.
+"""
+
+import io
+import json
+import multiprocessing
+import os
+import runpy
+import signal
+import sys
+from pathlib import Path
+from unittest import mock
+
+import lightning
+import pytest
+import torch
+from lightning.pytorch.demos.boring_classes import BoringModel
+from lightning.pytorch.plugins import AsyncCheckpointIO, TorchCheckpointIO
+
+from rdzv_core.worker.lightning import AtomicCheckpoints, latest_checkpoint
+
+real_save = torch.save
+
+
+def train(frozen_step, written_share):
+    def save(checkpoint, file):
+        if checkpoint["global_step"] != frozen_step:
+            real_save(checkpoint, file)
+            return
+
+        buffer = io.BytesIO()
+        real_save(checkpoint, buffer)
+        file.write(buffer.getvalue()[: int(buffer.tell() * written_share)])
+        file.flush()
+        os.kill(os.getpid(), signal.SIGSTOP)
+
+        # In a larger job, a woken worker fails in its next collective, because its peers are gone.
+        torch.distributed.barrier = lambda *_, **__: os._exit(1)
+
+    torch.save = save
+    runpy.run_path(sys.argv[1], run_name="__main__")
+
+
+def evaluate():
+    latest_checkpoint("checkpoints")
+    lightning.Trainer(logger=False, callbacks=[AtomicCheckpoints("checkpoints")]).validate(BoringModel())
+
+
+def check_plugins():
+    class UsersPlugin(TorchCheckpointIO):
+        pass
+
+    def fit(plugin):
+        callbacks = [AtomicCheckpoints("other/checkpoints")]
+        trainer = lightning.Trainer(
+            default_root_dir="other", max_steps=1, logger=False, plugins=plugin, callbacks=callbacks
+        )
+        trainer.fit(BoringModel())
+
+    with mock.patch("os.fsync") as fsync:
+        fit(AsyncCheckpointIO())
+    fsync.assert_called_once()
+
+    with pytest.raises(TypeError, match="UsersPlugin would both write"):
+        fit(UsersPlugin())
+
+
+def run(function, *arguments):
+    """Run the function in a fork, until that freezes or ends."""
+    process = multiprocessing.get_context("fork").Process(target=function, args=arguments)
+    process.start()
+    os.waitid(os.P_PID, process.pid, os.WSTOPPED | os.WEXITED | os.WNOWAIT)
+    return process
+
+
+def describe(path):
+    if path.suffix == ".draft":
+        return "draft"
+    try:
+        return f"step {torch.load(path)['global_step']}"
+    except (OSError, RuntimeError):
+        return "damaged"
+
+
+def files():
+    return sorted(describe(path) for path in Path("checkpoints").iterdir())
+
+
+assert run(check_plugins).exitcode == 0
+
+seen = {}
+try:
+    replaced = run(train, 20, 1.0)
+    live = run(train, 40, 0.5)
+    assert run(evaluate).exitcode == 0
+    seen["evaluation"] = files()
+
+    os.kill(replaced.pid, signal.SIGCONT)
+    replaced.join()
+    seen["waking"] = files()
+
+    live.kill()
+    run(train, None, None)
+    seen["restart"] = files()
+finally:
+    for child in multiprocessing.active_children():
+        child.kill()
+Path("seen.json").write_text(json.dumps(seen))
