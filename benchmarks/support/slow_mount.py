@@ -3,6 +3,7 @@
     /usr/bin/python3 benchmarks/support/slow_mount.py DISK MOUNT_POINT SECONDS CALL...
 
 It needs root and Debian's package python3-fusepy. The calls are slow while the file DISK/slow exists.
+If the file DISK/calls exists, it gets a line for each call.
 """
 
 from __future__ import annotations
@@ -38,6 +39,10 @@ def main(disk: str, point: str, seconds: str, *slow_calls: str) -> None:
 
     class Slow(Operations):
         def __call__(self, name: str, path: str | None, *arguments: Any) -> Any:
+            if Path(disk, "calls").exists():
+                with Path(disk, "calls").open("a") as log:
+                    log.write(f"{name} {path}\n")
+
             pause = float(seconds) / 2 if name in slow_calls and Path(disk, "slow").exists() else 0.0
             time.sleep(pause)
             try:

@@ -68,6 +68,7 @@ FORWARDS = (
     "torchrun",
     "torchrun.entry",
     "worker",
+    "worker.checkpoints",
     "worker.huggingface",
     "worker.lightning",
 )

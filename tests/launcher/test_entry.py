@@ -70,7 +70,7 @@ def ask(
     monkeypatch: pytest.MonkeyPatch, registry: Any, run_id: str = "job-7", endpoint: str = "", **config: Any
 ) -> Any:
     monkeypatch.setattr(building, "rendezvous_handler_registry", registry)
-    monkeypatch.setattr(building, "_make_log_visible", lambda: None)
+    monkeypatch.setattr(building, "make_log_visible", lambda: None)
     params = TorchParameters("redis", endpoint, run_id, 1, 2, "127.0.0.2", **config)
     return entry.create_handler_for_torchrun(params, "redis")
 
@@ -275,7 +275,7 @@ def test_events_reach_torchs_recorder_if_it_has_a_handler(monkeypatch: pytest.Mo
 def log_of(program: str, **environ: str) -> str:
     """What a program writes to stderr in a process where nobody has set up logging."""
     ended = subprocess.run(
-        [sys.executable, "-c", f"import logging\nfrom rdzv_launcher.building import _make_log_visible\n{program}"],
+        [sys.executable, "-c", f"import logging\nfrom rdzv_launcher.building import make_log_visible\n{program}"],
         cwd=ROOT,
         env={k: v for k, v in os.environ.items() if k != "LOGLEVEL"} | environ,
         capture_output=True,
@@ -286,7 +286,7 @@ def log_of(program: str, **environ: str) -> str:
     return ended.stderr
 
 
-SPEAK = "_make_log_visible(); _make_log_visible(); logging.getLogger('rdzv_core.dynamic').info('hello')"
+SPEAK = "make_log_visible(); make_log_visible(); logging.getLogger('rdzv_core.dynamic').info('hello')"
 
 
 def test_our_lines_are_seen_if_nobody_has_configured_logging():

@@ -36,7 +36,7 @@ HERE = "127.0.0.1"
 @pytest.fixture(params=["torch", "rdzv_core"])
 def lib(request, monkeypatch):
     monkeypatch.setattr("socket.getfqdn", lambda *_: "localhost")
-    monkeypatch.setattr("rdzv_launcher.building._make_log_visible", lambda: None)
+    monkeypatch.setattr("rdzv_launcher.building.make_log_visible", lambda: None)
     is_ours = request.param != "torch"
     modules = {name: import_module(ours if is_ours else TORCH + theirs) for name, (theirs, ours) in MODULES.items()}
     registry = modules["package"].rendezvous_handler_registry

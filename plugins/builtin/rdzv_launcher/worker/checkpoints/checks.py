@@ -1,0 +1,84 @@
+"""Checks what a script passes to ``Checkpoints``: its arguments, its folder, and the result of its function."""
+
+from __future__ import annotations
+
+import logging
+import os
+from concurrent.futures import Future
+from contextlib import suppress
+from datetime import timedelta
+from pathlib import Path
+from time import time_ns
+from typing import Any
+
+from rdzv_launcher.worker.checkpoints.ranks import Ranks
+
+logger = logging.getLogger("rdzv_core.worker")
+
+
+def as_future(result: object) -> Future[Any] | None:
+    """Return the future of a background save, or None if the script's function has finished its save."""
+    if isinstance(result, Future):
+        return result
+
+    # A lambda passes on what a blocking call returns: a path, a number of bytes, or the metadata of dcp.save().
+    if isinstance(result, os.PathLike | str | int | None) or type(result).__name__ == "Metadata":
+        return None
+
+    # Anything else may stand for a save that still runs.
+    raise TypeError(
+        "The function 'write' must return None, or the concurrent.futures.Future of a background save. "
+        f"It has returned a {type(result).__name__}."
+    )
+
+
+def require_shared_folder(root: Path, ranks: Ranks) -> None:
+    """Create the folder, and check that all ranks see a file that rank 0 puts there."""
+    root.mkdir(parents=True, exist_ok=True)  # on every rank, because NFS may remember that it was missing
+    [number] = ranks.broadcast(time_ns())
+    probe = root / f".probe-{number}"
+
+    has_created_probe = False
+    if ranks.rank == 0:
+        try:
+            probe.touch(exist_ok=False)  # no fsync: that can take long, and no pause covers the start
+            has_created_probe = True
+        except OSError as error:  # an evaluation needs no room, and a training may yet make some
+            logger.warning("Cannot write in %s, so saves may fail: %s", root, error)
+
+    should_exist = ranks.is_true_on_any(has_created_probe)
+    is_unseen = ranks.is_true_on_any(should_exist and not probe.exists())
+    if has_created_probe:
+        with suppress(PermissionError):  # a mounted bucket may forbid all deletions, and an empty file does no harm
+            probe.unlink()
+    if is_unseen:
+        raise RuntimeError(f"Some ranks do not see rank 0's files in {root}. All nodes must share it.")
+
+
+def check_storage(folder: str | os.PathLike[str], write: object, keep: object) -> None:
+    """Check the arguments that say where and what to save."""
+    if "://" in os.fspath(folder):
+        raise ValueError("'folder' must be a path, not a URL. Mount the bucket, and pass its path.")
+    if not callable(write):
+        raise TypeError(f"'write' must be a function that takes a folder, not a {type(write).__name__}.")
+    if keep is not None and not _is_count(keep, at_least=1):
+        raise ValueError(f"'keep' must be a positive whole number or None, not {keep!r}.")
+
+
+def check_timing(every: object, pause: object, notice_every: object) -> None:
+    """Check the arguments that say when to save."""
+    is_time = isinstance(every, timedelta) and every >= timedelta(0)
+    if every is not None and not is_time and not _is_count(every, at_least=1):
+        raise ValueError(f"'every' must be a positive number of steps, a timedelta or None, not {every!r}.")
+    if not (isinstance(pause, int | float) and pause > 0):
+        raise ValueError(f"'pause' must be a positive number of seconds, not {pause!r}.")
+    if not _is_count(notice_every, at_least=0):
+        raise ValueError(f"'notice_every' must be a number of steps or 0, not {notice_every!r}.")
+    if is_time and notice_every == 0:
+        raise ValueError(
+            "With notice_every=0, the ranks never compare their clocks. Give 'every' as a number of steps."
+        )
+
+
+def _is_count(value: object, *, at_least: int) -> bool:
+    return isinstance(value, int) and not isinstance(value, bool) and value >= at_least

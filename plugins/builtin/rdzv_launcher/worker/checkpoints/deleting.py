@@ -1,0 +1,132 @@
+"""Decides which checkpoints are obsolete, and deletes them. No other module deletes a user's data.
+
+The marks go first, and an error ends the deletion. So half a checkpoint never looks complete.
+"""
+
+from __future__ import annotations
+
+import errno
+import os
+import shutil
+from collections.abc import Collection
+from contextlib import suppress
+from pathlib import Path
+from typing import Any
+
+from rdzv_launcher.worker.checkpoints import layout
+from rdzv_launcher.worker.checkpoints.layout import MARKS, Name
+
+
+def choose_obsolete(
+    *, complete: Collection[Name], incomplete: Collection[Name], latest: Name | None, step: int, keep: int | None
+) -> list[Name]:
+    """Return what a job deletes, oldest first. None of its own saves may be running.
+
+    Args:
+        complete: The complete checkpoints that the job has found at its start, or has saved itself.
+        incomplete: The other folders of that kind.
+        latest: The checkpoint that the job has last saved, or has resumed from.
+        step: The number of steps that the job has done.
+        keep: How many complete checkpoints stay. None keeps all.
+    """
+    # Beyond the job's step, an incomplete folder may be a copy that still arrives.
+    obsolete = [name for name in incomplete if name.step <= step]
+
+    # A checkpoint beyond `latest` was completed by someone else. It is not deleted, and it replaces no other.
+    if keep is not None and latest is not None:
+        newest_first = sorted((name for name in complete if name <= latest), reverse=True)
+        obsolete += newest_first[keep:]
+
+    return sorted(name for name in obsolete if not name.is_from_old_recipe)
+
+
+def delete_complete(root: Path, name: Name) -> None:
+    """Delete a checkpoint that a newer one has replaced."""
+    folder = root / str(name)
+    if not folder.is_symlink():  # the target of a link belongs to another run
+        _remove(folder / MARKS)
+    _remove(folder)
+
+
+def delete_incomplete(root: Path, name: Name) -> None:
+    """Delete a killed save. If it turns out to be alive, leave it.
+
+    Its job may only be slow. If that job completed the save, it would delete its older checkpoints. So no file is
+    deleted while the save can still become complete.
+    """
+    folder = root / str(name)
+    if folder.is_symlink():
+        _remove(folder)
+        return
+
+    try:
+        with suppress(FileNotFoundError):  # a save or a deletion was killed while the folder had no marks
+            _cancel_save(root, name)
+
+        # Without the folder for the marks, no rank can add its mark. But a save that only begins creates that folder.
+        entries = os.listdir(folder)
+        if MARKS not in entries:
+            for entry in entries:
+                _remove(folder / entry)
+            folder.rmdir()
+    except OSError as error:
+        is_gone = error.errno == errno.ENOENT
+        is_alive = error.errno in (errno.EEXIST, errno.ENOTEMPTY)  # a rank has just added a file
+        if not is_gone and not is_alive:
+            raise
+
+
+def _cancel_save(root: Path, name: Name) -> None:
+    """Remove the folder for the marks, unless the save is complete by now."""
+    marks_folder = root / str(name) / MARKS
+    if marks_folder.is_symlink():
+        marks_folder.unlink()
+        return
+
+    marks = layout.list_marks(marks_folder.parent)
+    if not marks:
+        _remove_unless_marked(marks_folder)
+        return
+
+    missing_mark = layout.first_missing_mark(marks)
+    if missing_mark is not None:
+        _block(marks_folder / missing_mark)
+    elif layout.is_complete(root, name):
+        return
+
+    # No rank writes its mark twice. So once a mark is gone, the block may go too.
+    _remove(marks_folder / min(marks))
+    _remove(marks_folder)
+
+
+def _block(mark: Path) -> None:
+    """Take the name of a mark with a folder. Either this raises ``FileExistsError``, or the mark's rank does."""
+    try:
+        mark.mkdir(exist_ok=True)  # an earlier deletion may have been killed
+    except OSError as error:
+        if error.errno not in (errno.EDQUOT, errno.ENOSPC):  # a full disk must not prevent the clean-up
+            raise
+
+
+def _remove_unless_marked(marks_folder: Path) -> None:
+    """Remove a folder that had no mark. If one has arrived since, this raises ``OSError``."""
+    entries = set(os.listdir(marks_folder))  # such as the block of a killed deletion
+    if not layout.list_marks(marks_folder.parent):
+        for entry in entries:
+            _remove(marks_folder / entry)
+    marks_folder.rmdir()
+
+
+def _remove(path: Path) -> None:
+    """Remove a file, a link or a whole folder."""
+    if path.is_symlink() or not path.is_dir():
+        path.unlink(missing_ok=True)
+    else:
+        shutil.rmtree(path, onerror=_raise_unless_gone)
+
+
+def _raise_unless_gone(_function: object, _path: str, exception_info: Any) -> None:
+    """Another job may delete the same folder. And in a bucket, a folder vanishes with its last file."""
+    _, error, _ = exception_info
+    if not isinstance(error, FileNotFoundError):
+        raise error

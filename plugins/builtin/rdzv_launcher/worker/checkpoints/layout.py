@@ -1,0 +1,117 @@
+"""The layout of a folder with checkpoints. It is a stored format, which later releases must read::
+
+    step-000000120-1798919062123456/    the script's files; the second number is a time in microseconds
+        ranks-done/0-of-2               a *mark*: an empty file, which says that this rank's part is written
+
+A checkpoint is *complete* when it has the marks of all ranks, and at least one entry of the script. The folder that
+holds the checkpoints is the *root*.
+
+This module lists folders instead of asking for single files, because NFS remembers for up to a minute that a file did
+not exist. It raises the errors of the storage, so that no checkpoint is skipped or deleted by mistake.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+from collections.abc import Collection
+from pathlib import Path
+from typing import NamedTuple
+
+MARKS = "ranks-done"
+
+_NAME = re.compile(r"step-(?P<step>[0-9]{9,18})(-(?P<time>[0-9]{16}))?")
+_MARK = re.compile(r"[0-9]+-of-[1-9][0-9]*")
+
+
+class Name(NamedTuple):
+    """The name of a checkpoint's folder. Names sort from old to new."""
+
+    step: int
+    time: int
+
+    @property
+    def is_from_old_recipe(self) -> bool:
+        """The FSDP2 recipe of 0.1.22 and earlier wrote neither a time nor marks."""
+        return self.time == 0
+
+    def __str__(self) -> str:
+        if self.is_from_old_recipe:
+            return f"step-{self.step:09}"
+        return f"step-{self.step:09}-{self.time:016}"
+
+
+def find_latest(folder: str | os.PathLike[str]) -> Path | None:
+    """Return the newest complete checkpoint in a folder, or None. It changes nothing, and needs no process group.
+
+    Raises:
+        FileNotFoundError: The folder does not exist.
+    """
+    _, newest = scan(Path(folder))
+    return None if newest is None else Path(folder, str(newest))
+
+
+def scan(root: Path) -> tuple[list[Name], Name | None]:
+    """Return all names, and the name of the newest complete checkpoint."""
+    # If a job completes one checkpoint and deletes another meanwhile, a single pass can miss both.
+    previous_pass = None
+    while True:
+        names = list_names(root)
+        newest = next((name for name in names if is_complete(root, name)), None)
+        if (names, newest) == previous_pass:
+            return names, newest
+        previous_pass = names, newest
+
+
+def list_names(root: Path) -> list[Name]:
+    """Return the folders that have exactly our names, newest first."""
+    names = []
+    with os.scandir(root) as entries:
+        for entry in entries:
+            name = parse_name(entry.name)
+            if name is not None and entry.is_dir():
+                names.append(name)
+    return sorted(names, reverse=True)
+
+
+def parse_name(text: str) -> Name | None:
+    """Return None unless we could have written this very text."""
+    match = _NAME.fullmatch(text)
+    if match is None:
+        return None
+
+    name = Name(int(match["step"]), int(match["time"] or 0))
+    return name if str(name) == text else None
+
+
+def is_complete(root: Path, name: Name) -> bool:
+    """Whether a job may resume from this checkpoint."""
+    folder = root / str(name)
+    try:
+        entries = set(os.listdir(folder))
+        if name.is_from_old_recipe:
+            return ".metadata" in entries  # torch writes it last
+        if MARKS not in entries or entries == {MARKS}:
+            return False
+        marks = list_marks(folder)
+    except FileNotFoundError:  # it has just been deleted
+        return False
+    return bool(marks) and first_missing_mark(marks) is None
+
+
+def mark_name(rank: int, world: int) -> str:
+    """The name of a rank's mark."""
+    return f"{rank}-of-{world}"
+
+
+def list_marks(folder: Path) -> set[str]:
+    """Return the marks of a checkpoint. Only files count, because a folder with such a name blocks that mark."""
+    with os.scandir(folder / MARKS) as entries:
+        return {entry.name for entry in entries if _MARK.fullmatch(entry.name) and entry.is_file()}
+
+
+def first_missing_mark(marks: Collection[str]) -> str | None:
+    """Return the mark of the lowest rank that has none. Only a mark tells the world size, so one must exist."""
+    world = max(int(mark.partition("-of-")[2]) for mark in marks)
+    expected = (mark_name(rank, world) for rank in range(world))
+    return next((mark for mark in expected if mark not in marks), None)

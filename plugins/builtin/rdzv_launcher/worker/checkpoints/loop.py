@@ -1,0 +1,286 @@
+"""Decides when a training loop saves, and leads all ranks through a save. The script writes the files.
+
+A save has three parts:
+
+1. Rank 0 creates a new folder, and broadcasts its name.
+2. Each rank writes its part, syncs it, and adds its mark. That needs no other rank. With the last mark, the checkpoint
+   counts, even if the job dies at that moment.
+3. The ranks wait for each other. Rank 0 then deletes older checkpoints, in the background.
+"""
+
+from __future__ import annotations
+
+import logging
+import os
+from collections.abc import Callable
+from concurrent.futures import Future
+from datetime import timedelta
+from functools import partial
+from pathlib import Path
+from time import monotonic
+from typing import Any
+
+from rdzv_launcher.log_output import make_log_visible
+from rdzv_launcher.worker import _public
+from rdzv_launcher.worker.checkpoints import checks, syncing
+from rdzv_launcher.worker.checkpoints.background import Background
+from rdzv_launcher.worker.checkpoints.keeper import Keeper
+from rdzv_launcher.worker.checkpoints.layout import MARKS, Name, mark_name
+from rdzv_launcher.worker.checkpoints.ranks import Ranks, Vote
+
+logger = logging.getLogger("rdzv_core.worker")
+
+
+class Checkpoints:
+    """Saves regularly and at a notice, and finds the checkpoint to resume from. See ``docs/resumable.md``.
+
+    Create it after ``init_process_group()`` and ``torch.cuda.set_device()``, if the script uses them. All ranks must
+    make the same calls. Let their exceptions end the worker, because the other ranks wait for this one.
+
+    Creating it deletes no checkpoint, so an evaluation may use it beside a running job.
+
+    Args:
+        folder: A folder that all nodes share, and that no other training uses.
+        write: Called on every rank with a new folder to save in. If it saves in the background, it must return the
+            future.
+        every: The steps between two saves, or the time from the end of one save to the start of the next. With None,
+            there are no regular saves.
+        keep: How many checkpoints to keep. None keeps all.
+        pause: Seconds that a save may take before it counts as a hang. The process group's timeout applies too.
+        notice_every: The steps between two checks for a notice, and for the time in ``every``. A check is an
+            all-reduce, which waits for the GPU. With 0, notices are ignored.
+    """
+
+    def __init__(
+        self,
+        folder: str | os.PathLike[str],
+        write: Callable[[Path], object],
+        *,
+        every: int | timedelta | None,
+        keep: int | None = 2,
+        pause: float = 600.0,
+        notice_every: int = 1,
+    ) -> None:
+        checks.check_storage(folder, write, keep)
+        checks.check_timing(every, pause, notice_every)
+        make_log_visible()
+        began_at = monotonic()
+
+        self._root = Path(folder).absolute()
+        self._write = write
+        self._every = every
+        self._pause = pause
+        self._notice_every = notice_every
+
+        self._ranks = Ranks()
+        checks.require_shared_folder(self._root, self._ranks)
+        self._keeper = Keeper(self._root, keep) if self._ranks.rank == 0 else None
+        self._latest = self._broadcast_name(self._keeper.latest if self._keeper else None)
+
+        self._step = self._latest.step if self._latest else 0
+        self._reported_step = self._step
+        """Of the last call of :meth:`after_step`."""
+        self._has_made_step = False
+
+        self._background = Background()
+        self._running_save: Name | None = None
+        """A save that some rank may still be writing."""
+        self._saved_step = self._step
+        """Of the last save, even if that still runs."""
+        self._save_began_at = self._marked_at = self._save_ended_at = monotonic()
+
+        if self.latest:
+            os.listdir(self.latest)  # on NFS, this shows the files of the other nodes
+        if self.latest and self._keeper:
+            seconds = monotonic() - began_at
+            logger.info("Resuming after step %d from %s (found in %.1f s).", self._step, self.latest, seconds)
+
+    @property
+    def latest(self) -> Path | None:
+        """The checkpoint that this job has last completed, or has found at its start. It is the same on all ranks."""
+        return None if self._latest is None else self._root / str(self._latest)
+
+    @property
+    def step(self) -> int:
+        """The number of steps that are done. At first, this is the step of :attr:`latest`, or 0."""
+        return self._step
+
+    def after_step(self, step: int, *, work: float = 0.0) -> None:
+        """Save if that is due, and call ``worker.progress(step, work=work)``. ``step`` counts the whole job, from 1.
+
+        Call it after everything that changes the state before the next step, such as a scheduler at an epoch's end.
+        At a notice, it saves, and then sleeps until the launcher stops the worker.
+        """
+        self._advance(step, at_least=max(self._step, self._reported_step + 1))
+        if not self._has_made_step:
+            self._after_first_step()
+        self._background.raise_if_failed()
+
+        has_notice = False
+        if self._is_vote_due():
+            has_notice = self._vote_and_save()
+
+        self._reported_step = self._step
+        _public().progress(self._step, work=work)  # also ends the pause, which would hide a hang in the next step
+        if has_notice:
+            _public().saved(wait=True)
+
+    def save(self, step: int) -> None:
+        """Save now, with ``step`` steps done, and wait until that checkpoint is :attr:`latest`."""
+        self._advance(step, at_least=self._step)
+        self._save(wait=True)
+        _public().progress()  # ends the pause
+
+    def finish(self) -> None:
+        """Save the last step unless it is saved already, and wait for all background work. Call it after the loop."""
+        self._announce_pause()
+        self._ranks.require_same_step(self._step)
+        if self._step != self._saved_step:
+            self._save(wait=True)
+        self._end_running_save()
+
+        self._announce_pause()
+        self._background.wait()
+        self._ranks.barrier()  # the other ranks wait for rank 0's clean-up here, within their pause
+        _public().progress()  # ends the pause
+
+    # --- when to save
+
+    def _advance(self, step: int, *, at_least: int) -> None:
+        if step != int(step):
+            raise ValueError(f"The step must be a whole number, not {step}.")
+        if step < at_least:
+            raise ValueError(
+                f"Step {step} cannot follow step {self._step}. Pass the number of steps that the whole job has done, "
+                f"counted from 1. To go back or to start over, first move the later checkpoints out of {self._root}."
+            )
+        self._step = int(step)
+
+    def _after_first_step(self) -> None:
+        self._has_made_step = True
+        self._ranks.require_same_step(self._step)
+        if self._notice_every:
+            _public().notice()  # tells the launcher before the first vote that this worker saves at a notice
+
+        # The last round may have been stopped during its clean-up. The next save may have no time for that work.
+        if self._keeper and not self._background.is_busy():
+            self._background.start(partial(self._keeper.clean_up, self._saved_step))
+
+    def _is_vote_due(self) -> bool:
+        """Only steps decide this, so all ranks get the same answer without a collective."""
+        if isinstance(self._every, int) and self._is_save_due():
+            return True
+        return self._notice_every > 0 and self._has_reached_multiple(self._notice_every, since=self._reported_step)
+
+    def _is_save_due(self) -> bool:
+        if self._every is None:
+            return False
+        if isinstance(self._every, int):
+            return self._has_reached_multiple(self._every, since=self._saved_step)
+
+        interval = self._every.total_seconds()
+        if self._running_save is None:
+            return monotonic() >= self._save_ended_at + interval
+
+        # A save that hangs must not silently end all saving. The next save waits for it, so the launcher sees a hang.
+        return monotonic() >= self._save_began_at + self._pause + interval
+
+    def _has_reached_multiple(self, number: int, *, since: int) -> bool:
+        """A script may skip steps, so this step need not be the multiple itself."""
+        return self._step // number > since // number
+
+    def _vote_and_save(self) -> bool:
+        """Return whether there is a notice. The ranks may first see it in different steps, and their clocks differ."""
+        vote = self._ranks.vote(self._own_vote())
+        if vote is Vote.NOTICE:
+            self._save(wait=True)
+        elif vote is Vote.SAVE_IS_DUE:
+            self._save(wait=False)
+        elif vote is Vote.IDLE:
+            self._end_running_save()
+        return vote is Vote.NOTICE
+
+    def _own_vote(self) -> Vote:
+        if self._notice_every and _public().notice() is not None:
+            return Vote.NOTICE
+        if self._is_save_due():
+            return Vote.SAVE_IS_DUE
+        return Vote.BUSY if self._background.is_busy() else Vote.IDLE
+
+    # --- the three parts of a save
+
+    def _save(self, *, wait: bool) -> None:
+        self._end_running_save()  # one save at a time
+
+        self._announce_pause()
+        self._ranks.require_same_step(self._step)
+        self._save_began_at = monotonic()
+        name = self._create_folder()
+
+        # An exception leaves without a collective, because the other ranks may be in one of the script's own.
+        folder = self._root / str(name)
+        writing = checks.as_future(self._write(folder))
+        if writing is None:
+            self._mark(folder)
+        else:
+            self._background.start(partial(self._mark_after, writing, folder))
+        self._running_save = name
+        self._saved_step = self._step
+
+        is_in_background = self._ranks.is_true_on_any(writing is not None)
+        if wait or not is_in_background:
+            self._end_running_save()
+
+    def _create_folder(self) -> Name:
+        self._background.wait()  # for rank 0's clean-up
+        proposal = self._keeper.begin_save(self._step) if self._keeper else Name(0, 0)
+        name = Name(*self._ranks.broadcast(*proposal))
+
+        # Every rank creates both folders, because in a bucket, other hosts do not see an empty folder.
+        folder = self._root / str(name)
+        folder.mkdir(exist_ok=True)
+        (folder / MARKS).mkdir(exist_ok=True)
+
+        # Nobody writes before that is done. Otherwise a late rank could revive a save whose files are being deleted.
+        self._ranks.barrier()
+        return name
+
+    def _mark(self, folder: Path) -> None:
+        try:
+            syncing.sync_part(folder, self._ranks.rank)
+            syncing.create_empty_file(folder / MARKS / mark_name(self._ranks.rank, self._ranks.world))
+        except (FileNotFoundError, FileExistsError) as error:
+            raise RuntimeError(
+                f"{folder} was deleted during its save. Either this worker was replaced, or a second job trains in "
+                f"the same folder, or the function 'write' has removed '{MARKS}'."
+            ) from error
+        self._marked_at = monotonic()
+
+    def _mark_after(self, writing: Future[Any], folder: Path) -> None:
+        writing.result()
+        self._mark(folder)
+
+    def _end_running_save(self) -> None:
+        name = self._running_save
+        if name is None:
+            return
+
+        self._announce_pause()
+        self._background.wait()
+        own_milliseconds = round(1000 * (self._marked_at - self._save_began_at))
+        milliseconds = self._ranks.highest(own_milliseconds)  # also a barrier: now all marks exist
+
+        if self._keeper:
+            self._keeper.accept(name)
+            logger.info("Saved step %d to %s in %.1f s.", name.step, self._root / str(name), milliseconds / 1000)
+            self._background.start(partial(self._keeper.after_save, name))
+        self._latest = name
+        self._running_save = None
+        self._save_ended_at = monotonic()
+
+    def _announce_pause(self) -> None:
+        _public().progress(pause=self._pause)
+
+    def _broadcast_name(self, name: Name | None) -> Name | None:
+        exists, step, time = self._ranks.broadcast(name is not None, *(name or Name(0, 0)))
+        return Name(step, time) if exists else None

@@ -1,0 +1,96 @@
+"""How the ranks of a job agree. A program without a process group is a job of one rank.
+
+Each method is one all-reduce on the default group, so only the thread that trains may call it. An all-reduce also
+serves as barrier and as broadcast, because every backend has it, and it needs neither NumPy nor a device id.
+"""
+
+from __future__ import annotations
+
+import os
+import sys
+from collections.abc import Sequence
+from enum import IntEnum
+
+
+class Vote(IntEnum):
+    """What a rank knows after a step. The highest vote of any rank decides.
+
+    It is a single number, because gloo needs several times as long for more.
+    """
+
+    IDLE = 0
+    BUSY = 1
+    """The background thread still works."""
+    SAVE_IS_DUE = 2
+    NOTICE = 3
+
+
+class Ranks:
+    """The ranks of the default process group. All must make the same calls."""
+
+    def __init__(self) -> None:
+        self.rank = 0
+        self.world = 1
+        self._device: str | None = None
+        """None without a process group."""
+
+        dist = sys.modules.get("torch.distributed")  # a program that has not imported it has no group
+        if dist is not None and dist.is_available() and dist.is_initialized():
+            self.rank = dist.get_rank()
+            self.world = dist.get_world_size()
+            self._device = choose_device(dist.get_backend_config())
+        elif os.environ.get("WORLD_SIZE", "1") != "1":
+            raise RuntimeError(
+                f"WORLD_SIZE is {os.environ['WORLD_SIZE']}, but there is no process group. "
+                "Call init_process_group() before you create Checkpoints."
+            )
+
+    def barrier(self) -> None:
+        """Wait for all ranks."""
+        self._all_reduce_max([0])
+
+    def broadcast(self, *numbers: int) -> list[int]:
+        """Return rank 0's numbers, which must not be negative. Each rank passes equally many."""
+        return self._all_reduce_max(numbers if self.rank == 0 else [0] * len(numbers))
+
+    def highest(self, number: int) -> int:
+        """Return the highest number of any rank."""
+        [highest] = self._all_reduce_max([number])
+        return highest
+
+    def is_true_on_any(self, fact: bool) -> bool:
+        """Whether a fact is true on at least one rank."""
+        return bool(self.highest(fact))
+
+    def vote(self, own: Vote) -> Vote:
+        """Return the vote that decides."""
+        return Vote(self.highest(own.value))
+
+    def require_same_step(self, step: int) -> None:
+        """Raise on all ranks if one is at another step."""
+        highest_step, negated_lowest_step = self._all_reduce_max([step, -step])
+        lowest_step = -negated_lowest_step
+        if lowest_step != highest_step:
+            raise RuntimeError(
+                f"The ranks are at different steps, from {lowest_step} to {highest_step}. "
+                "All ranks must make the same calls of Checkpoints, with the same step."
+            )
+
+    def _all_reduce_max(self, numbers: Sequence[int]) -> list[int]:
+        if self._device is None:
+            return list(numbers)
+
+        import torch
+
+        tensor = torch.tensor(numbers, dtype=torch.int64, device=self._device)
+        torch.distributed.all_reduce(tensor, torch.distributed.ReduceOp.MAX)
+        return list(tensor.tolist())  # waits for the GPU
+
+
+def choose_device(backend_config: str) -> str:
+    """Return the kind of device on which a group trains. Its configuration reads like ``cpu:gloo,cuda:nccl``."""
+    for pair in backend_config.split(","):
+        device, _, backend = pair.partition(":")
+        if backend != "gloo":  # gloo also lists cuda on a host that has none
+            return device
+    return "cpu"

@@ -1,0 +1,173 @@
+"""What ``Checkpoints`` deletes, and what it must leave."""
+
+from __future__ import annotations
+
+import errno
+import shutil
+from pathlib import Path
+from unittest.mock import Mock
+
+import pytest
+
+from rdzv_core.worker.checkpoints import find_latest
+from rdzv_launcher.worker.checkpoints import deleting, layout
+from rdzv_launcher.worker.checkpoints.layout import Name
+from tests.launcher.worker.checkpoints.jobs import Job, create, steps_in
+
+NAME = Name(20, 1)
+
+
+def names(text):
+    """``20`` is a save of that step, ``20b`` a later save of it, and ``20r`` is from the old recipe."""
+    return [Name(int(word[:2]), {"r": 0, "": 1, "b": 2}[word[2:]]) for word in text.split()]
+
+
+@pytest.mark.parametrize(
+    ("complete", "incomplete", "latest", "step", "keep", "obsolete"),
+    [
+        pytest.param("10 20 30", "", "30", 30, 2, "10", id="the oldest"),
+        pytest.param("10 20 30", "", "30", 30, 1, "10 20", id="keep one"),
+        pytest.param("10 20 30", "25", "30", 30, None, "25", id="keep all"),
+        pytest.param("10", "", "10", 20, 1, "", id="the only one stays during the next save"),
+        pytest.param("10", "20", "10", 20, 1, "20", id="a killed save replaces nothing"),
+        pytest.param("10", "21", "10", 20, 1, "", id="a copy arrives beyond the step"),
+        pytest.param("10 20 90", "", "20", 20, 1, "10", id="that copy has arrived"),
+        pytest.param("10 20", "", "10", 30, 1, "", id="a replaced worker completes its save"),
+        pytest.param("10 20", "15", "", 30, 1, "15", id="the job has no checkpoint of its own"),
+        pytest.param("10", "", "20", 20, 1, "", id="the latest was moved away"),
+        pytest.param("20 20b", "", "20b", 20, 1, "20", id="a step is saved again"),
+        pytest.param("10r 20r 30 40", "25r", "40", 40, 1, "30", id="the old recipe"),
+    ],
+)
+def test_what_is_obsolete(complete, incomplete, latest, step, keep, obsolete):
+    chosen = deleting.choose_obsolete(
+        complete=names(complete),
+        incomplete=names(incomplete),
+        latest=max(names(latest), default=None),
+        step=step,
+        keep=keep,
+    )
+    assert chosen == names(obsolete)
+
+
+@pytest.mark.parametrize(
+    "paths",
+    [
+        "state",
+        "ranks-done/",
+        "ranks-done/0-of-1",
+        "shards/0 ranks-done/1-of-2",
+        "state ranks-done/0-of-2/ ranks-done/1-of-2",
+        "state ranks-done/0-of-2/ ranks-done/.DS_Store",
+    ],
+)
+def test_what_a_killed_save_or_deletion_has_left_is_deleted(tmp_path, paths):
+    create(tmp_path / str(NAME), paths)
+    deleting.delete_incomplete(tmp_path, NAME)
+    assert not list(tmp_path.iterdir())
+
+
+@pytest.mark.parametrize("marks", ["ranks-done/", "ranks-done/1-of-2", "ranks-done/0-of-2 ranks-done/1-of-2"])
+def test_a_save_that_completes_just_before_its_deletion_stays(tmp_path, monkeypatch, marks):
+    def list_marks(folder, real=layout.list_marks):
+        seen = real(folder)
+        create(folder, "ranks-done/0-of-2 ranks-done/1-of-2")
+        return seen
+
+    create(tmp_path / str(NAME), f"state {marks}")
+
+    with monkeypatch.context() as patch:
+        patch.setattr(layout, "list_marks", list_marks)
+        deleting.delete_incomplete(tmp_path, NAME)
+
+    assert find_latest(tmp_path) == tmp_path / str(NAME)
+
+
+def test_a_killed_save_that_fills_the_quota_is_deleted_before_the_next(tmp_path, monkeypatch):
+    def mkdir(path, *arguments, real=Path.mkdir, **options):
+        if any(tmp_path.glob("*/large")) and not path.exists():
+            raise OSError(errno.EDQUOT, "full")
+        real(path, *arguments, **options)
+
+    Job(tmp_path).train(10).finish()
+    create(tmp_path / str(NAME), "large ranks-done/1-of-2")
+    monkeypatch.setattr(Path, "mkdir", mkdir)
+
+    Job(tmp_path).train(20).finish()
+
+    assert steps_in(tmp_path) == [10, 20]
+
+
+def test_an_evaluation_during_a_save_deletes_nothing(tmp_path):
+    Job(tmp_path, during=lambda _: Job(tmp_path, keep=1).finish(), keep=3).train(30).finish()
+    assert steps_in(tmp_path) == [10, 20, 30]
+
+
+def test_failed_saves_do_not_pile_up(tmp_path):
+    Job(tmp_path).train(20).finish()
+    for _ in range(3):
+        with pytest.raises(ZeroDivisionError):
+            Job(tmp_path, during=lambda _: 1 / 0).train(30)
+    assert (steps_in(tmp_path), Job(tmp_path).step) == ([10, 20, 30], 20)
+
+
+def test_the_first_step_makes_up_for_a_clean_up_that_was_stopped(tmp_path):
+    Job(tmp_path, keep=None).train(40).finish()
+    Job(tmp_path).train(41).checkpoints._background.wait()
+    assert steps_in(tmp_path) == [30, 40]
+
+
+def test_a_copy_that_arrives_during_the_start_survives(tmp_path, caplog):
+    source = Job(tmp_path / "elsewhere", every=500).train(500).finish()
+    target = tmp_path / "run" / source.name
+    shutil.copytree(source, target, ignore=shutil.ignore_patterns("ranks-done"))
+
+    Job(tmp_path / "run").train(30).finish()
+    shutil.copytree(source / "ranks-done", target / "ranks-done")
+
+    assert f"Ignoring {target}" in caplog.text
+    assert Job(tmp_path / "run").step == 500
+
+
+def test_a_renamed_checkpoint_is_skipped_and_kept(tmp_path):
+    bad = Job(tmp_path).train(30).finish()
+    bad.rename(f"{bad}-bad")
+    assert Job(tmp_path).step == 20
+
+    Job(tmp_path).train(60).finish()
+    assert steps_in(tmp_path) == [30, 50, 60]
+
+
+@pytest.mark.parametrize("linked", [[""], ["state", "ranks-done"], ["ranks-done"]])
+def test_the_target_of_a_link_is_never_deleted(tmp_path, linked):
+    base = Job(tmp_path / "base").train(20).finish()
+    for entry in linked:
+        link = tmp_path / "run" / base.name / entry
+        link.parent.mkdir(parents=True, exist_ok=True)
+        link.symlink_to(base / entry)
+
+    Job(tmp_path / "run", during=lambda folder: (folder / "base").symlink_to(base)).train(60).finish()
+
+    assert not (tmp_path / "run" / base.name).exists()
+    assert Job(tmp_path / "base").step == 20
+
+
+def test_two_jobs_leave_each_others_new_checkpoints_and_warn_once(tmp_path, caplog):
+    first, second = Job(tmp_path, keep=1), Job(tmp_path, keep=1, every=7)
+    first.train(10).finish()
+    assert "Another job" not in caplog.text
+
+    second.train(21).finish()
+    assert steps_in(tmp_path) == [10, 21]
+    assert caplog.text.count("Another job saves") == 1
+
+
+def test_a_failed_deletion_is_logged_and_repeated(tmp_path, monkeypatch, caplog):
+    job = Job(tmp_path, keep=1)
+    with monkeypatch.context() as patch:
+        patch.setattr(shutil, "rmtree", Mock(side_effect=OSError(errno.EBUSY, "in use")))
+        job.train(20).finish()
+    assert "in use" in caplog.text
+
+    job.train(30).finish()
+    assert steps_in(tmp_path) == [30]

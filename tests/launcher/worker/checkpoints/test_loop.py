@@ -1,0 +1,237 @@
+"""When ``Checkpoints`` saves, what it tells the launcher, and what it rejects."""
+
+from __future__ import annotations
+
+import errno
+import logging
+import threading
+from concurrent.futures import Future
+from datetime import timedelta
+from pathlib import Path
+from unittest.mock import Mock, call
+
+import pytest
+
+from rdzv_core import worker
+from rdzv_core.worker.checkpoints import Checkpoints, find_latest
+from rdzv_launcher.worker.checkpoints import keeper, loop
+from rdzv_launcher.worker.checkpoints.ranks import Ranks, choose_device
+from tests.launcher.worker.checkpoints.jobs import Job, on_ranks, steps_in
+
+
+@pytest.fixture
+def launcher(monkeypatch):
+    launcher = Mock()
+    launcher.notice.return_value = None
+    for name in ("notice", "progress", "saved"):
+        monkeypatch.setattr(worker, name, getattr(launcher, name))
+    return launcher
+
+
+@pytest.fixture
+def clock(monkeypatch):
+    clock = Mock(now=0.0)
+    monkeypatch.setattr(loop, "monotonic", lambda: clock.now)
+    return clock
+
+
+def slow_save(launcher):
+    """Return the future of a save that ends only when the training announces its next pause."""
+    writing = Future()
+
+    def progress(*_, pause=0, **__):
+        if pause and not writing.done():
+            writing.set_result(None)
+
+    launcher.progress.side_effect = progress
+    return writing
+
+
+@pytest.mark.parametrize(
+    ("every", "notice_every", "steps", "saved"),
+    [
+        (10, 1, range(1, 26), [10, 20, 25]),
+        (10, 1, range(1, 21), [10, 20]),
+        (10, 1, range(4, 29, 4), [12, 20, 28]),
+        (10, 7, range(1, 26), [10, 20, 25]),
+        (10, 0, range(1, 26), [10, 20, 25]),
+        (10, 1, [], []),
+        (None, 1, range(1, 26), [25]),
+        (timedelta(seconds=9), 1, range(1, 26), [9, 18, 25]),
+        (timedelta(seconds=9), 4, range(1, 26), [12, 24, 25]),
+    ],
+)
+def test_which_steps_are_saved_if_each_takes_a_second(tmp_path, clock, every, notice_every, steps, saved):
+    job = Job(tmp_path, every=every, notice_every=notice_every, keep=None)
+    for step in steps:
+        job.step = clock.now = step
+        job.checkpoints.after_step(step)
+    job.finish()
+    assert steps_in(tmp_path) == saved
+
+
+@pytest.mark.parametrize(("notice_every", "collectives"), [(1, 100), (10, 10), (0, 0)])
+def test_only_a_check_costs_a_collective(tmp_path, launcher, monkeypatch, notice_every, collectives):
+    job = Job(tmp_path, every=None, notice_every=notice_every)
+    all_reduce = Mock(side_effect=list)
+    monkeypatch.setattr(Ranks, "_all_reduce_max", all_reduce)
+
+    job.train(1)
+    assert launcher.notice.called == bool(notice_every), "the launcher learns at once that this script saves"
+
+    all_reduce.reset_mock()
+    launcher.reset_mock()
+    job.train(101)
+    assert (all_reduce.call_count, launcher.progress.call_count) == (collectives, 100)
+
+
+def test_a_save_is_within_a_pause_that_the_step_ends(tmp_path, launcher):
+    Job(tmp_path, during=lambda _: launcher.progress.assert_called_with(pause=42), pause=42).train(10)
+    assert launcher.progress.call_args == call(10, work=0.0)
+
+
+@pytest.mark.parametrize(("notice_every", "step"), [(1, 13), (5, 15)])
+def test_at_a_notice_both_background_saves_are_complete_before_saved(tmp_path, launcher, notice_every, step):
+    job = Job(tmp_path, during=lambda _: slow_save(launcher), notice_every=notice_every).train(12)
+    assert find_latest(tmp_path) is None
+
+    launcher.notice.return_value = "a notice"
+    launcher.saved.side_effect = SystemExit
+    with pytest.raises(SystemExit):
+        job.train(19)
+
+    launcher.saved.assert_called_once_with(wait=True)
+    assert (steps_in(tmp_path), Job(tmp_path).step) == ([10, step], step)
+
+
+def test_all_ranks_save_if_only_one_has_a_notice(tmp_path, launcher):
+    own = threading.local()
+    launcher.notice.side_effect = lambda: "a notice" if own.rank == 1 else None
+
+    def train(rank):
+        own.rank = rank
+        return Job(tmp_path).train(1).checkpoints.latest.name
+
+    assert [rank.result() for rank in on_ranks(2, train)] == [find_latest(tmp_path).name] * 2
+
+
+def test_a_slow_background_save_is_awaited_only_after_its_pause(tmp_path, launcher, clock):
+    job = Job(tmp_path, during=lambda _: slow_save(launcher), every=timedelta(seconds=10), pause=100)
+    saved = []
+    for now in (10, 119, 120):
+        clock.now = now
+        job.train(job.step + 1)
+        saved.append(steps_in(tmp_path))
+    job.finish()
+    assert saved == [[1], [1], [1, 3]]
+
+
+def test_a_failed_background_save_is_logged_and_raised_and_does_not_count(tmp_path, caplog):
+    writing = Future()
+    job = Job(tmp_path, during=lambda _: writing, notice_every=100).train(10)
+
+    writing.set_exception(OSError("the disk is full"))
+
+    for next_call in (job.finish, lambda: job.train(11)):
+        with pytest.raises(OSError, match="the disk is full"):
+            next_call()
+    assert "the disk is full" in caplog.text
+    assert find_latest(tmp_path) is None
+
+
+def test_a_second_save_of_a_step_wins_even_if_the_clock_has_gone_back(tmp_path, monkeypatch):
+    job = Job(tmp_path).train(10)
+    first = job.checkpoints.latest
+    monkeypatch.setattr(keeper, "time_ns", lambda: 10**15)
+
+    job.checkpoints.save(10)
+
+    assert first != job.finish() == find_latest(tmp_path)
+
+
+def test_only_rank_0_logs_each_save_and_the_resume(tmp_path, caplog, clock):
+    caplog.set_level(logging.INFO, "rdzv_core")
+
+    on_ranks(2, lambda _: Job(tmp_path, during=lambda _: clock.configure_mock(now=2.5)).train(10).finish())
+    on_ranks(2, lambda _: Job(tmp_path))
+
+    folder = find_latest(tmp_path)
+    saved, resumed = caplog.messages
+    assert saved == f"Saved step 10 to {folder} in 2.5 s."
+    assert resumed == f"Resuming after step 10 from {folder} (found in 0.0 s)."
+
+
+def test_a_read_only_folder_can_be_loaded(tmp_path, monkeypatch, caplog):
+    Job(tmp_path).train(10).finish()
+    monkeypatch.setattr(Path, "touch", Mock(side_effect=OSError(errno.EROFS, "read-only")))
+    assert Job(tmp_path).step == 10
+    assert "saves may fail" in caplog.text
+
+
+@pytest.mark.parametrize("result", [None, 17, "a path"])
+def test_the_result_of_a_blocking_call_is_ignored(tmp_path, result):
+    assert Job(tmp_path, during=lambda _: result).train(10).finish()
+
+
+@pytest.mark.parametrize(
+    ("during", "error"),
+    [
+        (lambda _: threading.Thread(), "has returned a Thread"),
+        (lambda folder: (folder / "state").unlink(), "must save into the folder"),
+        (lambda folder: (folder / "ranks-done").rmdir(), "was deleted during its save"),
+    ],
+)
+def test_a_doubtful_save_raises_and_does_not_count(tmp_path, during, error):
+    with pytest.raises((TypeError, RuntimeError), match=error):
+        Job(tmp_path, during).train(10)
+    assert find_latest(tmp_path) is None
+
+
+@pytest.mark.parametrize("step", [0, 1, 10, 10.5])
+def test_a_step_that_does_not_follow_the_resume_is_rejected(tmp_path, step):
+    Job(tmp_path).train(10).finish()
+    with pytest.raises(ValueError, match=r"cannot follow step 10|whole number"):
+        Job(tmp_path).checkpoints.after_step(step)
+
+
+@pytest.mark.parametrize("method", [Checkpoints.after_step, Checkpoints.save])
+def test_ranks_at_different_steps_all_raise(tmp_path, method):
+    for rank in on_ranks(2, lambda rank: method(Job(tmp_path).checkpoints, 3 + rank)):
+        assert "different steps, from 3 to 4" in str(rank.exception())
+
+
+def test_ranks_with_local_disks_all_raise(tmp_path):
+    for rank in on_ranks(2, lambda rank: Job(tmp_path / str(rank))):
+        assert "All nodes must share it" in str(rank.exception())
+
+
+def test_several_workers_need_a_process_group(tmp_path, monkeypatch):
+    monkeypatch.setenv("WORLD_SIZE", "2")
+    with pytest.raises(RuntimeError, match="Call init_process_group"):
+        Job(tmp_path)
+
+
+@pytest.mark.parametrize(
+    "wrong",
+    [
+        {"folder": "s3://bucket/run"},
+        {"write": None},
+        *({"every": value} for value in (0, 1.5, True, "10m", timedelta(seconds=-1))),
+        *({"keep": value} for value in (0, -1, True)),
+        *({"pause": value} for value in (0, float("nan"), timedelta(minutes=1))),
+        {"notice_every": -1},
+        {"notice_every": 0, "every": timedelta(minutes=1)},
+    ],
+    ids=str,
+)
+def test_a_wrong_argument_is_named(tmp_path, wrong):
+    with pytest.raises((ValueError, TypeError), match=next(iter(wrong))):
+        Checkpoints(**{"folder": tmp_path, "write": print, "every": 10, **wrong})
+
+
+@pytest.mark.parametrize(
+    ("config", "device"),
+    [("cpu:gloo,cuda:gloo", "cpu"), ("cuda:nccl", "cuda"), ("cpu:gloo,cuda:nccl2", "cuda"), ("xpu:xccl", "xpu")],
+)
+def test_the_collectives_use_the_device_of_the_training(config, device):
+    assert choose_device(config) == device
