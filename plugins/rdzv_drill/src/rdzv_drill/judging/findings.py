@@ -123,7 +123,8 @@ ATOMIC = _remedy(
     "Save atomically:\n"
     '  torch.save(state, "checkpoint.tmp")\n'
     '  os.replace("checkpoint.tmp", "checkpoint.pt")\n'
-    "Write several files into a new folder, and load only a folder that is complete.",
+    "Write several files into a new folder, and load only a folder that is complete.\n"
+    "The class Checkpoints from rdzv_core.worker.checkpoints keeps each checkpoint whole for you.",
 )
 BUFFERS = _remedy("checkpoints", "Save and load the whole state_dict() of each module, which includes its buffers.")
 FROZEN = _remedy(
