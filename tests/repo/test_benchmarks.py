@@ -24,6 +24,7 @@ from tests.jobs.launcher import python_path
 ROOT = Path(__file__).parents[2]
 IN_SECONDS = {
     "overhead.busy_host": "--runs=2 --processes=1 --workers=1 --seconds=1",  # a second restart of a launcher would fail
+    "overhead.checkpoints": "--runs=1 --megabytes=1 --steps=10 --marks=10",
     "overhead.imports": "--runs=1",
     "overhead.worker_start": "--runs=1",
     "overhead.large_node": "--runs=1 --workers=2 --layers=1 --seconds=1",
