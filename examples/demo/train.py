@@ -1,15 +1,12 @@
 """Train a small network to read noisy digits, on as many nodes as there are.
 
 An ordinary program for torchrun. What makes it elastic is three habits, marked (1) to (3): it takes rank and
-world size as it finds them, it begins where the last checkpoint ended, and it writes checkpoints so that a crash
-in the middle leaves the previous one whole. Two more, (4) and (5), are optional: it reports its progress, and it saves
-when a node is about to leave or to join.
+world size as it finds them, it begins where the last checkpoint ended, and it lets Checkpoints save after a step.
 """
 
 from __future__ import annotations
 
 import argparse
-import io
 import json
 import os
 import time
@@ -22,7 +19,7 @@ from digits import SIDE, draw
 from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 
-from rdzv_core import worker
+from rdzv_core.worker.checkpoints import Checkpoints
 
 BATCH = 240
 """Images per step in all, so that the world size does not change what is learnt; divisible by 1 to 6."""
@@ -54,46 +51,11 @@ def build_network() -> nn.Module:
     )
 
 
-def load(path: Path) -> dict[str, Any]:
-    """(2) The last checkpoint as rank 0 finds it, the same for everybody; a fresh start if there is none."""
-    saved = bytearray()
-    os.listdir(path.parent)  # on NFS, this shows what other nodes have just saved
-    if dist.get_rank() == 0 and path.exists():
-        saved = bytearray(path.read_bytes())
-
-    size = torch.tensor(len(saved))
-    dist.broadcast(size, 0)
-    if not size:
-        return {"step": 0, "round": 0, "model": None, "optimizer": None}
-
-    if dist.get_rank() != 0:
-        saved = bytearray(int(size))  # room for rank 0's bytes
-    dist.broadcast(torch.frombuffer(saved, dtype=torch.uint8), 0)  # broadcast_object_list would need NumPy
-    return torch.load(io.BytesIO(saved), weights_only=True)
-
-
-def save(path: Path, **state: Any) -> None:
-    """(3) Write beside, then rename: whoever looks sees the old checkpoint or the new one, never half of one."""
-    draft = path.with_suffix(".new")
-    with draft.open("wb") as file:
-        torch.save(state, file)
-        file.flush()
-        os.fsync(file.fileno())  # so that the checkpoint survives a power loss
-    draft.replace(path)
-
-
 def accuracy_of(network: nn.Module, images: torch.Tensor, labels: torch.Tensor) -> float:
     """The share of the images that the network reads correctly."""
     with torch.no_grad():
         is_correct = network(images).argmax(1) == labels
     return is_correct.float().mean().item()
-
-
-def any_worker_has_notice() -> bool:
-    """(5) Whether a restart is planned. Workers learn it at different times, but must save at the same step."""
-    count = torch.tensor(int(worker.notice() is not None))
-    dist.all_reduce(count)
-    return bool(count)
 
 
 def pace(folder: Path) -> float:
@@ -106,7 +68,7 @@ def pace(folder: Path) -> float:
 
 def parse_arguments() -> argparse.Namespace:
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--folder", type=Path, required=True, help="shared by all nodes: checkpoint and diaries")
+    parser.add_argument("--folder", type=Path, required=True, help="shared by all nodes: checkpoints and diaries")
     parser.add_argument("--steps", type=int, default=400)
     parser.add_argument("--checkpoint-every", type=int, default=10, help="steps between checkpoints")
     return parser.parse_args()
@@ -127,18 +89,30 @@ def main() -> None:
     dist.init_process_group("gloo")
     rank, world = dist.get_rank(), dist.get_world_size()  # (1) may differ from the last time
 
-    checkpoint = arguments.folder / "checkpoint.pt"
-    state = load(checkpoint)
     network = build_network()
     optimizer = torch.optim.Adam(network.parameters(), lr=1e-2)
-    if state["model"] is not None:
+
+    def save(folder: Path) -> None:
+        if rank != 0:
+            return
+        state = {"round": round_number, "model": network.state_dict(), "optimizer": optimizer.state_dict()}
+        torch.save(state, folder / "checkpoint.pt")
+
+        accuracy = accuracy_of(network, unseen_images, unseen_labels)
+        events.write("checkpoint", step=step, accuracy=round(accuracy, 3))
+        print(f"step {step} of {arguments.steps} on {world} workers: {accuracy:.0%} of unseen digits read")
+
+    checkpoints = Checkpoints(arguments.folder / "checkpoints", save, every=arguments.checkpoint_every)
+    round_number = 1
+    if checkpoints.latest:  # (2) the same for all ranks
+        state = torch.load(checkpoints.latest / "checkpoint.pt")
         network.load_state_dict(state["model"])
         optimizer.load_state_dict(state["optimizer"])
+        round_number = state["round"] + 1
     model = DistributedDataParallel(network)
 
-    round_number = state["round"] + 1
-    first_step = state["step"] + 1
-    events.write("gathered", round=round_number, rank=rank, world=world, step=state["step"])
+    first_step = checkpoints.step + 1
+    events.write("gathered", round=round_number, rank=rank, world=world, step=checkpoints.step)
 
     for step in range(first_step, arguments.steps + 1):
         began = time.monotonic()
@@ -148,27 +122,16 @@ def main() -> None:
         optimizer.zero_grad()
         loss.backward()
         optimizer.step()
-        worker.progress(step)  # (4) lets the launcher tell a job that hangs from one that works
-
-        has_notice = any_worker_has_notice()
         if rank == 0:
             events.write("step", round=round_number, world=world, step=step, loss=round(loss.item(), 4))
 
-        # The first step is saved too: the next round takes its number from the checkpoint.
-        is_save_due = step % arguments.checkpoint_every == 0 or step in (first_step, arguments.steps)
-        if rank == 0 and (has_notice or is_save_due):
-            accuracy = accuracy_of(network, unseen_images, unseen_labels)
-            save(
-                checkpoint, step=step, round=round_number, model=network.state_dict(), optimizer=optimizer.state_dict()
-            )
-            events.write("checkpoint", step=step, accuracy=round(accuracy, 3))
-            print(f"step {step} of {arguments.steps} on {world} workers: {accuracy:.0%} of unseen digits read")
-        if has_notice:
-            worker.saved(wait=True)  # until the launcher restarts this worker
+        if step == first_step:
+            checkpoints.save(step)  # the next round takes its number from the checkpoint
+        checkpoints.after_step(step)  # (3) saves when that is due, and when a node is about to leave or to join
 
         time.sleep(max(0.0, pace(arguments.folder) - (time.monotonic() - began)))
 
-    dist.barrier()
+    checkpoints.finish()
     events.write("finished", step=arguments.steps)
     dist.destroy_process_group()
 

@@ -1,4 +1,4 @@
-# A runtime for Kubeflow Trainer v2, and a job that uses it. Needs role.yaml.
+# A runtime for Kubeflow Trainer v2, and a job that uses it. Needs role.yaml and claim.yaml.
 # Trainer sets PET_NNODES to numNodes, so the pods wait until a lost one is replaced. To go on without it, add
 # --nnodes=2:3 to the command.
 apiVersion: trainer.kubeflow.org/v1alpha1
@@ -31,9 +31,10 @@ spec:
                   restartPolicy: Never  # a launcher that is killed or drained gets a new pod
                   terminationGracePeriodSeconds: 30
                   shareProcessNamespace: true  # as process 1, torchrun would ignore a SIGTERM while it starts
-                  securityContext: {runAsNonRoot: true, seccompProfile: {type: RuntimeDefault}}
-                  volumes:  # NCCL and DataLoader need more than a container's 64 MB
-                    - {name: shm, emptyDir: {medium: Memory}}
+                  securityContext: {runAsNonRoot: true, fsGroup: 1000, seccompProfile: {type: RuntimeDefault}}
+                  volumes:
+                    - {name: shm, emptyDir: {medium: Memory}}  # NCCL and DataLoader need more than a container's 64 MB
+                    - {name: checkpoints, persistentVolumeClaim: {claimName: checkpoints}}
                   containers:
                     - name: node
                       image: IMAGE
@@ -41,6 +42,7 @@ spec:
                         - torchrun
                         - --tee=2  # lets torchrun see a GPU fault in NCCL's log
                         - train.py
+                      args: [--checkpoint=/checkpoints/train.pt]
                       env:
                         - {name: PET_RDZV_BACKEND, value: k8s}
                         - name: PET_RDZV_ID
@@ -52,7 +54,7 @@ spec:
                         - name: JOB_UID
                           valueFrom: {fieldRef: {fieldPath: "metadata.labels['batch.kubernetes.io/controller-uid']"}}
                         - {name: RDZV_BOOTSTRAP_PORTS, value: 29500-29509}
-                        - {name: RDZV_LEAVE_NOTICE, value: 25s}  # remove it unless you use RendezvousCallback or worker.notice()
+                        - {name: RDZV_LEAVE_NOTICE, value: 25s}  # remove it unless you use Checkpoints, RendezvousCallback or worker.notice()
                         # These timeouts end a hang, instead of a liveness probe.
                         # hang_timeout is refused if TORCH_FR_BUFFER_SIZE or TORCH_NCCL_TRACE_BUFFER_SIZE is 0.
                         - {name: RDZV_HANG_TIMEOUT, value: 5m}
@@ -63,7 +65,9 @@ spec:
                         # Cordon the Node of any drained pod, because its replacement may return there.
                       readinessProbe:  # members and spares are ready
                         exec: {command: [test, -e, /dev/shm/rdzv-ready]}
-                      volumeMounts: [{name: shm, mountPath: /dev/shm}]
+                      volumeMounts:
+                        - {name: shm, mountPath: /dev/shm}
+                        - {name: checkpoints, mountPath: /checkpoints}
                       resources:
                         requests: {cpu: 500m, memory: 1Gi}
                       securityContext: {allowPrivilegeEscalation: false, capabilities: {drop: [ALL]}}

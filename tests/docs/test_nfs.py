@@ -21,5 +21,5 @@ RECIPES = Path(__file__).parents[2] / "examples" / "recipes"
 
 @pytest.mark.parametrize("recipe", sorted(RECIPES.glob("*.py")), ids=lambda path: path.stem)
 def test_all_ranks_of_a_recipe_find_the_checkpoint_of_the_last_minute(recipe):
-    """Each recipe exits with an error if its ranks would resume from different steps."""
+    """Each recipe exits with an error if a rank misses the checkpoint from which rank 0 resumes."""
     assert run_python("-m", "tests.docs.resume_on_nfs", str(recipe), memory="3G") == 0

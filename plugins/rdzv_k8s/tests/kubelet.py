@@ -32,9 +32,12 @@ runpy.run_path({script!r}, run_name="__main__")
 
 
 def mounted(text: str, container: Any, folder: Path) -> str:
-    """The pod's folder stands for its volume."""
-    (mount,) = [each for each in container["volumeMounts"] if not each.get("readOnly")]
-    return text.replace(mount["mountPath"], str(folder))
+    """The pod's folder stands for its own volume, and the folder above it for the shared volume."""
+    places = {"shm": folder, "checkpoints": folder.parent}
+    for mount in container["volumeMounts"]:
+        if mount["name"] in places and mount["mountPath"] in text:
+            return text.replace(mount["mountPath"], str(places[mount["name"]]))
+    return text
 
 
 class Container:
@@ -151,7 +154,8 @@ class Kubelet:
         program, *options, script = words
         assert program == "torchrun"
         (folder / script).write_text(AS_NEW_PROCESS.format(script=str(self.program or EXAMPLES / script)))
-        process = self.forks.start([*options, str(folder / script)], environment, folder / "log")
+        arguments = [] if self.program else [mounted(word, spec, folder) for word in spec["args"]]
+        process = self.forks.start([*options, str(folder / script), *arguments], environment, folder / "log")
         self.containers[name] = Container(pod, process, folder)
         return self.containers[name]
 

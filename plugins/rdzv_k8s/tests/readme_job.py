@@ -50,6 +50,7 @@ class ReadmeJob:
         self.namespace = f"test-{secrets.token_hex(4)}"
         self.kubectl(f"create namespace {self.namespace}")
         self.kubectl(f"label namespace {self.namespace} pod-security.kubernetes.io/enforce=restricted")
+        self._provide_volume()
         _, self.apply_command, self.delete_pod_command, self.logs_command, self.delete_command = readme_commands(
             REGISTRY, self.namespace
         )
@@ -79,9 +80,11 @@ class ReadmeJob:
         """Let train.py log each step, run until :meth:`finish`, and take so long for a save at a notice."""
         source = (EXAMPLES / "train.py").read_text()
         source = replace_once(source, "default=3000", "default=10**9")
-        source = replace_once(source, "worker.progress(step)", f"worker.progress(step){AFTER_EACH_STEP}")
-        slow_save = f"time.sleep({save_seconds} if has_notice else 0); must_save ="
-        self.use_program(replace_once(source, "must_save =", slow_save))
+        source = replace_once(source, "# so that you can watch", AFTER_EACH_STEP)
+        slow_save = f"def save(folder):\n    time.sleep({save_seconds} if worker.notice() else 0)"
+        self.use_program(
+            "from rdzv_core import worker\nimport os\n" + replace_once(source, "def save(folder):", slow_save)
+        )
 
     def finish(self, member):
         """End the training of :meth:`count_steps`, and expect that the Job is complete."""
@@ -98,24 +101,20 @@ class ReadmeJob:
     def allow_notices(self):
         self.shell(f"sed s/training/{self.namespace}/ notices.yaml | kubectl -n {self.namespace} apply -f -")
 
-    def share_checkpoints(self):
-        """Create the claim that the README asks for, and add the README's lines to the pod."""
+    def _provide_volume(self):
+        """Create the volume that a storage class would create for claim.yaml."""
         shared = self._folder / "shared"
         shared.mkdir()
         shared.chmod(0o777)
-        size = {"storage": "1Gi"}
-        modes = ["ReadWriteMany"]
-        volume = {"accessModes": modes, "capacity": size, "hostPath": {"path": str(shared)}}
-        claim = {"accessModes": modes, "resources": {"requests": size}, "volumeName": self.namespace}
-        for kind, name, spec in [
-            ("PersistentVolume", self.namespace, volume),
-            ("PersistentVolumeClaim", "checkpoints", claim),
-        ]:
-            self.create({"apiVersion": "v1", "kind": kind, "metadata": {"name": name}, "spec": spec})
-
-        lines = yaml_of_page(EXAMPLES / "README.md", "persistentVolumeClaim")
-        self.pod["volumes"] += lines["volumes"]
-        self.add_to_container(lines["containers"][0])
+        spec = {
+            "accessModes": ["ReadWriteMany"],
+            "capacity": {"storage": "1Gi"},
+            "hostPath": {"path": str(shared)},
+            "claimRef": {"namespace": self.namespace, "name": "checkpoints"},
+        }
+        self.create(
+            {"apiVersion": "v1", "kind": "PersistentVolume", "metadata": {"name": self.namespace}, "spec": spec}
+        )
 
     def add_to_container(self, lines):
         """Merge YAML from the docs into the container. A list gains the items that it lacks."""

@@ -51,6 +51,7 @@ VARYING = re.compile(
     | \b[0-9a-f]{12}\b(\ \d+)?                    # the id of a node; in a table, with its process id
     | (?<=127\.0\.0\.\d\ )\S+(?=\ (running|slow)\ )  # the name of a host in a table
     | (?<=[Ss]tep\ )[1-9][\d,]*                   # any step but 0
+    | step-\d{9}-\d{16}                           # a checkpoint
     | (?<=loss\ )\d\.\d+                          # it depends on the processor
     | (?<=[\ (])/[\w./-]*/                        # the folder of a file
     """,

@@ -43,7 +43,8 @@ def test_the_first_job_survives_its_kill_with_the_same_model(reader):
     """Only the script's sleep differs from the page: it ends when the node is back, so that no test takes 5 minutes."""
     page, script = "docs/tutorial.md", reader.folder / "train.py"
     reader.follow(page, "The script")
-    script.write_text(script.read_text().replace("sleep(0.2)", "sleep(0 if os.path.exists('hurry') else 0.2)"))
+    source = script.read_text().replace("sleep(0.2)", "sleep(0 if os.path.exists('hurry') else 0.2)")
+    script.write_text(f"import os\n{source}")
     for heading in ("Start two nodes", "Kill a node", "Bring it back"):
         reader.follow(page, heading)
     (history,) = blocks(page, "Read the history")

@@ -225,7 +225,22 @@ def _warned(node: Node, text: str) -> str:
 
 
 def _notice(scene: Scene) -> str:
-    good, bad = scene.begin(leave_notice=120)
+    return _preempt(scene, *scene.begin(leave_notice=120))
+
+
+def _checkpoints(scene: Scene) -> str:
+    scene.job.worker = "with_checkpoints"
+    good, bad = scene.begin(leave_notice=120, warm_workers="true")
+    scene.wait(lambda: "Saved step 7" in good.log(), "a regular save", good, bad)
+    scene.wait(lambda: "local rank 0 is ready" in good.log(), "the standby", good, bad)
+
+    restart = _preempt(scene, good, bad)
+
+    start = "warm" if "Local rank 0 starts warm" in good.log() else "cold"
+    return f"{restart}; a {start} worker loads {good.progress('loaded')[0]['parts']} parts"
+
+
+def _preempt(scene: Scene, good: Node, bad: Node) -> str:
     scene.wait(lambda: "SIGTERM gives the workers" in bad.log(), "the launcher's first look", bad)
     scene.fault_at = time.monotonic()
     bad.signal(signal.SIGTERM)
@@ -360,6 +375,11 @@ CASES = (
     ),
     Case(name="long-pipeline", expected="0 restarts", play=_long_pipeline, runs_on=_WITH_NCCL),
     Case(name="notice", expected=f"{_ALONE}; 2 nodes have saved; 0 steps ran twice", play=_notice),
+    Case(
+        name="checkpoints",
+        expected=f"{_ALONE}; 2 nodes have saved; 0 steps ran twice; a warm worker loads 2 parts",
+        play=_checkpoints,
+    ),
     Case(name="last-save", expected="rank 0's save is complete; the launchers exit with 1 and 1", play=_last_save),
     Case(
         name="warm-workers",

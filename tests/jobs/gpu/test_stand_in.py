@@ -49,7 +49,7 @@ def command(*arguments: str, **environment: str) -> subprocess.CompletedProcess[
 )
 def test_a_case_is_right(case, tmp_path, fork_server):
     scene = Scene(tmp_path / "job", fork_server, on=STAND_IN)
-    if case.name == "warm-workers":
+    if case.name in ("warm-workers", "checkpoints"):
         (tmp_path / "sitecustomize.py").write_text(NO_PAUSES)
         path = os.pathsep.join(filter(None, [str(tmp_path), os.getenv("PYTHONPATH")]))
         scene.job.environment = {**scene.job.environment, "PYTHONPATH": path}

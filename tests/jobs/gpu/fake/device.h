@@ -3,7 +3,7 @@
 //
 // What it does not imitate:
 //
-// - Arithmetic. Kernels and cuBLAS do nothing. Only copies, transfers and all-reduces of floats have results.
+// - Arithmetic. Kernels and cuBLAS do nothing. Only copies, transfers, sums of floats and maxima of int64 have results.
 // - Streams. All work of a process runs in one queue, so nothing completes out of order, and the queue is never full.
 // - Faults. A test injects them with fake_card_error() and fake_link_error(). A dead peer only stays silent.
 // - Time. An abort takes half a second. So it cannot tell how often a race happens on a GPU.

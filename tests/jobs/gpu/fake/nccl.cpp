@@ -155,9 +155,16 @@ ncclResult_t ncclCommDestroy(ncclComm_t) {
 
 // --- collectives
 
-ncclResult_t ncclAllReduce(const void *input, void *output, size_t count, ncclDataType_t type, ncclRedOp_t,
+static void store_maxima(const Parts &parts, int64_t *maxima, size_t count) {
+  std::fill_n(maxima, count, INT64_MIN);
+  for (const Bytes &part : parts)
+    for (size_t i = 0; i < count; i++) maxima[i] = std::max(maxima[i], reinterpret_cast<const int64_t *>(part.data())[i]);
+}
+
+ncclResult_t ncclAllReduce(const void *input, void *output, size_t count, ncclDataType_t type, ncclRedOp_t operation,
                            ncclComm_t comm, cudaStream_t) {
   return collective(comm, input, bytes_of(count, type), [=](const Parts &parts) {
+    if (type == ncclInt64 && operation == ncclMax) return store_maxima(parts, static_cast<int64_t *>(output), count);
     if (type != ncclFloat32) return;
     float *sums = static_cast<float *>(output);
     std::fill_n(sums, count, 0.0f);
