@@ -42,8 +42,8 @@ class Notices(Watcher):
             self._has_explained_sigterm = True
             text = (
                 f"From now on, SIGTERM gives the workers a notice of {seconds:g} s (leave_notice), and they get the "
-                "signal itself only afterwards. To save during the notice, a script needs worker.notice(), or our "
-                "callback for Lightning or Transformers."
+                "signal itself only afterwards. To save during the notice, a script needs Checkpoints, "
+                "worker.notice(), or our callback for Lightning or Transformers."
             )
             yield Say(INFO, text)
 

@@ -149,6 +149,20 @@ def test_a_second_save_of_a_step_wins_even_if_the_clock_has_gone_back(tmp_path, 
     assert first != job.finish() == find_latest(tmp_path)
 
 
+@pytest.mark.parametrize("every", [10, None])
+def test_an_extra_save_within_a_step_does_not_replace_the_save_after_it(tmp_path, every):
+    job = Job(tmp_path, every=every).train(9)
+    job.checkpoints.save(10)  # its state is still 9
+    job.train(10).finish()
+    assert Job(tmp_path).step == 10
+
+
+def test_a_single_checkpoint_is_rejected_as_the_folder(tmp_path):
+    checkpoint = Job(tmp_path).train(10).finish()
+    with pytest.raises(ValueError, match="is a single checkpoint"):
+        Job(checkpoint)
+
+
 def test_only_rank_0_logs_each_save_and_the_resume(tmp_path, caplog, clock):
     caplog.set_level(logging.INFO, "rdzv_core")
 

@@ -11,6 +11,7 @@ from pathlib import Path
 from time import time_ns
 from typing import Any
 
+from rdzv_launcher.worker.checkpoints.layout import MARKS
 from rdzv_launcher.worker.checkpoints.ranks import Ranks
 
 logger = logging.getLogger("rdzv_core.worker")
@@ -59,6 +60,8 @@ def check_storage(folder: str | os.PathLike[str], write: object, keep: object) -
     """Check the arguments that say where and what to save."""
     if "://" in os.fspath(folder):
         raise ValueError("'folder' must be a path, not a URL. Mount the bucket, and pass its path.")
+    if Path(folder, MARKS).is_dir():
+        raise ValueError(f"{folder} is a single checkpoint. 'folder' must be the folder that contains the checkpoints.")
     if not callable(write):
         raise TypeError(f"'write' must be a function that takes a folder, not a {type(write).__name__}.")
     if keep is not None and not _is_count(keep, at_least=1):

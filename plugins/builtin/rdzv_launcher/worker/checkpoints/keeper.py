@@ -34,7 +34,7 @@ class Keeper:
 
         for name in names:
             if self.latest is None or name > self.latest:
-                logger.warning("Ignoring %s, whose save or copy is incomplete.", root / str(name))
+                self._warn_of_incomplete(name)
 
     def begin_save(self, step: int) -> Name:
         """Make room, and create a folder with a name that no other save has had."""
@@ -89,6 +89,16 @@ class Keeper:
         if name != self._synced:
             syncing.sync_checkpoint(self._root / str(name))
             self._synced = name
+
+    def _warn_of_incomplete(self, name: Name) -> None:
+        if name.is_from_old_recipe:
+            text = "Ignoring %s, which has neither a time in its name nor the file .metadata."
+        else:
+            text = (
+                f"Ignoring %s, whose save or copy is incomplete: it needs a file for each rank in {layout.MARKS}/. "
+                "Unless you rename it, it is deleted when the job has reached its step."
+            )
+        logger.warning(text, self._root / str(name))
 
     def _warn_of_other_job(self) -> None:
         if self._has_warned_of_other_job:

@@ -85,8 +85,7 @@ class Checkpoints:
         self._background = Background()
         self._running_save: Name | None = None
         """A save that some rank may still be writing."""
-        self._saved_step = self._step
-        """Of the last save, even if that still runs."""
+        self._has_unsaved_step = False
         self._save_began_at = self._marked_at = self._save_ended_at = monotonic()
 
         if self.latest:
@@ -112,6 +111,7 @@ class Checkpoints:
         At a notice, it saves, and then sleeps until the launcher stops the worker.
         """
         self._advance(step, at_least=max(self._step, self._reported_step + 1))
+        self._has_unsaved_step = True  # even after save(step), because the state may have changed since
         if not self._has_made_step:
             self._after_first_step()
         self._background.raise_if_failed()
@@ -135,7 +135,7 @@ class Checkpoints:
         """Save the last step unless it is saved already, and wait for all background work. Call it after the loop."""
         self._announce_pause()
         self._ranks.require_same_step(self._step)
-        if self._step != self._saved_step:
+        if self._has_unsaved_step:
             self._save(wait=True)
         self._end_running_save()
 
@@ -150,9 +150,10 @@ class Checkpoints:
         if step != int(step):
             raise ValueError(f"The step must be a whole number, not {step}.")
         if step < at_least:
+            how_to_go_back = f" To go back or to start over, first move the later checkpoints out of {self._root}."
             raise ValueError(
                 f"Step {step} cannot follow step {self._step}. Pass the number of steps that the whole job has done, "
-                f"counted from 1. To go back or to start over, first move the later checkpoints out of {self._root}."
+                f"counted from 1.{how_to_go_back if self._latest else ''}"
             )
         self._step = int(step)
 
@@ -164,19 +165,19 @@ class Checkpoints:
 
         # The last round may have been stopped during its clean-up. The next save may have no time for that work.
         if self._keeper and not self._background.is_busy():
-            self._background.start(partial(self._keeper.clean_up, self._saved_step))
+            self._background.start(partial(self._keeper.clean_up, self._reported_step))
 
     def _is_vote_due(self) -> bool:
         """Only steps decide this, so all ranks get the same answer without a collective."""
         if isinstance(self._every, int) and self._is_save_due():
             return True
-        return self._notice_every > 0 and self._has_reached_multiple(self._notice_every, since=self._reported_step)
+        return self._notice_every > 0 and self._has_reached_multiple(self._notice_every)
 
     def _is_save_due(self) -> bool:
         if self._every is None:
             return False
         if isinstance(self._every, int):
-            return self._has_reached_multiple(self._every, since=self._saved_step)
+            return self._has_reached_multiple(self._every)
 
         interval = self._every.total_seconds()
         if self._running_save is None:
@@ -185,9 +186,9 @@ class Checkpoints:
         # A save that hangs must not silently end all saving. The next save waits for it, so the launcher sees a hang.
         return monotonic() >= self._save_began_at + self._pause + interval
 
-    def _has_reached_multiple(self, number: int, *, since: int) -> bool:
+    def _has_reached_multiple(self, number: int) -> bool:
         """A script may skip steps, so this step need not be the multiple itself."""
-        return self._step // number > since // number
+        return self._step // number > self._reported_step // number
 
     def _vote_and_save(self) -> bool:
         """Return whether there is a notice. The ranks may first see it in different steps, and their clocks differ."""
@@ -225,7 +226,7 @@ class Checkpoints:
         else:
             self._background.start(partial(self._mark_after, writing, folder))
         self._running_save = name
-        self._saved_step = self._step
+        self._has_unsaved_step = False
 
         is_in_background = self._ranks.is_true_on_any(writing is not None)
         if wait or not is_in_background:
