@@ -155,6 +155,12 @@ def test_the_node_rank_is_a_hint_and_variables_win_over_typed_options(config, va
         ),
         ({"timeout": 900, "read_timeout": "1800"}, {}, {"join_timeout": 1800}),
         ({"timeout": "3600"}, {"RDZV_OVERRIDE": "c10d", "RDZV_CONNECT_TIMEOUT": "5"}, {}),
+        ({"timeout": 900}, {"RDZV_OVERRIDE": "c10d", "RDZV_JOIN_TIMEOUT": "1h"}, {"connect_timeout": 3600}),
+        ({"timeout": 900}, {"RDZV_OVERRIDE": "c10d", "RDZV_TIMEOUT": "1h"}, {"connect_timeout": 3600}),
+        ({}, {"RDZV_OVERRIDE": "c10d", "RDZV_READ_TIMEOUT": "1h"}, {"connect_timeout": 3600, "join_timeout": 3600}),
+        ({}, {"RDZV_OVERRIDE": "c10d", "RDZV_JOIN_TIMEOUT": "1h", "RDZV_CONNECT_TIMEOUT": "5"}, {}),
+        ({"read_timeout": "1800"}, {"RDZV_TIMEOUT": "1h"}, {}),
+        ({"read_timeout": "1800"}, {"RDZV_READ_TIMEOUT": "5"}, {"join_timeout": 1800}),
         ({"timeout": "10", "read_timeout": "5"}, {"RDZV_OVERRIDE": "c10d"}, {}),
     ],
 )

@@ -27,7 +27,8 @@ def choose_config(params: Any, variables: Mapping[str, str], master: Master, *, 
     """Keep the typed options that still mean something, and add those that make the job behave as with torch."""
     config = _keep_known_options(params.config, has_own_store=has_own_store)
     config = _choose_placement(params, variables, master) | config
-    config |= _extend_timeouts(params.config, has_own_store=has_own_store)
+    exported = _exported_timeouts(variables, has_own_store=has_own_store)
+    config |= _extend_timeouts(params.config | exported, has_own_store=has_own_store)
 
     # The user may be unable to edit the command. So drop each option that is also set by a variable, which then wins.
     config = {name: value for name, value in config.items() if environment_name(name) not in variables}
@@ -86,14 +87,22 @@ def _keep_known_options(typed: Mapping[str, Any], *, has_own_store: bool) -> dic
     return {name: value for name, value in typed.items() if name in known}
 
 
-def _extend_timeouts(typed: Mapping[str, Any], *, has_own_store: bool) -> dict[str, float]:
+def _exported_timeouts(variables: Mapping[str, str], *, has_own_store: bool) -> dict[str, str]:
+    """Return the options that are set by a variable, and from which other timeouts follow."""
+    names = ["timeout", "join_timeout"]
+    if has_own_store:  # on another store, that variable belongs to the store's backend
+        names.append("read_timeout")
+    return {name: variables[environment_name(name)] for name in names if environment_name(name) in variables}
+
+
+def _extend_timeouts(given: Mapping[str, Any], *, has_own_store: bool) -> dict[str, float]:
     """Return the timeouts that must grow, so that a late node 0 gets as much time as with torch.
 
     With torch, a static node waits for node 0 for ``timeout``, and any other node for ``read_timeout``.
     """
-    timeout = _read_seconds(typed, "timeout")
-    read_timeout = _read_seconds(typed, "read_timeout")
-    join_timeout = _read_seconds(typed, "join_timeout")
+    timeout = _read_seconds(given, "timeout")
+    read_timeout = _read_seconds(given, "read_timeout")
+    join_timeout = _read_seconds(given, "join_timeout")
     extended = {}
 
     # Our nodes wait for each other for join_timeout. We accept timeout as its alias, if join_timeout is not given.
@@ -104,15 +113,15 @@ def _extend_timeouts(typed: Mapping[str, Any], *, has_own_store: bool) -> dict[s
     # With an own store, node 0 hosts it. The other nodes then wait for a late node 0 while they try to connect, so
     # connect_timeout must be long enough too, unless the user has set it.
     longest = max(timeout, read_timeout, join_timeout)
-    may_extend_connect_timeout = has_own_store and "connect_timeout" not in typed
+    may_extend_connect_timeout = has_own_store and "connect_timeout" not in given
     if may_extend_connect_timeout and longest > _DEFAULTS["connect_timeout"]:
         extended["connect_timeout"] = longest
     return extended
 
 
-def _read_seconds(typed: Mapping[str, Any], name: str) -> float:
-    """Return a typed duration; 0 if it is missing or wrong."""
-    if name in typed:
+def _read_seconds(given: Mapping[str, Any], name: str) -> float:
+    """Return a duration; 0 if it is missing or wrong."""
+    if name in given:
         with suppress(ValueError):  # reading the options says what is wrong
-            return read_duration(str(typed[name]))
+            return read_duration(str(given[name]))
     return 0.0
