@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import signal
 import zipfile
 from collections.abc import Iterator
 
@@ -27,9 +28,9 @@ class SlowFile:
 
     def write(self, data):
         if not self.file.tell():
-            Path("saving").touch()
             while not os.path.exists("launcher-waits"):
                 self.file.write(bytes(2**18))
+                Path("saving").touch()
                 self.file.seek(0)
                 time.sleep(0.02)
             self.file.truncate(0)
@@ -56,6 +57,14 @@ if rank == 1:
 dist.barrier()
 """
 
+WITHOUT_NOTICES = """
+import signal
+signal.signal(signal.SIGTERM, {handler})
+if rank == 0:
+    torch.save(torch.ones(10), "checkpoint.pt")
+wait_for("never")
+"""
+
 WITH_TRANSFORMERS = """
 if rank == 1:
     wait_for("never")
@@ -79,14 +88,18 @@ def endpoint() -> Iterator[str]:
         yield server.endpoint
 
 
-def lose_second_node_during_a_save(job: Job, program: str) -> None:
+def lose_second_node_during_a_save(job: Job, program: str, *, is_preempted: bool = False) -> None:
     job.arguments = [HEAD + SLOW_DISK + program]
     for number, name in enumerate("ab", 1):
         job.local_addr = f"127.0.0.{number}"
         job.start(name)
     job.wait((job.folder / "saving").exists, "the save")
 
-    job.nodes["b"].kill()
+    if is_preempted:
+        wait_for_log(job, job.nodes["b"], "SIGTERM gives the workers")
+        job.nodes["b"].signal(signal.SIGTERM)
+    else:
+        job.nodes["b"].kill()
     wait_for_log(job, job.nodes["a"], "A worker is saving, so SIGTERM waits until it has finished, for at most 30 s.")
 
 
@@ -97,6 +110,24 @@ def test_script_that_asks_for_notices_completes_its_save_beside_a_failed_worker(
 
     (job.folder / "lost").touch()
     wait_for_log(job, job.nodes["a"], "The worker of local rank 1")
+    (job.folder / "launcher-waits").touch()
+
+    job.expect_to_end_well("a")
+    assert zipfile.is_zipfile(job.folder / "checkpoint.pt")
+
+
+@pytest.mark.parametrize(
+    ("handler", "is_preempted"),
+    [
+        pytest.param("lambda *_: os._exit(1)", False, id="a handler after a death"),
+        pytest.param("signal.SIG_DFL", True, id="no handler at a preemption"),
+    ],
+)
+def test_script_that_knows_no_notices_completes_its_save(make_job: MakeJob, endpoint, handler, is_preempted):
+    job = make_job("1:2", backend="redis", endpoint=endpoint, worker="snippet", patience=180)
+    job.conf = {**CONF, "keep_alive_interval": 20, "leave_notice": 1}
+    lose_second_node_during_a_save(job, WITHOUT_NOTICES.format(handler=handler), is_preempted=is_preempted)
+
     (job.folder / "launcher-waits").touch()
 
     job.expect_to_end_well("a")
