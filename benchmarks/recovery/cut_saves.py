@@ -4,8 +4,10 @@
 
 Rank 0 of two nodes spends half its time in saves that are not atomic, and the other node is killed at a random moment.
 When rank 0's worker has ended, the benchmark reads the checkpoint from which the script would resume. Each kill has a
-job of its own, and all launchers get the same moments. The workers are forks. The script ``transformers`` needs
-`make trainers`.
+job of its own, and all launchers get the same moments. The workers are forks. The scripts ``transformers`` and
+``lightning`` need `make trainers`.
+
+With the script ``preempted``, the other node gets SIGTERM instead, and rdzv-core has the README's options.
 
 The exit status is 1 if rdzv-core leaves more unreadable checkpoints than torch.
 """
@@ -15,6 +17,7 @@ from __future__ import annotations
 import argparse
 import json
 import random
+import signal
 import sys
 import tempfile
 import time
@@ -38,6 +41,7 @@ from tests.jobs.queries import others, with_rank
 TRAINING = Path(__file__).parents[1] / "support/training"
 OURS = "rdzv-core"
 TORCH = "torch's c10d"
+LONG_JOB = {"drain_bad_nodes": "true", "hang_timeout": "5m", "stall_timeout": "1h", "leave_notice": "25s"}
 
 
 def is_file_readable(folder: Path) -> bool:
@@ -60,6 +64,7 @@ class Script(NamedTuple):
     modules: list[str]
     """What the fork server imports for it."""
     is_readable: Callable[[Path], bool]
+    is_preempted: bool = False
 
 
 SCRIPTS = {
@@ -69,6 +74,8 @@ SCRIPTS = {
         ["transformers.trainer", "transformers.models.gpt2.modeling_gpt2"],
         is_newest_folder_readable,
     ),
+    "lightning": Script("lightning_in_place", ["lightning"], is_file_readable),
+    "preempted": Script("in_place", [], is_file_readable, is_preempted=True),
 }
 
 
@@ -94,12 +101,13 @@ def start(stack: ExitStack, script: Script, launcher: Launcher, megabytes: int) 
         nnodes="1:2",
         worker=str(TRAINING / script.program),
         arguments=[str(folder), str(megabytes)],
-        conf={},
+        conf=LONG_JOB if script.is_preempted and launcher.redis else {},
         max_restarts=3,
         fork_server=launcher.fork_server,
         environment={"PET_RUN_PATH": "1", "PET_START_METHOD": "fork", "PYTHONPATH": python_path(WORKERS)},
         patience=300,
     )
+    job.environment["RDZV_TEST_OTHER_DISK"] = stack.enter_context(tempfile.TemporaryDirectory(dir="/dev/shm"))
     stack.enter_context(job)
 
     # With torch, the first node hosts the store and gets rank 0. So the store outlives the kill.
@@ -128,8 +136,14 @@ def measure(script: Script, launcher: Launcher, phase: float, megabytes: int) ->
         first, second = (line["at"] for line in saver.progress("saved")[:2])
         job.let_pass(phase * (second - first))
 
-        killed_at = time.monotonic()
-        job.nodes[victim].kill()
+        if script.is_preempted:
+            job.nodes[victim].signal(signal.SIGTERM)
+            job.wait(lambda: not job.nodes[victim].worker_pids(), "the end of the preempted worker")
+            killed_at = time.monotonic()
+        else:
+            killed_at = time.monotonic()
+            job.nodes[victim].kill()
+
         job.wait(lambda: worker not in saver.worker_pids(), "the end of rank 0's worker")
         return Kill(was_in_save=is_saving(saver, killed_at), is_readable=script.is_readable(job.folder))
 
