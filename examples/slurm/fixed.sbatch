@@ -7,6 +7,9 @@
 #SBATCH --open-mode=append
 set -u
 
+# With this trap, SIGTERM ends the script only after srun. Otherwise Slurm kills srun, and the log lacks the last save.
+trap 'exit 143' TERM
+
 # These timeouts end a hang. An empty value turns one off.
 # hang_timeout is refused if TORCH_FR_BUFFER_SIZE or TORCH_NCCL_TRACE_BUFFER_SIZE is 0.
 # stall_timeout also restarts a healthy job that has no collective and reports no step for that long.
@@ -26,5 +29,8 @@ srun --kill-on-bad-exit=0 --wait=0 sh -c "$launch" - \
 status=$?
 
 # Slurm ends or requeues a preempted job after its grace time. A job that exits before would count as failed.
-if [ $status = 143 ] && squeue -h -j "$job" -O PreemptTime | grep -q :; then sleep infinity; fi
+if [ $status = 143 ] && squeue -h -j "$job" -O PreemptTime | grep -q :; then
+    trap - TERM  # so that Slurm's next signal ends this script
+    sleep infinity
+fi
 exit $status

@@ -8,6 +8,14 @@
 #SBATCH --open-mode=append
 set -u
 
+if ! command -v rdzv >/dev/null; then
+    echo "This script needs the command rdzv. Install rdzv-core[folder] outside any container too; it needs no torch." >&2
+    exit 1
+fi
+
+# With this trap, SIGTERM ends the script only after srun. Otherwise Slurm kills srun, and the log lacks the last save.
+trap 'exit 143' TERM
+
 # These timeouts end a hang. An empty value turns one off.
 # hang_timeout is refused if TORCH_FR_BUFFER_SIZE or TORCH_NCCL_TRACE_BUFFER_SIZE is 0.
 # stall_timeout also restarts a healthy job that has no collective and reports no step for that long.
@@ -28,8 +36,16 @@ srun --no-kill --kill-on-bad-exit=0 --wait=0 sh -c "$launch" - \
 status=$?
 
 # srun's status may be that of a node that the job could do without, and is 0 for a failed node. So ask the run.
-ended_as() { rdzv show "$run" --backend=folder --endpoint="$folder" --json | grep -qE "\"outcome\": \"($1)\""; }
-if ended_as success; then exit 0; fi
+ended_as() {
+    rdzv show "$run" --backend=folder --endpoint="$folder" --json | grep -qE "\"outcome\": \"($1)\""
+}
+if ended_as success; then
+    exit 0
+fi
+
 # Slurm ends or requeues a preempted job after its grace time. A job that exits before would count as failed.
-if [ $status = 143 ] && squeue -h -j "$job" -O PreemptTime | grep -q :; then sleep infinity; fi
+if [ $status = 143 ] && squeue -h -j "$job" -O PreemptTime | grep -q :; then
+    trap - TERM  # so that Slurm's next signal ends this script
+    sleep infinity
+fi
 exit $((status ? status : 75))

@@ -43,7 +43,7 @@ def has_undisturbed_model(job: Job, steps: int) -> bool:
 
 
 def preempt(node: Node) -> None:
-    """SIGTERM to all its processes, as from Slurm."""
+    """SIGTERM to all its processes, as from Slurm with proctrack/linuxproc."""
     for pid in (node.process.pid, *node.worker_pids()):
         with suppress(ProcessLookupError):
             os.kill(pid, signal.SIGTERM)

@@ -1,131 +1,18 @@
-"""The scripts of examples/slurm, under a real slurmctld and three slurmd.
-
-The cluster has its own network, host name and process ids, so it reaches nothing else, and ends with the test.
-"""
+"""The scripts of examples/slurm, under a real Slurm. test_slurm_signals.py preempts and cancels them."""
 
 from __future__ import annotations
 
 import json
-import re
-import subprocess
-import sys
-from pathlib import Path
 
-import psutil
 import pytest
 from rdzv_testing.conformance import eventually
 
-from rdzv_core.kit.servers import spawn
 from rdzv_engine.runtime.slurm import numbers_all_nodes
-from tests.docs.examples.scene import ENDINGS, PROGRAM, Scene
+from tests.docs.examples.scene import ENDINGS
+from tests.docs.examples.slurm_cluster import EXAMPLES, HAS_FREEZER, MARKS, WORKERS, each_script, slurm_cluster, until
 
 mark = pytest.mark
-pytestmark = [mark.exhaustive, mark.needs_slurm, mark.needs_namespaces, mark.needs_torch, mark.timeout(600)]
-
-EXAMPLES = Path(__file__).parents[3] / "examples"
-WORKERS = {"fixed": 2, "elastic": 3, "spares": 2, "requeue": 2, "array": 3}
-each_script = mark.parametrize("script", WORKERS)
-
-CONFIGURATION = """
-ClusterName=test
-SlurmctldHost=head
-SlurmUser=root
-AuthType=auth/none
-CredType=cred/none
-AuthInfo=cred_expire=5
-ProctrackType=proctrack/linuxproc
-TopologyPlugin=topology/tree
-MpiDefault=none
-MailProg=/bin/true
-MessageTimeout=60
-SchedulerParameters=sched_interval=1,batch_sched_delay=0
-PreemptType=preempt/partition_prio
-PreemptMode=REQUEUE
-KillOnBadExit=1
-WaitTime=1
-GresTypes=gpu
-SelectType=select/{select}
-StateSaveLocation={folder}/state
-SlurmctldPidFile={folder}/slurmctld.pid
-SlurmdSpoolDir={folder}/%n
-SlurmdPidFile={folder}/%n.pid
-NodeName=n1 NodeHostname=head Port=7001 {gpus[0]}
-NodeName=n[2-3] NodeHostname=head Port=[7002-7003] {gpus[1]}
-PartitionName=all Nodes=ALL Default=YES
-PartitionName=grace Nodes=ALL GraceTime=15
-PartitionName=urgent Nodes=ALL PriorityTier=9
-"""
-
-BOOT = """
-hostname head
-ip link set lo up
-ip address add 10.77.0.1/32 dev lo
-mount --bind hosts /etc/hosts
-mount --bind /dev/null /etc/resolv.conf
-mkdir state n1 n2 n3
-slurmctld -D &
-for node in n1 n2 n3; do slurmd -D -N $node & done
-touch booted
-wait
-"""
-
-
-def until(what, condition):
-    eventually(what, condition, within=300, every=0.5)  # with drain_bad_nodes, a hopeless job retries for two minutes
-
-
-class Cluster:
-    def __init__(self, folder: Path, init: psutil.Process, environment: dict[str, str]) -> None:
-        self.folder, self.init, self.environment = folder, init, environment
-        self.scene = Scene(folder)
-
-    def run(self, *command: object) -> str:
-        enter = ["nsenter", f"--target={self.init.pid}", "--net", "--uts", "--mount", "--pid", "--wd"]
-        return subprocess.check_output([*enter, *map(str, command)], env=self.environment, text=True)
-
-    def submit(self, script: str, *options: str, program: tuple[object, ...] = (PROGRAM,)) -> None:
-        self.run("sbatch", "--output=job.log", *options, EXAMPLES / "slurm" / f"{script}.sbatch", *program)
-
-    def start(self, script: str, *options: str) -> None:
-        self.submit(script, *options)
-        self.trains_on(WORKERS[script])
-
-    def trains_on(self, workers: int) -> None:
-        until(f"{workers} workers train", lambda: self.scene.trains_on(workers))
-        self.scene.forget()
-
-    def jobs(self, *fields: str) -> list[str]:
-        """What Slurm says of the job, or of each task of the array."""
-        lines = self.run("scontrol", "--oneliner", "show", "job", 1).splitlines()
-        return sorted(" ".join(re.search(rf" {field}=(\S+)", line)[1] for field in fields) for line in lines)
-
-    def await_end(self) -> set[str]:
-        until("the job ends", lambda: not {*self.jobs("JobState")} & {"PENDING", "RUNNING", "COMPLETING"})
-        return {*self.jobs("JobState", "ExitCode")}
-
-    def ends_with(self, status: int) -> None:
-        assert self.await_end() == {f"{'FAILED' if status else 'COMPLETED'} {status}:0"}
-        assert self.scene.count("model written") == (status == 0)
-
-    def finishes(self) -> None:
-        self.scene.end("finish")
-        self.ends_with(0)
-
-    def set_state(self, nodes: str, state: str) -> None:
-        self.run("scontrol", "update", f"NodeName={nodes}", f"State={state}", "Reason=test")
-
-    def rdzv(self, verb: str, *arguments: str) -> str:
-        return self.run("rdzv", verb, "slurm-test-1", *arguments, "--backend=folder", f"--endpoint={self.folder}/rdzv")
-
-    def lose(self, node: str) -> None:
-        worker = self.workers()[node]
-        for process in (worker.parent(), worker):
-            process.kill()
-        self.set_state(node, "DOWN")
-
-    def workers(self) -> dict[str, psutil.Process]:
-        found = [process for process in self.init.children(recursive=True) if process.name().startswith("python")]
-        return {process.environ()["SLURMD_NODENAME"]: process for process in found if "RANK" in process.environ()}
+pytestmark = MARKS
 
 
 @pytest.fixture
@@ -135,38 +22,9 @@ def gpus():
 
 @pytest.fixture
 def cluster(tmp_path_factory, gpus):
-    folder = tmp_path_factory.mktemp("slurm")  # short: sockets are in it
-    select = "cons_tres" if any(gpus) else "linear"
-    (folder / "slurm.conf").write_text(CONFIGURATION.format(folder=folder, gpus=gpus, select=select))
-    if any(gpus):  # any device may stand for a GPU
-        devices = {"n[1-3]": "null", "n[2-3]": "zero"}
-        (folder / "gres.conf").write_text("".join(f"NodeName={n} Name=gpu File=/dev/{d}\n" for n, d in devices.items()))
-    (folder / "topology.conf").write_text("SwitchName=leaf Nodes=n[1-3]\n")
-    (folder / "cgroup.conf").write_text("CgroupPlugin=cgroup/v1\n")
-    (folder / "hosts").write_text("127.0.0.1 localhost\n10.77.0.1 head\n")
-    environment = {
-        "PATH": f"{Path(sys.executable).parent}:/usr/sbin:/usr/bin:/sbin:/bin",
-        "SLURM_CONF": str(folder / "slurm.conf"),
-        "TMPDIR": str(folder),
-        "OMP_NUM_THREADS": "1",
-        "SCENE": str(folder),
-        "RDZV_LAST_CALL_TIMEOUT": "5",
-        "RDZV_SCALE_UP_DELAY": "0",
-    }
-    command = ["/usr/bin/unshare", "--net", "--uts", "--pid", "--mount-proc", "--kill-child", "sh", "-ec", BOOT]
-    with (
-        (folder / "log").open("wb") as log,
-        spawn(command, directory=folder, output=log, environment=environment) as outer,
-    ):
-        try:
-            eventually("the cluster boots", (folder / "booted").exists)
-            (init,) = psutil.Process(outer.pid).children()
-            cluster = Cluster(folder, init, environment)
-            eventually("all nodes are idle", lambda: cluster.run("sinfo", "-hpall", "-o%D %T") == "3 idle\n", every=0.5)
-            yield cluster
-            print((folder / "job.log").read_text())
-        finally:
-            outer.kill()
+    tracking = "cgroup" if HAS_FREEZER else "linuxproc"
+    with slurm_cluster(tmp_path_factory.mktemp("slurm"), tracking=tracking, gpus=gpus) as cluster:
+        yield cluster
 
 
 @each_script
@@ -183,36 +41,6 @@ def test_a_run_that_is_closed_by_hand_stays_ended(cluster, script):
     cluster.start(script)
     cluster.rdzv("close", "--yes")
     cluster.ends_with(71)
-
-
-@each_script
-@mark.parametrize("partition", ["all", "grace"])
-def test_a_preempted_job_saves_and_returns_to_the_queue(cluster, script, partition):
-    cluster.start(script, f"--partition={partition}")
-    cluster.run("sbatch", "--partition=urgent", "--nodes=3", "--exclusive", "--wrap=touch urgent; sleep infinity")
-    until("the other job runs", (cluster.folder / "urgent").exists)
-    assert cluster.scene.count("saved") == WORKERS[script]
-    assert {*cluster.jobs("JobState", "Restarts")} == {"PENDING 1"}
-
-
-@mark.parametrize("signalled", ["the job", "the job, with a grace time", "one launcher"])
-def test_a_script_that_saves_at_sigterm_completes_its_save(cluster, signalled):
-    program = (Path(__file__).parents[2] / "jobs/workers/saves_at_sigterm.py", cluster.folder, 10)
-    if signalled == "one launcher":  # Slurm does not signal the workers then
-        program += ("asks",)
-    cluster.submit("spares", f"--partition={'grace' if 'grace' in signalled else 'all'}", program=program)
-    until("two workers train", lambda: len(list(cluster.folder.glob("trains-*"))) == 2)
-
-    if signalled == "one launcher":
-        _, worker = cluster.workers().popitem()
-        worker.parent().terminate()
-        assert cluster.await_end() == {"COMPLETED 0:0"}
-    else:
-        cluster.run("sbatch", "--partition=urgent", "--nodes=3", "--exclusive", "--wrap=touch urgent; sleep infinity")
-        until("the other job runs", (cluster.folder / "urgent").exists)
-
-    assert len(list(cluster.folder.glob("shard-*"))) == 2
-    assert "all workers have saved or ended" in (cluster.folder / "job.log").read_text()
 
 
 @each_script
@@ -236,7 +64,7 @@ def test_a_hopeless_job_ends_without_drain_bad_nodes_too(cluster, script):
 @each_script
 def test_the_timeouts_of_each_script_reach_torchrun(cluster, script):
     cluster.start(script)
-    log = (cluster.folder / "job.log").read_text()
+    log = cluster.log()
     assert "hang_timeout=300 s" in log
     assert "stall_timeout=3600 s" in log
     assert ("drain_bad_nodes=" in log) == (script in ("elastic", "spares", "array"))
@@ -245,15 +73,16 @@ def test_the_timeouts_of_each_script_reach_torchrun(cluster, script):
 def test_an_empty_value_turns_the_hang_timeout_off(cluster):
     cluster.environment["RDZV_HANG_TIMEOUT"] = ""
     cluster.start("fixed")
-    log = (cluster.folder / "job.log").read_text()
+    log = cluster.log()
     assert ("hang_timeout=" in log, "stall_timeout=" in log) == (False, True)
 
 
 def test_the_example_of_the_readme_trains(cluster):
-    cluster.submit("fixed", program=(EXAMPLES / "kubernetes" / "train.py", "--steps=10"))
+    cluster.submit("fixed", program=(EXAMPLES / "recipes/ddp.py",))
     assert cluster.await_end() == {"COMPLETED 0:0"}
-    log = (cluster.folder / "job.log").read_text()
-    assert "step 10 on 2 workers" in log
+    log = cluster.log()
+    assert "world size 2, steps done: 0" in log
+    assert "step 60: loss" in log
     assert "(10.77.0.1) joins" in log, "the nodes have no default route"
 
 
@@ -312,10 +141,17 @@ def test_a_job_that_needs_all_its_nodes_returns_to_the_queue_when_one_is_down(cl
     cluster.finishes()
 
 
-def test_sigterm_before_the_time_limit_is_a_notice(cluster):
-    cluster.start("fixed", "--time=3", "--signal=TERM@120")
-    cluster.ends_with(143)
-    assert cluster.scene.count("saved") == 2
+@mark.parametrize("script", ["spares", "elastic"])
+def test_a_script_that_needs_rdzv_refuses_to_start_without_it(cluster, script):
+    cluster.submit(script, "--export=ALL,PATH=/usr/bin:/bin")
+    assert cluster.await_end() == {"FAILED 1:0"}
+    assert "rdzv-core[folder]" in cluster.log()
+    assert "torchrun: not found" not in cluster.log()
+
+
+def test_requeue_allows_two_of_its_three_minutes_for_the_save(cluster):
+    cluster.start("requeue")
+    assert "leave_notice=120 s" in cluster.log()
 
 
 def test_a_task_saves_before_its_time_limit_and_alone_returns_to_the_queue(cluster):

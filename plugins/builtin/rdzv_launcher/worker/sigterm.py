@@ -1,4 +1,4 @@
-"""Lets a worker outlive a SIGTERM that has reached its launcher too: Slurm sends it to all processes of a job.
+"""Lets a worker outlive a SIGTERM that has reached its launcher too. Some Slurm clusters signal all processes.
 
 The launcher takes that signal as a notice, and says so on the board.
 
