@@ -141,3 +141,12 @@ def test_with_lightning_a_woken_rank_0_publishes_nothing_and_no_draft_remains(tm
     assert seen["waking"] == ["draft", "step 10", "step 30"]
     assert seen["restart"] == ["step 10", "step 30", "step 60"]
     assert "this worker was probably replaced" in ended.stderr
+
+
+def test_transformers_warns_before_it_starts_over_beside_unmarked_checkpoints(tmp_path, caplog):
+    assert marks.latest_checkpoint(tmp_path) is None
+    assert not caplog.text
+
+    (tmp_path / "checkpoint-10").mkdir()
+    assert marks.latest_checkpoint(tmp_path) is None
+    assert "Not resuming from" in caplog.text

@@ -27,7 +27,11 @@ def names(text):
     [
         pytest.param("10 20 30", "", "30", 30, 2, "10", id="the oldest"),
         pytest.param("10 20 30", "", "30", 30, 1, "10 20", id="keep one"),
-        pytest.param("10 20 30", "25", "30", 30, None, "25", id="keep all"),
+        pytest.param("10 20 30", "35", "30", 40, None, "35", id="keep all, except a killed save"),
+        pytest.param("30", "10 20", "30", 40, None, "", id="keep all, while older copies arrive"),
+        pytest.param("20 30", "10", "30", 30, 2, "10", id="a killed deletion"),
+        pytest.param("10 20 20b", "", "20b", 20, 2, "20", id="two saves of a step leave the step before"),
+        pytest.param("20 20b", "", "20b", 20, 2, "", id="two saves of the only step"),
         pytest.param("10", "", "10", 20, 1, "", id="the only one stays during the next save"),
         pytest.param("10", "20", "10", 20, 1, "20", id="a killed save replaces nothing"),
         pytest.param("10", "21", "10", 20, 1, "", id="a copy arrives beyond the step"),

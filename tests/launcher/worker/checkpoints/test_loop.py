@@ -139,6 +139,15 @@ def test_a_failed_background_save_is_logged_and_raised_and_does_not_count(tmp_pa
     assert find_latest(tmp_path) is None
 
 
+def test_a_future_whose_result_is_a_failed_future_does_not_count(tmp_path):
+    starting, writing = Future(), Future()
+    starting.set_result(writing)
+    writing.set_exception(OSError("the disk is full"))
+    with pytest.raises(OSError, match="the disk is full"):
+        Job(tmp_path, during=lambda _: starting).train(10).finish()
+    assert find_latest(tmp_path) is None
+
+
 def test_a_second_save_of_a_step_wins_even_if_the_clock_has_gone_back(tmp_path, monkeypatch):
     job = Job(tmp_path).train(10)
     first = job.checkpoints.latest
@@ -190,6 +199,7 @@ def test_the_result_of_a_blocking_call_is_ignored(tmp_path, result):
 @pytest.mark.parametrize(
     ("during", "error"),
     [
+        (lambda _: False, "has returned False"),
         (lambda _: threading.Thread(), "has returned a Thread"),
         (lambda folder: (folder / "state").unlink(), "must save into the folder"),
         (lambda folder: (folder / "ranks-done").rmdir(), "was deleted during its save"),

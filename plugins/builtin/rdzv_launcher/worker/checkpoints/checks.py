@@ -21,6 +21,7 @@ def as_future(result: object) -> Future[Any] | None:
     """Return the future of a background save, or None if the script's function has finished its save."""
     if isinstance(result, Future):
         return result
+    reject_false(result)
 
     # A lambda passes on what a blocking call returns: a path, a number of bytes, or the metadata of dcp.save().
     if isinstance(result, os.PathLike | str | int | None) or type(result).__name__ == "Metadata":
@@ -31,6 +32,14 @@ def as_future(result: object) -> Future[Any] | None:
         "The function 'write' must return None, or the concurrent.futures.Future of a background save. "
         f"It has returned a {type(result).__name__}."
     )
+
+
+def reject_false(result: object) -> None:
+    """Some libraries report a failed save in this way. It must not replace a good checkpoint."""
+    if result is False:
+        raise RuntimeError(
+            "The function 'write' has returned False, so its save does not count. Return None if it worked."
+        )
 
 
 def require_shared_folder(root: Path, ranks: Ranks) -> None:

@@ -32,12 +32,23 @@ def choose_obsolete(
     # Beyond the job's step, an incomplete folder may be a copy that still arrives.
     obsolete = [name for name in incomplete if name.step <= step]
 
-    # A checkpoint beyond `latest` was completed by someone else. It is not deleted, and it replaces no other.
-    if keep is not None and latest is not None:
-        newest_first = sorted((name for name in complete if name <= latest), reverse=True)
-        obsolete += newest_first[keep:]
+    if latest is not None and keep is None:
+        # A killed save is deleted before the next save. So an incomplete folder before `latest` is a copy too.
+        obsolete = [name for name in obsolete if name > latest]
+
+    if latest is not None and keep is not None:
+        # A checkpoint beyond `latest` was completed by someone else. It is not deleted, and it replaces no other.
+        replaceable = [name for name in complete if name <= latest]
+        obsolete += _most_valuable_first(replaceable)[keep:]
 
     return sorted(name for name in obsolete if not name.is_from_old_recipe)
+
+
+def _most_valuable_first(names: list[Name]) -> list[Name]:
+    """Newest first. But to go back, an earlier step is worth more than an earlier save of the same step."""
+    last_save_of_step = {name.step: name for name in sorted(names)}
+    last_saves = set(last_save_of_step.values())
+    return sorted(last_saves, reverse=True) + sorted(set(names) - last_saves, reverse=True)
 
 
 def delete_complete(root: Path, name: Name) -> None:

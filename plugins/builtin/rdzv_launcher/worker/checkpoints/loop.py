@@ -41,8 +41,8 @@ class Checkpoints:
 
     Args:
         folder: A folder that all nodes share, and that no other training uses.
-        write: Called on every rank with a new folder to save in. If it saves in the background, it must return the
-            future.
+        write: Called on every rank with a new folder to save in. It must raise if it fails. If it saves in the
+            background, it must return the future.
         every: The steps between two saves, or the time from the end of one save to the start of the next. With None,
             there are no regular saves.
         keep: How many checkpoints to keep. None keeps all.
@@ -258,7 +258,10 @@ class Checkpoints:
         self._marked_at = monotonic()
 
     def _mark_after(self, writing: Future[Any], folder: Path) -> None:
-        writing.result()
+        result: object = writing
+        while isinstance(result, Future):  # the script's thread may only start the save
+            result = result.result()
+        checks.reject_false(result)
         self._mark(folder)
 
     def _end_running_save(self) -> None:

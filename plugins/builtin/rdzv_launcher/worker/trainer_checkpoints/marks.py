@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+import logging
 import os
 import re
 from pathlib import Path
 
 from rdzv_launcher.worker.trainer_checkpoints.shared_folder import list_folder, local_folder
+
+logger = logging.getLogger("rdzv_core.worker")
 
 _MARK = "whole"
 _CHECKPOINT_NAME = re.compile(r"checkpoint-(0|[1-9][0-9]*)")
@@ -21,8 +24,15 @@ def latest_checkpoint(folder: str | os.PathLike[str]) -> str | None:
         folder: The ``output_dir`` of a trainer with the callback ``AtomicCheckpoints``.
     """
     path = local_folder(folder)
-    step = _latest_marked_step(path, _find_steps(path))
-    return None if step is None else str(checkpoint_of(path, step))
+    steps = _find_steps(path)
+    step = _latest_marked_step(path, steps)
+    if step is not None:
+        return str(checkpoint_of(path, step))
+
+    if steps:  # the first save was killed, or the script has saved without our callback
+        newest = checkpoint_of(path, steps[-1])
+        logger.warning("Not resuming from %s. If it is complete, create the empty file '%s' in it.", newest, _MARK)
+    return None
 
 
 def checkpoint_of(folder: Path, step: int) -> Path:
