@@ -8,8 +8,9 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import replace
 
-from rdzv_engine.machine.faults.bad_nodes import drain_for, gets_further, next_ledger
+from rdzv_engine.machine.faults.bad_nodes import drain_for, next_ledger
 from rdzv_engine.machine.faults.causes import Cause
+from rdzv_engine.machine.faults.progress import gets_further
 from rdzv_engine.machine.faults.swaps import find_member_to_swap
 from rdzv_engine.machine.state.record import Record
 from rdzv_engine.machine.state.register import Drain, Ledger

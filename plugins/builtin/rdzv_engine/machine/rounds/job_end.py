@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from dataclasses import replace
 
+from rdzv_engine.machine.faults.drains import restart_without_bad_host
 from rdzv_engine.machine.faults.outcome import End
-from rdzv_engine.machine.faults.verdicts import restart_without_bad_host
 from rdzv_engine.machine.state.abilities import Ability
 from rdzv_engine.machine.state.decision import Decision, Timers, WriteStamp
 from rdzv_engine.machine.state.record import all_have_ability

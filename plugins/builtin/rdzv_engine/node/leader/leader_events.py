@@ -19,8 +19,8 @@ from rdzv_core.events import (
     RanksWaiting,
     RoundDecided,
 )
-from rdzv_engine.machine.faults.bad_nodes import stragglers
 from rdzv_engine.machine.faults.hangs import Delay, find_delay
+from rdzv_engine.machine.faults.stragglers import stragglers
 from rdzv_engine.machine.state.placement import shared_hints
 from rdzv_engine.machine.state.register import Register
 from rdzv_engine.machine.state.view import View

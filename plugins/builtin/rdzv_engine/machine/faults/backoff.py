@@ -1,0 +1,40 @@
+"""The pause between rounds that fail without progress (rule 18)."""
+
+from __future__ import annotations
+
+from rdzv_engine.machine.faults.bad_nodes import allowed_restarts
+from rdzv_engine.machine.state.abilities import Ability
+from rdzv_engine.machine.state.record import all_have_ability
+from rdzv_engine.machine.state.register import (
+    Ledger,
+    Register,
+)
+from rdzv_engine.machine.state.view import View
+
+FIRST_PAUSE = 2
+LONGEST_PAUSE = 60
+"""Seconds between two rounds that fail without progress. Each pause is twice as long as the last."""
+
+_MOST_DOUBLINGS = 10
+"""Any number will do that takes :data:`FIRST_PAUSE` beyond :data:`LONGEST_PAUSE`."""
+
+
+def pause_before_next_round(register: Register, view: View) -> int:
+    """Seconds that the next round waits. ``register`` is the result of :func:`account_for_last_round`."""
+    streak = (register.ledger or Ledger()).streak
+    if streak < 2:  # the first restart is immediate
+        return 0
+
+    # Each node counts its own restarts, so a bug that moves among the nodes ends more rounds than --max-restarts.
+    # Further pauses would only delay the end of such a job. After a loss, a hang, a notice or a request there is no
+    # pause either: allowed_restarts() is then 0.
+    if streak > allowed_restarts(view):
+        return 0
+
+    # Older nodes would count a pause against their join timeout.
+    if not all_have_ability(view.records, Ability.WAITS_OUT_PAUSES):
+        return 0
+
+    doublings = min(streak - 2, _MOST_DOUBLINGS)  # the second failure gets the first pause, which is not doubled
+    doubled_pause = FIRST_PAUSE << doublings
+    return min(doubled_pause, LONGEST_PAUSE)

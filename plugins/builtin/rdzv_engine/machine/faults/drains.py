@@ -1,0 +1,271 @@
+"""Between two rounds: whether a failure drains a host, or ends the job (rule 18). ``bad_nodes`` finds that host.
+
+:class:`~rdzv_engine.machine.state.register.Ledger` compares the four counts of failed rounds that these rules use.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import replace
+from zlib import crc32
+
+from rdzv_engine.machine.faults.bad_nodes import (
+    KEPT_TEXT,
+    cause_of_end,
+    cause_of_loss,
+    drain_for,
+    has_broken_gpu,
+    may_drain_for,
+    next_ledger,
+    rank_of,
+)
+from rdzv_engine.machine.faults.causes import Cause
+from rdzv_engine.machine.faults.drain_limit import counts_towards_limit, is_over_limit
+from rdzv_engine.machine.faults.error_kinds import is_gpu_error, is_nvlink_fault
+from rdzv_engine.machine.faults.last_resort import is_last_resort, is_out_of_restarts, must_give_up
+from rdzv_engine.machine.faults.swaps import FAILED_ROUNDS_BEFORE_SWAP, find_member_to_swap
+from rdzv_engine.machine.state.abilities import Ability
+from rdzv_engine.machine.state.placement import choose
+from rdzv_engine.machine.state.record import Record, all_have_ability
+from rdzv_engine.machine.state.register import (
+    MOST_NAMES,
+    DrainKind,
+    Exclusion,
+    Ledger,
+    Outlook,
+    Register,
+    Restart,
+)
+from rdzv_engine.machine.state.report import abridged
+from rdzv_engine.machine.state.rules import Policy
+from rdzv_engine.machine.state.view import NodeGroups, View
+
+
+def restart_without_bad_host(register: Register, view: View, groups: NodeGroups, policy: Policy) -> Register | None:
+    """Give one more restart to a job that has none left, if a drain may save it. None if the job must fail."""
+    cause = cause_of_end(view, policy)
+    if cause is None or cause.suspect is None:
+        return None
+    candidates = groups.available(register.rules)
+
+    # The drain for an error that has already drained a rank 0 may have been put off. It cannot wait any longer.
+    ledger = register.ledger or Ledger()
+    was_drain_put_off = _checksum_if_error_of_rank_0(cause, view) in ledger.rank_0_errors
+    if not was_drain_put_off and not is_last_resort(cause, view, candidates, policy):
+        return None
+
+    # The host is drained only when the next round forms. Find out now whether that will happen, and drop the result.
+    dry_run = account_for_last_round(register, view, candidates, policy)
+    newly_drained = dry_run.drained.keys() - register.drained.keys()
+    if not newly_drained:  # for example, too few nodes would be left
+        return None
+
+    reason = f"no restart is left, so the job goes on without {cause.suspect.addr}: {cause.reason}"
+    return replace(
+        register,
+        restart=True,
+        planned=False,
+        outlook=Outlook.READY,  # tells the members that a next round follows after all
+        reason=reason,
+        trouble=None,  # the kind of the old reason, which does not fit the new one
+    )
+
+
+def account_for_last_round(register: Register, view: View, candidates: Sequence[Record], policy: Policy) -> Register:
+    """Before the next round forms: count the failure of the last one, and drain its cause or give the job up."""
+    if not all_have_ability(view.records, Ability.ACCEPTS_NEW_FIELDS):  # an older node could not read a ledger
+        return register
+
+    cause = cause_of_end(view, policy) or cause_of_loss(view)
+    ledger = next_ledger(register, view, cause, policy)
+
+    if not _must_count_failures(cause, register, policy):
+        return _with_streak_only(register, ledger)
+    if ledger == Ledger():  # there is nothing to remember, so the register gets no ledger
+        return _with_ledger(register, ledger)
+
+    # Only a round that has failed can cost a host, or end the job.
+    gave_up = False
+    if cause is not None:
+        # Try a drain before giving up: the job may get further without that host.
+        with_drain = _drain_cause(cause, replace(register, ledger=ledger), view, candidates, policy)
+        if with_drain is not None:
+            return with_drain
+        gave_up = must_give_up(ledger, policy)
+    return replace(register, ledger=replace(ledger, gave_up=gave_up))
+
+
+def _must_count_failures(cause: Cause | None, register: Register, policy: Policy) -> bool:
+    """Whether the failures of the last rounds may cost a host, or end the job."""
+    if policy.max_node_failures or policy.max_rounds_without_progress or policy.max_hung_rounds:
+        return True
+    if not policy.drains_broken_gpus:
+        return False
+
+    # Without any limit, the count begins at a GPU fault. It goes on until all entries of the ledger have expired.
+    if cause is not None and cause.is_gpu_fault:
+        return True
+    ledger = register.ledger or Ledger()
+    return bool(ledger.failures) or ledger.drain is not None
+
+
+def _with_streak_only(register: Register, new_ledger: Ledger) -> Register:
+    """Take from ``new_ledger`` only what the pauses need."""
+    # The furthest step is needed only during a streak: a later round that passes this step ends the streak.
+    step = new_ledger.step if new_ledger.streak else None
+    old_ledger = register.ledger or Ledger()
+    return _with_ledger(register, replace(old_ledger, streak=new_ledger.streak, step=step))
+
+
+def _with_ledger(register: Register, ledger: Ledger) -> Register:
+    """Set the ledger. An empty one is left out, because the oldest nodes cannot read a register with any ledger."""
+    return replace(register, ledger=None if ledger == Ledger() else ledger)
+
+
+def _drain_cause(
+    cause: Cause, register: Register, view: View, candidates: Sequence[Record], policy: Policy
+) -> Register | None:
+    """Drain the suspect of ``cause``, if it has failed often enough or as a last resort. None if no host is drained.
+
+    The ledger of ``register`` must already include the failure of the last round.
+    """
+    node = cause.suspect
+    if node is None:  # the failure points to no single host
+        return None
+    if not may_drain_for(cause, policy):
+        return None
+    drained = room_to_drain(register, view)
+    if drained is None:  # the list of drained hosts is full
+        return None
+
+    ledger = register.ledger or Ledger()
+    if is_over_limit(cause, ledger, register.rules):
+        return None
+
+    drain = drain_for(cause, node, view)  # what the ledger keeps of a drain: the host's name, its rank and its error
+    failures_of_others = tuple(failure for failure in ledger.failures if failure.name != drain.name)
+    own_failures = len(ledger.failures) - len(failures_of_others)
+
+    is_blamed = cause.node is not None
+    has_failed_too_often = is_blamed and 0 < policy.max_node_failures <= own_failures
+    is_gpu_broken = policy.drains_broken_gpus and has_broken_gpu(drain.name, ledger)
+    if _may_be_broken_switch(cause, ledger) and not must_give_up(ledger, policy):
+        is_gpu_broken = False
+
+    # A second bad host may need as many failures as this one before it is found.
+    failures_to_find_next = own_failures
+    if is_gpu_broken:  # this host is drained early, and the next one may have another error
+        failures_to_find_next = max(own_failures, policy.max_node_failures)
+
+    if has_failed_too_often or is_gpu_broken:
+        rounds = "1 round" if own_failures == 1 else f"{own_failures} rounds"
+    elif is_last_resort(cause, view, candidates, policy):
+        rounds = "more rounds than --max-restarts allows" if is_out_of_restarts(view) else "too many rounds"
+        # Any error but a GPU fault may be a bug in the program. So it must neither drain a second host, nor extend
+        # a limit that the user has set.
+        if not cause.is_gpu_fault:
+            ledger = replace(ledger, tried=drain.symptom)
+            is_default_limit = policy.outlasts_outages
+            failures_to_find_next = policy.max_node_failures if is_default_limit else 0
+    else:
+        return None
+
+    # An error that has already drained a rank 0 may be the outage of a server, which must not cost a host each time.
+    # But this host may really be bad. So its drain is put off only as long as its failures look like one outage.
+    checksum = _checksum_if_error_of_rank_0(cause, view)
+    if checksum in ledger.rank_0_errors:
+        if _looks_like_outage(own_failures, ledger) and _can_put_off_drain(register, view, candidates, policy):
+            return None
+    elif checksum is not None:
+        ledger = replace(ledger, rank_0_errors=(*ledger.rank_0_errors, checksum)[-MOST_NAMES:])
+
+    if not can_do_without(node, candidates, register, policy):
+        return None
+    reason = f"it has ended {rounds}; last, {abridged(cause.reason, KEPT_TEXT)}"
+    drained[drain.name] = Exclusion(reason=reason, kind=DrainKind.FAILURES)
+
+    # Lower the counts of rounds without progress, so that the job is not given up before it finds a second host.
+    limit = policy.max_rounds_without_progress or policy.max_hung_rounds
+    most_counted = max(0, limit - failures_to_find_next)
+    ledger = replace(
+        ledger,
+        failures=failures_of_others,  # if `rdzv drain --undo` lets the host in again, its count starts at zero
+        futile=min(ledger.futile, most_counted),
+        hangs=min(ledger.hangs, most_counted),
+        streak=0,
+        failed_rounds=0,
+        suspect="",  # the host that was blamed last is gone
+        shown_by="",
+        drain=drain,  # if the same failure comes back without this host, the program is its cause
+        drains=ledger.drains + 1 if counts_towards_limit(cause) else ledger.drains,
+    )
+    return replace(register, drained=drained, ledger=ledger)
+
+
+def _may_be_broken_switch(cause: Cause, ledger: Ledger) -> bool:
+    """Whether an NVLink fault follows a drain that has not helped. A broken switch would cost host after host."""
+    was_drain_in_vain = ledger.drain is not None and not ledger.drain.progressed
+    return was_drain_in_vain and is_nvlink_fault(cause.symptom)
+
+
+def _checksum_if_error_of_rank_0(cause: Cause, view: View) -> int | None:
+    """Identify an error that may come from what only rank 0 uses, such as a metrics server; None for any other."""
+    if cause.node is None or rank_of(cause.node, view) != 0:
+        return None
+    if cause.is_gpu_fault or is_gpu_error(cause.symptom):
+        return None
+
+    # Each further hang costs a whole timeout, which is too much for the guess that a server is down.
+    if view.register is not None and view.register.restart_kind is Restart.STALL:
+        return None
+    return crc32(drain_for(cause, cause.node, view).symptom.encode())
+
+
+def _looks_like_outage(own_failures: int, ledger: Ledger) -> bool:
+    """Whether a host's failures have come in a row, without training between them."""
+    if ledger.failed_rounds <= 1:  # the last round has begun the series, so no retry has failed yet
+        return False
+
+    # The first retry may resume from a newer checkpoint. That counts as progress, and begins the series again.
+    failures_before_series = own_failures - ledger.failed_rounds
+    return failures_before_series <= 1
+
+
+def _can_put_off_drain(register: Register, view: View, candidates: Sequence[Record], policy: Policy) -> bool:
+    """Whether the job can still wait for the end of an outage, or else try a swap."""
+    if is_out_of_restarts(view):
+        return False
+
+    ledger = register.ledger or Ledger()
+    gives_up = must_give_up(ledger, policy)
+    if not gives_up and ledger.failed_rounds < FAILED_ROUNDS_BEFORE_SWAP:
+        return True
+    if register.new_swap is not None:  # swaps have already delayed the end, and a drain would delay it further
+        return True
+
+    without_drain = replace(register, ledger=replace(ledger, gave_up=gives_up))
+    return find_member_to_swap(without_drain, view, candidates, policy) is not None
+
+
+def room_to_drain(register: Register, view: View) -> dict[str, Exclusion] | None:
+    """Return a copy of the drained names with room for one more; None if there is none.
+
+    To make room in a full list, the oldest entry that may go is dropped. An entry must stay if a person or the node
+    itself has requested the drain, or if the node is still here: it could otherwise become a member again.
+    """
+    drained = dict(register.drained)
+    if len(drained) < MOST_NAMES:
+        return drained
+
+    present = {name for record in view.records for name in (record.addr, record.node_id)}
+    for name, exclusion in register.drained.items():
+        if exclusion.kind is not DrainKind.REQUEST and name not in present:
+            del drained[name]
+            return drained
+    return None
+
+
+def can_do_without(node: Record, nodes: Sequence[Record], register: Register, policy: Policy) -> bool:
+    """Whether the other nodes are enough for a round."""
+    others = [record for record in nodes if record.node_id != node.node_id]
+    return len(choose(others, register.rules.max_nodes, policy.segment)) >= register.rules.min_nodes

@@ -1,0 +1,119 @@
+"""When a leader gives the workers time to save, and when that time is over (rule 19)."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import replace
+
+from rdzv_engine.machine.faults.outcome import count_losses_to_announce, describe_loss
+from rdzv_engine.machine.state.abilities import Ability
+from rdzv_engine.machine.state.decision import Intervention, with_restart
+from rdzv_engine.machine.state.record import Record, all_have_ability
+from rdzv_engine.machine.state.register import (
+    Register,
+)
+from rdzv_engine.machine.state.report import Notice
+from rdzv_engine.machine.state.rules import Policy
+from rdzv_engine.machine.state.view import NodeGroups, View
+
+LONGEST_SOFT_NOTICE = 300.0
+"""Seconds after which a soft notice ends although workers are still saving, unless it has promised them more."""
+
+
+def has_time_to_save(view: View, groups: NodeGroups) -> bool:
+    """Whether a notice runs. Then no failure or loss restarts the round: only :func:`find_intervention` does."""
+    register = view.register
+    if register is None or register.must_restart:
+        return False
+    if register.bootstrap is None:  # rank 0 has not opened its store, so no worker has started yet
+        return False
+    if not groups.in_round:  # no worker is left that could save
+        return False
+    if register.notice is not None:
+        return True
+
+    # A notice counts as soon as a member reports it, before it is in the register. The signal that gave the notice may
+    # also have ended the member's workers, and that failure must not restart the round first.
+    return any(record.report_on(register.round).notice for record in groups.in_round if not record.done)
+
+
+def planned_notice(view: View, reason: str, *, admits: bool = False) -> Notice | None:
+    """The soft notice that begins a restart which no fault forces. None if no worker would save."""
+    seconds = max((record.report.time_to_save for record in view.reporting if not record.done), default=0.0)
+    if not seconds:
+        return None
+    if not all_have_ability(view.records, Ability.ACCEPTS_NEW_FIELDS):  # an older node could not read a notice
+        return None
+    return Notice(seconds=seconds, reason=reason, soft=True, admits=admits)
+
+
+def is_replaced_by_hard_notice(running: Notice | None, seconds: float) -> bool:
+    """Whether a hard notice of so many seconds takes the place of the running one.
+
+    A soft notice always gives way, because it has no fixed end. A hard deadline is never put off.
+    """
+    return running is None or running.soft or seconds < running.seconds
+
+
+def pass_on_notice(register: Register, view: View, members: Sequence[Record]) -> Intervention | None:
+    """If a member reports that it must leave soon, write a hard notice for all. None if there is nothing new to say."""
+    for record in members:
+        notice = record.report_on(register.round).notice
+        if notice is None:
+            continue
+        if record.done:  # its workers have finished, so it may leave without a restart
+            continue
+        if not is_replaced_by_hard_notice(register.notice, notice.seconds):
+            continue
+
+        reason = f"{record.addr} leaves: {notice.reason}"
+        if not all_have_ability(view.records, Ability.ACCEPTS_NEW_FIELDS):  # an older node could not read a notice
+            return Intervention(register=with_restart(register, members, reason))
+        notice_for_all = Notice(seconds=notice.seconds, reason=reason)
+        return Intervention(register=replace(register, notice=notice_for_all, reason=reason))
+    return None
+
+
+def end_notice(register: Register, notice: Notice, view: View, groups: NodeGroups, policy: Policy) -> Intervention:
+    """Restart when no member that is still in the round can save any more, or when the time is over."""
+    reports = [record.report_on(register.round) for record in groups.in_round if not record.done]
+
+    # Workers that have ``stopped`` without a save will not save any more, so nobody waits for them.
+    unsaved = [report for report in reports if not report.saved and not report.stopped]
+
+    # With a ``delay``, the leader writes this register only when the time is over. It calls this function again at each
+    # decision until then, so the written reason counts only the members that have still not saved.
+    restarted = _with_restart_after_notice(register, notice, len(unsaved), view, groups, policy)
+    if not unsaved:
+        return Intervention(register=restarted)
+    if not notice.soft:
+        return Intervention(register=restarted, delay=notice.seconds, about="hard notice")
+
+    # Only a member can see whether its workers are still saving. So each counts the time of a soft notice itself, and
+    # reports ``out_of_time`` when that is over and no worker saves. Members that have saved or stopped report that too,
+    # and count here: when their save ends, the workers of another node may only begin theirs.
+    if all(report.out_of_time for report in reports):
+        return Intervention(register=restarted)
+
+    # This delay is only an upper limit, in case some member is never out of time.
+    return Intervention(register=restarted, delay=max(notice.seconds, LONGEST_SOFT_NOTICE), about="soft notice")
+
+
+def _with_restart_after_notice(
+    register: Register, notice: Notice, unsaved: int, view: View, groups: NodeGroups, policy: Policy
+) -> Register:
+    """Return the register that ends a notice with a restart. ``unsaved`` members have not saved in time."""
+    # Losses are not announced during a notice, so they are announced now.
+    lost = count_losses_to_announce(view, groups, register.rules, policy)
+
+    parts = [notice.reason]
+    if lost:
+        parts.append(describe_loss(view, groups))
+    if unsaved:
+        parts.append(f"nodes that have not saved in time: {unsaved}")
+    else:  # a member reports ``saved`` also if a worker has raised an exception in its save
+        parts.append("all workers have saved or ended")
+
+    restarted = with_restart(register, groups.in_round, "; ".join(parts))
+    is_planned = restarted.planned and not groups.has_dropouts
+    return replace(restarted, lost=lost, planned=is_planned)
