@@ -17,8 +17,8 @@ from rdzv_launcher.proc import processes, sources
 from rdzv_launcher.proc.activity import Thread
 from rdzv_launcher.proc.sources import Source
 from rdzv_launcher.proc.traffic import Connections
-from rdzv_launcher.rules.exits import EXIT_SECONDS
 from rdzv_launcher.rules.signs import AGAINST_HANG, AGAINST_LIMIT, NEVER, Signs
+from rdzv_launcher.rules.stuck_workers import EXIT_SECONDS
 from rdzv_launcher.sampling import sampler as sampling
 from rdzv_launcher.sampling.sampler import WorkerSampler
 from rdzv_launcher.worker import board

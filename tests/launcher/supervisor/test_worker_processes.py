@@ -18,7 +18,7 @@ from rdzv_testing.suite import eventually
 
 from rdzv_core.errors import RendezvousConnectionError
 from rdzv_engine.for_launcher import News, Restart
-from rdzv_launcher.proc import processes, programs
+from rdzv_launcher.proc import main_thread_saves, processes
 from rdzv_launcher.rules.signs import NEVER
 from rdzv_launcher.rules.supervise import Kill, Limits, Programs, Rejoin, ReportEnd, Terminate, Work
 from rdzv_launcher.sampling.sampler import WorkerSampler
@@ -485,7 +485,7 @@ def test_a_save_of_the_program_counts_only_once_and_only_after_the_first_look(la
 
 def test_a_program_that_is_blocked_in_writing_saves(launch, start_process, monkeypatch):
     node = launch(worker := start_process())
-    monkeypatch.setattr(programs, "is_sending_file", lambda pid, thread: pid == thread == worker.pid)
+    monkeypatch.setattr(main_thread_saves, "is_sending_file", lambda pid, thread: pid == thread == worker.pid)
     assert look_at_programs(node).saved_at == node.now
 
 

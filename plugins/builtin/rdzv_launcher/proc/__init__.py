@@ -3,6 +3,6 @@
 Begin with ``family``, which finds the processes of one worker.
 
 - ``activity`` and ``traffic`` show whether they work, and ``stacks`` shows where they are.
-- ``saves`` shows whether they save, and ``programs`` whether SIGTERM would cut that save off.
+- ``saves`` shows whether they save, and ``main_thread_saves`` whether SIGTERM would cut that save off.
 - ``daemons`` and ``cleaners`` find the processes that SIGKILL must spare.
 """

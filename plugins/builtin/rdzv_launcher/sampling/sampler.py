@@ -21,8 +21,8 @@ from rdzv_launcher.proc.family import Family
 from rdzv_launcher.proc.saves import Saves
 from rdzv_launcher.proc.sources import Source
 from rdzv_launcher.proc.traffic import Connections, Traffic, carried_by_host
-from rdzv_launcher.rules.exits import hangs_at_exit, may_hang_at_exit
 from rdzv_launcher.rules.signs import MOVE, NEVER, Signs
+from rdzv_launcher.rules.stuck_workers import hangs_at_exit, may_hang_at_exit
 from rdzv_launcher.sampling.memory import SharedMemory, timeouts_of
 from rdzv_launcher.worker.board import RAISED, RECOUNTED, Slot
 from rdzv_launcher.worker.notes import Note

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from rdzv_launcher.rules.exits import hangs_at_exit, may_hang_at_exit
 from rdzv_launcher.rules.signs import Signs
+from rdzv_launcher.rules.stuck_workers import hangs_at_exit, may_hang_at_exit
 
 
 @pytest.mark.parametrize(
