@@ -61,6 +61,12 @@ RENAMED = {
 }
 """Modules that got another name when their package moved."""
 
+PICKLED = {
+    "rdzv_engine.machine.register": "rdzv_engine.machine.state.register",
+    "rdzv_engine.node.workers": "rdzv_engine.node.follower.workers",
+}
+"""Private modules that the pickles of ``handler.news`` and ``handler.notice`` name, up to 0.1.21."""
+
 FORWARDS = (
     "command",
     "command.doctor",
@@ -82,7 +88,7 @@ def _present_name(name: str) -> str | None:
     """Return the present name of a module that has moved; None for any other."""
     top, _, old = name.partition(".")
     if top != "rdzv_core":
-        return None
+        return PICKLED.get(name)
     if old in FORWARDS or old.startswith("testing."):  # Python must load their own files, or `python -m` would fail
         return None
 

@@ -32,3 +32,14 @@ def test_callbacks_have_all_their_attributes_and_see_patches(release, tmp_path, 
     for commit in PROMISED:
         run(release(commit).python, PICKLES, "write", "callbacks", cwd=tmp_path)
     assert run(sys.executable, PICKLES, "read", "callbacks", cwd=tmp_path) == ""
+
+
+@pytest.mark.before_release
+def test_the_notice_and_the_news_of_a_handler_of_0_1_21_load(release, tmp_path):
+    write = (
+        "import pickle; from rdzv_engine.machine import news, register; from rdzv_engine.node.workers import Deadline\n"
+        "values = Deadline(*Deadline._fields), news.News(restart=register.Restart.LOSS)\n"
+        "open('values', 'wb').write(pickle.dumps(values)); print(values)"
+    )
+    written = run(release("43817b82").python, "-c", write, cwd=tmp_path)
+    assert run(sys.executable, "-c", "import pickle; print(pickle.load(open('values', 'rb')))", cwd=tmp_path) == written
