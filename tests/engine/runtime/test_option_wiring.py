@@ -139,3 +139,11 @@ def test_wiring_table_covers_every_option():
     of_launcher |= {"allow_default_run_id", "record_exceptions", "supervise"}  # these ask for no protection
     names = (OPTIONS.keys() - of_launcher) | options_read_by(rdzv_engine)
     require_rows(names, (row.name for row in ROWS), "ROWS", __file__)
+
+
+@pytest.mark.parametrize(("seconds", "warns"), [(0.0, False), (0.3, True)])
+def test_from_backend_accepts_torchs_backoff_and_says_that_it_is_ignored(seconds, warns, caplog):
+    backend = MemoryRegister(MemoryStore(), "job")
+    DynamicRendezvousHandler.from_backend("job", None, backend, 1, 1, "127.0.0.1", None, 5, 3, seconds)
+    DynamicRendezvousHandler.from_backend("job", None, backend, 1, 1, "127.0.0.1", cas_backoff_max_seconds=seconds)
+    assert caplog.text.count("ignores the option 'cas_backoff_max_seconds'") == (2 if warns else 0)
