@@ -35,7 +35,7 @@ def test_the_table_of_backends_says_which_have_a_history_and_a_list():
     def has(kind: str, member: str) -> str:
         return "no" if getattr(pkgutil.resolve_name(kind), member) is getattr(CoordinationBackend, member) else "yes"
 
-    rows = re.findall(r"\| `([\w-]+)` \|[^|]+\| (yes|no) \| (yes|no) \|", README)
+    rows = re.findall(r"\| `([\w-]+)` \|[^|]+\| (yes|no) \| (yes|no) \|", (ROOT / "plugins/README.md").read_text())
     assert rows == [(name, has(kind, "history"), has(kind, "runs")) for name, kind in BACKENDS.items()]
 
 
@@ -51,7 +51,7 @@ def test_each_page_with_nodes_in_several_terminals_hides_the_gpus():
     """The tests that run these pages cannot notice it, because all tests hide the GPUs."""
     pages = [page for page in PAGES if re.search(r'(two|three)\s+terminals|title="Terminal 2"', page.read_text())]
 
-    assert ROOT / "README.md" in pages
+    assert ROOT / "docs/fault-tolerance.md" in pages
     assert not [page for page in pages if not re.search(r"CUDA_VISIBLE_DEVICES=[\s`]", page.read_text())]
 
 

@@ -8,7 +8,7 @@ import runpy
 import pytest
 from rdzv_redis import RedisServer
 
-from rdzv_core import RendezvousHandlerRegistry
+from rdzv_core import RendezvousHandlerRegistry, RendezvousParameters
 from tests.docs.guides.reader import ROOT, blocks
 
 TEMPLATE = ROOT / "plugins/rdzv_testing/src/rdzv_testing/template/level1/rdzv_mystore.py"
@@ -19,25 +19,19 @@ def python_of(page: str, heading: str) -> str:
     return source
 
 
-def test_the_backend_of_the_readme_is_from_the_template():
-    """``tests/testing`` runs the conformance tests on the template."""
-    for paragraph in python_of("README.md", "Add a backend").split("\n\n"):
-        assert paragraph in TEMPLATE.read_text()
-
-
-def test_the_backend_of_the_readme_refuses_an_old_token(tmp_path):
-    template = runpy.run_path(str(TEMPLATE))
-    names = dict(template)
+@pytest.mark.needs_torch
+def test_the_creator_of_the_readme_forms_a_round_with_the_backend_of_the_template(tmp_path):
+    names: dict = {}
     exec(python_of("README.md", "Add a backend"), names)
+    assert not names["MystoreBackend"].__abstractmethods__
 
-    class Backend(names["MystoreBackend"], template["MystoreBackend"]):
-        """The members of the README, with the template's constructor and helpers."""
-
-    backend = Backend(tmp_path / "rdzv.db", "my-job")
-    _, old_token, _ = backend.set_state(b"one")
-    _, token, _ = backend.set_state(b"two", old_token)
-    assert backend.set_state(b"three", old_token) == (b"two", token, False)
-    assert backend.get_state() == (b"two", token)
+    names["MystoreBackend"] = runpy.run_path(str(TEMPLATE))["MystoreBackend"]
+    params = RendezvousParameters("mystore", str(tmp_path / "rdzv.db"), "my-job", 1, 1, local_addr="127.0.0.1")
+    handler = names["create_handler"](params)
+    try:
+        assert handler.next_rendezvous().rank == 0
+    finally:
+        handler.shutdown()
 
 
 @pytest.mark.needs_torch
@@ -68,8 +62,20 @@ def test_two_copies_of_the_program_of_the_readme_meet(reader, monkeypatch):
             reader.play(name, "$ echo status=$?\nstatus=0")
 
 
-def test_the_readme_names_each_debian_package_that_the_tests_install():
+def test_the_loop_of_the_readme_resumes(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    trained, loaded = [], []
+    names = {"train": trained.append, "load": loaded.append, "save": lambda folder: (folder / "state").touch()}
+
+    for steps in (2, 4):
+        exec(python_of("README.md", "Save and resume"), names | {"STEPS": steps})
+
+    assert trained == [1, 2, 3, 4]
+    assert loaded == list(tmp_path.glob("checkpoints/step-000000002-*"))
+
+
+def test_contributing_names_each_debian_package_that_the_tests_install():
     lists = re.findall(r'missing="(?:\$missing )?(.+)"', (ROOT / "scripts/servers.sh").read_text())
     assert lists
     for package in " ".join(lists).split():
-        assert f"`{package}`" in (ROOT / "README.md").read_text()
+        assert f"`{package}`" in (ROOT / "CONTRIBUTING.md").read_text()
