@@ -14,7 +14,7 @@ from rdzv_launcher.worker.trainer_checkpoints.shared_folder import require_same_
 
 
 class AtomicCheckpoints(TrainerCallback):  # type: ignore[misc] # Transformers has no types here
-    """Marks each checkpoint when all of it is on the disk, so that :func:`latest_checkpoint` finds it.
+    """Marks each checkpoint when all of it is on the disk, so that ``latest_checkpoint()`` finds it.
 
     When the training starts, it checks that all ranks resume from the same step, and deletes half-written checkpoints.
 
