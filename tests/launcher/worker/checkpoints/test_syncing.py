@@ -72,9 +72,10 @@ def test_the_start_syncs_nothing_because_no_pause_covers_it(tmp_path, synced):
     assert synced == []
 
 
-def test_a_save_whose_sync_fails_does_not_count(tmp_path, monkeypatch):
+@pytest.mark.parametrize("number", [errno.EIO, errno.EACCES])
+def test_a_save_whose_sync_fails_does_not_count(tmp_path, monkeypatch, number):
     job = Job(tmp_path)
-    monkeypatch.setattr(os, "fsync", Mock(side_effect=OSError(errno.EIO, "broken")))
+    monkeypatch.setattr(os, "fsync", Mock(side_effect=OSError(number, "broken")))
     with pytest.raises(OSError, match=r"broken.*state"):
         job.train(10)
     assert find_latest(tmp_path) is None

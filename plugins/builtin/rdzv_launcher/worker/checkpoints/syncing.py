@@ -11,7 +11,6 @@ import ctypes
 import errno
 import os
 from collections.abc import Iterator
-from contextlib import contextmanager, suppress
 from pathlib import Path
 
 from rdzv_launcher.worker.checkpoints.layout import MARKS
@@ -25,15 +24,13 @@ def sync_part(folder: Path, rank: int) -> None:
     if rank == 0 or _does_syncfs_fail(folder):
         for path in _walk(folder):
             # Another rank may rename its draft. And some mounted buckets refuse to open a file that is being written.
-            with suppress(FileNotFoundError, PermissionError):
-                _fsync(path)
+            _fsync(path, skip_at=(FileNotFoundError, PermissionError))
 
 
 def sync_checkpoint(folder: Path) -> None:
     """Sync a complete checkpoint, and its name. Each rank has synced its own mark."""
     for path in (*_walk(folder), folder / MARKS, folder.parent):
-        with suppress(FileNotFoundError):  # the script may move a checkpoint, or a file of it
-            _fsync(path)
+        _fsync(path, skip_at=(FileNotFoundError,))  # the script may move a checkpoint, or a file of it
 
 
 def create_empty_file(path: Path) -> None:
@@ -57,15 +54,22 @@ def _walk(folder: Path) -> Iterator[Path]:
     yield folder
 
 
-def _fsync(path: Path) -> None:
-    with _opened(path) as descriptor:
-        try:
-            os.fsync(descriptor)
-        except OSError as error:
-            if error.errno in _NOT_SUPPORTED and path.is_dir():  # some file systems sync only files
-                return
-            error.filename = str(path)
-            raise
+def _fsync(path: Path, *, skip_at: tuple[type[OSError], ...]) -> None:
+    """Sync a file or a folder, unless opening it raises one of these errors. The sync itself must not fail."""
+    try:
+        descriptor = os.open(path, os.O_RDONLY)
+    except skip_at:
+        return
+
+    try:
+        os.fsync(descriptor)
+    except OSError as error:
+        if error.errno in _NOT_SUPPORTED and path.is_dir():  # some file systems sync only files
+            return
+        error.filename = str(path)
+        raise
+    finally:
+        os.close(descriptor)
 
 
 def _does_syncfs_fail(folder: Path) -> bool:
@@ -74,14 +78,8 @@ def _does_syncfs_fail(folder: Path) -> bool:
     if syncfs is None:
         return False
 
-    with _opened(folder) as descriptor:
-        return syncfs(descriptor) != 0 and ctypes.get_errno() not in _NOT_SUPPORTED
-
-
-@contextmanager
-def _opened(path: Path) -> Iterator[int]:
-    descriptor = os.open(path, os.O_RDONLY)
+    descriptor = os.open(folder, os.O_RDONLY)
     try:
-        yield descriptor
+        return syncfs(descriptor) != 0 and ctypes.get_errno() not in _NOT_SUPPORTED
     finally:
         os.close(descriptor)
