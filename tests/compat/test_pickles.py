@@ -38,8 +38,9 @@ def test_callbacks_have_all_their_attributes_and_see_patches(release, tmp_path, 
 def test_the_notice_and_the_news_of_a_handler_of_0_1_21_load(release, tmp_path):
     write = (
         "import pickle; from rdzv_engine.machine import news, register; from rdzv_engine.node.workers import Deadline\n"
-        "values = Deadline(*Deadline._fields), news.News(restart=register.Restart.LOSS)\n"
+        "values = Deadline(*Deadline._fields), news.News(restart=register.Restart.LOSS, had_gpu_fault=True)\n"
         "open('values', 'wb').write(pickle.dumps(values)); print(values)"
     )
     written = run(release("43817b82").python, "-c", write, cwd=tmp_path)
-    assert run(sys.executable, "-c", "import pickle; print(pickle.load(open('values', 'rb')))", cwd=tmp_path) == written
+    loaded = run(sys.executable, "-c", "import pickle; print(pickle.load(open('values', 'rb')))", cwd=tmp_path)
+    assert set(loaded.split(", ")) >= set(written.split(", "))  # later releases have added fields
