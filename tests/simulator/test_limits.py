@@ -135,3 +135,33 @@ def test_a_node_with_a_new_key_is_refused_if_it_is_frozen_until_its_join_times_o
         replace(THREE_NODES, nodes=(NodePlan(),), min_nodes=1, max_nodes=1, next_job=next_job, faults=faults)
     )
     assert "another run key" in world.by_id["n0.1"].agent.outcome
+
+
+def is_new_key_refused(world: World) -> bool:
+    """The refusal names the option or its variable."""
+    return any("RDZV_RUN_KEY" in node.agent.outcome for node in world.second_job.nodes)
+
+
+@pytest.mark.parametrize(("join_timeout", "is_refused"), [(15.0, True), (30.0, False)])
+def test_a_new_key_is_refused_if_its_join_times_out_before_closed_ttl(join_timeout: float, is_refused: bool):
+    next_job = NextJob(at=10.0, end="suspend", after=25.0, frozen_for=100.0, first_key="one", second_key="two")
+    world = played(replace(THREE_NODES, join_timeout=join_timeout, closed_ttl=20.0, next_job=next_job))
+    assert is_new_key_refused(world) == is_refused
+
+
+@pytest.mark.parametrize(("after", "is_refused"), [(0.1, True), (16.0, False)])
+def test_records_of_a_job_without_a_round_may_keep_a_new_key_out(after: float, is_refused: bool):
+    """The leader dies first, so a new node gets the lease while the other records remain."""
+    nodes = (NodePlan(), NodePlan(start=0.5), NodePlan(start=0.5))
+    next_job = NextJob(at=14.0, end="kill", after=after, first_key="one", second_key="two")
+    faults = (PowerOff(at=2.0, node=0),)
+    world = played(Plan(seed=1, nodes=nodes, min_nodes=5, max_nodes=5, next_job=next_job, faults=faults))
+    assert is_new_key_refused(world) == is_refused
+
+
+@pytest.mark.parametrize(("delay", "is_refused"), [(5.5, True), (0.5, False)])
+def test_records_with_a_stretched_ttl_keep_a_new_key_out(delay: float, is_refused: bool):
+    next_job = NextJob(at=40.0, end="power", after=25.0, first_key="one", second_key="two")
+    faults = (SlowStore(at=8.0, seconds=30.0, delay=delay),)
+    world = played(replace(THREE_NODES, work=200.0, next_job=next_job, faults=faults))
+    assert is_new_key_refused(world) == is_refused

@@ -3,6 +3,9 @@
 The nodes of the next job must agree on their rules. Exceptions: a record of a dead node looks alive if a loss of data
 brings it back, if the network delivers its keep-alive late, or if it still gets a rank in the first round of its job.
 And a new node may itself be frozen or cut off until its join times out.
+
+A new run key has two more exceptions. The join may time out before ``closed_ttl`` frees the id. And the records of the
+dead job may keep the new job out, if that job had no round, or had stretched its TTL.
 """
 
 from __future__ import annotations
@@ -61,6 +64,8 @@ class CleanStart(Invariant):
             return
         if self._has_dead_job_just_begun() or self._has_timed_out_in_trouble(node):
             return
+        if self._has_timed_out_before_id_is_free(node) or self._do_records_with_old_key_remain():
+            return
         if isinstance(error, RendezvousStateError):
             raise Broken(self.name, f"{node} is kept out, and no node of the first job lives: {error}")
 
@@ -89,3 +94,28 @@ class CleanStart(Invariant):
 
     def _has_timed_out_in_trouble(self, node: Node) -> bool:
         return self.now - node.agent.since >= self.plan.join_timeout and node.was_unwell_within(WINDOW)
+
+    def _has_timed_out_before_id_is_free(self, node: Node) -> bool:
+        found = self.world.second_job.found
+        if not self._has_new_key() or found is None:
+            return False
+
+        may_have_members = found.closed is None and found.lost < found.world
+        waited = self.now - node.agent.since
+        return may_have_members and self.plan.join_timeout <= waited <= self.plan.closed_ttl
+
+    def _do_records_with_old_key_remain(self) -> bool:
+        if not self._has_new_key():
+            return False
+
+        old_nodes = self.truth.renewed_at.keys() - self.world.second_job.nodes
+        renewals = [self.truth.renewed_at[node] for node in old_nodes if node.node_id in self.world.live_ids]
+        if not self.truth.rounds:
+            return bool(renewals)
+
+        # Only a stretched TTL lets a record last that long.
+        return any(self.now - renewed_at > self.plan.ttl for renewed_at in renewals)
+
+    def _has_new_key(self) -> bool:
+        next_job = self.plan.next_job
+        return next_job is not None and next_job.first_key != next_job.second_key
