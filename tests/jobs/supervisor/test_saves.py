@@ -134,6 +134,29 @@ def test_script_that_knows_no_notices_completes_its_save(make_job: MakeJob, endp
     assert zipfile.is_zipfile(job.folder / "checkpoint.pt")
 
 
+def test_a_save_completes_if_the_preempted_leader_does_not_end_its_notice(make_job: MakeJob, endpoint):
+    job = make_job("1:2", backend="redis", endpoint=endpoint, worker="snippet", patience=180)
+    job.conf = {**CONF, "keep_alive_interval": 20, "leave_notice": 3}
+    job.arguments = [HEAD + SLOW_DISK + WITHOUT_NOTICES.format(handler="signal.SIG_DFL")]
+    job.local_addr = "127.0.0.2"
+    leader = job.start("leader", LOGLEVEL="DEBUG")
+    wait_for_log(job, leader, "This node leads the run")
+    job.local_addr = "127.0.0.1"
+    saver = job.start("saver")
+    job.wait((job.folder / "saving").exists, "the save")
+    wait_for_log(job, leader, "SIGTERM gives the workers")
+
+    leader.signal(signal.SIGTERM)
+    wait_for_log(job, saver, "restarts when all workers have saved")
+    leader.signal(signal.SIGSTOP)
+    wait_for_log(job, saver, "A worker is saving, so SIGTERM waits")
+    leader.kill()
+    (job.folder / "launcher-waits").touch()
+
+    job.expect_to_end_well("saver")
+    assert zipfile.is_zipfile(job.folder / "checkpoint.pt")
+
+
 @pytest.mark.needs_trainers
 def test_transformers_completes_its_checkpoint_without_our_callback(make_job: MakeJob, endpoint):
     job = make_job("1:2", backend="redis", endpoint=endpoint, worker="snippet", patience=180)
