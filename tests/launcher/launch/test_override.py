@@ -157,6 +157,7 @@ def test_the_node_rank_is_a_hint_and_variables_win_over_typed_options(config, va
         ({"timeout": "3600"}, {"RDZV_OVERRIDE": "c10d", "RDZV_CONNECT_TIMEOUT": "5"}, {}),
         ({"timeout": 900}, {"RDZV_OVERRIDE": "c10d", "RDZV_JOIN_TIMEOUT": "1h"}, {"connect_timeout": 3600}),
         ({"timeout": 900}, {"RDZV_OVERRIDE": "c10d", "RDZV_TIMEOUT": "1h"}, {"connect_timeout": 3600}),
+        ({"timeout": 900}, {"RDZV_OVERRIDE": "c10d", "RDZV_TIMEOUT": "120"}, {"connect_timeout": 900}),
         ({}, {"RDZV_OVERRIDE": "c10d", "RDZV_READ_TIMEOUT": "1h"}, {"connect_timeout": 3600, "join_timeout": 3600}),
         ({}, {"RDZV_OVERRIDE": "c10d", "RDZV_JOIN_TIMEOUT": "1h", "RDZV_CONNECT_TIMEOUT": "5"}, {}),
         ({"read_timeout": "1800"}, {"RDZV_TIMEOUT": "1h"}, {}),

@@ -28,7 +28,7 @@ def choose_config(params: Any, variables: Mapping[str, str], master: Master, *, 
     config = _keep_known_options(params.config, has_own_store=has_own_store)
     config = _choose_placement(params, variables, master) | config
     exported = _exported_timeouts(variables, has_own_store=has_own_store)
-    config |= _extend_timeouts(params.config | exported, has_own_store=has_own_store)
+    config |= _extend_timeouts(params.config, exported, has_own_store=has_own_store)
 
     # The user may be unable to edit the command. So drop each option that is also set by a variable, which then wins.
     config = {name: value for name, value in config.items() if environment_name(name) not in variables}
@@ -95,14 +95,18 @@ def _exported_timeouts(variables: Mapping[str, str], *, has_own_store: bool) -> 
     return {name: variables[environment_name(name)] for name in names if environment_name(name) in variables}
 
 
-def _extend_timeouts(given: Mapping[str, Any], *, has_own_store: bool) -> dict[str, float]:
+def _extend_timeouts(typed: Mapping[str, Any], exported: Mapping[str, str], *, has_own_store: bool) -> dict[str, float]:
     """Return the timeouts that must grow, so that a late node 0 gets as much time as with torch.
 
     With torch, a static node waits for node 0 for ``timeout``, and any other node for ``read_timeout``.
     """
-    timeout = _read_seconds(given, "timeout")
-    read_timeout = _read_seconds(given, "read_timeout")
-    join_timeout = _read_seconds(given, "join_timeout")
+
+    def longer(name: str) -> float:
+        return max(_read_seconds(typed, name), _read_seconds(exported, name))
+
+    timeout = longer("timeout")
+    read_timeout = longer("read_timeout")
+    join_timeout = longer("join_timeout")
     extended = {}
 
     # Our nodes wait for each other for join_timeout. We accept timeout as its alias, if join_timeout is not given.
@@ -113,7 +117,7 @@ def _extend_timeouts(given: Mapping[str, Any], *, has_own_store: bool) -> dict[s
     # With an own store, node 0 hosts it. The other nodes then wait for a late node 0 while they try to connect, so
     # connect_timeout must be long enough too, unless the user has set it.
     longest = max(timeout, read_timeout, join_timeout)
-    may_extend_connect_timeout = has_own_store and "connect_timeout" not in given
+    may_extend_connect_timeout = has_own_store and "connect_timeout" not in typed
     if may_extend_connect_timeout and longest > _DEFAULTS["connect_timeout"]:
         extended["connect_timeout"] = longest
     return extended
