@@ -3,7 +3,11 @@
 from __future__ import annotations
 
 import errno
+import json
 import logging
+import os
+import subprocess
+import sys
 import threading
 from concurrent.futures import Future
 from datetime import timedelta
@@ -191,7 +195,7 @@ def test_a_read_only_folder_can_be_loaded(tmp_path, monkeypatch, caplog):
     assert "saves may fail" in caplog.text
 
 
-@pytest.mark.parametrize("result", [None, 17, "a path"])
+@pytest.mark.parametrize("result", [None, 17, "a path", subprocess.CompletedProcess("cp", 0)])
 def test_the_result_of_a_blocking_call_is_ignored(tmp_path, result):
     assert Job(tmp_path, during=lambda _: result).train(10).finish()
 
@@ -200,6 +204,7 @@ def test_the_result_of_a_blocking_call_is_ignored(tmp_path, result):
     ("during", "error"),
     [
         (lambda _: False, "has returned False"),
+        (lambda _: subprocess.CompletedProcess("cp", 1), "has exited with 1"),
         (lambda _: threading.Thread(), "has returned a Thread"),
         (lambda folder: (folder / "state").unlink(), "must save into the folder"),
         (lambda folder: (folder / "ranks-done").rmdir(), "was deleted during its save"),
@@ -259,3 +264,13 @@ def test_a_wrong_argument_is_named(tmp_path, wrong):
 )
 def test_the_collectives_use_the_device_of_the_training(config, device):
     assert choose_device(config) == device
+
+
+@pytest.mark.before_release
+@pytest.mark.needs_torch
+@pytest.mark.timeout(300)
+def test_ddp_workers_exit_if_they_free_their_group_right_after_finish(tmp_path):
+    program = [sys.executable, Path(__file__).with_name("exit_after_finish.py"), tmp_path]
+    environment = {**os.environ, "OMP_NUM_THREADS": "1", "GLOO_SOCKET_IFNAME": "lo"}
+    ended = subprocess.run(program, env=environment, capture_output=True, text=True, check=True)
+    assert set(json.loads(ended.stdout)) == {0}, ended.stderr

@@ -8,6 +8,7 @@ from concurrent.futures import Future
 from contextlib import suppress
 from datetime import timedelta
 from pathlib import Path
+from subprocess import CompletedProcess
 from time import time_ns
 from typing import Any
 
@@ -21,10 +22,12 @@ def as_future(result: object) -> Future[Any] | None:
     """Return the future of a background save, or None if the script's function has finished its save."""
     if isinstance(result, Future):
         return result
-    reject_false(result)
+    reject_failure(result)
 
-    # A lambda passes on what a blocking call returns: a path, a number of bytes, or the metadata of dcp.save().
-    if isinstance(result, os.PathLike | str | int | None) or type(result).__name__ == "Metadata":
+    # A lambda passes on what a blocking call returns: a path, a number of bytes, or a finished program.
+    if isinstance(result, os.PathLike | str | int | CompletedProcess | None):
+        return None
+    if type(result).__name__ == "Metadata":  # from dcp.save()
         return None
 
     # Anything else may stand for a save that still runs.
@@ -34,8 +37,13 @@ def as_future(result: object) -> Future[Any] | None:
     )
 
 
-def reject_false(result: object) -> None:
-    """Some libraries report a failed save in this way. It must not replace a good checkpoint."""
+def reject_failure(result: object) -> None:
+    """Raise if the result reports a failed save, which must not replace a good checkpoint."""
+    if isinstance(result, CompletedProcess) and result.returncode != 0:
+        raise RuntimeError(
+            f"The program that the function 'write' has run has exited with {result.returncode}, "
+            "so its save does not count."
+        )
     if result is False:
         raise RuntimeError(
             "The function 'write' has returned False, so its save does not count. Return None if it worked."

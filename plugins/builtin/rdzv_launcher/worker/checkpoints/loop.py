@@ -261,7 +261,7 @@ class Checkpoints:
         result: object = writing
         while isinstance(result, Future):  # the script's thread may only start the save
             result = result.result()
-        checks.reject_false(result)
+        checks.reject_failure(result)
         self._mark(folder)
 
     def _end_running_save(self) -> None:

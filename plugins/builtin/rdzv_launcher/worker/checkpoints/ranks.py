@@ -8,8 +8,16 @@ from __future__ import annotations
 
 import os
 import sys
+from collections import deque
 from collections.abc import Sequence
 from enum import IntEnum
+
+_recent_views: deque[object] = deque(maxlen=16)
+"""Views of the last tensors that were reduced. They must outlive the process group, or the worker can hang at its exit.
+
+A thread of gloo releases a tensor shortly after the collective has returned. If no view refers to that tensor, the
+thread needs the GIL. But when DDP frees the process group, it holds the GIL while it waits for that thread.
+"""
 
 
 class Vote(IntEnum):
@@ -83,6 +91,7 @@ class Ranks:
         import torch
 
         tensor = torch.tensor(numbers, dtype=torch.int64, device=self._device)
+        _recent_views.append(tensor.view(-1))
         torch.distributed.all_reduce(tensor, torch.distributed.ReduceOp.MAX)
         return list(tensor.tolist())  # waits for the GPU
 
