@@ -52,7 +52,7 @@ def test_a_script_whose_shell_starts_python_is_recognised(put_on_path, tmp_path,
     assert torchrun._runs_in_this_python(str(tmp_path / "torchrun")) == is_ours
 
 
-@pytest.mark.slow
+@pytest.mark.before_release
 def test_wrapper_script_is_probed_regardless_of_pet_variables(put_on_path, monkeypatch):
     put_on_path(f'#!/bin/sh\nexec {WORKS} "$@"\n')
     monkeypatch.setenv("PET_STANDALONE", "1")
@@ -65,7 +65,7 @@ def test_backend_name_reserved_by_torch_gets_a_warning():
     assert (found.level, found.advice) == ("warning", "Use --rdzv-backend=etcd-v3.")
 
 
-@pytest.mark.slow
+@pytest.mark.before_release
 def test_the_torchrun_of_another_python_fails_and_the_advice_works(put_on_path, tmp_path, torch_alone, capsys):
     venv.create(tmp_path / "image", symlinks=True)
     lend_torch(tmp_path / "image/bin/python", torch_alone)

@@ -69,6 +69,7 @@ def test_a_run_whose_nodes_were_killed_is_lost(backend: str, endpoint: str, rdzv
     assert row.split()[:3] == ["0", "127.0.0.2", "lost"]
 
 
+@pytest.mark.before_release
 def test_a_run_that_has_ended_says_when_and_how(backend: str, node, rdzv):
     handler = node("127.0.0.2", store_outage_timeout=1)
     handler.next_rendezvous()
@@ -82,6 +83,7 @@ def test_a_run_that_has_ended_says_when_and_how(backend: str, node, rdzv):
     assert re.search("all is done|1 of 1 members of round 1 have finished", said), "the node or the leader closes it"
 
 
+@pytest.mark.before_release
 def test_an_unfit_host_is_listed_with_its_reason(node, rdzv):
     unfit = node("127.0.0.3")
     unfit.observe(Observers(before_join=lambda *_: "its disk is full"))

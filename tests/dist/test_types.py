@@ -100,7 +100,7 @@ def test_mypy_with_the_installed_wheel(tmp_path):
     assert {int(line) for line in re.findall(r"^\S+:(\d+): error", said, flags=re.MULTILINE)} == WRONG, said
 
 
-@pytest.mark.slow
+@pytest.mark.before_release
 @pytest.mark.needs_torch
 @pytest.mark.timeout(600)
 def test_the_programs_of_the_page_on_the_handler_pass_mypy(tmp_path):

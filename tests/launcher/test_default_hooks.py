@@ -128,7 +128,7 @@ def test_exception_group_is_reported_by_its_inner_exception():
     assert compare(f"try: {RAISES}\nexcept KeyError as e: error = e\nraise ExceptionGroup('', [error])") == KEY_ERROR
 
 
-@pytest.mark.slow
+@pytest.mark.before_release
 def test_torch_multiprocessing_failure_is_reported_by_the_childs_exception():
     run(f"import torch.multiprocessing as mp\ndef main(_): {RAISES}\nmp.start_processes(main, start_method='fork')")
     assert describe_failure(3, 1, ERROR_FILE).text == KEY_ERROR
@@ -159,7 +159,7 @@ def test_a_python_without_our_package_runs_as_before():
     assert compare(LOOKS_AROUND + RAISES, "other/bin/python", "train.py") == "rank 3 exited with status 1"
 
 
-@pytest.mark.slow
+@pytest.mark.before_release
 def test_hooks_add_no_second_error_file_beside_torchs_record_decorator():
     program = (
         f"from torch.distributed.elastic.multiprocessing.errors import record\n@record\ndef main(): {RAISES}\nmain()"
@@ -202,7 +202,7 @@ def test_dataloader_failure_shows_the_original_exception():
     assert failure.symptom == "FileNotFoundError: Caught FileNotFoundError in DataLoader worker process 0."
 
 
-@pytest.mark.slow
+@pytest.mark.before_release
 def test_oom_killed_dataloader_is_shown_as_out_of_memory():
     run(LOADS.format("os.kill(os.getpid(), 9)"))
     failure = describe_failure(3, 1, ERROR_FILE, lacked_memory=True)

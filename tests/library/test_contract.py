@@ -82,8 +82,8 @@ def test_consistency_all_agree_on_the_ranks_and_the_master_in_each_round(run: Ru
 # --- fault tolerance
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("dies_as", ["member", before_release("waiting node")])
+@pytest.mark.before_release
+@pytest.mark.parametrize("dies_as", ["member", "waiting node"])
 def test_fault_tolerance_the_others_meet_without_a_killed_node(run: Run, dies_as: str):
     options = {"last_call_timeout": 1, "keep_alive_interval": 1, "keep_alive_max_attempt": 8}
     survivors = run.handlers(2, 2, 3, **options)

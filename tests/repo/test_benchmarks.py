@@ -123,7 +123,7 @@ def test_each_benchmark_and_each_shared_module_can_be_imported():
     subprocess.run([sys.executable, "-c", f"import {modules}"], cwd=ROOT, check=True, timeout=100)
 
 
-@pytest.mark.slow
+@pytest.mark.before_release
 @pytest.mark.needs_torch
 @pytest.mark.timeout(900)
 def test_next_step_fails_without_a_time_if_a_standby_has_not_imported_torch(tmp_path, monkeypatch):
@@ -189,7 +189,7 @@ def test_long_job_counts_loops_and_failures_and_times_only_the_recovered_runs(ca
     ]
 
 
-@pytest.mark.slow
+@pytest.mark.before_release
 @pytest.mark.needs_torch
 def test_the_fork_server_starts_torchrun_without_runpy(tmp_path):
     """A frame of runpy slows torch's rendezvous down. The traceback of an invalid argument shows the stack."""

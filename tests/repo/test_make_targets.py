@@ -63,6 +63,7 @@ def plan(target: str) -> str:
         ({"alone"}, ["test-all"]),
         ({"before_release"}, ["test-release"]),
         ({"slow", "before_release"}, ["test-release"]),
+        ({"alone", "before_release"}, ["test-release"]),
         ({"before_release", "exhaustive"}, []),
         ({"slow", "chaos"}, []),
     ],

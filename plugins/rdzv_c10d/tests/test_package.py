@@ -60,7 +60,7 @@ def test_the_readme_lists_the_options():
 
 
 @pytest.mark.needs_torch
-@pytest.mark.slow
+@pytest.mark.before_release
 def test_the_example_in_the_readme_runs():
     example = (ROOT / "README.md").read_text().partition("```python\n")[2].partition("```")[0]
     exec(compile(example, "README.md", "exec"), {})

@@ -245,6 +245,7 @@ def test_a_pass_lists_what_was_not_tried(drill, words, script, options, what, ho
     assert how in {one.what: one.how for one in verdict.not_tried}[what]
 
 
+@pytest.mark.before_release
 @pytest.mark.parametrize(
     ("words", "remark"),
     [
@@ -267,6 +268,7 @@ def test_a_correct_fine_tune_passes_all_trials(drill, words, remark):
     assert re.fullmatch(r"The resumes after steps [\d, ]+ and \d+ repeated correctly.", text.splitlines()[-1])
 
 
+@pytest.mark.before_release
 @pytest.mark.parametrize(
     ("words", "part", "detail"),
     [

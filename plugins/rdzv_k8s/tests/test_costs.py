@@ -115,6 +115,7 @@ def test_a_member_that_was_not_woken_for_a_round_still_learns_that_the_leader_ha
     assert Waiting(lambda: member.wait_state(token, 600)).result() is None
 
 
+@pytest.mark.before_release
 def test_a_later_round_of_64_nodes_needs_few_requests(client):
     backends, options = [client() for _ in range(64)], {"lock_files": False, "keep_alive_interval": 3600}
     nodes = [

@@ -44,6 +44,7 @@ def test_a_job_survives_a_deleted_pod_and_leaves_nothing(namespace, kubelet):
     eventually("no Lease is left", lambda: not namespace.lease_names(), every=0.2)
 
 
+@pytest.mark.before_release
 def test_a_jobset_survives_the_death_of_the_leaders_machine(namespace, kubelet):
     _, *others = manifest("jobset.yaml")
     namespace.kubectl("apply", "-f", "-", given=yaml.dump_all([job_of("jobset.yaml"), *others]))
@@ -57,6 +58,7 @@ def test_a_jobset_survives_the_death_of_the_leaders_machine(namespace, kubelet):
         pod.says("on 2 workers")
 
 
+@pytest.mark.before_release
 def test_the_pods_of_each_job_of_a_jobset_have_consecutive_ranks(namespace, kubelet):
     for number in range(2):
         job = job_of("jobset.yaml", number)
@@ -72,6 +74,7 @@ def test_the_runtime_for_kubeflow_trains(namespace, kubelet):
         pod.says("step 10 on 3 workers")
 
 
+@pytest.mark.before_release
 def test_the_job_with_redis_trains_and_a_drained_pod_fails(namespace, kubelet):
     namespace.kubectl("create", "secret", "generic", "redis", "--from-literal=password=sesame")
     namespace.kubectl("apply", "-f", "redis.yaml")

@@ -56,6 +56,7 @@ def test_a_manifest_is_accepted(namespace, name):
     assert namespace.kubectl(*CHECK, given=(EXAMPLES / name).read_text()).count("\n") == len(manifest(name))
 
 
+@pytest.mark.before_release
 @pytest.mark.parametrize(
     ("name", "right", "wrong", "error"),
     [

@@ -63,6 +63,7 @@ def doctor(capsys):
     return findings
 
 
+@pytest.mark.before_release
 @pytest.mark.needs_redis_server
 def test_sentinels_fail_over_with_tls(certificates, connect, run_id):
     with Sentinels(redis_binary(), certificates) as servers:

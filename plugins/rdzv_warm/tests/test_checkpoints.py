@@ -204,6 +204,10 @@ PYTHONS = [
     pytest.param(sys.executable, id="this-python"),
     *(pytest.param(conda_program(name, "python"), id=name, marks=BEFORE_RELEASE) for name in OTHER_PYTHONS),
 ]
+INSTALLS = [
+    pytest.param(column, id=name, marks=() if name == "pip install ." else pytest.mark.before_release)
+    for name, column in COLUMNS.items()
+]
 
 
 def command(python: str, script: str, column: Column) -> Command:
@@ -221,7 +225,7 @@ def next_worker(standby: StandbyProcess) -> tuple[int, str, str]:
     return cold(standby.command)
 
 
-@pytest.mark.parametrize("column", COLUMNS.values(), ids=COLUMNS)
+@pytest.mark.parametrize("column", INSTALLS)
 @pytest.mark.parametrize("base_python", PYTHONS)
 def test_a_warm_worker_finds_the_checkpoint_that_a_cold_one_finds(base_python, column, tmp_path: Path, monkeypatch):
     project = tmp_path / "my project"

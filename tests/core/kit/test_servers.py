@@ -113,6 +113,7 @@ def test_server_has_torchs_getters_for_host_port_and_endpoint():
 # --- as a program
 
 
+@pytest.mark.before_release
 @pytest.mark.parametrize(
     "module",
     [

@@ -45,7 +45,7 @@ def test_a_new_backend_can_be_called_from_python(tmp_path, monkeypatch, capsys):
     assert capsys.readouterr().out == "0\n"
 
 
-@pytest.mark.slow
+@pytest.mark.before_release
 @pytest.mark.needs_torch
 @pytest.mark.timeout(600)
 def test_two_copies_of_the_program_of_the_readme_meet(reader, monkeypatch):

@@ -146,6 +146,7 @@ def test_nodes_that_were_all_killed_meet_again_at_once(make, end):
     again.expect_to_end_well()
 
 
+@pytest.mark.before_release
 @only_redis_in_ci
 def test_launchers_in_a_loop_are_never_refused_and_the_job_ends_well(make):
     """As with ``until torchrun ...; do sleep 1; done`` on two nodes, whose script fails five times."""

@@ -87,6 +87,7 @@ def test_training_goes_on_over_the_death_of_etcds_leader_and_a_lost_quorum(etcd_
         assert [len(rounds(job.nodes[name])) for name in "abc"] == [2, 2, 1], job.story()
 
 
+@pytest.mark.before_release
 def test_training_goes_on_through_a_leader_move_and_a_new_password(etcd_job, end, tmp_path):
     file = tmp_path / "password"
     file.write_text("first\n")

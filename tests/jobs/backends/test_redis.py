@@ -47,6 +47,7 @@ dist.destroy_process_group()
 """
 
 
+@pytest.mark.before_release
 @pytest.mark.needs_ipv6
 def test_a_script_can_build_a_url_from_master_addr_if_redis_is_on_ipv6_loopback(make_job):
     with RedisServer(host="::1") as server:

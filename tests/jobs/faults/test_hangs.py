@@ -87,6 +87,7 @@ def test_an_endless_loop_is_reported_with_its_sign_and_ends_at_the_hard_limit(ru
     assert "which is the limit of stall_timeout" in logs(job)
 
 
+@pytest.mark.before_release
 def test_a_hang_before_the_first_collective_names_one_of_several_workers_of_a_host(run):
     job = run("sleeps", "--steps=0", workers_per_node=2)
     job.expect_to_end_well()
@@ -236,6 +237,7 @@ def with_path(folder):
     return os.pathsep.join(filter(None, [str(folder), os.environ.get("PYTHONPATH")]))
 
 
+@pytest.mark.before_release
 def test_the_program_sees_what_it_would_see_without_the_option(tmp_path):
     (tmp_path / "sitecustomize.py").write_text("OWN = True\n")
     (tmp_path / "looks.py").write_text(LOOKS)
@@ -279,6 +281,7 @@ def test_a_hang_ends_however_the_program_is_started(tmp_path, way):
         assert "Local rank 1 starts warm" in log
 
 
+@pytest.mark.before_release
 def test_a_recorder_that_is_off_is_an_error(tmp_path):
     status, log = launch(tmp_path, "job", "hang_timeout=9", "--no-python", "true", TORCH_FR_BUFFER_SIZE="0")
     assert status == 1

@@ -99,6 +99,7 @@ def test_a_host_whose_cable_was_pulled_is_missed_and_comes_back(store, request, 
     job.expect_to_end_well()
 
 
+@pytest.mark.before_release
 @pytest.mark.parametrize(
     "endpoint",
     ["gpu-b:29400", "10.77.0.2:29400", "gpu-b:29400,gpu-a:29400"],

@@ -233,6 +233,7 @@ def test_nodes_of_one_job_may_have_their_own_programs_and_names_for_the_master(j
     assert not [node for node in job.nodes.values() if "RDZV_RUN_ID" in node.log()]
 
 
+@pytest.mark.before_release
 def test_a_replacement_that_begins_with_an_earlier_stage_does_not_join_a_later_one(job):
     job.environment |= {"RDZV_KEEP_ALIVE_INTERVAL": "2"}
     first, other = (start(job, name, STATIC, rank) for rank, name in enumerate(["first", "other"]))
@@ -303,6 +304,7 @@ RARELY = pytest.mark.exhaustive
 BEFORE_2_16 = pytest.mark.skipif(not is_torch_before("2.16"), reason="plain torch fails too: its worker binds the port")
 
 
+@pytest.mark.before_release
 @pytest.mark.parametrize(
     ("launcher", "host"),
     [
@@ -414,6 +416,7 @@ def test_a_healthy_start_of_one_node_logs_three_lines(job, flags, variables, sec
     assert all(map(re.search, ["backend 'c10d'", second_line, "Round 1 begins"], start)), start
 
 
+@pytest.mark.before_release
 def test_a_launcher_that_has_configured_logging_still_shows_what_it_waits_for(job, monkeypatch, capsys):
     program = "import logging; logging.basicConfig(); from torch.distributed.run import main; main()"
     node = job.run("node", [sys.executable, "-c", program, *command(job, STATIC, 0, "train.py")[1:]])

@@ -167,6 +167,7 @@ def marks_of(layout: Layout, way: str) -> list[pytest.MarkDecorator]:
     return marks
 
 
+@pytest.mark.before_release
 @pytest.mark.parametrize(
     ("layout", "way"),
     [

@@ -15,7 +15,7 @@ from rdzv_core.kit.servers import free_port
 PAGES = [Path(__file__).parents[3] / "docs" / name for name in ("launchers.md", "extending/handler.md")]
 
 
-@pytest.mark.slow
+@pytest.mark.before_release
 @pytest.mark.needs_torch
 @pytest.mark.timeout(200)
 def test_the_cells_can_be_run_again(tmp_path):
@@ -78,7 +78,7 @@ for train in (gc.collect, gc.collect, interrupt, gc.collect, gc.collect):
 """
 
 
-@pytest.mark.slow
+@pytest.mark.before_release
 @pytest.mark.needs_torch
 def test_a_forked_worker_finds_no_store_of_an_earlier_job_in_its_garbage():
     command = [sys.executable, "-c", COLLECTS_GARBAGE, f"localhost:{free_port()}"]

@@ -136,7 +136,7 @@ def test_without_such_options_a_job_runs_with_warnings(endpoint):
     assert ended.stderr.count("WARNING rdzv-core does not recognize") == 3
 
 
-@pytest.mark.slow
+@pytest.mark.before_release
 def test_the_doctor_names_what_has_changed(endpoint):
     doctor = Path(sys.executable).with_name("rdzv"), "doctor", f"--endpoint={endpoint}"
     ended = python("_monitor_workers>_look stderrs>error_logs", *doctor, RDZV_LEAVE_NOTICE="30")

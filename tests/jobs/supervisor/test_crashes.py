@@ -122,6 +122,7 @@ def test_a_job_without_progress_quotes_the_whole_exception(run):
     expect_everywhere(job, r"the end\).*without progress")
 
 
+@pytest.mark.before_release
 def test_last_line_keeps_the_cause_after_a_quoted_command(run):
     """Without the supervisor, the launcher itself closes the run. Its handler must not mask that reason again."""
     error = "CalledProcessError(1, ['cp', 'a']): no space (2)"
@@ -137,6 +138,7 @@ def test_record_exceptions_false_keeps_the_exception_out_of_the_store(run):
     expect_everywhere(job, "rank 0 exited with status 1;")
 
 
+@pytest.mark.before_release
 def test_a_script_in_another_folder_with_hidden_output_shows_its_error_and_no_secret(
     job_over_any_store, tmp_path, monkeypatch
 ):

@@ -95,11 +95,13 @@ try_each("false", "false", "true")
 """
 
 
+@pytest.mark.before_release
 def test_a_job_that_starts_in_an_except_block_has_its_own_outcome(endpoint):
     subprocess.run([sys.executable, "-c", RETRY, endpoint], check=True, timeout=2 * PATIENCE)
     assert [outcomes(endpoint, f"{left}-left") for left in (2, 1, 0)] == [{"failed"}, {"failed"}, {"success"}]
 
 
+@pytest.mark.before_release
 @pytest.mark.parametrize(
     ("remedy", "status"),
     [
@@ -140,6 +142,7 @@ def test_a_node_that_is_not_fit_has_an_exit_status_of_its_own(make):
     assert "Traceback" not in node.log()
 
 
+@pytest.mark.before_release
 def test_workers_from_a_fork_server_see_the_variables_of_their_own_round(make):
     how = {"PET_RUN_PATH": "1", "PET_START_METHOD": "forkserver", "PYTHONPATH": python_path(JOBS / "workers")}
     job = make("1", max_restarts=1, fork_server=None, environment=how)

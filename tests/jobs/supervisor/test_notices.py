@@ -109,6 +109,7 @@ def preempt(job: Job, node: Node, *, by_command: bool) -> None:
         node.signal(signal.SIGTERM)
 
 
+@pytest.mark.before_release
 @each_preemption
 def test_a_script_whose_flag_a_notice_sets_too_saves_before_any_sigterm(make_job, tmp_path, by_command):
     job = make_job("2", backend="folder", endpoint=f"{tmp_path}/rdzv", worker="saves_at_sigterm")

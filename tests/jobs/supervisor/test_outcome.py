@@ -176,6 +176,7 @@ def test_a_spare_whose_command_no_member_has_run_does_not_exit_with_0(run):
     assert "different command" not in spare.log()
 
 
+@pytest.mark.before_release
 def test_a_spare_with_another_command_may_be_needed(run):
     job, a = run("1", "a")
     other = job.start("other", "--its-own-argument")

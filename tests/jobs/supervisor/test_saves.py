@@ -157,6 +157,7 @@ def test_a_save_completes_if_the_preempted_leader_does_not_end_its_notice(make_j
     assert zipfile.is_zipfile(job.folder / "checkpoint.pt")
 
 
+@pytest.mark.before_release
 @pytest.mark.needs_trainers
 def test_transformers_completes_its_checkpoint_without_our_callback(make_job: MakeJob, endpoint):
     job = make_job("1:2", backend="redis", endpoint=endpoint, worker="snippet", patience=180)

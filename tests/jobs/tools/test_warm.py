@@ -248,6 +248,7 @@ def test_fifty_restarts_leave_no_process_file_or_memory_behind(make: MakeJob, tm
     assert not list(job.processes())
 
 
+@pytest.mark.before_release
 @pytest.mark.parametrize("choice", ["", "false"])
 def test_a_slow_cold_restart_suggests_warm_workers_unless_the_user_has_chosen(make: MakeJob, choice: str):
     job = make("1", worker="slow_start", max_restarts=1)

@@ -482,7 +482,7 @@ WRAPPED = {
 
 
 @pytest.mark.needs_torch
-@pytest.mark.slow
+@pytest.mark.before_release
 @pytest.mark.timeout(300)
 @pytest.mark.parametrize(
     "library",

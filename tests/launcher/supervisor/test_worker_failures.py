@@ -43,6 +43,7 @@ def slow(*values: object) -> object:
     return pytest.param(*values, marks=[pytest.mark.slow, pytest.mark.needs_torch])
 
 
+@pytest.mark.before_release
 @pytest.mark.parametrize(
     ("recorder", "program", "kind", "line"),
     [

@@ -47,6 +47,7 @@ def results(tmp_path_factory: pytest.TempPathFactory) -> dict[str, list[str]]:
     return {name: (folder / f"{name}.txt").read_text().splitlines() for name in SCENES}
 
 
+@pytest.mark.before_release
 @pytest.mark.parametrize("scene", SCENES)
 def test_callback_saves_at_a_notice_and_the_trainer_at_other_sigterms(results: dict[str, list[str]], scene: str):
     assert results[scene] == SCENES[scene][1]

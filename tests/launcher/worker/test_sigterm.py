@@ -137,7 +137,7 @@ terminate_all = lambda: os.system(f"trap '' TERM; kill -TERM -{os.getpid()}")
 """The server and its forks inherit the pipe of the output. So that pipe closes only when all of them have ended."""
 
 
-@pytest.mark.slow
+@pytest.mark.before_release
 @pytest.mark.needs_torch
 @pytest.mark.parametrize(
     ("preloaded", "end", "status"),

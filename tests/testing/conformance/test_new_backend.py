@@ -20,7 +20,6 @@ from rdzv_core.command import main
 from rdzv_core.endpoint import Endpoint, parse_endpoint
 from rdzv_core.options import OptionError
 from rdzv_engine.runtime.localhost import own_address
-from tests.tiers import before_release
 
 ROOT = Path(__file__).parents[3]
 GUIDE = (ROOT / "docs/extending/write-a-backend.md").read_text()
@@ -61,15 +60,15 @@ def install(project: Path) -> None:
     assert done.returncode == 0, done.stdout + done.stderr
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("project", [1, before_release(2)], indirect=True)
+@pytest.mark.before_release
+@pytest.mark.parametrize("project", [1, 2], indirect=True)
 def test_it_keeps_every_law(project: Path):
     install(project)
     done = run(project, "-m", "pytest", "-q", "-p", "no:cacheprovider", "--tb=short", "-k", "TestMyStore")
     assert done.returncode == 0, done.stdout + done.stderr
 
 
-@pytest.mark.slow
+@pytest.mark.before_release
 def test_the_command_of_the_guide_finds_it_by_its_url(project: Path):
     install(project)
     (typed,) = re.findall(r"^\$ rdzv (show .*)", GUIDE, flags=re.MULTILINE)
