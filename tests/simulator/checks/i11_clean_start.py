@@ -64,7 +64,7 @@ class CleanStart(Invariant):
             return
         if self._has_dead_job_just_begun() or self._has_timed_out_in_trouble(node):
             return
-        if self._has_timed_out_before_id_is_free(node) or self._do_records_with_old_key_remain():
+        if self._is_known_refusal_of_new_key(node, error):
             return
         if isinstance(error, RendezvousStateError):
             raise Broken(self.name, f"{node} is kept out, and no node of the first job lives: {error}")
@@ -95,27 +95,28 @@ class CleanStart(Invariant):
     def _has_timed_out_in_trouble(self, node: Node) -> bool:
         return self.now - node.agent.since >= self.plan.join_timeout and node.was_unwell_within(WINDOW)
 
+    def _is_known_refusal_of_new_key(self, node: Node, error: BaseException) -> bool:
+        next_job = self.plan.next_job
+        has_new_key = next_job is not None and next_job.first_key != next_job.second_key
+        if not has_new_key or "RDZV_RUN_KEY" not in str(error):
+            return False
+        return self._has_timed_out_before_id_is_free(node) or self._do_old_records_remain()
+
     def _has_timed_out_before_id_is_free(self, node: Node) -> bool:
         found = self.world.second_job.found
-        if not self._has_new_key() or found is None:
+        if found is None:
             return False
 
         may_have_members = found.closed is None and found.lost < found.world
         waited = self.now - node.agent.since
         return may_have_members and self.plan.join_timeout <= waited <= self.plan.closed_ttl
 
-    def _do_records_with_old_key_remain(self) -> bool:
-        if not self._has_new_key():
-            return False
-
+    def _do_old_records_remain(self) -> bool:
+        """Whether the first job has left records before its first round, or records with a stretched TTL."""
         old_nodes = self.truth.renewed_at.keys() - self.world.second_job.nodes
         renewals = [self.truth.renewed_at[node] for node in old_nodes if node.node_id in self.world.live_ids]
         if not self.truth.rounds:
             return bool(renewals)
 
-        # Only a stretched TTL lets a record last that long.
-        return any(self.now - renewed_at > self.plan.ttl for renewed_at in renewals)
-
-    def _has_new_key(self) -> bool:
-        next_job = self.plan.next_job
-        return next_job is not None and next_job.first_key != next_job.second_key
+        has_outlived_ttl = any(self.now - renewed_at > self.plan.ttl for renewed_at in renewals)
+        return has_outlived_ttl and self.truth.stretch > 1
