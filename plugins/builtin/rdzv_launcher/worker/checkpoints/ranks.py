@@ -91,7 +91,7 @@ class Ranks:
         import torch
 
         tensor = torch.tensor(numbers, dtype=torch.int64, device=self._device)
-        _recent_views.append(tensor.view(-1))
+        _recent_views.append(torch.unsqueeze(tensor, 0))
         torch.distributed.all_reduce(tensor, torch.distributed.ReduceOp.MAX)
         return list(tensor.tolist())  # waits for the GPU
 
