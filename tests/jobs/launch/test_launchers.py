@@ -450,7 +450,7 @@ def test_a_notice_reaches_a_torchrun_that_is_a_child(job, way):
     program, notice = [str(WORKERS / "snippet.py"), SAVES_AT_NOTICE], job.folder / "notice"
     words = [*AS_A_CHILD, *command(job, STATIC, 1, *program)]
     if "ignored" in way:
-        words = [*re.search(r"srun (env \S+) llamafactory-cli", PAGE)[1].split(), *words]
+        words = [*re.search(r'(env \S+) "\$@" &', PAGE)[1].split(), *words]
     watch = re.search(r"RDZV_NOTICE_COMMAND, value: (.*) }", PAGE)[1].replace("/tmp/notice", str(notice))
     staying, leaving = start(job, "a", STATIC, 0, *program), job.run("b", words, RDZV_NOTICE_COMMAND=watch)
     job.wait(lambda: all("trains" in node.log() for node in (staying, leaving)), "the training")
