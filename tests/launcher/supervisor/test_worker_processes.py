@@ -325,7 +325,8 @@ def test_after_a_hang_an_open_file_counts_as_saving_but_a_callback_pause_does_no
 ):
     node = launch(worker := start_process(rank=0))
     worker.do("worker._pause_steps(600)")
-    supervision = Supervision(Mock(news=News(waiting=1, restart=restart)), Limits(), Mock(), None, lambda: None)
+    handler = Mock(news=News(waiting=1, restart=restart), notice=None)
+    supervision = Supervision(handler, Limits(), Mock(), None, lambda: None)
     assert supervision._collect_facts(99, node.workers, 1).wrote_at == wrote_at
     worker.do("file = open('model', 'wb')")
     assert supervision._collect_facts(100, node.workers, 1).wrote_at == 100
