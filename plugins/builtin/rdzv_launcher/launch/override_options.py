@@ -101,6 +101,7 @@ def _extend_timeouts(typed: Mapping[str, Any], exported: Mapping[str, str], *, h
     With torch, a static node waits for node 0 for ``timeout``, and any other node for ``read_timeout``.
     """
 
+    # A short variable must not take away the time that the command allows, such as torchrun's own timeout=900.
     def longer(name: str) -> float:
         return max(_read_seconds(typed, name), _read_seconds(exported, name))
 

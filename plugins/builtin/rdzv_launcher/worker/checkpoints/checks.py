@@ -41,8 +41,7 @@ def reject_failure(result: object) -> None:
     """Raise if the result reports a failed save, which must not replace a good checkpoint."""
     if isinstance(result, CompletedProcess) and result.returncode != 0:
         raise RuntimeError(
-            f"The program that the function 'write' has run has exited with {result.returncode}, "
-            "so its save does not count."
+            f"The function 'write' ran a program that has exited with {result.returncode}, so its save does not count."
         )
     if result is False:
         raise RuntimeError(

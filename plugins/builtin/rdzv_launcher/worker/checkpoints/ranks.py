@@ -17,6 +17,8 @@ _recent_views: deque[object] = deque(maxlen=16)
 
 A thread of gloo releases a tensor shortly after the collective has returned. If no view refers to that tensor, the
 thread needs the GIL. But when DDP frees the process group, it holds the GIL while it waits for that thread.
+
+On a busy host, that thread can be several collectives behind, so the last view alone is not enough.
 """
 
 
@@ -91,7 +93,7 @@ class Ranks:
         import torch
 
         tensor = torch.tensor(numbers, dtype=torch.int64, device=self._device)
-        _recent_views.append(torch.unsqueeze(tensor, 0))
+        _recent_views.append(torch.unsqueeze(tensor, 0))  # any view will do
         torch.distributed.all_reduce(tensor, torch.distributed.ReduceOp.MAX)
         return list(tensor.tolist())  # waits for the GPU
 
