@@ -74,8 +74,15 @@ def compare(sequence: Sequence, version: str, theirs: Any, ours: Any) -> list[Di
     return [
         Difference(sequence=sequence, version=version, fact=path.lstrip("."), theirs=old, ours=new)
         for path, old, new in changes(theirs, ours)
-        if not (has_race and RACE_OF_TWO.search(path))
+        if not (has_race and depends_on_race(path, old, new))
     ]
+
+
+def depends_on_race(path: str, old: Any, new: Any) -> bool:
+    # A failure names the host that was first, or no host if both have failed at the same moment.
+    if path.endswith(".named_host"):
+        return all(host in ("127.0.0.1", "127.0.0.2", "") for host in (old, new))
+    return bool(RACE_OF_TWO.search(path))
 
 
 def changes(old: Any, new: Any, path: str = "") -> Iterator[tuple[str, Any, Any]]:

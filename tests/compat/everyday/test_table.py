@@ -39,6 +39,20 @@ def test_only_new_keys_and_values_of_chance_are_no_change(old, new, paths):
     assert [path for path, _, _ in changes(old, new)] == paths
 
 
+@pytest.mark.parametrize(
+    ("size", "ours", "is_fault"),
+    [
+        ("two_nodes", {"named_host": "127.0.0.1"}, False),
+        ("two_nodes", {"named_host": None}, True),
+        ("two_nodes", {}, True),
+        ("one_node", {"named_host": "127.0.0.1"}, True),
+    ],
+)
+def test_a_failure_may_name_another_host_only_if_two_nodes_race(size, ours, is_fault):
+    sequence = Sequence("failure", "same_command", "at_once", size, "option", "redis")
+    assert bool(compare(sequence, "5723c51b", {"named_host": ""}, ours)) == is_fault
+
+
 @pytest.mark.parametrize("other", [{"version": "57c7267"}, {"sequences": "ctrl_c k8s"}, {"facts": "RA"}, {"ours": "2"}])
 def test_an_entry_allows_only_what_it_names(other):
     sequence = Sequence("ctrl_c", "same_command", "at_once", "one_node", "option", "redis")
