@@ -36,6 +36,8 @@ def run(behaviour: str, folder) -> str:
     if behaviour == "exits slowly":  # it has closed its descriptors, and has no exit status yet
         os.closerange(3, 4096)
     (folder / behaviour).touch()
+    if behaviour == "raises":
+        raise ValueError("no step")
     time.sleep(LIFETIME)
     os._exit(3)
 
@@ -101,6 +103,24 @@ def test_a_function_that_dies_during_the_check_of_the_agent_does_not_let_torch_s
 
     assert (node.look(), list(node.workers.result().failures)) == (Work.FAILED, [1])
     assert processes.is_alive(node.pids[0])
+
+
+def test_the_check_of_the_agent_does_not_read_a_value_that_a_dead_function_has_half_sent(launch):
+    node = launch("saves", "returns")
+    queue = node.context._ret_vals[1]
+    eventually("the start of the value", lambda: not queue.empty())
+    queue.get = lambda: pytest.fail("torch would wait for the rest of the value")
+
+    node.workers.look(lambda: node.kill(1) or node.ask_agent(), time.monotonic())
+
+    assert node.look() is Work.FAILED
+
+
+def test_a_function_whose_status_somebody_else_has_taken_has_failed(launch):
+    node = launch("saves", "raises")
+    eventually("the end of the worker", lambda: os.waitpid(node.pids[1], os.WNOHANG)[0])
+
+    assert node.look() is Work.FAILED
 
 
 def test_the_check_of_the_agent_does_not_wait_for_a_function_that_exits_slowly(launch):

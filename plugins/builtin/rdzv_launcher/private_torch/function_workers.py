@@ -6,6 +6,7 @@ sends the others SIGTERM, and SIGKILL 30 s later, even if they are saving.
 
 from __future__ import annotations
 
+import os
 from collections.abc import Iterator
 from contextlib import contextmanager
 from multiprocessing import connection
@@ -27,8 +28,9 @@ def without_stopping_functions(context: Any) -> Iterator[None]:
     torchs_join = process_context.join
 
     def join(timeout: float | None = None, *args: Any, **kwargs: Any) -> bool:
-        if timeout is None:  # no poll: all functions have returned, and torch waits for their processes
-            return bool(torchs_join(None, *args, **kwargs))
+        have_all_returned = timeout is None  # this is no poll: torch waits for the processes to exit
+        if have_all_returned or any(map(_has_lost_status, process_context.processes)):
+            return bool(torchs_join(timeout, *args, **kwargs))
         return _have_succeeded(process_context.processes)
 
     process_context.join = join
@@ -38,12 +40,18 @@ def without_stopping_functions(context: Any) -> Iterator[None]:
         del process_context.join
 
 
+def _has_lost_status(process: Any) -> bool:
+    """Whether the program that runs the agent has taken the exit status. Only torch's check then finds that end."""
+    is_gone = not os.path.exists(f"/proc/{process.pid}")
+    return is_gone and process.exitcode is None
+
+
 def _have_succeeded(processes: list[Any]) -> bool:
     """Whether all processes have exited with 0. Raises :class:`WorkerEndsError` if one may have failed."""
     # A sentinel is a pipe that closes as its process exits. That can be well before the process has an exit status.
     closed = connection.wait([process.sentinel for process in processes], timeout=0)
 
-    # torch must not go on with its check. It would wait for ever for a return value that a dead worker has half sent.
+    # torch's check would next read the return values, and wait for ever if this worker has sent only half of one.
     if any(process.exitcode != 0 for process in processes if process.sentinel in closed):
         raise WorkerEndsError
     return len(closed) == len(processes)
