@@ -1,4 +1,4 @@
-"""Workers that are functions, in torch's own context: only the supervisor stops them, and never the agent's check."""
+"""Workers that are functions, in torch's own context: when one fails, the supervisor decides about the others."""
 
 from __future__ import annotations
 
