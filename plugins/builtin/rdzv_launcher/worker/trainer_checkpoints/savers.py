@@ -1,0 +1,85 @@
+"""Decides whether a restart finds the files that Lightning will write. It reads nothing itself.
+
+A *saver* is a ``ModelCheckpoint``. It writes up to two *series* of files: its own names, and ``last.ckpt``.
+"""
+
+from __future__ import annotations
+
+import glob
+import os
+import re
+from collections.abc import Iterable
+from dataclasses import dataclass
+from enum import IntEnum
+from typing import Any
+
+SUFFIX = ".ckpt"
+
+_FIELD = re.compile(r"\{([^:}]*)[^}]*\}")
+"""A place for a value in a saver's ``filename``, such as ``{val/loss:.2f}``."""
+
+
+class Role(IntEnum):
+    """What a series is for. A restart needs the series with the highest role."""
+
+    BEST = 1
+    """It is written only when a metric improves."""
+    REGULAR = 2
+    LAST = 3
+    """Lightning's own ``ckpt_path="last"`` resumes from it."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Series:
+    """The files that a saver writes under one template."""
+
+    folder: str
+    name: str
+    """Relative to the folder, and without the extension. A star stands for a value, and a slash makes a subfolder."""
+    extension: str
+    role: Role
+
+    def __str__(self) -> str:
+        return os.path.join(self.folder, self.name + self.extension)
+
+    @property
+    def pattern(self) -> str:
+        """A pattern for ``glob``. It also matches the versions that Lightning adds to a name, such as ``-v1``."""
+        return os.path.join(glob.escape(self.folder), f"{self.name}*{self.extension}")
+
+    def is_found_in(self, folder: str) -> bool:
+        """Whether ``latest_checkpoint(folder)`` sees these files. Both folders must be resolved."""
+        return os.path.dirname(os.path.normpath(str(self))) == folder and self.extension.endswith(SUFFIX)
+
+
+def list_series(saver: Any, folder: str) -> list[Series]:
+    """Return the series of a saver that a training can resume from. ``folder`` is its resolved ``dirpath``."""
+    if saver.save_weights_only:
+        return []
+
+    templates = {}
+    if saver.save_top_k != 0:
+        is_regular = saver.monitor is None or saver.save_top_k == -1
+        default = saver.CHECKPOINT_JOIN_CHAR.join(["{epoch}", "{step}"])
+        templates[Role.REGULAR if is_regular else Role.BEST] = saver.filename or default
+    if saver.save_last:
+        templates[Role.LAST] = saver.CHECKPOINT_NAME_LAST
+
+    value = rf"\1{saver.CHECKPOINT_EQUALS_CHAR}*" if saver.auto_insert_metric_name else "*"
+    return [
+        Series(folder=folder, name=_FIELD.sub(value, str(template)), extension=saver.FILE_EXTENSION, role=role)
+        for role, template in templates.items()
+    ]
+
+
+def find_missed(all_series: Iterable[Series], folder: str) -> Series | None:
+    """Return a series that a restart in this folder needs, and does not find."""
+    by_role = sorted(all_series, key=lambda series: series.role, reverse=True)
+    missed = next((series for series in by_role if not series.is_found_in(folder)), None)
+    if missed is None:
+        return None
+
+    # Many jobs keep their best model or their milestones elsewhere. But a best model can be of any age.
+    least_role = max(missed.role, Role.REGULAR)
+    has_substitute = any(series.role >= least_role and series.is_found_in(folder) for series in by_role)
+    return None if has_substitute else missed

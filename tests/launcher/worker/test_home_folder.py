@@ -1,0 +1,84 @@
+"""``~`` means the home folder, and what 0.1.23 has saved below a folder named ``~`` still resumes."""
+
+from __future__ import annotations
+
+import os
+from pathlib import Path
+
+import pytest
+
+from rdzv_core.worker.checkpoints import Checkpoints, find_latest
+from rdzv_launcher.worker.trainer_checkpoints import drafts, marks
+from tests.launcher.worker.saved_files import COMPLETE, archive
+
+
+@pytest.fixture(autouse=True)
+def _own_home(tmp_path, monkeypatch):
+    monkeypatch.setenv("HOME", str(tmp_path / "home"))
+    monkeypatch.chdir(tmp_path)
+
+
+def write(folder: Path) -> None:
+    (folder / "state").touch()
+
+
+def save_with_the_class(folder: Path, step: int) -> None:
+    checkpoints = Checkpoints(folder, write, every=None)
+    checkpoints.save(step)
+    checkpoints.finish()
+
+
+def save_as_lightning(folder: Path, step: int) -> None:
+    path = folder / f"{step}.ckpt"
+    path.write_bytes(archive(COMPLETE))
+    os.utime(path, (step, step))
+
+
+def save_as_transformers(folder: Path, step: int) -> None:
+    marks.checkpoint_of(folder, step).mkdir()
+    marks.mark(marks.checkpoint_of(folder, step))
+
+
+@pytest.mark.parametrize(
+    ("save", "find"),
+    [
+        (save_with_the_class, find_latest),
+        (save_with_the_class, lambda folder: Checkpoints(folder, write, every=None).latest),
+        (save_as_lightning, drafts.latest_checkpoint),
+        (save_as_transformers, marks.latest_checkpoint),
+    ],
+)
+@pytest.mark.parametrize(
+    ("steps", "expected"),
+    [
+        ({"home": 10}, "home"),
+        ({"home": 10, "~": None}, "home"),
+        ({"~": 10}, "~"),
+        ({"home": 10, "~": 20}, "~"),
+        ({"home": 20, "~": 10}, "home"),
+    ],
+)
+def test_the_later_checkpoint_of_both_folders_is_found(tmp_path, save, find, steps, expected):
+    for name, step in steps.items():
+        (tmp_path / name / "run").mkdir(parents=True)
+        if step:
+            save(tmp_path / name / "run", step)
+
+    assert Path(find("~/run")).parent == tmp_path / expected / "run"
+    assert (tmp_path / "~").exists() == ("~" in steps)
+
+
+def test_a_new_job_saves_in_the_home_folder(tmp_path):
+    save_with_the_class("~/run", 10)
+
+    assert find_latest(tmp_path / "home/run") is not None
+    assert not (tmp_path / "~").exists()
+
+
+def test_a_job_of_0_1_23_goes_on_in_its_folder_and_says_so(tmp_path):
+    save_with_the_class(tmp_path / "~/run", 10)
+
+    save_with_the_class("~/run", 20)
+
+    assert find_latest(tmp_path / "~/run").name.startswith("step-000000020")
+    assert not (tmp_path / "home").exists()
