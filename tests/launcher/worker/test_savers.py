@@ -34,6 +34,7 @@ SLASH = {"filename": "{step}-{val/loss:.2f}"}
         ([{}], None),
         ([BEST], None),
         ([SLASH | LAST], None),
+        ([BEST | SLASH | LAST], None),
         ([SLASH | {"auto_insert_metric_name": False}], None),
         ([{"filename": "../run/model"}], None),
         ([{"FILE_EXTENSION": ".full.ckpt"}], None),
@@ -51,6 +52,7 @@ SLASH = {"filename": "{step}-{val/loss:.2f}"}
         # The saver in our folder is not enough.
         ([BEST, ELSEWHERE], "/other/epoch=*-step=*.ckpt"),
         ([BEST, BEST | ELSEWHERE], "/other/best.ckpt"),
+        ([BEST | LAST, ELSEWHERE], "/other/epoch=*-step=*.ckpt"),
         ([{}, LAST | ELSEWHERE], "/other/last.ckpt"),
         ([LAST | {"save_weights_only": True}, BEST | ELSEWHERE], "/other/best.ckpt"),
         ([{"save_top_k": 0}, BEST | ELSEWHERE], "/other/best.ckpt"),

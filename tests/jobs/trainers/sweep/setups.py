@@ -112,6 +112,9 @@ LIGHTNING = {
     "best weights, then last": Setup(savers=(BEST_WEIGHTS, LAST), killed_steps=FIRST_AND_LAST_SAVE),
     "last, then best": Setup(savers=(LAST, BEST)),
     "two savers with last": Setup(savers=(LAST, BEST | LAST)),
+    "saves in another folder, the best and its last here": Setup(
+        savers=({"dirpath": "elsewhere"}, BEST | LAST | {"monitor": "rises"})
+    ),
     "last in another folder, best here": Setup(savers=(LAST | {"dirpath": "elsewhere"}, BEST | {"monitor": "rises"})),
     "last here, best in a subfolder": Setup(savers=(LAST, BEST | {"dirpath": "run/best"})),
     "a logger's folder": Setup(savers=(LAST | DEFAULT_FOLDER,), has_logger=True),

@@ -24,8 +24,10 @@ class Role(IntEnum):
 
     BEST = 1
     """It is written only when a metric improves."""
-    REGULAR = 2
-    LAST = 3
+    LAST_OF_BEST = 2
+    """The ``last.ckpt`` of such a saver. Newer versions of Lightning write it only together with the best model."""
+    REGULAR = 3
+    LAST = 4
     """Lightning's own ``ckpt_path="last"`` resumes from it."""
 
 
@@ -58,12 +60,12 @@ def list_series(saver: Any, folder: str) -> list[Series]:
         return []
 
     templates = {}
+    is_regular = saver.monitor is None or saver.save_top_k in (0, -1)
     if saver.save_top_k != 0:
-        is_regular = saver.monitor is None or saver.save_top_k == -1
         default = saver.CHECKPOINT_JOIN_CHAR.join(["{epoch}", "{step}"])
         templates[Role.REGULAR if is_regular else Role.BEST] = saver.filename or default
     if saver.save_last:
-        templates[Role.LAST] = saver.CHECKPOINT_NAME_LAST
+        templates[Role.LAST if is_regular else Role.LAST_OF_BEST] = saver.CHECKPOINT_NAME_LAST
 
     value = rf"\1{saver.CHECKPOINT_EQUALS_CHAR}*" if saver.auto_insert_metric_name else "*"
     return [
@@ -80,6 +82,6 @@ def find_missed(all_series: Iterable[Series], folder: str) -> Series | None:
         return None
 
     # Many jobs keep their best model or their milestones elsewhere. But a best model can be of any age.
-    least_role = max(missed.role, Role.REGULAR)
+    least_role = max(missed.role, Role.LAST_OF_BEST)
     has_substitute = any(series.role >= least_role and series.is_found_in(folder) for series in by_role)
     return None if has_substitute else missed
