@@ -61,6 +61,7 @@ __all__ = [
     "RunClosed",
     "StartedOver",
     "StoreBack",
+    "StoreCrowded",
     "StoreLost",
     "StoreUnreadable",
     "TrainingChanged",

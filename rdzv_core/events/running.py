@@ -237,6 +237,17 @@ class StoreLost(Event):
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
+class StoreCrowded(Event):
+    """A level-1 store answers, but other nodes keep this one from writing. Sent at most once a minute."""
+
+    level = logging.WARNING
+    template = "This node waits for its turn to write to the {backend} backend. {error}"
+
+    error: str
+    """The last error, with the remedy."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
 class StoreBack(Event):
     """The backend's store answers again."""
 

@@ -6,10 +6,12 @@ import atexit
 import logging
 import queue
 import threading
+from collections.abc import Callable
+from functools import partial
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
-    from rdzv_core.events import Event, EventSink
+    from rdzv_core.events import Event
 
 __all__ = ["Background"]
 
@@ -23,24 +25,24 @@ _AT_EXIT = 1.0  # seconds that the process waits for hooks at its end
 class Background:
     """A sink that returns at once, and passes events to ``sink``, which must not raise, in a daemon thread."""
 
-    def __init__(self, sink: EventSink) -> None:
+    def __init__(self, sink: Callable[..., None]) -> None:
         self._sink = sink
-        self._queue: queue.Queue[Event] = queue.Queue(LIMIT)
+        self._queue: queue.Queue[Callable[[], None]] = queue.Queue(LIMIT)
         self._lock = threading.Lock()
         self._changed = threading.Condition()  # guards _unfinished
         self._unfinished = 0  # events that drain() waits for; gevent's Queue does not show this count
         self._thread: threading.Thread | None = None
         self._has_dropped = False
 
-    def __call__(self, event: Event) -> None:
-        """Queue ``event``, or drop it if the queue is full."""
+    def __call__(self, event: Event, *arguments: object) -> None:
+        """Queue ``event`` with further arguments for the sink, or drop it if the queue is full."""
         with self._lock:
             if self._thread is None or not self._thread.is_alive():  # it is not alive in a forked child
                 self._start_thread()
 
         try:
             with self._changed:
-                self._queue.put_nowait(event)
+                self._queue.put_nowait(partial(self._sink, event, *arguments))
                 self._unfinished += 1
         except queue.Full:
             if not self._has_dropped:
@@ -64,7 +66,8 @@ class Background:
 
     def _feed(self) -> None:
         while True:
-            self._sink(self._queue.get())
+            pass_on = self._queue.get()
+            pass_on()
             with self._changed:
                 self._unfinished -= 1
                 self._changed.notify_all()

@@ -41,6 +41,7 @@ IN_SECONDS = {
     "stores.etcd_growth": "--nodes=2 --minutes=0.01",
     "stores.etcd_v2_calls": "",
     "stores.folder": "--nodes=3 --seconds=1",
+    "stores.level_1": "--jobs=2x2 --idle=1",
     "stores.many_runs": "--stores=folder --sizes=2 --repeat=1",
     "stores.redis_client": "",
     "stores.restart": "--nodes=2 --processes=1 --seconds=1",

@@ -11,6 +11,8 @@ GROWTH = 3
 factors of 2, 3, 4 and 5; larger ones cost time when there are few nodes."""
 LONGEST_WINDOW = 2.0
 """Seconds."""
+_SHORTEST_WINDOW = 0.01
+"""Seconds."""
 POLL_INTERVAL = 0.5
 """Seconds between two polls at most, by default; the contract allows one second to notice a change."""
 
@@ -26,6 +28,11 @@ class Backoff:
         self._round_trip = 0.0  # a moving average, in seconds; 0 before the first
         self._window = 0.0  # in round trips
 
+    @property
+    def round_trip(self) -> float:
+        """The seconds that a write has taken of late; 0 before the first."""
+        return self._round_trip
+
     def note_round_trip(self, seconds: float) -> None:
         """Record the time of a round trip, in seconds."""
         if self._round_trip == 0.0:
@@ -36,6 +43,10 @@ class Backoff:
     def note_success(self) -> None:
         """Record a successful write."""
         self._window = self._window / GROWTH if self._window > FIRST_WINDOW else 0.0
+
+    def short_pause(self) -> float:
+        """Return the seconds to wait for a writer that goes before the others. It only keeps two such apart."""
+        return self._rng.uniform(0.0, max(self._round_trip, _SHORTEST_WINDOW))
 
     def next_pause(self) -> float:
         """Record a conflict. Return the seconds to wait."""

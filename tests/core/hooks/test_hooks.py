@@ -16,6 +16,7 @@ import pytest
 from rdzv_core.discovery import PluginError
 from rdzv_core.events import Event, NodeSpare
 from rdzv_core.hooks import Hooks, JoinedRound, Member, hookimpl
+from rdzv_core.options import Option
 from tests.core.hooks.fake_plugins import Plugin, hooks_of, plugin
 
 SOON = 30.0
@@ -54,6 +55,24 @@ def test_event_hook_gets_events_in_order_on_a_background_thread():
     assert hooks.drain(SOON)
     assert [event.round for event, _ in got] == [0, 1, 2]
     assert {thread for _, thread in got} == {"rdzv-event-hooks"}
+
+
+def test_event_hook_gets_the_options_of_the_handler_that_has_sent_the_event():
+    got = []
+
+    def rdzv_options():
+        return [Option(name="webhook_url", kind="text", default="nowhere", sentence="Where events go.")]
+
+    def rdzv_event(event: Event, options) -> None:
+        got.append(options["webhook_url"])
+
+    hooks = hooks_of(webhook=plugin(rdzv_options=rdzv_options, rdzv_event=rdzv_event))
+    sinks = [hooks.observers("job-7", {"webhook_url": url}).events for url in ("first", "second")]
+    for sink in (*sinks, hooks.event):
+        sink(EVENT)
+
+    assert hooks.drain(SOON)
+    assert got == ["first", "second", "nowhere"]
 
 
 def test_slow_event_hook_drops_excess_events_without_blocking(caplog: pytest.LogCaptureFixture):

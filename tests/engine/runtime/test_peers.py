@@ -6,6 +6,7 @@ import asyncio
 import errno
 import os
 import socket
+import struct
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, suppress
@@ -40,6 +41,11 @@ class Launcher:
             self.heard.append,
             lambda *said: self.heartbeats.append(said),
         )
+
+    def takes_hints(self) -> list[bytes]:
+        hints: list[bytes] = []
+        self.peers.share_hints(hints.append)
+        return hints
 
     def joins(self, port: int, rank: int = 1, round: int = 1) -> None:
         assignment = Assignment(life="l", round=round, round_id=f"r{round}", rank=rank, world=9)
@@ -424,6 +430,72 @@ def test_a_release_that_knows_only_heartbeats_gets_no_news(rank_0):
         eventually("its heartbeat has come", lambda: rank_0.heartbeats)
         rank_0.peers.close()
         assert [lines.readline(), lines.readline()] == [b"rank 0  \n", GOODBYE]
+
+
+def test_a_member_gets_the_hints_of_rank_0_while_it_is_connected(launcher, rank_0):
+    member = launcher("a")
+    of_rank_0, of_member = rank_0.takes_hints(), member.takes_hints()
+    rank_0.peers.send_hint(b"before")
+    member.joins(rank_0.peers.listen("127.0.0.1"))
+    eventually("it has the last hint", lambda: of_member == [b"before"])
+    assert (member.peers.hinting_node(), rank_0.peers.hinting_node()) == ("rank 0", "")
+
+    member.peers.send_hint(b"upwards")
+    rank_0.peers.send_hint(b"after")
+    eventually("it has the next hint", lambda: of_member == [b"before", b"after"])
+
+    rank_0.peers.close()
+    eventually("it polls again", lambda: not member.peers.hinting_node())
+    assert of_rank_0 == []
+
+
+def test_a_former_rank_0_polls_until_its_members_have_left(launcher, rank_0):
+    member, successor = launcher("a"), launcher("next")
+    for node in (member, successor, rank_0):
+        node.takes_hints()
+    member.joins(rank_0.peers.listen("127.0.0.1"))
+    rank_0.joins(successor.peers.listen("127.0.0.1"))
+    rank_0.meets("a", "next")
+    assert rank_0.peers.hinting_node() == ""
+
+    member.peers.close()
+    eventually("it relies on the new rank 0", lambda: rank_0.peers.hinting_node() == "next")
+
+
+def test_a_release_without_hints_gets_none(rank_0):
+    rank_0.takes_hints()
+    rank_0.peers.send_hint(b"news")
+    port = rank_0.peers.listen("127.0.0.1")
+    with socket.create_connection(("127.0.0.1", port), timeout=30) as older, older.makefile("rb") as lines:
+        older.sendall(b"old  \n")
+        rank_0.meets("old")
+        rank_0.peers.close()
+        assert [lines.readline(), lines.readline()] == [b"rank 0   \n", GOODBYE]
+
+
+def test_a_member_does_not_rely_on_a_rank_0_without_hints(launcher, rank_0):
+    member = launcher("a")
+    member.takes_hints()
+    member.joins(rank_0.peers.listen("127.0.0.1"))
+    member.meets("rank 0")
+    assert member.peers.hinting_node() == ""
+
+
+def test_a_member_that_takes_hints_is_not_asked_before_it_can_have_noticed_a_reset(launcher, rank_0, monkeypatch):
+    """A firewall has reset only rank 0's end. The member does not poll yet, so it would miss the question."""
+    waits = []
+    real_sleep = asyncio.sleep
+    monkeypatch.setattr(asyncio, "sleep", lambda seconds: waits.append(seconds) or real_sleep(0))
+    rank_0.takes_hints()
+    with socket.create_connection(("127.0.0.1", rank_0.peers.listen("127.0.0.1")), timeout=30) as member:
+        member.sendall(b"a   \n")
+        rank_0.meets("a")
+        at_rank_0 = rank_0.peers._connected["a"].get_extra_info("socket")
+        eventually("it limits", lambda: at_rank_0.getsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT) == 4000)
+        member.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
+
+    eventually("rank 0 asks", lambda: rank_0.silent == [("a", True)])
+    assert sum(waits) >= 4
 
 
 def test_rank_0_listens_at_each_address_that_it_has_published(rank_0):

@@ -17,7 +17,7 @@ from typing import TypeAlias
 
 from rdzv_core.backend import CoordinationBackend, Roster
 from rdzv_core.errors import RendezvousError
-from rdzv_core.kit.register_coordination.torch_errors import as_our_errors
+from rdzv_core.kit.register_coordination.foreign_errors import as_our_errors
 from rdzv_engine.node.base.orders import Message, Nudge, RosterSeen, StateSeen, WatchRoster
 from rdzv_engine.runtime.threads import start_task, start_thread
 

@@ -6,6 +6,10 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 
 EMPTY = "Return None for a run that has no register, and do not create one."
+WRITE_SECONDS = (
+    "Set `write_seconds` to a constant, such as 0.1. Do not measure it, because all nodes of a run need the same "
+    "keep-alive interval."
+)
 COMPARE = "Write if and only if the given token equals the stored one. The token None matches only an empty register."
 ATOMIC = (
     "Compare and write in one atomic operation of the store, such as a transaction or a conditional write. "

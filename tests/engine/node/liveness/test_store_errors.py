@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from itertools import pairwise
 from typing import Any
 
@@ -13,6 +14,7 @@ from rdzv_core.errors import (
 from rdzv_core.events import (
     RunClosed,
     StoreBack,
+    StoreCrowded,
     StoreLost,
 )
 from rdzv_engine.machine.state.register import Closed, Register
@@ -54,6 +56,44 @@ def test_a_failed_keep_alive_is_tried_again_within_a_second(cluster: SessionClus
     cluster.advance(1.0)
     (back,) = [e for e in node.events if isinstance(e, StoreBack)]
     assert 3.0 <= back.outage <= 9.0
+
+
+def lose_the_race(_: Call) -> None:
+    error = RendezvousConnectionError("Too many nodes write at once.")
+    error.is_crowded = True
+    raise error
+
+
+def test_lost_races_are_reported_once_a_minute_and_do_not_hide_an_outage(cluster: SessionCluster):
+    (node,) = in_a_round(cluster, "a")
+
+    for _ in range(3):
+        node.before = lose_the_race
+        cluster.advance(6.0)
+        node.before = lambda _: None
+        cluster.advance(2.0)
+    node.before = lose_the_race
+    cluster.advance(6.0)
+
+    node.before = lambda _: None
+    node.cut = True
+    cluster.advance(2.0)
+    node.cut = False
+    cluster.advance(2.0)
+
+    kinds = [type(event) for event in node.events if isinstance(event, StoreCrowded | StoreLost | StoreBack)]
+    assert kinds == [StoreCrowded, StoreLost, StoreBack]
+
+
+@pytest.mark.parametrize("join_timeout", [20.0, 600.0])
+def test_a_join_that_only_loses_races_does_not_call_the_store_unreachable(cluster: SessionCluster, join_timeout):
+    node = cluster.node("a", 2, 2)
+    node.before = lose_the_race
+    joining = node.join(join_timeout)
+
+    cluster.advance(310.0)
+
+    assert re.search(r"backend of run 'job-7' (was|has been) too busy .* Too many nodes", str(joining.exception()))
 
 
 def test_a_node_outlasts_an_outage_of_thousands_of_tries(cluster: SessionCluster):

@@ -35,6 +35,18 @@ class NameIsASentence(MemoryBackend):
     name = "the memory of this process"
 
 
+@breaks("test_write_seconds_is_a_constant_number")
+class WriteSecondsIsText(MemoryBackend):
+    write_seconds = "100ms"
+
+
+@breaks("test_write_seconds_is_a_constant_number")
+class MeasuresItsWrites(MemoryBackend):
+    @property
+    def write_seconds(self):
+        return 0.1 + secrets.randbits(32) / 2**40
+
+
 @breaks("test_a_fresh_register_is_empty")
 class EmptyIsZeroBytes(MemoryBackend):
     def get_state(self):

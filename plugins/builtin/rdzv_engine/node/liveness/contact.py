@@ -4,6 +4,8 @@ An *outage* begins with a failed call, and lasts until the store answers any cal
 ``store_outage_timeout``. A *trouble* begins with an outage, but lasts until the call that failed works again. The two
 differ on a full store, which answers reads and refuses writes. The log reports each trouble once, and then each minute.
 
+A call on a crowded level-1 store fails although the store answers. It counts alike, but the log reports it on its own.
+
 A node *lags* if its keep-alives are slow or often fail.
 """
 
@@ -74,6 +76,10 @@ class Contact:
         """How many calls have failed in this trouble."""
         self.cause = ""
         """Why the last failed call failed."""
+        self.is_crowded = False
+        """That call has only lost its races against other nodes."""
+        self.has_reported_trouble = False
+        """The log has said that the store is unreachable, or refuses calls, and not yet that it is back."""
         self.retry_at = 0.0
         """No call is tried before this time."""
         self.failed_at = -math.inf
@@ -86,6 +92,8 @@ class Contact:
         """Seconds after that keep-alive from which the record may soon expire."""
         self._report_at = 0.0
         """When to report the trouble again."""
+        self._report_crowding_at = -math.inf
+        """When to report lost races again. They come and go, so this outlasts a trouble."""
         self._kept_alive: deque[float] = deque()
         """When the keep-alives of the last TTL were sent, and one before. Emptied when the store lacks our record."""
         self._call_seconds: deque[float] = deque(maxlen=_TIMED_CALLS)
@@ -134,7 +142,9 @@ class Contact:
         self.outage_since = None
         return was_outage
 
-    def failed(self, call: str, cause: str, now: float, *, is_refused_record: bool = False) -> bool:
+    def failed(
+        self, call: str, cause: str, now: float, *, is_refused_record: bool = False, is_crowded: bool = False
+    ) -> bool:
         """The store has not answered a call. Returns whether to report that: at once, and then each minute."""
         if self.outage_since is None:
             self.outage_since = now
@@ -147,6 +157,7 @@ class Contact:
 
         self.attempts += 1
         self.cause = cause
+        self.is_crowded = is_crowded
         self.failed_at = now
         if not is_refused_record:
             self._unanswered_at = now
@@ -154,10 +165,19 @@ class Contact:
         doublings = min(self.attempts, _MOST_DOUBLINGS)
         pause = min(SLOWEST_RETRY, FIRST_RETRY * 2**doublings)
         self.retry_within(pause, now)
+        return self._claim_crowding_report(now) if is_crowded else self._claim_trouble_report(now)
 
+    def _claim_trouble_report(self, now: float) -> bool:
         if now < self._report_at:
             return False
         self._report_at = now + REMINDER
+        self.has_reported_trouble = True
+        return True
+
+    def _claim_crowding_report(self, now: float) -> bool:
+        if now < self._report_crowding_at:
+            return False
+        self._report_crowding_at = now + REMINDER
         return True
 
     def end_trouble(self, now: float) -> float | None:
@@ -172,6 +192,7 @@ class Contact:
 
         seconds = now - self.trouble_since
         self.trouble_since = None
+        self.has_reported_trouble = False
         self.failed_call = ""
         self.attempts = 0
         return seconds

@@ -21,6 +21,7 @@ LOCK_TIMEOUT = Option(
 
 class MystoreBackend(RendezvousBackend):
     name = "mystore"
+    write_seconds = 0.005  # the time of one write; for a store that allows one write a second, 1
 
     def __init__(self, path, run_id, lock_timeout=LOCK_TIMEOUT.default):
         self._path = path
