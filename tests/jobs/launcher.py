@@ -23,7 +23,7 @@ from typing import Any
 
 import psutil
 
-from tests.jobs.fork_server import Fork, ForkServer, begin_like_a_command
+from tests.jobs.fork_server import HOST, Fork, ForkServer, begin_like_a_command, move_to
 
 WORKERS = Path(__file__).parent / "workers"
 TRAINERS = Path(__file__).parents[2] / "build" / os.environ.get("RDZV_TEST_TRAINERS", "trainers")
@@ -63,7 +63,13 @@ def run_torchrun(arguments: Sequence[str], environment: Mapping[str, str], log: 
 
 
 def run_command(command: Sequence[str], environment: Mapping[str, str], log: Path) -> subprocess.Popen[bytes]:
-    """Start a command in a session of its own."""
+    """Start a command in a session of its own, and on the test host that its environment names."""
+
+    def begin() -> None:
+        if HOST in environment:  # otherwise it would dial the test hosts' addresses from this machine's network
+            move_to(environment[HOST])
+        begin_like_a_command()
+
     with log.open("wb") as output:
         return subprocess.Popen(
             command,
@@ -71,7 +77,7 @@ def run_command(command: Sequence[str], environment: Mapping[str, str], log: Pat
             stdout=output,
             stderr=subprocess.STDOUT,
             start_new_session=True,
-            preexec_fn=begin_like_a_command,
+            preexec_fn=begin,
             env=environment,
         )
 

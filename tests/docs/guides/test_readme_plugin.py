@@ -11,6 +11,8 @@ from tests.jobs.lan import Lan, ip
 from tests.jobs.launcher import CONF, Job, python_path
 from tests.jobs.queries import wait_for_world
 
+NAMES = ("gpu-a", "gpu-b", "gpu-c", "gpu-d")
+
 FILLED_IN = '''
 import secrets
 
@@ -29,7 +31,8 @@ return {ARGV[1], ARGV[3]}
 class MystoreBackend(MystoreBackend):
     def __init__(self, endpoint, run_id):
         self._key = run_id
-        self._client = redis.Redis(endpoint.host, endpoint.port, socket_timeout=2, retry=None)
+        address = (endpoint.host, endpoint.port)
+        self._client = redis.Redis(*address, password=endpoint.password, socket_timeout=2, retry=None)
 
     def get_state(self):
         state, token = self._call("HMGET", self._key, "state", "token")
@@ -67,24 +70,25 @@ def test_a_job_trains_through_a_killed_rank_0_and_a_pulled_cable(tmp_path):
     install_plugin(tmp_path)
     end = tmp_path / "end"
 
-    with Lan(tmp_path, "a", "b", "c", "d", "store") as lan, lan.hosts["store"].serve("rdzv_redis.server") as endpoint:
-        job = Job(folder=tmp_path, backend="mystore", endpoint=endpoint, nnodes="2:4", local_addr=None, max_restarts=9)
+    with Lan(tmp_path, *NAMES, "store") as lan, lan.hosts["store"].serve("rdzv_redis.server") as endpoint:
+        url = endpoint.replace("redis://", "mystore://")
+        job = Job(folder=tmp_path, backend="mystore", endpoint=url, nnodes="2:4", local_addr=None, max_restarts=9)
         job.conf = {**CONF, "keep_alive_interval": 300, "last_call_timeout": 60}
         job.arguments = [f"--until={end}"]
         job.environment = {"PYTHONPATH": python_path(tmp_path)}
         with job:
-            for number, name in enumerate("abcd"):
+            for number, name in enumerate(NAMES):
                 host = lan.hosts[name]
                 host.add_own_address(f"10.79.{number}.1", card="eth1")
                 ip("route", "add", "default", "dev", "eth1", within=host.namespace)
                 job.start(name, **host.environment)
-            wait_for_world(job, 4, *"abcd")
+            wait_for_world(job, 4, *NAMES)
 
-            job.nodes["a"].kill()
-            wait_for_world(job, 3, *"bcd")
+            job.nodes["gpu-a"].kill()
+            wait_for_world(job, 3, *NAMES[1:])
 
-            lan.unplug(lan.hosts["d"])
-            wait_for_world(job, 2, *"bc")
+            lan.unplug(lan.hosts["gpu-d"])
+            wait_for_world(job, 2, *NAMES[1:3])
 
             end.touch()
-            job.expect_to_end_well(*"bc")
+            job.expect_to_end_well(*NAMES[1:3])
