@@ -26,7 +26,8 @@ def train(folder: Path, rank: int) -> None:
     # No backward pass: its collective can cause the same hang, with or without us.
     checkpoints = Checkpoints(folder, lambda target: torch.save(model.state_dict(), target / str(rank)), every=1)
     checkpoints.after_step(1)
-    checkpoints.finish()
+    with torch.inference_mode(sys.argv[2] == "inference"):
+        checkpoints.finish()
     dist.destroy_process_group()
 
 

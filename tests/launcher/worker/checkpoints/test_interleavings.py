@@ -22,6 +22,7 @@ def play(*arguments):
 def test_no_seed_breaks_a_promise(seeds):
     ended = play(f"--seeds={seeds}")
     assert ended.returncode == 0, ended.stderr
+    assert " probes" in ended.stdout
 
 
 @pytest.mark.parametrize(

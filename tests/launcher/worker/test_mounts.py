@@ -1,0 +1,213 @@
+"""What ``Checkpoints`` and the trainers do if their folder does not keep the rules of a disk."""
+
+from __future__ import annotations
+
+import errno
+import os
+from contextlib import nullcontext
+from pathlib import Path
+from unittest.mock import Mock
+
+import pytest
+
+from rdzv_core.worker.checkpoints import find_latest
+from rdzv_launcher.worker import mounts
+from rdzv_launcher.worker.checkpoints.layout import Name
+from rdzv_launcher.worker.trainer_checkpoints import drafts, marks
+from tests.launcher.worker.checkpoints.jobs import Job, create, steps_in
+from tests.launcher.worker.saved_files import COMPLETE, archive
+
+NAME = Name(20, 1)
+READERS = [find_latest, Job, drafts.latest_checkpoint, marks.latest_checkpoint]
+
+
+class StaleMount:
+    """A FUSE mount that keeps each listing until this host creates or removes a folder in there."""
+
+    def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
+        self.kept: dict[Path, set[str]] = {}
+        self.blind_seconds = 0
+        self.probes: list[Path] = []
+
+        listdir, scandir, mkdir, rmdir, iterdir = os.listdir, os.scandir, Path.mkdir, Path.rmdir, Path.iterdir
+
+        def shows(folder, name: str) -> bool:
+            if isinstance(folder, int):  # rmtree() lists a descriptor
+                return True
+            return not self.blind_seconds and name in self.kept.setdefault(Path(folder), set(listdir(folder)))
+
+        def stale_scandir(folder):
+            with scandir(folder) as entries:
+                return Entries(entry for entry in entries if shows(folder, entry.name))
+
+        def changing(call):
+            def change(path, *arguments, **options):
+                is_new = not path.exists()
+                call(path, *arguments, **options)
+                if is_new or call is rmdir:
+                    self.kept.pop(path.parent, None)
+                if is_new and path.name.startswith(mounts.PROBE):
+                    self.probes.append(path)
+
+            return change
+
+        monkeypatch.setattr(os, "listdir", lambda folder: [name for name in listdir(folder) if shows(folder, name)])
+        monkeypatch.setattr(os, "scandir", stale_scandir)
+        monkeypatch.setattr(Path, "iterdir", lambda folder: (p for p in iterdir(folder) if shows(folder, p.name)))
+        monkeypatch.setattr(Path, "mkdir", changing(mkdir))
+        monkeypatch.setattr(Path, "rmdir", changing(rmdir))
+        monkeypatch.setattr(mounts, "read_type", lambda _: "fuse.s3fs")
+        monkeypatch.setattr(mounts, "sleep", self._sleep)
+
+    def _sleep(self, seconds: int) -> None:
+        self.blind_seconds = max(0, self.blind_seconds - seconds)
+
+
+class Entries(list):
+    def __enter__(self):
+        return iter(self)
+
+    def __exit__(self, *_):
+        pass
+
+
+@pytest.fixture
+def saved(tmp_path) -> Path:
+    """A folder with a checkpoint of the class, and one of each trainer."""
+    create(tmp_path, f"{NAME}/state {NAME}/ranks-done/0-of-1 checkpoint-20/whole")
+    (tmp_path / str(NAME) / "state").write_text("20")
+    (tmp_path / "20.ckpt").write_bytes(archive(COMPLETE))
+    return tmp_path
+
+
+def has_found(result: object) -> bool:
+    return result.step == 20 if isinstance(result, Job) else result is not None
+
+
+def test_the_type_of_a_mount_is_read_even_for_a_missing_folder():
+    assert mounts.read_type(Path("/proc/no/such/folder")) == "proc"
+
+
+@pytest.mark.parametrize("read", [find_latest, drafts.latest_checkpoint, marks.latest_checkpoint])
+def test_a_disk_gets_no_probe(tmp_path, read):
+    os.utime(tmp_path, (0, 0))
+    assert (read(tmp_path), tmp_path.stat().st_mtime) == (None, 0)
+
+
+def test_a_job_on_a_disk_looks_at_its_mount_once_and_leaves_only_checkpoints(tmp_path, monkeypatch):
+    create(tmp_path, f"{NAME}/ranks-done/")
+    monkeypatch.setattr(mounts, "read_type", read_type := Mock(return_value="ext4"))
+
+    latest = Job(tmp_path, keep=1).train(30).finish()
+
+    assert (read_type.call_count, list(tmp_path.iterdir())) == (1, [latest])
+
+
+@pytest.mark.parametrize("read", READERS)
+def test_an_old_listing_hides_no_checkpoint(saved, monkeypatch, read):
+    mount = StaleMount(monkeypatch)
+    mount.kept[saved] = set()
+
+    assert has_found(read(saved))
+    assert len(mount.probes) == 1
+
+
+@pytest.mark.parametrize("read", READERS)
+@pytest.mark.parametrize(("seconds", "error"), [(10, None), (15, None), (60, "lacks a new entry after 15 s")])
+def test_a_mount_that_lists_nothing_yet_makes_no_job_start_over(saved, monkeypatch, read, seconds, error):
+    mount = StaleMount(monkeypatch)
+    mount.blind_seconds = seconds
+
+    with pytest.raises(RuntimeError, match=error) if error else nullcontext():
+        assert has_found(read(saved))
+
+    assert len(set(mount.probes)) == 1
+    assert not mount.probes[0].exists()
+
+
+@pytest.mark.parametrize("read", [find_latest, Job, marks.latest_checkpoint])
+def test_a_listing_from_during_the_save_hides_no_mark(saved, monkeypatch, read):
+    mount = StaleMount(monkeypatch)
+    mount.kept = {saved / str(NAME): set(), saved / str(NAME) / "ranks-done": set(), saved / "checkpoint-20": set()}
+    assert has_found(read(saved))
+
+
+def test_an_evaluation_during_a_save_neither_fails_nor_deletes_it(tmp_path, monkeypatch):
+    mount = StaleMount(monkeypatch)
+
+    def evaluate(folder: Path) -> None:
+        mount.kept[folder / "ranks-done"] = set()
+
+    job = Job(tmp_path, during=evaluate, keep=None).train(10)
+    job.finish()
+    evaluate(job.checkpoints.latest)
+    job.train(20).finish()
+
+    monkeypatch.undo()
+    assert steps_in(tmp_path) == [10, 20]
+
+
+def test_a_healthy_save_needs_no_probe(tmp_path, monkeypatch):
+    mount = StaleMount(monkeypatch)
+    Job(tmp_path).train(30).finish()
+    assert len(mount.probes) == 1
+    assert (tmp_path / ".keep").read_bytes()
+
+
+@pytest.mark.parametrize("read", READERS)
+def test_a_folder_that_takes_no_probe_is_trusted(saved, monkeypatch, read):
+    StaleMount(monkeypatch)
+    monkeypatch.setattr(os, "mkdir", Mock(side_effect=OSError(errno.EROFS, "read-only")))
+    assert has_found(read(saved))
+
+
+def test_a_probe_does_not_complete_an_empty_save(tmp_path):
+    create(tmp_path / str(NAME), ".probe-1/ ranks-done/0-of-1")
+    assert find_latest(tmp_path) is None
+
+
+def test_probes_that_cannot_be_deleted_do_not_pile_up(tmp_path, monkeypatch):
+    mount = StaleMount(monkeypatch)
+    monkeypatch.setattr(Path, "rmdir", Mock(side_effect=PermissionError))
+    assert [find_latest(tmp_path) for _ in range(3)] == [None] * 3
+    assert len(mount.probes) == 1
+
+
+def test_the_loser_of_a_race_for_a_folder_tries_again(tmp_path, monkeypatch):
+    monkeypatch.setattr(mounts, "sleep", lambda _: monkeypatch.undo())
+    monkeypatch.setattr(os, "mkdir", Mock(side_effect=FileExistsError(errno.EEXIST, "exists")))
+    mounts.create_folder(tmp_path / "new")
+    assert (tmp_path / "new").is_dir()
+
+
+def test_a_file_is_no_folder(tmp_path, monkeypatch):
+    create(tmp_path, "run")
+    monkeypatch.setattr(mounts, "sleep", Mock())
+    with pytest.raises(FileExistsError):
+        Job(tmp_path / "run")
+
+
+def test_forbidden_deletions_warn_once_and_are_made_up_for(tmp_path, monkeypatch, caplog):
+    job = Job(tmp_path, keep=1)
+    with monkeypatch.context() as patch:
+        patch.setattr(os, "unlink", unlink := Mock(side_effect=OSError(errno.EPERM, "forbidden")))
+        job.train(100).finish()
+    assert caplog.text.count("Cannot delete") == 1
+    assert unlink.call_count < 30
+
+    job.train(150).finish()
+    assert steps_in(tmp_path) == [150]
+
+
+@pytest.mark.parametrize(("kind", "warnings"), [("fuse.rclone", 1), ("fuse.s3fs", 0)])
+def test_only_rclone_gets_a_warning(tmp_path, monkeypatch, caplog, kind, warnings):
+    monkeypatch.setattr(mounts, "read_type", lambda _: kind)
+    Job(tmp_path).train(20).finish()
+    assert caplog.text.count("--vfs-cache-mode") == warnings
+
+
+@pytest.mark.parametrize("read", READERS[1:])
+def test_the_error_for_a_url_points_to_the_manual(read):
+    with pytest.raises(ValueError, match=r'See "Buckets" in docs/resumable\.md'):
+        read("s3://bucket/run")
+    assert "\n## Buckets\n" in (Path(__file__).parents[3] / "docs/resumable.md").read_text()
