@@ -38,10 +38,10 @@ elif arguments.checkpoint.exists():  # up to 0.1.22, this example saved one file
     done, weights = torch.load(arguments.checkpoint)
 
 weights.requires_grad_()
-torch.manual_seed(done * world + rank)
 print(f"rank {rank} of {world} starts after step {done}", flush=True)
 
 for step in range(done + 1, arguments.steps + 1):
+    torch.manual_seed((step * 0x9E3779B9 + rank) % 2**32)  # no seed repeats after a node has left
     inputs = torch.randn(64, 8)
     loss = (inputs @ weights - inputs @ torch.arange(8.0)).square().mean()
     (gradient,) = torch.autograd.grad(loss, weights)

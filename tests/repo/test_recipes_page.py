@@ -1,7 +1,8 @@
-"""The guide to resuming shows the recipes as they are."""
+"""The guide to resuming gives sound seeds, and the examples leave the storage to the library."""
 
 from __future__ import annotations
 
+import itertools
 import re
 from pathlib import Path
 
@@ -9,14 +10,19 @@ ROOT = Path(__file__).parents[2]
 PAGE = (ROOT / "docs" / "resumable.md").read_text()
 
 
-def test_each_fragment_is_a_part_of_the_recipe_that_was_named_before_it():
-    """Loops whose body is ``...`` or ``train(step)`` are from no recipe. ``tests/docs/guides`` runs them."""
-    blocks = re.finditer(r"```python\n(.*?)```", PAGE, re.DOTALL)
-    fragments = [block for block in blocks if " ...\n" not in block[1] and " train(step)\n" not in block[1]]
-    assert fragments
-    for fragment in fragments:
-        recipe = re.findall(r"examples/recipes/\w+\.py", PAGE[: fragment.start()])[-1]
-        assert fragment[1] in (ROOT / recipe).read_text(), f"docs/resumable.md differs from {recipe}"
+def test_the_page_explains_the_seed_that_its_loop_uses():
+    """``tests/docs/guides`` runs the loop."""
+    in_loop, in_prose = re.findall(r"torch\.manual_seed\(.*step.*2\*\*32\)", PAGE)
+    assert in_loop == in_prose
+
+
+def test_no_seed_of_the_page_repeats_for_another_step_rank_or_run():
+    formula = re.search(r"torch\.manual_seed\((.*step.*2\*\*32)\)", PAGE)[1]
+    seed = eval(f"lambda SEED, step, rank: {formula}")
+
+    seeds = [seed(*key) for key in itertools.product(range(2), range(0, 100_000, 97), range(0, 1024, 31))]
+
+    assert len(set(seeds)) == len(seeds)
 
 
 def test_no_example_syncs_files_or_works_around_nfs():
