@@ -32,13 +32,13 @@ def create_handler_for_torchrun(params: Any, name: str, *, backend: str | None =
         return build_handler(params, name, backend or name)
 
 
-def create_handler_with_override(params: Any, *, is_torchs: bool = True) -> Any:
+def create_handler_with_override(params: Any, *, is_tools_own: bool = False) -> Any:
     """Create the handler that ``RDZV_OVERRIDE`` puts in the place of torch's; None if the launcher keeps its own."""
     refuse_windows()
     with _without_garbage_collection():
         from rdzv_launcher.building import build_replacement
 
-        return build_replacement(params, is_torchs=is_torchs)
+        return build_replacement(params, is_tools_own=is_tools_own)
 
 
 def create_handler_by_name(params: Any, known: Collection[str]) -> Any:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import importlib.util
 import os
 import signal
+import sys
 import time
 from types import SimpleNamespace
 
@@ -36,6 +37,10 @@ def run(behaviour: str, folder) -> str:
     if behaviour == "exits slowly":  # it has closed its descriptors, and has no exit status yet
         os.closerange(3, 4096)
     (folder / behaviour).touch()
+    if behaviour == "calls sys.exit":
+        sys.exit()  # torch itself turns sys.exit(0) into a return value
+    if behaviour == "calls os._exit":
+        os._exit(0)
     if behaviour == "raises":
         raise ValueError("no step")
     time.sleep(LIFETIME)
@@ -140,3 +145,22 @@ def test_functions_that_return_have_finished_with_their_values(launch):
 
     assert node.workers.work is Work.FINISHED
     assert [len(value) for value in node.workers.result().return_values.values()] == [1_000_000] * 2
+
+
+@pytest.mark.parametrize("how", ["calls sys.exit", "calls os._exit"])
+@pytest.mark.parametrize("other", ["returns", "calls sys.exit"])
+def test_a_function_that_exits_with_0_has_finished_without_a_value(launch, how, other):
+    node = launch(how, other)
+
+    eventually("the end of the workers", lambda: node.look() is not Work.RUNNING)
+
+    assert node.workers.work is Work.FINISHED
+    assert node.workers.result().return_values == {0: None, 1: "x" * 1_000_000 if other == "returns" else None}
+
+
+def test_a_function_that_exits_with_0_does_not_end_one_that_still_saves(launch):
+    node = launch("saves", "calls sys.exit")
+    await_end(node.pids[1])
+
+    assert [node.look(), node.look()] == [Work.RUNNING, Work.RUNNING]
+    assert processes.is_alive(node.pids[0])

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import signal
 import subprocess
 import sys
 import time
@@ -43,6 +44,38 @@ def test_a_worker_reads_the_notice_and_answers(board):
     said = run_worker("n = worker.notice(); print(n.reason, 0 < n.seconds_left < 600); worker.saved()")
     assert said == "gpu-07 leaves True"
     assert board.read(13).saved
+
+
+@pytest.mark.parametrize(("in_thread", "ends_by"), [(False, signal.SIGTERM), (True, signal.SIGKILL)])
+def test_a_saved_worker_waits_while_its_launcher_lives_and_ends_with_it(in_thread, ends_by):
+    program = f"""
+import os, signal, threading
+from rdzv_core import worker
+from rdzv_launcher import worker as inside
+inside._KILL_SECONDS = 0.1
+signal.signal(signal.SIGTERM, lambda *_: None)  # as a trainer does
+del os.environ["TORCHELASTIC_RUN_ID"]  # as before the start of a nested engine
+
+def save():
+    worker.saved(wait=True)
+    print("trains on", flush=True)
+
+threading.Thread(target=save).start() if {in_thread} else save()
+"""
+    board = LauncherBoard("job:7", workers=2)
+    board.post(Notice("gpu-07 leaves", time.monotonic() - 600))  # the other workers take long for their saves
+    environment = {**os.environ, "TORCHELASTIC_RUN_ID": "job:7", "RANK": "13"}
+    with subprocess.Popen([sys.executable, "-c", program], env=environment, stdout=subprocess.PIPE) as process:
+        try:
+            with closing(board):  # to a worker, the end of its board is the end of its launcher
+                while not board.read(13).saved:
+                    assert process.poll() is None
+                    time.sleep(0.01)
+                with pytest.raises(subprocess.TimeoutExpired):
+                    process.wait(timeout=0.6)
+            assert (process.wait(timeout=60), process.stdout.read()) == (-ends_by, b"")
+        finally:
+            process.kill()
 
 
 def test_a_long_reason_is_cut_between_characters(board):

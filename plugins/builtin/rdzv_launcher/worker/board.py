@@ -83,7 +83,8 @@ class Sigterm(IntEnum):
 class Board:
     """The shared memory."""
 
-    def __init__(self, memory: mmap.mmap) -> None:
+    def __init__(self, memory: mmap.mmap, name: str = "") -> None:
+        self._name = name  # the value of the variable by which a worker has found it
         self._memory = memoryview(memory)
         self._deadline = self._memory[:_REASON_OFFSET].cast("d")
 
@@ -95,6 +96,14 @@ class Board:
     @sigterm.setter
     def sigterm(self, meaning: int) -> None:
         self._memory[_SIGTERM_OFFSET] = meaning
+
+    def is_abandoned(self) -> bool:
+        """In a worker: whether the launcher's file is gone. Any other error says nothing about the launcher."""
+        path, inode, _ = self._name.split(":", 2)
+        try:
+            return os.stat(path).st_ino != int(inode)
+        except OSError as error:
+            return isinstance(error, FileNotFoundError)
 
     def slot(self, rank: int) -> memoryview[float]:
         """The numbers of a worker. The ranks of one node are consecutive, so each gets another slot."""
@@ -143,7 +152,7 @@ class LauncherBoard(Board):
 def find_board() -> Board | None:
     """Open the board of this worker's launcher; None if no living launcher of ours has started this process."""
     memory = find_memory(VARIABLE)
-    return None if memory is None else Board(memory)
+    return None if memory is None else Board(memory, os.environ[VARIABLE])
 
 
 def share_memory(variable: str, run_id: str, size: int) -> int:
