@@ -57,7 +57,7 @@ def rules_of_trainer(*, with_functions):
 
 
 def has_functions(binary) -> bool:
-    """Redis 6.2 is the only supported server without them."""
+    """Of the servers that we test, only Redis 6.2 lacks them."""
     return b"v=6." not in subprocess.check_output([binary, "--version"])
 
 

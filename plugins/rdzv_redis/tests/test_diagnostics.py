@@ -7,6 +7,7 @@ from urllib.parse import urlencode
 import pytest
 import redis
 from rdzv_redis import RedisServer
+from rdzv_redis.diagnostics import _examine_version
 
 from rdzv_core.command import main
 from rdzv_core.endpoint import Endpoint
@@ -97,6 +98,29 @@ def change_user(own_server, acl_commands):
             admin.execute_command(*line.replace("PASSWORD", "secret").split())
         change_user("+eval +evalsha")  # there are no functions
         yield change_user
+
+
+def test_doctor_names_a_missing_right_to_read_the_clock(own_server, change_user, examine):
+    where = f"redis://trainer:secret@{own_server.endpoint}"
+    assert "TIME" not in examine(where)[1]
+    change_user("-time")
+    status, said = examine(where)
+    assert status == 1
+    assert "Run 'ACL SETUSER trainer +time'." in said
+
+
+@pytest.mark.parametrize(
+    ("info", "level", "text"),
+    [
+        ({"redis_version": "5.0.14"}, "warning", "Redis 5.0.14 is too old."),
+        ({"redis_version": "6.0.16"}, "ok", "This is Redis 6.0.16."),
+        ({"redis_version": "7.2.4", "valkey_version": "8.0.1"}, "ok", "This is Valkey 8.0.1."),
+        ({"redis_version": "4.0.0", "kvrocks_version": "2.14.0"}, "ok", "This is Kvrocks 2.14.0."),
+    ],
+)
+def test_doctor_accepts_the_servers_that_the_readme_names(info, level, text):
+    finding = _examine_version(info)
+    assert (finding.level, finding.text) == (level, text)
 
 
 def test_doctor_warns_if_the_default_user_needs_no_password(own_server, change_user, elsewhere, examine):

@@ -6,13 +6,14 @@ import socket
 import time
 from contextlib import ExitStack, suppress
 from itertools import combinations
+from types import SimpleNamespace
 
 import pytest
 import redis
 import trustme
 from rdzv_redis import RedisServer
 from rdzv_redis.cluster import Cluster, _View
-from rdzv_redis.sentinels import View, elect
+from rdzv_redis.sentinels import View, _ask_for_view, elect
 from rdzv_redis.witnesses import Witness
 from rdzv_testing.proxy import FaultProxy
 from redis.crc import key_slot
@@ -403,3 +404,17 @@ def test_node_accepts_a_recreated_cluster_only_when_no_known_server_is_left(star
     become_a_cluster(ours)
     assert there.set_state(b"state")[2], "no known node is left, so the endpoint counts, as for a new node"
     assert (ask(ours, "DBSIZE"), ask(other, "DBSIZE")) == (1, 0)
+
+
+def test_a_sentinel_api_without_epochs_names_its_primary():
+    """Redis Enterprise's discovery service has only a part of the Sentinels' commands and fields."""
+    master = [b"name", b"jobs", b"ip", b"a", b"port", b"1", b"flags", b"master", b"num-other-sentinels", b"0"]
+    stream = SimpleNamespace(
+        ask=lambda *_: [b"a", b"1"],
+        ask_if_allowed=lambda _deadline, _sentinel, question, *_: master if question == "MASTER" else None,
+        connection=SimpleNamespace(host="b"),
+    )
+
+    view = _ask_for_view("jobs", stream, B, LONG)
+
+    assert (view.primary, view.epoch) == (A, None)

@@ -20,7 +20,7 @@ __all__ = ["create_backend", "create_handler"]
 
 
 def create_backend(params: RendezvousParameters) -> tuple[RedisRendezvousBackend, None]:
-    """Make the backend that the parameters of a rendezvous ask for; opens no connection yet.
+    """Create the backend for these parameters. It opens no connection yet.
 
     It reads the options in :data:`rdzv_redis.REDIS_OPTIONS` and :data:`rdzv_core.options.HANDLER_OPTIONS`.
     :func:`rdzv_core.options.option_table` lists them with their defaults.
@@ -41,7 +41,7 @@ def create_backend(params: RendezvousParameters) -> tuple[RedisRendezvousBackend
 
 
 def create_handler(params: RendezvousParameters) -> RendezvousHandler:
-    """Make the rendezvous handler of ``--rdzv-backend=redis``; what the registry calls.
+    """Create the handler for ``--rdzv-backend=redis``. The registry calls this function.
 
     It reads the options in :data:`rdzv_redis.REDIS_OPTIONS` and :data:`rdzv_core.options.HANDLER_OPTIONS`.
     :func:`rdzv_core.options.option_table` lists them with their defaults.
