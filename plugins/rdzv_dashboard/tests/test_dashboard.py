@@ -31,6 +31,7 @@ from rdzv_core.registry import get_rendezvous_handler
 from rdzv_core.runs import open_run
 from rdzv_engine.machine.state.record import Record
 from rdzv_engine.wire import encode_record
+from tests.leftover_threads import await_threads
 
 from .browser import Browser
 
@@ -47,8 +48,12 @@ def _patient_reads(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @pytest.fixture
 def redis() -> Iterator[RedisServer]:
+    earlier = threading.enumerate()
     with RedisServer() as server:
         yield server
+        # A dashboard reads in the background. Without its server, such a read would retry for PATIENCE seconds.
+        await_threads("process_request_thread", except_for=earlier)
+        await_threads("rdzv-call", except_for=earlier)
 
 
 @pytest.fixture
@@ -295,6 +300,14 @@ def test_a_website_cannot_read_it_under_its_own_name(dashboard: Dashboard, host:
 @pytest.mark.parametrize("host", ["localhost", "LOCALHOST:8000", "127.0.0.1:1", "[::1]:8000"])
 def test_this_machine_can_read_it_also_through_a_tunnel(dashboard: Dashboard, host: str):
     assert get(dashboard, "/", Host=host)[0] == 200
+
+
+def test_a_closed_dashboard_ends_the_streams_of_its_pages(dashboard: Dashboard):
+    page = watch(dashboard)
+    next(page)
+    dashboard.shutdown()
+    dashboard.server_close()
+    assert list(page) == []
 
 
 def test_a_port_in_use_gives_a_clear_error(dashboard: Dashboard):

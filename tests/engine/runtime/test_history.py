@@ -138,10 +138,12 @@ def test_history_expiry_is_renewed_during_a_long_round(backend: MemoryBackend):
 
 def test_history_close_returns_although_the_store_hangs(backend: MemoryBackend, monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setattr("rdzv_engine.runtime.history.CLOSE_SECONDS", 0.05)
-    backend.remember = lambda *_: threading.Event().wait()
+    may_answer = threading.Event()
+    backend.remember = lambda *_: may_answer.wait()
     history = History(backend, 60.0)
     history(CLOSED)
     Waiting(history.close).result(within=30)
+    may_answer.set()
 
 
 def completed(rank: int) -> RoundCompleted:
