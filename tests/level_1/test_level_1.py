@@ -60,3 +60,21 @@ def test_a_job_on_a_far_store_meets_and_stays_quiet(job, seconds):
     assert row["round_s"] <= seconds
     assert row["restart_s"] <= seconds
     assert row["idle_restarts"] == 0
+
+
+SLOW_THROTTLE = """
+import os, random
+from tests.level_1 import fake_time
+fake_time.install()
+from tests.level_1.job import Job, await_true
+from tests.level_1.store import Store
+
+random.seed(1)
+job = Job(Store(call_seconds=0.01, write_gap=5, is_throttle_a_lost_race=True), 4, 4, declares=True)
+job.start_nodes(4)
+os._exit(await_true(job.is_whole, 120) is None)
+"""
+
+
+def test_nodes_meet_behind_a_slow_throttle_that_the_backend_reports_as_a_lost_race():
+    subprocess.run([sys.executable, "-c", SLOW_THROTTLE], cwd=ROOT, check=True)

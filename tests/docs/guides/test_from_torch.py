@@ -31,13 +31,15 @@ MODULES = (
 ROW = re.compile(r"\| `([\w.]+)` \| (?:`([\w.]+)`|(\(none\))) \| (.*?) ?\|")
 
 
-def rows(heading: str) -> dict[str, tuple[str, str]]:
-    """Of one table: torch's names, ours (empty if there is none), and the remark."""
+def rows(heading: str, our_prefix: str = "") -> dict[str, tuple[str, str]]:
+    """Of one section: torch's names, ours (empty if there is none), and the remark."""
     section = PAGE.split(f"\n## {heading}\n")[1].split("\n## ")[0]
-    return {found[1]: (found[2] or "", found[4]) for found in ROW.finditer(section)}
+    sentence = section.partition("without a difference:")[2].partition("\n")[0]
+    same = {name: (our_prefix + name.rpartition(".")[2], "") for name in re.findall(r"`([\w.]+)`", sentence)}
+    return same | {found[1]: (found[2] or "", found[4]) for found in ROW.finditer(section)}
 
 
-NAMES, OPTIONS = rows("Names"), rows("Options")
+NAMES, OPTIONS = rows("Names", "rdzv_core."), rows("Options")
 
 
 def public_names() -> set[str]:
