@@ -3,14 +3,13 @@
 from __future__ import annotations
 
 import gc
-import os
 import sys
 import threading
 import time
 import traceback
 from collections.abc import Collection
 
-PATIENCE = float(os.environ.get("RDZV_TEST_THREAD_PATIENCE", "75"))
+PATIENCE = 75.0
 """Seconds for the threads of a closed handler to end. That is longer than the timeout of any call in the tests."""
 
 IDLE = {

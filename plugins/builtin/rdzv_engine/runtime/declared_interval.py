@@ -19,8 +19,8 @@ def with_declared_interval(values: OptionValues, backend: RendezvousBackend, max
     write_seconds = declared_write_seconds(backend)
     interval = interval_for(max_nodes, write_seconds)
 
-    # A creator's `defaults` replace the option's declaration by a copy.
     is_typed = values.sources[_INTERVAL.name] != "default"
+    # A creator's `defaults` replace the option's declaration by a copy.
     has_own_default = not any(option is _INTERVAL for option in values.options)
     if is_typed or has_own_default or interval <= _INTERVAL.default:
         return values

@@ -59,19 +59,28 @@ def list_series(saver: Any, folder: str) -> list[Series]:
     if saver.save_weights_only:
         return []
 
+    # A monitor has no effect if the saver keeps none of its own files (0), or all of them (-1).
+    if saver.monitor is None or saver.save_top_k in (0, -1):
+        own_role = Role.REGULAR
+        last_role = Role.LAST
+    else:
+        own_role = Role.BEST
+        last_role = Role.LAST_OF_BEST
+
     templates = {}
-    is_regular = saver.monitor is None or saver.save_top_k in (0, -1)
     if saver.save_top_k != 0:
         default = saver.CHECKPOINT_JOIN_CHAR.join(["{epoch}", "{step}"])
-        templates[Role.REGULAR if is_regular else Role.BEST] = saver.filename or default
+        templates[own_role] = saver.filename or default
     if saver.save_last:
-        templates[Role.LAST if is_regular else Role.LAST_OF_BEST] = saver.CHECKPOINT_NAME_LAST
+        templates[last_role] = saver.CHECKPOINT_NAME_LAST
 
+    # The field "{step}" becomes "step=*", or only "*".
     value = rf"\1{saver.CHECKPOINT_EQUALS_CHAR}*" if saver.auto_insert_metric_name else "*"
-    return [
-        Series(folder=folder, name=_FIELD.sub(value, str(template)), extension=saver.FILE_EXTENSION, role=role)
-        for role, template in templates.items()
-    ]
+    all_series = []
+    for role, template in templates.items():
+        name = _FIELD.sub(value, str(template))
+        all_series.append(Series(folder=folder, name=name, extension=saver.FILE_EXTENSION, role=role))
+    return all_series
 
 
 def find_missed(all_series: Iterable[Series], folder: str) -> Series | None:
