@@ -55,6 +55,30 @@ def test_worker_survives_sigterm_until_its_launcher_stops_it(board, start):
     assert worker.wait(60) == -signal.SIGTERM
 
 
+def test_a_worker_without_free_descriptors_survives_a_notice(board, start):
+    exhaust = "import resource; resource.setrlimit(resource.RLIMIT_NOFILE, (0, 0))"
+    worker = start(f"worker.notice(); {exhaust}; terminate(); time.sleep(0.2); print('saved', flush=True); {HANG}")
+    assert worker.stdout.readline() == "saved\n"
+
+
+def test_a_worker_ends_if_its_launcher_is_killed_and_not_collected(start):
+    program = f"""
+from rdzv_launcher.worker.board import LauncherBoard, Sigterm
+LauncherBoard("run", 1).sigterm = Sigterm.IS_NOTICE
+if os.fork():
+    time.sleep(600)
+signal.alarm(100)  # if the test fails
+worker.notice(); terminate(); print("saved", flush=True); {HANG}
+"""
+    launcher = start(program)
+    assert launcher.stdout.readline() == "saved\n"
+
+    launcher.kill()
+
+    # As in subprocess.run(), the parent collects the launcher only after the worker has closed the pipe.
+    assert launcher.communicate(timeout=60)[0] == ""
+
+
 HANDLER_WITH_A_MODEL = """
 class Handler:
     def __call__(self, number, frame):

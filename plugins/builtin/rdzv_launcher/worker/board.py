@@ -102,6 +102,8 @@ class Board:
         path, inode, _ = self._name.split(":", 2)
         try:
             return os.stat(path).st_ino != int(inode)
+        except PermissionError:  # only root may look for the files of a zombie
+            return _is_zombie(process_folder=path.partition("/fd/")[0])
         except OSError as error:
             return isinstance(error, FileNotFoundError)
 
@@ -175,6 +177,13 @@ def find_memory(variable: str) -> mmap.mmap | None:
             with open(path, "r+b") as file:
                 return mmap.mmap(file.fileno(), 0)
     return None
+
+
+def _is_zombie(process_folder: str) -> bool:
+    """Whether a process has died, and its parent has not collected it yet. It then has no command line."""
+    with suppress(OSError), open(f"{process_folder}/cmdline", "rb") as file:
+        return file.read(1) == b""
+    return False
 
 
 def _open_nameless_file() -> int:

@@ -98,7 +98,7 @@ def _is_notice(board: Board, is_released: Callable[[], bool] = lambda: False) ->
 
     if board.sigterm != Sigterm.IS_NOTICE or is_released():
         return False
-    return find_board() is not None  # else the launcher was killed, and would never stop this worker
+    return not board.is_abandoned()  # a killed launcher would never stop this worker
 
 
 def _deliver(board: Board, reader: int, is_released: Callable[[], bool]) -> None:
