@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 
 from rdzv_core.worker.checkpoints import Checkpoints, find_latest
+from rdzv_launcher.worker import home_folder
 from rdzv_launcher.worker.trainer_checkpoints import drafts, marks
 from tests.launcher.worker.saved_files import COMPLETE, archive
 
@@ -82,3 +83,17 @@ def test_a_job_of_0_1_23_goes_on_in_its_folder_and_says_so(tmp_path):
 
     assert find_latest(tmp_path / "~/run").name.startswith("step-000000020")
     assert not (tmp_path / "home").exists()
+
+
+@pytest.mark.parametrize(("old_step", "warns"), [(10, True), (None, False)])
+def test_a_checkpoint_of_0_1_23_is_not_left_silently(tmp_path, monkeypatch, old_step, warns):
+    warnings = []
+    monkeypatch.setattr(home_folder.logger, "warning", lambda text, *values: warnings.append(text % values))
+    (tmp_path / "~/run").mkdir(parents=True)
+    save_with_the_class(tmp_path / "home/run", 20)
+    if old_step:
+        save_with_the_class(tmp_path / "~/run", old_step)
+
+    find_latest("~/run")
+
+    assert any(f"and not {tmp_path}/~/run" in warning for warning in warnings) == warns
