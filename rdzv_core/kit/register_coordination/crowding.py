@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import math
 from dataclasses import dataclass
+from inspect import getattr_static
 from numbers import Real
 
 from rdzv_core.backend import Finding, RendezvousBackend
@@ -20,6 +21,8 @@ _TOLERATED_EXCESS = 1.5
 
 _USUAL_THROTTLE = 1.0
 """The seconds that several cloud stores demand between two writes of one object."""
+
+_UNDEFINED = object()
 
 
 def interval_for(nodes: int, write_seconds: float) -> float:
@@ -34,6 +37,12 @@ def declared_write_seconds(backend: RendezvousBackend) -> float:
         ValueError: It is not a number of seconds.
     """
     seconds = getattr(backend, "write_seconds", 0.0)  # a backend that was written for torch lacks our base class
+
+    # A mock, or a proxy for remote calls, makes up an object for any name that it is asked for.
+    is_defined = getattr_static(backend, "write_seconds", _UNDEFINED) is not _UNDEFINED
+    if not is_defined and type(seconds) not in (int, float):
+        return 0.0
+
     is_number = isinstance(seconds, Real) and not isinstance(seconds, bool)
     if not is_number or not 0 <= seconds < math.inf:
         raise ValueError(

@@ -7,12 +7,20 @@ import math
 import os
 import re
 from datetime import timedelta
+from unittest.mock import Mock, create_autospec
 
 import pytest
 from rdzv_testing.memory import MemoryRegister, MemoryStore
 
-from rdzv_core import DynamicRendezvousHandler, RegisterCoordination, RendezvousParameters, create_handler, open_handler
-from rdzv_core.kit.register_coordination.crowding import Load
+from rdzv_core import (
+    DynamicRendezvousHandler,
+    RegisterCoordination,
+    RendezvousBackend,
+    RendezvousParameters,
+    create_handler,
+    open_handler,
+)
+from rdzv_core.kit.register_coordination.crowding import Load, declared_write_seconds
 from rdzv_core.options import HANDLER_OPTIONS, read_options
 
 
@@ -92,6 +100,25 @@ def test_the_first_line_of_the_log_shows_the_interval(caplog):
 def test_an_invalid_time_is_rejected(create, seconds):
     with pytest.raises(ValueError, match=r"The backend 'memory' declares write_seconds=.*(Expected|too long for 8 )"):
         create(declaring(seconds), 8)
+
+
+class Forwarding:
+    def __getattr__(self, name):
+        return getattr(declaring(0.1), name)
+
+
+@pytest.mark.parametrize(
+    ("create", "seconds"),
+    [
+        (Mock, 0),
+        (lambda: Mock(spec=RendezvousBackend), 0),
+        (lambda: create_autospec(RendezvousBackend, instance=True), 0),
+        (lambda: Mock(write_seconds=0.1), 0.1),
+        (Forwarding, 0.1),
+    ],
+)
+def test_an_attribute_that_a_mock_makes_up_declares_nothing(create, seconds):
+    assert declared_write_seconds(create()) == seconds
 
 
 @pytest.mark.parametrize(
