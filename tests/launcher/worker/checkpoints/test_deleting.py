@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import errno
+import os
 import shutil
+from contextlib import nullcontext
 from pathlib import Path
 from unittest.mock import Mock
 
@@ -175,3 +177,14 @@ def test_a_failed_deletion_is_logged_and_repeated(tmp_path, monkeypatch, caplog)
 
     job.train(30).finish()
     assert steps_in(tmp_path) == [30]
+
+
+@pytest.mark.parametrize(("number", "is_kept"), [(errno.EACCES, True), (errno.EPERM, False)])
+def test_a_protected_folder_keeps_its_files_but_a_mount_without_rmdir_does_not(tmp_path, monkeypatch, number, is_kept):
+    create(tmp_path / str(NAME), "model/weights ranks-done/0-of-1")
+    monkeypatch.setattr(os, "rmdir", Mock(side_effect=OSError(number, "refused")))
+
+    with pytest.raises(PermissionError) if is_kept else nullcontext():
+        deleting.delete_complete(tmp_path, NAME)
+
+    assert (tmp_path / str(NAME) / "model/weights").exists() == is_kept
