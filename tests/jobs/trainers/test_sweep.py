@@ -139,7 +139,7 @@ def test_a_restart_loses_at_most_the_interrupted_save(tmp_path, trainer, names):
         is_troubled = any(is_known(trainer, restart, verdict) for verdict in judge(restart) - {Verdict.SKIPS_A_SAVE})
         if restart.kill == "the end" and not is_troubled and restart.setup not in ("a cut file", "power loss"):
             assert not judge(restart), restart
-            assert not restart.warnings, restart
+            assert bool(restart.warnings) == restart.setup.startswith("only weights"), restart
 
 
 SOUND = Restart(

@@ -6,7 +6,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from rdzv_launcher.worker.trainer_checkpoints.savers import find_missed, list_series
+from rdzv_launcher.worker.trainer_checkpoints.savers import find_missed, has_regular_series, list_series
 
 DEFAULTS = {
     "dirpath": "/run",
@@ -64,3 +64,17 @@ def test_a_series_is_missed_only_if_a_restart_needs_it(savers, missed):
     found = find_missed([series for saver in savers for series in list_series(saver, saver.dirpath)], "/run")
 
     assert (found and str(found)) == missed
+
+
+@pytest.mark.parametrize(
+    ("settings", "is_regular"),
+    [({}, True), (BEST, False), (BEST | LAST, True), (LAST | {"save_weights_only": True}, False)],
+)
+def test_weights_and_best_models_are_no_regular_series(settings, is_regular):
+    assert has_regular_series(list_series(SimpleNamespace(**DEFAULTS | settings), "/run")) == is_regular
+
+
+def test_a_saver_of_lightning_2_0_has_a_series():
+    saver = SimpleNamespace(**DEFAULTS)
+    del saver.CHECKPOINT_EQUALS_CHAR
+    assert list(map(str, list_series(saver, "/run"))) == ["/run/epoch=*-step=*.ckpt"]

@@ -125,6 +125,7 @@ LIGHTNING = {
     "a notice in last.ckpt": Setup(savers=(LAST,), notice=(7, "run/last.ckpt"), raises_after=7),
     "an earlier notice in last.ckpt": Setup(savers=(LAST,), notice=(1, "run/last.ckpt")),
     "the default folder and a notice": Setup(savers=(LAST | DEFAULT_FOLDER,), notice=(3, "run/notice.ckpt")),
+    "only weights and a notice": Setup(savers=(LAST | {"save_weights_only": True},), notice=(3, "run/notice.ckpt")),
     "never resumes": Setup(savers=(LAST,), resumes=False, killed_steps=()),
     "exported weights": Setup(savers=(LAST,), exports_weights_to="run/final.ckpt"),
     "background saves": Setup(savers=(LAST,), saves_in_background=True, killed_steps=()),

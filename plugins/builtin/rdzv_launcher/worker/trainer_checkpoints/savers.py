@@ -75,12 +75,18 @@ def list_series(saver: Any, folder: str) -> list[Series]:
         templates[last_role] = saver.CHECKPOINT_NAME_LAST
 
     # The field "{step}" becomes "step=*", or only "*".
-    value = rf"\1{saver.CHECKPOINT_EQUALS_CHAR}*" if saver.auto_insert_metric_name else "*"
+    equals = getattr(saver, "CHECKPOINT_EQUALS_CHAR", "=")  # new in Lightning 2.1
+    value = rf"\1{equals}*" if saver.auto_insert_metric_name else "*"
     all_series = []
     for role, template in templates.items():
         name = _FIELD.sub(value, str(template))
         all_series.append(Series(folder=folder, name=name, extension=saver.FILE_EXTENSION, role=role))
     return all_series
+
+
+def has_regular_series(all_series: Iterable[Series]) -> bool:
+    """Whether a restart may have more to resume from than a best model, which can be of any age."""
+    return any(series.role > Role.BEST for series in all_series)
 
 
 def find_missed(all_series: Iterable[Series], folder: str) -> Series | None:
