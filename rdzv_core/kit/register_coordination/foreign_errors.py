@@ -9,6 +9,9 @@ from contextlib import contextmanager
 from rdzv_core.errors import RendezvousConnectionError, RendezvousError, RendezvousStateError
 from rdzv_core.text import mask_secrets
 
+_WRONG_PATH_OR_RIGHT = (FileNotFoundError, NotADirectoryError, IsADirectoryError, PermissionError)
+_HTTP_REFUSALS = (401, 403)
+
 
 @contextmanager
 def as_our_errors(*, may_write: bool) -> Iterator[None]:
@@ -25,7 +28,9 @@ def as_our_errors(*, may_write: bool) -> Iterator[None]:
         translated: RendezvousError
         text = _describe(error)
         if isinstance(error, (OSError, getattr(torch_api, "RendezvousConnectionError", ()))):
-            translated = RendezvousConnectionError(mask_secrets(text), maybe_applied=may_write)
+            translated = RendezvousConnectionError(
+                mask_secrets(text), maybe_applied=may_write, permanent=_is_refusal(error)
+            )
         elif isinstance(error, getattr(torch_api, "RendezvousStateError", ())):
             translated = RendezvousStateError(mask_secrets(text))
         else:
@@ -34,6 +39,14 @@ def as_our_errors(*, may_write: bool) -> Iterator[None]:
         if _shows_secret(error):
             raise translated from None
         raise translated from error
+
+
+def _is_refusal(error: Exception) -> bool:
+    """Whether a setting is wrong, so that a new node need not wait for the store."""
+    status_in_urllib = getattr(error, "code", None)
+    status_in_requests = getattr(getattr(error, "response", None), "status_code", None)
+    is_http_refusal = status_in_urllib in _HTTP_REFUSALS or status_in_requests in _HTTP_REFUSALS
+    return is_http_refusal or isinstance(error, _WRONG_PATH_OR_RIGHT)
 
 
 def _describe(error: Exception) -> str:
