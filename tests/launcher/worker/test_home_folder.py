@@ -97,3 +97,9 @@ def test_a_checkpoint_of_0_1_23_is_not_left_silently(tmp_path, monkeypatch, old_
     find_latest("~/run")
 
     assert any(f"and not {tmp_path}/~/run" in warning for warning in warnings) == warns
+
+
+def test_a_link_to_the_home_folder_is_no_second_folder(tmp_path):
+    (tmp_path / "home/run").mkdir(parents=True)
+    (tmp_path / "~").symlink_to("home")
+    assert home_folder.find_unexpanded("~/run") is None

@@ -68,7 +68,7 @@ def test_a_series_is_missed_only_if_a_restart_needs_it(savers, missed):
 
 @pytest.mark.parametrize(
     ("settings", "is_regular"),
-    [({}, True), (BEST, False), (BEST | LAST, True), (LAST | {"save_weights_only": True}, False)],
+    [({}, True), (BEST, False), (BEST | LAST, False), (LAST | {"save_weights_only": True}, False)],
 )
 def test_weights_and_best_models_are_no_regular_series(settings, is_regular):
     assert has_regular_series(list_series(SimpleNamespace(**DEFAULTS | settings), "/run")) == is_regular

@@ -2,15 +2,17 @@
 
 from __future__ import annotations
 
+import mmap
 import os
 import signal
 import subprocess
 import sys
 from contextlib import closing
+from unittest.mock import Mock
 
 import pytest
 
-from rdzv_launcher.worker.board import LauncherBoard, Sigterm
+from rdzv_launcher.worker.board import Board, LauncherBoard, Sigterm
 from tests.tiers import before_release
 
 START = """
@@ -61,22 +63,18 @@ def test_a_worker_without_free_descriptors_survives_a_notice(board, start):
     assert worker.stdout.readline() == "saved\n"
 
 
-def test_a_worker_ends_if_its_launcher_is_killed_and_not_collected(start):
-    program = f"""
-from rdzv_launcher.worker.board import LauncherBoard, Sigterm
-LauncherBoard("run", 1).sigterm = Sigterm.IS_NOTICE
-if os.fork():
-    time.sleep(600)
-signal.alarm(100)  # if the test fails
-worker.notice(); terminate(); print("saved", flush=True); {HANG}
-"""
-    launcher = start(program)
-    assert launcher.stdout.readline() == "saved\n"
+def test_a_launcher_whose_files_are_hidden_lives_until_it_is_a_zombie(start, monkeypatch):
+    launcher = start("print(flush=True); time.sleep(600)")
+    launcher.stdout.readline()
+    board = Board(mmap.mmap(-1, 4096), f"/proc/{launcher.pid}/fd/7:1:run")
 
-    launcher.kill()
+    with monkeypatch.context() as patch:
+        patch.setattr(os, "stat", Mock(side_effect=PermissionError))
+        assert not board.is_abandoned()
 
-    # As in subprocess.run(), the parent collects the launcher only after the worker has closed the pipe.
-    assert launcher.communicate(timeout=60)[0] == ""
+        launcher.kill()
+        os.waitid(os.P_PID, launcher.pid, os.WEXITED | os.WNOWAIT)  # leaves it uncollected
+        assert board.is_abandoned()
 
 
 HANDLER_WITH_A_MODEL = """

@@ -102,7 +102,7 @@ class Board:
         path, inode, _ = self._name.split(":", 2)
         try:
             return os.stat(path).st_ino != int(inode)
-        except PermissionError:  # only root may look for the files of a zombie
+        except PermissionError:  # the kernel may hide the files of a zombie, but also those of another user
             return _is_zombie(process_folder=path.partition("/fd/")[0])
         except OSError as error:
             return isinstance(error, FileNotFoundError)

@@ -86,7 +86,7 @@ def list_series(saver: Any, folder: str) -> list[Series]:
 
 def has_regular_series(all_series: Iterable[Series]) -> bool:
     """Whether a restart may have more to resume from than a best model, which can be of any age."""
-    return any(series.role > Role.BEST for series in all_series)
+    return any(series.role >= Role.REGULAR for series in all_series)
 
 
 def find_missed(all_series: Iterable[Series], folder: str) -> Series | None:
