@@ -15,15 +15,15 @@ import traceback
 from tests.level_1 import fake_time
 
 
-def play_in_fork(schedule_class: type, seed: int, *, shows_transcript: bool) -> bool:
-    """Return whether all checks hold. The threads of a job never end, so each seed needs a process."""
+def play_in_fork(schedule_class: type, seed: int, *, check: str, shows_transcript: bool) -> bool:
+    """Return whether the checks hold. The threads of a job never end, so each seed needs a process."""
     if pid := os.fork():
         return os.waitpid(pid, 0)[1] == 0
 
     is_sound = False
     try:
         schedule = schedule_class(seed)
-        broken = list(schedule.play())
+        broken = [text for text in schedule.play() if text.startswith(check)]
         if shows_transcript:
             print(*schedule.transcript(), sep="\n")
         for text in broken:
@@ -40,6 +40,7 @@ def main() -> int:
     parser.add_argument("--first", type=int, default=0, help="the first seed")
     parser.add_argument("--seeds", type=int, default=1000, help="how many seeds")
     parser.add_argument("--plant", help="a function of planted.py")
+    parser.add_argument("--check", default="", help="count only the check with this name")
     parser.add_argument("--transcript", action="store_true", help="print the faults and each node's events")
     parser.add_argument("--go-on", action="store_true", help="do not stop at a broken seed")
     arguments = parser.parse_args()
@@ -51,7 +52,7 @@ def main() -> int:
 
     broken = 0
     for seed in range(arguments.first, arguments.first + arguments.seeds):
-        if not play_in_fork(schedule_class, seed, shows_transcript=arguments.transcript):
+        if not play_in_fork(schedule_class, seed, check=arguments.check, shows_transcript=arguments.transcript):
             broken += 1
             if not arguments.go_on:
                 return 1

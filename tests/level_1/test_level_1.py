@@ -43,7 +43,8 @@ def test_no_seed_breaks_a_check(first, seeds):
     ],
 )
 def test_a_check_finds_the_planted_fault(fault, check):
-    played = run("tests.level_1", "--seeds=100", f"--plant={fault}")
+    # A fault may break several checks, and chance decides which of them an early seed breaks.
+    played = run("tests.level_1", "--seeds=100", f"--plant={fault}", f"--check={check}")
     assert played.returncode == 1
     assert f"breaks {check}:" in played.stdout, played.stdout + played.stderr
 
