@@ -7,6 +7,8 @@ import os
 import re
 import shutil
 import signal
+import subprocess
+import sys
 import time
 from collections.abc import Iterator
 from contextlib import AbstractContextManager, contextmanager
@@ -88,6 +90,9 @@ class User:
                 job.wait(lambda: self.has_recorded(seen["running"]["show"]["json"]), "the round in the history")
                 if "c10d" in self.sequence:  # this store ends with the job
                     seen["running"] |= self.look("history")
+                elif end == "sigkill":
+                    # The first sign of life comes after a second. A job that is killed before it has another history.
+                    job.wait(self.has_sign_of_life, "a sign of life in the history")
             self.end_job(job, end)
             seen["status"] = job.statuses()
             seen["workers"] = {node.name: self.workers_of(job, node) for node in nodes}
@@ -148,6 +153,13 @@ class User:
         members = {node["node_id"] for node in shown["nodes"]}
         events = self.ask(*COMMANDS["history"])["json"] or []
         return {"round_decided", "round_completed"} <= {each["event"] for each in events if each["node_id"] in members}
+
+    def has_sign_of_life(self) -> bool:
+        if "etcd_v2" in self.sequence:  # it keeps no history
+            return True
+        script = Path(__file__).with_name("sign_of_life.py")
+        command = [sys.executable, script, self.store.backend, self.store.endpoint, RUN_ID]
+        return subprocess.run(command, env=os.environ | self.access, timeout=PATIENCE).returncode == 0
 
     def settled_after(self, end: str) -> list[str]:
         """The commands whose answers do not depend on timing."""
