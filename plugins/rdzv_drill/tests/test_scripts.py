@@ -16,6 +16,7 @@ from rdzv_drill.report import as_text
 from rdzv_drill.running import watching
 
 from tests.jobs.fork_server import ForkServer
+from tests.tiers import before_release
 
 pytestmark = [pytest.mark.slow, pytest.mark.needs_torch, pytest.mark.timeout(600), pytest.mark.xdist_group("drill")]
 
@@ -76,7 +77,7 @@ def rows(verdict: Verdict, result: Result) -> dict[str, str]:
         ("scaler overflow", []),
         ("loader workers augment", ["batches"]),
         ("loader noise evaluate", ["batches", "random numbers"]),
-        ("compile", []),
+        before_release("compile", []),
         ("idle", []),
         exhaustive("scaler overflow fused", []),
         exhaustive("sgd pickle", []),

@@ -68,6 +68,7 @@ def test_the_pods_of_each_job_of_a_jobset_have_consecutive_ranks(namespace, kube
     assert [pod.says(r"rank (\d) of 4 starts")[1] for pod in kubelet.start(4, **PATIENT)] == [*"0123"]
 
 
+@pytest.mark.before_release
 def test_the_runtime_for_kubeflow_trains(namespace, kubelet):
     namespace.create(job_of("kubeflow.yaml"))
     for pod in kubelet.start(3, **PATIENT):

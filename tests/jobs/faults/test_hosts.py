@@ -140,7 +140,8 @@ def test_a_firewall_needs_to_let_only_the_documented_ports_through(over_redis, l
     job.expect_to_end_well("gpu-a", "gpu-b")
 
 
-@pytest.mark.parametrize("store", ["over_redis", before_release("over_etcd"), before_release("over_c10d")])
+@pytest.mark.before_release
+@pytest.mark.parametrize("store", ["over_redis", "over_etcd", "over_c10d"])
 def test_a_firewall_that_forgets_connections_costs_only_new_ones(store, request, lan, end):
     conf = {**CONF, "keep_alive_interval": 3}  # an unanswered call to etcd takes 3 s
     job = request.getfixturevalue(store)("2:3", worker="alone", conf=conf, arguments=[f"--until={end}"])
@@ -158,6 +159,7 @@ def test_a_firewall_that_forgets_connections_costs_only_new_ones(store, request,
     job.expect_to_end_well("gpu-a", "gpu-c")
 
 
+@pytest.mark.before_release
 def test_a_name_that_the_network_learns_late_is_waited_for(over_c10d, lan, tmp_path):
     """As in Kubernetes, whose DNS knows a pod some seconds after it has started."""
     lan.name("gpu-b", "gpu-c")

@@ -442,9 +442,8 @@ worker.saved(wait=True)
 """
 
 
-@pytest.mark.parametrize(
-    "way", ["to the parent", *map(before_release, ["to all", "to all, and ignored by the parent", "by a file"])]
-)
+@pytest.mark.before_release
+@pytest.mark.parametrize("way", ["to the parent", "to all", "to all, and ignored by the parent", "by a file"])
 def test_a_notice_reaches_a_torchrun_that_is_a_child(job, way):
     job.environment |= {"RDZV_LEAVE_NOTICE": "120"}
     program, notice = [str(WORKERS / "snippet.py"), SAVES_AT_NOTICE], job.folder / "notice"

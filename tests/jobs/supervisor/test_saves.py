@@ -134,6 +134,7 @@ def test_script_that_knows_no_notices_completes_its_save(make_job: MakeJob, endp
     assert zipfile.is_zipfile(job.folder / "checkpoint.pt")
 
 
+@pytest.mark.before_release
 def test_a_save_completes_if_the_preempted_leader_does_not_end_its_notice(make_job: MakeJob, endpoint):
     job = make_job("1:2", backend="redis", endpoint=endpoint, worker="snippet", patience=180)
     job.conf = {**CONF, "keep_alive_interval": 20, "leave_notice": 3}

@@ -316,6 +316,7 @@ signal.signal(signal.SIGTERM, signal.SIG_IGN); ready(); wait_for("never")
 """
 
 
+@pytest.mark.before_release
 def test_a_worker_that_needs_sigkill_leaves_no_shared_memory(run, endpoint):
     job, node = run(SHARES_MEMORY, "1", 1, {"kill_timeout": 0.2}, environment={"PET_SHUTDOWN_TIMEOUT": "1"})
     (batch,) = map(Path, (job.folder / "shared").read_text().split())

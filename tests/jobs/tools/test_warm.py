@@ -17,7 +17,6 @@ from rdzv_redis import RedisServer
 
 from tests.jobs.launcher import CONF, WORKERS, Job, MakeJob, Node
 from tests.jobs.snippets import NO_PAUSES
-from tests.tiers import before_release
 
 pytestmark = [pytest.mark.needs_torch, pytest.mark.slow]
 
@@ -74,7 +73,8 @@ def test_warm_workers_get_and_give_what_cold_ones_do(make: MakeJob, tmp_path: Pa
         assert [node.log().count(line) for line in shown] == [2, 2, 2, 0]
 
 
-@pytest.mark.parametrize("variables", [{}, before_release(WARM)], ids=["cold", "warm"])
+@pytest.mark.before_release
+@pytest.mark.parametrize("variables", [{}, WARM], ids=["cold", "warm"])
 def test_under_nohup_the_launcher_and_its_workers_outlive_sighup_in_each_round(make: MakeJob, variables):
     job = make("1")
     options = ["--max-restarts=1", "--rdzv-backend=redis", f"--rdzv-endpoint={job.endpoint}", f"--rdzv-id={job.run_id}"]
