@@ -76,6 +76,9 @@ KNOWN = {
     ],
 }
 
+ALWAYS_WARNED = ("only weights", "saves in another folder, the best and its last here")
+"""Set-ups that get a warning also where the restart loses nothing. The second loses steps only with Lightning 2.6."""
+
 IN_CI = {
     "lightning": ["last, then best weights", "defaults, link", "a slash in a metric", "home", "never resumes"],
     "transformers": [
@@ -139,7 +142,7 @@ def test_a_restart_loses_at_most_the_interrupted_save(tmp_path, trainer, names):
         is_troubled = any(is_known(trainer, restart, verdict) for verdict in judge(restart) - {Verdict.SKIPS_A_SAVE})
         if restart.kill == "the end" and not is_troubled and restart.setup not in ("a cut file", "power loss"):
             assert not judge(restart), restart
-            assert bool(restart.warnings) == restart.setup.startswith("only weights"), restart
+            assert bool(restart.warnings) == restart.setup.startswith(ALWAYS_WARNED), restart
 
 
 SOUND = Restart(
