@@ -16,17 +16,13 @@ from rdzv_drill.report import as_text
 from rdzv_drill.running import watching
 
 from tests.jobs.fork_server import ForkServer
-from tests.tiers import before_release
+from tests.tiers import before_release, exhaustive
 
 pytestmark = [pytest.mark.slow, pytest.mark.needs_torch, pytest.mark.timeout(600), pytest.mark.xdist_group("drill")]
 
 VARIABLES = {"OMP_NUM_THREADS": "1", "RES_OPTIONS": "timeout:1 attempts:1", "CUDA_VISIBLE_DEVICES": ""}
 TWO_WORKERS = ["--nproc-per-node=2", "--rdzv-backend=c10d", "--rdzv-endpoint=127.0.0.1:0", "--local-addr=127.0.0.1"]
 TWO_STARTS = {"kill_at": 8, "is_quick": True}
-
-
-def exhaustive(*values: object):
-    return pytest.param(*values, marks=pytest.mark.exhaustive)
 
 
 @pytest.fixture(scope="module")

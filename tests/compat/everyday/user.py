@@ -91,7 +91,8 @@ class User:
                 if "c10d" in self.sequence:  # this store ends with the job
                     seen["running"] |= self.look("history")
                 elif end == "sigkill":
-                    # The first sign of life comes after a second. A job that is killed before it has another history.
+                    # The first sign of life comes after a second. Without one, the next job's history
+                    # calls the killed job "failed" instead of "stopped".
                     job.wait(self.has_sign_of_life, "a sign of life in the history")
             self.end_job(job, end)
             seen["status"] = job.statuses()

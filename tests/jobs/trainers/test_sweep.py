@@ -77,7 +77,10 @@ KNOWN = {
 }
 
 ALWAYS_WARNED = ("only weights", "saves in another folder, the best and its last here")
-"""Set-ups that get a warning also where the restart loses nothing. The second loses steps only with Lightning 2.6."""
+"""Set-ups whose names begin like this get a warning even if the restart loses nothing.
+
+The warning for the second does not depend on Lightning's version, although 2.5.0 loses no step there.
+"""
 
 IN_CI = {
     "lightning": ["last, then best weights", "defaults, link", "a slash in a metric", "home", "never resumes"],
