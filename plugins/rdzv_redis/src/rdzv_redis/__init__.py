@@ -46,7 +46,7 @@ __all__ = [
     "runs",
 ]
 
-__version__ = "0.1.24"
+__version__ = "0.1.25"
 
 
 _HOMES = {
