@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import importlib.util
+import json
 import os
 import signal
 import socket
@@ -29,6 +30,7 @@ from tests.launcher.scripted import SHELL, ScriptedProcess, await_end, await_sta
 if importlib.util.find_spec("torch") is not None:
     from torch.distributed.elastic.agent.server import RunResult, WorkerState
     from torch.distributed.elastic.multiprocessing.api import SubprocessContext
+    from torch.distributed.elastic.multiprocessing.errors import ChildFailedError
     from torch.distributed.elastic.multiprocessing.subprocess_handler import SubprocessHandler
 
     from rdzv_launcher.supervisor import worker_processes
@@ -146,6 +148,68 @@ def test_running_worker_with_an_error_file_is_logged_but_not_failed(launch, star
     worker.do(f"open({worker.error_file!r}, 'w').close()")
     assert {node.look() for _ in range(20)} == {Work.RUNNING}
     assert caplog.text.count("It may have caught the exception") == 1
+
+
+LOST_PEER = "RuntimeError: Operation timed out!"
+
+
+def record(worker: ScriptedProcess, error: str, *, at: int) -> None:
+    """Write the worker's error file as torch's ``@record`` does."""
+    message = {"message": error, "extraInfo": {"timestamp": str(at)}}
+    Path(worker.error_file).write_text(json.dumps({"message": message}))
+
+
+def root_cause(node: Node) -> int:
+    rank, _ = ChildFailedError("train.py", node.workers.result().failures).get_first_failure()
+    return rank
+
+
+@pytest.mark.parametrize(("crash", "ranks"), [(LOST_PEER, [1, 0]), ("KeyError: 'label'", [0])])
+def test_result_lists_a_stopped_worker_only_if_it_is_the_cause(launch, start_process, crash, ranks):
+    node = launch(crashed := start_process(rank=0), hung := start_process(rank=1))
+    record(crashed, crash, at=1)
+    record(hung, "ValueError: no step", at=2)
+    exits(crashed, 1)
+    node.look()
+
+    node.workers.terminate()
+
+    assert list(node.workers.result().failures) == ranks
+    assert root_cause(node) == ranks[0]
+
+
+def test_result_omits_a_worker_that_raises_after_our_sigterm(launch, start_process):
+    node = launch(crashed := start_process(rank=0), stopped := start_process(rank=1))
+    exits(crashed, 3)
+    node.look()
+
+    node.workers.terminate()
+    record(stopped, "ValueError: interrupted", at=1)
+    node.workers.terminate()
+
+    assert list(node.workers.result().failures) == [0]
+
+
+@pytest.mark.parametrize(("earlier_error", "rank"), [(LOST_PEER, 0), ("KeyError: 'label'", 1)])
+def test_root_cause_is_an_earlier_exception_unless_that_is_a_lost_peer(launch, start_process, earlier_error, rank):
+    node = launch(crashed := start_process(rank=0), slow := start_process(rank=1))
+    record(slow, earlier_error, at=1)
+    record(crashed, "ValueError: no step", at=2)
+
+    for worker in (crashed, slow):
+        exits(worker, 1)
+        node.look()
+
+    assert root_cause(node) == rank
+
+
+def test_result_dates_a_crash_by_when_it_was_seen(launch, start_process, monkeypatch):
+    node = launch(worker := start_process())
+    exits(worker, 3)
+    node.look()
+    seen_at = time.time()
+    monkeypatch.setattr(time, "time", lambda: seen_at + 20)
+    assert node.workers.result().failures[0].timestamp <= seen_at
 
 
 def test_a_worker_that_exits_with_0_after_sigterm_has_died_of_it(launch, start_process):

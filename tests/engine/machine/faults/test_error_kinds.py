@@ -59,6 +59,7 @@ ANYWHERE = {
         "RuntimeError: Aborting process on rank 3 due to timeout - timeout watchdog detected operation timeout",
         "RuntimeError: NCCL operation timed out",
         "DistBackendError: Operation timed out after 5937 ms",
+        "RuntimeError: Operation timed out!",
         "DistBackendError: NCCL timeout in: NCCLUtils.cpp:218",
         NCCL + "Socket recv failed while polling for opId=0x7fe95066b760",
         "RuntimeError: DeepEP error: CPU recv timeout",
