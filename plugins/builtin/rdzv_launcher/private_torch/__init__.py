@@ -1,4 +1,5 @@
 """What we use of torch beyond its public interface.
 
 Begin with ``assumptions``, which lists and checks each use. ``agent`` finds torch's agent and torchrun's arguments.
+``torch_errors`` and ``exits`` decide how an error ends torchrun.
 """
