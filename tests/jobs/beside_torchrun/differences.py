@@ -1,0 +1,90 @@
+"""The differences from plain torchrun that we want. ``docs/from-torch.md`` has the same rows."""
+
+from __future__ import annotations
+
+import re
+from dataclasses import dataclass
+
+CRASHES = ("restart", "exception", "recorded exception", "kill", "hang", "giving up")
+ENDINGS = (*CRASHES, "SIGTERM")
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Difference:
+    """One row of the manual's table.
+
+    Attributes:
+        subject: Its first column.
+        reason: Its last column.
+        endings: Where the difference shows.
+        ours: A pattern for the facts that only we have; see ``outcomes.py``.
+        torchs: A pattern for the facts that only torchrun has.
+        needs_certain_torch: Some versions of torch do not differ from us here.
+    """
+
+    subject: str
+    reason: str
+    endings: tuple[str, ...]
+    ours: str = ""
+    torchs: str = ""
+    needs_certain_torch: bool = False
+
+    def explained(self, only_ours: set[str], only_torchs: set[str]) -> set[str]:
+        """Return those of the facts that this row accounts for."""
+        ours = {fact for fact in only_ours if re.fullmatch(self.ours, fact)}
+        torchs = {fact for fact in only_torchs if re.fullmatch(self.torchs, fact)}
+        return ours | torchs
+
+
+DIFFERENCES = (
+    Difference(
+        subject="the log line for a failed worker",
+        reason="torch's line would make a job that has recovered look failed",
+        endings=CRASHES,
+        torchs=r"log: failed \(exitcode",
+    ),
+    Difference(
+        subject="the metric `workers.ROLE.failed`",
+        reason="torch's agent does not see a crash that our supervisor restarts",
+        endings=("restart", "giving up"),
+        torchs=r"metric: workers\.default\.failed",
+    ),
+    Difference(
+        subject="a healthy worker that the launcher has stopped",
+        reason="it has not failed",
+        endings=("exception", "recorded exception"),
+        ours=r"event: WORKER:.*\.TERMINATED",
+        torchs="failure: rank 0",
+        needs_certain_torch=True,
+    ),
+    Difference(
+        subject="a worker that has raised, and exits late or never",
+        reason="its exception may be the cause",
+        endings=("kill", "hang"),
+        ours="failure: rank 0|root cause: rank 1|error file: the exception",
+        torchs=r"event: WORKER:.*\.TERMINATED|root cause: rank 0|error file: the timeout",
+        needs_certain_torch=True,
+    ),
+    Difference(
+        subject="an exception without `@record`",
+        reason="most scripts do not use `@record`",
+        endings=("restart", "exception"),
+        ours=r"file: .*/error\.json\.uncaught(\.masked)?|error file: (key \w+|the exception)",
+    ),
+    Difference(
+        subject="a job that makes no progress",
+        reason="a scheduler can tell by the status that a requeue will not help",
+        endings=("giving up",),
+        ours="status: 70",
+        torchs=(
+            r"status: 1|root cause: rank 1|failure: rank 0|event: (AGENT:.*\.SUCCEEDED|WORKER:.*\.(FAILED|TERMINATED))"
+            r"|metric: workers\.default\.(flakiness|run_\w+)|file: attempt_2/.*|variable: .* in attempt 2 of rank \d"
+        ),
+    ),
+    Difference(
+        subject="the workers' variables",
+        reason="they number the round, and connect a worker to its launcher",
+        endings=ENDINGS,
+        ours=r"variable: RDZV_(ROUND|WORKER_BOARD|WORKER_REMARK|WORKER_STORE)=.*",
+    ),
+)
