@@ -7,10 +7,12 @@ import select
 import socket
 import threading
 import time
+from contextlib import suppress
+from unittest.mock import Mock
 
 import pytest
 import redis
-from rdzv_redis import RedisServer, create_handler
+from rdzv_redis import RedisServer, create_handler, login
 from rdzv_redis.link import Link
 from rdzv_redis.loop import LOOP
 from rdzv_redis.refusals import Refusal
@@ -425,6 +427,36 @@ def test_calls_wait_while_a_script_blocks_the_server(connect, own_server, monkey
         assert call.result() is None
         with pytest.raises(redis.ResponseError):
             hold.result()
+
+
+@pytest.mark.parametrize(
+    ("database", "options", "most"),
+    [("", {}, 1), ("", {"redis_protocol": 2}, 2), ("/1", {}, 2)],
+    ids=["login works", "RESP2", "database"],
+)
+def test_call_to_a_busy_server_opens_few_connections(connect, own_server, monkeypatch, database, options, most):
+    backend = connect(f"redis://{own_server.endpoint}{database}", read_timeout=1, **options)
+    eventually("the client has connected", lambda: not said(backend.get_state))
+    admin(own_server, "CONFIG", "SET", "busy-reply-threshold", "10")
+    dialled = Mock(wraps=login.dial)
+    monkeypatch.setattr(login, "dial", dialled)
+
+    with socket.create_connection((own_server.host, own_server.port)) as script:
+        script.sendall(b'EVAL "while true do end" 0\r\n')
+        try:
+            # A call that gives up leaves its connection, because another server may have become the primary.
+            eventually("a call reconnects", lambda: said(backend.get_state) and dialled.called)
+            dialled.reset_mock()
+            assert said(backend.get_state)
+            assert dialled.call_count <= most
+        finally:
+            eventually("the script is killed", lambda: kill_script(own_server))
+
+
+def kill_script(server) -> bool:
+    with suppress(redis.ResponseError):  # it has not begun yet
+        return admin(server, "SCRIPT", "KILL")
+    return False
 
 
 def test_a_key_of_the_wrong_type_is_a_state_error(connect, valkey, raw, run_id):

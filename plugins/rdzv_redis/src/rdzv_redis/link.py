@@ -44,6 +44,7 @@ T = TypeVar("T")
 
 _FIRST_PAUSE = 0.02  # seconds between two tries; the pause grows up to the next value
 _LONGEST_PAUSE = 0.5
+_BUSY_LOGIN_PAUSE = 0.9  # a call with the default timeout then makes its third and last try shortly before its end
 _ASK = re.compile(r"ASK \d+ (?P<host>\S*):(?P<port>\d+)")  # such as "ASK 3999 10.0.0.2:6379", with the slot first
 
 
@@ -196,11 +197,17 @@ class Link(Unpicklable):
                 failure = _most_telling(failure, latest)
                 then = self._next_step(failure, is_retry=is_retry)
 
+            # A busy server also refuses a login with RESP2 or a database. Each try then costs it a new connection.
             pause = pauses.next()
-            can_retry_help = then in (Then.RETRY, Then.RECONNECT)
+            if then is Then.RETRY_THEN_RECONNECT and attempt.stream is None:
+                pause = max(pause, _BUSY_LOGIN_PAUSE)
+
+            can_retry_help = then in (Then.RETRY, Then.RETRY_THEN_RECONNECT, Then.RECONNECT)
             is_retry_safe = repeatable or not attempt.may_have_run
             may_retry = can_retry_help and is_retry_safe
             if not may_retry or monotonic() + pause >= deadline:
+                if then is Then.RETRY_THEN_RECONNECT and attempt.stream is not None:
+                    self._retire(attempt.stream, failure, listens)
                 raise attempt.error(failure, then) from failure
             self.pause(pause)
 
@@ -233,9 +240,11 @@ class Link(Unpicklable):
         if isinstance(failure, TimeoutError):
             return
         needs_new_connection = next_step(failure) in (Then.RECONNECT, Then.REPORT_AND_RECONNECT)
-        if not needs_new_connection:
-            return
+        if needs_new_connection:
+            self._retire(stream, failure, listens)
 
+    def _retire(self, stream: Stream, failure: Exception, listens: bool) -> None:
+        """Stop using the connection on which a try has failed."""
         stream.retire()
         # The server that has refused the subscription is also that of the stream for commands, so leave it there too.
         if listens and isinstance(failure, Refusal):
