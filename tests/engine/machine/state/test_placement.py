@@ -53,6 +53,16 @@ def test_natural_placement_compares_every_number_of_an_address():
     assert place("natural", crew, {}) == ("9.1.1.1", "10.0.0.9", "10.0.0.10", "rack2-n1", "rack2-n10", "rack10-n1")
 
 
+def test_stable_placement_begins_in_natural_order():
+    crew = [node(name, name) for name in ("10.0.0.10", "10.0.0.9", "10.0.0.100")]
+    assert place("stable", crew, {}) == ("10.0.0.9", "10.0.0.10", "10.0.0.100")
+
+
+def test_stable_placement_keeps_the_ranks_of_a_job_that_began_in_text_order():
+    crew = [node(name, name) for name in ("10.0.0.10", "10.0.0.9", "10.0.0.8")]
+    assert place("stable", crew, {"10.0.0.10": 0, "lost": 1, "10.0.0.9": 2}) == ("10.0.0.10", "10.0.0.8", "10.0.0.9")
+
+
 def test_survivors_keep_their_ranks_and_newcomers_fill_the_holes():
     before = {"a": 0, "b": 1, "c": 2, "d": 3}
     assert place("stable", [node("x"), node("d"), node("b"), node("y")], before) == ("x", "b", "y", "d")
