@@ -71,6 +71,21 @@ def test_timeout_message_lists_waiting_running_and_departed_nodes(seen: View, ex
     assert describe_missing_nodes(seen, RULES) == expected
 
 
+@pytest.mark.parametrize(
+    ("domains", "expected"),
+    [
+        pytest.param("xxxx", "'x' has 4. With segment=N, a round takes exactly N", id="one large domain"),
+        pytest.param("xxxy", "'y' has 1, 'x' has 3. With segment=N, a round takes exactly N", id="spare elsewhere"),
+        pytest.param("xxy", "'y' has 1, 'x' has 2. Nodes that are missing", id="a node is missing"),
+        pytest.param("xxyy", "'x' has 2, 'y' has 2. Enough nodes are here.", id="whole segments"),
+    ],
+)
+def test_timeout_message_blames_segment_only_if_it_leaves_too_few_nodes(domains: str, expected: str):
+    rules = Rules(min_nodes=4, max_nodes=4, interval=5.0, ttl=15.0)
+    records = [record(f"n{index}", min_nodes=4, domain=domain) for index, domain in enumerate(domains)]
+    assert f"; domains for segment=2: {expected}" in describe_missing_nodes(view(*records), rules, segment=2)
+
+
 def test_timeout_message_counts_a_node_that_has_just_left():
     said = describe_missing_nodes(View(register=None, records=(record("a"),), withdrawn=frozenset({"b"})), RULES)
     assert said.startswith("waiting: 1 of at least 2 nodes (a (host-a, pid 7)); left a moment ago: 1. ")

@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Sequence
 
 from rdzv_core.text import some
-from rdzv_engine.machine.state.placement import choose, incomplete_domains
+from rdzv_engine.machine.state.placement import choose
 from rdzv_engine.machine.state.record import Record, split_by_nnodes
 from rdzv_engine.machine.state.rules import Rules
 from rdzv_engine.machine.state.view import View, group_nodes, next_life
@@ -41,21 +42,27 @@ def describe_missing_nodes(view: View, rules: Rules, segment: int = 0) -> str:
         # If the store has lost the list of members, only the number of the missing ones is known.
         hosts = f" ({some(view.hosts_of(view.gone), NAMED)})" if view.gone else ""
         parts.append(f"gone from round {view.round}: {groups.absent}{hosts}")
-    if incomplete := incomplete_domains(waiting, segment):
-        parts.append(f"domains with too few nodes: {some(incomplete, NAMED)}")
+    if segment and waiting:
+        parts.append(f"domains for segment={segment}: {describe_domains(waiting)}")
 
     possible_members = choose(waiting, rules.max_nodes, segment)
     advice = _advise(
         do_nnodes_differ=bool(with_other_nnodes),
         is_last_round_occupied=bool(groups.in_round or leaving),
-        are_too_few=len(possible_members) < rules.min_nodes,
+        are_too_few=len(waiting) < rules.min_nodes,
+        are_segments_too_few=len(possible_members) < rules.min_nodes,
         have_some_given_up=have_some_given_up,
     )
     return f"{'; '.join(parts)}. {advice}"
 
 
 def _advise(
-    *, do_nnodes_differ: bool, is_last_round_occupied: bool, are_too_few: bool, have_some_given_up: bool
+    *,
+    do_nnodes_differ: bool,
+    is_last_round_occupied: bool,
+    are_too_few: bool,
+    are_segments_too_few: bool,
+    have_some_given_up: bool,
 ) -> str:
     """Return one piece of advice, for the first obstacle that applies."""
     if do_nnodes_differ:
@@ -72,6 +79,11 @@ def _advise(
             "Nodes that are missing have not reached the backend, or have left: read their logs, check that every "
             "node uses this run id and endpoint, or raise join_timeout."
         )
+    if are_segments_too_few:
+        return (
+            "With segment=N, a round takes exactly N nodes of a domain, or none, and that leaves too few. Add nodes "
+            "to a domain that has fewer than N, add a domain, or change segment."
+        )
     return (
         "Enough nodes are here. Either last_call_timeout is not over, or no leader has decided, or rank 0 did not open "
         "its TCPStore. See the logs of the other nodes."
@@ -84,6 +96,13 @@ def _count_and_name(records: Sequence[Record]) -> str:
 
 def _name_nodes(records: Sequence[Record]) -> str:
     return some([record.who for record in records], NAMED) or "nobody"
+
+
+def describe_domains(records: Sequence[Record]) -> str:
+    """List how many nodes each domain has. The smallest come first, so that a long list still shows them."""
+    sizes = Counter(record.domain for record in records)
+    names = sorted(sizes, key=lambda name: (sizes[name], name))
+    return some([f"'{name}' has {sizes[name]}" for name in names], NAMED)
 
 
 def describe_nnodes(records: Sequence[Record]) -> str:
