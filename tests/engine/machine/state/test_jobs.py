@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import dataclasses
+
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
@@ -88,6 +90,29 @@ def test_run_stays_with_its_job_while_one_member_is_left():
     last, early = round_of(node("a"), node("b")), [node("x", arguments="b"), node("y", arguments="b")]
     assert names([*early, node("a"), node("c")], last, "ab") == "ac"
     assert names(early, last, "ab") == "xy"
+
+
+def survivor(name: str, **changes: object) -> Record:
+    return dataclasses.replace(node(name, **changes), last_round=1)
+
+
+@pytest.mark.parametrize(
+    ("nodes", "expected"),
+    [
+        pytest.param([survivor("a"), node("x", arguments="b")], "a", id="another command stays out"),
+        pytest.param([node("x", arguments="b"), survivor("a"), node("c")], "ac", id="the same command joins"),
+        pytest.param([node("x", arguments="b"), node("y", arguments="b")], "xy", id="no survivor"),
+        pytest.param([survivor("x", arguments="b"), node("y", arguments="b")], "xy", id="survivor of another job"),
+    ],
+)
+def test_run_stays_with_its_job_if_the_store_has_lost_the_members(nodes: list[Record], expected: str):
+    last = dataclasses.replace(round_of(node("a"), node("b")), round=1, round_id="r")
+    assert names(nodes, last) == expected
+
+
+def test_job_with_arguments_for_each_node_takes_a_replacement_if_the_store_has_lost_the_members():
+    last = dataclasses.replace(round_of(node("a"), node("b", arguments="b")), round=1, round_id="r")
+    assert names([survivor("a"), node("c", arguments="c")], last) == "ac"
 
 
 @pytest.mark.parametrize("members", [[node("a"), node("b", arguments="b")], [node("a")]], ids=["differ", "alone"])
