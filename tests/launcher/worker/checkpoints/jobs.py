@@ -58,6 +58,7 @@ def on_ranks(world, function):
     class ThreadRanks(Ranks):
         def __init__(self):
             self.rank, self.world = own.rank, world
+            self._device = "cpu"
 
         def _all_reduce_max(self, numbers):
             votes[self.rank] = numbers
