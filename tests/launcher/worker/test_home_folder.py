@@ -40,7 +40,7 @@ def save_as_transformers(folder: Path, step: int) -> None:
     marks.mark(marks.checkpoint_of(folder, step))
 
 
-@pytest.mark.parametrize(
+for_each_saver = pytest.mark.parametrize(
     ("save", "find"),
     [
         (save_with_the_class, find_latest),
@@ -49,6 +49,9 @@ def save_as_transformers(folder: Path, step: int) -> None:
         (save_as_transformers, marks.latest_checkpoint),
     ],
 )
+
+
+@for_each_saver
 @pytest.mark.parametrize(
     ("steps", "expected"),
     [
@@ -67,6 +70,41 @@ def test_the_later_checkpoint_of_both_folders_is_found(tmp_path, save, find, ste
 
     assert Path(find("~/run")).parent == tmp_path / expected / "run"
     assert (tmp_path / "~").exists() == ("~" in steps)
+
+
+@pytest.fixture
+def _closed_home(tmp_path, monkeypatch):
+    """Imitate a home folder without permissions, because root may enter any folder."""
+
+    def refusing(method):
+        def call(path, *args, **kwargs):
+            if tmp_path / "home" in path.parents:
+                raise PermissionError(path)
+            return method(path, *args, **kwargs)
+
+        return call
+
+    for name in ("stat", "mkdir"):
+        monkeypatch.setattr(Path, name, refusing(getattr(Path, name)))
+
+
+@for_each_saver
+@pytest.mark.usefixtures("_closed_home")
+def test_a_job_of_0_1_23_resumes_if_the_home_folder_is_closed(tmp_path, save, find):
+    (tmp_path / "~/run").mkdir(parents=True)
+    save(tmp_path / "~/run", 10)
+
+    assert Path(find("~/run")).parent == tmp_path / "~/run"
+
+
+@pytest.mark.usefixtures("_closed_home")
+@pytest.mark.parametrize(
+    "start", [lambda folder: save_with_the_class(folder, 10), drafts.latest_checkpoint, marks.latest_checkpoint]
+)
+def test_a_new_job_fails_if_the_home_folder_is_closed(tmp_path, start):
+    with pytest.raises(PermissionError):
+        start("~/run")
+    assert not (tmp_path / "~").exists()
 
 
 def test_a_new_job_saves_in_the_home_folder(tmp_path):

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import logging
 import os
+import re
 from contextlib import suppress
 from pathlib import Path
 from time import sleep
@@ -20,6 +21,9 @@ PROBE = ".probe-"
 """How the name of a probe begins."""
 
 SEE_BUCKETS = 'See "Buckets" in docs/resumable.md.'
+
+_URL_AS_PATH = re.compile(r"[a-z][a-z0-9+]+:/")
+"""How a URL begins after ``Path()`` has dropped one of its slashes."""
 
 _LISTINGS = 16
 """How often a listing may lack the probe, once a second. A mount may list nothing in its first ten seconds."""
@@ -76,6 +80,17 @@ class Mount:
                 self._folder,
                 SEE_BUCKETS,
             )
+
+
+def warn_of_url_as_path(folder: str | os.PathLike[str]) -> None:
+    """Warn of a folder such as ``Path("s3://bucket")``. It is no error, because a job may have saved there already."""
+    if _URL_AS_PATH.match(os.fspath(folder)):
+        logger.warning(
+            "%s looks like a URL, but the checkpoints are in the local folder %s, and not in a bucket. %s",
+            folder,
+            Path(folder).absolute(),
+            SEE_BUCKETS,
+        )
 
 
 def read_type(folder: Path) -> str:
