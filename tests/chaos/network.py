@@ -2,15 +2,12 @@
 
 from __future__ import annotations
 
-import ctypes
 import itertools
-import os
 from collections.abc import Iterable, Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import AbstractContextManager, ExitStack, contextmanager
 from pathlib import Path
-from typing import IO
 
-from tests.jobs.lan import Host, Lan, ip
+from tests.jobs.lan import Host, Lan, in_namespace, ip
 
 NODE_HOSTS = ("n0", "n1", "n2", "n3", "n4")
 SERVER_HOSTS = ("s0", "s1", "s2")
@@ -60,17 +57,6 @@ class Network(Lan):
             yield
 
 
-@contextmanager
-def on(host: Host) -> Iterator[None]:
+def on(host: Host) -> AbstractContextManager[None]:
     """Move this thread to a host's network. The sockets, threads and processes that it creates stay there."""
-    with open("/proc/thread-self/ns/net") as home, open(f"/run/netns/{host.namespace}") as away:
-        _enter(away)
-        try:
-            yield
-        finally:
-            _enter(home)
-
-
-def _enter(namespace: IO[str]) -> None:
-    if ctypes.CDLL(None, use_errno=True).setns(namespace.fileno(), 0):
-        raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))
+    return in_namespace(host.namespace)

@@ -2,6 +2,9 @@
 
 Each host has a real address, a name, and a hosts file that knows all names. As on Debian, a host's own name leads to
 127.0.1.1 there.
+
+The user's own network may have the same addresses. So the thread that enters a :class:`Lan` moves to the bridge's
+namespace, where it reaches only a new loopback. What it starts stays there too, unless it enters a host.
 """
 
 from __future__ import annotations
@@ -15,7 +18,7 @@ from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 
-from tests.jobs.fork_server import HOST, begin_like_a_command, move_to
+from tests.jobs.fork_server import HOST, begin_like_a_command, enter_network, move_to
 
 __all__ = ["Host", "Lan"]
 
@@ -23,6 +26,17 @@ __all__ = ["Host", "Lan"]
 def ip(*arguments: str, within: str = "") -> None:
     """Run ``ip``, in a namespace if one is given."""
     subprocess.run(["ip", *(["-n", within] if within else []), *arguments], check=True, timeout=30)
+
+
+@contextmanager
+def in_namespace(name: str) -> Iterator[None]:
+    """Move this thread to a network namespace, and back."""
+    with open("/proc/thread-self/ns/net") as home:
+        enter_network(f"/run/netns/{name}")
+        try:
+            yield
+        finally:
+            enter_network(f"/proc/self/fd/{home.fileno()}")
 
 
 def _with_prefix(address: str) -> list[str]:
@@ -121,6 +135,8 @@ class Lan:
     def __enter__(self) -> Lan:
         with ExitStack() as ends:
             self._add_namespace(self._switch, ends)
+            ends.enter_context(in_namespace(self._switch))
+            ip("link", "set", "lo", "up", within=self._switch)
             ip("link", "add", "bridge", "type", "bridge", within=self._switch)
             ip("link", "set", "bridge", "up", within=self._switch)
             for host in self.hosts.values():

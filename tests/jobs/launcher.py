@@ -66,7 +66,7 @@ def run_command(command: Sequence[str], environment: Mapping[str, str], log: Pat
     """Start a command in a session of its own, and on the test host that its environment names."""
 
     def begin() -> None:
-        if HOST in environment:  # otherwise it would dial the test hosts' addresses from this machine's network
+        if HOST in environment:
             move_to(environment[HOST])
         begin_like_a_command()
 
