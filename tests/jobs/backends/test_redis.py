@@ -336,7 +336,8 @@ def test_two_ids_on_one_server_do_not_meet(redis_job):
 
 
 def test_the_default_run_id_is_refused_on_a_shared_store(make_job):
-    job = make_job(backend="redis", endpoint="redis://user:secret@192.0.2.1:6379", nnodes="1", run_id="none")
+    # This is a multicast address, so the kernel would refuse a TCP connection without sending a packet.
+    job = make_job(backend="redis", endpoint="redis://user:secret@233.252.0.1:6379", nnodes="1", run_id="none")
     job.start("a")
     assert job.statuses() == {"a": 1}
     assert "--rdzv-id" in job.nodes["a"].log().strip().splitlines()[-1]
