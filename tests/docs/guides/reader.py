@@ -59,6 +59,9 @@ VARYING = re.compile(
 )
 """What differs from run to run."""
 
+EXAMPLE_HOST = re.compile(r"[\w.-]+\.example\b")
+"""A host that the reader of a page replaces with their own."""
+
 
 class Block(NamedTuple):
     language: str
@@ -74,6 +77,19 @@ def blocks(page: str, heading: str = "") -> list[Block]:
         text = re.split(r"^##+ ", below, flags=re.MULTILINE)[0]
     found = re.findall(r'^```(\w+)(?: title="([^"]+)")?\n(.*?)^```', text, flags=re.MULTILINE | re.DOTALL)
     return [Block(*parts) for parts in found]
+
+
+def with_endpoint(text: str, example: str, endpoint: str) -> str:
+    """Replace the endpoint that a page gives as an example. Fail if the page has changed it, or has another."""
+    assert example in text, f"the page no longer has {example}"
+    replaced = text.replace(example, endpoint)
+    expect_no_example_host(replaced)
+    return replaced
+
+
+def expect_no_example_host(text: str) -> None:
+    hosts = EXAMPLE_HOST.findall(text)
+    assert not hosts, f"the test has not replaced {', '.join(hosts)}"
 
 
 def is_shown(shown: str, printed: str) -> bool:
@@ -157,6 +173,7 @@ class Reader:
         for line in re.split(r"(?<!\\)\n", text):
             if line.startswith("$ "):
                 self._wait(terminal.is_ready, f"the end of `{terminal.last_command}` in {name}")
+                self._expect_no_example_host(line)
                 terminal.type(line[2:])
             elif line.strip(". "):
                 self.read(name, line)
@@ -198,6 +215,13 @@ class Reader:
         self._wait(kill_the_rest, "the end of all processes")
         for terminal in self._terminals.values():
             terminal.shell.communicate()
+
+    def _expect_no_example_host(self, command: str) -> None:
+        """Check a command, and the programs that a test has saved for it."""
+        expect_no_example_host(command)
+        for program in self.folder.glob("*.py"):
+            if program.name in command:
+                expect_no_example_host(program.read_text())
 
     def _processes(self) -> Iterator[psutil.Process]:
         for process in psutil.process_iter():

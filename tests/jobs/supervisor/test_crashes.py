@@ -9,6 +9,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.docs.guides.reader import with_endpoint
 from tests.jobs.launcher import Job, Node, python_path
 from tests.jobs.own_addresses import STEADY, start
 from tests.jobs.queries import history, rdzv, wait_for_log, wait_until_all_say
@@ -185,7 +186,8 @@ def test_a_worker_ends_a_hopeless_job_as_the_manual_says(run, job_over_any_store
     page = (Path(__file__).parents[3] / "docs/fault-tolerance.md").read_text()
     snippet = re.search(r"### End a hopeless job\n.*?```python\n(.*?)```", page, re.DOTALL)[1]
     endpoint = job_over_any_store("1").endpoint
-    snippet = snippet.replace("redis.example:6379", endpoint).replace('"rdzv"', f'"{Path(sys.executable).parent}/rdzv"')
+    snippet = with_endpoint(snippet, "redis.example:6379", endpoint)
+    snippet = snippet.replace('"rdzv"', f'"{Path(sys.executable).parent}/rdzv"')
 
     job = run(f"import math\nloss = math.nan if rank else 1.0\n{snippet}time.sleep(600)", restarts=9, exit_timeout=1)
     assert job.statuses() == {"a": 71, "b": 71}
