@@ -1,4 +1,4 @@
-"""Gives the tests and the demo the same start in any shell.
+"""Gives the tests, the benchmarks and the demo the same start in any shell.
 
 A process inherits signals, a umask and variables. Variables can name the user's own backend, scheduler job or proxy.
 No list of such variables would be complete, so this module lists those that stay.

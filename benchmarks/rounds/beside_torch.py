@@ -148,11 +148,10 @@ def seconds(value: float | None) -> str:
 
 
 def leave_the_network() -> None:
-    """Move this process and its later children to a network with only loopback. If that is refused, keep DNS short."""
+    """Move this process and its later children to a network with only loopback, if the system allows that."""
     new_user, new_net = 0x10000000, 0x40000000  # CLONE_NEWUSER, CLONE_NEWNET
     libc = ctypes.CDLL(None, use_errno=True)
     if libc.unshare(new_net) and libc.unshare(new_user | new_net):
-        os.environ.setdefault("RES_OPTIONS", "timeout:1 attempts:1")  # read by the C library
         return
     set_flags, up = 0x8914, 0x1  # SIOCSIFFLAGS, IFF_UP
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as control:

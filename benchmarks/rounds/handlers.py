@@ -11,7 +11,6 @@ from __future__ import annotations
 
 import argparse
 import json
-import os
 import subprocess
 import sys
 import threading
@@ -231,7 +230,6 @@ def main() -> None:
     arguments = parser.parse_args()
     threading.stack_size(256 * 1024)
     sys.setswitchinterval(1.0)  # thousands of runnable threads that each ask for the lock every 5 ms stop a machine
-    os.environ.setdefault("RES_OPTIONS", "timeout:1 attempts:1")
     start, kind = KINDS[arguments.backend]
     options = {"lock_files": "false"}  # each node looks at those of all others on its host: here, of all nodes
     if arguments.signed:

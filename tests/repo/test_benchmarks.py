@@ -73,8 +73,35 @@ def run(name: str, arguments: str, folder: Path) -> tuple[int, str]:
 def test_each_benchmark_has_a_smallest_size_and_is_in_the_readme():
     folder = ROOT / "benchmarks"
     paths = [path.relative_to(folder) for path in folder.rglob("*.py") if folder / "support" not in path.parents]
+    paths.remove(Path("__init__.py"))
     assert {".".join(path.with_suffix("").parts) for path in paths} == set(SMALLEST)
     assert set(map(str, paths)) <= set(re.findall(r"\]\((.*?)\)", (folder / "README.md").read_text()))
+
+
+SHELL = {"RDZV_OVERRIDE": "mine", "RDZV_NOTICE_COMMAND": "mine", "PET_NNODES": "mine", "TMPDIR": "mine"}
+STOP_BEFORE_THE_MODULE = """
+import os, runpy
+
+def print_variables(*_):
+    print(*sorted(name for name, value in os.environ.items() if value == "mine"))
+
+runpy._run_code = print_variables
+"""
+
+
+@pytest.mark.parametrize("name", SMALLEST)
+def test_a_benchmark_begins_without_the_variables_of_the_shell(name, tmp_path):
+    (tmp_path / "sitecustomize.py").write_text(STOP_BEFORE_THE_MODULE)
+    shell = os.environ | SHELL | {"PYTHONPATH": str(tmp_path)}
+    command = [sys.executable, "-m", f"benchmarks.{name}", "--help"]
+
+    assert subprocess.check_output(command, cwd=ROOT, env=shell, text=True, timeout=60).split() == ["TMPDIR"]
+
+
+def test_a_process_that_only_imports_a_benchmark_keeps_its_variables():
+    """A benchmark's own children do that, with the variables that it has given them."""
+    command = [sys.executable, "-c", "import os, benchmarks.support.tables; print(os.environ['PET_NNODES'])"]
+    assert subprocess.check_output(command, cwd=ROOT, env=os.environ | SHELL, text=True, timeout=60) == "mine\n"
 
 
 def test_commands_name_benchmarks_that_exist():
