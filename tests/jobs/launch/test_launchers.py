@@ -19,6 +19,7 @@ from rdzv_redis import RedisServer
 from rdzv_core.command import main as rdzv
 from rdzv_core.kit.servers import free_port
 from rdzv_core.runs import open_run, read_namesakes
+from tests.docs.guides.reader import with_endpoint
 from tests.jobs.launcher import TRAINERS, WORKERS, Job, Node, python_path
 from tests.jobs.old_torch import NEEDS_COUNTERS, is_torch_before
 from tests.jobs.queries import rounds, steps_in, wait_for_world
@@ -60,7 +61,7 @@ def command(job: Job, start: str, rank: int, *program: str) -> list[str]:
     """The page's command that begins with ``start``, for this machine."""
     line = re.search(rf"^\$ ({re.escape(start)}.*) train\.py$", PAGE, re.MULTILINE)[1]
     host, port = job.endpoint.split(":")
-    line = line.replace("$NODE_RANK", str(rank)).replace("node0", host).replace("29500", port)
+    line = with_endpoint(line, "node0", host).replace("$NODE_RANK", str(rank)).replace("29500", port)
     return [*shlex.split(line), *program]
 
 
