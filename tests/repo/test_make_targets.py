@@ -50,9 +50,9 @@ def test_a_workflow_needs_nothing_that_github_has_removed(workflow: Path):
         assert int(major) >= FIRST_ON_NODE_24[action], action
 
 
-def plan(target: str) -> str:
+def plan(target: str, *variables: str) -> str:
     """Return the commands that a target would run."""
-    return subprocess.check_output(["make", "--dry-run", target], cwd=ROOT, text=True)
+    return subprocess.check_output(["make", "--dry-run", target, *variables], cwd=ROOT, text=True)
 
 
 @pytest.mark.parametrize(
@@ -87,6 +87,33 @@ def test_a_target_with_jobs_installs_the_wheels_once_and_then_uses_them(target):
 
     assert pythons_in(before) == set()
     assert pythons_in(after) == {"build/wheel-venv/bin/python"}
+
+
+FLAKY = """
+import itertools, pytest
+
+runs = itertools.count(1)
+
+@pytest.fixture
+def run():
+    return next(runs)
+
+@pytest.mark.parametrize("api", ["v2", "v3"])
+def test_race(api, run):
+    assert run != 15
+"""
+
+
+def test_steady_repeats_a_chosen_test_50_times_with_new_fixtures(tmp_path):
+    (tmp_path / "test_flaky.py").write_text(FLAKY)
+    planned = plan("steady", f"TESTS='{tmp_path}/test_flaky.py::test_race[v2]'", "ARGS=")
+    (arguments,) = re.findall(r" -m pytest (.*)", planned)
+
+    command = [sys.executable, "-m", "pytest", *shlex.split(arguments)]
+    done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False)
+
+    assert done.returncode == pytest.ExitCode.TESTS_FAILED
+    assert "1 failed, 49 passed" in done.stdout
 
 
 ON_A_RUNNER = {"needs_git", "needs_ipv6", "needs_torch", "needs_etcd_server", "needs_redis_server"}
