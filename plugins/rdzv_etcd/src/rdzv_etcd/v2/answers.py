@@ -13,6 +13,7 @@ from time import monotonic
 from typing import Any
 
 from urllib3 import HTTPConnectionPool, HTTPSConnectionPool
+from urllib3.exceptions import NewConnectionError
 
 from rdzv_core.kit.dialling import LARGEST_ANSWER, time_left
 
@@ -76,7 +77,16 @@ class _Answer(http.client.HTTPResponse):
 
 def _with_limits(pool: Any) -> Any:
     """Return a subclass of urllib3's pool whose connections read an ``_Answer``."""
-    connection = type("Connection", (pool.ConnectionCls,), {"response_class": _Answer})
+
+    def connect(connection: Any) -> None:
+        try:
+            pool.ConnectionCls.connect(connection)
+        except ConnectionError as error:
+            # The server has reset the TLS handshake, as an etcd without TLS may. urllib3 would report that with the
+            # same error as a reset after the request, which may have been applied.
+            raise NewConnectionError(connection, str(error)) from error
+
+    connection = type("Connection", (pool.ConnectionCls,), {"response_class": _Answer, "connect": connect})
     return type("Pool", (pool,), {"ConnectionCls": connection})
 
 
