@@ -11,6 +11,7 @@ import pytest
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
+    """Add ``--runs``."""
     parser.addoption("--runs", type=int, default=1, help="how often each chosen test runs")
 
 
