@@ -16,7 +16,7 @@ from tests.level_1 import fake_time
 
 
 def play_in_fork(schedule_class: type, seed: int, *, check: str, shows_transcript: bool) -> bool:
-    """Return whether the checks hold. The threads of a job never end, so each seed needs a process."""
+    """Return whether the checks hold. A seed leaves threads behind, so each seed needs a process."""
     if pid := os.fork():
         return os.waitpid(pid, 0)[1] == 0
 

@@ -140,10 +140,12 @@ class Thread:
 
     def __init__(self, target, name: str = "", args: tuple = (), daemon: bool = True) -> None:
         self.name = name
+        self.ident: int | None = None
         self._work = lambda: target(*args)
         self._ended = threading.Event()
 
     def start(self) -> None:
+        self.ident = id(self)
         scheduler.start(self._run, current_process())
 
     def join(self, timeout: float | None = None) -> None:

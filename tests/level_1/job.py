@@ -10,17 +10,20 @@ import time
 from collections.abc import Callable
 from typing import Any
 
-from rdzv_core import DynamicRendezvousHandler
+from rdzv_core import DynamicRendezvousHandler, RendezvousGracefulExitError
 from rdzv_core.api import Observers
 from rdzv_core.events import Event
 from rdzv_core.kit.register_coordination import backend as adapter
 from rdzv_engine.runtime import building
+from rdzv_engine.runtime.lifetime import LEAVE_SECONDS
 from tests.level_1 import fake_time
 from tests.level_1.peers import ModelPeers, NoStores
 from tests.level_1.store import ModelBackend, Store
 
 CHECK_SECONDS = 0.25
 """How often a launcher asks whether it must restart its workers."""
+SHUTDOWN_SECONDS = 1.0
+"""How long a launcher waits for the store when it leaves. ``rdzv_launcher`` has this value too, but imports torch."""
 
 building.TCPBootstrap = NoStores
 building.Peers = ModelPeers
@@ -29,7 +32,7 @@ logging.disable()
 
 
 class Node:
-    """Joins again whenever it is told to, or its workers crash, as torchrun does."""
+    """Acts as torchrun: it joins again when it is told to or its workers crash, and leaves when the job ends."""
 
     def __init__(self, job: Job, address: str) -> None:
         self.address = address
@@ -40,6 +43,11 @@ class Node:
         self.joins = 0
         self.error = ""
         self.has_crashed = False
+        self.finished_round: int | None = None
+        """The last round in which its workers have finished."""
+        self.exit: str | None = None
+        """Why its process has exited: ``success``, ``unused`` for a spare, or ``SIGTERM``."""
+        self._is_terminated = False
         self._job = job
 
     def run(self, delay: float) -> None:
@@ -52,15 +60,64 @@ class Node:
                 self.joins += 1
                 self._train()
                 self.place = None
+                if self._is_terminated:
+                    return
+                if self.finished_round is not None and self.handler.outcome == "success":
+                    self._leave_after_success()
+                    return
                 time.sleep(random.uniform(0, self._job.spread))  # it stops its workers
         except Exception as error:
             self.place = None
-            self.error = f"{type(error).__name__}: {error}"
+            if self._is_terminated:  # the signal would have ended this wait
+                return
+            if isinstance(error, RendezvousGracefulExitError):
+                self.handler.leave("it was not needed", SHUTDOWN_SECONDS)
+                self._exit("unused")
+            else:
+                self.error = f"{type(error).__name__}: {error}"
 
     def _train(self) -> None:
         while not self.has_crashed and not self.handler.num_nodes_waiting():
+            if self._job.is_work_done:
+                self._finish()
+                break
             time.sleep(CHECK_SECONDS)
         self.has_crashed = False
+
+    def _finish(self) -> None:
+        """Wait in the exit barrier until the job has ended, or the round must restart."""
+        handler = self.handler
+        _, world = self.place
+        self.finished_round = handler.round
+        handler.finish(rejoins=True)
+
+        while handler.outcome is None and not handler.num_nodes_waiting():
+            if sum(node.finished_round == handler.round for node in self._job.nodes) == world:
+                handler.finish(world)
+            time.sleep(CHECK_SECONDS)
+
+    def _leave_after_success(self) -> None:
+        reason = "its workers have finished"
+        while not self.handler.news.is_over:
+            if self.handler.end("success", reason, timeout=SHUTDOWN_SECONDS, stay=True):
+                break
+        self.handler.end("success", reason, timeout=SHUTDOWN_SECONDS)
+        self._exit("success")
+
+    def terminate(self) -> None:
+        """Send SIGTERM to the launcher."""
+
+        def leave() -> None:
+            self._is_terminated = True
+            self.handler.leave("it got SIGTERM", SHUTDOWN_SECONDS, kind="preempted")
+            self._exit("SIGTERM")
+
+        fake_time.scheduler.start(leave, self.process)
+
+    def _exit(self, why: str) -> None:
+        self.handler._runner.join(LEAVE_SECONDS)  # as the handler's hook does when Python exits
+        self.exit = why
+        self.freeze(math.inf)
 
     @property
     def is_killed(self) -> bool:
@@ -86,6 +143,8 @@ class Job:
         self.declares = declares
         self.spread = spread
         self.options = {"lock_files": False, **options}
+        self.is_work_done = False
+        """Once this is set, all workers exit with 0."""
         self.nodes: list[Node] = []
         self.events: list[tuple[float, Node, Event]] = []
 

@@ -28,6 +28,9 @@ class NoStores:
     def address_for_workers(self, *_):
         return Bootstrap(addr="127.0.0.1", port=2)
 
+    def close(self) -> None:
+        pass
+
 
 class ModelPeers:
     """Has the methods of ``Peers``."""

@@ -44,3 +44,16 @@ def records_never_expire() -> None:
 
 def hints_are_dropped() -> None:
     Hints.take = lambda self, hint: None
+
+
+def records_stay_after_leaving() -> None:
+    RegisterCoordination.withdraw = lambda self, node_id, seq, ttl, keep=None: None
+
+
+def a_success_is_stored_as_a_failure() -> None:
+    set_state = RegisterCoordination.set_state
+
+    def set_failed(self, state, *arguments, **keywords):
+        return set_state(self, state.replace(b'"success"', b'"failed"'), *arguments, **keywords)
+
+    RegisterCoordination.set_state = set_failed

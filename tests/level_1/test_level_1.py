@@ -40,6 +40,8 @@ def test_no_seed_breaks_a_check(first, seeds):
         ("nodes_read_different_pages", "ranks"),
         ("records_never_expire", "progress"),
         ("hints_are_dropped", "speed"),
+        ("records_stay_after_leaving", "reuse"),
+        ("a_success_is_stored_as_a_failure", "ends"),
     ],
 )
 def test_a_check_finds_the_planted_fault(fault, check):
