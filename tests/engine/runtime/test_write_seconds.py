@@ -68,8 +68,13 @@ def test_the_default_interval_follows_from_the_declared_time(create, seconds, no
     handler = create(declaring(seconds), nodes, **typed)
 
     assert handler.settings.keep_alive_interval == timedelta(seconds=interval)
-    assert handler.options["scale_up_delay"] == 3 * interval
     assert handler.backend._deadline == pytest.approx(0.6 * interval)
+
+
+@pytest.mark.parametrize("create", WAYS.values(), ids=WAYS)
+@pytest.mark.parametrize(("typed", "delay"), [({}, 15), ({"keep_alive_interval": 40}, 120)])
+def test_only_a_typed_interval_raises_scale_up_delay(create, typed, delay):
+    assert create(declaring(1), 8, **typed).options["scale_up_delay"] == delay
 
 
 @pytest.mark.parametrize("interval", [5.0, 7.0])
