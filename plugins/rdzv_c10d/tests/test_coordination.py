@@ -8,7 +8,7 @@ import threading
 from typing import Any
 
 import pytest
-from rdzv_c10d import C10dRendezvousBackend, connection, reader, sweeper, waiter
+from rdzv_c10d import C10dRendezvousBackend, connection, reader, register, sweeper, waiter
 from rdzv_c10d.client_socket import ClientSocket, create_with_socket
 from rdzv_c10d.commands import peek
 from rdzv_c10d.coordination import C10dCoordinationBackend
@@ -269,6 +269,40 @@ def test_a_dead_leader_leaves_the_roster_together_with_its_lease(open_backend):
     successor.announce("successor", 1, b"", LONG, lead=False)
     eventually("the lease is taken over", lambda: successor.keep_alive("successor", 1, LONG).leads)
     assert [entry.node_id for entry in successor.roster().records] == ["successor"]
+
+
+@pytest.mark.parametrize(("age", "remaining"), [(LONG - 10, 9.5), (LONG - 0.25, 0.001)])
+def test_a_lease_that_expires_during_a_call_is_still_reported(open_backend, monkeypatch, age, remaining):
+    """A node asks again after ``lease_remaining``. With 0, it would wait for its next keep-alive."""
+    now = 0.0
+    monkeypatch.setattr(register, "monotonic", lambda: now)
+    leader, successor = open_backend(), open_backend()
+    leader.announce("leader", 1, b"", LONG)
+    successor.announce("successor", 1, b"", 10 * LONG)
+
+    def slow_peek(client, key):
+        nonlocal now
+        now += 0.5
+        return peek(client, key)
+
+    monkeypatch.setattr(register, "peek", slow_peek)
+    now = age
+    answer = successor.keep_alive("successor", 1, 10 * LONG)
+    assert (answer.leads, answer.lease_remaining) == (False, remaining)
+
+    now += remaining
+    assert successor.keep_alive("successor", 1, 10 * LONG).leads
+
+
+@pytest.mark.parametrize(("count", "commands"), [(3, ["compare_set"] * 3), (4, ["check", "multi_get"])])
+def test_keys_are_read_in_a_batch_only_if_that_saves_round_trips(store, request, count, commands):
+    keys = {number: f"{request.node.name}/{number}" for number in range(count)}
+    for key in keys.values():
+        put(store, key, b"value")
+
+    calls = []
+    assert reader.read_many(Counting(store, calls, threading.Event()), keys) == dict.fromkeys(keys, b"value")
+    assert calls == commands
 
 
 def test_if_a_writer_dies_before_it_wakes_waiters_the_next_writer_does(open_backend, store, keys, monkeypatch):

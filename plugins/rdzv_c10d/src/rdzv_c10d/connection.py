@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import itertools
+import math
 import threading
 from collections.abc import Callable, Iterator
 from concurrent import futures
@@ -13,6 +14,7 @@ from typing import Any, NoReturn, TypeVar
 from rdzv_core.errors import RendezvousConnectionError, RendezvousError
 from rdzv_core.kit.patience import Patience
 
+from .client_socket import ClientSocket
 from .client_thread import ClientThread, Job, NotStarted
 from .source import Source
 from .waiter import KeyWaiter
@@ -30,6 +32,24 @@ DISCONNECT_TIMEOUT = 1.5
 """Seconds that it waits for them in all. A thread in a torch call aborts the process when the interpreter exits."""
 
 
+class _WatchedClient:
+    """Passes each command to a torch client, and reports each answer of the store."""
+
+    def __init__(self, client: Any, note_answer: Callable[[], None]) -> None:
+        self._client = client
+        self._note_answer = note_answer
+
+    def __getattr__(self, name: str) -> Callable[..., Any]:
+        def command(*arguments: Any) -> Any:
+            answer = getattr(self._client, name)(*arguments)
+            # set() and multi_set() return None without waiting for the store, so they succeed on a frozen store too.
+            if answer is not None:
+                self._note_answer()
+            return answer
+
+        return command
+
+
 class StoreConnection:
     """Runs jobs at a store, from any thread, and reconnects after a failure.
 
@@ -37,7 +57,7 @@ class StoreConnection:
 
     Args:
         source: Opens the clients.
-        call_timeout: Seconds that one job may take, including a new connection.
+        call_timeout: Seconds that a call waits for a new connection, and for each answer of the store.
     """
 
     def __init__(self, source: Source, call_timeout: float) -> None:
@@ -47,13 +67,14 @@ class StoreConnection:
         self.is_closed = False  # the waiters read this too: once it is set, they no longer block
         self._thread: ClientThread | None = None
         self._thread_started_at = 0.0
+        self._answered_at = -math.inf  # when the store last accepted a connection, or answered a command of a job
         self._connect_timeout = CONNECT_TIMEOUT
         self._waiters: list[KeyWaiter] = []
         self._late: dict[futures.Future[Any], float] = {}  # the late jobs of _thread, and when each was submitted
 
     @property
     def call_timeout(self) -> float:
-        """Seconds for one job, unless jobs were late recently."""
+        """Seconds for one answer, unless jobs were late recently."""
         return self.patience.timeout
 
     @call_timeout.setter
@@ -87,7 +108,7 @@ class StoreConnection:
 
             asked_at = monotonic()
             future = thread.submit(job)
-            has_ended = self.patience.wait_for(future, deadline)
+            has_ended = self.patience.wait_for(future, deadline) or self._await_while_answered(future, asked_at)
             if not has_ended:
                 self._note_late(thread, future, asked_at)
                 raise self._no_answer(what, maybe_applied=writes)
@@ -106,6 +127,23 @@ class StoreConnection:
                 if not may_retry:
                     raise self.broken(what, error, maybe_applied=writes) from error
                 may_retry = False
+
+    def _await_while_answered(self, future: futures.Future[Any], asked_at: float) -> bool:
+        """Wait for a job while the store keeps answering, for at most a TTL. Return whether the job has ended.
+
+        A job sends several commands, and may be queued behind other jobs. On a distant store, it therefore takes longer
+        than ``call_timeout`` although each answer comes in time.
+        """
+        while not future.done():
+            silent_at = self._answered_at + self.call_timeout
+            seconds = self.patience.late_answer_due(asked_at, silent_at) - monotonic()
+            if seconds <= 0:
+                return False
+            futures.wait([future], timeout=seconds)
+        return True
+
+    def _note_answer(self) -> None:
+        self._answered_at = monotonic()
 
     def _note_late(self, thread: ClientThread, future: futures.Future[Any], asked_at: float) -> None:
         with self._lock:
@@ -163,10 +201,16 @@ class StoreConnection:
             if self.is_closed:
                 raise RendezvousConnectionError(f"The connection to {self.source.where} was closed.", backend="c10d")
             if self._thread is None or not self._thread.is_alive:  # a forked child has not inherited the thread
-                self._thread = ClientThread(self.source.open)
+                self._thread = ClientThread(self._open_client)
                 self._thread_started_at = monotonic()
                 self._late = {}
             return self._thread
+
+    def _open_client(self) -> tuple[_WatchedClient, ClientSocket | None]:
+        client, client_socket = self.source.open()
+        # Connecting takes several round trips. The first command must get its full time after them.
+        self._note_answer()
+        return _WatchedClient(client, self._note_answer), client_socket
 
     def _drop(self, thread: ClientThread) -> None:
         self.source.report_failure()

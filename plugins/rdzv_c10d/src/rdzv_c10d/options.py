@@ -37,7 +37,7 @@ C10D_OPTIONS: tuple[Option, ...] = (
         unit="s",
         above=0,
         maximum=60,
-        sentence="Timeout of one call to the store, capped at `read_timeout`. Keep it well below "
+        sentence="How long a call waits for each answer of the store, capped at `read_timeout`. Keep it well below "
         "`keep_alive_interval`.",
     ),
     Option(

@@ -38,6 +38,9 @@ FAR_BEHIND = 16
 MOST_ENTRIES = 1_000_000
 """New entries of the log that are read at once. A call has no time for more."""
 
+_BATCH_ROUND_TRIPS = 3
+"""A batch takes one round trip for ``check``, and two for ``multi_get``. So it pays only for more keys than this."""
+
 _Name = TypeVar("_Name", int, str)
 
 
@@ -227,7 +230,7 @@ def read_many(client: Any, keys: Mapping[_Name, str]) -> dict[_Name, bytes]:
 
 def _read_batch(client: Any, keys: list[str]) -> list[bytes | None]:
     """Return the values of the keys, with None for each missing one."""
-    if len(keys) <= 1:
+    if len(keys) <= _BATCH_ROUND_TRIPS:
         return [peek(client, key) for key in keys]
     if client.check(keys):
         return [bytes(value) for value in client.multi_get(keys)]
