@@ -45,6 +45,7 @@ IN_SECONDS = {
     "stores.many_runs": "--stores=folder --sizes=2 --repeat=1",
     "stores.redis_client": "",
     "stores.restart": "--nodes=2 --processes=1 --seconds=1",
+    "stores.round_trips": "--nodes=2 --latency=0.01 --runs=1",
     "stores.slow_store": "--nodes=2 --stores=redis --delays=0.1 --chart={folder}/chart.svg",
 }
 LONGER = {
