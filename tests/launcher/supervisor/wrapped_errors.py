@@ -70,7 +70,7 @@ def checkpoint_save():
 
     Path("full").mkdir()
     Path("full/__0_0.distcp").symlink_to("/dev/full")
-    dcp.save({"weight": torch.ones(100_000)}, checkpoint_id="full", no_dist=True)
+    dcp.save({"weight": torch.ones(100_000)}, checkpoint_id="full")
 
 
 def checkpoint_async():
@@ -84,8 +84,8 @@ def checkpoint_async():
 def checkpoint_load():
     import torch.distributed.checkpoint as dcp
 
-    dcp.save({"weight": torch.ones(1)}, checkpoint_id="saved", no_dist=True)
-    dcp.load({"bias": torch.ones(1)}, checkpoint_id="saved", no_dist=True)
+    dcp.save({"weight": torch.ones(1)}, checkpoint_id="saved")
+    dcp.load({"bias": torch.ones(1)}, checkpoint_id="saved")
 
 
 def run_pipeline(function):
