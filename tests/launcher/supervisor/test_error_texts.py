@@ -458,7 +458,7 @@ WRAPPED = {
         "loader": SAMPLE,
         "spawn": SAMPLE,
         "pool": SAMPLE,
-        "save": "RuntimeError: .*unexpected pos .*; caused by OSError: .* File too large",
+        "save": "(RuntimeError: .*unexpected pos .*; caused by )?OSError: .* File too large",  # torch 2.16 wraps none
         "checkpoint_save": "CheckpointException: rank 0 failed with OSError: .* No space left on device",
         "checkpoint_async": "CheckpointException: rank 0 failed with NotADirectoryError: .*",
         "checkpoint_load": "CheckpointException: rank 0 failed with RuntimeError: Missing key .*bias.",
