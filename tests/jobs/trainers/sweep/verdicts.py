@@ -1,4 +1,4 @@
-"""Judges a restart by the promise in docs/resumable.md, and compares it with the trainer's own resume."""
+"""Judges a restart by the promise in docs/trainers.md, and compares it with the trainer's own resume."""
 
 from __future__ import annotations
 
