@@ -217,7 +217,8 @@ class Mirror:
         except ForbiddenError as error:
             is_first_refusal = self._poll_until == 0.0  # only a refusal sets it
             if is_first_refusal:
-                logger.warning("run '%s': polls, which is slow and loads the server. %s", self._leases.run_id, error)
+                text = "Run '%s' may not watch its Leases, so this node polls them, which loads the API server. %s"
+                logger.warning(text, self._leases.run_id, error)
             self._poll_until = monotonic() + _FORBIDDEN_SECONDS
 
         if self._closed.is_set():  # another thread has closed the client, and may have missed the new watch
