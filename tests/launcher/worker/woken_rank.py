@@ -3,7 +3,7 @@
 The first job freezes at the end of its save of step 20. It wakes up when its replacement has written half of step 40.
 The replacement is then killed, and a third job finishes. The files after each event go into ``seen.json``.
 
-It also checks the callback beside other plugins, because a second import of Lightning would take seconds.
+It also checks the callback beside other plugins and savers, because a second import of Lightning would take seconds.
 """
 
 import io
@@ -19,6 +19,7 @@ from unittest import mock
 import lightning
 import pytest
 import torch
+from lightning.pytorch.callbacks import OnExceptionCheckpoint
 from lightning.pytorch.demos.boring_classes import BoringModel
 from lightning.pytorch.plugins import AsyncCheckpointIO, TorchCheckpointIO
 
@@ -70,6 +71,27 @@ def check_plugins():
         fit(UsersPlugin())
 
 
+def check_saves_at_exceptions():
+    """A failure before the first step saves nothing. A later failure of the same trainer does."""
+    callbacks = [OnExceptionCheckpoint("failing"), AtomicCheckpoints("failing")]
+    trainer = lightning.Trainer(default_root_dir="other", max_steps=1, logger=False, callbacks=callbacks)
+
+    for hook, saves in [("prepare_data", False), ("on_fit_start", False), ("on_train_batch_end", True)]:
+        with mock.patch.object(BoringModel, hook, raise_error), pytest.raises(OSError, match="planned"):
+            trainer.fit(BoringModel())
+        assert Path("failing/on_exception.ckpt").exists() == saves, hook
+
+    # This restart has restored its step, but not its optimizer.
+    saved = Path("failing/on_exception.ckpt").stat().st_ino
+    with mock.patch("torch.optim.SGD.load_state_dict", raise_error), pytest.raises(OSError, match="planned"):
+        trainer.fit(BoringModel(), ckpt_path=latest_checkpoint("failing"))
+    assert Path("failing/on_exception.ckpt").stat().st_ino == saved
+
+
+def raise_error(*_):
+    raise OSError("planned")
+
+
 def run(function, *arguments):
     """Run the function in a fork, until that freezes or ends."""
     process = multiprocessing.get_context("fork").Process(target=function, args=arguments)
@@ -92,6 +114,7 @@ def files():
 
 
 assert run(check_plugins).exitcode == 0
+assert run(check_saves_at_exceptions).exitcode == 0
 
 seen = {}
 try:
