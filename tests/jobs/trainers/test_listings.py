@@ -1,0 +1,133 @@
+"""The listings of ``docs/trainers.md``, as they are printed, end alike with and without faults."""
+
+from __future__ import annotations
+
+import re
+import signal
+from collections.abc import Iterator
+from pathlib import Path
+from typing import NamedTuple
+
+import pytest
+
+from tests.docs.guides.reader import ROOT, blocks
+from tests.jobs.fork_server import ForkServer
+from tests.jobs.launcher import CONF, TRAINERS, Job, MakeJob
+
+pytestmark = [
+    pytest.mark.needs_torch,
+    pytest.mark.needs_trainers,
+    pytest.mark.slow,
+    pytest.mark.timeout(600),
+    pytest.mark.xdist_group("listings"),  # one process pays for the imports
+]
+
+PAGE = "docs/trainers.md"
+FAULTS = {"step-6": "notice", "step-19": "kill", "step-22": "notice"}
+"""An epoch has four steps. The best model is from step 12, and the patience ends after step 24."""
+
+
+class Listing(NamedTuple):
+    heading: str
+    first_steps: list[int]
+    """The step with which each round begins."""
+    changes: str = ""
+    """The heading of the ``diff`` that makes the listing save within an epoch."""
+
+    @property
+    def saves_at_notice(self) -> bool:
+        return bool(self.changes) or self.heading == "Transformers"
+
+
+LISTINGS = {
+    "lightning": Listing("Lightning", [1, 5, 17, 21]),
+    "lightning-within-an-epoch": Listing("Lightning", [1, 7, 19, 23], "Save within an epoch"),
+    "cli": Listing("LightningCLI", [1, 5, 17, 21]),
+    "cli-within-an-epoch": Listing("LightningCLI", [1, 7, 19, 23], "LightningCLI"),
+    "transformers": Listing("Transformers", [1, 7, 17, 23]),
+}
+
+
+@pytest.fixture(scope="module")
+def forks() -> Iterator[ForkServer]:
+    with ForkServer(["lightning.pytorch.cli", "transformers.trainer"], [TRAINERS]) as server:
+        yield server
+
+
+def apply_diff(diff: str, text: str) -> str:
+    """Make the changes of a ``diff`` block. A line with ``...`` separates its parts."""
+    for part in re.split(r"^ +\.\.\.\n", diff, flags=re.MULTILINE):
+        lines = part.splitlines(keepends=True)
+        old, new = ("".join(line[1:] for line in lines if line[0] != sign) for sign in "+-")
+        assert text.count(old) == 1, old
+        text = text.replace(old, new)
+    return text
+
+
+def write_files(listing: Listing, folder: Path) -> None:
+    files = {block.title: block.text for block in blocks(PAGE, listing.heading) if block.title}
+    if listing.changes:
+        [diff] = [block.text for block in blocks(PAGE, listing.changes) if block.language == "diff"]
+        name = list(files)[-1]
+        files[name] = apply_diff(diff.replace("500", "6"), files[name])  # 500 steps would take too long
+
+    folder.mkdir()
+    for name, text in files.items():
+        (folder / name).write_text(text)
+
+
+def run(make_job: MakeJob, forks: ForkServer, listing: Listing, faults: dict[str, str]) -> Job:
+    """Train on two nodes. Each fault takes the older node away, and a new node replaces it."""
+    job = make_job("2", backend="folder", endpoint="", worker="listing", fork_server=forks, patience=120)
+    work = job.folder / "work"
+    write_files(listing, work)
+
+    job.endpoint, job.max_restarts = str(job.folder / "rdzv"), 1
+    job.conf = {**CONF, "keep_alive_interval": 20, "exit_timeout": 0.5}
+    job.conf["leave_notice"] = 200 if listing.saves_at_notice else 0.5
+    job.arguments = [str(work), "resumable" if listing.saves_at_notice else "ordinary", ",".join(faults)]
+    if listing.heading == "LightningCLI":
+        job.arguments += re.search(r"`train\.py (fit .*?)`", (ROOT / PAGE).read_text())[1].split()
+    job.environment = {"PET_RUN_PATH": "1", "PET_START_METHOD": "fork", "CUDA_VISIBLE_DEVICES": ""}
+    job.environment["ACCELERATE_USE_CPU"] = "true"
+
+    nodes = [job.start("a"), job.start("b")]
+    for place, fault in faults.items():
+        job.wait(lambda place=place: len(list(work.glob(f"held-{place}-*"))) == 2, f"both workers in {place}")
+        if fault == "kill":
+            nodes.pop(0).kill()
+        else:
+            nodes.pop(0).signal(signal.SIGTERM)
+        nodes.append(job.start(f"after-{place}"))
+    job.expect_to_end_well(*(node.name for node in nodes))
+    return job
+
+
+def lines_of(job: Job, event: str) -> list[dict]:
+    return sorted((line for node in job.nodes.values() for line in node.progress(event)), key=lambda line: line["at"])
+
+
+@pytest.mark.parametrize("listing", LISTINGS.values(), ids=LISTINGS)
+def test_faults_change_neither_the_last_weights_nor_the_best_model_nor_the_stop(make_job, forks, listing):
+    calm = run(make_job, forks, listing, {})
+    job = run(make_job, forks, listing, FAULTS)
+
+    steps = lines_of(job, "step")
+    last, calm_last = steps[-1], lines_of(calm, "step")[-1]
+    assert last["step"] == calm_last["step"] == 24
+    assert last["weights"] == calm_last["weights"]
+
+    best = lines_of(job, "best")[-1]
+    calm_at_12 = next(line for line in lines_of(calm, "step") if line["step"] == 12)
+    assert best["step"] == lines_of(calm, "best")[-1]["step"] == 12
+    assert best["weights"] == calm_at_12["weights"]
+
+    first_steps = {line["round"]: line["step"] for line in reversed(steps)}
+    assert sorted(first_steps.values()) == listing.first_steps
+    for node in job.nodes.values():
+        assert not re.search("RendezvousCallback:|has failed", node.log()), job.story()
+
+
+def test_each_listing_of_the_page_is_run():
+    run_blocks = {block for listing in LISTINGS.values() for block in blocks(PAGE, listing.changes or listing.heading)}
+    assert set(blocks(PAGE)) == run_blocks
