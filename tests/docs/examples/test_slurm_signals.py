@@ -134,7 +134,7 @@ def test_a_script_with_a_handler_that_also_asks_for_notices_completes_its_save(c
 
 
 def test_the_manuals_lines_let_workers_below_a_python_parent_save(cluster):
-    section = blocks("docs/launchers.md", "Preemption when torchrun is a child process")
+    section = blocks("docs/override.md", "Preemption when torchrun is a child process")
     (lines,) = [block.text for block in section if "srun" in block.text]
     parent = f"{sys.executable} -c 'import subprocess, sys; subprocess.run(sys.argv[1:], check=True)'"
     torchrun = f"torchrun --rdzv-backend=folder --rdzv-endpoint={cluster.folder}/rdzv {PROGRAM}"
