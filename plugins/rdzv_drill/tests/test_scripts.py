@@ -223,6 +223,7 @@ def test_a_correct_trainer_passes_all_trials(drill, words, seed, monkeypatch):
     ("words", "script", "options", "what", "how"),
     [
         ("graph", "trainee.py", TWO_STARTS, "CUDA graphs", "cannot see into"),
+        ("graph", "trainee.py", TWO_STARTS, "a restart by torchrun", "#a-script-that-resumes-only-with-a-flag"),
         exhaustive("warm-up", "trainer.py", {"is_quick": True}, "second resume", "without --quick"),
         exhaustive("long-epochs", "trainer.py", {}, "epoch change", "--kill-at=1002"),
         exhaustive("one-epoch", "trainer.py", {}, "kill during a save", "finished too soon"),

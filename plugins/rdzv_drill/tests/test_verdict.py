@@ -341,6 +341,11 @@ def test_json_has_the_verdict_and_the_ranks():
     assert [(row["part"], row["ranks"]) for row in found["findings"] if row["remedy"]] == [("optimizer", [1])]
 
 
+def test_a_job_that_begins_at_step_0_again_is_referred_to_the_wrapper_for_a_resume_flag():
+    text = report.as_text(judge(start(FIRST), start([1, 2, 3])), None)
+    assert "See docs/resumable.md#a-script-that-resumes-only-with-a-flag" in text
+
+
 def test_each_remedy_links_to_a_heading():
     links = {one.link for one in vars(findings).values() if isinstance(one, Remedy)}
     assert links

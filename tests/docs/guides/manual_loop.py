@@ -23,6 +23,7 @@ from tests.docs.guides.reader import blocks
 
 PAGE = "docs/resumable.md"
 SOURCE = "".join(block.text for title in ("Checkpoints", "The data loader position") for block in blocks(PAGE, title))
+(SAMPLE_SEED,) = blocks(PAGE, "Random numbers")
 SIZES = {"SEED": 7, "EPOCHS": 3, "GLOBAL_BATCH": 6}
 
 
@@ -40,7 +41,7 @@ class Augmented(torch.utils.data.Dataset):
         return 20
 
     def __getitem__(self, index: int) -> torch.Tensor:
-        torch.manual_seed((SIZES["SEED"] + self.epoch) * len(self) + index)
+        exec(SAMPLE_SEED.text, {"torch": torch, "self": self, "index": index, **SIZES})
         return torch.tensor([index / 20, index % 3]) + self._noise * torch.rand(2)
 
 

@@ -20,6 +20,7 @@ from rdzv_core.command import main as rdzv
 from rdzv_core.kit.servers import free_port
 from rdzv_core.runs import open_run, read_namesakes
 from tests.docs.guides.reader import with_endpoint
+from tests.docs.guides.shell_variables import variables_after
 from tests.jobs.launcher import TRAINERS, WORKERS, Job, Node, python_path
 from tests.jobs.old_torch import NEEDS_COUNTERS, is_torch_before
 from tests.jobs.queries import rounds, steps_in, wait_for_world
@@ -134,12 +135,18 @@ def test_variables_allow_a_range_and_restarts_and_win_over_ids_that_differ(job):
     assert "used 1 of its 1 restarts" in other.log()
 
 
-def test_a_job_that_asks_for_no_restart_fails_at_a_loss(job):
-    job.environment |= {"RDZV_MAX_RESTARTS": "0", "RDZV_EXIT_TIMEOUT": "0"}
-    first, _ = (start(job, name, STATIC, rank) for rank, name in enumerate(["first", "other"]))
+def test_the_pages_lines_for_a_trainer_that_cannot_resume_end_the_job_at_a_loss_without_a_restart(job):
+    exported = {"RDZV_MAX_RESTARTS": "3", "RDZV_NNODES": "1:2", "RDZV_HANG_TIMEOUT": "5m", "RDZV_STALL_TIMEOUT": "1h"}
+    job.environment = variables_after("docs/override.md", "RDZV_MAX_RESTARTS=0", job.environment | exported)
+    assert not {"RDZV_HANG_TIMEOUT", "RDZV_STALL_TIMEOUT"} & set(job.environment)
+
+    job.environment |= {"RDZV_EXIT_TIMEOUT": "0"}
+    first, other = (start(job, name, STATIC, rank) for rank, name in enumerate(["first", "other"]))
     wait_for_world(job, 2, "first", "other")
     first.kill()
+
     assert job.statuses("other") == {"other": 1}
+    assert other.lives() == 1
 
 
 UNTIL_A_FILE = """

@@ -13,6 +13,7 @@ from typing import NamedTuple
 import pytest
 
 from rdzv_core.endpoint import Address
+from tests.docs.guides.shell_variables import variables_after
 from tests.jobs.lan import Host, Lan, ip
 from tests.jobs.launcher import Job, Node
 from tests.jobs.queries import history
@@ -21,6 +22,9 @@ pytestmark = [pytest.mark.needs_torch, pytest.mark.needs_namespaces, pytest.mark
 
 PORT = 29500
 GLOO = "GLOO_SOCKET_IFNAME"
+
+KEEPS_RANK_0 = variables_after("docs/override.md", "RDZV_PLACEMENT", {"RDZV_OVERRIDE": "c10d"})
+"""The variables of a job whose checkpoints are on the local disk of rank 0."""
 
 UNEXPECTED_WARNING = re.compile(r"\[rdzv\] .* WARNING (?!The password|This node (cannot reach|reaches) the c10d)")
 """The server has no TLS, and node 1 may come before the master."""
@@ -206,7 +210,7 @@ def test_what_trains_with_torch_trains_with_the_variable(job, tmp_path, layout, 
     [
         pytest.param({}, [0, 1], [0, 0], id="torch", marks=pytest.mark.before_release),
         pytest.param({"RDZV_OVERRIDE": "c10d"}, [1, 0], [0, 1], id="by address"),
-        pytest.param({"RDZV_OVERRIDE": "c10d", "RDZV_PLACEMENT": "hint"}, [0, 1], [0, 0], id="the remedy"),
+        pytest.param(KEEPS_RANK_0, [0, 1], [0, 0], id="the page's remedy"),
     ],
 )
 def test_rank_0_of_a_c10d_command_moves_only_with_a_warning(job, tmp_path, variables, ranks, warnings):
