@@ -71,21 +71,43 @@ def check_plugins():
         fit(UsersPlugin())
 
 
+def create_trainer(saver):
+    callbacks = [saver, AtomicCheckpoints(saver.dirpath)]
+    return lightning.Trainer(default_root_dir="other", max_steps=9, logger=False, callbacks=callbacks)
+
+
+def fail_in(trainer, owner, method):
+    """Resume, and fail in this method. Return the step that the saver has written meanwhile, or None."""
+    folder = trainer.checkpoint_callback.dirpath
+    with (
+        mock.patch.object(owner, method, raise_error),
+        mock.patch.object(trainer, "save_checkpoint", wraps=trainer.save_checkpoint) as save,
+        pytest.raises(OSError, match="planned"),
+    ):
+        trainer.fit(BoringModel(), ckpt_path=latest_checkpoint(folder))
+    return torch.load(latest_checkpoint(folder))["global_step"] if save.called else None
+
+
 def check_saves_at_exceptions():
-    """A failure before the first step saves nothing. A later failure of the same trainer does."""
-    callbacks = [OnExceptionCheckpoint("failing"), AtomicCheckpoints("failing")]
-    trainer = lightning.Trainer(default_root_dir="other", max_steps=1, logger=False, callbacks=callbacks)
+    """``OnExceptionCheckpoint`` saves only if this start has taken a step."""
+    starts = [
+        (BoringModel, "on_train_batch_end", 1),
+        (BoringModel, "prepare_data", None),  # before our callback is set up
+        (BoringModel, "on_fit_start", None),  # the weights are restored, but not the step
+        (torch.optim.SGD, "load_state_dict", None),  # the step is restored, but not the optimizer
+        (BoringModel, "on_train_batch_end", 2),
+    ]
+    for owner, method, saved_step in starts:
+        assert fail_in(create_trainer(OnExceptionCheckpoint("failing")), owner, method) == saved_step, method
 
-    for hook, saves in [("prepare_data", False), ("on_fit_start", False), ("on_train_batch_end", True)]:
-        with mock.patch.object(BoringModel, hook, raise_error), pytest.raises(OSError, match="planned"):
-            trainer.fit(BoringModel())
-        assert Path("failing/on_exception.ckpt").exists() == saves, hook
+    reused = create_trainer(OnExceptionCheckpoint("reused"))
+    assert fail_in(reused, BoringModel, "on_fit_start") is None
+    assert fail_in(reused, BoringModel, "on_train_batch_end") == 1
 
-    # This restart has restored its step, but not its optimizer.
-    saved = Path("failing/on_exception.ckpt").stat().st_ino
-    with mock.patch("torch.optim.SGD.load_state_dict", raise_error), pytest.raises(OSError, match="planned"):
-        trainer.fit(BoringModel(), ckpt_path=latest_checkpoint("failing"))
-    assert Path("failing/on_exception.ckpt").stat().st_ino == saved
+    class UsersSaver(OnExceptionCheckpoint):
+        pass
+
+    assert fail_in(create_trainer(UsersSaver("subclass")), BoringModel, "on_fit_start") == 0
 
 
 def raise_error(*_):
