@@ -58,6 +58,20 @@ def test_troubleshooting_keeps_the_headings_that_released_errors_quote():
     assert not [heading for heading in headings if f"\n## {heading}\n" not in page]
 
 
+def test_sections_that_released_messages_quote_exist():
+    sections = set(re.findall(r'See "([\w ]+)" in (docs/[a-z/-]+\.md)', released_lines("docs/", *SOURCES)))
+
+    assert ("Buckets", "docs/resumable.md") in sections
+    assert not [heading for heading, page in sections if not exists(f"{page}#{anchor_of(heading)}")]
+
+
+@pytest.mark.parametrize("link", ["trainers.md", "checkpoints.md#buckets"])
+def test_the_guide_on_resuming_links_to_the_subjects_that_have_left_it(link):
+    """The released warnings about trainers and buckets all name that guide."""
+    assert f"]({link})" in (ROOT / "docs/resumable.md").read_text()
+    assert exists(f"docs/{link}")
+
+
 def test_sections_that_released_drills_name_exist():
     anchors = set(re.findall(r'\b_remedy\(\s*"(.+?)"', released_lines("_remedy(", "plugins/rdzv_drill/src")))
 

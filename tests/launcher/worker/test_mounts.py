@@ -208,6 +208,6 @@ def test_only_rclone_gets_a_warning(tmp_path, monkeypatch, caplog, kind, warning
 
 @pytest.mark.parametrize("read", READERS[1:])
 def test_the_error_for_a_url_points_to_the_manual(read):
-    with pytest.raises(ValueError, match=r'See "Buckets" in docs/resumable\.md'):
+    with pytest.raises(ValueError, match=r'See "Buckets" in docs/checkpoints\.md'):
         read("s3://bucket/run")
-    assert "\n## Buckets\n" in (Path(__file__).parents[3] / "docs/resumable.md").read_text()
+    assert "\n## Buckets\n" in (Path(__file__).parents[3] / "docs/checkpoints.md").read_text()

@@ -92,7 +92,7 @@ def test_resume_warning_has_the_true_counts_of_repeated_and_skipped_samples(resu
     _, step, before, changes = SPOILT[name]
     (said,) = results[name]["said"]
     assert f"after step {step} " in said
-    assert "docs/resumable.md" in said
+    assert "docs/trainers.md" in said
     is_known = "batch" in changes and before.get("callback", True)
     assert (f"was 4 samples, and is {changes.get('batch')} now" in said) == is_known
     for words, kind in (("repeats", "repeated"), ("leaves out", "left_out")):

@@ -20,7 +20,7 @@ logger = logging.getLogger("rdzv_core.worker")
 PROBE = ".probe-"
 """How the name of a probe begins."""
 
-SEE_BUCKETS = 'See "Buckets" in docs/resumable.md.'
+SEE_BUCKETS = 'See "Buckets" in docs/checkpoints.md.'
 
 _URL_AS_PATH = re.compile(r"[a-z][a-z0-9+]+:/")
 """How a URL begins after ``Path()`` has dropped one of its slashes."""

@@ -80,7 +80,7 @@ class Change:
             return ""
         return (
             f"The resume after step {self.step:,} changes the training. {' '.join(sentences)} Keep the global batch "
-            "constant, and compute the data loader position from the step: see docs/resumable.md."
+            "constant, and compute the data loader position from the step: see docs/trainers.md."
         )
 
 
