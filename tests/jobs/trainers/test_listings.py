@@ -23,8 +23,10 @@ pytestmark = [
 ]
 
 PAGE = "docs/trainers.md"
-FAULTS = {"step-6": "notice", "step-19": "kill", "step-22": "notice"}
-"""An epoch has four steps. The best model is from step 12, and the patience ends after step 24."""
+FAULTS = {7: "notice", 19: "kill", 22: "notice"}
+"""By the step in which they come. An epoch has four steps."""
+BEST_STEP = 12
+IS_OLDEST = TRAINERS.name == "trainers-oldest"
 
 
 class Listing(NamedTuple):
@@ -33,6 +35,13 @@ class Listing(NamedTuple):
     """The step with which each round begins."""
     changes: str = ""
     """The heading of the ``diff`` that makes the listing save within an epoch."""
+    last_step: int = 24
+    """The step of the early stop, which comes three evaluations after the best."""
+
+    @property
+    def nodes(self) -> int:
+        """On CPUs, Transformers 4 cannot load an optimizer on several workers."""
+        return 1 if IS_OLDEST and self.heading == "Transformers" else 2
 
     @property
     def saves_at_notice(self) -> bool:
@@ -41,10 +50,11 @@ class Listing(NamedTuple):
 
 LISTINGS = {
     "lightning": Listing("Lightning", [1, 5, 17, 21]),
-    "lightning-within-an-epoch": Listing("Lightning", [1, 7, 19, 23], "Save within an epoch"),
+    "lightning-within-an-epoch": Listing("Lightning", [1, 8, 19, 23], "Save within an epoch"),
     "cli": Listing("LightningCLI", [1, 5, 17, 21]),
-    "cli-within-an-epoch": Listing("LightningCLI", [1, 7, 19, 23], "LightningCLI"),
-    "transformers": Listing("Transformers", [1, 7, 17, 23]),
+    "cli-within-an-epoch": Listing("LightningCLI", [1, 8, 19, 23], "LightningCLI"),
+    "transformers": Listing("Transformers", [1, 8, 17, 23]),
+    "transformers-within-an-epoch": Listing("Transformers", [1, 8, 19, 23], "Transformers", last_step=30),
 }
 
 
@@ -76,29 +86,30 @@ def write_files(listing: Listing, folder: Path) -> None:
         (folder / name).write_text(text)
 
 
-def run(make_job: MakeJob, forks: ForkServer, listing: Listing, faults: dict[str, str]) -> Job:
-    """Train on two nodes. Each fault takes the older node away, and a new node replaces it."""
-    job = make_job("2", backend="folder", endpoint="", worker="listing", fork_server=forks, patience=120)
+def run(make_job: MakeJob, forks: ForkServer, listing: Listing, faults: dict[int, str]) -> Job:
+    """Train to the end. Each fault takes the oldest node away, and a new node replaces it."""
+    nnodes = str(listing.nodes)
+    job = make_job(nnodes, backend="folder", endpoint="", worker="listing", fork_server=forks, patience=120)
     work = job.folder / "work"
     write_files(listing, work)
 
     job.endpoint, job.max_restarts = str(job.folder / "rdzv"), 1
     job.conf = {**CONF, "keep_alive_interval": 20, "exit_timeout": 0.5}
     job.conf["leave_notice"] = 200 if listing.saves_at_notice else 0.5
-    job.arguments = [str(work), "resumable" if listing.saves_at_notice else "ordinary", ",".join(faults)]
+    job.arguments = [str(work), "resumable" if listing.saves_at_notice else "ordinary", ",".join(map(str, faults))]
     if listing.heading == "LightningCLI":
         job.arguments += re.search(r"`train\.py (fit .*?)`", (ROOT / PAGE).read_text())[1].split()
     job.environment = {"PET_RUN_PATH": "1", "PET_START_METHOD": "fork", "CUDA_VISIBLE_DEVICES": ""}
     job.environment["ACCELERATE_USE_CPU"] = "true"
 
-    nodes = [job.start("a"), job.start("b")]
-    for place, fault in faults.items():
-        job.wait(lambda place=place: len(list(work.glob(f"held-{place}-*"))) == 2, f"both workers in {place}")
+    nodes = [job.start(f"first-{number}") for number in range(listing.nodes)]
+    for step, fault in faults.items():
+        job.wait(lambda step=step: len(list(work.glob(f"held-{step}-*"))) == listing.nodes, f"all in step {step}")
         if fault == "kill":
             nodes.pop(0).kill()
         else:
             nodes.pop(0).signal(signal.SIGTERM)
-        nodes.append(job.start(f"after-{place}"))
+        nodes.append(job.start(f"after-{step}"))
     job.expect_to_end_well(*(node.name for node in nodes))
     return job
 
@@ -114,13 +125,13 @@ def test_faults_change_neither_the_last_weights_nor_the_best_model_nor_the_stop(
 
     steps = lines_of(job, "step")
     last, calm_last = steps[-1], lines_of(calm, "step")[-1]
-    assert last["step"] == calm_last["step"] == 24
+    assert last["step"] == calm_last["step"] == listing.last_step
     assert last["weights"] == calm_last["weights"]
 
     best = lines_of(job, "best")[-1]
-    calm_at_12 = next(line for line in lines_of(calm, "step") if line["step"] == 12)
-    assert best["step"] == lines_of(calm, "best")[-1]["step"] == 12
-    assert best["weights"] == calm_at_12["weights"]
+    calm_at_best_step = next(line for line in lines_of(calm, "step") if line["step"] == BEST_STEP)
+    assert best["step"] == lines_of(calm, "best")[-1]["step"] == BEST_STEP
+    assert best["weights"] == calm_at_best_step["weights"]
 
     first_steps = {line["round"]: line["step"] for line in reversed(steps)}
     assert sorted(first_steps.values()) == listing.first_steps

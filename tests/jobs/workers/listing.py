@@ -21,13 +21,13 @@ from progress import Progress
 from rdzv_launcher import worker
 
 STEPS_IN_EPOCH, BATCH = 4, 8
-LOSSES = [5.0, 4.0, 2.0, 3.0, 3.0, 3.0] + [1.0] * 14
-"""Of each epoch's validation. A training that misses its early stop finds another best model."""
+LOSSES = [5.0, 4.0, 2.0] + [3.0] * 5 + [1.0] * 12
+"""The validation loss in each epoch. A training that misses its early stop finds another best model."""
 
 signal.signal(signal.SIGTERM, signal.SIG_DFL)  # a fork has the handlers of its launcher
 folder, loader_kind, holds, *arguments = sys.argv[1:]
 log, rank, world = Progress(), int(os.environ["RANK"]), int(os.environ["WORLD_SIZE"])
-rows = torch.randn(STEPS_IN_EPOCH * BATCH * 2, 4, generator=torch.Generator().manual_seed(0))
+rows = torch.randn(STEPS_IN_EPOCH * BATCH * world, 4, generator=torch.Generator().manual_seed(0))
 
 
 def weights_of(module):
@@ -46,9 +46,8 @@ class Net(torch.nn.Module):
 
     def forward(self, inputs, labels=None):
         if not self.training:
-            hold(f"evaluation-{int(self.steps)}")
             return {"loss": torch.tensor(LOSSES[(int(self.steps) - 1) // STEPS_IN_EPOCH])}
-        hold(f"step-{int(self.steps) + 1}")
+        hold(int(self.steps) + 1)
         return {"loss": (self.layers(inputs) - inputs.sum(dim=1, keepdim=True).abs()).square().mean()}
 
     def report_step(self, *_):
@@ -56,10 +55,10 @@ class Net(torch.nn.Module):
         log.say("step", step=int(self.steps), round=int(os.environ["RDZV_ROUND"]), weights=weights_of(self))
 
 
-def hold(place):
+def hold(step):
     """Wait here once, until the test has caused its fault."""
-    mark = Path(f"held-{place}-{rank}")
-    if place not in holds.split(",") or mark.exists():
+    mark = Path(f"held-{step}-{rank}")
+    if str(step) not in holds.split(",") or mark.exists():
         return
     mark.touch()
 
@@ -96,7 +95,7 @@ class MyData(lightning.LightningDataModule):
         # The page sends its reader to the loader of the recipe.
         recipe = (Path(__file__).parents[3] / "examples/recipes/with_lightning.py").read_text()
         names = {"torch": torch, "trainer": self.trainer, "data": rows, "rank": rank, "world": world}
-        names["GLOBAL_BATCH"] = BATCH * 2
+        names["GLOBAL_BATCH"] = BATCH * world
         exec(recipe[recipe.index("class Batches") : recipe.index("class Model")], names)
         return names["Loader"](rows, batch_sampler=names["Batches"]())
 

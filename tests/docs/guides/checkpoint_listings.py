@@ -1,0 +1,190 @@
+"""Runs the listings of ``docs/checkpoints.md`` on two ranks, and prints their results as JSON.
+
+    python -m tests.docs.guides.checkpoint_listings FOLDER HEADING...
+
+Each listing runs once for each *moment*: the job is killed at that moment, and is then started again. A moment is one
+of ``KILLED_STEPS``, or a write of the listing itself on rank 0. The last result is from an undisturbed job.
+"""
+
+from __future__ import annotations
+
+import io
+import itertools
+import json
+import math
+import os
+import signal
+import sys
+import threading
+import traceback
+from collections.abc import Callable
+from pathlib import Path
+
+import torch
+import torch._dynamo  # an optimizer imports it, and the forks need not repeat that
+import torch.distributed as dist
+from torch import save as plain_save
+
+from rdzv_core.worker.checkpoints import find_latest
+from tests.docs.guides.reader import blocks
+
+PAGE = "docs/checkpoints.md"
+STEPS, OLD_STEP, WORLD = 10, 2, 2
+LOSSES = {2: 3.0, 4: 2.0, 6: 1.0, 8: math.nan, 10: 2.0}
+KILLED_STEPS = (3, 4, 7)
+"""Before the first save, after it, and after the best evaluation."""
+WRITES = ("os.rename", "os.remove", "shutil.copyfile")
+"""Python's audit events before these changes. A save has further moments, in ``kill_at``."""
+
+
+class Training:
+    """The names that the listings expect of the user's script."""
+
+    def __init__(self, seed: int) -> None:
+        torch.manual_seed(seed)
+        self.model = torch.nn.Linear(2, 1)
+        self.optimizer = torch.optim.SGD(self.model.parameters(), lr=0.05, momentum=0.9)
+        self.step = 0
+
+    def train(self, step: int) -> None:
+        if step in KILLED_STEPS:
+            sys.audit("step")
+        self.step = step
+        self.optimizer.zero_grad()
+        self.model(torch.tensor([1.0, step / STEPS])).square().sum().backward()
+        self.optimizer.step()
+
+    def evaluate(self) -> float:
+        return LOSSES[self.step]
+
+    def state(self) -> dict:
+        return {"model": self.model.state_dict(), "optimizer": self.optimizer.state_dict(), "step": self.step}
+
+    def save(self, folder: Path) -> None:
+        if dist.get_rank() == 0:
+            with open(folder / "state.pt", "wb") as file:
+                plain_save(self.state(), file)  # the tests of the class kill these saves
+
+    def load(self, folder: Path) -> None:
+        state = torch.load(folder / "state.pt")
+        self.model.load_state_dict(state["model"])
+        self.optimizer.load_state_dict(state["optimizer"])
+
+
+def weights_in(state: dict) -> list[float]:
+    return torch.nn.utils.parameters_to_vector(state["model"].values()).tolist()
+
+
+def kill_at(moment: int) -> None:
+    """Let this process die at that moment. Each ``torch.save()`` has one moment halfway, and one at its end."""
+    moments = itertools.count()
+
+    def count(event: str, _arguments: object) -> None:
+        is_moment = event in ("step", "save", *WRITES) and threading.current_thread() is threading.main_thread()
+        if is_moment and next(moments) == moment:
+            os.kill(os.getpid(), signal.SIGKILL)
+
+    def save_in_halves(state: dict, file: io.BufferedWriter) -> None:
+        plain_save(state, buffer := io.BytesIO())
+        middle = buffer.tell() // 2
+        for half in (buffer.getvalue()[:middle], buffer.getvalue()[middle:]):
+            file.write(half)
+            file.flush()
+            sys.audit("save")
+
+    torch.save = save_in_halves
+    sys.addaudithook(count)
+
+
+def run_rank(source: str, rank: int, moment: int | None) -> None:
+    store = dist.FileStore(f"store-{moment}", WORLD)
+    dist.init_process_group("gloo", store=store, rank=rank, world_size=WORLD)
+
+    # A listing that starts from a file must not find the right weights in the new model.
+    starts_from_file = "pretrained.pt" in source or "old.pt" in source
+    training = Training(seed=1 if starts_from_file else 0)
+    names = {name: getattr(training, name) for name in ("model", "optimizer", "train", "evaluate", "save", "load")}
+    if rank == 0 and moment is not None:
+        kill_at(moment)
+
+    exec(source, {**names, "rank": rank, "STEPS": STEPS})
+    Path(f"weights-{rank}").write_text(json.dumps(weights_in(training.state())))
+    dist.barrier()
+
+
+def fork(function: Callable[..., None], *arguments: object) -> int:
+    if pid := os.fork():
+        return pid
+    try:
+        function(*arguments)
+    except BaseException:
+        Path(f"error-{os.getpid()}").write_text(traceback.format_exc())
+        os._exit(1)
+    os._exit(0)
+
+
+def start_job(source: str, moment: int | None) -> bool:
+    """Run all ranks, and return whether the job was killed. Rank 1 then fails, because its peer is gone."""
+    pids = [fork(run_rank, source, rank, moment) for rank in range(WORLD)]
+    statuses = [os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1]) for pid in pids]
+
+    was_killed = statuses[0] == -signal.SIGKILL
+    assert was_killed or statuses == [0] * WORLD, "".join(path.read_text() for path in Path().glob("error-*"))
+    return was_killed
+
+
+def train_plainly() -> dict[int, list[float]]:
+    """Train without any listing, and save the files from which listings start. Return the weights after each step."""
+    training = Training(seed=0)
+    torch.save(training.model.state_dict(), "pretrained.pt")
+
+    weights = {}
+    for step in range(1, STEPS + 1):
+        training.train(step)
+        weights[step] = weights_in(training.state())
+        if step == OLD_STEP:
+            torch.save(training.state(), "old.pt")
+    return weights
+
+
+def read_result(expected: dict[int, list[float]], *, was_killed: bool) -> dict:
+    """Describe what the job has left. Weights are given as the step after which the plain training had them."""
+
+    def step_of(weights: list[float]) -> int | None:
+        return next((step for step in expected if expected[step] == weights), None)
+
+    def step_in(path: Path) -> int | None:
+        return step_of(weights_in(torch.load(path)))
+
+    result = {"ranks": [step_of(json.loads(Path(f"weights-{rank}").read_text())) for rank in range(WORLD)]}
+    if files := sorted(Path("checkpoints").glob("*.pt")):
+        if was_killed:  # a kill before the last deletion leaves one more file
+            files = files[-2:]
+        result["files"] = {path.name: step_in(path) for path in files}
+    if milestones := sorted(Path("milestones").glob("step-*")):
+        result["milestones"] = [step_in(path / "state.pt") for path in milestones]
+        result["milestone to resume from"] = step_in(find_latest("milestones") / "state.pt")
+    return result
+
+
+def sweep(folder: Path, heading: str) -> list[dict]:
+    [block] = blocks(PAGE, heading)
+    source = block.text.replace("1000", "2").replace("300", "3")  # the intervals would take too long
+
+    results = []
+    for moment in itertools.count():
+        (folder / str(moment)).mkdir(parents=True)
+        os.chdir(folder / str(moment))
+        expected = train_plainly()
+
+        was_killed = start_job(source, moment)
+        if was_killed:
+            start_job(source, None)
+        results.append(read_result(expected, was_killed=was_killed))
+        if not was_killed:
+            break
+    return results
+
+
+if __name__ == "__main__":
+    print(json.dumps({heading: sweep(Path(sys.argv[1], heading), heading) for heading in sys.argv[2:]}))

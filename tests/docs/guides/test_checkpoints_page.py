@@ -1,0 +1,47 @@
+"""The listings of ``docs/checkpoints.md`` give the user's result, wherever a kill interrupts them."""
+
+from __future__ import annotations
+
+import json
+import os
+import subprocess
+import sys
+
+import pytest
+
+from tests.docs.guides.reader import ROOT, blocks
+
+PAGE = "docs/checkpoints.md"
+
+# By heading, what a job of 10 steps must leave besides its last weights. A number stands for the weights of that step.
+RESULTS = {
+    "Keep milestones": {"milestones": [2, 4, 6, 8, 10], "milestone to resume from": 10},
+    "Keep the best model": {"files": {"best.pt": 6}},
+    "Fine-tune": {},
+    "Continue from a file of your old script": {},
+    "If you manage your own checkpoints": {"files": {"step-000000009.pt": 9, "step-000000010.pt": 10}},
+}
+
+
+@pytest.fixture(scope="module")
+def results(tmp_path_factory):
+    """By heading, the result of each job. One process runs them all, because it must import torch."""
+    command = [sys.executable, "-m", "tests.docs.guides.checkpoint_listings", tmp_path_factory.mktemp("jobs"), *RESULTS]
+    variables = {**os.environ, "OMP_NUM_THREADS": "1", "GLOO_SOCKET_IFNAME": "lo", "CUDA_VISIBLE_DEVICES": ""}
+    return json.loads(subprocess.check_output(command, cwd=ROOT, env=variables))
+
+
+@pytest.mark.slow
+@pytest.mark.needs_torch
+@pytest.mark.timeout(600)
+@pytest.mark.xdist_group("checkpoints-page")
+@pytest.mark.parametrize("heading", RESULTS)
+def test_a_listing_gives_the_same_result_after_a_kill_at_any_moment(results, heading):
+    expected = {"ranks": [10, 10], **RESULTS[heading]}
+
+    assert len(results[heading]) > 3, "three steps are moments, and so is each write"
+    assert results[heading] == [expected] * len(results[heading])
+
+
+def test_each_listing_of_the_page_is_run():
+    assert blocks(PAGE) == [block for heading in RESULTS for block in blocks(PAGE, heading)]
