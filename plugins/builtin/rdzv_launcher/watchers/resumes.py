@@ -96,7 +96,7 @@ class Resumes(Watcher):
         self._left_out = 0
         if samples:  # the exit status does not show it, so the end of the log must
             text = f"The training of run '{self._run_id}' has skipped about {samples:,} samples after a restart."
-            yield Say(WARNING, f"{text} See docs/resumable.md.")
+            yield Say(WARNING, f"{text} See docs/trainers.md.")
 
     def offer(self, store: Any, /) -> None:
         """Raise the value in the store to ours. Other members do so at the same time, and the greatest value stays."""
