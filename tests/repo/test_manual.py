@@ -11,6 +11,7 @@ import pytest
 
 from rdzv_command.parser import OWN
 from rdzv_core import CoordinationBackend, discovery
+from tests.docs.guides.reader import blocks
 
 ROOT = Path(__file__).parents[2]
 README = (ROOT / "README.md").read_text()
@@ -59,6 +60,12 @@ def test_the_long_job_of_the_readme_trains_for_minutes():
     """A step of the recipe takes a few milliseconds."""
     steps = re.search(r"--rdzv-id=long-job examples/recipes/ddp.py (\d+)", README)[1]
     assert int(steps) >= 100_000
+
+
+def test_fault_tolerance_opens_with_the_long_job_of_the_readme():
+    """``tests/docs/guides/test_long_job.py`` runs that command through its faults."""
+    (long_job,) = blocks("README.md", "Run a long job")
+    assert blocks("docs/fault-tolerance.md")[0] == long_job
 
 
 def test_the_entry_points_in_the_readme_are_those_that_new_backend_writes():
