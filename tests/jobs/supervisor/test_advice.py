@@ -116,16 +116,18 @@ def lines_of(job: Job, event: str) -> list[dict]:
 @pytest.fixture
 def job(make_job: MakeJob, tmp_path: Path) -> Job:
     job = make_job("2", backend="folder", endpoint=str(tmp_path / "rdzv"), run_id="my-job")
-    job.conf = {**CONF, "keep_alive_interval": 20}
+    job.conf = {**CONF, "keep_alive_interval": 5}
+    job.patience = 90
     job.environment = {"GLOO_SOCKET_IFNAME": "lo", "CUDA_VISIBLE_DEVICES": ""}
     return job
 
 
 def start(job: Job, name: str, program: str, *flags: str, **environment: str) -> Node:
     """Start a node with an address of its own. A forked worker would be cheaper, but inherits a SIGTERM handler."""
-    script = job.folder / f"train-{name}.py"
+    script = job.folder / "train.py"
     prelude = f"import os, sys\nos.chdir({str(job.folder)!r})\nsys.path.append({str(WORKERS)!r})\n"
-    script.write_text(prelude + TRAINING + program + END)
+    if not script.exists():  # another node may be reading it
+        script.write_text(prelude + TRAINING + program + END)
 
     store = [f"--rdzv-backend={job.backend}", f"--rdzv-endpoint={job.endpoint}", f"--rdzv-id={job.run_id}"]
     own = [f"--nnodes={job.nnodes}", f"--local-addr=127.0.0.{len(job.nodes) + 1}"]
