@@ -50,6 +50,8 @@ def run_ending(job: Job, ending: str) -> set[str]:
 
     if ending == "SIGTERM":
         job.wait(lambda: len(list(folder.glob("variables-*.json"))) == 2, "both workers")
+        # The agent records some events and metrics only after the start, and an early signal would cut those off.
+        job.wait(lambda: ".healthy" in (folder / "metrics").read_text(), "the agent's first check of its workers")
         node.signal(signal.SIGTERM)
 
     return {
