@@ -23,13 +23,18 @@ _withheld: ContextVar[Mapping[tuple[int, str], Mapping[str, Any]]] = ContextVar(
 
 
 def gained(*names: str) -> Callable[[Method], Method]:
-    """Name the optional parameters that a method has gained since a release. Its class must be :class:`Extensible`."""
+    """Name the optional parameters that a method has gained since a release. Its class must be :class:`Extensible`.
+
+    An older override in a subclass cannot accept these arguments, so they are *withheld* from it. The decorated method
+    gets them back when the override calls ``super()``.
+    """
 
     def decorate(method: Method) -> Method:
         positions = _positions(method)
 
         @functools.wraps(method)
         def with_withheld(*args: Any, **kwargs: Any) -> Any:
+            """Call the base class's method, and add the arguments that a subclass's override was too old to accept."""
             key = (id(args[0]), method.__name__)  # args[0] is self or cls
             withheld = _withheld.get().get(key, {})
 
@@ -101,6 +106,7 @@ def _wrap_override(name: str, override: Any, lacking: list[str], positions: list
 
     @functools.wraps(override)
     def with_known(*args: Any, **kwargs: Any) -> Any:
+        """Call the override without the new arguments that it cannot accept, and keep those for the base method."""
         withheld = {}
         if not takes_any_keyword:  # an override with **kwargs takes new keywords, and passes them on itself
             withheld = {new: kwargs.pop(new) for new in lacking if new in kwargs}

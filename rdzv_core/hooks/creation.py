@@ -19,9 +19,9 @@ class HookPlugins:
         self._params = params
         self._options = declared_options(hooks)
 
-        # A command that only looks at the run needs none of these options.
+        # False for a command that only looks at the run, and does not join it. It needs none of the plugins' options.
         self._joins = getattr(params, "joins", True)  # torch's parameters lack the attribute
-        self._shared_with_backend: list[Option] = []
+        self._shared_with_backend: list[Option] = []  # the plugins' options whose name the backend uses too
 
     @contextmanager
     def options_declared(self) -> Iterator[None]:
@@ -31,7 +31,11 @@ class HookPlugins:
         self._shared_with_backend = shared_with_backend
 
     def attach_to(self, handler: object) -> None:
-        """Let the plugins observe the handler."""
+        """Give the handler the plugins' callbacks, for which the plugins' options are read.
+
+        A wrong value only warns if the option is ``unneeded``: the backend has one of the same name, or this process
+        does not join the run.
+        """
         if self._hooks is None or not isinstance(handler, RendezvousHandler):  # torch's own handlers have no observe()
             return
 

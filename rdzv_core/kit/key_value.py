@@ -231,6 +231,7 @@ class KeyValueBackend(CoordinationBackend):
             return self._decode(REGISTER, _Register, stored.get(REGISTER, NOTHING))
 
         def is_news(stored: Mapping[str, Stored]) -> bool:
+            """Return whether the wait must end: the lease has become free, or the register has another token."""
             nonlocal had_leader
 
             lease = lease_in(stored)
@@ -359,6 +360,7 @@ class KeyValueBackend(CoordinationBackend):
         """
 
         def update(current: _Lease | None) -> _Lease | None:
+            """Return the lease to store, or None to write nothing, as when the store has refused the node's call."""
             if not known:
                 return None
             leader = _leader(current)
@@ -478,7 +480,7 @@ class KeyValueBackend(CoordinationBackend):
 
             new_version = self._write(key, new, version)
             if new_version is not None:
-                return _fill_in_first(new, new_version), True
+                return _fill_in_first(new, new_version), True  # as a reader would decode it
 
     def _keep_if_due(self, seconds: float, pages_prefix: str) -> None:
         """Renew register and pages for ``seconds``, but not at each keep-alive: a large run has hundreds of pages."""

@@ -95,9 +95,11 @@ class Patience:
     def wait_for(self, call: Future[Any], deadline: float) -> bool:
         """Wait for a call that another thread has just begun. Return whether it has ended.
 
-        Use it in place of ``note_answer`` if a client library hides the single answers within a call. After a call
-        has succeeded late, the calls of the next minute wait twice as long as it took, even beyond their ``deadline``.
-        A quick call does not shorten that wait, because it may be a cheaper kind of call.
+        Use it in place of ``note_answer`` if a client library hides the single answers within a call.
+
+        If a call succeeds only after ``timeout``, its duration raises ``delay``. For ``_LATE_CALL_MEMORY`` seconds,
+        calls then wait for twice that delay, even beyond their ``deadline``. A quick call does not shorten that wait,
+        because it may be a cheaper kind of call.
         """
         asked_at = monotonic()
         if asked_at > self._late_at + _LATE_CALL_MEMORY:

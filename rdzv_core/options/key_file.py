@@ -38,6 +38,11 @@ def describe_public_key(values: Mapping[str, Any]) -> str:
 
 
 def _begins_with_heading(lines: Sequence[str]) -> bool:
+    """Return whether the first line of a key file seems to introduce the secret, and not to be it.
+
+    That holds for a comment or the header of a PEM file. It also holds for a line that does not look random, if other
+    content follows.
+    """
     first, *others = lines
     if _HEADING.fullmatch(first):
         return True

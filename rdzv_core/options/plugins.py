@@ -77,7 +77,11 @@ def is_needed(option: Option) -> bool:
 
 
 def add_options_of_plugins(options: Sequence[Option]) -> list[Option]:
-    """Return ``options`` together with those that :func:`declare` has set for the hook plugins."""
+    """Return ``options`` together with those that :func:`declare` has set for the hook plugins.
+
+    They are added only if ``options`` include the handler's. A plugin's option whose name the backend uses too is left
+    out, and noted in the list that :func:`declare` yields.
+    """
     combined = list(options)
     # The handler's options always come as one group, so one of their names shows whether the group is there.
     has_handler_options = any(option.name == "join_timeout" for option in options)
@@ -97,7 +101,9 @@ def add_options_of_plugins(options: Sequence[Option]) -> list[Option]:
 
 
 def hide(options: Sequence[Option]) -> tuple[list[Option], list[Option]]:
-    """Give each name that an extension declares to the extension, unless the core has had it since its first release.
+    """Find the core's options that are *hidden*: a backend or a plugin declares the same name, and so gets its value.
+
+    A name that the core has had since its first release cannot be hidden.
 
     Returns:
         All options, and those among them that are hidden.

@@ -99,10 +99,11 @@ class Connection:
         return self._response.take_body()
 
     def drop_late_answer(self, deadline: float) -> bool:
-        """Read and discard the rest of a late answer. Return whether the connection can take a request again.
+        """Read and discard the rest of the answer to a request that has timed out.
 
-        After False, ``is_late`` says why. If it is set, the connection has been silent for too long. If it is not, the
-        connection is broken or closed.
+        Return whether the connection can take a request again. After False, ``is_late`` says why. If it is set, the
+        answer is overdue even by the client's own time limits (``Patience``). If it is not, the connection is broken or
+        closed.
 
         Raises:
             TimeoutError: The answer may still come after the deadline.
@@ -135,10 +136,14 @@ class Connection:
         return self.is_reusable()
 
     def drop_arrived_answer(self) -> bool:
-        """Like ``drop_late_answer``, but without a wait. If the answer is not complete yet, it stays ``is_late``."""
+        """Discard what has arrived of the answer to a request that has timed out, without waiting for more.
+
+        Return whether the connection can take a request again. If more of the answer may still come, ``is_late`` stays
+        set.
+        """
         try:
             while not self._response.is_complete:
-                self._read(monotonic())
+                self._read(monotonic())  # the deadline is now, so this does not wait
         except OSError:
             return False
         if self._patience is not None:

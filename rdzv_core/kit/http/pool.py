@@ -1,4 +1,4 @@
-"""Keeps connections for later requests.
+"""Keeps connections for later requests, also those whose request has timed out, since the answer may still come.
 
 If a request gets no answer, either its connection is dead or the server is busy. To find out which, the pool keeps the
 connection, and tries a new one beside it. If the old connection gets its answer, both stay in use. If the new one gets
@@ -66,8 +66,8 @@ class _State:
 
         self.lock = threading.Condition()  # guards what follows
         self.idle: list[Connection] = []
-        self.late: list[Connection] = []
-        self.silent: list[Connection] = []  # oldest first
+        self.late: list[Connection] = []  # their request has timed out, and the next caller waits for the answer
+        self.silent: list[Connection] = []  # late for so long that they may be dead; oldest first
         self.in_use: set[Connection] = set()
         self.answered_up_to = -math.inf  # when the newest of all answered requests was sent
         self.slow_seconds = 0.0  # what a recent slow answer or handshake took; 0 if the server is fast
@@ -168,7 +168,11 @@ class Pool:
 
     @contextmanager
     def borrow(self, deadline: float) -> Iterator[Connection]:
-        """Lend a connection for a ``with`` block. An error in the block closes it, unless the answer is only late."""
+        """Lend a connection for a ``with`` block.
+
+        An error in the block closes the connection. But if its request has only timed out, a pool with ``patience``
+        keeps it as *late*, and the next caller waits for that answer.
+        """
         state = self._state.get()
         connection = self._lend(state, deadline)
         previous_request_at = connection.asked_at
@@ -220,7 +224,11 @@ class Pool:
     # --- new and idle connections
 
     def _lend(self, state: _State, deadline: float) -> Connection:
-        """Return an idle or a new connection, and count it as in use."""
+        """Return an idle or a new connection, and count it as in use.
+
+        If earlier requests have timed out and are still unanswered (``late`` or ``silent``), first wait for their
+        answers, one thread at a time.
+        """
         self._check_open()
         with ExitStack() as locks:
             # Send nothing while an answer is late: more requests would make an overloaded server worse. A connection
@@ -241,7 +249,10 @@ class Pool:
             return connection
 
     def _open(self, state: _State, deadline: float, take_existing: Callable[[_State], Connection | None]) -> Connection:
-        """Return a new connection, or one from ``take_existing``."""
+        """Return a new connection, or one that ``take_existing`` finds in the pool.
+
+        If the pool connects in the background, one thread at a time waits for that, and asks ``take_existing`` first.
+        """
         if state.connector is None:  # without patience, nothing connects in the background
             return self._connect(deadline)
 
@@ -319,7 +330,11 @@ class Pool:
     # --- late answers
 
     def _await_late(self, state: _State, deadline: float) -> None:
-        """Wait until one late answer has come, or until each late connection has turned out silent or broken."""
+        """Wait for the answers to requests that have timed out, until one of their connections can be used again.
+
+        Also return when none is left to wait for: each has broken, or is so overdue that it has moved to
+        ``state.silent``.
+        """
         while True:
             with state.lock:
                 if not state.late:
@@ -337,7 +352,10 @@ class Pool:
                 self._drop_dead(state, connection)
 
     def _read_late_answer(self, state: _State, connection: Connection, deadline: float) -> bool:
-        """Wait for the late answer of a connection in use, and take it back. Return whether it is idle now."""
+        """Wait for the answer to a connection's timed-out request. Return whether the connection is idle now.
+
+        The connection counts as in use when this begins. Afterwards it is back in the pool, or closed.
+        """
         has_worked = False
         # drop_late_answer() raises if this caller runs out of time first. The connection then stays late, and the next
         # caller waits for it. If it returns without the answer, Patience has given up, and the connection is silent.
@@ -352,7 +370,11 @@ class Pool:
         return has_worked
 
     def _await_silent(self, state: _State, deadline: float) -> None:
-        """While connections are silent, wait until one is usable, or until it is time to try a new connection."""
+        """While answers are long overdue (``silent``), wait for a usable connection, or until it is time for a new one.
+
+        An idle connection is usable only if it has received data since those requests were sent. Otherwise it may be
+        dead.
+        """
         with state.lock:
             self._check_silent(state)
             while state.silent and not self._trusted_idle(state):
@@ -368,7 +390,10 @@ class Pool:
             self._check_open()
 
     def _next_try_at(self, state: _State) -> float:
-        """Return when to open a new connection beside the silent ones."""
+        """Return when to open a new connection beside the silent ones, whose answers are long overdue.
+
+        With TLS there is a pause first, because each handshake adds to the load of a server that may only be busy.
+        """
         newest = state.silent[-1]
         if not newest.has_tls:
             return -math.inf  # at once: without a handshake, it costs the server little
@@ -378,7 +403,10 @@ class Pool:
         return state.next_handshake_at(self._patience, self._patience.silence, tried_at)
 
     def _check_silent(self, state: _State) -> None:
-        """Look at the silent connections without waiting. Make those idle whose answer has come, and close the dead."""
+        """Look at the connections whose answers are long overdue, without waiting.
+
+        Make those idle whose answer has come. Close those that are dead, and the oldest beyond ``_MOST_SILENT``.
+        """
         with state.lock:
             while len(state.silent) > _MOST_SILENT:
                 oldest = state.silent.pop(0)

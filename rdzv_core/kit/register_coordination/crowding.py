@@ -76,7 +76,11 @@ class Load:
         return interval_for(self.nodes, self.measured) > tolerance * self.interval
 
     def find_remedy(self) -> str:
-        """Return how to keep the job from being crowded; nothing if its interval seems to be enough."""
+        """Advise a longer keep-alive interval, if the nodes' keep-alives take too much of the store's time.
+
+        The store may limit the rate of writes (a throttle), or be slow. Return an empty text if the present interval
+        seems to be enough.
+        """
         # No client can measure a throttle, so name the usual one.
         needed_if_throttled = math.ceil(interval_for(self.nodes, _USUAL_THROTTLE))
         if self.is_throttled and not self.declared and needed_if_throttled > max(self.interval, self._needed):

@@ -43,7 +43,11 @@ class Hints:
         self._is_read_due = threading.Event()
 
     def note_value(self, value: Value, *, is_for_wait: bool) -> None:
-        """A call has seen this value. If it is new, tell the other nodes, and a wait in another thread."""
+        """If a value that a call has seen shows a change, send the other nodes a hint, so that they read it too.
+
+        A change also wakes this client's own wait for the register, unless that wait has made the read
+        (``is_for_wait``).
+        """
         hint = hint_of(value)
         with self._lock:  # so that the last hint that is sent is the last one that is noted
             if hint == self._latest:

@@ -79,7 +79,11 @@ def _format_labels(labels: dict[str, str]) -> str:
 
 
 def _zeros(run: Run) -> Iterator[_Sample]:
-    """Yield the series of a live run with 0. Prometheus sees no increase in a series that begins with 1."""
+    """Yield 0 for the metrics that count a live run's troubles, such as faults, restarts and lost time.
+
+    Prometheus sees no increase in a series that begins with 1. A value that is unknown gets no 0. ``account`` is the
+    summary of the run's history, with the cost of each cause.
+    """
     overview, _, account = run
     if not overview.alive:
         return
@@ -150,10 +154,10 @@ def _bad_node_samples(overview: Overview) -> Iterator[_Sample]:
 
 
 def _without_backoff(account: Account, overview: Overview) -> Account:
-    """Leave out the wait for the next round, unless it is a wait for nodes.
+    """Return the summary of a job that goes on without its wait for the next round, unless it waits for nodes.
 
-    The summary calls any such wait ``waiting``. The next round moves a backoff to ``failure``, and ``increase()`` would
-    count it twice.
+    The summary first books any such wait as ``waiting``. The next round books a backoff, the pause after a failure, as
+    ``failure`` instead, so Prometheus's ``increase()`` would count it twice.
     """
     goes_on = overview.state in ("running", "restarting")
     has_lost_member = any(node.state == "lost" for node in overview.nodes)  # also when its replacement is here

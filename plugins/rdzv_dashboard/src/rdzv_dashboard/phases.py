@@ -133,7 +133,10 @@ class _Replay:
         return self._phases
 
     def _decide_round(self, event: RoundDecided) -> None:
-        """End the old round, and begin the phase in which the new members wait for their round to begin."""
+        """End the old round, and begin the phase in which the new members wait for their round to begin.
+
+        The event names only the nodes that have joined or left, so the new members are computed from the old ones.
+        """
         left = self._ensure_members(event.left)
         self._end_old_round(event)
 
@@ -151,7 +154,10 @@ class _Replay:
         self._hosts_of_leaders[event.node_id] = event.addr or event.node_id  # the leader has written this event
 
     def _end_old_round(self, decision: RoundDecided) -> None:
-        """End the old round at the time when it stopped working. From then until the decision, its nodes waited."""
+        """End the old round at the time when it stopped working, and note in it the failure or hang, if there was one.
+
+        From then until the decision, its nodes waited. That wait becomes a phase of its own.
+        """
         idle_seconds = decision.idle  # since the leader saw that the old round must end
         if isinstance(self._fault, RoundStalled):  # the workers had hung for some time before the leader saw it
             idle_seconds += self._fault.seconds
@@ -179,7 +185,10 @@ class _Replay:
         self._round = None
 
     def _stop_job(self, waited: float) -> None:
-        """All nodes have gone, after they had waited so many seconds for a next round. A gap follows."""
+        """End the current phase, because all nodes have gone. A gap without any phase follows.
+
+        If they had ``waited`` some seconds for a next round before they went, that wait becomes a phase of its own.
+        """
         if waited > 0:
             self._end_phase(ago=waited)
             self._round = None

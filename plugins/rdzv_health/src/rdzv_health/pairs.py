@@ -85,7 +85,11 @@ class _Member:
         return self._read_verdict(stop)
 
     def _take_turn(self, links: range) -> None:
-        """Measure with the next member or the previous one, if one of these links is in the turn."""
+        """Measure the connection to the next member or to the previous one, if it is among ``links``.
+
+        ``links`` are the connections that are measured now. Link ``i`` joins rank ``i`` (side 0) and the next rank
+        (side 1).
+        """
         own_link = self._joined.rank
         previous_link = (own_link - 1) % self._joined.world
         if own_link in links:
@@ -95,7 +99,11 @@ class _Member:
             self._measure(previous_link, side=1)
 
     def _read_verdict(self, stop: threading.Event) -> str | None:
-        """Wait for the verdict, and log it. Return as :meth:`take_part` does."""
+        """Wait until rank 0 has published which members have a bad network, and log that verdict.
+
+        Return why this member must leave, or ``_MAY_STAY`` if it need not. Return None if ``stop`` was set before the
+        verdict came.
+        """
         if not await_keys(self._store, ["verdict"], stop.wait):
             return None
         typical, reasons = json.loads(self._store.get("verdict"))
