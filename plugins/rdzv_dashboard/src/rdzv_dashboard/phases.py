@@ -137,7 +137,7 @@ class _Replay:
 
         The event names only the nodes that have joined or left, so the new members are computed from the old ones.
         """
-        left = self._ensure_members(event.left)
+        departed = self._ensure_members(event.left)
         self._end_old_round(event)
 
         are_all_new = len(event.joined) == event.world
@@ -146,7 +146,7 @@ class _Replay:
         else:
             # The event lists only the changes. So a lost member is back, unless the event says that it has left.
             old_members = self._hosts + self._lost
-            stayed = old_members - left
+            stayed = old_members - departed
         self._hosts = stayed + Counter(event.joined)
         self._lost = Counter()
         self._round = None
