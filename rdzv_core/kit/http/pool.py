@@ -209,7 +209,10 @@ class Pool:
             state.lock.notify_all()
 
     def close(self) -> None:
-        """Close all connections, and lend no more. One in use is only interrupted: its thread closes it."""
+        """Close the pool's connections, and lend no more. One in use is only interrupted: its thread closes it.
+
+        Those from ``take``, ``take_spare`` and ``open``, such as a watch's, stay open: their callers must close them.
+        """
         state = self._state.get()
         with state.lock:
             self._is_closed = True
