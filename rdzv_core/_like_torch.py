@@ -12,7 +12,10 @@ if TYPE_CHECKING:
     from rdzv_core.registry import rendezvous_handler_registry as rendezvous_handler_registry
 
     # For type checkers, two of our classes derive from torch's, so that a WorkerSpec takes our handlers.
-    # This project's own check skips torch, and an unknown base class would hide mistakes from it.
+    # This project's own check skips torch, and an unknown base class would hide mistakes from it. So:
+    # * Our mypy takes _SKIPS_TORCH as true (see pyproject.toml), and gets the plain classes of the second branch.
+    # * A user's mypy gets torch's classes from the first branch.
+    # * pyright gets torch's too. It skips the body of `elif False`, but would read that of an `else`.
     _SKIPS_TORCH = False
     if not _SKIPS_TORCH:
         from torch.distributed.elastic.rendezvous.api import RendezvousHandler as HandlerBase
