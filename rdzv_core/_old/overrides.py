@@ -51,15 +51,6 @@ def gained(*names: str) -> Callable[[Method], Method]:
     return decorate
 
 
-def gained_by(kind: type, method: str) -> tuple[str, ...]:
-    """Return the parameters of a method that an override in a subclass of ``kind`` may lack."""
-    if not issubclass(kind, Extensible):
-        return ()
-    versions = (_function(vars(base).get(method)) for base in kind.__mro__)
-    names = [name for version in versions for name in getattr(version, "gained", ())]
-    return tuple(dict.fromkeys(names))
-
-
 class Extensible:
     """A public class whose methods may use :func:`gained`."""
 

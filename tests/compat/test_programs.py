@@ -13,8 +13,8 @@ from pathlib import Path
 import pytest
 from rdzv_testing.compat import RENAMED_LAWS
 
-from rdzv_core._old.overrides import gained_by
 from tests.compat.releases import FIRST, LATEST, MARKS, RELEASES, run
+from tests.gained import gained_by
 from tests.tiers import before_release
 
 pytestmark = MARKS

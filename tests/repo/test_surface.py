@@ -19,7 +19,7 @@ from typing import Any, get_origin
 import pytest
 
 import rdzv_core
-from rdzv_core._old.overrides import gained_by
+from tests.gained import gained_by
 from tests.generated import is_accepting
 from tests.repo.public import NAMES
 
