@@ -186,7 +186,7 @@ class Pool:
             if has_sent_request:
                 self._note_answer(state, connection)
         finally:
-            self._take_back(state, connection, has_worked=has_worked, list_if_late=state.late)
+            self._take_back(state, connection, has_worked=has_worked, if_late=state.late)
 
         if state.silent:  # the server has answered here, which may show that the silent connections are dead
             self._check_silent(state)
@@ -298,10 +298,8 @@ class Pool:
             connections = len(state.idle) + len(state.in_use) + len(state.late) + len(state.silent)
             return self._take_idle(state) if connections > 1 else None
 
-    def _take_back(
-        self, state: _State, connection: Connection, *, has_worked: bool, list_if_late: list[Connection]
-    ) -> None:
-        """Take back a connection: keep it as idle, append it to ``list_if_late`` if its answer is late, or close it."""
+    def _take_back(self, state: _State, connection: Connection, *, has_worked: bool, if_late: list[Connection]) -> None:
+        """Take back a connection: keep it as idle, append it to ``if_late`` if its answer is late, or close it."""
         with state.lock:
             state.in_use.discard(connection)
             if self._is_closed:
@@ -309,7 +307,7 @@ class Pool:
             elif has_worked:
                 state.idle.append(connection)
             elif connection.is_late and state.connector is not None:  # only a pool with patience awaits late answers
-                list_if_late.append(connection)
+                if_late.append(connection)
             else:
                 connection.close()
             state.lock.notify_all()
@@ -364,14 +362,14 @@ class Pool:
         has_worked = False
         # drop_late_answer() raises if this caller runs out of time first. The connection then stays late, and the next
         # caller waits for it. If it returns without the answer, Patience has given up, and the connection is silent.
-        list_if_late = state.late
+        if_late = state.late
         try:
             has_worked = connection.drop_late_answer(deadline)
-            list_if_late = state.silent
+            if_late = state.silent
             if has_worked:
                 self._note_answer(state, connection)
         finally:
-            self._take_back(state, connection, has_worked=has_worked, list_if_late=list_if_late)
+            self._take_back(state, connection, has_worked=has_worked, if_late=if_late)
         return has_worked
 
     def _await_silent(self, state: _State, deadline: float) -> None:
