@@ -15,7 +15,7 @@ if TYPE_CHECKING:
     # This project's own check skips torch, and an unknown base class would hide mistakes from it. So:
     # * Our mypy takes _SKIPS_TORCH as true (see pyproject.toml), and gets the plain classes of the second branch.
     # * A user's mypy gets torch's classes from the first branch.
-    # * pyright gets torch's too. It skips the body of `elif False`, but would read that of an `else`.
+    # * pyright gets torch's too, because it skips the body of `elif False`.
     _SKIPS_TORCH = False
     if not _SKIPS_TORCH:
         from torch.distributed.elastic.rendezvous.api import RendezvousHandler as HandlerBase

@@ -98,8 +98,8 @@ class Patience:
         Use it in place of ``note_answer`` if a client library hides the single answers within a call.
 
         If a call succeeds only after ``timeout``, its duration raises ``delay``. For ``_LATE_CALL_MEMORY`` seconds,
-        calls then wait for twice that delay, even beyond their ``deadline``. A quick call does not shorten that wait,
-        because it may be a cheaper kind of call.
+        calls then get at least twice that delay, even beyond their ``deadline``. A quick call does not shorten that
+        wait, because it may be a cheaper kind of call.
         """
         asked_at = monotonic()
         if asked_at > self._late_at + _LATE_CALL_MEMORY:

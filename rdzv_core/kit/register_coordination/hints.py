@@ -43,7 +43,7 @@ class Hints:
         self._is_read_due = threading.Event()
 
     def note_value(self, value: Value, *, is_for_wait: bool) -> None:
-        """If a value that a call has seen shows a change, send the other nodes a hint, so that they read it too.
+        """If a value that a call has seen shows a change, send a hint to the nodes for which this one polls.
 
         A change also wakes this client's own wait for the register, unless that wait has made the read
         (``is_for_wait``).

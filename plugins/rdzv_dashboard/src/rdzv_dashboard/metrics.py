@@ -81,8 +81,7 @@ def _format_labels(labels: dict[str, str]) -> str:
 def _zeros(run: Run) -> Iterator[_Sample]:
     """Yield 0 for the metrics that count a live run's troubles, such as faults, restarts and lost time.
 
-    Prometheus sees no increase in a series that begins with 1. A value that is unknown gets no 0. ``account`` is the
-    summary of the run's history, with the cost of each cause.
+    Prometheus sees no increase in a series that begins with 1. A value that is unknown gets no 0.
     """
     overview, _, account = run
     if not overview.alive:
