@@ -1,4 +1,5 @@
-"""Writes the records of nodes, keeps them alive, and takes the lead for them.
+"""Writes the records of nodes, keeps them alive, and takes the lead for them. Each such call also reads the *status*:
+the keys that show who leads, the leader's last keep-alive, and the last write of the run's shared state.
 
 A record is a key with a lease. A write is ignored if a later one of the same node has reached etcd first. The leader's
 key has the lease of the leader's record.
@@ -93,7 +94,10 @@ class Nodes:
         return True, status
 
     def withdraw(self, node_id: str, seq: int, ttl: float) -> tuple[bool, RangeReply]:
-        """Replace the node's record by a tombstone, unless this write is late."""
+        """Replace the node's record by a tombstone. Return whether that was done, and the status.
+
+        It is not done if a later call of the node, with a higher ``seq``, has reached etcd first.
+        """
         record_key = self._keys.node(node_id)
         tombstone_key = self._keys.tombstone(node_id)
 
@@ -111,10 +115,10 @@ class Nodes:
     def _write_unless_late(
         self, what: str, node_id: str, seq: int, ttl: float, withdrawn: Compare, steps: Callable[[int], list[Op]]
     ) -> tuple[int | None, RangeReply]:
-        """Run ``steps`` with the node's lease. Return that lease, and the status.
+        """Run ``steps`` with the node's lease, unless a later call has overtaken this one. Return lease and status.
 
-        The write is late if the condition ``withdrawn`` holds, or if the stored record has a higher seq. Then the steps
-        do not run, and None is returned in place of the lease.
+        ``seq`` numbers the node's calls. The write is late if the condition ``withdrawn`` holds, or if the stored
+        record has a higher seq. Then the steps do not run, and None is returned in place of the lease.
         """
         for tries_left in reversed(range(_TRIES)):
             lease = self._lease_for(what, node_id, seq, ttl)
@@ -178,7 +182,10 @@ class Nodes:
         return Txn([is_vacant], then=take, otherwise=[keep])
 
     def keep_alive(self, node_id: str, seq: int, ttl: float, lead: bool) -> tuple[bool, RangeReply]:
-        """Renew the node's record, and take, keep or give up the lead. It takes effect if the record has this seq."""
+        """Renew the node's record, and take, keep or give up the lead. It takes effect if the record has this seq.
+
+        ``lead`` says whether the node wants to be the leader. Return whether the call took effect, and the status.
+        """
         own_name = node_id.encode()
         held, is_lease_new = self._renew_lease(node_id, seq, ttl)
 
@@ -275,7 +282,11 @@ class Nodes:
             )
 
     def answer(self, node_id: str, known: bool, status: RangeReply) -> KeepAliveAnswer:
-        """Build the answer to a keep-alive, and remember who leads. ``known``: etcd has the node's current record."""
+        """Build the answer to a keep-alive, and remember who leads. ``known``: etcd has the node's current record.
+
+        ``status`` has up to three keys: the leader's id, a heartbeat that the leader's keep-alives write, and the
+        *fence*, a random word that changes with each write of the run's shared state.
+        """
         found = {kv.key: kv for kv in status.kvs}
         leader = found.get(self._keys.leader)
         heartbeat = found.get(self._keys.heartbeat)

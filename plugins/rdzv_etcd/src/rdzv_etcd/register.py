@@ -1,7 +1,8 @@
-"""Reads, writes and watches the register of a run.
+"""Reads, writes and watches the register of a run, the one value that all nodes share. In etcd it is two keys: its
+bytes, and the *fence*, which holds a new random word after each write.
 
-In etcd it is two keys: its bytes, and the fence. A token is ``<revision>.<word of the fence>``. A write compares both,
-because revisions repeat after a restore from a backup.
+A token is ``<revision>.<word of the fence>``. A write compares both, because revisions repeat after a restore from a
+backup.
 
 The register is *lost* if a caller has a token, but the keys have gone: they have expired, or were deleted.
 
@@ -124,7 +125,10 @@ class Register:
         ]
 
     def _send_write(self, state: bytes, conditions: Sequence[Compare], word: str, seconds: int) -> TxnReply:
-        """Write register and fence if the conditions hold. Otherwise the reply has the watched keys."""
+        """Write ``state`` to the register and the random ``word`` to the fence, if the conditions hold.
+
+        Otherwise the reply has the present register, fence and leader's key.
+        """
         what = "write the register"
         while True:
             lease = self._lease

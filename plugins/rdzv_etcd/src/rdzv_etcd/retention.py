@@ -1,6 +1,5 @@
-"""Binds the register and the pages of a run to leases, and renews those.
-
-The fence has the same lease as the register, so each keep-alive reads that lease with the status.
+"""Binds the register and the pages of a run to etcd's leases, and renews those. The *fence* is a small key that is
+written together with the register, and has the same lease. Each keep-alive reads it, among the keys of the *status*.
 
 No read here that needs a key's lease asks for ``keys_only``: etcd 3.7 then leaves the lease out.
 """
@@ -45,7 +44,10 @@ class Retention:
         self._group_leases: dict[str, int] = {}  # the lease of only the latest group; saves reading its pages
 
     def publish(self, group: str, pages: Sequence[bytes], keep: float) -> None:
-        """Store the pages of ``group``."""
+        """Store the pages that list a round's members, under the name ``group``, for ``keep`` seconds and a margin.
+
+        That length also applies to later leases. Only this group's lease is remembered from now on.
+        """
         what = "publish pages"
         self.seconds = whole_seconds(keep * _MARGIN)
         lease = self._gateway.grant(what, self.seconds)
@@ -96,6 +98,7 @@ class Retention:
             self._renew_present_leases(fence, group)
 
     def _keep_register(self, fence: KeyValue, keep: float) -> None:
+        """Make the register stay for ``keep`` more seconds: renew its lease if necessary, or bind it to a new one."""
         # If we do not know the register's lease, another client has set it, and may have changed that of the pages too.
         if fence.lease not in self._renewed_at:
             self._group_leases = {}

@@ -231,7 +231,11 @@ class Gateway(Unpicklable):
     def _try_members(
         self, what: str, attempt: Callable[[int, float], _T], *, writes: bool, repeatable: bool = True
     ) -> tuple[_T, bool]:
-        """Try members until one succeeds. Return its result, and whether an earlier try may have been applied."""
+        """Try etcd's servers until one succeeds. Return its result, and whether an earlier try may have been applied.
+
+        ``attempt`` takes a server's index and a deadline. That deadline is a share of the call's time, so that the
+        other servers get their turn.
+        """
         deadline = monotonic() + self.cluster.timeout
         # A login is slow, so the call's time starts again after each wait for it, but only up to this limit.
         latest_deadline = monotonic() + max(_LOGIN_TIMEOUTS * self.cluster.timeout, self._login_wait)

@@ -111,7 +111,11 @@ class Pool:
                 self._watches_to_reopen.update(watches)
 
     def note_answer(self, member: int) -> None:
-        """Clean up after earlier failures, now that this member has answered a request."""
+        """Clean up after earlier failures, now that this member of etcd has answered a request.
+
+        If a connection to the only member has died, a firewall may have cut those of the watches too. A watch would
+        never notice, so it is ended here, and its reader opens a new one.
+        """
         with self._changed:
             # Abandon the unanswered requests on the other members that have failed, so that those cancel the work.
             while self._failed_members:

@@ -64,7 +64,8 @@ class Access:
 
         # The first use in each process drops the clients' idle connections.
         self._clients_of_process = PerProcess(self._drop_connections)
-        self._late_calls: PerProcess[dict[int, Future[Any]]] = PerProcess(dict)  # the last one of each member
+        # For each member, the last call that was still running when its caller stopped waiting.
+        self._late_calls: PerProcess[dict[int, Future[Any]]] = PerProcess(dict)
 
     def _drop_connections(self) -> list[Any]:
         """Drop the idle connections, which in a forked child are the parent's. Return the clients."""
@@ -243,8 +244,8 @@ def index_in(error: Any, default: int = 0) -> int:
 def _run_call(call: Callable[[Any], object], client: Any, errors: list[Exception]) -> Any:
     """Make the call, and append its error to ``errors``. In the ``Future``, the error would form a reference cycle.
 
-    Raise a bare ``ConnectionError`` if etcd has not answered. A refusal returns None instead, because ``Patience``
-    measures etcd's delay only on calls that return.
+    ``Patience`` measures etcd's delay only on calls that return. A refusal is an answer of etcd too, so it returns
+    None. Any other error raises a bare ``ConnectionError``.
     """
     try:
         return call(client)

@@ -227,7 +227,11 @@ class EtcdRendezvousBackend(CoordinationBackend, Unpicklable):
     def keep_alive(
         self, node_id: str, seq: int, ttl: float, *, lead: bool = True, keep: float = 0.0, group: str = ""
     ) -> KeepAliveAnswer:
-        """Renew the node's record, and its lead. Two requests, three for the leader."""
+        """Renew the node's record if it has this ``seq``, and take, keep or give up the leadership, as ``lead`` says.
+
+        Two requests, three for the leader. A leader also keeps the register and the pages of ``group`` for ``keep``
+        seconds.
+        """
         known = self._renew(node_id, seq, ttl)
         answer = self._update_lead_and_answer(node_id, ttl, known=known, lead=lead)
         if answer.leads and keep > 0:
