@@ -86,8 +86,8 @@ class Nodes:
             return [put_record, Delete(tombstone_key), self._lead_step(node_id, lease, lead)]
 
         # A tombstone with the same seq counts as later than the record.
-        has_withdrawn = withdrew_at_or_after(tombstone_key, seq)
-        lease, status = self._write_unless_late("announce a node", node_id, seq, ttl, has_withdrawn, steps)
+        if_withdrawn = withdrew_at_or_after(tombstone_key, seq)
+        lease, status = self._write_unless_late("announce a node", node_id, seq, ttl, if_withdrawn, steps)
         if lease is None:
             return False, status
         self._record_leases[node_id] = _RecordLease(lease=lease, seq=seq)
@@ -105,8 +105,8 @@ class Nodes:
             put_tombstone = Put(tombstone_key, tombstone_value(seq), lease)
             return [put_tombstone, Delete(record_key), self._lead_step(node_id, lease, lead=False)]
 
-        has_withdrawn = withdrew_after(tombstone_key, seq)
-        lease, status = self._write_unless_late("withdraw a node", node_id, seq, ttl, has_withdrawn, steps)
+        if_withdrawn = withdrew_after(tombstone_key, seq)
+        lease, status = self._write_unless_late("withdraw a node", node_id, seq, ttl, if_withdrawn, steps)
         if lease is None:
             return False, status
         self._record_leases[node_id] = _RecordLease(lease=lease, seq=_NO_RECORD)
@@ -187,16 +187,16 @@ class Nodes:
         ``lead`` says whether the node wants to be the leader. Return whether the call took effect, and the status.
         """
         own_name = node_id.encode()
-        held, is_lease_new = self._renew_lease(node_id, seq, ttl)
+        record_lease, is_lease_new = self._renew_lease(node_id, seq, ttl)
 
         # Updating the lead would make the request a write to etcd's log. So skip that if another node led last time.
         was_lead_vacant_or_ours = self._leader_seen in (None, own_name)
-        updates_lead = held is not None and was_lead_vacant_or_ours
+        updates_lead = record_lease is not None and was_lead_vacant_or_ours
         lead_update = lead if updates_lead else None  # True: take or keep the lead; False: give it up; None: no write
-        known, status = self._confirm_record(node_id, seq, held, is_lease_new, lead=lead_update)
-        if held is None or not known:  # the record has gone, and the node must announce itself again
+        known, status = self._confirm_record(node_id, seq, record_lease, is_lease_new, lead=lead_update)
+        if record_lease is None or not known:  # the record has gone, and the node must announce itself again
             return known, status
-        self._record_leases[node_id] = held
+        self._record_leases[node_id] = record_lease
         if updates_lead:
             return known, status
 
@@ -206,7 +206,7 @@ class Nodes:
             return known, status
 
         # We have skipped the update of the lead, but the other leader has gone meanwhile. So do it now.
-        return self._confirm_record(node_id, seq, held, is_lease_new=False, lead=lead)
+        return self._confirm_record(node_id, seq, record_lease, is_lease_new=False, lead=lead)
 
     def _renew_lease(self, node_id: str, seq: int, ttl: float) -> tuple[_RecordLease | None, bool]:
         """Renew the lease of the record with this seq. Return it, or None if the record has gone.
