@@ -128,7 +128,10 @@ def look_up(said: str) -> Known | None:
 
 
 def remedy_by_code(code: int) -> Remedy:
-    """The rule for a refusal that is not in the table: try the other members, unless it is about the user."""
+    """Choose the remedy for a refusal that is not in the table, by its gRPC status code.
+
+    Try another etcd server, unless the login or the permissions were refused.
+    """
     if code == _UNAUTHENTICATED:
         return Remedy.LOG_IN
     if code == _PERMISSION_DENIED:

@@ -35,7 +35,7 @@ BRIEF = 0.2
 
 
 class CoordinationSuite(RegisterConformance):
-    """The checks that several laws make. ``CoordinationConformance`` sets these attributes, and explains them."""
+    """Helpers shared by the conformance tests. ``CoordinationConformance`` sets these attributes, and explains them."""
 
     ttl: ClassVar[float]
     notice: ClassVar[float]
