@@ -16,7 +16,7 @@ The shared words are in ``docs/internals/glossary.md``. This package adds:
 * A *lease* is here etcd's own: it makes any key expire.
 * The *status* is three keys that each keep-alive reads: the leader; the leader's heartbeat; and the *fence*, a random
   word that changes with each write of the register.
-* A *mark* is etcd's revision at a read. A wait from that mark misses no later change.
+* A *read revision* is etcd's revision at a read. A wait from that revision misses no later change.
 * The argument ``what`` says what a call does, for errors.
 """
 

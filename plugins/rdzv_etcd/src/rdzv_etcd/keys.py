@@ -26,7 +26,7 @@ from .gateway import Compare, prefix_end
 
 _DIGITS = 16
 _AFTER_LIVE = b"!"  # sorts after the blank that follows the seq of a live record
-_TOMBSTONE_MARK = b"+"  # sorts after both
+_TOMBSTONE_SUFFIX = b"+"  # sorts after both
 
 
 class RunKeys:
@@ -106,7 +106,7 @@ def node_value(seq: int, record: bytes) -> bytes:
 
 def tombstone_value(seq: int) -> bytes:
     """The value for the key of a node that withdrew."""
-    return _digits(seq) + _TOMBSTONE_MARK
+    return _digits(seq) + _TOMBSTONE_SUFFIX
 
 
 def split_node_value(value: bytes) -> tuple[int, bytes] | None:
@@ -137,4 +137,4 @@ def withdrew_at_or_after(key: bytes, seq: int) -> Compare:
 
 def withdrew_after(key: bytes, seq: int) -> Compare:
     """Condition: the tombstone exists, with a higher seq."""
-    return Compare(key, "VALUE", "GREATER", _digits(seq) + _TOMBSTONE_MARK)
+    return Compare(key, "VALUE", "GREATER", _digits(seq) + _TOMBSTONE_SUFFIX)

@@ -40,7 +40,7 @@ class QueueHead(NamedTuple):
     """A queue's length, and its oldest value if it has one."""
 
     length: int
-    mark: int
+    read_revision: int
     name: str = ""
     """The key of the oldest value in etcd."""
     value: bytes = b""
@@ -54,7 +54,10 @@ class Keyspace(Protocol):
         """Where the keys are, for errors."""
 
     def read(self, key: str) -> tuple[bytes | None, int, int]:
-        """Return a key's value, its version, and a mark for :meth:`wait`; None and 0 for a missing key."""
+        """Return a key's value, its version, and etcd's revision at this read, for :meth:`wait`.
+
+        A missing key has None and the version 0.
+        """
 
     def write(self, pairs: Mapping[str, bytes]) -> None:
         """Write keys, whether they exist or not."""
@@ -72,8 +75,11 @@ class Keyspace(Protocol):
     def names(self) -> list[str]:
         """Return the names of all keys."""
 
-    def wait(self, key: str, mark: int, timeout: float, *, queue: bool = False) -> None:
-        """Wait until the key or queue changes after ``mark``, for at most ``timeout`` seconds. May return early."""
+    def wait(self, key: str, read_revision: int, timeout: float, *, queue: bool = False) -> None:
+        """Wait until the key or queue changes after ``read_revision``, for at most ``timeout`` seconds.
+
+        May return early.
+        """
 
     def push(self, queue: str, value: bytes) -> None:
         """Append a value to a queue, at most once."""
@@ -223,8 +229,10 @@ class GatewayKeyspace:
         first = self._key(queue) + _QUEUED
         found, revision = self._gateway.range("read a queue", Range.under(first, limit=1, oldest_first=True))
         if found.only is None:
-            return QueueHead(length=0, mark=revision)
-        return QueueHead(length=found.count, mark=revision, name=found.only.key.decode(), value=found.only.value)
+            return QueueHead(length=0, read_revision=revision)
+        return QueueHead(
+            length=found.count, read_revision=revision, name=found.only.key.decode(), value=found.only.value
+        )
 
     def take(self, head: QueueHead) -> bool:
         """See :class:`Keyspace`."""
@@ -232,14 +240,14 @@ class GatewayKeyspace:
         deleted_count = reply.replies[0]
         return bool(deleted_count)
 
-    def wait(self, key: str, mark: int, timeout: float, *, queue: bool = False) -> None:
+    def wait(self, key: str, read_revision: int, timeout: float, *, queue: bool = False) -> None:
         """See :class:`Keyspace`. A wait for a key also ends when the queue of that name changes."""
         # The keys of a queue's values follow directly after the key of the same name, so one range covers both.
         name = self._key(key)
         queue_prefix = name + _QUEUED
         first_key = queue_prefix if queue else name
         key_range = (first_key, prefix_end(queue_prefix))
-        watch = self._watcher.open("wait for a key", key_range, revision=mark + 1)
+        watch = self._watcher.open("wait for a key", key_range, revision=read_revision + 1)
         if watch is None:  # watches do not work, so the caller polls
             self._watcher.pause(timeout)
             return

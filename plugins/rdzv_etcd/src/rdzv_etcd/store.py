@@ -217,14 +217,14 @@ class EtcdStore(ServerStore):
         return self._asked(lambda: self._exists(key))
 
     def _find(self, key: str, *, or_queue: bool) -> tuple[bytes | None, int]:
-        """Return a key's value, and the mark from which to wait for it.
+        """Return a key's value, and the revision from which to wait for it.
 
         With ``or_queue``, a queue with values counts as a key with an empty value.
         """
-        value, _, mark = self._keys.read(key)
+        value, _, read_revision = self._keys.read(key)
         if value is None and or_queue and self._keys.head(key).length:
-            return b"", mark  # the empty value stands for a queue
-        return value, mark
+            return b"", read_revision  # the empty value stands for a queue
+        return value, read_revision
 
     def wait(self, keys: Sequence[str], timeout: timedelta | float | None = None) -> None:
         """Wait until all keys exist.
@@ -241,7 +241,7 @@ class EtcdStore(ServerStore):
         found: dict[str, bytes] = {}
         for key in keys:
             while key not in found:
-                value, mark = self._retry(partial(self._find, key, or_queue=or_queue), end - monotonic())
+                value, read_revision = self._retry(partial(self._find, key, or_queue=or_queue), end - monotonic())
                 if value is not None:
                     found[key] = value
                 elif monotonic() >= end:
@@ -250,13 +250,13 @@ class EtcdStore(ServerStore):
                     missing = [name for name in not_found if name == key or not self._check_once(name)]
                     raise self._timed_out(missing, of=len(keys), seconds=monotonic() - began)
                 else:
-                    self._await_change(key, mark, end)
+                    self._await_change(key, read_revision, end)
         return found
 
-    def _await_change(self, key: str, mark: int, end: float, *, queue: bool = False) -> None:
+    def _await_change(self, key: str, read_revision: int, end: float, *, queue: bool = False) -> None:
         if self._closed.is_set():
             raise dist.DistNetworkError(f"{self!r} was closed.")
-        self._retry(lambda: self._keys.wait(key, mark, time_left(end), queue=queue), end - monotonic())
+        self._retry(lambda: self._keys.wait(key, read_revision, time_left(end), queue=queue), end - monotonic())
 
     def _pause(self, seconds: float) -> bool:
         """Wait between two tries. Return False, at once, if the store is closed."""
@@ -291,7 +291,7 @@ class EtcdStore(ServerStore):
             if monotonic() >= end:
                 raise self._timed_out([key], of=1, seconds=monotonic() - began)
             if is_empty:
-                self._await_change(key, head.mark, end, queue=True)
+                self._await_change(key, head.read_revision, end, queue=True)
 
     def queue_len(self, key: str) -> int:
         """The number of values in a queue."""

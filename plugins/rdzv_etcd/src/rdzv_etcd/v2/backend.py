@@ -164,7 +164,7 @@ class EtcdRendezvousBackend(CoordinationBackend, Unpicklable):
         deadline = monotonic() + timeout
         watch = self._run_watch.get()
         while not watch.is_closed:
-            mark = watch.mark()  # the number of changes so far; taken before the read, so that the wait misses none
+            seen_events = watch.events_so_far()  # taken before the read, so that the wait misses none
             current = self.get_state()
             current_token = None if current is None else current[1]  # `current` is (bytes, token)
 
@@ -178,7 +178,7 @@ class EtcdRendezvousBackend(CoordinationBackend, Unpicklable):
             has_lost_leader = watch.take_lost_leader()  # also resets the flag, so each loss is reported once
             if has_lost_leader:
                 return None
-            has_changed = watch.wait(mark, deadline - monotonic())
+            has_changed = watch.wait(seen_events, deadline - monotonic())
             if not has_changed:
                 return None
         return None
@@ -368,15 +368,15 @@ class EtcdRendezvousBackend(CoordinationBackend, Unpicklable):
         may_wait = seen is not None and timeout > 0
         watch = self._roster_watch.get()
         while not watch.is_closed:
-            # Note the number of changes before the read, so that the wait misses none. mark() starts the watch's
-            # thread, so skip it if this call does not wait.
-            mark = watch.mark() if may_wait else 0
+            # Note the number of changes before the read, so that the wait misses none. events_so_far() starts the
+            # watch's thread, so skip it if this call does not wait.
+            seen_events = watch.events_so_far() if may_wait else 0
             roster = self._read_roster()
             if roster.version != seen:
                 return roster
             if not may_wait:
                 return None
-            has_changed = watch.wait(mark, deadline - monotonic())
+            has_changed = watch.wait(seen_events, deadline - monotonic())
             if not has_changed:
                 return None
         return None

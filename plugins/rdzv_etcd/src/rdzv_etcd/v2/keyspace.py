@@ -1,7 +1,7 @@
 """The keys of an ``EtcdStore``, with the v2 API.
 
 A random word precedes each stored value, so that a client whose answer was lost recognizes its own write. A key's
-version is the index of its last write, and a mark is the index at a read. A queue is a directory.
+version is the index of its last write, and a read revision is the index at a read. A queue is a directory.
 """
 
 from __future__ import annotations
@@ -49,7 +49,10 @@ class V2Keyspace:
         return f"{self._prefix}/_queues/{encode(queue)}"  # the underscore hides it from listings
 
     def read(self, key: str) -> tuple[bytes | None, int, int]:
-        """Return a key's value, its version, and a mark for :meth:`wait`. A missing key has None and the version 0."""
+        """Return a key's value, its version, and etcd's index at this read, for :meth:`wait`.
+
+        A missing key has None and the version 0.
+        """
         import etcd
 
         def read(client: Any) -> tuple[bytes | None, int, int]:
@@ -112,21 +115,24 @@ class V2Keyspace:
         self._access.call("push to a queue", push, writes=True, repeatable=False)
 
     def head(self, queue: str) -> QueueHead:
-        """Return a queue's length, a mark, and its oldest value. The v2 API can only read all values for that."""
+        """Return a queue's length, its oldest value, and etcd's index at this read, for :meth:`wait`.
+
+        The v2 API can only read all values for that.
+        """
         import etcd
 
         def read(client: Any) -> QueueHead:
             try:
                 found = checked(client.read(self._queue(queue), quorum=True))
             except etcd.EtcdKeyNotFound as absent:
-                return QueueHead(length=0, mark=index_in(absent))
+                return QueueHead(length=0, read_revision=index_in(absent))
 
             values = [leaf for leaf in found.leaves if not leaf.dir]  # an empty directory is listed as its own leaf
             if not values:
-                return QueueHead(length=0, mark=found.etcd_index)
+                return QueueHead(length=0, read_revision=found.etcd_index)
             oldest = min(values, key=lambda leaf: leaf.createdIndex)
             value = b64decode(oldest.value or "")
-            return QueueHead(length=len(values), mark=found.etcd_index, name=oldest.key, value=value)
+            return QueueHead(length=len(values), read_revision=found.etcd_index, name=oldest.key, value=value)
 
         return self._access.call("read a queue", read)
 
@@ -140,17 +146,22 @@ class V2Keyspace:
             return False
         return True
 
-    def wait(self, key: str, mark: int, timeout: float, *, queue: bool = False) -> None:
-        """Wait until the key or queue changes after ``mark``. May return early: the caller reads again in any case."""
+    def wait(self, key: str, read_revision: int, timeout: float, *, queue: bool = False) -> None:
+        """Wait until the key or queue changes after ``read_revision``.
+
+        May return early: the caller reads again in any case.
+        """
         import etcd
 
         name = self._queue(key) if queue else self._key(key)
 
         def wait(client: Any) -> None:
             try:
-                client.read(name, recursive=queue, wait=True, waitIndex=mark + 1, timeout=min(timeout, _LONGEST_WAIT))
+                client.read(
+                    name, recursive=queue, wait=True, waitIndex=read_revision + 1, timeout=min(timeout, _LONGEST_WAIT)
+                )
             except (etcd.EtcdWatchTimedOut, etcd.EtcdEventIndexCleared):
-                return  # nothing has changed in time, or etcd no longer has the events since the mark
+                return  # nothing has changed in time, or etcd no longer has the events since the read
 
         try:
             self._access.call("wait for a key", wait, blocks=True)
