@@ -1,4 +1,4 @@
-"""Writes the records of nodes, keeps them alive, and takes the lead for them. Each such call also reads the *status*:
+"""Writes the records of nodes, keeps them alive, and takes the lead for them. Each such call also reads the status:
 the keys that show who leads, the leader's last keep-alive, and the last write of the run's shared state.
 
 A record is a key with a lease. A write is ignored if a later one of the same node has reached etcd first. The leader's
@@ -285,7 +285,7 @@ class Nodes:
         """Build the answer to a keep-alive, and remember who leads. ``known``: etcd has the node's current record.
 
         ``status`` has up to three keys: the leader's id, a heartbeat that the leader's keep-alives write, and the
-        *fence*, a random word that changes with each write of the run's shared state.
+        fence, a random word that changes with each write of the run's shared state.
         """
         found = {kv.key: kv for kv in status.kvs}
         leader = found.get(self._keys.leader)
