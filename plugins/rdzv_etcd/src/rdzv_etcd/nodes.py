@@ -282,11 +282,7 @@ class Nodes:
             )
 
     def answer(self, node_id: str, known: bool, status: RangeReply) -> KeepAliveAnswer:
-        """Build the answer to a keep-alive, and remember who leads. ``known``: etcd has the node's current record.
-
-        ``status`` has up to three keys: the leader's id, a heartbeat that the leader's keep-alives write, and the
-        fence, a random word that changes with each write of the run's shared state.
-        """
+        """Build the answer to a keep-alive, and remember who leads. ``known``: etcd has the node's current record."""
         found = {kv.key: kv for kv in status.kvs}
         leader = found.get(self._keys.leader)
         heartbeat = found.get(self._keys.heartbeat)

@@ -1,5 +1,5 @@
 """Binds the register and the pages of a run to etcd's leases, and renews those. The fence is a small key that is
-written together with the register, and has the same lease. Each keep-alive reads it, among the keys of the status.
+written together with the register, and has the same lease. So each keep-alive reads that lease with the status.
 
 No read here that needs a key's lease asks for ``keys_only``: etcd 3.7 then leaves the lease out.
 """
@@ -44,10 +44,7 @@ class Retention:
         self._group_leases: dict[str, int] = {}  # the lease of only the latest group; saves reading its pages
 
     def publish(self, group: str, pages: Sequence[bytes], keep: float) -> None:
-        """Store the pages that list a round's members, under the name ``group``, for ``keep`` seconds and a margin.
-
-        That length also applies to later leases. Only this group's lease is remembered from now on.
-        """
+        """Store the pages that list a round's members, under the name ``group``, for ``keep`` seconds and a margin."""
         what = "publish pages"
         self.seconds = whole_seconds(keep * _MARGIN)
         lease = self._gateway.grant(what, self.seconds)

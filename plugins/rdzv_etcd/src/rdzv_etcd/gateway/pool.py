@@ -113,8 +113,8 @@ class Pool:
     def note_answer(self, member: int) -> None:
         """Clean up after earlier failures, now that this member of etcd has answered a request.
 
-        If a connection to the only member has died, a firewall may have cut those of the watches too. A watch would
-        never notice, so it is ended here, and its reader opens a new one.
+        If a connection to the only member has died, those of the watches may be dead too. So the watches are ended, and
+        their readers open new ones.
         """
         with self._changed:
             # Abandon the unanswered requests on the other members that have failed, so that those cancel the work.
