@@ -116,14 +116,14 @@ class Notes(Struct, kw_only=True, omit_defaults=True):
         return notes
 
     def add(self, event: Event) -> None:
-        """Take in an event of this round."""
+        """Note what an event of this round says about its start, its first step, or the faults that ended it."""
         at = _clamp_seconds(read_time(event.at) or 0.0)
         match event:
             case RoundDecided():  # the leader has formed the round
                 self._add_decision(event, at)
             case RoundCompleted():  # rank 0 has joined the round, and its workers can start
                 self.is_decided = True  # the leader's own entry may be missing
-                self.joined_at = _clamp_seconds(round(at - event.waited, 3))
+                self.joined_at = _clamp_seconds(round(at - event.waited, 3))  # when rank 0 began to wait
             case JobStopped():
                 self._add_sign_of_life(event, at)
             case ProgressResumed():
@@ -148,6 +148,10 @@ class Notes(Struct, kw_only=True, omit_defaults=True):
         self.replaced_at = at if are_all_new else 0.0
 
     def _add_sign_of_life(self, event: JobStopped, at: float) -> None:
+        """Note when the job was last known to be alive, and how many members had been reported as lost by then.
+
+        A killed job cannot report its stop, so members write ``JobStopped`` in advance, while the job still runs.
+        """
         if event.interrupted:
             self.interrupted.add(event.node_id)
 
@@ -191,7 +195,10 @@ class Notes(Struct, kw_only=True, omit_defaults=True):
         return has_sign_of_life and self.alive_at < arrived_at
 
     def drop_faults_of_stop(self) -> None:
-        """Forget the losses that only show that the whole job has stopped in this round: no host is to blame."""
+        """Forget the losses that only show that the whole job has stopped in this round: no host is to blame.
+
+        When a whole job is killed, its last leader may still report the other nodes as lost.
+        """
         self.most_lost = 0
         if self.waited < TOGETHER:  # all nodes have gone at about the same time
             self.lost = {}
@@ -207,7 +214,7 @@ class Notes(Struct, kw_only=True, omit_defaults=True):
     @property
     def faults(self) -> list[tuple[Cause, str]]:
         """Each fault with its host, which is empty if unknown. The first one counts as the cause of the restart."""
-        # A leaving member without a name counts only if none is named. Otherwise it is likely one of the named ones.
+        # A notice without a node id counts only if no notice has one. Otherwise it is likely from one of those nodes.
         leavers = [host for node_id, host in self.leavers.items() if node_id]
         if not leavers:
             leavers = list(self.leavers.values())
@@ -297,8 +304,8 @@ class Sums(Struct, kw_only=True, omit_defaults=True):
         self.hosts = dict(worst_first[:MOST_HOSTS])
 
     def _add_gap(self, notes: Notes, following: Notes) -> None:
-        """Add the time without nodes between two rounds."""
-        # Only a node that has seen the steps before and after a streak can report its outage, and none is left.
+        """Add the time in which the job had no nodes: from when it was last known alive until the next round formed."""
+        # No node is left that could measure the time from the last step before the restarts to the first after them.
         self.end_streak()
 
         seconds = following.replaced_at - notes.alive_at
@@ -311,7 +318,11 @@ class Sums(Struct, kw_only=True, omit_defaults=True):
             _add(self.seconds, "waiting", notes.waited)  # before the gap, the last member had waited for more nodes
 
     def _add_restart(self, number: int, cause: Cause, standstill: float, following: Notes) -> None:
-        """Add the restart that ends the round ``number``, after a hang of ``standstill`` seconds."""
+        """Count the restart that ends the round ``number``, and its time, including a hang of ``standstill`` seconds.
+
+        Restarts without a training step between them are collected in a streak. Its true length, the outage, is known
+        only when a node reports the first step after it.
+        """
         _add(self.restarts, cause, 1)
 
         # This restart begins a new streak if the round that it ends has made steps, or if no streak is open.
@@ -345,10 +356,10 @@ class Sums(Struct, kw_only=True, omit_defaults=True):
         self.end_streak(following.outage)
 
     def end_streak(self, outage: float | None = None) -> None:
-        """Add the time of the open streak to the sums, by cause, and begin an empty streak.
+        """Add the time of the latest series of restarts to the sums, by cause, and begin an empty series.
 
-        Leaders measure the time between rounds by cause. Only the ``outage``, if it is known, is the true total. The
-        leaders' times are then adjusted so that they add up to it.
+        Leaders measure the time between rounds by cause. The true total is ``outage``: the seconds from the last
+        training step before the series to the first after it. If that is known, the times are adjusted to add up to it.
         """
         streak = self.streak
         self.streak = Streak()
@@ -390,7 +401,10 @@ class JobTotals(Struct, kw_only=True, omit_defaults=True):
     sums: Sums = field(default_factory=Sums)
 
     def after(self, event: Event) -> JobTotals:
-        """Add an event to these totals in place, and return them. If the event begins another job, return new ones."""
+        """Add an event to these totals in place, and return them. If the event begins another job, return new ones.
+
+        A second round 1 need not be another job: after a long time without nodes, the same job counts from 1 again.
+        """
         if isinstance(event, RoundDecided | RoundCompleted) and self._is_new_first_round(event):
             if self._is_other_job(event.round_id):
                 new_totals = JobTotals(first_id=event.round_id, began=event.at)
@@ -408,7 +422,10 @@ class JobTotals(Struct, kw_only=True, omit_defaults=True):
         return event.round == 1 and event.round_id != self.first_id
 
     def _is_other_job(self, first_id: str) -> bool:
-        """Whether a new round 1 with this id begins another job."""
+        """Whether the new round 1 with the id ``first_id`` begins another job, instead of continuing this one.
+
+        It continues a job that has not ended and is known to have the same command.
+        """
         if self.outcome:
             return True  # this one has ended
         if not self.first_id:
@@ -450,9 +467,10 @@ class JobTotals(Struct, kw_only=True, omit_defaults=True):
         return self.notes.get(self.rounds, Notes()).alive_at
 
     def last_wait(self, until: float | None) -> float:
-        """Return for how long the job has waited after its last round, up to the time of day ``until``.
+        """Return the seconds for which the job has waited for a next round that has not formed, up to ``until``.
 
-        ``until`` is None if the job's nodes have gone. The wait then ends at the last sign of life.
+        ``until`` is a time of day, or None if the job's nodes have gone. The wait then ends when the job was last
+        known to be alive.
         """
         notes = self.notes.get(self.rounds, Notes())
         if not notes.waited:
@@ -486,7 +504,7 @@ class JobTotals(Struct, kw_only=True, omit_defaults=True):
         return sums
 
     def _sum_up(self, last: int) -> None:
-        """Move the rounds up to ``last`` from the notes into the sums."""
+        """Add the rounds up to the number ``last`` to the job's sums, and drop the separate notes on each of them."""
         for number in sorted(self.notes):
             if number > last:
                 break

@@ -29,14 +29,14 @@ class Witness:
         self._round: RoundCompleted | None = None
         """The round of which this node is a member."""
         self._began = 0.0
-        """The pauses grow from this time on."""
+        """The pauses between two writes grow with the time since this moment."""
         self._waits_since = math.inf
         """Since when this node waits for the next round; infinite if it does not."""
         self.due = math.inf
         """The monotonic time of the next sign; infinite if this node is no witness."""
 
     def hear(self, event: Event, now: float) -> None:
-        """Update from an event of this node whether it is a witness, and when its next sign of life is due."""
+        """Update from an event of this node whether it must keep writing that the job is alive, and when next."""
         if isinstance(event, RoundCompleted):
             # A round begins with this node as a member.
             self._round = event
@@ -60,9 +60,9 @@ class Witness:
             self._waits_since = min(self._waits_since, now)
 
     def testify(self, reason: str, now: float, at: str, *, leaves: LeaveKind | None = None) -> JobStopped | None:
-        """Return a sign of life with the time of day ``at``, and plan the next. None if this node writes no sign.
+        """Return a ``JobStopped`` to store in case the job dies now, and plan the next. None if this node writes none.
 
-        ``leaves`` says how this node leaves the run, if it does. This sign is then its last.
+        ``at`` is the time of day. ``leaves`` says how this node leaves the run, if it does; this one is then its last.
         """
         own_round = self._round
         if own_round is None:

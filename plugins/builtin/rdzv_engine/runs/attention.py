@@ -49,7 +49,10 @@ def needs_attention(overview: Overview, now: float) -> Attention | None:
 
 
 def _find_kind(overview: Overview, now: float) -> str:
-    """The age of the last step is no evidence: one step may take hours."""
+    """Return why a run needs a person, as one of ``Attention.KINDS``; empty if it needs none.
+
+    The age of the last step is no evidence: one step may take hours.
+    """
     if overview.missing_nodes:
         return "waiting"
     if overview.crashes:

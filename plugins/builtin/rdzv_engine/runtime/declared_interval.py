@@ -11,7 +11,10 @@ _INTERVAL = next(option for option in HANDLER_OPTIONS if option.name == "keep_al
 
 
 def with_declared_interval(values: OptionValues, backend: RendezvousBackend, max_nodes: int) -> OptionValues:
-    """Return the handler's options with the interval that follows from the backend's ``write_seconds``.
+    """Return the handler's options with the keep-alive interval that follows from the backend's ``write_seconds``.
+
+    The options stay as they are if the user or the backend's creator has chosen an interval, or if the default is long
+    enough.
 
     Raises:
         ValueError: ``write_seconds`` is not valid, or the interval would be too long.
@@ -20,7 +23,7 @@ def with_declared_interval(values: OptionValues, backend: RendezvousBackend, max
     interval = interval_for(max_nodes, write_seconds)
 
     is_typed = values.sources[_INTERVAL.name] != "default"
-    # A creator's `defaults` replace the option's declaration by a copy.
+    # If the backend's creator has set its own default, ``values.options`` has a changed copy in place of _INTERVAL.
     has_own_default = not any(option is _INTERVAL for option in values.options)
     if is_typed or has_own_default or interval <= _INTERVAL.default:
         return values

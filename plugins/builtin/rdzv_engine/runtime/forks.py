@@ -23,7 +23,10 @@ def may_be_inherited(descriptor: int) -> None:
 
 
 def _replace_with_null() -> None:
-    """Run in a new child. Its objects still have the numbers, so these must not become free for other files."""
+    """In a new child of fork(), point each descriptor that it must not keep at ``/dev/null``.
+
+    They are not just closed: the child's objects still hold their numbers, which must not be reused for other files.
+    """
     if not _not_for_children:
         return
 

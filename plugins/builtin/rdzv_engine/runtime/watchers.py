@@ -50,7 +50,7 @@ class Watchers:
         # The thread that watches the register holds this lock. Only that thread uses the attributes below.
         self._watching = threading.Lock()
         self._token: object = None  # of the last register that was seen
-        self._nudged_at = 0.0
+        self._nudged_at = 0.0  # when the session was last told to check the store with a keep-alive (a "nudge")
         self._owes_nudge = False  # a wait has ended early, and the session has not been told yet
 
     def watch_register(self) -> None:
@@ -100,7 +100,11 @@ class Watchers:
                 return  # another thread has taken over
 
     def _wait_for_register(self) -> StateSeen | Nudge | None:
-        """Block once at the store. Return a message for the session; None if there is nothing to say yet."""
+        """Block once at the store until the register changes. Return a message for the session, or None.
+
+        A wait that ends early without a change means that the register may be lost, or the leader gone. A later call
+        then returns a ``Nudge``, which makes the session ask the store.
+        """
         asked_at = time.monotonic()
         timeout = WATCH_SECONDS
 

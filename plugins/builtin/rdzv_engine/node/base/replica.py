@@ -1,4 +1,7 @@
-"""The register as one node knows it: from the store, or during an outage from its peers."""
+"""One node's copy of the register, the value that all nodes of a run share and that holds the leader's decision.
+
+The copy comes from the store, or during an outage from the node's peers.
+"""
 
 from __future__ import annotations
 
@@ -28,6 +31,7 @@ class Replica:
         self.known: Register | None = None
         """The newest register of this node's own job that it has acted on; None if it has never seen the run open."""
         self.token: object = None
+        """Identifies the last write that this node has seen in the store. A write with an old token fails."""
         self.is_read = False
         """``stored`` and ``token`` come from the store; False until the first look, and after :meth:`believe_peers`."""
         self.has_other_key = False
@@ -83,7 +87,10 @@ class Replica:
         return is_written
 
     def adopt(self, data: bytes | None, token: object) -> None:
-        """Take in what the store holds; None if it holds nothing."""
+        """Update this copy from the register that the store has returned; ``data`` is None if the store holds none.
+
+        A register that is signed with another run key than this node's belongs to another job, and is never copied.
+        """
         if data is None:
             self.has_other_key = False
             self._note_missing(None)
@@ -118,7 +125,10 @@ class Replica:
             self.lost_at = self._clock.monotonic()
 
     def _take(self, register: Register, token: object) -> None:
-        """Make ``register`` the stored one, and note whether it shows that the store has lost data."""
+        """Make ``register`` the present copy, ``stored``, and note whether it shows that the store has lost data.
+
+        To tell that, compare it with the copy before, and with the newest register that this node has acted on.
+        """
         known_differs = self.known is not self.stored
         if _shows_data_loss(self.stored, register) or (known_differs and _shows_data_loss(self.known, register)):
             self.lost_at = self._clock.monotonic()
@@ -135,10 +145,10 @@ class Replica:
         self.changes += 1
 
     def _check_for_failover(self, register: Register) -> None:
-        """Notice a failover of the store, and then adopt its register even if ``known`` seems newer.
+        """Notice that the store has changed to a server that missed writes, and then prefer its register to ``known``.
 
-        The sign is a round that has the number of one that this node has seen, but another id. The node saw its round
-        on the old primary, and the others have gone on without that round (rule 13).
+        That shows in a round of the same job with the number of one that this node has seen, but another id. The node
+        saw its round on the old primary, and the others have gone on without that round (rule 13).
         """
         known = self.known
         life_and_number = (register.life, register.round)
@@ -158,7 +168,10 @@ class Replica:
             del self._round_ids[oldest]
 
     def saw(self, seen: StateSeen) -> None:
-        """Take in a pushed register."""
+        """Update this copy from a register that the store has pushed.
+
+        If the register is older than the copy, or signed with another run key, plan a read instead.
+        """
         if self.is_read and seen.token == self.token:
             return  # this node has it already
         has_other_key = peek_register(seen.data) is not None  # it decodes only a register with another run key
@@ -181,7 +194,10 @@ class Replica:
             self.read_soon(GRACE)
 
     def believe_peers(self) -> bool:
-        """The store does not answer: take what peers have sent. Returns whether ``stored`` comes from them."""
+        """While the store does not answer, use the newest register that other nodes have sent, if it is news.
+
+        Returns whether the present copy comes from them, now or since an earlier call.
+        """
         register = self._from_peers
         self._from_peers = None
         if register is not None and self._is_news(register):
@@ -200,7 +216,7 @@ class Replica:
         return stored is None or stored == register or stored.precedes(register)
 
     def compare(self, token: object) -> None:
-        """A keep-alive has shown the register's present token."""
+        """Plan a read if the store's present ``token``, from a keep-alive, shows that this copy may be old."""
         if token != self.token:
             self.read_soon(GRACE)  # unless a push comes first
         elif token is None:
@@ -210,7 +226,7 @@ class Replica:
                 self.read_at = None
 
     def remember(self, *, own: bool = False) -> None:
-        """Set ``known`` to the register as last read, if that belongs to this node's job.
+        """Keep the register as last read in ``known``, if it belongs to this node's job. ``life`` identifies a job.
 
         A new node belongs to the first job that it finds open. It changes to another job only if the store has lost its
         own. After its own job has ended, it belongs to no later one.
@@ -238,7 +254,10 @@ class Replica:
 
 
 def _shows_data_loss(old: Register | None, found: Register) -> bool:
-    """Whether the store fell back from ``old``, or somebody had to write ``old`` again."""
+    """Whether the register ``found`` shows that the store has lost the write ``old``, which this node saw before.
+
+    It does if it is older, or if it is another write with the same job and revision: somebody had to restore it.
+    """
     if old is None:
         return False
     if found.precedes(old):

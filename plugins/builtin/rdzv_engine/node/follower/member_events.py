@@ -15,7 +15,9 @@ class MemberEvents:
     def __init__(self, reporter: Reporter) -> None:
         self._reporter = reporter
         self._drained: frozenset[str] = frozenset()
+        """The hosts and nodes that the last register kept out of the run."""
         self._last_swap: Swap | None = None
+        """The last replacement of a member by a spare that this node has logged."""
         self._entered_round_id = ""
         """The last round that this node has entered."""
         self._awaits_first_loss = False
@@ -44,7 +46,10 @@ class MemberEvents:
         self._reporter.emit(HostSwapped, round=register.round, host=swap.host, reason=describe_swap(register))
 
     def emit_restart(self, register: Register | None, report: Report, *, is_news: bool) -> None:
-        """Log why the round restarts: if this node has just learned of it (``is_news``), and at the first loss."""
+        """Log why the round restarts, if this node has just learned of the restart (``is_news``).
+
+        Also log it when this node's round first shows a lost member, even if the restart was known before.
+        """
         if register is None:
             return
 

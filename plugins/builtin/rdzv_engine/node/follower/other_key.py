@@ -1,8 +1,8 @@
-"""What a new node does if the run has a register with another run key, or only one side has a key (rule 10).
+"""What a new node does if the run holds a job that signs its data with another secret, or *run key* (rule 10).
 
-The node withdraws its record, as do the others of its job. So each record that stays belongs to the other job. This
-node cannot verify that job's register, and takes from it only how long to wait. That is safe: whoever can forge the
-register can delete it too.
+The same applies if only one side has a key. The node withdraws its record, as do the others of its job. So each record
+that stays belongs to the other job. This node cannot verify that job's register, and takes from it only how long to
+wait. That is safe: whoever can forge the register can delete it too.
 
 A *look* is one read of the register and the records.
 """
@@ -55,7 +55,9 @@ class OtherKey:
         """When to call :meth:`is_free` again."""
 
     def is_free(self, deadline: float) -> Steps[bool]:
-        """Look once. Returns whether the other key's register is gone.
+        """Read the register and the records once, and return whether the other job's register is gone.
+
+        If no node has a record, and the time for that job's nodes to return is over, try to replace its register.
 
         Raises:
             RendezvousStateError: A node of the other job lives, or the join's ``deadline`` has come.
@@ -120,7 +122,10 @@ class OtherKey:
         return max(self._holds_until, self._since + wait)
 
     def _stays_empty(self, before: Register | None, deadline: float) -> bool:
-        """The store has no register. Return whether this node may join; ``before`` is the register of the last look."""
+        """Return whether a store without a register has stayed so for long enough that this node may join.
+
+        ``before`` is the register that the previous read has found. This also plans the next read.
+        """
         now = self._clock.monotonic()
 
         # If the store has lost the register of a live job, its nodes need time to write it again (rule 13).
@@ -134,7 +139,10 @@ class OtherKey:
         return not is_held
 
     def _closed_in_place_of(self, theirs: Register) -> Register:
-        """Return a closed register with this node's key, after which its job can begin as after any other end."""
+        """Build a register to replace the other job's: it has this node's key, and says that the run is closed.
+
+        This node's job can then begin as after the end of any other job. ``life`` is the random name of a job.
+        """
         reason = "it had another run key, and no node was left"
         closed = Closed(by=self._reporter.node_id, outcome="ended", reason=reason, at=self._clock.wall())
         return Register(
@@ -164,7 +172,10 @@ def _expiry(theirs: Register) -> float:
 
 
 def _look_at_records() -> Steps[tuple[bool, bool]]:
-    """Return whether the run has any record, and whether one is known to have another key."""
+    """Read the nodes' records. Return whether there are any, and whether one is known to have another run key.
+
+    A record that this node cannot read counts as signed with another key.
+    """
     try:
         roster = yield from read_roster()
     except RendezvousStateError:  # the backend raises this if most records have another key

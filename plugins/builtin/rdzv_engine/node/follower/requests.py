@@ -71,7 +71,10 @@ class Requests:
             yield from self._close(message)
 
     def _close(self, close: Close) -> Steps[None]:
-        """Close the run, by compare-and-set from what is stored at each attempt (rule 9)."""
+        """Mark the run as closed in the register, and answer the caller. Retry if another node writes first (rule 9).
+
+        For ``shutdown()`` (``only_own``), the run stays open unless the register names this node's own round.
+        """
         while True:
             if not self._replica.is_read:
                 yield from self._replica.read()

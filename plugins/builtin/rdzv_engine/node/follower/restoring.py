@@ -23,7 +23,7 @@ TAKEN = Closed(
 
 
 class Restorer:
-    """Writes the register and the pages again, unless the history says that their life has ended."""
+    """Writes the register and the list of members again if the store has lost them, unless their job has ended."""
 
     def __init__(
         self, settings: SessionSettings, *, replica: Replica, lease: Lease, rng: Random, reporter: Reporter
@@ -34,9 +34,9 @@ class Restorer:
         self._rng = rng
         self._reporter = reporter
         self.recorded_end: Closed | None = None
-        """How this node's life has ended, if the stored register does not show that any more."""
+        """How this node's job has ended, if the stored register does not show that any more."""
         self._history_read_for = -1
-        """``Replica.changes`` when this node last looked for its end in the history; -1 before the first look."""
+        """``Replica.changes`` when this node last searched the history for its job's end; -1 before the first time."""
 
     def look_for_end(self) -> Steps[None]:
         """If the register of this node's job is gone, look in the history whether the job has ended (rule 10).
@@ -60,7 +60,10 @@ class Restorer:
             self._history_read_for = replica.changes
 
     def publish_pages_again(self) -> Steps[None]:
-        """Publish the pages once more if the leader misses them and this node, which once led, holds them."""
+        """Store the round's list of members (its pages) again, if this node once led and still has that list.
+
+        The present leader says that it misses the list by setting ``rollcall`` in the register.
+        """
         register = self._replica.stored
         if register is None or not register.rollcall:
             return
@@ -75,7 +78,10 @@ class Restorer:
         self._reporter.note(f"published the members of round {register.round} again, as the former leader")
 
     def republish(self, answer: Republish) -> Steps[None]:
-        """Write the newest register that this node knows. ``answer.why`` says, for the log, what the store has lost."""
+        """Write the newest register that this node knows back into the store, which has none or an older one.
+
+        ``answer.why`` says, for the log, what the store has lost.
+        """
         known = self._replica.known
         assert known is not None
 

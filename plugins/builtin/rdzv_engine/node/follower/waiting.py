@@ -84,7 +84,11 @@ class WaitReports:
             yield from self._report_round(time_left=stage.join.due(now) - now)
 
     def _note_changes(self, now: float) -> bool:
-        """Note a new reason for the wait. Return whether to report ``FIRST_REPORT`` from now."""
+        """Note whether the reason for the wait has changed. Return whether to log it ``FIRST_REPORT`` seconds from now.
+
+        A new reason is a member that is lost or has gone, or the start of the last call: the time in which a run with
+        enough nodes waits for more.
+        """
         has_loss = self._has_loss
         is_new_loss = has_loss and not self._had_loss
         self._had_loss = has_loss
@@ -131,7 +135,10 @@ class WaitReports:
 
     @property
     def _may_guess_last_call(self) -> bool:
-        """This node does not lead, and the number of nodes alone says whether the run is in its last call."""
+        """Whether this node does not lead, but can tell from the number of nodes that the run is in its last call.
+
+        In the last call, a run that has enough nodes waits a little for more. Only the leader knows that for certain.
+        """
         if self._lease.term is not None:
             return False
 
@@ -182,7 +189,10 @@ class WaitReports:
         )
 
     def _report_finish(self) -> Steps[None]:
-        """Name the members that have not finished. In a large round, the register alone says their ranks."""
+        """Log the members whose workers have not finished yet.
+
+        In a round of more than ``COUNTED_WORLD`` members, name only their ranks, and not their hosts.
+        """
         register = self._replica.stored
         if register is None:
             return  # the store has lost it, so the members are unknown

@@ -70,9 +70,9 @@ class Workers:
         self.notice: Deadline | None = None
         """The round restarts soon, so the workers should save their work."""
         self.is_notice_soft = False
-        """That notice lasts longer while workers save."""
+        """The deadline of ``notice`` is put off while workers are still saving."""
         self.own_notice: Deadline | None = None
-        """This node leaves the run."""
+        """This node itself must leave the run by that deadline, as at a preemption."""
         self._began = 0.0
         """When this node entered its round."""
         self._unwritten: Report | None = None
@@ -97,7 +97,11 @@ class Workers:
         return stage if report is None else stage.reports(report)
 
     def report(self, stage: Stage, news: WorkerNews | Notice, *, restart: Restart | None) -> Stage:
-        """Return ``stage`` with the news in its report. ``restart`` is why the round must restart, if it must."""
+        """Add news of the workers, or that this node must leave, to the report for the leader; return the new stage.
+
+        If the workers have ended and the leader need not know at once, the report is held back until the next join.
+        ``restart`` is why the round must restart, if it must.
+        """
         now = self._clock.monotonic()
         report = self._unwritten or stage.own_report
 
@@ -118,9 +122,10 @@ class Workers:
         return stage.reports(report)
 
     def read_notice(self, register: Register | None) -> None:
-        """Take the notice from the register of this node's round.
+        """Take from the register of this node's round the notice of a restart, which gives the workers time to save.
 
-        A later notice replaces the present one if it ends sooner, or if it is hard and the present one is soft.
+        A soft notice lasts longer while workers save, and a hard one ends on time. A later notice replaces the present
+        one if it ends sooner, or if it is hard and the present one is soft.
         """
         if register is None or register.notice is None:
             return
@@ -145,7 +150,10 @@ def _is_urgent(report: Report, written: Report) -> bool:
 
 
 def _updated(report: Report, news: WorkerNews, *, lasted: float, restart: Restart | None) -> Report:
-    """Add news to the report of a member that has been in its round for ``lasted`` seconds."""
+    """Return the report for the leader with news of the workers added. The node's round has ``lasted`` so many seconds.
+
+    A stall means that the workers' steps have stopped, and a standstill that their counts of collectives have.
+    """
     lasted = round(lasted, 3)
     match news:
         case WorkersEnded():
@@ -200,7 +208,10 @@ def _with_end(report: Report, news: WorkersEnded, *, lasted: float, restart: Res
 
 
 def _with_failure(report: Report, failure: WorkerFailure, *, final: bool) -> Report:
-    """Add a failure to the one that the report may have."""
+    """Return the report with a failure of the workers added, combined with any earlier failure in it.
+
+    ``final`` says that the launcher has no restart left.
+    """
     text = storable(failure.text) or "?"  # an empty text would mean that nothing has failed
     failure = replace(failure, text=text, symptom=storable(failure.symptom, LONGEST_SYMPTOM))
     if report.failure:
@@ -242,6 +253,7 @@ def _storable_count(count: int) -> int:
 
 
 def _storable_stall(stall: Stall) -> Stall:
+    """Cut a report that the workers' steps have stopped down to what a node's record in the store can hold."""
     places = merged(replace(place, where=storable(place.where, LONGEST_PLACE)) for place in stall.places)
     return replace(
         stall,
@@ -260,7 +272,11 @@ class _Kind(NamedTuple):
 
 
 def _storable_standstill(standstill: Standstill) -> Standstill:
-    """Keep the most important positions, as far as they fit into a record."""
+    """Cut a report that the workers' collectives have stopped down to what a node's record in the store can hold.
+
+    Each of its positions says where some workers are, and how many collectives they have begun. The positions that
+    matter most for the leader's verdict on a hang are kept.
+    """
     by_kind: dict[_Kind, list[Position]] = {}
     shortened_positions = map(_storable_position, standstill.positions)
     for position in _merged_positions(shortened_positions):
@@ -286,7 +302,11 @@ def _storable_standstill(standstill: Standstill) -> Standstill:
 
 
 def _storable_position(position: Position) -> Position:
-    """Cut the texts, and keep the counts of the first groups. Groups without any collective come last."""
+    """Shorten the description of where some workers are, so that it can be stored.
+
+    Cut its texts, and keep the counts of begun collectives for ``MOST_GROUPS`` process groups. Groups without any
+    collective are dropped first.
+    """
     counts = sorted(position.begun.items(), key=lambda group_and_count: group_and_count[1] == 0)
     return replace(
         position,
@@ -303,7 +323,10 @@ def _without_last_group(position: Position) -> Position:
 
 
 def _merged_positions(positions: Iterable[Position]) -> list[Position]:
-    """Merge the positions that differ only in their ranks. For workers that wait, the counts may differ too."""
+    """Merge the entries of workers that are at the same place in the same state, to save room.
+
+    Their counts of begun collectives must be equal too, unless the workers wait.
+    """
     by_key: dict[object, Position] = {}
     for position in sorted(positions, key=_most_telling_first):  # a merged position keeps the rank of its first part
         counts = None if position.waits else tuple(position.begun.items())

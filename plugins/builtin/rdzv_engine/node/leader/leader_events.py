@@ -50,14 +50,17 @@ class LeaderEvents:
         """Round and id of the nodes that were reported as slow."""
 
         self._delay_round: int | None = None
-        """The round of the present delay; None if there is none."""
+        """The round in which ranks wait or do not move, without a reason for a restart (a delay); None if none does."""
         self._delay_limit = math.inf
         """After how many seconds the present delay is reported; infinite once it has been reported."""
         self._was_idle = False
         """At the last delay that this leader saw, no rank showed a sign of work."""
 
     def saw(self, view: View, now: float) -> None:
-        """Before a decision: note the round's faults, and warn of slow nodes, long waits and too many launchers."""
+        """Look at the run before a decision: note the round's faults, and log warnings.
+
+        The warnings are about slow nodes, ranks that wait for long, and too many launchers on one host.
+        """
         register = view.register
         if register is not None and register.closed is not None:
             return  # no round runs, and the nodes of the old job may still be leaving, so counts would mislead
@@ -82,7 +85,10 @@ class LeaderEvents:
                 self._emit(NodeSlow, round=number, host=view.hosts[node_id], reason=reason)
 
     def _warn_of_delay(self, number: int, delay: Delay | None) -> None:
-        """Report a delay of round ``number`` once, and again when no rank shows a sign of work any more."""
+        """Warn once that ranks of round ``number`` wait or do not move, and again when no rank seems to work any more.
+
+        ``delay`` describes that wait; None means that there is none.
+        """
         if delay is None:
             self._delay_round = None
             return
@@ -105,7 +111,10 @@ class LeaderEvents:
             self._emit(RanksWaiting, round=number, host=host, reason=delay.reason)
 
     def wrote(self, register: Register, view: View, member_ids: Sequence[str], now: float) -> None:
-        """Report the write that followed from ``view``. ``member_ids`` are the members of a new round."""
+        """Emit the events for a ``register`` that this leader has just written: faults, drained hosts, and a new round.
+
+        ``view`` is the run before the write. ``member_ids`` are the members of the new round; empty if none has formed.
+        """
         before = view.register
         if before is None or before.closed is not None:
             faults = RoundFaults(0, self._reporter)  # a new job has no earlier round

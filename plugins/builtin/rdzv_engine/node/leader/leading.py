@@ -176,7 +176,10 @@ class LeaderTerm:
         self._done_in[self._node_id] = round_id
 
     def refresh(self) -> Steps[bool]:
-        """Read what has changed in the roster; returns True if anything has."""
+        """Read what has changed in the roster, the list of live nodes. Return True if anything has.
+
+        Also note when it was read and how long that took, to judge later whether the roster is too old to decide from.
+        """
         known_version = self._roster.version if self._roster is not None else None
         sent = self._clock.monotonic()
         changes = yield from ask(CoordinationBackend.roster, known_version, 0.0)  # 0.0: do not wait for a change
@@ -245,8 +248,8 @@ class LeaderTerm:
 
     def _needs_newer_roster(self, decision: Decision, view: View, now: float) -> bool:
         """Whether to read the roster again before the decision is written (rule 3)."""
-        # A push from before a member came lacks that member too. Only such a push costs a read: on a slow store, a read
-        # before each write would keep a true loss from being written.
+        # A member may seem gone only because the store has pushed an old roster, from before that member came. Read
+        # only if that is possible: on a slow store, a read before each write would keep a true loss from being written.
         if self._late_pushes.may_be_behind(self._roster) and view.gone:
             return True
 
@@ -311,9 +314,10 @@ class LeaderTerm:
     # --- the members of the present round ----------------------------------------------------------------
 
     def _read_members(self, register: Register | None, until: float) -> Steps[bool]:
-        """Read the pages of a round that another leader has formed.
+        """Read the members of a round that another leader has formed. Their list is stored in parts, called pages.
 
-        Returns False if pages are left to read at the time ``until``. The next call goes on with them.
+        Returns whether the leader can go on to decide, with or without the list. False means that pages are left to
+        read at the time ``until``; the next call goes on with them.
         """
         if register is None or not register.round_id or register.closed is not None:
             return True  # no round runs
@@ -345,10 +349,10 @@ class LeaderTerm:
         return True
 
     def _restore_pages(self, replica: Replica) -> Steps[None]:
-        """Publish the pages again, once after each loss of data (rule 13).
+        """Store the round's list of members (its pages) again, once after each time that the store has lost data.
 
-        The node that has restored the register may not have had them. This leader would never miss them, because it
-        knows the members. But ``rdzv drain`` needs them to give a notice.
+        The node that has restored the register may not have had the list (rule 13). This leader would not notice,
+        because it has its own copy. But ``rdzv drain`` needs the stored one to give workers notice.
         """
         if replica.lost_at == self._restored_for:
             return
@@ -378,10 +382,11 @@ class LeaderTerm:
     # --- deciding and writing ----------------------------------------------------------------------------
 
     def _trusts_silence(self, now: float, *, is_informed: bool) -> bool:
-        """Whether a silent member may count as lost.
+        """Whether a member whose record has expired may count as lost.
 
-        After an outage, a busy store may let the nodes in one by one. So a leader that has just become informed also
-        waits until the roster has not grown for ``QUIET_INTERVALS`` (rule 3).
+        The leader must be informed: in contact with the store for a whole TTL. After an outage, a busy store may let
+        the nodes in one by one. So a leader that has just become informed also waits until their number has not grown
+        for ``QUIET_INTERVALS`` (rule 3).
         """
         if is_informed and self._roster_growth is None:
             return True  # the usual case: this leader is not waiting for nodes to return
@@ -406,7 +411,11 @@ class LeaderTerm:
         return False
 
     def _view(self, register: Register | None, *, is_informed: bool, leaving: bool) -> View:
-        """Collect what the next decision rests on. The arguments are as for :meth:`lead`."""
+        """Collect what the next decision rests on: the register, the live nodes, and what this leader remembers.
+
+        With ``is_informed``, members whose records have expired may count as lost. With ``leaving``, the view is as if
+        this node had left already.
+        """
         records = self.records
         withdrawn = self._roster.withdrawn if self._roster is not None else frozenset()
         if leaving:  # as if this node had already withdrawn
@@ -453,9 +462,10 @@ class LeaderTerm:
         return decision
 
     def _review_late_decision(self, decision: Decision) -> None:
-        """Compare a new decision with the last one, if that was not written because its roster had become old.
+        """Compare a new decision with one that was not written because its list of live nodes had become too old.
 
-        The pages that were published for it are used again if they still fit. If it is overturned, the log says so.
+        If a list of members was stored for that one, it is used again if it still fits. If the new decision overturns
+        the old one, the log says so.
         """
         if self._draft is not None and not self._draft.fits(decision):
             self._draft = None
@@ -470,7 +480,10 @@ class LeaderTerm:
             self._reporter.emit(DecisionDropped, dropped=late.why, reason=decision.why)
 
     def _write(self, decision: Decision, view: View, replica: Replica) -> Steps[tuple[str, ...]]:
-        """Write the decision. Return the members in order of rank if that has formed a round."""
+        """Write the decision into the register. If that forms a round, return its members in order of rank.
+
+        If the list of live nodes has become too old meanwhile, leave the register alone, and plan to decide again.
+        """
         register = decision.register
         assert register is not None
 

@@ -38,7 +38,7 @@ class Lease:
         self._declines_until = 0.0
         """Until then, this node does not want the lease."""
         self._faster_since: dict[str, float] = {}
-        """While this node leads and lags: the nodes that do not lag, and since when it has seen that of each."""
+        """While this node leads and its keep-alives are slow: the faster nodes, and since when each has been so."""
         self._was_outvoted = False
         """Most nodes had other settings when this node last led, and there was no register yet."""
         self._has_news = False
@@ -69,7 +69,10 @@ class Lease:
         self._reporter.note(f"does not lead for {seconds:g} s: {why}")
 
     def give_way_if_slow(self, addr: str, contact: Contact) -> None:
-        """Before a keep-alive: give the lease up if this leader is too slow to stay informed, and another is faster."""
+        """Before a keep-alive: give up the lead if this node's calls to the store are slow, and another node's are not.
+
+        It does so only if it is not informed: it lacks a TTL of steady contact, and so may not declare others dead.
+        """
         rules = self._settings.rules
         now = self._clock.monotonic()
         if self.term is None or not contact.lags:
@@ -122,7 +125,11 @@ class Lease:
         self._has_news = True
 
     def wake_at(self, replica: Replica) -> float | None:
-        """When to decide next; None if nothing is to be decided."""
+        """Return when this node is to decide next as leader; None if nothing is to be decided.
+
+        That is at the timer of its last decision or, if something has changed, after the short pause that follows each
+        decision, whichever comes first.
+        """
         if self.term is None or not replica.is_read:
             return None
 
@@ -143,7 +150,11 @@ class Lease:
         return self._has_news or replica.changes != self._decided_on
 
     def decide(self, replica: Replica, *, is_informed: bool) -> Steps[tuple[str, ...]]:
-        """Decide as leader; returns the members of a new round in order of rank, empty if there is none."""
+        """Decide as leader; returns the members of a new round in order of rank, empty if there is none.
+
+        With ``is_informed``, members whose records have expired may count as lost. This node lets others lead for a
+        while if a call of the store fails, or if most nodes have another ``--nnodes``.
+        """
         assert self.term is not None
         self._has_news = False
         self._decided_on = replica.changes

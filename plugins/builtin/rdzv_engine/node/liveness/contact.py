@@ -65,7 +65,7 @@ class Contact:
         self.outage_since: float | None = None
         """When the current outage began, with its first failed call; None if the last call was answered."""
         self.trouble_since: float | None = None
-        """When the current trouble began; None if there is none."""
+        """When the current trouble began, or None. Unlike an outage, it lasts until the failed call itself works."""
         self.failed_call = ""
         """The name of the call that failed last; empty once such a call was answered."""
         self.failed_call_since = 0.0
@@ -99,7 +99,7 @@ class Contact:
         self._call_seconds: deque[float] = deque(maxlen=_TIMED_CALLS)
         """How long the last calls took."""
         self._lag_points: deque[int] = deque(maxlen=_RATED_KEEP_ALIVES)
-        """The points for lag of the last keep-alives."""
+        """A score for each of the last keep-alives: 0 if it was fast, more if it was slow or followed a failure."""
 
     @property
     def delay(self) -> float:
@@ -145,7 +145,11 @@ class Contact:
     def failed(
         self, call: str, cause: str, now: float, *, is_refused_record: bool = False, is_crowded: bool = False
     ) -> bool:
-        """The store has not answered a call. Returns whether to report that: at once, and then each minute."""
+        """Note that a call of the store has failed, and plan the retry. Return whether it is time to log that.
+
+        It is logged at once, and then every ``REMINDER`` seconds. ``is_refused_record``: the store answers other calls,
+        but refuses this node's record. ``is_crowded``: the call has only lost its races against other nodes.
+        """
         if self.outage_since is None:
             self.outage_since = now
         if self.trouble_since is None:
@@ -181,7 +185,10 @@ class Contact:
         return True
 
     def end_trouble(self, now: float) -> float | None:
-        """Call it after a turn without a failure. Returns the length of the trouble that this ends, if it ends one."""
+        """After a pass of the node's loop without a failure: end the trouble with the store, if it is over.
+
+        Returns the seconds since its first failed call; None if no trouble ends.
+        """
         if self.trouble_since is None or self.outage_since is not None:
             return None  # there is no trouble, or the store has not answered any call since
 
@@ -212,7 +219,10 @@ class Contact:
         self.retry_at = min(self.retry_at, at)
 
     def kept_alive(self, sent: float, stretch: int = 1) -> None:
-        """The store has renewed this node's record, for ``stretch`` times the run's TTL."""
+        """Note that the keep-alive sent at ``sent`` has renewed this node's record, and when that may soon expire.
+
+        On a slow store, the record is renewed for ``stretch`` times the run's TTL.
+        """
         self.kept_alive_at = sent
         self.at_risk_after = stretch * (self._rules.ttl - RISK_MARGIN * self._rules.interval)
 

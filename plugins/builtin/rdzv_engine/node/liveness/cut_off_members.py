@@ -32,8 +32,9 @@ class CutOffMembers:
         return self._settings.rules.interval / HEARTBEATS_PER_INTERVAL
 
     def own_heartbeat(self, stage: Stage, now: float) -> PeerHeartbeat | None:
-        """Return the heartbeat that this node must send now, or None.
+        """Return the message by which this node tells its peers that it lives; None if it need not send one now.
 
+        A member sends it when it has not renewed its record in the store for so long that the record may expire.
         Another thread calls this, because the session may be waiting for the store.
         """
         assignment = stage.member_of
@@ -65,7 +66,10 @@ class CutOffMembers:
         self._heard.pop(node_id, None)
 
     def ranks(self, stage: Stage, now: float) -> tuple[int, ...]:
-        """Drop the heartbeats that have expired, and return the ranks for which this node vouches now."""
+        """Return the ranks of the members that live, according to their heartbeats, but cannot reach the store.
+
+        This node vouches for them, so that the leader does not count them as lost. Expired heartbeats are dropped.
+        """
         if not self._heard:  # the usual case
             return ()
         self._heard = {

@@ -1,4 +1,4 @@
-"""Withdraws the records of nodes that have died, so that nobody waits for their TTL (rule 8).
+"""Asks silent members whether they live, and removes dead nodes' records, so that nobody waits for their TTL (rule 8).
 
 Launchers keep direct connections to each other. A closed connection proves a death, and so does a free lock file on
 this host. A silent connection is only a suspicion: this node then asks the silent member, through the register, whether
@@ -116,7 +116,10 @@ class Losses:
         """When to read the register, in case this node is asked itself."""
 
     def take(self, message: FromPeers) -> None:
-        """Note what the connections between launchers show."""
+        """Note that a direct connection to another launcher shows it dead, has gone silent, or works again.
+
+        After a silence, plan to read the register and, if that is this node's task, to ask whether the other one lives.
+        """
         now = self._clock.monotonic()
         match message:
             case PeerDied(node_id):
@@ -168,7 +171,10 @@ class Losses:
         return self._listed - self._questions.keys()
 
     def wake_at(self) -> list[float]:
-        """When :meth:`act` has something to do."""
+        """Return the times at which :meth:`act` has something to do.
+
+        That is to ask a silent member, check an answer, withdraw a dead node, clear ``asked``, or read the register.
+        """
         times = list(self._silent.values())
         times += [question.due for question in self._questions.values()]
         if self._dead:
@@ -180,7 +186,10 @@ class Losses:
         return times
 
     def act(self) -> Steps[list[Record]]:
-        """Do what is due. Returns the silent members that it has withdrawn."""
+        """Do what is due: withdraw dead nodes, ask silent members whether they live, and check their answers.
+
+        Returns the silent members that it has withdrawn because they did not answer.
+        """
         yield from self._withdraw_dead()
 
         now = self._clock.monotonic()
@@ -204,6 +213,7 @@ class Losses:
         return withdrawn
 
     def _withdraw_dead(self) -> Steps[None]:
+        """Remove the records of the nodes that are known to have died. Attempts are ``DEAD_RETRY`` seconds apart."""
         now = self._clock.monotonic()
         if not self._dead or now < self._retry_at:
             return
@@ -217,7 +227,10 @@ class Losses:
             self._dead.clear()
 
     def _ask_silent(self) -> Steps[None]:
-        """Write the ids of the silent members into the register. Those that are not asked are left to the TTL."""
+        """Ask the members with a silent connection whether they live, by writing their ids into the register.
+
+        A live member answers by writing its record again. One that is not asked is lost only if its record expires.
+        """
         silent = self._silent
         self._silent = {}
         first_silence_at = min(silent.values())
@@ -248,7 +261,11 @@ class Losses:
             self._await_answers(seqs, silent_since=max(silent.values()))
 
     def _await_answers(self, seqs: dict[str, int], silent_since: float) -> None:
-        """Note a question for each member that was just asked. ``seqs`` has the ``seq`` of each one's record."""
+        """Start the time for an answer from each member that was just asked whether it lives.
+
+        ``seqs`` has the number of each one's record, which an answer raises. The answer is checked at ``due``, and a
+        member without one is not withdrawn before ``earliest``.
+        """
         delay = self._contact.delay
         time_to_ask_and_check = 2 * OWN_CALLS * delay  # this counts towards ANSWER_PATIENCE
         least_time_to_answer = ANSWER_CALLS * delay
@@ -262,10 +279,10 @@ class Losses:
         self._reporter.note(f"checks whether these silent nodes are alive: {', '.join(seqs)}")
 
     def _settle_due_questions(self, now: float) -> Steps[list[Record]]:
-        """Take the next step for each question that is due. Return the members that this has withdrawn.
+        """Go on with each member that was asked whether it lives, if its time is up. Return those that are withdrawn.
 
-        A question is due twice: first its answer is checked, and in a later turn of the session its member is
-        withdrawn. In between, :meth:`take` can still drop the question if the connection works again.
+        Its time is up twice: first its answer is checked, and without one it is withdrawn in a later turn of the
+        session. In between, :meth:`take` can still drop the question if the connection works again.
         """
         due = {node_id: question for node_id, question in self._questions.items() if now >= question.due}
         dead: list[Record] = []
@@ -284,6 +301,10 @@ class Losses:
         return dead
 
     def _withdraw_silent(self, dead: list[Record]) -> Steps[None]:
+        """Remove the records of silent members that have not answered.
+
+        Other silent members, for which the register's list had no room, are asked next.
+        """
         for record in dead:
             yield from self._withdraw(record, HostSilent)
 
@@ -295,7 +316,11 @@ class Losses:
             self._unlist_at = now + LEADER_CALLS * self._contact.delay
 
     def _check_answers(self, questions: dict[str, _Question]) -> Steps[None]:
-        """Put the questions without an answer back into ``_questions``, so that their members are withdrawn next."""
+        """Check which members have answered the question whether they live, by writing their record again.
+
+        Plan to withdraw the others, unless the register has lost the question, or this node itself is late or has had
+        trouble with the store.
+        """
         roster = yield from read_roster()
         yield from self._replica.read()
         asked = self._asked
@@ -324,7 +349,7 @@ class Losses:
         return is_on_time and now - last_trouble > self._ttl
 
     def _write_asked(self, *, add: Collection[str] = (), remove: Collection[str] = ()) -> Steps[bool]:
-        """Change the list in the register. Return whether this node has written it."""
+        """Change the register's list of members that must show that they live. Return whether this node wrote it."""
         while True:  # another node may write first
             register = self._replica.stored
             if register is None or register.closed is not None:

@@ -102,7 +102,10 @@ class Presence:
         self.identity = replace(self.identity, addr=(yield from Locate().ask()))
 
     def _record_of(self, stage: Stage) -> Record:
-        """Return the record for this stage: the node's identity, and what the leader must know of its state."""
+        """Return the record that this node should have in the store: its identity, and its state for the leader.
+
+        ``stage`` holds that state, such as its last round, and whether its workers are done.
+        """
         # The record names this node's round only when the stage asks for it. That is its "claim".
         claimed = stage.assignment if stage.claims else None
 
@@ -164,7 +167,10 @@ class Presence:
         return self._stored_seq is not None
 
     def keep_alive(self, group: str, *, lead: bool) -> Steps[KeepAliveAnswer]:
-        """Renew the record. ``group`` is the id of the current round, whose list of members the store keeps too."""
+        """Renew this node's record before it expires. With ``lead``, also take or renew the leader's lease.
+
+        ``group`` is the id of the current round, whose list of members the store keeps too.
+        """
         sent = self._clock.monotonic()
         seq = self._seq if self._stored_seq is None else self._stored_seq  # the store may have refused the newest
         keep = max(self._settings.keep, 2 * self._ttl)  # the run's keys must outlast a stretched record too
@@ -176,7 +182,10 @@ class Presence:
         return answer
 
     def _apply_answer(self, answer: KeepAliveAnswer, sent: float) -> None:
-        """Plan the next keep-alive, and note whether the store has the record."""
+        """After the store has answered a write or a renewal of the record: plan the next keep-alive.
+
+        If the call was slow, the next one stretches the TTL by a factor. Also note if the store lacks the record.
+        """
         # The answered call has set the factor that was planned. Its duration decides the factor of the next call.
         plain_interval = self._settings.rules.interval
         self._last_stretch = self._next_stretch
@@ -203,7 +212,10 @@ class Presence:
         self.keep_alive_at = min(self.keep_alive_at, self._wanted_by)
 
     def keep_alive_after(self, calls: int) -> float:
-        """Return how late the next keep-alive may be, so that so many urgent calls can go first."""
+        """Return the latest time for the next keep-alive, so that a number of urgent ``calls`` can go first.
+
+        Each of them is assumed to take as long as the last keep-alive did.
+        """
         interval = self._last_stretch * self._settings.rules.interval
         ttl = self._last_stretch * self._settings.rules.ttl
         call_seconds = self._last_seconds
