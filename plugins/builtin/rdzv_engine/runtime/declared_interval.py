@@ -22,10 +22,10 @@ def with_declared_interval(values: OptionValues, backend: RendezvousBackend, max
     write_seconds = declared_write_seconds(backend)
     interval = interval_for(max_nodes, write_seconds)
 
-    is_typed = values.sources[_INTERVAL.name] != "default"
+    is_set_by_user = values.sources[_INTERVAL.name] != "default"
     # If the backend's creator has set its own default, ``values.options`` has a changed copy in place of _INTERVAL.
-    has_own_default = not any(option is _INTERVAL for option in values.options)
-    if is_typed or has_own_default or interval <= _INTERVAL.default:
+    has_creator_default = not any(option is _INTERVAL for option in values.options)
+    if is_set_by_user or has_creator_default or interval <= _INTERVAL.default:
         return values
 
     try:

@@ -151,18 +151,18 @@ class Replica:
         saw its round on the old primary, and the others have gone on without that round (rule 13).
         """
         known = self.known
-        life_and_number = (register.life, register.round)
-        seen_id = self._round_ids.get(life_and_number)
+        job_and_round = (register.life, register.round)
+        seen_id = self._round_ids.get(job_and_round)
         has_other_round = seen_id is not None and seen_id != register.round_id
-        is_same_life = known is not None and known.life == register.life
+        is_same_job = known is not None and known.life == register.life
         is_final = known is not None and known.is_closed_by_hand  # not even a failover undoes that
-        is_failover = has_other_round and is_same_life
+        is_failover = has_other_round and is_same_job
         if is_failover and not is_final:
             self.known = register
             self.lost_at = self._clock.monotonic()
             self._round_ids = {}
 
-        self._round_ids[life_and_number] = register.round_id
+        self._round_ids[job_and_round] = register.round_id
         if len(self._round_ids) > REMEMBERED_ROUNDS:
             oldest = next(iter(self._round_ids))
             del self._round_ids[oldest]
@@ -246,8 +246,8 @@ class Replica:
         else:
             # Another job has the run. This node's own job has ended if the node has seen it closed, or if the other job
             # names it as the one before. Otherwise the store has lost it, and this node goes on in the other job.
-            has_own_life_ended = known.closed is not None or stored.after == known.life
-            belongs = not has_own_life_ended
+            has_own_job_ended = known.closed is not None or stored.after == known.life
+            belongs = not has_own_job_ended
 
         if belongs:
             self.known = stored

@@ -193,8 +193,8 @@ class Contact:
             return None  # there is no trouble, or the store has not answered any call since
 
         # The turn proves nothing about a call that it has not made: a full store may still refuse that call.
-        is_untried = self.failed_call != "" and self.failed_call not in _ROUTINE_CALLS
-        if is_untried and now < self.failed_at + FORGOTTEN_AFTER * self._rules.ttl:
+        may_still_be_refused = self.failed_call != "" and self.failed_call not in _ROUTINE_CALLS
+        if may_still_be_refused and now < self.failed_at + FORGOTTEN_AFTER * self._rules.ttl:
             return None
 
         seconds = now - self.trouble_since
