@@ -26,7 +26,7 @@ from rdzv_core.events import (
 )
 from rdzv_core.runs import Cost, read_account, read_history
 from rdzv_engine.history.entries import JobStopped, decode_event
-from rdzv_engine.history.witness import Witness
+from rdzv_engine.history.timekeeper import Timekeeper
 from rdzv_engine.machine.state.register import Restart
 from rdzv_engine.machine.state.report import Evidence, WorkerFailure
 from rdzv_engine.node.base.orders import WorkersEnded
@@ -162,14 +162,14 @@ def completed(rank: int) -> RoundCompleted:
     ],
 )
 def test_liveness_entries_are_written_by_rank_0_or_a_survivor_of_a_node_loss(events, waited: float | None):
-    witness = Witness()
+    timekeeper = Timekeeper()
     for second, event in enumerate(events):
-        witness.hear(event, second)
-    assert getattr(witness.testify("", 10, "noon"), "waited", None) == waited
+        timekeeper.hear(event, second)
+    assert getattr(timekeeper.make_stop("", 10, "noon"), "waited", None) == waited
 
 
 def test_liveness_entry_replaces_the_previous_one(backend: MemoryBackend, monkeypatch: pytest.MonkeyPatch):
-    monkeypatch.setattr("rdzv_engine.history.witness.SHORTEST_PAUSE", 0.01)
+    monkeypatch.setattr("rdzv_engine.history.timekeeper.SHORTEST_PAUSE", 0.01)
     history, seen = History(backend, 600.0), set()
     history(completed(0))
     eventually("three signs were written", lambda: seen.update(backend.history()) or len(seen) > 3)
@@ -200,7 +200,7 @@ def test_sigterm_does_not_hide_that_the_job_was_failing(cluster, was_failing: bo
 
 @pytest.mark.parametrize("broken", ["remember", "history", "replace_entry", "origin"])
 def test_the_writer_outlives_a_stray_exception_and_warns_once(backend: MemoryBackend, monkeypatch, caplog, broken: str):
-    monkeypatch.setattr("rdzv_engine.history.witness.SHORTEST_PAUSE", 0.01)
+    monkeypatch.setattr("rdzv_engine.history.timekeeper.SHORTEST_PAUSE", 0.01)
     failing = Mock(side_effect=OSError("The disk is gone."))
     history = History(backend, 600.0, origin=failing if broken == "origin" else str)
 

@@ -98,7 +98,7 @@ class Notes(Struct, kw_only=True, omit_defaults=True):
     standstill: Seconds = 0.0
     """For how long they had hung."""
 
-    # From the last sign of life.
+    # From the last provisional stop: a ``JobStopped`` that a member has written in advance, while the job ran.
     alive_at: Seconds = 0.0
     waited: Seconds = 0.0
     """For how long its writer had been waiting for the next round."""
@@ -125,7 +125,7 @@ class Notes(Struct, kw_only=True, omit_defaults=True):
                 self.is_decided = True  # the leader's own entry may be missing
                 self.joined_at = _clamp_seconds(round(at - event.waited, 3))  # when rank 0 began to wait
             case JobStopped():
-                self._add_sign_of_life(event, at)
+                self._add_provisional_stop(event, at)
             case ProgressResumed():
                 self._add_first_step(event)
             case MembersLost():
@@ -147,7 +147,7 @@ class Notes(Struct, kw_only=True, omit_defaults=True):
         are_all_new = len(event.joined) == event.world
         self.replaced_at = at if are_all_new else 0.0
 
-    def _add_sign_of_life(self, event: JobStopped, at: float) -> None:
+    def _add_provisional_stop(self, event: JobStopped, at: float) -> None:
         """Note when the job was last known to be alive, and how many members had been reported as lost by then.
 
         A killed job cannot report its stop, so members write ``JobStopped`` in advance, while the job still runs.
@@ -155,7 +155,7 @@ class Notes(Struct, kw_only=True, omit_defaults=True):
         if event.interrupted:
             self.interrupted.add(event.node_id)
 
-        if at > self.alive_at:  # several members write signs, and the latest one counts
+        if at > self.alive_at:  # several members write them, and the latest one counts
             self.alive_at = at
             self.waited = _clamp_seconds(event.waited)
             self.lost_before = len(self.lost)
@@ -190,9 +190,10 @@ class Notes(Struct, kw_only=True, omit_defaults=True):
         if following.joined_at:
             arrived_at = min(arrived_at, following.joined_at)
 
-        # A gap needs a sign of life, and an arrival after it. A spare that took over had joined before that sign.
-        has_sign_of_life = self.alive_at > 0
-        return has_sign_of_life and self.alive_at < arrived_at
+        # A gap needs a time at which the job was last known alive, and an arrival after it. A spare that took over had
+        # joined before that time.
+        was_seen_alive = self.alive_at > 0
+        return was_seen_alive and self.alive_at < arrived_at
 
     def drop_faults_of_stop(self) -> None:
         """Forget the losses that only show that the whole job has stopped in this round: no host is to blame.
@@ -205,11 +206,11 @@ class Notes(Struct, kw_only=True, omit_defaults=True):
             self.leavers = {}
             return
 
-        # A member was still waiting for the next round at its last sign of life. The members that were lost before
-        # that sign are real faults, unless they have left at Ctrl-C.
+        # A member was still waiting for the next round when the job was last known alive. The members that were lost
+        # before then are real faults, unless they have left at Ctrl-C.
         losses_in_order = list(self.lost.items())
-        lost_before_sign = losses_in_order[: self.lost_before]
-        self.lost = {node_id: host for node_id, host in lost_before_sign if node_id not in self.interrupted}
+        lost_earlier = losses_in_order[: self.lost_before]
+        self.lost = {node_id: host for node_id, host in lost_earlier if node_id not in self.interrupted}
 
     @property
     def faults(self) -> list[tuple[Cause, str]]:
@@ -449,7 +450,7 @@ class JobTotals(Struct, kw_only=True, omit_defaults=True):
             event = replace(event, last_round=self.earlier_rounds + event.last_round)
 
         if isinstance(event, JobStopped) and number != self.rounds:
-            return  # a sign of life counts only for the latest round; its writer has missed a round
+            return  # a provisional stop counts only for the latest round; its writer has missed a round
         if number <= self.sums.last_round:
             return  # the event is late, and its round is in the sums already
         if number > LARGEST_NUMBER:
@@ -463,7 +464,7 @@ class JobTotals(Struct, kw_only=True, omit_defaults=True):
 
     @property
     def alive_at(self) -> float:
-        """The last sign of life in the last round, in seconds since 1970; 0 without one."""
+        """When the job was last known alive in its last round, in seconds since 1970; 0 if that is unknown."""
         return self.notes.get(self.rounds, Notes()).alive_at
 
     def last_wait(self, until: float | None) -> float:

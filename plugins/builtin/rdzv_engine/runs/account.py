@@ -184,7 +184,7 @@ def read_account(entries: Sequence[bytes], now: float | None = None) -> Account 
 
     Args:
         entries: The history, oldest first.
-        now: Seconds since 1970, if the job still has nodes. Without it, a job lasts until its last sign of life.
+        now: Seconds since 1970, if the job still has nodes. Without it, a job lasts until it was last known alive.
     """
     reading = add_up(entries)  # the totals of the last job, and how many entries the backend has dropped
     totals = reading.totals
@@ -196,10 +196,10 @@ def read_account(entries: Sequence[bytes], now: float | None = None) -> Account 
         totals.outcome = totals.ended = ""
         now = None  # any nodes that are left are only leaving
 
-    # A job without nodes and without an outcome has stopped, at its last sign of life.
+    # A job without nodes and without an outcome has stopped, at the time when it was last known alive.
     stopped_at = 0.0
     if now is None and not totals.outcome:
-        stopped_at = totals.alive_at  # 0 if the history has no sign of life; the job then does not count as stopped
+        stopped_at = totals.alive_at  # 0 if the history lacks that time; the job then does not count as stopped
     has_stopped = bool(stopped_at)
     sums = totals.total(has_stopped=has_stopped)
 

@@ -1,7 +1,7 @@
-"""Which member writes the signs of life of a job, and when.
+"""Which member keeps writing into the history that its job is still alive, and when.
 
-A killed job cannot say when it ended. So one member, the *witness*, keeps writing a ``JobStopped`` into the history in
-advance. The last such sign of life tells when the job has stopped.
+A killed job cannot say when it ended. So one member, the *timekeeper*, keeps writing a ``JobStopped`` in advance. The
+last such *provisional stop* tells when the job has really stopped.
 """
 
 from __future__ import annotations
@@ -11,7 +11,7 @@ import math
 from rdzv_core.events import Event, LeaveKind, MembersLost, NodeJoining, NoticeGiven, RoundCompleted, RunClosed
 from rdzv_engine.history.entries import JobStopped
 
-# Seconds between two signs.
+# Seconds between two provisional stops.
 SHORTEST_PAUSE = 1.0
 LONGEST_PAUSE = 60.0
 
@@ -19,11 +19,14 @@ AGE_PER_SECOND_OF_PAUSE = 10
 """The pause grows by one second whenever the round gets so many seconds older, so that a long job writes little."""
 
 FIRST_RANKS = 8
-"""The members with a rank below this write a sign of life when they leave at Ctrl-C, even if they are no witnesses."""
+"""Members with a rank below this write a provisional stop when they leave at Ctrl-C, even if they are no timekeepers."""
 
 
-class Witness:
-    """Follows the events of one node. Rank 0 is the witness, and so is a leader that sees members of its round go."""
+class Timekeeper:
+    """Decides when one node writes a provisional stop: a ``JobStopped`` that is stored in case the job is killed.
+
+    Rank 0 is the timekeeper, which writes them, and so is a leader that sees members of its round go.
+    """
 
     def __init__(self) -> None:
         self._round: RoundCompleted | None = None
@@ -33,7 +36,7 @@ class Witness:
         self._waits_since = math.inf
         """Since when this node waits for the next round; infinite if it does not."""
         self.due = math.inf
-        """The monotonic time of the next sign; infinite if this node is no witness."""
+        """The monotonic time of the next provisional stop; infinite if this node is no timekeeper."""
 
     def hear(self, event: Event, now: float) -> None:
         """Update from an event of this node whether it must keep writing that the job is alive, and when next."""
@@ -48,18 +51,18 @@ class Witness:
             self._round = None
             self.due = math.inf
         elif isinstance(event, RunClosed):
-            # The history now says when the job has ended, so it needs no more signs.
+            # The history now says when the job has ended, so it needs no more provisional stops.
             self.due = math.inf
         elif isinstance(event, MembersLost | NoticeGiven):
-            # This node leads, and sees members go. It becomes a witness, because rank 0 may be among them. It begins
-            # with short pauses, because the whole job may stop soon.
+            # This node leads, and sees members go. It becomes a timekeeper, because rank 0 may be among them. It
+            # begins with short pauses, because the whole job may stop soon.
             self._began = now
             self.due = now + SHORTEST_PAUSE
         elif isinstance(event, NodeJoining):
             # This node has left its round, and waits for the next. If it joins several times, the first time counts.
             self._waits_since = min(self._waits_since, now)
 
-    def testify(self, reason: str, now: float, at: str, *, leaves: LeaveKind | None = None) -> JobStopped | None:
+    def make_stop(self, reason: str, now: float, at: str, *, leaves: LeaveKind | None = None) -> JobStopped | None:
         """Return a ``JobStopped`` to store in case the job dies now, and plan the next. None if this node writes none.
 
         ``at`` is the time of day. ``leaves`` says how this node leaves the run, if it does; this one is then its last.
@@ -68,12 +71,12 @@ class Witness:
         if own_round is None:
             return None
 
-        # Ctrl-C may reach another member before the witness. That member writes a sign too, or the history would show
-        # its leaving as a fault.
+        # Ctrl-C may reach another member before the timekeeper. That member writes a provisional stop too, or the
+        # history would show its leaving as a fault.
         is_interrupted = leaves == "interrupted"
         reports_interrupt = is_interrupted and own_round.rank < FIRST_RANKS
-        is_witness = self.due != math.inf
-        if not is_witness and not reports_interrupt:
+        is_timekeeper = self.due != math.inf
+        if not is_timekeeper and not reports_interrupt:
             return None
 
         age = now - self._began
