@@ -4,10 +4,10 @@ from rdzv_engine.runs.changes import drain, nodes_named, restart, undo_drain
 from rdzv_engine.runtime.bootstrap import ports_of_stores
 from rdzv_engine.runtime.handler import DynamicRendezvousHandler
 from rdzv_engine.runtime.localhost import check_own_address, own_address
-from rdzv_engine.runtime.reach import PROBE_SECONDS, explain
+from rdzv_engine.runtime.reach import REACH_SECONDS, explain
 
 __all__ = [
-    "PROBE_SECONDS",
+    "REACH_SECONDS",
     "DynamicRendezvousHandler",
     "check_own_address",
     "drain",

@@ -63,11 +63,11 @@ def busy() -> Iterator[socket.socket]:
 
 
 def test_only_a_large_round_waits_for_a_rank_0_that_does_not_answer(busy: socket.socket, monkeypatch):
-    monkeypatch.setattr(reach, "PROBE_SECONDS", 0.05)
+    monkeypatch.setattr(reach, "REACH_SECONDS", 0.05)
     store = Address(host=HERE, port=busy.getsockname()[1])
-    large = Waiting(lambda: reach.Probe(60).connect(HERE, store, 5000))
+    large = Waiting(lambda: reach.ReachCheck(60).connect(HERE, store, 5000))
     with pytest.raises(RendezvousConnectionError, match="no answer"):
-        reach.Probe(600).connect(HERE, store, 2)
+        reach.ReachCheck(600).connect(HERE, store, 2)
     busy.accept()[0].close()
     large.result(within=60).close()
 

@@ -22,7 +22,7 @@ import msgspec
 from rdzv_core.backend import CoordinationBackend, Finding
 from rdzv_core.errors import RendezvousError, RendezvousStateError, RendezvousTimeoutError
 from rdzv_core.kit.tcp_store import listen
-from rdzv_engine.for_command import PROBE_SECONDS, check_own_address, explain
+from rdzv_engine.for_command import REACH_SECONDS, check_own_address, explain
 
 MOST_PORTS = 32
 """Of a longer range, the first ports are tested: a job takes the first free ones."""
@@ -176,7 +176,7 @@ def _connect(own: str, other: _Node) -> Iterator[Finding]:
 def _try_port(own: str, other: _Node, port: int) -> tuple[str, str] | None:
     """Return the cause and the remedy if the other node does not answer there."""
     try:
-        with socket.create_connection((other.address, port), 2 * PROBE_SECONDS) as connection:
+        with socket.create_connection((other.address, port), 2 * REACH_SECONDS) as connection:
             answer = connection.recv(64)
     except OSError as error:
         return explain(error, own, other.address)
