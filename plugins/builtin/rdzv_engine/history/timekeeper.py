@@ -19,7 +19,7 @@ AGE_PER_SECOND_OF_PAUSE = 10
 """The pause grows by one second whenever the round gets so many seconds older, so that a long job writes little."""
 
 FIRST_RANKS = 8
-"""Members with a rank below this write a provisional stop when they leave at Ctrl-C, even if they are no timekeepers."""
+"""Members with a rank below this write a provisional stop when they leave at Ctrl-C, timekeepers or not."""
 
 
 class Timekeeper:
