@@ -306,7 +306,7 @@ class Sums(Struct, kw_only=True, omit_defaults=True):
 
     def _add_gap(self, notes: Notes, following: Notes) -> None:
         """Add the time in which the job had no nodes: from when it was last known alive until the next round formed."""
-        # No node is left that could measure the time from the last step before the restarts to the first after them.
+        # No node is left that has seen the steps before and after the open streak, so its outage stays unknown.
         self.end_streak()
 
         seconds = following.replaced_at - notes.alive_at

@@ -50,7 +50,7 @@ class LeaderEvents:
         """Round and id of the nodes that were reported as slow."""
 
         self._delay_round: int | None = None
-        """The round in which ranks wait or do not move, without a reason for a restart (a delay); None if none does."""
+        """The round of the present delay (ranks wait or do not move, but need no restart); None without a delay."""
         self._delay_limit = math.inf
         """After how many seconds the present delay is reported; infinite once it has been reported."""
         self._was_idle = False

@@ -38,7 +38,7 @@ class Lease:
         self._declines_until = 0.0
         """Until then, this node does not want the lease."""
         self._faster_since: dict[str, float] = {}
-        """While this node leads and its keep-alives are slow: the faster nodes, and since when each has been so."""
+        """While this node leads and its keep-alives are slow: the faster nodes, and since when it has seen each so."""
         self._was_outvoted = False
         """Most nodes had other settings when this node last led, and there was no register yet."""
         self._has_news = False
@@ -153,7 +153,7 @@ class Lease:
         """Decide as leader; returns the members of a new round in order of rank, empty if there is none.
 
         With ``is_informed``, members whose records have expired may count as lost. This node lets others lead for a
-        while if a call of the store fails, or if most nodes have another ``--nnodes``.
+        while if a call of the store fails, or if no register exists yet and most nodes have another ``--nnodes``.
         """
         assert self.term is not None
         self._has_news = False

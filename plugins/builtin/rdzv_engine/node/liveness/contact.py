@@ -65,7 +65,7 @@ class Contact:
         self.outage_since: float | None = None
         """When the current outage began, with its first failed call; None if the last call was answered."""
         self.trouble_since: float | None = None
-        """When the current trouble began, or None. Unlike an outage, it lasts until the failed call itself works."""
+        """When the current trouble began, or None. Unlike an outage, it can go on while other calls are answered."""
         self.failed_call = ""
         """The name of the call that failed last; empty once such a call was answered."""
         self.failed_call_since = 0.0

@@ -229,7 +229,7 @@ class Losses:
     def _ask_silent(self) -> Steps[None]:
         """Ask the members with a silent connection whether they live, by writing their ids into the register.
 
-        A live member answers by writing its record again. One that is not asked is lost only if its record expires.
+        A live member answers by writing its record again. Those that are never asked are left to the TTL.
         """
         silent = self._silent
         self._silent = {}
@@ -263,7 +263,7 @@ class Losses:
     def _await_answers(self, seqs: dict[str, int], silent_since: float) -> None:
         """Start the time for an answer from each member that was just asked whether it lives.
 
-        ``seqs`` has the number of each one's record, which an answer raises. The answer is checked at ``due``, and a
+        ``seqs`` has the ``seq`` of each one's record, which an answer raises. The answer is checked at ``due``, and a
         member without one is not withdrawn before ``earliest``.
         """
         delay = self._contact.delay
