@@ -28,8 +28,6 @@ class Hosting:
         self._reporter = reporter
         self._hosted: Hosted | None = None
         """The store that this node has ordered last. It has no address until it is open."""
-        self._versions: frozenset[int] = frozenset()
-        """The IP versions of the nodes' addresses, as last read."""
 
     def forget(self) -> None:
         """This node is back at the barrier."""
@@ -57,12 +55,17 @@ class Hosting:
         return (yield from self._publish_address(hosted.address))
 
     def _ip_versions(self) -> Steps[frozenset[int]]:
-        """Return the nodes' IP versions if they differ. They are read only after a member has failed to connect."""
+        """Return the nodes' IP versions if they differ, and a member could not connect in the last round.
+
+        Rank 0 then switches to its other IP version. After any other restart, it must keep the one that has worked.
+        """
         assert self._replica.stored is not None
-        if self._replica.stored.trouble is Restart.UNREACHABLE:
-            roster = yield from read_roster()
-            self._versions = ip_versions(readable_records(roster))
-        return self._versions if len(self._versions) > 1 else frozenset()
+        if self._replica.stored.trouble is not Restart.UNREACHABLE:
+            return frozenset()
+
+        roster = yield from read_roster()
+        versions = ip_versions(readable_records(roster))
+        return versions if len(versions) > 1 else frozenset()
 
     def _publish_address(self, address: Bootstrap) -> Steps[bool]:
         assert self._replica.stored is not None
