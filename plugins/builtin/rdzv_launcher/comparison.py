@@ -36,9 +36,9 @@ class Comparison:
         self._script = script
         self._workers = workers
         self._samples: Samples = {}
-        """Those of the round that this node has arrived in last."""
+        """By topic, such as the version of torch: some of the members' values, in this node's latest round."""
         self._last_samples: Samples = {}
-        """Those of the last round in which its workers have started. Each topic begins with ``LAST``."""
+        """The same for the last round in which its workers have started. Each topic begins with ``LAST``."""
         self._reported: set[tuple[str, ...]] = set()
         """The differences that have had their warning."""
 
@@ -57,7 +57,10 @@ class Comparison:
         self._samples = read_samples(store)
 
     def compare(self, node_rank: int, nodes: int, world: int) -> None:
-        """The workers have started, ``world`` of them on all ``nodes`` together. Warn once of each difference."""
+        """Warn once of each difference between the members or from the last round, as in the version of torch.
+
+        Call it when the workers have started, ``world`` of them on all ``nodes`` together.
+        """
         # The only member of a round exchanges no samples.
         samples = self._samples if nodes > 1 else self._own_samples()
         current = {topic: values for topic, values in samples.items() if not topic.startswith(LAST)}
@@ -77,7 +80,10 @@ class Comparison:
         self._last_samples = {LAST + topic: values for topic, values in current.items() if topic != ADDRESS}
 
     def _own_samples(self) -> Samples:
-        """Return this node's values. Those of the last round go with them, because a new member lacks these."""
+        """Return the values that this node gives to the comparison, as ``{topic: {value: host}}``.
+
+        The members' values from the last round go with them, because a new member lacks these.
+        """
         host = self._handler.local_addr
         own = {ADDRESS: host, WORKERS: str(self._workers), TORCH: str(torch.__version__)}
         if self._script.checksum:
@@ -94,9 +100,10 @@ def reread_script(script: Script, event: Event) -> None:
 
 
 def _find_differences(current: Samples, samples: Samples, round_number: int) -> Iterator[tuple[tuple[str, ...], str]]:
-    """Yield a key and a sentence for each difference. The same difference has the same key in each round.
+    """Yield a key and a warning for each topic, such as torch's version, that differs between nodes or has changed.
 
-    ``current`` has the topics of this round, and ``samples`` also has those of the last one.
+    ``current`` has this round's values by topic. ``samples`` also has the last round's, under ``LAST + topic``.
+    The same difference has the same key in each round.
     """
     for topic, values in current.items():
         # Neither is worth a warning: addresses always differ, and nodes may have different numbers of workers.
@@ -104,7 +111,7 @@ def _find_differences(current: Samples, samples: Samples, round_number: int) -> 
         if topic in (ADDRESS, WORKERS):
             continue
 
-        # Only a new value is a change. If a value has merely disappeared, somebody has repaired a stale copy.
+        # Only a new value is a change. A value merely disappears when somebody updates a node that was out of date.
         last_values = samples.get(LAST + topic, {})
         new_values = [value for value in values if value not in last_values]
         has_new_value = bool(last_values) and bool(new_values)  # without a last round, nothing has changed
@@ -120,6 +127,10 @@ def _find_differences(current: Samples, samples: Samples, round_number: int) -> 
 
 
 def _describe_new_world_size(current: Samples, samples: Samples, round_number: int) -> str:
+    """Say that the world size has changed since the last round, and how many workers the nodes have and had.
+
+    Both arguments have the form ``{topic: {value: host}}``. The last round's topics begin with ``LAST``.
+    """
     # A round has only one world size, so min() just takes that value.
     world = min(current[WORLD])
     last_world = min(samples.get(LAST + WORLD, {}))

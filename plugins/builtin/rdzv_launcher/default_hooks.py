@@ -35,10 +35,11 @@ def _record_and_print(kind: "type[BaseException]", error: BaseException, trace: 
 
 
 def _record() -> None:
+    """Write the uncaught exception that ends this worker to a file, so that the launcher can show it."""
     if os.getpid() != _worker_pid:  # a fork or a child
         return
 
-    # After a KeyboardInterrupt, Python ends itself with SIGINT. An import can make it forget that, and exit with 1.
+    # Skip a KeyboardInterrupt: Python ends itself with SIGINT after it, but the import below can make it exit with 1.
     error = getattr(sys, "last_value", None)
     if error is None or isinstance(error, KeyboardInterrupt):
         return

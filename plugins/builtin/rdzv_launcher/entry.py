@@ -61,7 +61,7 @@ def warn_of_ignored(backend: str, keys: Collection[str]) -> None:
 
 
 def warn_of_lost_override() -> None:
-    """Warn in a launcher with ``RDZV_OVERRIDE`` that we do not stand in front of torch's registry."""
+    """If ``RDZV_OVERRIDE`` is on, warn that it may have no effect, because we cannot intercept torch's registry."""
     from rdzv_launcher.launch.variables import is_override_on
 
     if is_override_on(os.environ):

@@ -97,7 +97,10 @@ class RunSwitchingHandler(torch_api.RendezvousHandler):  # type: ignore[misc] # 
         return None if run_id in self._tried_runs else run_id
 
     def _enter_run(self, run_id: str) -> None:
-        """Build the handler for this run, and a watcher that looks for a better run while the node waits."""
+        """Build the handler for this run, and a watcher that looks for a better run while the node waits.
+
+        Nodes of one job that spell the master's address differently may wait in different ones of ``_same_runs``.
+        """
         self._tried_runs.append(run_id)
         self._handler = self._build(run_id)
 
@@ -172,7 +175,11 @@ class _RunWatcher:
         """Set before the wait is ended."""
 
     def observe(self, event: Event) -> None:
-        """Start or stop searching at an event of the node. A search waits for the store, so it runs in a thread."""
+        """At an event of this node, start or stop searching for another run in which the node should wait.
+
+        Other nodes of the job may be in the run for another *alias*: another name or address of the same master.
+        A search waits for the store, so it runs in a thread.
+        """
         match event:
             case RoundCompleted() | NodeLeft():  # the node has got its first round, or has left
                 self._stopped.set()

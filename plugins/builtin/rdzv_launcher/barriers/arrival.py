@@ -74,6 +74,10 @@ def all_arrive(
 
 
 def _share_and_arrive(store: Any, world: int, shared: Sequence[Shared], stop: threading.Event) -> bool:
+    """Write this member's ``shared`` values to the store, wait for all members, and then read their values.
+
+    Return whether all have arrived. If not, the values are not read.
+    """
     for part in shared:
         part.offer(store)
 

@@ -1,10 +1,8 @@
-"""What the members of a round find out about each other while they arrive: a few samples for each topic.
+"""Lets the members of a round compare things, such as their versions of torch, while they arrive at its store.
+Each such thing is a *topic*. A *sample* is one of its values, with the host of a member that has it.
 
 All samples are one value in the store of the round. It soon has each common value, and then a member needs one call to
 offer its own, and one to read them. So the cost for a member does not grow with the size of the job.
-
-A *topic* is one thing that the members compare, such as the version of torch. A sample is here one of its values, with
-the host of a member that has it.
 """
 
 from __future__ import annotations
@@ -25,7 +23,7 @@ Samples: TypeAlias = dict[str, dict[str, str]]
 
 
 def offer_samples(store: Any, own: Samples) -> None:
-    """Add the ``own`` samples to those in the store, as far as they are new and there is room."""
+    """Add this member's values to the store, if they are new and fit within ``MOST_TOPICS`` and ``MOST_VALUES``."""
     # compare_set returns what the key holds afterwards: our value if it was written, or else the value of another
     # member. The next pass checks that value in either case. The first pass assumes that the key is empty.
     stored = ""
@@ -52,7 +50,10 @@ def read_samples(store: Any) -> Samples:
 
 
 def _merged(known: Samples, own: Samples) -> Samples:
-    """Return a copy of ``known`` with ``own`` added, as far as there is room. A value keeps its first host."""
+    """Return a copy of ``known`` with ``own`` added, as far as there is room.
+
+    Both have the form ``{topic: {value: host}}``. A value keeps its first host.
+    """
     samples = {topic: dict(values) for topic, values in known.items()}
     for topic, own_values in own.items():
         if topic not in samples and len(samples) >= MOST_TOPICS:

@@ -46,7 +46,10 @@ def is_static_node_0(params: Any) -> bool:
 
 
 def _choose_placement(params: Any, variables: Mapping[str, str], master: Master) -> dict[str, Any]:
-    """Return the options that give each node the rank that it has typed; none if the job has another placement."""
+    """Return the options that order the nodes by the ``--node-rank`` of their commands; none for another placement.
+
+    That order is the placement ``hint``, which takes each node's ``rank_hint``.
+    """
     placement = str(variables.get("RDZV_PLACEMENT") or params.config.get("placement") or "").lower()
 
     # With torch's static backend, each node gets the rank that it has typed, which torch passes as the option "rank".
@@ -99,9 +102,10 @@ def _extend_timeouts(typed: Mapping[str, Any], exported: Mapping[str, str], *, h
     """Return the timeouts that must grow, so that a late node 0 gets as much time as with torch.
 
     With torch, a static node waits for node 0 for ``timeout``, and any other node for ``read_timeout``.
+    ``typed`` has the options from the command line, and ``exported`` those from environment variables.
     """
 
-    # A short variable must not take away the time that the command allows, such as torchrun's own timeout=900.
+    # A variable must not shorten the time that the command allows, such as torchrun's own timeout=900.
     def longer(name: str) -> float:
         return max(_read_seconds(typed, name), _read_seconds(exported, name))
 

@@ -20,7 +20,8 @@ def enter_plugins(stack: ExitStack, spec: Any, options: OptionValues) -> None:
     """
     hooks = rendezvous_handler_registry.hooks
 
-    # A plugin that declares this option replaces the core's declaration. One of an earlier release does not.
+    # A plugin for warm_workers declares that option itself, in the place of the core's WARM_WORKERS. So if the core's
+    # is still there, the plugin is missing, or is of an earlier release and has another hook.
     if WARM_WORKERS in options.options and options[WARM_WORKERS.name]:
         stack.enter_context(_ask_earlier_plugin(spec))
 

@@ -173,7 +173,10 @@ def _includes_own_job(jobs: Iterable[Job], own: Job) -> bool:
 
 
 def note_actual_run(wanted_id: str, own: RendezvousParameters, ttl: float, event: Event) -> None:
-    """Observe a job that has not got its ``wanted_id``. When a round begins, rank 0 notes the actual id in that run."""
+    """When a round begins, let rank 0 note the job's actual run id in the history of the run ``wanted_id``.
+
+    This is for a job that has not got that id, so that its owner can still find it.
+    """
 
     def note() -> None:
         # The note only helps the owner to find the job, so its failure must not disturb the job.

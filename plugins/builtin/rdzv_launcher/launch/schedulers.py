@@ -26,7 +26,10 @@ def read_job_id(environ: Mapping[str, str]) -> str:
 
 
 def qualified(host: str, environ: Mapping[str, str]) -> str:
-    """Return a name that no other host has. In a pod, the typed one holds only in its namespace."""
+    """In a Kubernetes pod, append the pod's namespace to a host name that lacks it.
+
+    Without the namespace, the same name may mean different hosts.
+    """
     if not _is_in_pod(environ):
         return host
 

@@ -99,14 +99,18 @@ class Activity:
         self._threads: Mapping[int, Thread] = {}
         self._looked_at: float | None = None
         self._excess: dict[object, float] = {}
-        """By kind of use, or by thread: the use above its rate that has added up so far."""
+        """For bytes, CPU time, page faults and each thread's wakes: the use above the rate for work, summed so far."""
         self._usual_wakes: dict[int, float] = {}
-        """By thread: in each second while the job moved."""
+        """By thread: how often it woke up in each second, before it was first read here."""
 
     def find_work(
         self, threads: Mapping[int, Thread], traffic: Mapping[int, Bytes], situation: Situation, now: float
     ) -> dict[Work, int]:
-        """Return each kind of work since the last call, with the process that has done most of it."""
+        """Return each kind of work since the last call, with the process that has done most of it.
+
+        Any thread works if it uses much I/O, CPU time or new memory. Whether a small use counts depends on the thread,
+        and on what the main thread waits for, which ``situation`` tells.
+        """
         seconds = 0.0 if self._looked_at is None else now - self._looked_at
         changes = self._find_changes(threads)
         self._note_usual_wakes(threads, situation)
@@ -165,7 +169,10 @@ class Activity:
         return work
 
     def _find_small_use(self, thread_id: int, change: Thread, situation: Situation, seconds: float) -> Work | None:
-        """Return the kind of work that one thread shows although it uses little; None if it shows none."""
+        """Return the kind of work that one thread shows although it uses little I/O or CPU time; None if it shows none.
+
+        ``change`` is what it has used in the last ``seconds``. A heartbeat or a log uses little too, and is no work.
+        """
         # The thread waited for the disk at both looks, and has woken up in between. So the disk completes its requests:
         # with a dead disk, the thread would never wake up.
         if change.state == _WAITING_FOR_DISK and change.wakes:

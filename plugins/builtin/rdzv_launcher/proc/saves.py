@@ -69,13 +69,17 @@ class _Process:
         self._threads_read_at = now
 
     def may_have_other_files(self, written: Written, *, is_first_look: bool) -> bool:
-        """Whether the open files may differ from :attr:`files`, and are worth the cost of reading them."""
+        """Whether the open files may differ from :attr:`files`, and are worth the cost of reading them.
+
+        ``written`` has the bytes that the process has written so far.
+        """
         # Most workers end within the first interval after SIGTERM, so the first look must cost little. It leaves out
         # large processes, and forks: a process of a DataLoader may have inherited thousands of files.
         if is_first_look:
             return not self._is_fork and self._descriptors <= FEW_DESCRIPTORS
 
-        # Read the files of each process at least once. Only an old fork must first show a change, because of the cost.
+        # Read the files of each process at least once. Because of the cost, a fork that was there at the first look
+        # must first show a change.
         is_old_fork = self._is_fork and self._is_old
         if self.files is None and not is_old_fork:
             return True
@@ -84,7 +88,11 @@ class _Process:
         return written != self._written or processes.count_descriptors(self._pid) != self._descriptors
 
     def read_files(self, written: Written, now: float) -> dict[int, File]:
-        """Bring :attr:`files` up to date and return them, unless they were read too recently."""
+        """Update and return :attr:`files`, the files that are open for writing, unless they were read too recently.
+
+        ``written`` has the bytes that the process has written so far. The first call also notes the *old* files, which
+        were already open when the watching began.
+        """
         if self.files is not None and now < self._next_read:
             return self.files
 
@@ -181,7 +189,10 @@ class Saves:
             self._processes[pid] = _Process(pid, baseline, now, is_old=is_first)
 
     def _look_at_files(self, written: Mapping[int, Written], now: float, *, is_first: bool) -> bool:
-        """Bring the open files and the old paths up to date. Return whether the files show a save."""
+        """Return whether the open files show a save: the position in one has moved, or a new one is open for writing.
+
+        An *old* file has been open since the first look, and may be a log. ``written`` has each process's bytes so far.
+        """
         has_advanced = self._read_files_again(written, now, is_first=is_first)
 
         open_paths: set[str] = set()

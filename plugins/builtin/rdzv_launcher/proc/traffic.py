@@ -89,13 +89,13 @@ class Traffic:
 
     def __init__(self) -> None:
         self._counted: dict[str, Bytes] | None = None
-        """By connection: its bytes at the first look, or when they were last added to its owner's."""
+        """By connection: the bytes that :meth:`look` has dealt with, or that came before its first call."""
         self._owners: dict[str, int | None] = {}
         """By connection: a process of the worker that has it; None if none of them has it."""
         self._pids: set[int] = set()
-        """Those of the last look."""
+        """The worker's processes at the last :meth:`look`."""
         self._sockets: dict[int, tuple[int | None, set[str]]] = {}
-        """By process: its CPU clock when its descriptors were read, and the sockets among them."""
+        """By process: its CPU time when its sockets were read, and those sockets. They stay valid until it runs."""
 
     def look(self, pids: Collection[int], connections: Connections) -> dict[int, Bytes]:
         """Return what each process has carried since the last look. A connection that several share counts once."""

@@ -47,12 +47,13 @@ def exit_status(outcome: str | None, result: LauncherResult) -> int:
 
 
 def result_after(error: RendezvousError, outcome: str | None, *, is_replaced: bool) -> LauncherResult:
-    """Return the result of a launcher whose join has raised this error.
+    """Return what has become of a launcher whose join has raised this error. Its exit status follows from that.
 
     Args:
         error: What the join has raised.
         outcome: How the job has ended; None if it has not.
-        is_replaced: A scheduler replaces a launcher that exits with an error status, as ``fail_when_drained`` says.
+        is_replaced: The option ``fail_when_drained``. With it, the user says that a scheduler replaces a launcher
+            that exits with an error status.
     """
     # A health check or a drain keeps this host out of the job.
     if isinstance(error, RendezvousVetoError):

@@ -45,6 +45,10 @@ class SharedMemory:
     """
 
     def __init__(self, run_id: str, workers: int, options: Mapping[str, Any]) -> None:
+        """Create the board for notices and steps, the notes for what does not fit there, and the samples.
+
+        A worker's sample has its counts of collectives. That part is created only if a timeout needs it.
+        """
         self._board: LauncherBoard | None = None
         self._notes: LauncherNotes | None = None
         self._samples: LauncherSamples | None = None

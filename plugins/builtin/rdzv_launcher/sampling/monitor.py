@@ -1,4 +1,6 @@
-"""Shows the signs of a launcher's workers to the watchers, and carries out what these ask for."""
+"""Shows what a launcher's workers do to the watchers, such as that for hangs, and carries out what these ask for.
+They get a *scene*: all that the launcher sees at one moment, with each worker's *signs* of life.
+"""
 
 from __future__ import annotations
 
@@ -78,6 +80,7 @@ class Monitor:
         """None before the workers have started, and after the round."""
         self._has_timeout = bool(handler.options["hang_timeout"] or handler.options["stall_timeout"])
         self._has_explained = False
+        """Whether :meth:`explain` has taken the stacks of stalled workers in this round."""
 
         self._checked_at = NEVER
         self._timers_reset = NEVER
@@ -184,7 +187,10 @@ class Monitor:
         return now >= self._changed_at + UNCHANGED_SECONDS
 
     def _take_scene(self, current: Round, now: float, *, closely: bool = False) -> Scene:
-        """Bring the signs up to date, and return them. ``closely`` reads the processes even if that is not due."""
+        """Update what is known of each worker, and return it with the state of the round, for the watchers.
+
+        ``closely`` reads the processes even if that is not due.
+        """
         connections = Connections()
 
         # Read the news before the notice: another thread may replace a soft notice by a hard one in between. The other

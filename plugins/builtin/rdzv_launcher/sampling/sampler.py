@@ -1,4 +1,6 @@
-"""Keeps the :class:`Signs` of one worker: from what it says, from its samples, and from what its processes do.
+"""Keeps the :class:`Signs` of one worker: when it last made a step, began a collective, wrote a file, and so on.
+They come from shared memory, in which the worker leaves its reports (the *slot* and the *note*) and regular *samples*
+of its state, and from what its processes (its *family*) do.
 
 - The launcher cannot judge a worker at all if it has ``no sample`` of the program, or if torch has ``no counters`` that
   show which collectives are complete.
@@ -81,7 +83,10 @@ class WorkerSampler:
         """They measure the work during one standstill; None while the worker moves."""
 
     def look(self, now: float, connections: Connections, *, closely: bool = False) -> None:
-        """Bring the signs up to date. Unless ``closely``, most calls only read the shared memory."""
+        """Update :attr:`signs` from the worker's reports in shared memory, and now and then from its processes.
+
+        With ``closely``, the processes are read even if that is not due.
+        """
         numbers = (*self._slot, *self._note)  # a copy, because the worker may write meanwhile
         if numbers != self._last_numbers:
             self._last_numbers = numbers
@@ -94,7 +99,10 @@ class WorkerSampler:
             self._look_at_program(now, connections)
 
     def look_for_error(self, error_file: str, now: float, connections: Connections) -> None:
-        """Note when the worker's error file appears. After an uncaught exception, note whether it still works."""
+        """Note when the worker's error file appears, as the sign ``recorded``.
+
+        If the program lives on after an uncaught exception (``raised``), also note whether it still computes or saves.
+        """
         has_seen_file = self.signs.recorded != NEVER
         if not has_seen_file and now >= self._looked_for_error_at + ERROR_INTERVAL:
             self._looked_for_error_at = now
@@ -124,7 +132,10 @@ class WorkerSampler:
             self.look_for_save(now, connections)
 
     def look_for_save(self, now: float, connections: Connections) -> None:
-        """Look whether the worker's processes save. It does not search for new ones: :meth:`Family.look` does."""
+        """Note whether the worker's processes save, by writing files or by uploading over the host's ``connections``.
+
+        Only the known processes are read. :meth:`Family.look` finds new ones.
+        """
         # A new file counts as a save. After a long gap, begin anew: a file that was opened meanwhile may be a log.
         if now > self._looked_for_save_at + 2 * LONGEST_INTERVAL:
             self._saves = Saves()
@@ -135,11 +146,11 @@ class WorkerSampler:
             self._update(saving=self._saves.last)
 
     def note_exit(self, now: float) -> None:
-        """The worker has ended for good."""
+        """Note that the worker has ended for good, and clear the signs that only a living process has."""
         if self.signs.has_exited:
             return
 
-        # Its last counts show whether it has left out a collective in which others wait.
+        # The number of collectives that it has begun shows whether it has left out one in which others wait.
         if sample := self._memory.read_sample(self.rank):
             self._update(begun=sample.begun, has_joined=sample.stage == Stage.JOINED)
         self._update(has_exited=True, ended=now, raised=NEVER, stack="", state="", awaited=Awaited.UNKNOWN)
@@ -150,7 +161,10 @@ class WorkerSampler:
     # --- what the worker says --------------------------------------------------------------------------------
 
     def _take_slots(self, slot: Slot, note: Note, now: float) -> None:
-        """Turn the numbers that the worker has written into signs."""
+        """Update the signs from what the worker has reported: its steps, pauses, saves, and an uncaught exception.
+
+        ``slot`` and ``note`` are its two records in shared memory. The note has what does not fit into the slot.
+        """
         program = int(slot.pid)
         if program != self.program:
             self.program = program
@@ -239,7 +253,10 @@ class WorkerSampler:
             self._update(ended=now)
 
     def _update_state(self, program: int, now: float) -> None:
-        """Note why the program cannot run, or else why its wrapper cannot."""
+        """Note why the program cannot run, such as ``stopped by a signal``; or else why its wrapper cannot.
+
+        A wrapper, such as a shell, is the first process of the worker if that is not the program itself.
+        """
         state = processes.odd_state(program)
 
         # A debugger counts only if two looks in a row see it, because a profiler stops the program too, for a moment.
@@ -306,7 +323,10 @@ class WorkerSampler:
     # --- what its processes do -------------------------------------------------------------------------------
 
     def _look_at_standstill(self, program: int, sample: Sample | None, now: float, connections: Connections) -> None:
-        """The worker does not move. Find out whether it works. ``program`` is 0 if that has ended."""
+        """Find out whether a worker that makes no steps and no collectives still works in another way.
+
+        ``program`` is the id of the process that trains; 0 if that has ended. ``sample`` is the worker's latest one.
+        """
         self.family.look()
         if not program:
             self._look_for_work(None, now, connections)  # a shell may still run whatever follows the program
@@ -374,7 +394,10 @@ class WorkerSampler:
         return False
 
     def _look_for_work(self, sample: Sample | None, now: float, connections: Connections) -> None:
-        """Note the signs of work. Without a ``sample``, the program has ended, and a shell runs whatever follows it."""
+        """Note whether the worker's processes have computed, read, written or sent, and which process has done so.
+
+        Without a ``sample``, the program has ended, and a shell runs whatever follows it.
+        """
         if self._work_meters is None:
             self._work_meters = Activity(window=self._hang_timeout / _WINDOWS_IN_TIMEOUT), Traffic()
         activity, traffic = self._work_meters
@@ -445,11 +468,15 @@ def _is_step(number: float) -> bool:
 
 
 def _find_awaited(sample: Sample, *, is_fresh: bool) -> Awaited:
-    """Return whom the main thread of a worker waits for."""
+    """Return whom the main thread of a worker waits for, such as its peers or a child process.
+
+    ``is_fresh`` means that the ``sample`` is recent enough to show what the worker does now.
+    """
     if is_fresh and sample.pending:  # a collective is not complete
         return Awaited.PEERS
 
-    # No sample follows the one at Python's exit. A process group is destroyed then, which waits for the peers.
+    # The sample at Python's exit is the last, so it need not be fresh. A worker that has begun collectives destroys its
+    # process group then, which waits for the peers.
     if sample.awaited == Awaited.EXIT and sample.begun:
         return Awaited.PEERS
 

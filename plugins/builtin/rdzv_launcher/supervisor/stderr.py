@@ -63,7 +63,10 @@ class Stderr:
         return next(self._errors(reversed(lines), _FATAL), "")
 
     def watchdog_errors(self, exception: str) -> Iterator[str]:
-        """Yield what NCCL's watchdog has logged, oldest first, until the worker printed this line of an exception."""
+        """Yield the errors that NCCL's watchdog has logged in this worker, oldest first.
+
+        ``exception`` is the first line of the worker's exception, or empty. Errors after that line are left out.
+        """
 
         def is_before_exception(line: str) -> bool:
             return not (line.endswith(exception) and self._is_own(line))  # the second check is slow in a long line

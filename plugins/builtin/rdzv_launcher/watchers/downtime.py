@@ -1,4 +1,6 @@
-"""Measures what a restart costs, on the clock of one node."""
+"""Measures what a restart costs, on the clock of one node.
+A *call* is one of ``progress()`` by a worker, and the *stride* is the number of steps from one call to the next.
+"""
 
 from __future__ import annotations
 
@@ -53,7 +55,10 @@ class Downtime(Watcher):
         return self._report_cost(scene, can_wait=True)
 
     def end(self, scene: Scene, /) -> Iterator[Action]:
-        """Report the cost of the previous restart if that is still open, and note where this round has stopped."""
+        """Report the cost of the previous restart if that is still open, and note where this round has stopped.
+
+        Also measure the seconds and the steps between two calls, to estimate the time of the steps that are repeated.
+        """
         yield from self._report_cost(scene, can_wait=False)
 
         progressing = _progressing(scene)
@@ -120,7 +125,8 @@ class Downtime(Watcher):
     def _find_first_step(self, signs: Signs) -> int | None:
         """Return the first step that the worker has really trained; None until a second step shows it.
 
-        A program may report step 0 or 1 before it loads its checkpoint.
+        A program may report step 0 or 1 before it loads its checkpoint. Its step then rises by more than its calls
+        explain.
         """
         if signs.first_step not in (0, 1):
             return signs.first_step

@@ -1,4 +1,6 @@
-"""Passes a notice on to the workers, and tells the leader that they would save, and when they have."""
+"""Passes a *notice* on to the workers: the warning to save before a planned restart or a preemption.
+It tells the leader that they would save at one, and when they have. A *soft* notice lasts longer while workers save.
+"""
 
 from __future__ import annotations
 
@@ -48,6 +50,7 @@ class Notices(Watcher):
             yield Say(INFO, text)
 
     def look(self, scene: Scene, /) -> Iterator[Action]:
+        """Pass a notice on to the workers. Tell the leader whether they ask for notices, and how far their save is."""
         yield from self._report_would_save(scene)
 
         if scene.notice is None:

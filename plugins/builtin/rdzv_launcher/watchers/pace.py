@@ -69,7 +69,10 @@ class Pace(Watcher):
             yield WorkersPaced(pace)
 
     def _sample(self, rank: int, before: Signs, signs: Signs, timers_reset: float) -> None:
-        """Add a sample for the steps that a worker has made between two looks, with the signs ``before`` and now."""
+        """Record how long a worker's steps, or its own work in them, have taken since the previous check.
+
+        ``before`` and ``signs`` are its state then and now. Their ``calls`` count its calls of ``progress()``.
+        """
         new_calls = signs.calls - before.calls
         if new_calls <= 0:
             return

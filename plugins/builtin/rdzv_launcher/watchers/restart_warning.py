@@ -10,7 +10,10 @@ from rdzv_launcher.watchers.interface import Action, Round, Say, Scene, Watcher
 
 
 class RestartWarning(Watcher):
-    """Does anybody see whether the script resumes? ``instead`` says how to end the job in place of a restart."""
+    """Warns at the first restart, if the script reports no steps, that nobody checks whether it resumes.
+
+    ``instead`` is a sentence that tells the user how to end the job in place of a restart.
+    """
 
     def __init__(self, options: Mapping[str, Any], instead: str) -> None:
         super().__init__(options)

@@ -1,6 +1,6 @@
 """Remembers how far a job has got, and warns if a restart has damaged its training.
-
-A worker *recounts* if its steps go down within a round, as in each epoch.
+A worker *recounts* if its steps go down within a round, as in each epoch. Its *stride* is the number of steps between
+two *calls* of ``progress()``.
 """
 
 from __future__ import annotations
@@ -52,6 +52,7 @@ class Resumes(Watcher):
         return ()
 
     def look(self, scene: Scene, /) -> Iterator[Action]:
+        """Warn if the workers have started over. Pass on a worker's warning that a resume has changed the training."""
         if not self._has_judged_start:
             yield from self._judge_start(scene)
 
@@ -99,7 +100,10 @@ class Resumes(Watcher):
             yield Say(WARNING, f"{text} See docs/trainers.md.")
 
     def offer(self, store: Any, /) -> None:
-        """Raise the value in the store to ours. Other members do so at the same time, and the greatest value stays."""
+        """Write the furthest step that this node knows of to the round's store, unless that has a greater value.
+
+        Other members do so at the same time, and the greatest value stays.
+        """
         ours = " ".join(map(str, self.furthest))
         stored = ""
         while _parse_furthest(stored) < self.furthest:
@@ -114,7 +118,7 @@ class Resumes(Watcher):
             self.furthest = max(self.furthest, _parse_furthest(stored))
 
     def _judge_start(self, scene: Scene) -> Iterator[Action]:
-        """Warn if the workers have started over, although an earlier round had got far."""
+        """Warn if the workers have begun at step 0 or 1 again, although an earlier round had reached step ``FAR``."""
         # The second step decides: a program may report step 0 before it loads its checkpoint.
         past_first_step = [signs for signs in scene.workers.values() if _has_second_step(signs)]
         if not past_first_step:
@@ -137,17 +141,21 @@ class Resumes(Watcher):
             yield Emit(StartedOver, {"rank": scene.round.node_rank, **facts})
 
     def _has_counted_on_from_checkpoint(self, signs: Signs) -> bool:
-        """Whether the worker's steps surely show its position in the training."""
+        """Whether the worker's steps surely show its position in the training.
+
+        They do if they began beyond the start of the training, as after loading a checkpoint, and have kept rising.
+        """
         stride = self.furthest.stride
 
         # A script that resumes may still count from the beginning in each process.
         began_at_checkpoint = (signs.first_step or 0) > stride
 
-        # A single rise may only lead from the checkpoint's epoch to the next one.
+        # One stride is not enough: it may only be the move from the checkpoint's epoch to the next one.
         has_kept_rising = steps_advanced(signs) > stride
         return began_at_checkpoint and has_kept_rising
 
     def _update_furthest(self, signs: Signs, round_number: int) -> None:
+        """Merge this worker's last step into :attr:`furthest`, with its round and an estimate of the stride."""
         if signs.step is None:
             return
 

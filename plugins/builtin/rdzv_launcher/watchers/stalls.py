@@ -1,6 +1,7 @@
-"""Applies ``stall_timeout`` to workers that report their steps. ``hangs.py`` does so for those that report none.
+"""Applies ``stall_timeout`` to workers that report their steps, with *calls* of ``progress()``.
+A node is *silent* here if its steps cannot show a stall. It then neither causes a restart nor prevents one.
 
-Here, a node is *silent* if its steps cannot show a stall. It then neither causes a restart nor prevents one.
+``hangs.py`` applies the timeout to workers that report no steps.
 """
 
 from __future__ import annotations
@@ -86,6 +87,7 @@ class Stalls(Watcher):
         yield WorkersStalled(stall)
 
     def end(self, scene: Scene, /) -> Iterator[Action]:
+        """Remember how much time the first steps of a round need, and warn if ``stall_timeout`` has had no effect."""
         self._first_steps_timeout = max(self._first_steps_timeout, self._times.first_steps_timeout)
 
         # A short job gets the warning at its end. But workers that were stopped may not have got to their first call.
@@ -130,7 +132,10 @@ class Stalls(Watcher):
         return WorkersStalled(_find_suspect(scene))
 
     def _allowed_pause(self, signs: Signs, timeout: float | None) -> float:
-        """Return the seconds of the pause that applies after the worker's last call; 0 if none applies."""
+        """Return the seconds that a worker may pause after its last call of ``progress()``; 0 if no pause applies.
+
+        It may have announced the pause in that call. In a round's first steps, an earlier announcement may apply.
+        """
         if pause := announced_pause(signs):
             return pause
 
@@ -170,12 +175,13 @@ class Stalls(Watcher):
 
 
 class StepTimes:
-    """Learns the timeout from the steps of one round, which a look sees every ``check_interval`` seconds."""
+    """Learns the timeout from the steps of one round, which the launcher checks every ``check_interval`` seconds."""
 
     def __init__(self, option: float | Literal["auto"] | None, check_interval: float) -> None:
         self._option = option
         self._check_interval = check_interval
         self._before: Mapping[int, Signs] = {}
+        """By rank: the worker's state at the last :meth:`see`."""
         self._intervals: deque[float] = deque(maxlen=SAMPLES)
         """Recent samples of the seconds between two calls, without the first step."""
         self._first_step_seconds = 0.0
@@ -207,7 +213,10 @@ class StepTimes:
         self._before = scene.workers
 
     def _see_worker(self, before: Signs, signs: Signs, timers_reset: float) -> None:
-        """Learn from the calls that one worker has made between two looks, with the signs ``before`` and now."""
+        """Record the times of the steps that one worker has reported since the previous check.
+
+        ``before`` and ``signs`` are its state then and now. The first step is kept apart: it may compile the model.
+        """
         # None without a new call, or if the time includes an announced pause, a notice or a suspension of the job.
         seconds = time_between(before, signs, timers_reset)
 
@@ -243,7 +252,10 @@ def _has_calls(scene: Scene) -> bool:
 
 
 def _find_suspect(scene: Scene) -> Stall:
-    """Describe the worker that has most likely caused the stall. At least one must be at work."""
+    """Describe the worker that has most likely caused the stall. The program of at least one must still run.
+
+    ``signs.stepped`` is the time of a worker's last call of ``progress()``, and ``signs.state`` says why it cannot run.
+    """
     last_call_of_any = max(signs.stepped for signs in scene.at_work.values())
 
     candidates = []
