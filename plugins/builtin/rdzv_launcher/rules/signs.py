@@ -65,7 +65,7 @@ class Signs(Struct, frozen=True, kw_only=True):
     paused_until: float = NEVER
     """The end of the pause that the program has announced."""
     step_paused_until: float = NEVER
-    """The end of the last pause, which one of our callbacks may have announced."""
+    """The end of the last pause, which ``RendezvousCallback`` may have announced."""
     ended: float = NEVER
     """Its program exited, or printed an uncaught exception. A shell may still start another one."""
     has_exited: bool = False
@@ -144,13 +144,13 @@ class Signs(Struct, frozen=True, kw_only=True):
 def last_saving(workers: Iterable[Signs], now: float, *, have_hung: bool = False) -> float:
     """Return when one of these workers was last seen to save; ``now`` if one is in a pause that it has announced.
 
-    The program itself may announce a pause (``paused_until``), and so may a trainer's callback (``pause_end`` has
-    both). ``have_hung`` says that the workers are being stopped because they hang.
+    The program itself may announce a pause (``paused_until``), and so may ``RendezvousCallback`` (``pause_end``
+    has both). ``have_hung`` says that the workers are being stopped because they hang.
     """
     saved_at = NEVER
     for signs in workers:
-        # Our callbacks announce a pause wherever a save might follow. So for a worker that hangs, or only waits for its
-        # peers, only a pause of the program itself counts.
+        # RendezvousCallback announces a pause wherever a save might follow. So for a worker that hangs, or only waits
+        # for its peers, only a pause of the program itself counts.
         is_stuck = have_hung or signs.is_blocked
         pause_end = signs.paused_until if is_stuck else signs.pause_end(SAVE)
         if signs.is_at_work and now < pause_end:

@@ -178,7 +178,7 @@ class WorkerSampler:
             self._update(raised=raised_at, ended=raised_at)
         self._has_raised = has_raised
 
-        # The slot has the last pause, whether the program or one of our callbacks for trainers has announced it. The
+        # The slot has the last pause, whether the program or RendezvousCallback has announced it. The
         # note has only the program's own. An earlier release writes no note, so there each pause counts as its own.
         any_pause_end = slot.at + slot.pause if slot.pause > 0 else NEVER
         own_pause_end = _time_or_never(note.paused_until) if note.is_written else any_pause_end

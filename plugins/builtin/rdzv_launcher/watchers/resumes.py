@@ -56,7 +56,7 @@ class Resumes(Watcher):
         if not self._has_judged_start:
             yield from self._judge_start(scene)
 
-        # Our callbacks for trainers warn if a resume repeats samples, leaves some out, or changes the global batch.
+        # RendezvousCallback warns if a resume repeats samples, leaves some out, or changes the global batch.
         warning = scene.resume_warning
         if warning is not None and warning != self._warning:
             self._warning = warning
