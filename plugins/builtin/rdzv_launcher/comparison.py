@@ -102,7 +102,7 @@ def reread_script(script: Script, event: Event) -> None:
 def _find_differences(current: Samples, samples: Samples, round_number: int) -> Iterator[tuple[tuple[str, ...], str]]:
     """Yield a key and a warning for each topic, such as torch's version, that differs between nodes or has changed.
 
-    ``current`` has this round's values by topic. ``samples`` also has the last round's, under ``LAST + topic``.
+    ``ADDRESS`` and ``WORKERS`` are skipped. ``current`` has this round's values, and ``samples`` also the last round's.
     The same difference has the same key in each round.
     """
     for topic, values in current.items():

@@ -101,15 +101,15 @@ class Activity:
         self._excess: dict[object, float] = {}
         """For bytes, CPU time, page faults and each thread's wakes: the use above the rate for work, summed so far."""
         self._usual_wakes: dict[int, float] = {}
-        """By thread: how often it woke up in each second, before it was first read here."""
+        """By thread: its wakes in each second before it was first read; 0 if it may be younger than the last move."""
 
     def find_work(
         self, threads: Mapping[int, Thread], traffic: Mapping[int, Bytes], situation: Situation, now: float
     ) -> dict[Work, int]:
         """Return each kind of work since the last call, with the process that has done most of it.
 
-        Any thread works if it uses much I/O, CPU time or new memory. Whether a small use counts depends on the thread,
-        and on what the main thread waits for, which ``situation`` tells.
+        Much I/O or CPU time of all threads together is work. Whether page faults or a small use count depends on what
+        the main thread waits for, which ``situation`` tells.
         """
         seconds = 0.0 if self._looked_at is None else now - self._looked_at
         changes = self._find_changes(threads)

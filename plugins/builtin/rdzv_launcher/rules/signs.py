@@ -144,8 +144,7 @@ class Signs(Struct, frozen=True, kw_only=True):
 def last_saving(workers: Iterable[Signs], now: float, *, have_hung: bool = False) -> float:
     """Return when one of these workers was last seen to save; ``now`` if one is in a pause that it has announced.
 
-    The program itself may announce a pause (``paused_until``), and so may ``RendezvousCallback`` (``pause_end``
-    has both). ``have_hung`` says that the workers are being stopped because they hang.
+    ``have_hung`` says that the workers are being stopped because they hang.
     """
     saved_at = NEVER
     for signs in workers:

@@ -252,10 +252,7 @@ def _has_calls(scene: Scene) -> bool:
 
 
 def _find_suspect(scene: Scene) -> Stall:
-    """Describe the worker that has most likely caused the stall. The program of at least one must still run.
-
-    ``signs.stepped`` is the time of a worker's last call of ``progress()``, and ``signs.state`` says why it cannot run.
-    """
+    """Describe the worker that has most likely caused the stall. The program of at least one must still run."""
     last_call_of_any = max(signs.stepped for signs in scene.at_work.values())
 
     candidates = []
