@@ -171,10 +171,11 @@ def lacks_recorder(counters: Iterable[Counter]) -> bool:
 
 
 def find_pending(counters: list[Counter], statuses: Iterable[Status], *, exactly: bool) -> list[Counter]:
-    """Return the counters that may have a collective which is not complete.
+    """Return the counters of the process groups that may have an unfinished collective.
 
-    A status may look pending only because collectives have completed out of order. With ``exactly``, this rules that
-    out by reading the recorder's entries, except for the older NCCL backend. That may take a tenth of a second.
+    ``statuses`` come from torch's flight recorder. They can look unfinished only because collectives have completed out
+    of order. ``exactly`` rules that out, except for the older NCCL backend, by reading the recorder's entries. That may
+    take a tenth of a second.
     """
     incomplete = [status for status in statuses if status.enqueued != status.completed]
     pending = []
@@ -198,7 +199,11 @@ def find_pending(counters: list[Counter], statuses: Iterable[Status], *, exactly
 
 
 def find_connecting(counters: list[Counter], statuses: Iterable[Status]) -> list[Counter]:
-    """Return the counters whose first collective a working recorder has not seen: NCCL connects in between."""
+    """Return the counters of the NCCL groups that may still be connecting for their first collective.
+
+    torch counts that collective at once, but its flight recorder has a status for the group only after NCCL has
+    connected.
+    """
     if has_statuses_off(counters):
         return []  # a missing status then proves nothing
 

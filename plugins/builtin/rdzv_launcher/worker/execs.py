@@ -17,10 +17,10 @@ _PATH = "PYTHONPATH"
 
 
 def follow_execs(slot: memoryview[float]) -> None:
-    """Make each exec of this process give up the slot, and put our folder on the next program's ``PYTHONPATH``.
+    """Wrap ``os.execv`` and ``os.execve``, which all ``os.exec*`` functions call, so that the next program is watched.
 
-    It wraps ``os.execv`` and ``os.execve``, which all other ``os.exec*`` functions call. A fork inherits the wrappers,
-    but its exec stays as it is: the children of a worker are not watched.
+    Each exec puts our folder on ``PYTHONPATH``. It also clears our process id in ``slot``, the worker's shared memory,
+    which the next program must claim anew. A fork's exec stays as it is: a worker's children are not watched.
     """
     worker_pid = os.getpid()
     execv = os.execv

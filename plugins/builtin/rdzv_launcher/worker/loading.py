@@ -95,6 +95,11 @@ def _timing_wait(get_batch: Callable[..., Any]) -> Callable[..., Any]:
 
 
 def _timing_batch(make_batch: Callable[..., Any], process_info: Callable[[], Any]) -> Callable[..., Any]:
+    """Wrap a loader's function that makes a batch, so that it stores its time in shared memory.
+
+    The time is divided by the number of the loader's processes, because they make their batches side by side.
+    """
+
     @wraps(make_batch)
     def _timed(*args: Any, **kwargs: Any) -> Any:
         began = monotonic()

@@ -31,11 +31,11 @@ class Note(NamedTuple):
     is_written: float = 0.0
     """0 for a worker of an earlier release, which writes no slot."""
     paused_until: float = 0.0
-    """The ``time.monotonic()`` at which the program's own pause ends. The board also has those of our callbacks."""
+    """The ``time.monotonic()`` when the program's own pause ends. The board also has ``RendezvousCallback``'s."""
     got_sigterm: float = 0.0
     """A handler of the program has taken SIGTERM."""
     has_callback: float = 0.0
-    """One of our callbacks will report the steps."""
+    """A ``RendezvousCallback`` will report the steps."""
     asks: float = 0.0
     """The program has asked whether there is a notice."""
     got_notice: float = 0.0

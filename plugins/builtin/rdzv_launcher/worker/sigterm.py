@@ -29,9 +29,10 @@ _deferring: set[int] = set()
 
 @cache  # once is enough
 def defer_sigterm(board: Board, is_released: Callable[[], bool] = lambda: False) -> None:
-    """From now on, SIGTERM ends this process only when the launcher does not take it as a notice.
+    """From now on, let this process outlive a SIGTERM that its launcher takes as a notice to save first.
 
-    In a process of a DataLoader, ``is_released`` says whether its parent exits. The signal then ends it in any case.
+    Any other SIGTERM still ends it. ``board`` is the shared memory in which the launcher says which it is. In a process
+    of a DataLoader, ``is_released`` says whether its parent exits. The signal then ends it in any case.
     """
     if board.sigterm == Sigterm.ENDS:
         return  # this launcher takes no signal as a notice
@@ -63,7 +64,7 @@ def defer_after_handler() -> None:
 def withhold_from_handler() -> None:
     """Wrap the present handler of SIGTERM, so that it is not called for a signal that is a notice.
 
-    The handler of a trainer would stop the training before our callback has saved.
+    The handler of a trainer would stop the training before ``RendezvousCallback`` has saved.
     """
     board = find_board()
     handler = signal.getsignal(signal.SIGTERM)
@@ -102,7 +103,10 @@ def _is_notice(board: Board, is_released: Callable[[], bool] = lambda: False) ->
 
 
 def _deliver(board: Board, reader: int, is_released: Callable[[], bool]) -> None:
-    """In the thread: wait for a SIGTERM, hold it back while it is a notice, and then end the process."""
+    """In the thread: wait for a SIGTERM, and end the process, but not while the launcher takes the signal as a notice.
+
+    In a process of a DataLoader, ``is_released`` says whether its parent exits, which ends the delay.
+    """
     os.read(reader, 1)
     while _is_notice(board, is_released):
         sleep(0.05)

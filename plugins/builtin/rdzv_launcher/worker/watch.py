@@ -40,7 +40,10 @@ class _Counts(NamedTuple):
 
 
 class Sampler:
-    """Takes the samples of this process. While it begins collectives, each costs only a read of the counters."""
+    """Takes samples of this process: its counts of collectives, and a closer look at it if those have not changed.
+
+    While it begins collectives, each sample costs only a read of the counters.
+    """
 
     def __init__(self, main_thread: MainThreadProbe, patience: float) -> None:
         self._main_thread = main_thread
@@ -51,7 +54,7 @@ class Sampler:
         self._counts: _Counts | None = None
         """At the last sample."""
         self._statuses: list[collectives.Status] | None = None
-        """At the last closer look; None if the counts have changed since."""
+        """What torch's flight recorder said at the last closer look; None if the counts have changed since."""
         self._exact_pending: list[collectives.Counter] | None = None
         """The result of the costly search. It holds until the statuses change."""
         self._counted_at = 0.0
@@ -59,11 +62,15 @@ class Sampler:
         self._moved_at = 0.0
         """When the main thread was last seen to run Python code."""
         self._gaps: set[Gap] = set()
+        """What the samples cannot fully see in this program, such as CUDA graphs."""
         self._increased_timeout: float | None = None
         """The timeout of the first process group if that is above torch's default, else 0; None without a group."""
 
     def take(self, now: float, stage: Stage) -> Sample:
-        """Return a new sample."""
+        """Return a new sample, which says how many collectives this process has begun in each group.
+
+        If no count has changed since the last sample, the process may hang. Then add what it seems to wait for.
+        """
         counters = collectives.read_counters()
         self._replays.begin()  # wraps CUDAGraph.replay as soon as the program has imported that class
         counts_before = self._counts
@@ -161,7 +168,11 @@ class Sampler:
     def _find_pending(
         self, counters: list[collectives.Counter], statuses: list[collectives.Status], now: float
     ) -> list[collectives.Counter]:
-        """Return the counters that may have a pending collective. Search exactly only once in a long standstill."""
+        """Return the counters of the groups that may have an unfinished collective.
+
+        The exact search is costly. So make it only when nothing has changed for ``_patience`` seconds, and reuse its
+        result until something does.
+        """
         if self._exact_pending is None and now - self._counted_at >= self._patience:
             self._exact_pending = collectives.find_pending(counters, statuses, exactly=True)
         if self._exact_pending is not None:
@@ -268,7 +279,11 @@ class _Watch:
             self._has_ended.release()
 
     def _take_samples(self) -> None:
-        """Take samples until Python exits, or until it is clear that another process is the one that trains."""
+        """Take samples until Python exits, or until it is clear that another process is the one that trains.
+
+        A worker may have several Python processes, such as a wrapper and the script. The first to join a process group
+        counts as the one that trains.
+        """
         # Keep the sampler when this is called again after an error. A second one would wrap torch's methods twice.
         if self._sampler is None:
             self._sampler = Sampler(MainThreadProbe(), self._samples.request.patience)
@@ -293,7 +308,8 @@ class _Watch:
     def _sample_until_joined(self, sampler: Sampler) -> bool:
         """Take samples until this process has joined a process group, and return True; False if Python exits first.
 
-        It checks for the group every :data:`FIRST_INTERVAL`, but writes a sample only every ``INTERVAL``.
+        It checks for the group every :data:`FIRST_INTERVAL`. It writes a sample only every ``INTERVAL``, and not while
+        another process of this worker is as close to joining.
         """
         next_sample_at = 0.0
         while True:
@@ -312,8 +328,7 @@ class _Watch:
         """Write a sample that says that nothing is known. The silence of this thread would look like a hang."""
         with suppress(Exception):
             if not self._is_furthest():
-                return
-
+                return  # another process of this worker writes the samples
             text = repr(error)
             if len(text) > _LONGEST_ERROR:
                 text = type(error).__name__  # never cut it: the launcher could not mask a part of a secret

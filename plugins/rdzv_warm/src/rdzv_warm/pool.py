@@ -146,10 +146,14 @@ class Pool:
                 self._drop(rank, error)
 
     def _find_shortage(self) -> str:
-        """Say where memory is short; empty if there is enough. Under a cgroup's limit, also make the checks faster."""
+        """Say where there is too little free memory to keep standbys; empty if there is enough.
+
+        Each worker needs twice the size of the largest standby so far, which this measures. Under a cgroup's limit,
+        each needs ``CGROUP_RESERVE`` more, and this also shortens the time between two checks.
+        """
         sizes = [standby.measure_size() for standby in self._standbys.values()]
         self._size = max([self._size, *sizes])
-        wanted_per_worker = 2 * self._size  # see SMALLEST_SIZE
+        wanted_per_worker = 2 * self._size
         on_host = available_memory()
         in_cgroup = available_in_cgroup()
 

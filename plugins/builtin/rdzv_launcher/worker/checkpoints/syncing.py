@@ -73,7 +73,10 @@ def _fsync(path: Path, *, skip_at: tuple[type[OSError], ...]) -> None:
 
 
 def _does_syncfs_fail(folder: Path) -> bool:
-    """Sync this host's cache of the file system. A system without that call relies on rank 0, as FUSE does."""
+    """Call ``syncfs`` for the folder's file system, and return whether it has reported an error.
+
+    If the system does not support that call, this is no error: rank 0's ``fsync`` of each file must do, as on FUSE.
+    """
     syncfs = getattr(ctypes.CDLL(None, use_errno=True), "syncfs", None)
     if syncfs is None:
         return False

@@ -8,7 +8,10 @@ import sys
 
 
 def _restore_paths(*, was_empty: bool) -> None:
-    """Take this folder off both paths, so that the worker's children do not run this file."""
+    """Take this folder off ``sys.path`` and ``PYTHONPATH``, so that the worker's children do not run this file.
+
+    ``was_empty`` says that the user had set ``PYTHONPATH`` to an empty string, so the variable must stay set.
+    """
     folder = os.path.dirname(__file__)
     sys.path[:] = [entry for entry in sys.path if entry != folder]
 

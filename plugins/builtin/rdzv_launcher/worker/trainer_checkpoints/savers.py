@@ -55,7 +55,11 @@ class Series:
 
 
 def list_series(saver: Any, folder: str) -> list[Series]:
-    """Return the series of a saver that a training can resume from. ``folder`` is its resolved ``dirpath``."""
+    """Return the patterns of the files that a ``ModelCheckpoint`` writes, and that a training can resume from.
+
+    There are up to two such series: its own names, and ``last.ckpt``. Each has a role, which says whether it is written
+    regularly, or only when a metric improves. ``folder`` is the resolved ``dirpath``.
+    """
     if saver.save_weights_only:
         return []
 
@@ -90,7 +94,11 @@ def has_regular_series(all_series: Iterable[Series]) -> bool:
 
 
 def find_missed(all_series: Iterable[Series], folder: str) -> Series | None:
-    """Return a series that a restart in this folder needs, and does not find."""
+    """Return a series of checkpoint files that a restart needs, but would not find in this folder; None if all is well.
+
+    A series elsewhere is not needed if the folder gets one that is at least as useful for a restart (its ``role``), and
+    is more than the best model.
+    """
     by_role = sorted(all_series, key=lambda series: series.role, reverse=True)
     missed = next((series for series in by_role if not series.is_found_in(folder)), None)
     if missed is None:

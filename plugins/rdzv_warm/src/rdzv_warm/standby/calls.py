@@ -44,7 +44,10 @@ class Calls:
                 self._top_classes.add(min([node.lineno, *decorator_lines]))
 
     def find_unsafe_call(self, frame: FrameType) -> str | None:
-        """If the line that ``frame`` is about to run has a call that must wait, return the callee's text."""
+        """Return the text of a call in the next line of ``frame`` that must not run before the round; None if none.
+
+        That is any call which is not known to be harmless: it might read a checkpoint unseen.
+        """
         code = frame.f_code
         is_lambda = code.co_name == "<lambda>"
         callees = self._callees.get((frame.f_lineno, is_lambda), ())
@@ -60,6 +63,10 @@ class Calls:
         return None
 
     def _collect(self, node: ast.AST, *, is_lambda: bool) -> None:
+        """Record each call in ``node`` and below it, under the lines that it covers.
+
+        ``is_lambda`` says that ``node`` is in the body of a lambda, whose calls run in a frame of their own.
+        """
         if isinstance(node, ast.Call):
             self._add(node.func, spanning=node, is_lambda=is_lambda)
         for decorator in getattr(node, "decorator_list", ()):

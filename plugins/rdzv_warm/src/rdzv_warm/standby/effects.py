@@ -84,9 +84,10 @@ def is_change(event: str, arguments: tuple[Any, ...]) -> bool:
 def may_run_ahead(
     event: str, arguments: tuple[Any, ...], sources: Sources, *, importing_frame: FrameType, caller: FrameType
 ) -> bool:
-    """Judge one of :data:`EVENTS`. If it may run, note in ``sources`` what its result depends on.
+    """Whether an import may make this call, one of :data:`EVENTS`, before the worker's round has begun.
 
-    ``importing_frame`` is the frame of the module that is being imported. ``caller`` is the frame that makes the call.
+    If so, note in ``sources`` the file or folder that it reads, so that a later change is noticed. ``importing_frame``
+    is the frame of the module that is being imported. ``caller`` is the frame that makes the call.
     """
     is_users_module = is_own(module_of(importing_frame), importing_frame.f_code.co_filename)
     path = _path(arguments[0] if arguments else None)  # empty unless the first argument names an ordinary file
@@ -145,10 +146,11 @@ def _only_reports(command: Sequence[Any], caller: FrameType) -> bool:
 def _may_change(
     event: str, arguments: tuple[Any, ...], sources: Sources, *, importing_frame: FrameType, caller: FrameType
 ) -> bool:
-    """Whether a library may make this change to files before the round.
+    """Whether a library may create, lock or change the files that this audit event names, before the round.
 
-    It may change only what this standby has created with ``tempfile``. There are two exceptions for folders.
+    It may change only what this process has created with ``tempfile``. There are two exceptions for folders.
     """
+    # _CHANGES says which of the event's arguments are files, and which are the folders that they are relative to.
     paths = []
     for file_index, folder_index in _CHANGES[event].items():
         folder = None if folder_index is None else arguments[folder_index]
@@ -158,7 +160,7 @@ def _may_change(
         sources.note_temporary(_path(arguments[0]))
         return True
 
-    # With exist_ok=True, the library does not learn whether the folder was there. So it does no harm to ask early.
+    # With exist_ok=True, the library does not learn whether the folder was there. So an early call does no harm.
     is_mkdir_of_python = event == "os.mkdir" and package_of(caller) in ("os", "pathlib")  # makedirs() or Path.mkdir()
     if is_mkdir_of_python and caller.f_locals.get("exist_ok"):
         if os.path.isdir(paths[0]):  # nothing changes

@@ -38,7 +38,9 @@ class EnvironGuard:
         self._standby = standby
         self._round = standby.round
         self._guard = guard
+        """Calls a ``_judge`` method, and waits for the round if that returns a place in the program."""
         self._unwatched = unwatched
+        """Calls a function without watching it. Inside such a call, it only returns None."""
         self._plain: Any = type(os.environ)
         """The original class of the environment, whose methods are not watched."""
 
@@ -57,16 +59,21 @@ class EnvironGuard:
             self._standby.undo.callback(setattr, environ, "__class__", self._plain)  # runs when it becomes the worker
 
     def _watched_method(self, method: str) -> Callable[..., Any]:
+        """Wrap a method of ``os.environ``, so that it first waits for the round if it uses a variable of the round."""
+
         def call(environ: object, *arguments: Any) -> Any:
             if method == "__getitem__" and type(arguments[0]) is WatchedName and arguments[0].is_being_copied():
-                return ""  # a PrivateCopy gets the real value when the program looks it up
+                return ""  # a placeholder in a copy of the environment; PrivateCopy replaces it before it is used
             self._guard(self._judge_variable, *arguments[:1])
             return getattr(self._plain, method)(environ, *arguments)
 
         return call
 
     def _judge_variable(self, name: object = None) -> str | None:
-        """Judge the use of one variable. Without a name, all variables are used."""
+        """If using this variable must wait for the round, return where the program is, for the log; otherwise None.
+
+        Without a name, all variables are used.
+        """
         if not isinstance(name, str | bytes):
             return f"{place_of(find_caller())}, which reads the whole environment"
 
@@ -80,7 +87,10 @@ class EnvironGuard:
         return _place_of_use(find_caller(), variable)
 
     def _list_names(self, environ: Any) -> list[Any]:
-        """Return all names, first those of the round. A loop that uses each variable then waits before it uses any."""
+        """Return the names of the environment, with the names that the round is expected to set in front.
+
+        A loop that uses each variable then waits before it uses any. The guards' own code gets only the real names.
+        """
 
         def list_with_round() -> list[Any]:
             self._round.note_listing(place_of(find_caller()))
@@ -90,7 +100,10 @@ class EnvironGuard:
         return self._unwatched(list_with_round) or list(self._plain.__iter__(environ))
 
     def _keys(self, environ: Any) -> Any:
-        """Stand in for ``keys()``. ``dict()`` and ``update()`` call it too, and then read each value."""
+        """Stand in for ``keys()``, and wait for the round if the caller copies the environment, with two exceptions.
+
+        ``dict()`` and ``update()`` call ``keys()`` too, and then read each value.
+        """
         frame = find_caller()
 
         # These few modules are known to need no variable of the round in their copy of the environment.
@@ -103,8 +116,9 @@ class EnvironGuard:
             if names:
                 return names
 
-        # Any other copy must wait now: by its first value, it would already hold a predicted list of names. Code that
-        # does not spell out "keys" has come here through dict(), update() or the like, and so makes a copy.
+        # Any other copy must wait now. If it waited at its first value, it would already hold the names that we expect
+        # the round to have, which may be wrong. Code that does not spell out "keys" has come here through dict(),
+        # update() or the like, and so makes a copy.
         is_copying = "keys" not in frame.f_code.co_names
         if is_copying:
             self._guard(self._judge_variable)
@@ -132,6 +146,10 @@ class EnvironGuard:
             yield name, environ[name]
 
     def _judge_test(self, environ: Any, test: NameTest) -> str | None:
+        """Judge a loop over ``items()`` that skips each variable whose name fails ``test``.
+
+        If a variable of the round may pass, the loop must wait: return where the program is. Otherwise return None.
+        """
         loop = find_caller()
         may_use = test.bind(loop)
         if any(may_use(_as_key(name, environ)) for name in self._round.names):

@@ -43,6 +43,10 @@ class PrivateCopy:
     """
 
     def __init__(self, frame: FrameType, variable: str, round_: RoundVariables, wait: Callable[[str], object]) -> None:
+        """Make the keys for the round's variables, so that the copy need not wait until one of them is looked up.
+
+        ``variable`` is the name of the local variable that gets the copy. ``wait`` blocks until the round has begun.
+        """
         self._frame: FrameType | None = frame
         self._variable = variable
         self._round = round_
@@ -52,7 +56,10 @@ class PrivateCopy:
             name.copy = self
 
     def fill(self, used: WatchedName) -> None:
-        """The key ``used`` is being looked up. Wait for the round, and put the real values into the dictionary."""
+        """Wait for the round, and replace the empty values in the program's copy of the environment by the real ones.
+
+        The key ``used`` calls this whenever it is hashed or found equal, which is how we notice that it is looked up.
+        """
         if self._frame is None:  # it is filled already
             return
         copy = self._frame.f_locals.get(self._variable)

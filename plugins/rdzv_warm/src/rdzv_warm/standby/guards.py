@@ -49,7 +49,7 @@ _WRITES_BYTECODE = ("importlib._bootstrap_external", "_frozen_importlib_external
 
 
 class Guards:
-    """Watches what the program does, until ``standby`` has become the worker."""
+    """Watches a program that was started early, a standby, and holds it back until its process becomes the worker."""
 
     def __init__(self, standby: Standby) -> None:
         self._standby = standby
@@ -93,7 +93,10 @@ class Guards:
         sys.addaudithook(hook)
 
     def _guard(self, judge: Callable[..., str | None], *arguments: Any) -> None:
-        """Call ``judge(*arguments)``. If it returns a place in the program, wait there until the round begins."""
+        """Let ``judge(*arguments)`` decide whether the program may go on. If not, block until the round begins.
+
+        ``judge`` returns None to let it go on, or else a text for the log that says where the program is.
+        """
         where = self._unwatched(judge, *arguments)
         if where is None:
             return
@@ -110,9 +113,10 @@ class Guards:
         self._unwatched(self._standby.wait, where)
 
     def _unwatched(self, work: Callable[..., Result], *arguments: Any) -> Result | None:
-        """Call ``work`` with the guards off.
+        """Call ``work`` without watching what it does. If it raises, tell the launcher and exit.
 
-        Return None without calling it if the guards' own code has led here, or if this process is the worker by now.
+        Return None without calling it inside another such call, as when our own code opens a file, or if this process
+        is the worker by now.
         """
         with self._lock:  # while one thread waits for the round, all others stop here
             if self._is_judging or self._standby.is_worker:
@@ -127,6 +131,7 @@ class Guards:
                 self._is_judging = False
 
     def _preload_compiler(self) -> None:
+        """Import ``torch._dynamo`` while there is time, so that the worker need not. If that fails, exit."""
         self._environ.variables_read.clear()  # to learn which ones this import reads
         try:
             compiler.preload()
@@ -141,7 +146,11 @@ class Guards:
         return None if gettrace() == self._trace_call else gettrace()
 
     def _trace_call(self, frame: FrameType, _event: str, _argument: object) -> Any:
-        """Return the tracer for the lines of a new frame. Libraries get none, so they run at full speed."""
+        """For ``sys.settrace``: return the function that checks each line of a new frame before it runs.
+
+        The script has one, and the user's own modules another; their source is read at first sight. Libraries get none,
+        so they run at full speed.
+        """
         file = frame.f_code.co_filename
         if file in self._not_traced:
             return None
@@ -193,6 +202,10 @@ class Guards:
         self._sources.note_own(file, imported_packages(ast.parse(source), in_functions=True))
 
     def _trace_script(self, frame: FrameType, event: str, argument: Any) -> Any:
+        """Trace the script, and wait for the round at the first line that must not run early, or at its end.
+
+        If an exception ends the script before that, tell the launcher and exit.
+        """
         if event == "exception":  # the script may still catch it
             self._last_error = repr(argument[1])[:200]
         elif event == "return" and _is_left_by_exception(frame):
@@ -232,7 +245,10 @@ class Guards:
         return wrapper
 
     def _watch_searches(self) -> None:
-        """``importlib.import_module()`` and ``find_spec()`` raise no audit event."""
+        """Note in which folders Python looks for which modules, so that a module that comes or goes later is noticed.
+
+        That needs a wrapper, because ``importlib.import_module()`` and ``find_spec()`` raise no audit event.
+        """
         plain = FileFinder.find_spec
 
         def find_spec(finder: FileFinder, module: str, *arguments: Any, **options: Any) -> Any:
@@ -243,6 +259,10 @@ class Guards:
         self._standby.undo.callback(setattr, FileFinder, "find_spec", plain)
 
     def _audit(self, event: str, arguments: tuple[Any, ...]) -> None:
+        """Handle one of Python's audit events: wait for the round if the action must not happen early.
+
+        Also note the files of the code that runs, and exit at an uncaught exception.
+        """
         if event in effects.EVENTS:
             if frame := _find_responsible_frame(event, arguments):
                 self._guard(self._judge_event, frame, event, arguments)
@@ -250,7 +270,8 @@ class Guards:
             self._guard(self._note_code_file, getattr(arguments[0], "co_filename", None))
         elif event == "import":
             self._guard(self._judge_import, arguments[0], arguments[1])
-        elif event == "sys.excepthook":  # a hook may wait for the round, whose worker would then die of an old error
+        elif event == "sys.excepthook":
+            # Exit now. The program's excepthook may wait for the round, and the worker would then die of an old error.
             error = arguments[2]
             self._guard(self._standby.decline, f"its standby has failed ({type(error).__name__})")
 
@@ -268,7 +289,10 @@ class Guards:
         return None
 
     def _judge_event(self, frame: FrameType, event: str, arguments: tuple[Any, ...]) -> str | None:
-        """Judge an audit event. ``frame`` belongs to the module whose import has led to it."""
+        """If the call behind an audit event must wait for the round, return where the program is; otherwise None.
+
+        ``frame`` belongs to the module whose import has led to the call.
+        """
         caller = find_direct_caller()
         # If that module reads through importlib.metadata or dotenv, apply the milder rules for libraries.
         importing_frame = _reader_for_the_user(frame) or frame
@@ -286,11 +310,15 @@ class Guards:
 
 
 def _find_responsible_frame(event: str, arguments: tuple[Any, ...]) -> FrameType | None:
-    """Return the frame that an event is blamed on; None if the event needs no judgement."""
+    """Return the frame whose code counts as the cause of an audit event; None if the event may always happen.
+
+    That is the module that is being imported, if any, because the user's modules have stricter rules than libraries.
+    """
     if importing_frame := find_importing_frame():
         return importing_frame
 
-    # A thread that looks for a module holds the import lock. It stops only if an import hook changes a file.
+    # Python may be looking for a module, and then holds the import lock. So stop here only for a change to a file, as
+    # by an import hook.
     if not effects.is_change(event, arguments):
         return None
     caller = find_caller()

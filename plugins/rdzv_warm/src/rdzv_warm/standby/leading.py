@@ -49,6 +49,7 @@ def _modules_imported_by(node: ast.AST) -> list[str]:
 
 
 def _waiting_lines(node: ast.AST) -> Iterator[int]:
+    """Yield the lines of each statement below ``node`` that does more than import, or prepare an import."""
     for child in ast.iter_child_nodes(node):
         if isinstance(child, ast.stmt) and not _is_harmless(child):
             decorators = getattr(child, "decorator_list", ())  # they stand above the statement's own line

@@ -29,7 +29,7 @@ _UNKNOWN = object()
 
 
 class NameTest(NamedTuple):
-    """A loop does nothing with an item unless ``test`` holds."""
+    """The condition with which a loop over ``os.environ.items()`` begins. It skips each variable that fails it."""
 
     test: ast.expr
     name: str
@@ -38,7 +38,7 @@ class NameTest(NamedTuple):
     """The one for its value."""
 
     def bind(self, frame: FrameType) -> Callable[[Any], bool]:
-        """Return a function that says whether the loop in ``frame`` may use the item with a given name.
+        """Return a function that says whether the loop in ``frame`` may use the environment variable with a given name.
 
         The function evaluates the loop's test with only plain data and a few known functions, so that no code of the
         program runs. If the test needs anything else, the evaluation fails, and the answer is yes.
@@ -157,7 +157,10 @@ def _is_copy(value: ast.expr, frame: FrameType, environ: object) -> bool:
 
 
 def _only_looks_up(function: ast.FunctionDef, variable: str, copying: ast.expr) -> bool:
-    """Whether the dictionary in ``variable`` gives a value only for a name, and never leaves the function."""
+    """Whether ``function`` reads values from the dictionary in ``variable`` only by their key, and never passes it on.
+
+    ``copying`` is the expression that has made this copy of the environment, such as ``os.environ.copy()``.
+    """
     allowed = {*ast.walk(copying), *_looked_into(function)}
     for node in ast.walk(function):
         match node:

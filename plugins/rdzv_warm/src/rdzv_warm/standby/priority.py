@@ -49,7 +49,10 @@ class LowPriority:
         return PAUSE_FACTOR * shared / 1e9  # from nanoseconds to seconds
 
     def restore(self) -> None:
-        """Undo it, also for the threads that imports have started."""
+        """Give this process back its scheduling policy, its name, and its score for the out-of-memory killer.
+
+        Threads that imports have started have inherited the policy and the name, so restore theirs too.
+        """
         _exchange(_PROCESS / "oom_score_adj", self._oom_score)
         for thread in (_PROCESS / "task").iterdir():
             if self._is_batch:

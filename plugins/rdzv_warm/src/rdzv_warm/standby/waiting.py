@@ -53,16 +53,19 @@ class Standby:
     def __init__(self, launcher: int, kill_pipe: int, terminals: Sequence[bool], names: Sequence[str]) -> None:
         self.is_worker = False
         self.sources = Sources()
+        """The files that the imports have used. If one changes, this process must not become the worker."""
         self.round = RoundVariables(names)
         self.undo = ExitStack()
         """Callbacks that take back the standby's patches. They run when this process becomes the worker."""
         self._launcher = socket.socket(fileno=launcher)
         self._kill_pipe = kill_pipe
+        """The kernel kills this process when the launcher's end of this pipe closes."""
         for descriptor in (launcher, kill_pipe):  # the processes that imports start must not get them
             os.set_inheritable(descriptor, False)
         self._priority = LowPriority()
         self._paused_at = monotonic()
         self._terminals = terminals
+        """Our guess of whether the worker's stdout and stderr will be terminals."""
         self._guessed: set[int] = set()
         """The outputs for which an import has relied on ``terminals``: 0 is stdout, and 1 is stderr."""
         self._replace_isatty()
@@ -77,10 +80,13 @@ class Standby:
         os.isatty = partial(self._guess_terminal, os.isatty)
 
     def pause(self) -> None:
-        """Leave the core to the workers if they need it. If the round is there, become the worker."""
+        """Between imports, at most once per ``SLICE``: sleep if the running workers have had to wait for the core.
+
+        If the round is there, become the worker. Otherwise exit if an import holds a file lock or a CUDA context.
+        """
         if monotonic() < self._paused_at + SLICE:
             return
-        # The wait for a message is the pause.
+        # Sleep by waiting for the launcher's message, so that a round that begins ends the sleep.
         if channel.has_message(self._launcher, timeout=self._priority.next_pause()):
             self._become_worker()
         else:
@@ -110,7 +116,10 @@ class Standby:
             took = [took[1], monotonic() - began]
 
     def _become_worker(self) -> None:
-        """Answer the launcher's two messages, and return as the worker. Decline if a new process would differ."""
+        """Turn this process into the worker: remove our patches, and take over the round's variables and outputs.
+
+        The launcher sends two messages for that. If a new process would have imported differently, tell it so and exit.
+        """
         # The first message is CHECK: is each file that the imports have used still the same?
         self._receive()
         self.undo.close()
@@ -206,7 +215,10 @@ def _has_cuda_context() -> bool:
 
 
 def _stop_ignoring_signals() -> None:
-    """torch handles these signals just before it starts workers. So only SIGHUP stays ignored in a cold worker."""
+    """Stop ignoring the signals that torch's launcher handles, except SIGHUP, as in a worker that starts normally.
+
+    torch sets its handlers just before it starts workers, so those do not inherit that these signals were ignored.
+    """
     for name in os.environ.get("TORCHELASTIC_SIGNALS_TO_HANDLE", "SIGTERM,SIGINT,SIGHUP,SIGQUIT").split(","):
         number = signal.Signals.__members__.get(name.strip())
         if not number or number == signal.SIGHUP:
