@@ -2,7 +2,7 @@
 
 from rdzv_launcher.worker.lightning import RendezvousCallback
 from rdzv_launcher.worker.lightning import _Data as _Data  # pickles of 0.1.11 look for it here
-from rdzv_launcher.worker.trainer_checkpoints.drafts import latest_checkpoint
-from rdzv_launcher.worker.trainer_checkpoints.lightning import AtomicCheckpoints
+from rdzv_launcher.worker.trainer_checkpoints.lightning.callback import AtomicCheckpoints
+from rdzv_launcher.worker.trainer_checkpoints.lightning.latest import latest_checkpoint
 
 __all__ = ["AtomicCheckpoints", "RendezvousCallback", "latest_checkpoint"]

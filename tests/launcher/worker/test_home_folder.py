@@ -9,7 +9,9 @@ import pytest
 
 from rdzv_core.worker.checkpoints import Checkpoints, find_latest
 from rdzv_launcher.worker import home_folder
-from rdzv_launcher.worker.trainer_checkpoints import drafts, marks
+from rdzv_launcher.worker.trainer_checkpoints.huggingface import latest as huggingface_latest
+from rdzv_launcher.worker.trainer_checkpoints.huggingface import marks
+from rdzv_launcher.worker.trainer_checkpoints.lightning import latest as lightning_latest
 from tests.launcher.worker.saved_files import COMPLETE, archive
 
 
@@ -45,8 +47,8 @@ for_each_saver = pytest.mark.parametrize(
     [
         (save_with_the_class, find_latest),
         (save_with_the_class, lambda folder: Checkpoints(folder, write, every=None).latest),
-        (save_as_lightning, drafts.latest_checkpoint),
-        (save_as_transformers, marks.latest_checkpoint),
+        (save_as_lightning, lightning_latest.latest_checkpoint),
+        (save_as_transformers, huggingface_latest.latest_checkpoint),
     ],
 )
 
@@ -99,7 +101,12 @@ def test_a_job_of_0_1_23_resumes_if_the_home_folder_is_closed(tmp_path, save, fi
 
 @pytest.mark.usefixtures("_closed_home")
 @pytest.mark.parametrize(
-    "start", [lambda folder: save_with_the_class(folder, 10), drafts.latest_checkpoint, marks.latest_checkpoint]
+    "start",
+    [
+        lambda folder: save_with_the_class(folder, 10),
+        lightning_latest.latest_checkpoint,
+        huggingface_latest.latest_checkpoint,
+    ],
 )
 def test_a_new_job_fails_if_the_home_folder_is_closed(tmp_path, start):
     with pytest.raises(PermissionError):

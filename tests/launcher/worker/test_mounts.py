@@ -13,12 +13,13 @@ import pytest
 from rdzv_core.worker.checkpoints import find_latest
 from rdzv_launcher.worker import mounts
 from rdzv_launcher.worker.checkpoints.layout import Name
-from rdzv_launcher.worker.trainer_checkpoints import drafts, marks
+from rdzv_launcher.worker.trainer_checkpoints.huggingface import latest as huggingface_latest
+from rdzv_launcher.worker.trainer_checkpoints.lightning import latest as lightning_latest
 from tests.launcher.worker.checkpoints.jobs import Job, create, steps_in
 from tests.launcher.worker.saved_files import COMPLETE, archive
 
 NAME = Name(20, 1)
-READERS = [find_latest, Job, drafts.latest_checkpoint, marks.latest_checkpoint]
+READERS = [find_latest, Job, lightning_latest.latest_checkpoint, huggingface_latest.latest_checkpoint]
 
 
 class StaleMount:
@@ -88,7 +89,9 @@ def test_the_type_of_a_mount_is_read_even_for_a_missing_folder():
     assert mounts.read_type(Path("/proc/no/such/folder")) == "proc"
 
 
-@pytest.mark.parametrize("read", [find_latest, drafts.latest_checkpoint, marks.latest_checkpoint])
+@pytest.mark.parametrize(
+    "read", [find_latest, lightning_latest.latest_checkpoint, huggingface_latest.latest_checkpoint]
+)
 def test_a_disk_gets_no_probe(tmp_path, read):
     os.utime(tmp_path, (0, 0))
     assert (read(tmp_path), tmp_path.stat().st_mtime) == (None, 0)
@@ -125,7 +128,7 @@ def test_a_mount_that_lists_nothing_yet_makes_no_job_start_over(saved, monkeypat
     assert not mount.probes[0].exists()
 
 
-@pytest.mark.parametrize("read", [find_latest, Job, marks.latest_checkpoint])
+@pytest.mark.parametrize("read", [find_latest, Job, huggingface_latest.latest_checkpoint])
 def test_a_listing_from_during_the_save_hides_no_mark(saved, monkeypatch, read):
     mount = StaleMount(monkeypatch)
     mount.kept = {saved / str(NAME): set(), saved / str(NAME) / "ranks-done": set(), saved / "checkpoint-20": set()}

@@ -6,7 +6,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from rdzv_launcher.worker.trainer_checkpoints.savers import find_missed, has_regular_series, list_series
+from rdzv_launcher.worker.trainer_checkpoints.lightning.savers import find_missed, has_regular_series, list_series
 
 DEFAULTS = {
     "dirpath": "/run",

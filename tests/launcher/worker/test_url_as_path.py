@@ -7,7 +7,8 @@ from pathlib import Path
 import pytest
 
 from rdzv_launcher.worker import mounts
-from rdzv_launcher.worker.trainer_checkpoints import drafts, marks
+from rdzv_launcher.worker.trainer_checkpoints.huggingface import latest as huggingface_latest
+from rdzv_launcher.worker.trainer_checkpoints.lightning import latest as lightning_latest
 from tests.launcher.worker.checkpoints.jobs import Job
 
 
@@ -19,7 +20,7 @@ def warnings(tmp_path, monkeypatch):
     return lines
 
 
-@pytest.mark.parametrize("start", [Job, drafts.latest_checkpoint, marks.latest_checkpoint])
+@pytest.mark.parametrize("start", [Job, lightning_latest.latest_checkpoint, huggingface_latest.latest_checkpoint])
 def test_a_url_as_a_path_gets_a_warning_that_names_the_local_folder(tmp_path, warnings, start):
     start(Path("s3://bucket/run"))
 

@@ -48,7 +48,7 @@ class Sweep:
             self.ours = importlib.import_module(f"rdzv_core.worker.{trainer.CALLBACK_MODULE}")
 
     def load_release(self, commit: str) -> SimpleNamespace:
-        """Return the two names that a script imports, as that commit has them."""
+        """Return the two names that a script imports, as that commit has them. It knows the layout up to 0.1.24."""
         package = self.folder / f"release_{commit}"
         if not package.exists():
             package.mkdir()

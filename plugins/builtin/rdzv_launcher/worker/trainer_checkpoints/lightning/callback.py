@@ -14,8 +14,15 @@ import torch
 
 from rdzv_launcher.worker.lightning import RendezvousCallback
 from rdzv_launcher.worker.mounts import Mount
-from rdzv_launcher.worker.trainer_checkpoints.drafts import Kind, find_drafts, read_kind, write_atomically
-from rdzv_launcher.worker.trainer_checkpoints.savers import SUFFIX, Series, find_missed, has_regular_series, list_series
+from rdzv_launcher.worker.trainer_checkpoints.lightning.drafts import find_drafts, write_atomically
+from rdzv_launcher.worker.trainer_checkpoints.lightning.latest import Kind, read_kind
+from rdzv_launcher.worker.trainer_checkpoints.lightning.savers import (
+    SUFFIX,
+    Series,
+    find_missed,
+    has_regular_series,
+    list_series,
+)
 from rdzv_launcher.worker.trainer_checkpoints.shared_folder import (
     is_url,
     local_folder,

@@ -1,28 +1,22 @@
-"""The checkpoint files of Lightning. Each is written as a *draft*, and renamed when it is complete."""
+"""Finds the checkpoint file from which Lightning resumes."""
 
 from __future__ import annotations
 
 import logging
 import os
-import re
 import stat
-from collections.abc import Callable, Iterable
+from collections.abc import Iterable
 from contextlib import suppress
 from enum import IntEnum, auto
 from pathlib import Path
-from typing import BinaryIO
-from uuid import uuid4
 
 from rdzv_launcher.worker.home_folder import find_unexpanded
 from rdzv_launcher.worker.mounts import warn_of_url_as_path
-from rdzv_launcher.worker.trainer_checkpoints.contents import has_only_weights, is_cut_short
-from rdzv_launcher.worker.trainer_checkpoints.savers import SUFFIX
+from rdzv_launcher.worker.trainer_checkpoints.file_formats import has_only_weights, is_cut_short
+from rdzv_launcher.worker.trainer_checkpoints.lightning.savers import SUFFIX
 from rdzv_launcher.worker.trainer_checkpoints.shared_folder import list_folder, local_folder, refresh_listing
 
 logger = logging.getLogger("rdzv_core.worker")
-
-_DRAFT_NAME = re.compile(r"checkpoint(\.[0-9a-f]{32})?\.draft")
-"""The recipe of release 0.1.22 leaves a draft without the random part."""
 
 _LAST_FILE_OF_SHARDS = "meta.pt"
 
@@ -136,35 +130,3 @@ def _written_at(checkpoint: Path) -> float:
         with suppress(FileNotFoundError):
             return (checkpoint / _LAST_FILE_OF_SHARDS).stat().st_mtime
     return status.st_mtime
-
-
-def find_drafts(folder: Path) -> list[Path]:
-    """Return the drafts of all workers, dead or alive."""
-    return [path for path in list_folder(folder) if _DRAFT_NAME.fullmatch(path.name)]
-
-
-def write_atomically(path: Path, write: Callable[[BinaryIO], object]) -> None:
-    """Let ``write`` fill a draft, and rename the draft to ``path`` when it is on the disk."""
-    path.parent.mkdir(parents=True, exist_ok=True)
-
-    # With a shared name, a replaced rank 0 that wakes up would publish the half-written draft of the live job.
-    draft = path.with_name(f"checkpoint.{uuid4().hex}.draft")
-    try:
-        with draft.open("wb") as file:
-            write(file)
-            file.flush()
-            os.fsync(file.fileno())
-        _publish(draft, path)
-    except BaseException:
-        draft.unlink(missing_ok=True)
-        raise
-
-
-def _publish(draft: Path, path: Path) -> None:
-    try:
-        draft.replace(path)
-    except FileNotFoundError as error:
-        raise RuntimeError(
-            f"The checkpoint {path} was not saved, because its draft was deleted. A training deletes all drafts when "
-            "it starts, so this worker was probably replaced. If two jobs share the folder, give each its own."
-        ) from error

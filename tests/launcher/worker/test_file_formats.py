@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from rdzv_launcher.worker.trainer_checkpoints.contents import has_only_weights, is_cut_short
+from rdzv_launcher.worker.trainer_checkpoints.file_formats import has_only_weights, is_cut_short
 from tests.launcher.worker.saved_files import COMPLETE, archive, safetensors
 
 

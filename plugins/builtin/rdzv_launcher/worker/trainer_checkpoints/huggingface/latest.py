@@ -1,4 +1,4 @@
-"""The checkpoint folders of Transformers. An empty file, the *mark*, shows that a folder is complete."""
+"""Finds the folder from which Transformers resumes. An empty file, the *mark*, shows that a folder is complete."""
 
 from __future__ import annotations
 
@@ -6,15 +6,15 @@ import json
 import logging
 import os
 import re
-import shutil
 from functools import cache
 from pathlib import Path
 from typing import Any
 
 from rdzv_launcher.worker.home_folder import choose_folder
 from rdzv_launcher.worker.mounts import Mount, warn_of_url_as_path
-from rdzv_launcher.worker.trainer_checkpoints.contents import is_cut_short
-from rdzv_launcher.worker.trainer_checkpoints.flaws import MARK, SENTINEL, STATE, Choice, Contents, choose
+from rdzv_launcher.worker.trainer_checkpoints.file_formats import is_cut_short
+from rdzv_launcher.worker.trainer_checkpoints.huggingface.flaws import MARK, STATE, Choice, Contents, choose
+from rdzv_launcher.worker.trainer_checkpoints.huggingface.marks import checkpoint_of, list_names
 from rdzv_launcher.worker.trainer_checkpoints.shared_folder import list_folder, local_folder, refresh_listing
 
 logger = logging.getLogger("rdzv_core.worker")
@@ -69,53 +69,6 @@ def choose_in(folder: Path, mount: Mount) -> Choice:
             return choice
 
 
-def checkpoint_of(folder: Path, step: int) -> Path:
-    """Return where the trainer saves this step."""
-    return folder / f"checkpoint-{step}"
-
-
-def lacks_only_mark(checkpoint: Path) -> bool:
-    """Whether the trainer has written its last file into this checkpoint, and nobody has marked it."""
-    names = _list_names(checkpoint)
-    return STATE in names and SENTINEL not in names and MARK not in names
-
-
-def is_older_than_mark(checkpoint: Path, marked: Path) -> bool:
-    """Whether all files of this checkpoint were there before the other one got its mark."""
-    try:
-        times = [path.lstat().st_mtime for path in checkpoint.iterdir()]
-        return bool(times) and max(times) < (marked / MARK).stat().st_mtime
-    except (FileNotFoundError, NotADirectoryError):  # another node is deleting it
-        return False
-
-
-def sync_files(checkpoint: Path) -> None:
-    """Write to the disk what this host has cached of the checkpoint."""
-    for path in checkpoint.rglob("*"):
-        if path.is_file():
-            with path.open("rb") as file:
-                os.fsync(file.fileno())
-
-
-def mark(checkpoint: Path) -> None:
-    """Declare the checkpoint complete. Each host must have synced its files before."""
-    (checkpoint / MARK).touch()
-
-
-def delete(checkpoint: Path) -> None:
-    """Delete a flawed checkpoint. Other nodes may do so at the same time, as with ``save_on_each_node``."""
-    if checkpoint.is_symlink() or not checkpoint.is_dir():  # the trainer has not written it
-        return
-    logger.warning("Deleting the interrupted save %s.", checkpoint)
-
-    # After a kill in the deletion, the rest must not look complete.
-    for name in (MARK, STATE):
-        (checkpoint / name).unlink(missing_ok=True)
-
-    # The rest is flawed in any case. On NFS, it stays as long as a frozen worker has a file of it open.
-    shutil.rmtree(checkpoint, ignore_errors=True)
-
-
 def _find_steps(folder: Path) -> list[int]:
     """Return the steps of all checkpoints, with or without a mark, in ascending order."""
     steps = []
@@ -132,7 +85,7 @@ def _choose_among(steps: list[int], folder: Path, mount: Mount) -> Choice:
     @cache
     def names_in(step: int) -> frozenset[str]:
         checkpoint = checkpoint_of(folder, step)
-        names = _list_names(checkpoint)
+        names = list_names(checkpoint)
 
         # A FUSE mount may still show the listing that this node made to sync the files, when the mark was not there
         # yet. So ask for the mark by its name too.
@@ -141,13 +94,6 @@ def _choose_among(steps: list[int], folder: Path, mount: Mount) -> Choice:
         return names
 
     return choose(steps, names_in, lambda step: _read_contents(checkpoint_of(folder, step), names_in(step)))
-
-
-def _list_names(checkpoint: Path) -> frozenset[str]:
-    try:
-        return frozenset(os.listdir(checkpoint))  # on NFS, exists() may be out of date
-    except (FileNotFoundError, NotADirectoryError):  # it has just been deleted, or is no checkpoint
-        return frozenset()
 
 
 def _read_contents(checkpoint: Path, names: frozenset[str]) -> Contents:

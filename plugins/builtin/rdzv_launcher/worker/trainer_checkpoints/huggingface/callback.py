@@ -9,8 +9,8 @@ from typing import Any
 from transformers import TrainerCallback
 
 from rdzv_launcher.worker.huggingface import _calling_trainer
-from rdzv_launcher.worker.trainer_checkpoints import marks
-from rdzv_launcher.worker.trainer_checkpoints.flaws import Choice
+from rdzv_launcher.worker.trainer_checkpoints.huggingface import latest, marks
+from rdzv_launcher.worker.trainer_checkpoints.huggingface.flaws import Choice
 from rdzv_launcher.worker.trainer_checkpoints.shared_folder import (
     refresh_listing,
     require_same_step,
@@ -106,9 +106,9 @@ def _choose_afresh(folder: Path) -> Choice:
     mount = refresh_listing(folder)
     mount.warn_of_late_uploads()
 
-    choice = marks.choose_in(folder, mount)
+    choice = latest.choose_in(folder, mount)
     if choice.interrupted_step is not None and mount.refresh(marks.checkpoint_of(folder, choice.interrupted_step)):
-        return marks.choose_in(folder, mount)
+        return latest.choose_in(folder, mount)
     return choice
 
 

@@ -1,0 +1,67 @@
+"""Marks and deletes the folders of Transformers. An empty file, the *mark*, shows that a checkpoint is complete."""
+
+from __future__ import annotations
+
+import logging
+import os
+import shutil
+from pathlib import Path
+
+from rdzv_launcher.worker.trainer_checkpoints.huggingface.flaws import MARK, SENTINEL, STATE
+
+logger = logging.getLogger("rdzv_core.worker")
+
+
+def checkpoint_of(folder: Path, step: int) -> Path:
+    """Return where the trainer saves this step."""
+    return folder / f"checkpoint-{step}"
+
+
+def list_names(checkpoint: Path) -> frozenset[str]:
+    """Return the names in the folder of a checkpoint; none if there is no such folder."""
+    try:
+        return frozenset(os.listdir(checkpoint))  # on NFS, exists() may be out of date
+    except (FileNotFoundError, NotADirectoryError):  # it has just been deleted, or is no checkpoint
+        return frozenset()
+
+
+def lacks_only_mark(checkpoint: Path) -> bool:
+    """Whether the trainer has written its last file into this checkpoint, and nobody has marked it."""
+    names = list_names(checkpoint)
+    return STATE in names and SENTINEL not in names and MARK not in names
+
+
+def is_older_than_mark(checkpoint: Path, marked: Path) -> bool:
+    """Whether all files of this checkpoint were there before the other one got its mark."""
+    try:
+        times = [path.lstat().st_mtime for path in checkpoint.iterdir()]
+        return bool(times) and max(times) < (marked / MARK).stat().st_mtime
+    except (FileNotFoundError, NotADirectoryError):  # another node is deleting it
+        return False
+
+
+def sync_files(checkpoint: Path) -> None:
+    """Write to the disk what this host has cached of the checkpoint."""
+    for path in checkpoint.rglob("*"):
+        if path.is_file():
+            with path.open("rb") as file:
+                os.fsync(file.fileno())
+
+
+def mark(checkpoint: Path) -> None:
+    """Declare the checkpoint complete. Each host must have synced its files before."""
+    (checkpoint / MARK).touch()
+
+
+def delete(checkpoint: Path) -> None:
+    """Delete a flawed checkpoint. Other nodes may do so at the same time, as with ``save_on_each_node``."""
+    if checkpoint.is_symlink() or not checkpoint.is_dir():  # the trainer has not written it
+        return
+    logger.warning("Deleting the interrupted save %s.", checkpoint)
+
+    # After a kill in the deletion, the rest must not look complete.
+    for name in (MARK, STATE):
+        (checkpoint / name).unlink(missing_ok=True)
+
+    # The rest is flawed in any case. On NFS, it stays as long as a frozen worker has a file of it open.
+    shutil.rmtree(checkpoint, ignore_errors=True)
