@@ -76,10 +76,10 @@ def time_steps(variant: Recipe | Checkpoints, steps: int) -> float:
 def time_marks(root: Path, world: int) -> dict[str, float]:
     """Return rank 0's milliseconds for a checkpoint of so many ranks."""
     name = layout.Name(1, 1)
-    (root / str(name) / layout.MARKS).mkdir(parents=True)
+    (root / str(name) / layout.RANKS_DONE).mkdir(parents=True)
     (root / str(name) / "state").touch()
     for rank in range(world):
-        (root / str(name) / layout.MARKS / layout.mark_name(rank, world)).touch()
+        (root / str(name) / layout.RANKS_DONE / layout.mark_name(rank, world)).touch()
 
     assert layout.is_complete(root, name)
     return {

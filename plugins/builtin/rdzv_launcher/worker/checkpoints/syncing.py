@@ -13,7 +13,7 @@ import os
 from collections.abc import Iterator
 from pathlib import Path
 
-from rdzv_launcher.worker.checkpoints.layout import MARKS
+from rdzv_launcher.worker.checkpoints.layout import RANKS_DONE
 
 _NOT_SUPPORTED = (errno.EINVAL, errno.ENOSYS, errno.ENOTSUP)
 
@@ -29,7 +29,7 @@ def sync_part(folder: Path, rank: int) -> None:
 
 def sync_checkpoint(folder: Path) -> None:
     """Sync a complete checkpoint, and its name. Each rank has synced its own mark."""
-    for path in (*_walk(folder), folder / MARKS, folder.parent):
+    for path in (*_walk(folder), folder / RANKS_DONE, folder.parent):
         _fsync(path, skip_at=(FileNotFoundError,))  # the script may move a checkpoint, or a file of it
 
 
@@ -49,7 +49,7 @@ def _walk(folder: Path) -> Iterator[Path]:
     for entry in entries:
         if entry.is_file(follow_symlinks=False):
             yield Path(entry)
-        elif entry.is_dir(follow_symlinks=False) and entry.name != MARKS:
+        elif entry.is_dir(follow_symlinks=False) and entry.name != RANKS_DONE:
             yield from _walk(Path(entry))
     yield folder
 

@@ -15,7 +15,8 @@ import re
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 
-MARK = "whole"
+WHOLE_FILE = "whole"
+"""The name of the mark."""
 STATE = "trainer_state.json"
 SENTINEL = "checkpoint-is-incomplete.txt"
 """With ``enable_jit_checkpoint``, this file exists while the trainer saves at SIGTERM, even over a marked folder."""
@@ -76,7 +77,7 @@ def choose(
     for step in reversed(steps):
         names = names_in(step)
         # Trust a checkpoint that we have marked as whole, unless the trainer's own file says that it is incomplete.
-        if MARK in names and SENTINEL not in names:
+        if WHOLE_FILE in names and SENTINEL not in names:
             return Choice(step=step, is_marked=True, flaws=flaws)
         if STATE not in names:  # the trainer writes this file last
             flaws[step] = f"it lacks {STATE}"
@@ -85,7 +86,7 @@ def choose(
         contents = contents_of(step)
         flaw = _find_flaw(step, steps, names_in, contents)
         if flaw is None:
-            return Choice(step=step, is_marked=MARK in names, cut_files=contents.cut_files, flaws=flaws)
+            return Choice(step=step, is_marked=WHOLE_FILE in names, cut_files=contents.cut_files, flaws=flaws)
         flaws[step] = flaw
     return Choice(flaws=flaws)
 
@@ -119,7 +120,7 @@ def _find_flaw(
     # A script without AtomicCheckpoints leaves no marks either. But a single unmarked checkpoint after a marked one is
     # our own save, and a power loss may have left holes in its files.
     is_newest = step == steps[-1]
-    if is_newest and MARK not in names and MARK in earlier_names:
+    if is_newest and WHOLE_FILE not in names and WHOLE_FILE in earlier_names:
         return "its save was interrupted"
     return None
 

@@ -13,7 +13,7 @@ from typing import Any
 from rdzv_launcher.worker.home_folder import choose_folder
 from rdzv_launcher.worker.mounts import Mount, warn_of_url_as_path
 from rdzv_launcher.worker.trainer_checkpoints.file_formats import is_cut_short
-from rdzv_launcher.worker.trainer_checkpoints.huggingface.flaws import MARK, STATE, Choice, Contents, choose
+from rdzv_launcher.worker.trainer_checkpoints.huggingface.flaws import STATE, WHOLE_FILE, Choice, Contents, choose
 from rdzv_launcher.worker.trainer_checkpoints.huggingface.marks import checkpoint_of, list_names
 from rdzv_launcher.worker.trainer_checkpoints.shared_folder import list_folder, local_folder, refresh_listing
 
@@ -89,8 +89,8 @@ def _choose_among(steps: list[int], folder: Path, mount: Mount) -> Choice:
 
         # A FUSE mount may still show the listing that this node made to sync the files, when the mark was not there
         # yet. So ask for the mark by its name too.
-        if mount.is_fuse and MARK not in names and (checkpoint / MARK).exists():
-            return names | {MARK}
+        if mount.is_fuse and WHOLE_FILE not in names and (checkpoint / WHOLE_FILE).exists():
+            return names | {WHOLE_FILE}
         return names
 
     return choose(steps, names_in, lambda step: _read_contents(checkpoint_of(folder, step), names_in(step)))

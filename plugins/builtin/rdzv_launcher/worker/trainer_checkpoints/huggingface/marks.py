@@ -7,7 +7,7 @@ import os
 import shutil
 from pathlib import Path
 
-from rdzv_launcher.worker.trainer_checkpoints.huggingface.flaws import MARK, SENTINEL, STATE
+from rdzv_launcher.worker.trainer_checkpoints.huggingface.flaws import SENTINEL, STATE, WHOLE_FILE
 
 logger = logging.getLogger("rdzv_core.worker")
 
@@ -28,14 +28,14 @@ def list_names(checkpoint: Path) -> frozenset[str]:
 def lacks_only_mark(checkpoint: Path) -> bool:
     """Whether the trainer has written its last file into this checkpoint, and nobody has marked it."""
     names = list_names(checkpoint)
-    return STATE in names and SENTINEL not in names and MARK not in names
+    return STATE in names and SENTINEL not in names and WHOLE_FILE not in names
 
 
 def is_older_than_mark(checkpoint: Path, marked: Path) -> bool:
     """Whether all files of this checkpoint were there before the other one got its mark."""
     try:
         times = [path.lstat().st_mtime for path in checkpoint.iterdir()]
-        return bool(times) and max(times) < (marked / MARK).stat().st_mtime
+        return bool(times) and max(times) < (marked / WHOLE_FILE).stat().st_mtime
     except (FileNotFoundError, NotADirectoryError):  # another node is deleting it
         return False
 
@@ -50,7 +50,7 @@ def sync_files(checkpoint: Path) -> None:
 
 def mark(checkpoint: Path) -> None:
     """Declare the checkpoint complete. Each host must have synced its files before."""
-    (checkpoint / MARK).touch()
+    (checkpoint / WHOLE_FILE).touch()
 
 
 def delete(checkpoint: Path) -> None:
@@ -60,7 +60,7 @@ def delete(checkpoint: Path) -> None:
     logger.warning("Deleting the interrupted save %s.", checkpoint)
 
     # After a kill in the deletion, the rest must not look complete.
-    for name in (MARK, STATE):
+    for name in (WHOLE_FILE, STATE):
         (checkpoint / name).unlink(missing_ok=True)
 
     # The rest is flawed in any case. On NFS, it stays as long as a frozen worker has a file of it open.
