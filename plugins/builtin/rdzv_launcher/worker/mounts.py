@@ -18,7 +18,7 @@ from uuid import uuid4
 logger = logging.getLogger("rdzv_core.worker")
 
 PROBE = ".probe-"
-"""How the name of a probe begins."""
+"""How the name of a probe begins. So does that of the test file by which the ranks check that they share a folder."""
 
 SEE_BUCKETS = 'See "Buckets" in docs/checkpoints.md.'
 
