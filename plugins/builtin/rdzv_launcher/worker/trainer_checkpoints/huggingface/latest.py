@@ -64,6 +64,7 @@ def choose_in(folder: Path, mount: Mount) -> Choice:
             return choice
 
         # A live job deletes a checkpoint when it has saved the next, so a single pass can miss both.
+        # See "Reading beside a live job" in docs/internals/checkpoints.md.
         steps_before, steps = steps, _find_steps(folder)
         if steps == steps_before and choice == _choose_among(steps, folder, mount):
             return choice

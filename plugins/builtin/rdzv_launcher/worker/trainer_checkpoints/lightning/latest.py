@@ -47,6 +47,7 @@ def latest_checkpoint(folder: str | os.PathLike[str]) -> Path | None:
             break
         except FileNotFoundError:
             # A live job deletes a checkpoint when it has saved the next. Only then does a second look help.
+            # See "Reading beside a live job" in docs/internals/checkpoints.md.
             if _find_checkpoints(folder) == checkpoints:
                 raise
 
