@@ -25,7 +25,10 @@ They identify gcsfuse on GKE, where the table of mounts has the name of the buck
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Mount:
-    """A mounted file system."""
+    """A mounted file system.
+
+    It is found by its path, in ``/proc/self/mounts``. Checkpoints have their own ``rdzv_launcher.worker.mounts.Mount``.
+    """
 
     kind: str = "unknown"
     """Such as ``nfs4``. For FUSE, the name of its program."""
