@@ -21,8 +21,8 @@ logger = logging.getLogger("rdzv_core.warm")
 INTERVAL = 0.1
 """Seconds between two looks at the new workers."""
 
-PATIENCE = 300.0
-"""Seconds until the last look."""
+LONGEST_WATCH = 300.0
+"""Seconds after a restart for which we wait for a new worker's first connection."""
 
 _launchers: dict[int, _Hint] = {}
 """By the thread of the agent."""
@@ -63,11 +63,11 @@ class _Hint:
             threading.Thread(target=self._watch, args=arguments, name="rdzv-warm-hint", daemon=True).start()
 
     def _watch(self, round_number: int, old_children: set[str]) -> None:
-        """Wait for the first connection of a new worker, and give the hint if that took much CPU time."""
+        """Wait for a new worker's first connection. If it has used much CPU time by then, suggest warm workers."""
         began = monotonic()
         while not self.is_over.wait(INTERVAL):
             has_next_round_begun = round_number != self._rounds
-            if has_next_round_begun or monotonic() >= began + PATIENCE:
+            if has_next_round_begun or monotonic() >= began + LONGEST_WATCH:
                 return
             with suppress(OSError):  # the worker has just ended, or closed a file
                 workers = [pid for pid in self._read_children() if pid not in old_children]
@@ -76,13 +76,13 @@ class _Hint:
                 worker = Path("/proc", workers[0])  # all run the same program, so one is enough
                 if _has_socket(worker):
                     if _cpu_seconds(worker) >= guesses.SLOW_START:
-                        self._say(monotonic() - began)
+                        self._log_suggestion(monotonic() - began)
                     return
 
     def _read_children(self) -> list[str]:
         return self._children.read_text().split()
 
-    def _say(self, seconds: float) -> None:
+    def _log_suggestion(self, seconds: float) -> None:
         self.is_over.set()
         logger.info(
             "After this restart, a worker needed %.0f s until its first connection. Most programs spend that time on "
