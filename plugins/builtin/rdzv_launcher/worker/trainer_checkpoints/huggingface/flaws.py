@@ -1,6 +1,6 @@
 """Decides from which folder Transformers resumes. It reads nothing itself.
 
-A *flaw* is a reason to skip a checkpoint. The *mark* is the empty file that ``AtomicCheckpoints`` adds to a whole one.
+A *flaw* is a reason to skip a checkpoint. The mark is the empty file that ``AtomicCheckpoints`` adds to a whole one.
 
 The trainer writes a checkpoint in place, and ``trainer_state.json`` last. It then deletes old checkpoints. Only after
 that, other callbacks add their files, and ``AtomicCheckpoints`` adds the mark.

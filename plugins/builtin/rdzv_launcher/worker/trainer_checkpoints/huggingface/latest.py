@@ -1,4 +1,4 @@
-"""Finds the folder from which Transformers resumes. An empty file, the *mark*, shows that a folder is complete."""
+"""Finds the folder from which Transformers resumes. An empty file, the mark, shows that a folder is complete."""
 
 from __future__ import annotations
 
