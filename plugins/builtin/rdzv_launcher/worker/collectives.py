@@ -173,9 +173,9 @@ def lacks_recorder(counters: Iterable[Counter]) -> bool:
 def find_pending(counters: list[Counter], statuses: Iterable[Status], *, exactly: bool) -> list[Counter]:
     """Return the counters of the process groups that may have an unfinished collective.
 
-    ``statuses`` come from torch's flight recorder. They can look unfinished only because collectives have completed out
-    of order. ``exactly`` rules that out, except for the older NCCL backend, by reading the recorder's entries. That may
-    take a tenth of a second.
+    ``statuses`` come from torch's flight recorder. Collectives that complete out of order also make them look
+    unfinished. ``exactly`` rules that out, except for the older NCCL backend, by reading the recorder's entries. That
+    may take a tenth of a second.
     """
     incomplete = [status for status in statuses if status.enqueued != status.completed]
     pending = []

@@ -153,7 +153,7 @@ class Pool:
         """
         sizes = [standby.measure_size() for standby in self._standbys.values()]
         self._size = max([self._size, *sizes])
-        wanted_per_worker = 2 * self._size
+        wanted_per_worker = 2 * self._size  # the size is at least SMALLEST_SIZE
         on_host = available_memory()
         in_cgroup = available_in_cgroup()
 

@@ -40,7 +40,7 @@ class EnvironGuard:
         self._guard = guard
         """Calls a ``_judge`` method, and waits for the round if that returns a place in the program."""
         self._unwatched = unwatched
-        """Calls a function without watching it. Inside such a call, it only returns None."""
+        """Calls a function without watching it. Inside such a call, or in the worker, it only returns None."""
         self._plain: Any = type(os.environ)
         """The original class of the environment, whose methods are not watched."""
 

@@ -49,7 +49,7 @@ _WRITES_BYTECODE = ("importlib._bootstrap_external", "_frozen_importlib_external
 
 
 class Guards:
-    """Watches a program that was started early, a standby, and holds it back until its process becomes the worker."""
+    """Watches a standby, a program that was started early, until it becomes the worker. Stops it where it must wait."""
 
     def __init__(self, standby: Standby) -> None:
         self._standby = standby
@@ -312,7 +312,7 @@ class Guards:
 def _find_responsible_frame(event: str, arguments: tuple[Any, ...]) -> FrameType | None:
     """Return the frame whose code counts as the cause of an audit event; None if the event may always happen.
 
-    That is the module that is being imported, if any, because the user's modules have stricter rules than libraries.
+    That is usually the module that is being imported, or else the function that a thread runs.
     """
     if importing_frame := find_importing_frame():
         return importing_frame

@@ -80,7 +80,7 @@ class Standby:
         os.isatty = partial(self._guess_terminal, os.isatty)
 
     def pause(self) -> None:
-        """Between imports, at most once per ``SLICE``: sleep if the running workers have had to wait for the core.
+        """Between imports, at most once per ``SLICE``: sleep if this process has competed with others for a core.
 
         If the round is there, become the worker. Otherwise exit if an import holds a file lock or a CUDA context.
         """

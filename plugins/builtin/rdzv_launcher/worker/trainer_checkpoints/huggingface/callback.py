@@ -37,7 +37,7 @@ class AtomicCheckpoints(TrainerCallback):  # type: ignore[misc] # Transformers h
         """
         import torch  # Transformers can be imported without torch
 
-        # Read the folder before the collective. If this rank 0 was replaced meanwhile, it takes the live job's running
+        # Read the folder before the collective. If this rank 0 was replaced by now, it may take the live job's running
         # save for an interrupted one, but then fails in the collective before it deletes anything.
         folder = Path(args.output_dir)
         choice = Choice()
@@ -99,9 +99,9 @@ class AtomicCheckpoints(TrainerCallback):  # type: ignore[misc] # Transformers h
 
 
 def _choose_afresh(folder: Path) -> Choice:
-    """Choose the checkpoint to resume from, as ``latest_checkpoint()`` does, and look twice at an interrupted save.
+    """Choose the checkpoint to resume from, as ``latest_checkpoint()`` does.
 
-    The caller may delete that save, so on FUSE the judgement must come from a fresh listing of its folder.
+    On FUSE, look again at an interrupted save with a fresh listing, because the caller may delete it.
     """
     mount = refresh_listing(folder)
     mount.warn_of_late_uploads()

@@ -138,7 +138,8 @@ def _may_previous_be_gone(
         return False
     if deletable:
         is_previous = deletable[0] == earlier_steps[-1]
-        is_half_deleted = bool(_kinds_of(names) - _kinds_of(earlier_names))  # it lacks a file that this one has
+        # A half-deleted save lacks a file that this one has, but may still have its mark.
+        is_half_deleted = bool(_kinds_of(names) - _kinds_of(earlier_names))
         return is_previous and is_half_deleted
 
     # At most the best checkpoint is left. So a save is gone if one fits into the gap.
