@@ -77,7 +77,10 @@ def create_handler(params: RendezvousParameters) -> RendezvousHandler:
     sinks: list[EventSink] = []  # filled by open_backend(), which open_handler() calls before it returns
 
     def open_backend(_: OptionValues) -> tuple[RendezvousBackend, Endpoint | None]:
-        """Return the backend, and the network endpoint of its store. A file has none."""
+        """Return the backend, and the network endpoint of its store. A file has none.
+
+        Also add to ``sinks`` the functions that must get the handler's events.
+        """
         options = _read_options(params)
         if options["store_type"] == "file":
             sinks.append(partial(_warn_if_alone, params.endpoint))
@@ -126,6 +129,7 @@ def _warn_if_alone(path: str, event: Event) -> None:
 def _create_source(
     params: RendezvousParameters, options: OptionValues, *, may_be_translated: bool = False
 ) -> EndpointSource:
+    """Create the object that connects to the TCPStore at the endpoint, and hosts that store if this node should."""
     import torch.distributed  # noqa: F401 - takes seconds, which would count against the timeout of the first call
 
     target = target_of(params.endpoint, params.max_nodes, options, params.local_addr)

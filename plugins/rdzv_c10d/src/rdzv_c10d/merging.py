@@ -96,6 +96,10 @@ class OtherStores:
             return False
 
     def _take_census(self, address: Address) -> Census:
+        """Read what is needed to compare the store at ``address`` with another one.
+
+        That is its live nodes, its place in the list, and whether its host would stop it in favour of another store.
+        """
         def read(client: Any) -> Census:
             reader = MembershipReader(self._keys)
             reader.read(client)

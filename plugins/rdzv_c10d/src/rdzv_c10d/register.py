@@ -43,7 +43,8 @@ class StateCache:
         self._lock = threading.Lock()
         unwritten = RunState(write_id="")  # the empty state of a run that nobody has written yet
         self.last_read = _Reading(stored=None, full=unwritten, valid=unwritten)
-        # The keys are "lease" and "keep". Each value is (the latest stamp, the time when it was first seen).
+        # Each renewal writes a new stamp. This has (the latest stamp, the time when it was first seen) for "lease",
+        # and for "keep", the lifetime of the register.
         self._stamps: dict[str, tuple[str, float]] = {}
         self._silent_leader: SilentLeader | None = None
 
@@ -84,7 +85,11 @@ class StateCache:
         return valid
 
     def _try_write(self, client: Any, before: _Reading, edited: RunState) -> tuple[_Reading, bool]:
-        """Make one compare-and-set. Return what the store holds now, and whether this call wrote it."""
+        """Write ``edited`` by one compare-and-set, if the store still holds the state ``before``.
+
+        Return what the store holds now, and whether this call wrote it. After a write, wake the nodes that wait for
+        the change, and delete the pages that the state no longer lists.
+        """
         # With a new id, no other node writes the same bytes. So the stored bytes show who has won.
         value = replace(edited, write_id=random_word()).encode()
         began = monotonic()
@@ -123,10 +128,10 @@ class StateCache:
             return self.last_read
 
     def _without_expired(self, run: RunState, began: float, ended: float) -> RunState:
-        """Return ``run`` without what has expired. It was read at some moment between ``began`` and ``ended``.
+        """Return ``run``, which was read between ``began`` and ``ended``, without an expired register or lease.
 
-        Nothing may expire too early. So a new stamp counts from ``ended``, and its age is measured at ``began``.
-        An expired lease is also noted for :meth:`take_silent_leader`.
+        Each renewal writes a new stamp. Nothing may expire too early, so a new stamp counts from ``ended``, and its
+        age is measured at ``began``. An expired lease is also noted for :meth:`take_silent_leader`.
         """
         if run.keep is not None:
             kept_since = first_seen(self._stamps, "keep", run.keep_stamp, ended)

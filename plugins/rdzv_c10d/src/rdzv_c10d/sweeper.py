@@ -33,7 +33,11 @@ class Sweeper:
         self._gone: set[str] = set()  # nodes that the snapshot no longer has, and whose keys are yet to be deleted
 
     def sweep(self, client: Any, changes: int) -> None:
-        """Delete old keys for up to :data:`SWEEP_SECONDS`. ``changes`` is the number of the latest change."""
+        """Delete old keys for up to :data:`SWEEP_SECONDS`.
+
+        These are the keys of nodes that have gone, log entries that a snapshot of the membership has replaced, and the
+        numbered keys that woke the nodes at changes of the run's state. ``changes`` is the number of the latest change.
+        """
         self._take_snapshot(client)
         deadline = monotonic() + SWEEP_SECONDS
         self._delete_gone_nodes(client, deadline)

@@ -96,7 +96,10 @@ class RedisRendezvousBackend(Unpicklable, CoordinationBackend):
         return self._register.write("set_state", state, token)
 
     def set_state_for(self, state: bytes, token: Token | None, audience: Audience) -> tuple[bytes, Token, bool] | None:
-        """Write the register, and wake only rank 0; with ``wait_replicas``, all nodes."""
+        """Write the register for a new round, and wake only rank 0; with ``wait_replicas``, wake all nodes.
+
+        ``audience`` names rank 0, and says which nodes read which page, that is, which part of the list of members.
+        """
         # The nodes must not hear of a write before the replicas have it. Only the script set_state can delay its
         # message.
         if self._link.target.wait_replicas:
@@ -116,7 +119,11 @@ class RedisRendezvousBackend(Unpicklable, CoordinationBackend):
     # -- level 2: keep-alives
 
     def announce(self, node_id: str, seq: int, record: bytes, ttl: float, *, lead: bool = True) -> KeepAliveAnswer:
-        """Store the node's record. One command; the first call also subscribes to the register."""
+        """Store the node's record, with one command.
+
+        The first call also subscribes to the register's changes, unless a wait has done so. Its answer may then bring
+        the register too, which saves the first wait a read.
+        """
         # The link's time limits depend on the TTL: the node must leave a dead server before its record expires.
         self._link.patience.ttl = ttl
         keys = (*self._keys.roster, self._keys.register)

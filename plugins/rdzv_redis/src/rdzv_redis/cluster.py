@@ -93,12 +93,15 @@ class Cluster:
         raise Obstacle(f"the server at {primary} does not belong to this cluster now.", Then.RECONNECT)
 
     def _find_view(self, target: Target, deadline: float) -> _View:
-        """Ask the nodes of the endpoint and of the known cluster, one after the other, until a view can be trusted."""
+        """Find out which servers form the cluster, and which slots each has. Raise if no answer can be trusted.
+
+        The nodes of the endpoint and of the known cluster are asked one after the other, until the answers suffice.
+        """
         seeds = target.endpoint.addresses
         nodes = list({*seeds, *self._known.ids})
         SystemRandom().shuffle(nodes)  # so that not all clients ask the same one
 
-        # A witness gets one question and sends no messages. RESP2 does for that, and its login saves the HELLO.
+        # These connections ("witnesses") only ask one question. RESP2 does for that, and its login needs no HELLO.
         witness_login = replace(target, mode="witness", protocol=2)
         # One answer is usually enough, so give each node a head start.
         head_start = min(target.read_timeout * _HEAD_START_SHARE, _LONGEST_HEAD_START)

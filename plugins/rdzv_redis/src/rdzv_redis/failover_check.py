@@ -135,6 +135,7 @@ def _examine_server(link: Link, address: Address, *, is_primary: bool, needs_fun
     """Check that this user could work on the server."""
 
     def use(stream: Stream, deadline: float) -> None:
+        """Send harmless commands that fail if this user may not read the run's key, or needed functions are missing."""
         try:
             stream.ask(deadline, "EXISTS", link.key)
         except Refusal as refusal:

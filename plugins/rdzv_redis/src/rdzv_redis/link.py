@@ -49,7 +49,7 @@ _ASK = re.compile(r"ASK \d+ (?P<host>\S*):(?P<port>\d+)")  # such as "ASK 3999 1
 
 
 class _Connections:
-    """What a link has in one process."""
+    """The connections of one client in one process: ``stream`` for commands, and maybe a ``listener`` for messages."""
 
     def __init__(self, mode: str, patience: Patience) -> None:
         self.dialler = Dialler(patience)
@@ -91,6 +91,7 @@ class Link(Unpicklable):
     def __init__(
         self, target: Target, key: str = "", *, at: Address | None = None, listens_apart: bool = False
     ) -> None:
+        """Prepare for calls, without connecting yet. The class describes the arguments."""
         self.target = target
         self.key = key
         self.closed = False
@@ -132,6 +133,7 @@ class Link(Unpicklable):
         attempt = Attempt(where=self, what=what, writes=writes)
 
         def exchange(stream: Stream, deadline: float) -> Any:
+            """Make one try: run the script on this connection, and wait for the replicas if any must have the write."""
             # A call that cannot be sent again insists: it waits for its reply even when the server seems dead.
             waiting_rule = nullcontext() if repeatable else insisting()
             with waiting_rule:
@@ -182,9 +184,10 @@ class Link(Unpicklable):
         repeatable: bool = True,
         listens: bool = False,
     ) -> T:
-        """Call ``exchange`` with a connection and a deadline, and retry while that can help.
+        """Call ``exchange`` with a connection and a deadline, and retry while that can help and the time lasts.
 
-        With ``listens``, it gets the connection for messages, on which it may subscribe.
+        A call that is not ``repeatable`` is retried only if it has surely not run. With ``listens``, ``exchange`` gets
+        the connection for pub/sub messages, on which it may subscribe. ``attempt`` collects what an error must report.
         """
         deadline = monotonic() + self.target.read_timeout
         pauses = Backoff(_FIRST_PAUSE, _LONGEST_PAUSE)
@@ -316,7 +319,7 @@ class Link(Unpicklable):
             connections.connecting.release()
 
     def _replace_stream(self, connections: _Connections, deadline: float) -> Stream:
-        """Open a new stream for commands, and retire the listener of the old one."""
+        """Open a new connection for commands. Give up the one for pub/sub messages, also if it is still opening."""
         connections.stream = None
 
         # The new stream may lead to another server, and the listener must follow it.
@@ -335,7 +338,7 @@ class Link(Unpicklable):
         return stream
 
     def _listener_beside(self, stream: Stream, connections: _Connections, deadline: float) -> Stream:
-        """Return a second connection to the server of ``stream``."""
+        """Return the second connection to the server of ``stream``, for pub/sub messages. Open it if none is usable."""
         if connections.listener is None or not connections.listener.is_usable():
             assert connections.new_listener is not None
             # Use the same IP address, because the host name may lead to several servers. A Unix socket has no address.
@@ -345,6 +348,7 @@ class Link(Unpicklable):
         return connections.listener
 
     def _open(self, deadline: float) -> Stream:
+        """Connect to this link's fixed server, the primary that Sentinels or a cluster name, or the only server."""
         connections = self._connections.get()
         if self._at is not None:
             return connections.dialler.open(self.target, self._at, deadline)

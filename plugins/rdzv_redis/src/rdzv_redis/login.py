@@ -190,7 +190,10 @@ def _greet(stream: Stream, target: Target, deadline: float) -> Stream:
 
 
 def _log_in_and_read_hello(stream: Stream, target: Target, deadline: float) -> dict[bytes, Any]:
-    """Return the fields of HELLO. A login with RESP2 has no HELLO, so they are empty unless the role is needed."""
+    """Log in, and return the fields of the server's answer to HELLO, such as its version and role.
+
+    A login with RESP2 has no HELLO. The fields are then empty, unless the role is needed.
+    """
     connection = stream.connection
     replies = connect_and_keep_replies(stream, deadline)
     hello = replies[0] if connection.protocol == 3 else {}
@@ -207,7 +210,7 @@ def _log_in_and_read_hello(stream: Stream, target: Target, deadline: float) -> d
         return _ask_for_role(stream, deadline)
 
     # Get a first answer now, so that a wrong port or a mistake with TLS is explained as a failure of the login. A
-    # witness without TLS needs no PING: the question for the primary follows at once.
+    # connection without TLS that only asks where the primary is needs no PING: that question follows at once.
     needs_first_answer = target.mode == "single" or target.has_tls
     if needs_first_answer and not stream.has_answered:
         stream.ask_if_allowed(deadline, "PING")

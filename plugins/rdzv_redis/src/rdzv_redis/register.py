@@ -102,9 +102,10 @@ class Register:
     # -- set_state
 
     def write(self, script: str, state: bytes, token: Token | None, *audience: str) -> tuple[bytes, Token, bool] | None:
-        """Compare and set, with the script ``set_state``; or with ``set_state_for``, which also takes an audience.
+        """Write the register if it still has ``token``, by running the script ``set_state`` or ``set_state_for``.
 
-        The audience says which node the write wakes, and which nodes get which page.
+        Only the latter takes an ``audience``: which node the write wakes, and which nodes get which part of the list
+        of members.
 
         Returns:
             The register after the call, and whether this write has won. None if the register is empty.
@@ -146,7 +147,10 @@ class Register:
     # -- what saves a node a read
 
     def take_page(self, name: str) -> bytes | None:
-        """Return this page once, if it came with the register; otherwise None."""
+        """Return this page, a part of a round's list of members, if a message has brought it; otherwise None.
+
+        That saves a read. The page is handed out once, and then forgotten.
+        """
         message = self._page_message
         encoded_name = name.encode()
         header = b"@%d %b" % (len(encoded_name), encoded_name)  # a page's message is "@<length> <name><page>"
@@ -157,7 +161,11 @@ class Register:
         return message.removeprefix(header)
 
     def subscribe_before(self, node_id: str, announce: Announce) -> KeepAliveAnswer:
-        """Call ``announce``. The first time, subscribe before that, and keep the register for the first wait."""
+        """Call ``announce``, which stores this node's record, and return its answer.
+
+        If neither an earlier call nor a wait has subscribed to the register's changes, subscribe first. If the answer
+        then brings the register, keep it, so that the first wait need not read it.
+        """
         if not self._has_node_channel:
             self._has_node_channel = True
             self._subscription.add(self._keys.channel_of(node_id))
@@ -186,10 +194,13 @@ class Register:
     # -- wait_state
 
     def wait(self, token: Token | None, timeout: float) -> tuple[bytes, Token] | None:
-        """See :meth:`rdzv_core.backend.CoordinationBackend.wait_state`."""
+        """Block until the register's token differs from ``token``, and return the register; otherwise return None.
+
+        :meth:`rdzv_core.backend.CoordinationBackend.wait_state` has the details.
+        """
         began = monotonic()
         try:
-            if self._seen_token is _UNKNOWN:  # as in the first wait, where the announce may save a read
+            if self._seen_token is _UNKNOWN:  # as in the first wait; the node's announce may have brought the register
                 register = self._take_from_announce(token, began, timeout)
                 if register is not None:
                     return register
@@ -198,7 +209,10 @@ class Register:
             return None
 
     def _take_from_announce(self, token: Token | None, began: float, timeout: float) -> tuple[bytes, Token] | None:
-        """Begin the first wait. Return the register if the first announce has brought one that the caller can use."""
+        """Return the register if it came with the answer to this node's first announce, and the caller can use it.
+
+        That saves the first wait a read. None means that the wait must go on.
+        """
         register: tuple[bytes, Token] | None = self._await_announce(token, timeout)
 
         # If the caller has a token, the announce's register may be older than that, and so is of no use.
@@ -212,7 +226,9 @@ class Register:
         return register
 
     def _await_announce(self, token: Token | None, timeout: float) -> Any:
-        """Give a first announce, which runs in another thread, the time to subscribe and to bring the register.
+        """Wait for this node's first announce, if another thread is making it, and return the register that it brought.
+
+        The announce and the wait share one subscription. Whichever comes first subscribes.
 
         Returns:
             The register as (state, token); None if it is empty; ``_UNKNOWN`` if no announce has brought it.
@@ -233,7 +249,11 @@ class Register:
         return register
 
     def _wait(self, token: Token | None, began: float, timeout: float) -> tuple[bytes, Token] | None:
-        """Follow the messages until the register changes, the lease is free, or the time is up."""
+        """Receive pub/sub messages until the register changes, the leader gives up its lease, or the time is up.
+
+        A message with a newer token brings the register itself. If messages may have been lost or late, the register
+        is read from the server.
+        """
         messages: list[bytes] = []
         while True:
             if not messages:  # this is the first pass, or the last pass has waited in vain
@@ -270,7 +290,11 @@ class Register:
             messages = self._subscription.next(timeout - waited, waited=waited)
 
     def _note_messages(self, messages: list[bytes]) -> bytes:
-        """Note a page (``@...``) and a free lease (an empty message). Return the last write, or empty bytes."""
+        """Sort the pub/sub messages, and return the last that tells of a write; empty bytes if none does.
+
+        An empty message says that the leader has given up its lease. One that begins with ``@`` has this node's part
+        of the list of members. Both are noted.
+        """
         last_write = b""
         for message in messages:
             if not message:
@@ -282,7 +306,10 @@ class Register:
         return last_write
 
     def _note_read(self, register: tuple[bytes, Token] | None, token: Token | None) -> bool:
-        """Note what a wait has read. Return whether that is a change for a caller that has ``token``."""
+        """Note the register that a wait has read, and return whether that is a change for a caller that has ``token``.
+
+        If the server has lost the register, that counts as a change only once for this token.
+        """
         if register is not None:
             _, self._seen_token = register
             self._token_at_loss = None

@@ -110,7 +110,7 @@ class Stream:
         self._failure: Exception | None = None  # why the connection has ended
 
     def connect(self, deadline: float) -> None:
-        """Let redis-py log in, on the tap's socket if it has one."""
+        """Let redis-py log in, and wait for that. If ``self.tap`` has a connected socket already, redis-py uses it."""
         with self._lock:
             # The stream was closed before it began. The task that closes the socket will never start, so close it here.
             if self._failure is not None:
@@ -141,7 +141,11 @@ class Stream:
         return next(iter(self._late), None)  # needs no lock, even if another thread empties the list
 
     def _await_late_reply(self, request: _Request, deadline: float) -> None:
-        """Wait once: until the reply comes, is overdue, or this call's time is up. The caller then looks again."""
+        """Wait once for the reply to a call that has timed out. The caller then looks again.
+
+        If even a late reply is overdue, give the connection up. If only the present call's time is up, raise an error
+        that allows a retry.
+        """
         due = self._late_reply_due(request)
         if monotonic() >= due:
             self._drop_if_still_overdue(request)
@@ -251,7 +255,11 @@ class Stream:
         return request
 
     def _send_and_wait(self, request: _Request, deadline: float) -> Any:
-        """Send what is queued, and wait for the reply to ``request``."""
+        """Send the queued commands, and return the reply to ``request``, or raise its error.
+
+        The wait may last beyond ``deadline``; ``Patience`` decides that. ``silent_at`` is when the server counts as
+        dead, unless more bytes come from it.
+        """
         if self._unsent:
             self._loop.call_soon_threadsafe(self._has_work.set)
 
@@ -272,7 +280,11 @@ class Stream:
         return outcome
 
     def _raise_if_timed_out(self, request: _Request, deadline: float) -> None:
-        """If the caller's time is over and there is no reply, mark the request as late and raise ``TimeoutError``."""
+        """Raise ``TimeoutError`` if the request has no reply and its time limit, which can move, has passed.
+
+        The request is noted as late, so that new calls wait for its reply. The connection is given up instead if the
+        server counts as dead, or if it already takes no new calls.
+        """
         with self._lock:
             now = monotonic()
             silent_at = self._silent_at(request)

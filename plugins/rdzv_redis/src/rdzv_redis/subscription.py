@@ -154,7 +154,10 @@ class Subscription:
 
     @contextmanager
     def opening(self) -> Iterator[None]:
-        """Subscribe for the first time, before the command in this block; with RESP3, in the same packet."""
+        """Subscribe for the first time, so that the server gets that before the command in the ``with`` block.
+
+        If one connection carries both commands and messages, which needs RESP3, the two are sent in the same packet.
+        """
         # This call sends nothing. It only returns the connection for messages, and opens that if necessary.
         attempt = Attempt(where=self._link, what=_SUBSCRIBE)
         stream = self._link.call(attempt, lambda stream, _: stream, listens=True)

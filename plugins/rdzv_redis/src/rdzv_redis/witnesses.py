@@ -1,4 +1,6 @@
-"""Asks several Sentinels, or nodes of a cluster, at the same time. redis-py believes the first one that answers.
+"""Asks several *witnesses* at the same time: Sentinels, or nodes of a cluster, which know where the primary is.
+
+redis-py believes the first one that answers.
 
 The caller connects to the primary after the witnesses have named it. Some of the caller's time must be left for that.
 """
@@ -138,7 +140,10 @@ class _Inquiry(Generic[T]):
             self._pause /= 2  # so all pauses together are limited, however many servers are silent
 
     def await_answer(self, now: float) -> None:
-        """Wait until a thread ends, the next question is due, or the time is up."""
+        """Wait until a thread ends, the next question is due, or the time is up. Note the results of ended threads.
+
+        A thread has either looked up a host name, or asked a server.
+        """
         wake_at = min(self.end, self._deadline)
         if self._unasked:
             wake_at = min(wake_at, self._next_question_at)
@@ -165,7 +170,10 @@ class _Inquiry(Generic[T]):
             self.end = min(self.end, max(self._earliest_end, twice_as_long))
 
     def _note_ips(self, unresolved: Witness, ips: list[str]) -> None:
-        """Replace a name by the servers behind it. Each must count once, even if it has several names or addresses."""
+        """Replace a host name by the servers at its IP addresses, which are yet to be asked.
+
+        Each must count once, even if it has several names or addresses. Until it answers, it counts as timed out.
+        """
         address = unresolved.address
         del self.answers[unresolved]
         at_same_port = [witness for witness in self.answers if witness.address.port == address.port]
@@ -201,7 +209,10 @@ def summary(answers: Mapping[Witness, object]) -> str:
 
 
 def no_agreement(answers: Mapping[Witness, object], text: str) -> Exception:
-    """Return the failure for answers that name no primary. It is permanent only if each witness fails permanently."""
+    """Return the error to raise if the servers that were asked do not agree on a primary.
+
+    It is permanent only if each of them has failed permanently.
+    """
     failures = [answer for answer in answers.values() if isinstance(answer, Exception)]
     have_all_failed = len(failures) == len(answers)
     is_permanent = [next_step(failure) is Then.GIVE_UP for failure in failures]
