@@ -129,10 +129,10 @@ class StoreConnection:
                 may_retry = False
 
     def _await_while_answered(self, future: futures.Future[Any], asked_at: float) -> bool:
-        """Wait for a job while the store keeps answering, for at most a TTL. Return whether the job has ended.
+        """Wait for a submitted function while the store keeps answering, for at most a TTL. Return whether it is done.
 
-        A job sends several commands, and may be queued behind other jobs. On a distant store, it therefore takes longer
-        than ``call_timeout`` although each answer comes in time.
+        Such a function sends several commands, and may be queued behind others. On a distant store, it therefore takes
+        longer than ``call_timeout`` although each answer comes in time.
         """
         while not future.done():
             silent_at = self._answered_at + self.call_timeout

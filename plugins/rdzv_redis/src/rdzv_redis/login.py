@@ -47,9 +47,14 @@ class Dialler:
         self.names: dict[Address, str] = {}  # the host names that a cluster announces beside IP addresses
 
     def open(self, target: Target, address: Address | None, deadline: float, ips: Sequence[str] = ()) -> Stream:
-        """Log in at the first of ``ips`` that takes a connection; by default, those of the address's host.
+        """Connect to a server, and log in.
 
-        The address None is the target's Unix socket.
+        Args:
+            target: The endpoint, and how to log in.
+            address: The server; None for the target's Unix socket.
+            deadline: When to give up, by the monotonic clock.
+            ips: The IP addresses to try, until one takes a connection. By default, the host of ``address`` is
+                resolved.
         """
         try:
             if address is None:
