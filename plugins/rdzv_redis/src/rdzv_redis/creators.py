@@ -63,10 +63,10 @@ def _make_backend(params: RendezvousParameters, values: OptionValues) -> tuple[R
     from .target import target_with
 
     target = target_with(values, params.endpoint)
-    logins = [target]  # a target is an address together with the user and password for it
+    targets = [target]
     if target.mode == "sentinel":  # Sentinels have their own password, and may lack TLS
-        logins.append(target.sentinel_login())
-    if any(_sends_plain_password(login) for login in logins):
+        targets.append(target.sentinel_login())
+    if any(_sends_plain_password(each) for each in targets):
         warn_of_plain_password(target.endpoint, "rediss")  # the warning recommends this scheme, which has TLS
 
     return RedisRendezvousBackend(target, params.run_id), target.endpoint
