@@ -21,10 +21,10 @@ from .keys import RunKeys
 from .options import C10D_OPTIONS
 from .source import is_cloneable
 
-# A stored value is: the format mark, the random word, a space, and the state.
-_FORMAT_MARK = b"rdzv1 "
+# A stored value is: the prefix of the format, the random word, a space, and the state.
+_FORMAT_PREFIX = b"rdzv1 "
 _WORD_LENGTH = 16
-_HEADER_LENGTH = len(_FORMAT_MARK) + _WORD_LENGTH + 1
+_HEADER_LENGTH = len(_FORMAT_PREFIX) + _WORD_LENGTH + 1
 
 
 class C10dRendezvousBackend(RendezvousBackend, Unpicklable):
@@ -76,13 +76,13 @@ class C10dRendezvousBackend(RendezvousBackend, Unpicklable):
             The state that is stored now, its token, and whether this call wrote it. None if the register is empty.
         """
         # A token of another format cannot match the stored one. Answer as if another node had written first.
-        has_our_format = isinstance(token, bytes) and token.startswith(_FORMAT_MARK)
+        has_our_format = isinstance(token, bytes) and token.startswith(_FORMAT_PREFIX)
         if token is not None and not has_our_format:
             current = self.get_state()
             return None if current is None else (*current, False)
 
         word = secrets.token_hex(_WORD_LENGTH // 2).encode()  # each random byte gives two characters
-        value = _FORMAT_MARK + word + b" " + bytes(state)
+        value = _FORMAT_PREFIX + word + b" " + bytes(state)
         check_size(value, f"The register of run {self._run_id!r}")
         expected = cast("bytes | None", token)  # the token is the whole stored value
         try:
@@ -96,7 +96,7 @@ class C10dRendezvousBackend(RendezvousBackend, Unpicklable):
     def _decode(self, stored: bytes) -> bytes:
         """Return the state in a stored value."""
         separator = stored[_HEADER_LENGTH - 1 : _HEADER_LENGTH]
-        if not stored.startswith(_FORMAT_MARK) or separator != b" ":
+        if not stored.startswith(_FORMAT_PREFIX) or separator != b" ":
             raise RendezvousStateError(
                 f"The key '{self._key}' was not written by rdzv-c10d; it begins with {stored[:16]!r}. Another program "
                 "uses this store: choose another store or run id.",

@@ -96,8 +96,8 @@ def _can_bind(address: str) -> bool:
     try:
         found = socket.getaddrinfo(address, 0, type=socket.SOCK_DGRAM, flags=socket.AI_NUMERICHOST)
         family, kind, protocol, _, target = found[0]
-        with socket.socket(family, kind, protocol) as probe:
-            probe.bind(target)
+        with socket.socket(family, kind, protocol) as unbound:
+            unbound.bind(target)
     except OSError:
         return False
     return True

@@ -83,7 +83,7 @@ class OtherStores:
         """Whether there is a store at ``other_store`` that beats the one at ``own``. False if either cannot be read."""
         if other_store == own:
             return False
-        if probe_store(other_store) is not None:  # the probe returns an error, so no store answers there
+        if probe_store(other_store) is not None:  # it returns an error, so no store answers there
             return False
 
         try:

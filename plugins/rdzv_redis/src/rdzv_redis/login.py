@@ -28,7 +28,7 @@ _CLIENT_FILES = "the options ssl_certfile and ssl_keyfile"
 _NO_TLS = "timeout; if this port has no TLS, write redis://"
 _NO_LOGIN = "the credential provider has not answered yet"
 _LONGEST_QUOTE = 40  # characters of a strange answer that an error shows
-_LONGEST_TLS_PROBE = 2  # seconds to find out whether a port speaks TLS
+_LONGEST_TLS_CHECK = 2  # seconds to find out whether a port speaks TLS
 
 # These versions of Valkey (SINCE <= version < UNTIL) damage a message that a connection publishes to itself. That
 # always happens to a large message, and to each message if the server has many I/O threads.
@@ -246,8 +246,8 @@ def _lacks_resp3(failure: Exception, stream: Stream) -> bool:
             return False
 
 
-def _probe_for_tls(address: Address, deadline: float) -> bool:
-    return speaks_tls(address.host, address.port, min(time_left(deadline), _LONGEST_TLS_PROBE))
+def _port_speaks_tls(address: Address, deadline: float) -> bool:
+    return speaks_tls(address.host, address.port, min(time_left(deadline), _LONGEST_TLS_CHECK))
 
 
 def _explain(error: Exception, target: Target, address: Address | None, deadline: float) -> Obstacle | None:
@@ -269,7 +269,7 @@ def _explain(error: Exception, target: Target, address: Address | None, deadline
         return None
 
     # A port with TLS closes on a client without TLS, or sends it garbage. So try a handshake, except on a Unix socket.
-    if address and not target.has_tls and _probe_for_tls(address, deadline):
+    if address and not target.has_tls and _port_speaks_tls(address, deadline):
         return Obstacle("this port speaks TLS. Begin the endpoint with rediss:// instead of redis://.", Then.GIVE_UP)
     if isinstance(error, NotRedis):
         return Obstacle(f"this is not a Redis server. Check the port. It said: {error}", Then.GIVE_UP)

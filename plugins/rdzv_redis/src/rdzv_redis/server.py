@@ -18,8 +18,8 @@ from rdzv_core.text import clean
 
 __all__ = ["RedisServer", "find_binary"]
 
-_PROBE_SECONDS = 1  # a margin; a probe that fails is repeated
-_PROBE_BYTES = 64  # more than the first word of the reply needs
+_PING_SECONDS = 1  # a margin; a PING that fails is repeated
+_PING_REPLY_BYTES = 64  # more than the first word of the reply needs
 
 _SEARCH_ORDER = (
     "the argument binary, the environment variable RDZV_REDIS_BINARY, valkey-server or redis-server on PATH, and the "
@@ -169,11 +169,11 @@ class RedisServer(ProgramServer):
             return False
 
         try:
-            with socket.create_connection((self.host, self.port), timeout=_PROBE_SECONDS) as probe:
+            with socket.create_connection((self.host, self.port), timeout=_PING_SECONDS) as connection:
                 if self._tls_files:
                     return True  # a PING would need a client certificate, so the open port must do
-                probe.sendall(b"PING\r\n")
-                reply = probe.recv(_PROBE_BYTES)
+                connection.sendall(b"PING\r\n")
+                reply = connection.recv(_PING_REPLY_BYTES)
                 return reply.startswith((b"+PONG", b"-NOAUTH"))  # a server with a password answers NOAUTH
         except OSError:
             return False
