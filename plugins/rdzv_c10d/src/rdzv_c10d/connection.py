@@ -160,7 +160,7 @@ class StoreConnection:
             if future not in ended:
                 if dead_at <= deadline:  # the wait has lasted until ``dead_at``, so the connection is dead
                     return False
-                # Only this caller's time is over. The job may still end, so keep the connection for the next caller.
+                # Only this caller's time is over. The late call may still finish, so keep the connection.
                 raise self._no_answer(what, maybe_applied=False)
 
             error = future.exception()

@@ -100,6 +100,7 @@ class OtherStores:
 
         That is its live nodes, its place in the list, and whether its host would stop it in favour of another store.
         """
+
         def read(client: Any) -> Census:
             reader = MembershipReader(self._keys)
             reader.read(client)
