@@ -101,7 +101,7 @@ class Cluster:
         nodes = list({*seeds, *self._known.ids})
         SystemRandom().shuffle(nodes)  # so that not all clients ask the same one
 
-        # These connections ("witnesses") only ask one question. RESP2 does for that, and its login needs no HELLO.
+        # These connections only ask one question. RESP2 is enough for that, and its login needs no HELLO.
         witness_login = replace(target, mode="witness", protocol=2)
         # One answer is usually enough, so give each node a head start.
         head_start = min(target.read_timeout * _HEAD_START_SHARE, _LONGEST_HEAD_START)

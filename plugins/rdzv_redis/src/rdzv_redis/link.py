@@ -49,7 +49,7 @@ _ASK = re.compile(r"ASK \d+ (?P<host>\S*):(?P<port>\d+)")  # such as "ASK 3999 1
 
 
 class _Connections:
-    """The connections of one client in one process: ``stream`` for commands, and maybe a ``listener`` for messages."""
+    """The connections of one link in one process: ``stream`` for commands, and maybe a ``listener`` for messages."""
 
     def __init__(self, mode: str, patience: Patience) -> None:
         self.dialler = Dialler(patience)
@@ -91,7 +91,7 @@ class Link(Unpicklable):
     def __init__(
         self, target: Target, key: str = "", *, at: Address | None = None, listens_apart: bool = False
     ) -> None:
-        """Prepare for calls, without connecting yet. The class describes the arguments."""
+        """Prepare for calls, without connecting yet."""
         self.target = target
         self.key = key
         self.closed = False

@@ -226,7 +226,7 @@ class Register:
         return register
 
     def _await_announce(self, token: Token | None, timeout: float) -> Any:
-        """Wait for this node's first announce, if another thread is making it, and return the register that it brought.
+        """Give this node's first announce, in another thread, time to begin and end. Return the register it brought.
 
         The announce and the wait share one subscription. Whichever comes first subscribes.
 
@@ -290,7 +290,7 @@ class Register:
             messages = self._subscription.next(timeout - waited, waited=waited)
 
     def _note_messages(self, messages: list[bytes]) -> bytes:
-        """Sort the pub/sub messages, and return the last that tells of a write; empty bytes if none does.
+        """Return the last of the pub/sub messages that tells of a write; empty bytes if none does.
 
         An empty message says that the leader has given up its lease. One that begins with ``@`` has this node's part
         of the list of members. Both are noted.

@@ -257,8 +257,7 @@ class Stream:
     def _send_and_wait(self, request: _Request, deadline: float) -> Any:
         """Send the queued commands, and return the reply to ``request``, or raise its error.
 
-        The wait may last beyond ``deadline``; ``Patience`` decides that. ``silent_at`` is when the server counts as
-        dead, unless more bytes come from it.
+        The wait may last beyond ``deadline``; ``Patience`` decides that.
         """
         if self._unsent:
             self._loop.call_soon_threadsafe(self._has_work.set)

@@ -209,7 +209,7 @@ def summary(answers: Mapping[Witness, object]) -> str:
 
 
 def no_agreement(answers: Mapping[Witness, object], text: str) -> Exception:
-    """Return the error to raise if the servers that were asked do not agree on a primary.
+    """Return the error to raise if the servers that were asked have failed, or too few of them agree.
 
     It is permanent only if each of them has failed permanently.
     """
