@@ -32,9 +32,10 @@ def name_namesakes(namesakes: Iterable[str]) -> str:
 
 
 def find_live_namesakes(args: Namespace, overview: Overview, namesakes: Iterable[str]) -> dict[str, Overview]:
-    """If the run is lost, return its namesakes that have live nodes, by their full id.
+    """If the run is lost, return the live jobs that wanted its id and run as ``ID@...``, by their full id.
 
-    A killed job looks suspended, so it keeps its id. Its next submission then becomes such a namesake.
+    A run is lost if its nodes have all vanished without ending it. It may only be suspended, so it keeps its id. A
+    killed job that is submitted again therefore gets such a longer id.
     """
     if overview.state != "lost":
         return {}

@@ -20,7 +20,11 @@ _MOST_DOUBLINGS = 10
 
 
 def pause_before_next_round(register: Register, view: View) -> int:
-    """Seconds that the next round waits. ``register`` is the result of :func:`account_for_last_round`."""
+    """Return the seconds that the next round waits if workers keep crashing without progress; otherwise 0.
+
+    The pause doubles with each such crash, up to :data:`LONGEST_PAUSE`. The ledger's ``streak`` counts them, so
+    ``register`` must be the result of :func:`account_for_last_round`.
+    """
     streak = (register.ledger or Ledger()).streak
     if streak < 2:  # the first restart is immediate
         return 0

@@ -69,7 +69,8 @@ class Cause:
 
 def failure_cause(members: Sequence[Record], round_number: int) -> Cause | None:
     """Say whose workers have failed in the round, and blame a host if the evidence allows. None if none has failed."""
-    # An exception that only the default hooks have recorded counts as evidence only if it is a GPU fault.
+    # The failures are judged twice: for the blame, and for the text. An exception that only the default hooks have
+    # recorded (``apparent``) counts for the blame only if it is a GPU fault.
     judged = [_as_shown(record) if record.report.apparent is Evidence.GPU_FAULT else record for record in members]
     verdict = _judge_failures(judged, round_number)
     if verdict is None:
@@ -86,7 +87,10 @@ def failure_cause(members: Sequence[Record], round_number: int) -> Cause | None:
 
 
 def with_early_exit(cause: Cause, members: Sequence[Record], round_number: int) -> Cause:
-    """If the failed workers have only lost a peer, first say whose workers had exited with 0. That blames no host."""
+    """Begin the reason of ``cause`` with the workers that had already exited with 0, if that may explain the failure.
+
+    It may if the failed workers have only lost a peer, or waited for one. This blames no host.
+    """
     failed = [_as_shown(record) for record in members if record.report_on(round_number).failure]
     if any(record.report.evidence > Evidence.WAITED for record in failed):
         return cause  # a worker has an error of its own, and the others may simply have finished sooner
@@ -120,6 +124,11 @@ def _as_shown(record: Record) -> Record:
 
 
 def _judge_failures(members: Sequence[Record], round_number: int) -> Cause | None:
+    """Describe the workers' failures in the round, and blame a host if they point to one; None if none has failed.
+
+    The suspects are the members whose kind of error points most strongly to their own host. One of them is blamed
+    only if they are few, and such an error counts against a host.
+    """
     failed = [record for record in members if record.report_on(round_number).failure]
     if not failed:
         return None
@@ -173,7 +182,10 @@ def _judge_failures(members: Sequence[Record], round_number: int) -> Cause | Non
 
 
 def _stand_out(suspects: Sequence[Record], failed: Sequence[Record], members: Sequence[Record]) -> bool:
-    """Whether an error that counts against no host still points to the ``suspects``, which have it."""
+    """Whether so few members have an error that it points to their hosts, although errors of its kind blame none.
+
+    ``suspects`` are the members with that error, and ``failed`` are those with any error.
+    """
     evidence = suspects[0].report.evidence
     if evidence in (Evidence.PROGRAM, Evidence.OUT_OF_MEMORY):  # no victim has these
         return _are_few(suspects, members)
@@ -205,7 +217,11 @@ def _have_all_others_lost_gloo(node: Record, members: Sequence[Record], round_nu
 
 
 def _name_first_to_fail(suspects: Sequence[Record]) -> Cause:
-    """Tell people which log to read. Who failed first is too weak as evidence, so no host is blamed."""
+    """Name the member whose workers have failed first, or those that failed together, so that people read their logs.
+
+    Who failed first is too weak as evidence, so no host is blamed. If their workers do not record exceptions, the
+    reason also says which import does that.
+    """
     earliest = min(record.report.lasted for record in suspects)
     first = [record for record in suspects if record.report.lasted <= earliest + SAME_MOMENT]
     have_all_imported = all(record.report.records_exceptions for record in first)
@@ -218,9 +234,11 @@ def _name_first_to_fail(suspects: Sequence[Record]) -> Cause:
 
 
 def stall_cause(members: Sequence[Record], round_number: int, *, has_all_reports: bool = True) -> Cause | None:
-    """Say where the workers are, if the round hangs or has stalled; otherwise return None.
+    """Say where the workers are, and blame a host if possible, if the round no longer moves; otherwise return None.
 
-    ``members`` are the live ones. ``has_all_reports`` is false if a further member may be at work but cannot report.
+    Members report that in two ways: their counts of collectives have stopped (a standstill), or their steps have (a
+    stall). ``members`` are the live ones. ``has_all_reports`` is false if a further member may be at work but cannot
+    report.
     """
     standstills = collect_standstills(members, round_number, has_all_reports=has_all_reports)
 
@@ -239,7 +257,7 @@ def stall_cause(members: Sequence[Record], round_number: int, *, has_all_reports
 
 
 def _has_stalled(members: Sequence[Record], round_number: int) -> bool:
-    """Whether the steps of a member have stopped, and no other member is known to make steps."""
+    """Whether a member reports that its workers' training steps have stopped, and no other is known to make steps."""
     reports = [record.report_on(round_number) for record in members if not record.has_finished(round_number)]
     if not any(report.stall for report in reports):
         return False
@@ -254,7 +272,10 @@ def _has_stalled(members: Sequence[Record], round_number: int) -> bool:
 
 
 def _cause_by_counts(standstills: Standstills, members: Sequence[Record]) -> Cause:
-    """Find the host to blame by how many collectives the workers have begun."""
+    """Describe a hang, and find the host to blame, by how many collectives each rank has begun.
+
+    The suspects have a stopped or stuck process, or else have not begun a collective in which others wait.
+    """
     reason = describe_positions(standstills.positions)
     suspects = _suspects_by_counts(standstills)
 
@@ -277,7 +298,11 @@ def _cause_by_counts(standstills: Standstills, members: Sequence[Record]) -> Cau
 
 
 def _suspects_by_counts(standstills: Standstills) -> list[tuple[Record, Position]]:
-    """Return the members that may keep the others waiting, each with the position of its lowest such rank."""
+    """Return the members that may keep the others waiting, each with the report on its lowest such rank.
+
+    Such a rank has a stopped or stuck process, and waits for no peer. If there is none, it is one that has not begun
+    a collective in which another rank waits.
+    """
     # A process that is stopped or stuck is better evidence than a count.
     stuck = [(record, position) for record, position in standstills.positions if position.state and not position.waits]
     suspects = stuck or standstills.behind
@@ -289,7 +314,11 @@ def _suspects_by_counts(standstills: Standstills) -> list[tuple[Record, Position
 
 
 def _cause_by_stacks(members: Sequence[Record], round_number: int) -> Cause:
-    """Find the host to blame by the stacks, when counts of collectives are missing. ``members`` have not finished."""
+    """Describe a hang, and find the host to blame, by the workers' stacks, when counts of collectives are missing.
+
+    A *place* says where in the code some ranks are, and ``state`` says that a process is stopped or stuck.
+    ``members`` have not finished.
+    """
     reports = [(record, record.report_on(round_number)) for record in members]
     stalls = [(record, report.stall) for record, report in reports if report.stall]
     places = [(record, place) for record, stall in stalls for place in stall.places]

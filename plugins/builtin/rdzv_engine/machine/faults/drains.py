@@ -1,6 +1,7 @@
-"""Between two rounds: whether a failure drains a host, or ends the job (rule 18). ``bad_nodes`` finds that host.
+"""Between two rounds: whether a failure *drains* a host, which keeps it out of the job, or ends the job (rule 18).
 
-:class:`~rdzv_engine.machine.state.register.Ledger` compares the four counts of failed rounds that these rules use.
+``bad_nodes`` finds that host. :class:`~rdzv_engine.machine.state.register.Ledger` compares the four counts of failed
+rounds that these rules use.
 """
 
 from __future__ import annotations
@@ -48,7 +49,8 @@ def restart_without_bad_host(register: Register, view: View, groups: NodeGroups,
         return None
     candidates = groups.available(register.rules)
 
-    # The drain for an error that has already drained a rank 0 may have been put off. It cannot wait any longer.
+    # If rank 0 fails with an error for which an earlier host of rank 0 was drained, a server may be down, so this
+    # drain may have been put off. With no restart left, it cannot wait any longer.
     ledger = register.ledger or Ledger()
     was_drain_put_off = _checksum_if_error_of_rank_0(cause, view) in ledger.rank_0_errors
     if not was_drain_put_off and not is_last_resort(cause, view, candidates, policy):
@@ -72,7 +74,11 @@ def restart_without_bad_host(register: Register, view: View, groups: NodeGroups,
 
 
 def account_for_last_round(register: Register, view: View, candidates: Sequence[Record], policy: Policy) -> Register:
-    """Before the next round forms: count the failure of the last one, and drain its cause or give the job up."""
+    """Before the next round forms, count the failure of the last one, and return the register with the result.
+
+    The counts are in the register's ledger. If they call for it, the host that has caused the failure is drained, or
+    the ledger says that the job gives up.
+    """
     if not all_have_ability(view.records, Ability.ACCEPTS_NEW_FIELDS):  # an older node could not read a ledger
         return register
 
@@ -96,7 +102,7 @@ def account_for_last_round(register: Register, view: View, candidates: Sequence[
 
 
 def _must_count_failures(cause: Cause | None, register: Register, policy: Policy) -> bool:
-    """Whether the failures of the last rounds may cost a host, or end the job."""
+    """Whether failed rounds must be recorded, because the job's options let them drain a host or end the job."""
     if policy.max_node_failures or policy.max_rounds_without_progress or policy.max_hung_rounds:
         return True
     if not policy.drains_broken_gpus:
@@ -209,13 +215,17 @@ def _may_be_broken_switch(cause: Cause, ledger: Ledger) -> bool:
 
 
 def _checksum_if_error_of_rank_0(cause: Cause, view: View) -> int | None:
-    """Identify an error that may come from what only rank 0 uses, such as a metrics server; None for any other."""
+    """Return a checksum of rank 0's error if that may come from what only rank 0 uses, such as a metrics server.
+
+    The ledger keeps such checksums, to recognize the error when it comes again. Return None if rank 0 is not blamed,
+    and for a GPU's error or a hang.
+    """
     if cause.node is None or rank_of(cause.node, view) != 0:
         return None
     if cause.is_gpu_fault or is_gpu_error(cause.symptom):
         return None
 
-    # Each further hang costs a whole timeout, which is too much for the guess that a server is down.
+    # Each further hang costs a whole timeout. That is too much to spend on retries in case a server is down.
     if view.register is not None and view.register.restart_kind is Restart.STALL:
         return None
     return crc32(drain_for(cause, cause.node, view).symptom.encode())

@@ -1,4 +1,4 @@
-"""What the members' standstills show: whether the round hangs, and who keeps the others waiting (rule 17).
+"""Whether the round hangs, and who keeps the others waiting, by the members' *standstills* (rule 17).
 
 A member reports a standstill when one of its workers has not moved for ``hang_timeout``. A rank is *blocked* if it
 waits for peers or a DataLoader and does no work. A rank is *behind* if it has not begun a collective in which another
@@ -18,7 +18,7 @@ from rdzv_engine.machine.state.report import Position, Standstill
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Standstills:
-    """The standstills that some members have reported."""
+    """The reports of members that a worker has stopped moving. Each has *positions*, which say where its ranks are."""
 
     reports: tuple[tuple[Record, Standstill], ...]
     is_complete: bool
@@ -101,9 +101,9 @@ class Standstills:
 
     @property
     def fingerprint(self) -> str:
-        """What is the same for two rounds that hang in the same places, after the same number of collectives.
+        """A checksum that is equal for two rounds that hang in the same code, after the same number of collectives.
 
-        Empty if no collective was counted. The places alone cannot tell a hang in one batch from a hang in a later one.
+        Empty if no collective was counted: the code alone cannot tell a hang in one batch from a hang in a later one.
         """
         positions = [position for _, position in self.positions]
         counts = _highest_counts(positions)
@@ -116,7 +116,11 @@ class Standstills:
 
 
 def collect_standstills(members: Sequence[Record], round_number: int, *, has_all_reports: bool = True) -> Standstills:
-    """Collect what these live members have reported about the round. One that has finished need not report."""
+    """Collect the reports of these live members that a worker has stopped moving in this round.
+
+    The result is complete if each of them that has not finished has sent one. ``has_all_reports`` is false if a
+    further member may be at work but cannot report.
+    """
     reports = []
     for record in members:
         standstill = record.report_on(round_number).standstill
@@ -161,7 +165,11 @@ class Delay:
 
 
 def find_delay(members: Sequence[Record], round_number: int, *, has_all_reports: bool = True) -> Delay | None:
-    """Say where the ranks are, for how long, and why the round goes on; None if the job moves, or if it hangs."""
+    """Describe a wait that is no reason for a restart: where the ranks are, for how long, and why the round goes on.
+
+    There is such a wait if some ranks are blocked, or no worker moves. Return None if there is none, or if the round
+    must restart for it.
+    """
     standstills = collect_standstills(members, round_number, has_all_reports=has_all_reports)
     is_job_still = standstills.is_job_still
     is_delayed = standstills.blocked_ranks > 0 or is_job_still
@@ -243,7 +251,10 @@ def _describe_standstill(standstills: Standstills) -> str:
 
 
 def _explain_no_restart(standstills: Standstills) -> str:
-    """Name the condition of :attr:`Standstills.is_hang` that does not hold."""
+    """Tell people why the round does not count as hung, although ranks wait or stand still.
+
+    The text names the condition of :attr:`Standstills.is_hang` that does not hold.
+    """
     if working := [position for _, position in standstills.positions if position.works]:
         named = _most_likely_awaited(working, standstills)
         sign = f": {named.sign}" if named.sign else ""  # the sign of work, in words

@@ -36,12 +36,13 @@ def judge_unfit(view: View, groups: NodeGroups) -> Intervention | None:
 
 
 def classify_unfit(view: View, groups: NodeGroups) -> Unfit | None:
-    """Say whether few or most members fail their checks before the next round; None if none does."""
+    """Say whether few or most members fail their health checks, or that this is still open; None if none fails."""
     register = view.register
     if register is None:
         return None
 
-    # An unfit member stays in its round. So one that waits for the next round has passed its checks since its report.
+    # A member does not leave its round while it fails its checks. So if it waits for the next round, its report of a
+    # failed check is outdated.
     reported = {record.node_id for record in view.reporting if record.report.unfit}
     unfit = reported - {record.node_id for record in groups.back_at_barrier}
     if not unfit:

@@ -25,7 +25,11 @@ OUTAGE_STREAK = 8
 
 
 def must_give_up(ledger: Ledger, policy: Policy) -> bool:
-    """Whether too many rounds have ended without progress. A limit of 0 means that there is no limit."""
+    """Whether the job must end, because too many rounds have failed without progress. A limit of 0 means no limit.
+
+    ``ledger.futile`` counts those rounds. ``ledger.streak`` counts the crashes of workers, between which the job
+    pauses.
+    """
     has_hung_too_often = 0 < policy.max_hung_rounds <= ledger.hangs
     if has_hung_too_often:
         return True
@@ -55,7 +59,10 @@ def is_out_of_restarts(view: View) -> bool:
 
 
 def is_last_resort(cause: Cause, view: View, candidates: Sequence[Record], policy: Policy) -> bool:
-    """Whether the job would end now, and should try to go on without the suspect of ``cause``."""
+    """Whether the job would end now, and should first try to go on without the host to which ``cause`` points.
+
+    It would end because it has no restart left, or has reached the default limit of rounds without progress.
+    """
     register = view.register
     if register is None or cause.suspect is None:
         return False
@@ -88,7 +95,11 @@ def is_last_resort(cause: Cause, view: View, candidates: Sequence[Record], polic
 
 
 def _is_worth_trying(cause: Cause, drain: Drain, before: Ledger) -> bool:
-    """Whether the earlier failures support this drain. ``before`` does not yet include the last round."""
+    """Whether earlier failures point to the same host, and its error may still be cured by taking a host out.
+
+    ``drain`` has the host and the error. ``before`` is the record of failures without the last round. Its ``tried``
+    is the last error for which a host was taken out as a last resort.
+    """
     if before.tried == drain.symptom:  # this error has already cost a host, and that has not helped
         return False
 

@@ -1,4 +1,4 @@
-"""When a leader gives the workers time to save, and when that time is over (rule 19)."""
+"""When a leader gives the workers a *notice*, which is time to save before a restart, and when that ends (rule 19)."""
 
 from __future__ import annotations
 
@@ -21,7 +21,10 @@ LONGEST_SOFT_NOTICE = 300.0
 
 
 def has_time_to_save(view: View, groups: NodeGroups) -> bool:
-    """Whether a notice runs. Then no failure or loss restarts the round: only :func:`find_intervention` does."""
+    """Whether the workers have been given time to save, and the round has not been told to restart yet.
+
+    Meanwhile no failure or loss restarts the round: only :func:`find_intervention` does.
+    """
     register = view.register
     if register is None or register.must_restart:
         return False
@@ -56,7 +59,11 @@ def is_replaced_by_hard_notice(running: Notice | None, seconds: float) -> bool:
 
 
 def pass_on_notice(register: Register, view: View, members: Sequence[Record]) -> Intervention | None:
-    """If a member reports that it must leave soon, write a hard notice for all. None if there is nothing new to say."""
+    """If a member reports that it must leave soon, return the write that tells all workers to save by that deadline.
+
+    Such a notice is *hard*: it is not extended. If a node is too old to read it, the round restarts at once. Return
+    None if there is nothing new to say.
+    """
     for record in members:
         notice = record.report_on(register.round).notice
         if notice is None:
@@ -75,7 +82,11 @@ def pass_on_notice(register: Register, view: View, members: Sequence[Record]) ->
 
 
 def end_notice(register: Register, notice: Notice, view: View, groups: NodeGroups, policy: Policy) -> Intervention:
-    """Restart when no member that is still in the round can save any more, or when the time is over."""
+    """Return the restart that ends the workers' time to save, with the delay after which it is due.
+
+    It is due at once if no member that is still in the round can save any more. A hard notice ends on time, and a
+    soft one lasts longer while workers are saving.
+    """
     reports = [record.report_on(register.round) for record in groups.in_round if not record.done]
 
     # Workers that have ``stopped`` without a save will not save any more, so nobody waits for them.
@@ -102,7 +113,11 @@ def end_notice(register: Register, notice: Notice, view: View, groups: NodeGroup
 def _with_restart_after_notice(
     register: Register, notice: Notice, unsaved: int, view: View, groups: NodeGroups, policy: Policy
 ) -> Register:
-    """Return the register that ends a notice with a restart. ``unsaved`` members have not saved in time."""
+    """Return the register that restarts the round when the time to save is over, with a reason for people.
+
+    ``unsaved`` members have not saved in time. The restart does not count as planned if a member has failed, left or
+    been lost meanwhile.
+    """
     # Losses are not announced during a notice, so they are announced now.
     lost = count_losses_to_announce(view, groups, register.rules, policy)
 

@@ -53,7 +53,10 @@ def end_of_job(view: View, groups: NodeGroups, policy: Policy) -> End | None:
 
 
 def outlook_of(view: View, groups: NodeGroups, policy: Policy) -> Outlook:
-    """Tell the members of a round that must end whether a next one waits for them."""
+    """Return what follows a round that must end: a next round, a wait for more nodes, or the failure of the job.
+
+    The members read this answer in the register.
+    """
     register = view.register
 
     # READY is the default, and is not stored. So it is also the answer if no member is left to read an outlook, or if
@@ -69,7 +72,11 @@ def outlook_of(view: View, groups: NodeGroups, policy: Policy) -> Outlook:
 
 
 def count_losses_to_announce(view: View, groups: NodeGroups, rules: Rules, policy: Policy) -> int:
-    """Return the number of lost members of which the others are to know, so that they restart (rule 8)."""
+    """Return how many lost members the register is to report, which makes the others restart (rule 8).
+
+    That is all of them or none, as the option ``restart_on_node_loss`` says. It is always all if a member has failed
+    with no restart left.
+    """
     # A member with no restart left must learn of a loss under any policy: that may explain its failure.
     if policy.restart_on_node_loss == "always" or _has_final_failure(groups):
         return groups.lost
@@ -86,7 +93,10 @@ def describe_loss(view: View, groups: NodeGroups) -> str:
 
 
 def _out_of_restarts(register: Register, view: View, groups: NodeGroups, policy: Policy) -> End | None:
-    """Fail the job if a member has failed with no restart left, once the workers of all members have ended."""
+    """Fail the job if a member has failed with no restart left, once the workers of all members have ended.
+
+    The reason says whose workers have failed, and how. Return None while the job does not end in this way.
+    """
     if not _is_failing(register, groups):
         return None
 
@@ -107,7 +117,11 @@ def _out_of_restarts(register: Register, view: View, groups: NodeGroups, policy:
 
 
 def _lost_without_replacement(register: Register, view: View, groups: NodeGroups, policy: Policy) -> End | None:
-    """Fail a job of fixed size with ``--max-restarts=0`` if it has lost a member, and no spare takes the place."""
+    """Fail a job of fixed size with ``--max-restarts=0`` if it has lost a member, and no spare takes the place.
+
+    The job does not fail if all members have vanished, if the lost ones were asked to leave, or while the round may
+    still survive.
+    """
     if not groups.lost or not register.fails_at_loss:  # the flag marks such a job
         return None
     if not view.live_members:  # all have vanished, and new nodes may go on with the job
@@ -155,7 +169,10 @@ def _finished_without_lost_members(register: Register, view: View, groups: NodeG
 
 
 def _too_few_left_to_finish(register: Register, view: View, groups: NodeGroups, policy: Policy) -> End | None:
-    """Fail the job if some members are done and will not rejoin, and the others are too few for a round."""
+    """Fail the job if some members have finished and will join no further round, and the rest are too few for one.
+
+    The end may have a delay, in which more nodes can come.
+    """
     if groups.in_round:  # these members may still finish
         return None
 

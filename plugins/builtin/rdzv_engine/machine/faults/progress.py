@@ -28,7 +28,11 @@ def has_failed_at_same_step(register: Register, view: View) -> bool:
 
 
 def made_progress(register: Register, view: View, policy: Policy) -> bool:
-    """Whether the job has got further in the round that has ended."""
+    """Whether the job has got further in the round that has ended.
+
+    The workers' steps show that, compared with the step that the ledger remembers from earlier rounds. Where they do
+    not, it depends on how long the round ran before it failed or began to hang.
+    """
     ledger = register.ledger or Ledger()
     step = furthest_step(view)
     seconds_moved = seconds_until_last_move(view)

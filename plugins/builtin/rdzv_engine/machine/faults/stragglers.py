@@ -41,7 +41,11 @@ def stragglers(view: View) -> dict[str, float]:
 
 
 def drain_slowest(register: Register, view: View, groups: NodeGroups, policy: Policy) -> Intervention | None:
-    """Drain the slowest member if it stays slow; None if there is none, or the job needs it."""
+    """Return the write that takes the slowest member out of the job, and restarts the round without it.
+
+    It is due only if the member stays slow for :data:`SLOW_PATIENCE`. Return None if no member is slow, or if it
+    cannot be taken out, as when the job needs it.
+    """
     slowdowns = stragglers(view)  # by node id: the time of a step, as a multiple of the median
     ledger = register.ledger or Ledger()
 

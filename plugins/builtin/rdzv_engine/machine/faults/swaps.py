@@ -53,9 +53,10 @@ def order_candidates(candidates: Sequence[Record], register: Register, view: Vie
 
 
 def find_member_to_swap(register: Register, view: View, candidates: Sequence[Record], policy: Policy) -> Record | None:
-    """Return the member that becomes a spare in the next round; None if all keep their places.
+    """Return the member that gives its place to a spare, because the rounds keep failing; None if none does.
 
-    The ledger of ``register`` must already include the last round.
+    A bad host may fail in a way that blames nobody, so this is a guess. The ledger of ``register``, its record of
+    failed rounds, must already include the last round.
     """
     ledger = register.ledger
     if ledger is None or not _is_swap_due(ledger, register.round, policy):
@@ -79,6 +80,11 @@ def find_member_to_swap(register: Register, view: View, candidates: Sequence[Rec
 
 
 def _is_swap_due(ledger: Ledger, last_round: int, policy: Policy) -> bool:
+    """Whether so many rounds have failed that a spare should be tried in the place of a member.
+
+    A job that would give up at the default limit first tries up to :data:`MOST_EXTRA_ROUNDS` swaps since its last
+    progress.
+    """
     if not policy.max_node_failures:  # the user has not agreed that a failing job may change its hosts
         return False
     if not ledger.gave_up:
@@ -97,6 +103,10 @@ def _is_swap_due(ledger: Ledger, last_round: int, policy: Policy) -> bool:
 
 
 def _suspicion(member: Record, last_swap: int, register: Register, view: View) -> _Suspicion:
+    """Return a sort key that puts first the member that is most likely the cause of the failures.
+
+    The fields are negated because False sorts before True.
+    """
     ledger = register.ledger or Ledger()
     report = member.report_on(view.round)
 
@@ -121,7 +131,10 @@ def _has_spare_for(member: Record, candidates: Sequence[Record], register: Regis
 
 
 def note_swap(register: Register, member: Record, next_members: Sequence[Record], view: View) -> Register:
-    """Add to the ledger that ``member`` is swapped out after the register's round. The job then does not give up."""
+    """Return the register with a note that ``member`` gives its place to a spare after the register's round.
+
+    This clears ``gave_up``, because the job tries another round with the new members.
+    """
     assert register.ledger is not None
 
     newcomers = (record.node_id for record in next_members if record.node_id not in (view.members or {}))

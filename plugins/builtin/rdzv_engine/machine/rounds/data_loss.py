@@ -46,7 +46,8 @@ def hold_after_data_loss(
 ) -> Decision | None:
     """Wait for the nodes to write again what the store has lost. Return None when the wait is over.
 
-    The wait is limited, because perhaps no node knows what was lost. ``cause`` comes from :func:`find_data_loss`.
+    If the list of members is lost, ask each for its *claim*, which names the round that it is in. The wait is limited,
+    because perhaps no node knows what was lost. ``cause`` comes from :func:`find_data_loss`.
     """
     why = f"holding: {cause}"
     claim_request = _ask_for_claims(view, stamp)
@@ -67,7 +68,10 @@ def hold_after_data_loss(
 
 
 def _ask_for_claims(view: View, stamp: WriteStamp) -> Register | None:
-    """Return the register that asks for claims if the list of members is lost; None if it is not, or already asks."""
+    """If the list of members is lost, return a register that asks each member to say which round it is in.
+
+    The flag ``rollcall`` is that request. Return None if the list is not lost, or the flag is set already.
+    """
     register = view.register
     if register is None or not register.round_id:
         return None

@@ -51,10 +51,10 @@ def close_run(register: Register, outcome: str, why: str, timers: Timers, stamp:
 
 
 def list_finished_members(view: View, groups: NodeGroups, idle: Decision, now: float, stamp: WriteStamp) -> Decision:
-    """List the members that have finished in the register, so that they may leave while others work.
+    """Write into the register which members have finished, so that they may leave while others work.
 
-    ``idle`` is the leader's decision so far, which writes nothing. Unless the list must be written now, that decision
-    is returned with updated timers.
+    A write wakes all nodes, so it usually waits a moment. ``idle`` is the leader's decision so far, which writes
+    nothing. Unless the list must be written now, that decision is returned with updated timers.
     """
     register = view.register
     listed = register.finished_ranks if register is not None else frozenset()

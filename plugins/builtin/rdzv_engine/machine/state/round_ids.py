@@ -57,7 +57,7 @@ def make_round_id(random_word: str, facts: RoundFacts) -> str:
 
 @lru_cache(maxsize=64)  # a leader asks once for each node
 def facts_of(round_id: str) -> RoundFacts:
-    """Read the facts from the id of a round."""
+    """Read the facts that :func:`make_round_id` has appended to a round's id. :class:`RoundFacts` explains each."""
     common_command = _checksum_after(_ONE_COMMAND, round_id)
     return RoundFacts(
         first_command=common_command or _checksum_after(_MIXED_COMMANDS, round_id),

@@ -118,7 +118,10 @@ class View:
 
 
 def set_stopping_aside(view: View) -> View:
-    """Count the members that leave at a signal as withdrawn, although they keep their records for now (rule 9)."""
+    """Count the members that have got a signal to leave as gone already, while they still stop their workers (rule 9).
+
+    They keep their records for now. The view lists them under ``stopping``, so that the next round can wait for them.
+    """
     number = view.round
     stopping = tuple(record for record in view.records if record.report.stopping and record.report.round == number)
     if not stopping:
@@ -192,7 +195,10 @@ class NodeGroups:
 
 
 def group_nodes(view: View, *, overstayed: bool) -> NodeGroups:
-    """Sort the live nodes into groups. ``overstayed`` says that the members' time to leave the round is over."""
+    """Sort the live nodes by whether they are in the round or ready for the next, and count the missing members.
+
+    :class:`NodeGroups` explains each group. ``overstayed`` says that the members' time to leave the round is over.
+    """
     register = view.register
     in_round, done_without_rejoin, back_at_barrier, newcomers = _sort_records(view)
 
@@ -231,7 +237,11 @@ def group_nodes(view: View, *, overstayed: bool) -> NodeGroups:
 
 
 def _sort_records(view: View) -> tuple[list[Record], list[Record], list[Record], list[Record]]:
-    """Return the nodes that count: in the round, done without a rejoin, back at the barrier, and new."""
+    """Sort the live nodes into four lists, and leave out those that are drained or in another round.
+
+    The lists are: members in the round; members that have finished in a round that restarts, and will join no other;
+    members that have left the round for the next one; and new nodes.
+    """
     register = view.register
     in_round: list[Record] = []
     done_without_rejoin: list[Record] = []
@@ -275,7 +285,10 @@ def _are_vouched_for(view: View, in_round: Sequence[Record]) -> bool:
 
 
 def _count_missing(view: View) -> tuple[int, int]:
-    """Return how many members have no live record, and how many of these are known to be lost."""
+    """Return how many members have no live record, and how many of these are known to have died or left.
+
+    The others may be alive: records also expire during an outage of the store.
+    """
     register = view.register
     if register is None or not register.round_id:  # no round has formed yet
         return 0, 0
