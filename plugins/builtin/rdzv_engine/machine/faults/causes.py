@@ -224,8 +224,8 @@ def _name_first_to_fail(suspects: Sequence[Record]) -> Cause:
     """
     earliest = min(record.report.lasted for record in suspects)
     first = [record for record in suspects if record.report.lasted <= earliest + SAME_MOMENT]
-    have_all_imported = all(record.report.records_exceptions for record in first)
-    advice = "" if have_all_imported else _HOW_TO_SEE_IT
+    all_record_exceptions = all(record.report.records_exceptions for record in first)
+    advice = "" if all_record_exceptions else _HOW_TO_SEE_IT
     if len(first) > 1:
         return Cause(reason=f"{_describe(first, 'failed together')}; their logs have the error{advice}")
 
