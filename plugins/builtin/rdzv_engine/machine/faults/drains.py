@@ -242,7 +242,11 @@ def _looks_like_outage(own_failures: int, ledger: Ledger) -> bool:
 
 
 def _can_put_off_drain(register: Register, view: View, candidates: Sequence[Record], policy: Policy) -> bool:
-    """Whether the job can still wait for the end of an outage, or else try a swap."""
+    """Whether the job can go on for now without draining rank 0's host, whose error may be a server's outage.
+
+    It needs a restart left. Then it can if it does not give up and no swap with a spare is due yet, if the last
+    round began with a swap, or if a swap is possible now.
+    """
     if is_out_of_restarts(view):
         return False
 
@@ -250,7 +254,7 @@ def _can_put_off_drain(register: Register, view: View, candidates: Sequence[Reco
     gives_up = must_give_up(ledger, policy)
     if not gives_up and ledger.failed_rounds < FAILED_ROUNDS_BEFORE_SWAP:
         return True
-    if register.new_swap is not None:  # swaps have already delayed the end, and a drain would delay it further
+    if register.new_swap is not None:  # swaps have already delayed the job's end, and a drain would delay it further
         return True
 
     without_drain = replace(register, ledger=replace(ledger, gave_up=gives_up))

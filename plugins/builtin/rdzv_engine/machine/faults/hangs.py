@@ -42,7 +42,10 @@ class Standstills:
 
     @property
     def blocked_ranks(self) -> int:
-        """The number of ranks that wait for their peers or their DataLoader, and do nothing else."""
+        """The number of ranks that do no work, and wait or may be waiting for their peers or their DataLoader.
+
+        An idle rank in which a call holds the GIL may be waiting. It counts if the GIL of another live rank is free.
+        """
         positions = [position for _, position in self.positions]
 
         # A rank in which a call holds the GIL (``mute``) may be waiting for a live rank whose GIL is free. If all live
@@ -197,7 +200,11 @@ def find_delay(members: Sequence[Record], round_number: int, *, has_all_reports:
 
 
 def _find_awaited_rank(standstills: Standstills) -> tuple[Record, Position] | None:
-    """Return who keeps other ranks waiting; None if none is blocked in a collective, or the reports do not show it."""
+    """Return the rank that keeps others waiting, as its member and the report of where that rank is.
+
+    Return None if no rank waits idly in a collective, or if the reports do not show for whom. The first choice is a
+    rank that has not begun a collective in which another waits.
+    """
     positions = standstills.positions
     waiters = [position for _, position in positions if position.waits]
     is_any_blocked_on_peers = any(waiter.is_blocked for waiter in waiters)
