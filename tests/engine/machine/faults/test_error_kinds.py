@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from rdzv_engine.machine.faults.error_kinds import (
-    SIGNS,
+    ERROR_PATTERNS,
     Raised,
     is_gpu_error,
     judge_abort,
@@ -120,7 +120,8 @@ def test_generic_error_text_means_a_lost_peer_only_if_raised_inside_torch(text):
 
 def test_each_phrase_has_an_example():
     examples = [*ONLY_IN_TORCH, *(text for texts in ANYWHERE.values() for text in texts)]
-    assert not [phrase for sign in SIGNS for phrase in sign.phrases if not any(phrase in text for text in examples)]
+    phrases = [phrase for pattern in ERROR_PATTERNS for phrase in pattern.phrases]
+    assert not [phrase for phrase in phrases if not any(phrase in text for text in examples)]
 
 
 @pytest.mark.parametrize("kind", [Evidence.GPU_FAULT, Evidence.OUT_OF_MEMORY, Evidence.PROGRAM])
