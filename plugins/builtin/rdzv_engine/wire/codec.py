@@ -94,7 +94,7 @@ def _make_printable(value: Any) -> Any:
 
 def _explain_unreadable(data: bytes, error: Exception) -> str:
     """Say why ``data`` cannot be decoded, and what to do."""
-    # If a value's signature is wrong, mark_wrongly_signed() has replaced it with no bytes, or put this mark before it.
+    # If a value's signature is wrong, mark_wrongly_signed() has replaced it with no bytes, or put a prefix before it.
     if not data or data.startswith(WRONG_SIGNATURE):
         return (
             "it is empty, or not signed with the run key of this process. Set the RDZV_RUN_KEY of the run's nodes, "

@@ -1,6 +1,6 @@
-"""How the id of a round is stored: a random hexadecimal word, and then a mark for each fact that is true of the round.
+"""How the id of a round is stored: a random hexadecimal word, and then a flag for each fact that is true of the round.
 
-Only this module knows the marks. The facts are not fields of the register, because older nodes would refuse such
+Only this module knows the flags. The facts are not fields of the register, because older nodes would refuse such
 fields, or drop them when they write it.
 """
 
@@ -17,7 +17,7 @@ _ALL_KNOW_STOPPING = "stop"
 _USES_TLS = "tls"
 
 _CHECKSUM_LENGTH = 8
-"""The checksum of a command follows each of the first two marks."""
+"""The checksum of a command follows each of the first two flags."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -51,7 +51,7 @@ def make_round_id(random_word: str, facts: RoundFacts) -> str:
     if facts.all_know_stopping:
         round_id += _ALL_KNOW_STOPPING
     if facts.uses_tls:
-        round_id += _USES_TLS  # must come last, because readers look for this mark only at the end
+        round_id += _USES_TLS  # must come last, because readers look for this flag only at the end
     return round_id
 
 
@@ -69,6 +69,6 @@ def facts_of(round_id: str) -> RoundFacts:
     )
 
 
-def _checksum_after(mark: str, round_id: str) -> str:
-    _, _, after_mark = round_id.partition(mark)
-    return after_mark[:_CHECKSUM_LENGTH]
+def _checksum_after(flag: str, round_id: str) -> str:
+    _, _, after_flag = round_id.partition(flag)
+    return after_flag[:_CHECKSUM_LENGTH]
