@@ -168,7 +168,7 @@ def _run_row(run: str, listed: ListedRun, now: float) -> tuple[str, ...]:
 def _remark_on(overview: Overview, now: float) -> str:
     """Return the last column of a run's line: what the run is doing, its step, and why it needs attention.
 
-    A run that has succeeded, was lost or was stopped gets only its short remark, if the time of its end is known.
+    A run that has succeeded, was lost or was stopped gets only its short remark, if it has an end time and no nodes.
     """
     has_ended = bool(overview.since) and not overview.alive
     if has_ended and overview.label in ("succeeded", "lost", "stopped"):

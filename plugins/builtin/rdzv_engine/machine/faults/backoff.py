@@ -20,10 +20,10 @@ _MOST_DOUBLINGS = 10
 
 
 def pause_before_next_round(register: Register, view: View) -> int:
-    """Return the seconds that the next round waits if workers keep crashing without progress; otherwise 0.
+    """Return the seconds that the next round waits because workers keep crashing without progress; 0 for no pause.
 
-    The pause doubles with each such crash, up to :data:`LONGEST_PAUSE`. The ledger's ``streak`` counts them, so
-    ``register`` must be the result of :func:`account_for_last_round`.
+    Each pause is twice as long as the last, up to :data:`LONGEST_PAUSE`. The ledger's ``streak`` counts the crashes,
+    so ``register`` must be the result of :func:`account_for_last_round`.
     """
     streak = (register.ledger or Ledger()).streak
     if streak < 2:  # the first restart is immediate

@@ -182,7 +182,7 @@ def _judge_failures(members: Sequence[Record], round_number: int) -> Cause | Non
 
 
 def _stand_out(suspects: Sequence[Record], failed: Sequence[Record], members: Sequence[Record]) -> bool:
-    """Whether so few members have an error that it points to their hosts, although errors of its kind blame none.
+    """Whether an error of a kind that blames no host still points to the ``suspects``, because few members have it.
 
     ``suspects`` are the members with that error, and ``failed`` are those with any error.
     """
@@ -236,9 +236,9 @@ def _name_first_to_fail(suspects: Sequence[Record]) -> Cause:
 def stall_cause(members: Sequence[Record], round_number: int, *, has_all_reports: bool = True) -> Cause | None:
     """Say where the workers are, and blame a host if possible, if the round no longer moves; otherwise return None.
 
-    Members report that in two ways: their counts of collectives have stopped (a standstill), or their steps have (a
-    stall). ``members`` are the live ones. ``has_all_reports`` is false if a further member may be at work but cannot
-    report.
+    Members report that in two ways: a worker has not moved for ``hang_timeout`` (a standstill), or the steps have
+    stopped (a stall). ``members`` are the live ones. ``has_all_reports`` is false if a further member may be at work
+    but cannot report.
     """
     standstills = collect_standstills(members, round_number, has_all_reports=has_all_reports)
 

@@ -41,8 +41,8 @@ def classify_unfit(view: View, groups: NodeGroups) -> Unfit | None:
     if register is None:
         return None
 
-    # A member does not leave its round while it fails its checks. So if it waits for the next round, its report of a
-    # failed check is outdated.
+    # A member does not go to the barrier while it fails its checks. So if it waits there, its report of a failed check
+    # is outdated.
     reported = {record.node_id for record in view.reporting if record.report.unfit}
     unfit = reported - {record.node_id for record in groups.back_at_barrier}
     if not unfit:

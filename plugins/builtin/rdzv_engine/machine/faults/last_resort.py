@@ -95,10 +95,10 @@ def is_last_resort(cause: Cause, view: View, candidates: Sequence[Record], polic
 
 
 def _is_worth_trying(cause: Cause, drain: Drain, before: Ledger) -> bool:
-    """Whether earlier failures point to the same host, and its error may still be cured by taking a host out.
+    """Whether earlier failures point to the same host, and a drain may still cure its error.
 
-    ``drain`` has the host and the error. ``before`` is the record of failures without the last round. Its ``tried``
-    is the last error for which a host was taken out as a last resort.
+    ``before`` does not yet include the last round. Its ``tried`` is the last error, other than a GPU fault, for which
+    a host was drained as a last resort.
     """
     if before.tried == drain.symptom:  # this error has already cost a host, and that has not helped
         return False

@@ -95,7 +95,7 @@ def describe_loss(view: View, groups: NodeGroups) -> str:
 def _out_of_restarts(register: Register, view: View, groups: NodeGroups, policy: Policy) -> End | None:
     """Fail the job if a member has failed with no restart left, once the workers of all members have ended.
 
-    The reason says whose workers have failed, and how. Return None while the job does not end in this way.
+    The reason says whose workers have failed, and how.
     """
     if not _is_failing(register, groups):
         return None

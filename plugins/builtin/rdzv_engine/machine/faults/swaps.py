@@ -82,8 +82,8 @@ def find_member_to_swap(register: Register, view: View, candidates: Sequence[Rec
 def _is_swap_due(ledger: Ledger, last_round: int, policy: Policy) -> bool:
     """Whether so many rounds have failed that a spare should be tried in the place of a member.
 
-    A job that would give up at the default limit first tries up to :data:`MOST_EXTRA_ROUNDS` swaps since its last
-    progress.
+    Swaps need ``max_node_failures``. At the default limit, a job gives up once it has tried :data:`MOST_EXTRA_ROUNDS`
+    swaps since its last progress, or cannot swap.
     """
     if not policy.max_node_failures:  # the user has not agreed that a failing job may change its hosts
         return False
@@ -105,7 +105,7 @@ def _is_swap_due(ledger: Ledger, last_round: int, policy: Policy) -> bool:
 def _suspicion(member: Record, last_swap: int, register: Register, view: View) -> _Suspicion:
     """Return a sort key that puts first the member that is most likely the cause of the failures.
 
-    The fields are negated because False sorts before True.
+    The boolean fields are negated because False sorts before True.
     """
     ledger = register.ledger or Ledger()
     report = member.report_on(view.round)

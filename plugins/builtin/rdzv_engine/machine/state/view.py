@@ -237,10 +237,10 @@ def group_nodes(view: View, *, overstayed: bool) -> NodeGroups:
 
 
 def _sort_records(view: View) -> tuple[list[Record], list[Record], list[Record], list[Record]]:
-    """Sort the live nodes into four lists, and leave out those that are drained or in another round.
+    """Sort the live nodes into four lists. Leave out those in another round, and drained ones at the barrier.
 
     The lists are: members in the round; members that have finished in a round that restarts, and will join no other;
-    members that have left the round for the next one; and new nodes.
+    members back at the barrier; and new nodes.
     """
     register = view.register
     in_round: list[Record] = []
@@ -285,9 +285,9 @@ def _are_vouched_for(view: View, in_round: Sequence[Record]) -> bool:
 
 
 def _count_missing(view: View) -> tuple[int, int]:
-    """Return how many members have no live record, and how many of these are known to have died or left.
+    """Return how many unfinished members have no live record, and how many of these count as lost.
 
-    The others may be alive: records also expire during an outage of the store.
+    The others may only be late: records also expire during an outage of the store.
     """
     register = view.register
     if register is None or not register.round_id:  # no round has formed yet
