@@ -52,7 +52,11 @@ def build_editable(wheel_directory: str, config_settings: Any = None, metadata_d
 
 
 def _point_to_folders(metadata: Path) -> None:
-    """Give each plugin its folder, unless the user names a source for it. pip refuses two sources of one package."""
+    """Rewrite the metadata so that it requires each plugin from its folder in this clone, instead of by version.
+
+    Skip a plugin for which pip's command line, its requirements files, or a project named there gives a source.
+    pip refuses two sources of one package.
+    """
     pip = Path("/proc", str(os.getppid()))  # pip starts this backend as its child
     request = _include_files(_read_lines(pip / "cmdline"), pip / "cwd")
     projects = "".join(_read_project(pip / "cwd" / path) for path in _find_paths(request))
@@ -77,7 +81,11 @@ def _include_files(request: str, folder: Path) -> str:
 
 
 def _find_paths(request: str) -> Iterator[str]:
-    """Yield what may be the folder of a project, as in ``-e ./trainer[dev]`` or ``trainer @ file:///trainer``."""
+    """Yield what may be the folder of a project, as in ``-e ./trainer[dev]`` or ``trainer @ file:///trainer``.
+
+    ``request`` has pip's arguments, one on each line, and its requirements files. Such a project may name its own
+    source for a plugin.
+    """
     for line in request.splitlines():
         requirement = re.sub(r"^(.*file://(localhost)?|-e|--editable)[=\s]*", "", line.strip())
         path = re.split(r"[\[;]", requirement)[0].strip()

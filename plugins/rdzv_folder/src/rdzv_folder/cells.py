@@ -1,4 +1,6 @@
-"""Keys with compare-and-set and a TTL, made of folders. There is no lock.
+"""Keys with compare-and-set and a TTL: each is a folder, its *cell*, whose subfolder, the *head*, names its value.
+
+There is no lock.
 
 The name of a head (:mod:`.names`) includes the key's TTL, the id of the client that wrote it, a *version*, which is
 about the time of the write in nanoseconds, and a random stamp for each of the last writes, newest first. In this
@@ -113,7 +115,11 @@ class Cells:
         return f"{cell}@{value}" if value else cell
 
     def names(self, group: str) -> list[str]:
-        """List the cells and values of a group, and forget the keys that are gone."""
+        """List the folder of a group of keys, and drop the keys that are gone from the cache.
+
+        A group has the keys with the same first word. Its folder holds a folder for each key, and for each stored
+        value.
+        """
         # Other threads add keys meanwhile. So iterate over a copy, and do so before the listing: a key that is added
         # after the listing must not be taken for gone.
         before = {key for key in self.seen.copy() if group_of(key) == group}
@@ -169,7 +175,11 @@ class Cells:
         return None
 
     def look(self, key: str) -> CacheEntry | None:
-        """Read the head of a key, which may have expired. Return None if there is none, or this call deleted it."""
+        """Read a key's head, without its content, and cache it. The key may have expired.
+
+        A client that has begun to write deletes a head whose expiry is certain. Return None if there is no head, or if
+        this call has deleted it, or lacks the right to.
+        """
         for _ in range(ATTEMPTS):
             began = time.monotonic()
             head = self._read_head(key)
@@ -254,7 +264,11 @@ class Cells:
         return self._entry_for_new_head(key, head, last, began)
 
     def _entry_for_same_head(self, key: str, head: Head, last: CacheEntry, began: float) -> CacheEntry:
-        """Return ``last``, confirmed at ``began``, and with a better estimate of its age if there is one now."""
+        """Update the cache entry ``last`` of a key that a read, started at ``began``, has found unchanged.
+
+        If the time of its write was estimated by this host's clock, and this client has begun to write since, estimate
+        it anew.
+        """
         # This host's clock may be wrong. From its first write on, a client can read the file server's clock instead.
         is_age_estimated = last.written_at < last.since
         relies_on_own_clock = is_age_estimated and not last.dated_as_writer
@@ -264,7 +278,11 @@ class Cells:
         return replace(last, at=began)
 
     def _entry_for_new_head(self, key: str, head: Head, last: CacheEntry | None, began: float) -> CacheEntry:
-        """Return the entry for a head that this client sees for the first time. Its TTL counts from its write."""
+        """Return the cache entry for a write of a key that this client sees for the first time.
+
+        The TTL counts from that write. ``since`` is the time by which it had certainly happened, and ``written_at`` an
+        estimate, which may be earlier.
+        """
         is_writer = self.files.is_writer
 
         # If this client saw another head less than half a TTL ago, this head cannot be near its expiry. It then counts
@@ -280,9 +298,10 @@ class Cells:
         )
 
     def _written_no_later_than(self, head: Head, *, is_watched: bool) -> float:
-        """Return the ``since`` of a head that is seen for the first time, and note the latest write of its writer.
+        """Return a time by which a newly seen head was certainly written, and note its writer's latest write.
 
-        ``is_watched`` says that this client saw the key's previous head a short time ago.
+        That is now, or earlier if a later write of the same writer was seen before. It is always now with
+        ``is_watched``, which says that this client saw the key's previous head a short time ago.
         """
         now = time.monotonic()
         unknown_writer = 0, now  # each version is higher than 0
@@ -314,9 +333,10 @@ class Cells:
     # --- writing
 
     def store(self, key: str, base: int, run_id: str, content: bytes) -> str | None:
-        """Store a value that is to replace the version ``base``, which is 0 for a first value.
+        """Write ``content`` into a new folder, as a value that is to replace the key's version ``base``.
 
-        Return its name, or None if a sweep has deleted its folder meanwhile.
+        For a missing key, ``base`` is 0, and the folder also gets a *draft*, which can later be renamed to be the key's
+        cell. Return the value's name, or None if a sweep has deleted its folder meanwhile.
         """
         value = f"{base}-{secrets.token_hex(_STAMP_BYTES)}"
         folder = self.path_of(key, value)
@@ -357,7 +377,10 @@ class Cells:
         return self.files.make_folder(folder)  # the last attempt raises its error
 
     def swap(self, key: str, old: Head | None, value: str, content: bytes, ttl: float) -> Head | None:
-        """Make a stored value current, if the head is still ``old``. Return the new head, or None."""
+        """Make a stored value current, if the key's head is still ``old``. Return the new head, or None.
+
+        ``value`` is the name that :meth:`store` has returned. ``content`` is its bytes, which are only cached here.
+        """
         new = self._next_head(old, value, ttl)
         began = time.monotonic()
         was_renamed = self._rename(key, old, new)
@@ -371,6 +394,11 @@ class Cells:
         return new
 
     def _next_head(self, old: Head | None, value: str, ttl: float) -> Head:
+        """Return the head for a write that follows ``old``, with a higher version and a new random stamp.
+
+        It also keeps the stamps of earlier writes, up to ``MOST_STAMPS`` in all. By them, a writer can find out later
+        whether its rename has worked.
+        """
         old_version = old.version if old else 0
         old_stamps = old.stamps if old else ()
 
@@ -388,7 +416,8 @@ class Cells:
     def _rename(self, key: str, old: Head | None, new: Head) -> bool:
         """Put the new head in place. Return False if another write seems to have come first.
 
-        The rename then fails because the old head is gone, or because a first write finds a cell with a head.
+        The rename then fails because the old head is gone, or because a first write finds a cell with a head. A first
+        write renames a whole cell, the *draft* that :meth:`store` has prepared.
         """
         cell = self.path_of(key)
         with ignoring(*GONE, *NOT_EMPTY):
@@ -404,7 +433,8 @@ class Cells:
     def _was_renamed_anyway(self, key: str, old: Head | None, new: Head) -> bool:
         """Return whether a rename that reported a failure has taken effect. Raise if that cannot be known.
 
-        NFS repeats a request whose answer was lost. If the first rename worked, the second one reports a failure.
+        NFS repeats a request whose answer was lost. If the first rename worked, the second one reports a failure. So
+        look for our write's random stamp in the current head, which lists those of the last writes.
         """
         head = self._read_head(key)
         stamps = head.stamps if head else ()
@@ -442,9 +472,10 @@ class Cells:
         return "cell" in names or "value" not in names
 
     def revoke(self, key: str, value: str) -> bool:
-        """Delete the draft of a first value, so that its writer cannot win. Return whether the value may be deleted.
+        """Keep an unfinished first write of a key from taking effect. Return whether its value may be deleted.
 
-        The writer may only have paused, and may go on at any moment.
+        This deletes the *draft*, the cell that the writer has prepared to rename into place. The writer may only have
+        paused, and may go on at any moment.
         """
         folder = self.path_of(key, value)
         # store() makes the draft before the file "value". So if that file exists, no new draft will follow.
@@ -459,6 +490,7 @@ class Cells:
         return not head or head.value != value
 
     def _delete_draft(self, folder: str) -> None:
+        """Delete the *draft* in a value's folder: the cell that a key's first writer prepares to rename into place."""
         # Move the draft away before emptying it. Otherwise its writer could rename a cell without a head into place.
         with ignoring(*GONE):
             os.rename(f"{folder}/cell", f"{folder}/unused")

@@ -188,7 +188,11 @@ class Files:
         return None
 
     def names(self, path: str) -> list[str]:
-        """List a folder as it is now. One that does not exist is empty, and so is a stray file."""
+        """List a folder as it is now. One that does not exist is empty, and so is a stray file.
+
+        NFS may remember that a folder was missing after it has been created. So "missing" is checked against the
+        parent's listing, and the folder is tried again if that has it.
+        """
         parent, name = os.path.split(path)
         for attempt in range(ATTEMPTS):
             try:
@@ -272,9 +276,9 @@ class Files:
 
         Reading it means touching the folder ``probe``, which only a writer may do.
         """
-        if not self.is_writer:  # it deletes nothing, so a clock that is ahead misleads only this client
+        if not self.is_writer:  # a client that has not written deletes nothing, so a wrong clock harms no other
             return time.time()
-        if not self._stamps_by_one_clock:  # there is no common clock. age() subtracts CLOCK_SKEW, as ``clock_margin``
+        if not self._stamps_by_one_clock:  # each node may stamp by its own clock; age() allows for the difference
             return time.time()
 
         try:
@@ -283,8 +287,8 @@ class Files:
                 os.utime(probe)  # the file server stamps it with its own time
                 self._clock = time.monotonic(), os.stat(probe).st_mtime
         except OSError:
-            # The folder cannot be touched. This host's clock may be ahead, and ``clock_margin`` is only one tick here.
-            # A writer acts on what it takes for expired, so go back: nothing must look too old.
+            # The folder cannot be touched, so use this host's clock. That may be ahead of the server's, for which age()
+            # does not allow here. A writer acts on what it takes for expired, so go back: nothing must look too old.
             return time.time() - CLOCK_SKEW
 
         _, server_time = self._clock

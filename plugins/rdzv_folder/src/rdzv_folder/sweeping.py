@@ -1,5 +1,7 @@
 """Deletes what has expired, and what killed writers have left.
 
+A writer first stores a value, and then makes it current by renaming the key's *head*, a folder whose name points to it.
+
 Here, ``value`` is the name of a stored value, and not its bytes. That name begins with the version of the head that its
 writer wants to replace. If the head has changed since, the writer cannot win.
 """
@@ -48,7 +50,10 @@ def _has_ended(cells: Cells) -> bool:
 
 
 def sweep_after_end(cells: Cells, count_nodes: Callable[[], int]) -> None:
-    """Delete the tombstones that this node has written. The last node also deletes the lease and the pages."""
+    """Delete the tombstones that this node has written: the records that say that a node has left.
+
+    The last node also deletes the leader's lease and the *pages*, which list the members of rounds, and sweeps the run.
+    """
     for key, seen in cells.seen.copy().items():
         is_own_tombstone = key.startswith(NODES) and seen.head.writer == cells.writer
         if is_own_tombstone:
@@ -103,7 +108,11 @@ def sweep_in_steps(cells: Cells, *, everything: bool) -> Iterator[bool]:
 
 
 def _sweep_key(cells: Cells, key: str, values: set[str], grace_period: float) -> None:
-    """Delete those ``values`` of a key that are not current, and cannot become so."""
+    """Delete those stored ``values`` of a key that are not current, and cannot become so.
+
+    A *first value* was stored for a key that did not exist. If its write is unfinished, it gets ``grace_period``
+    seconds while the key is missing.
+    """
     # The head is read after the values were listed. So no listed value can have been made for a later head.
     seen = cells.look(key)
     for value in values:
@@ -117,7 +126,11 @@ def _sweep_key(cells: Cells, key: str, values: set[str], grace_period: float) ->
 
 
 def _is_needed(cells: Cells, key: str, value: str, seen: CacheEntry | None, grace_period: float) -> bool:
-    """Return whether a value is current, or its writer may be about to make it so."""
+    """Return whether a stored value is the key's current one, or its writer may be about to make it so.
+
+    ``seen`` is the key as it was just read; None if it does not exist. The write that would create the key is then
+    given ``grace_period`` seconds.
+    """
     if seen is not None:
         is_current = value == seen.head.value
         is_made_for_this_head = replaces(value, seen.head.version)  # its writer can still rename the head

@@ -57,7 +57,8 @@ class _Known:
     def is_up_to_date(self, listed_values: set[str], now: float, shortest_interval: float) -> bool:
         """Return whether the cache entry still holds, so that the key need not be read again.
 
-        ``listed_values`` are the key's values in a new listing. ``shortest_interval`` limits how often it is read.
+        ``listed_values`` names the key's stored values in a new listing. A writer stores a value before it makes it
+        current, so a new name may mean a change. ``shortest_interval`` limits how often the key is read.
         """
         seen = self.seen
         if seen.head.value not in listed_values:  # a writer has replaced it
@@ -88,9 +89,10 @@ class Mirror:
     def refresh(
         self, names: Iterable[str], prefix: str, read: Callable[[Sequence[str]], Iterable[CacheEntry | None]]
     ) -> dict[str, Stored]:
-        """Return the content and version of each live key that begins with ``prefix``.
+        """Return the content and version of each live key that begins with ``prefix``, from a cache where possible.
 
-        ``names`` is a new listing of the group. ``read`` gets the keys that may have changed, and reads them.
+        ``names`` is a new listing of the keys' folder. It has an entry for each key (its *cell*) and each stored value,
+        so it shows which keys may have changed. ``read`` gets the keys that are due, and reads them.
         """
         listed = {name for name in names if name.startswith(prefix)}
         # A cell has the name of its key. A key whose cell is not listed does not exist, even if values of it are left.

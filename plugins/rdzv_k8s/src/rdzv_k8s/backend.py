@@ -48,7 +48,7 @@ class K8sRendezvousBackend(Unpicklable, CoordinationBackend):
         self._pages = Pages(self._leases)
         self._announced: set[str] = set()
         self._left_open_run: set[str] = set()
-        """The nodes that have withdrawn without ``keep``, and have not announced themselves since."""
+        """The nodes that have left without setting an expiry for the run, and have not announced themselves since."""
         self._has_led = False
         self._has_ended = False
         """The last withdrawal was from a run that has ended."""
@@ -67,7 +67,11 @@ class K8sRendezvousBackend(Unpicklable, CoordinationBackend):
         return self._run.write(state, token, *self._pages.take_copy())
 
     def set_state_for(self, state: bytes, token: Token | None, audience: Audience) -> tuple[bytes, Token, bool] | None:
-        """Write the register. If the pages come with it, only rank 0 has something to do."""
+        """Write the register, the run's shared state, and wake the nodes that have something to do.
+
+        A small round's *pages*, which list its members and ranks, are copied into the same write. Then only rank 0,
+        ``audience.first``, is woken.
+        """
         # The pages of a small round are copied into this write. Then only rank 0 must wake: the other members can do
         # nothing until it has written the register once more. Without a copy, all wake, to read their pages.
         copy_of_pages = self._pages.take_copy()  # steps for the patch; none for a large round
@@ -86,7 +90,10 @@ class K8sRendezvousBackend(Unpicklable, CoordinationBackend):
         return self._run.wait(token, timeout, self._announced)
 
     def announce(self, node_id: str, seq: int, record: bytes, ttl: float, *, lead: bool = True) -> KeepAliveAnswer:
-        """Write the node's Lease, and say who leads."""
+        """Write the node's record into its Lease, and say who leads.
+
+        With ``lead``, the node takes the lead if that is free. Without, it gives up the lead if it has it.
+        """
         self._announced.add(node_id)
         self._left_open_run.discard(node_id)
         self.api.patience.ttl = ttl  # the time limits of requests must fit into the TTL
@@ -102,7 +109,10 @@ class K8sRendezvousBackend(Unpicklable, CoordinationBackend):
     def keep_alive(
         self, node_id: str, seq: int, ttl: float, *, lead: bool = True, keep: float = 0.0, group: str = ""
     ) -> KeepAliveAnswer:
-        """Renew the node's Lease, and read or renew the run's: two requests."""
+        """Renew the node's Lease, and read or renew the run's Lease, which names the leader: two requests.
+
+        Unless ``keep`` is 0, a leader also keeps the register and the member list ``group`` for so many more seconds.
+        """
         known = self._nodes.keep_alive(node_id, seq, ttl)
         answer = self._answer(node_id, ttl, keep, known=known, lead=lead)
         if answer.leads and keep > 0:
@@ -110,7 +120,11 @@ class K8sRendezvousBackend(Unpicklable, CoordinationBackend):
         return answer
 
     def withdraw(self, node_id: str, seq: int, ttl: float, *, keep: float | None = None) -> None:
-        """Leave a tombstone. With ``keep``, the run's data expires after so many seconds."""
+        """Replace the node's record by a tombstone, which says that it has left, and give up the lead.
+
+        With ``keep``, the run's data expires after so many seconds. The run then counts as ended, unless this node has
+        already withdrawn without ``keep``.
+        """
         has_withdrawn = self._nodes.withdraw(node_id, seq, ttl)
         if not has_withdrawn:
             return  # the node has written a newer record since

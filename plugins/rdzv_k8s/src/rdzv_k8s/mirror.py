@@ -176,6 +176,10 @@ class Mirror:
                     del self._items[lease.name]
 
     def _open_after_pause(self, end_of_wait: float) -> None:
+        """List the Leases and open a new watch, once ``_pause`` has passed since the last attempt.
+
+        That pause grows while watches keep failing. Do nothing if the client is closed meanwhile.
+        """
         # Cut the pause short at the end of the wait, so that each wait asks the server at least once. But a very short
         # wait may still pause for one tick.
         latest = max(end_of_wait, monotonic() + _TICK)
@@ -197,7 +201,10 @@ class Mirror:
         self._pause = _TICK
 
     def _open(self) -> None:
-        """List the objects, and watch them from that version on."""
+        """List the Leases, and watch them from that version on. Also set the pause before the next attempt.
+
+        If the server forbids the watch, only list them for the next ``_FORBIDDEN_SECONDS``.
+        """
         self._opened_at = monotonic()
         self._pause = self._backoff.next()
         self._lag_check = (0, 0.0)  # the new watch has no version to reach yet

@@ -1,4 +1,6 @@
-"""The pages of rounds. One Lease holds several, because a write is slow and a read is cheap.
+"""Stores *pages*, the parts of the list of a round's members, in one *group* for each round.
+
+One Lease holds several pages, because a write is slow and a read is cheap.
 
 The census lives as long as the pages. The resource version of a Lease's first write tells which of two groups is older.
 """
@@ -27,11 +29,16 @@ class Pages:
         """The arguments of the last renewal."""
         self._renew_at = 0.0
         self._copy_steps: list[Step] = []
+        """The steps of a JSON patch that copies the newest pages into the run's Lease."""
         self._current_group: str | None = None
         """The group that this client has put into the register, while older groups may exist."""
 
     def publish(self, group: str, pages: Sequence[bytes], keep: float) -> None:
-        """Store pages; renew those that exist."""
+        """Store a round's pages for ``keep`` seconds; renew those that exist.
+
+        If they are new and small, also prepare a patch that copies them into the run's Lease. :meth:`take_copy` returns
+        it.
+        """
         # The pages of earlier rounds are usually deleted at the leader's next keep-alive. If no keep-alive has come
         # since the last round, delete them now.
         if self._current_group is not None:
@@ -67,7 +74,10 @@ class Pages:
         return pages[position] if position < len(pages) else None
 
     def renew(self, group: str, keep: float) -> None:
-        """Keep a group for at least ``keep`` seconds. It gets a tenth more, so most keep-alives need no request."""
+        """Keep a round's pages for at least ``keep`` seconds, and delete those of older rounds.
+
+        They get a tenth more, so most keep-alives need no request.
+        """
         now = monotonic()
         if self._renewed == (group, keep) and now < self._renew_at:
             return
@@ -112,7 +122,11 @@ class Pages:
         return self._leases.patch(lease.name, *note(ttl=seconds, arrival=lease.arrival), renew())
 
     def _delete_older(self, group: str, found: Collection[Lease]) -> None:
-        """Delete the groups before ``group``, which would fill a quota. The register may name a newer one by now."""
+        """Delete the pages that were first written before those of ``group``, because they would fill a quota.
+
+        Newer ones stay: the register may name them by now. So does the *census*, the list of the run's pods. Resetting
+        ``_current_group`` notes that this clean-up is done.
+        """
         arrivals = [lease.arrival for lease in found if lease.name.startswith(self._prefix(group))]
         group_arrival = min(arrivals, default=0)  # if the group is missing, nothing counts as older
         with suppress(ForbiddenError):  # rounds must also work without the right to delete

@@ -1,5 +1,7 @@
 """The run's own Lease: it holds the register and names the leader. It is the one object that all nodes watch.
 
+Our data are its annotations, the *notes*. ``note()`` returns the *steps* of a JSON patch that sets some of them.
+
 The leader is the Lease's holder. The notes have two lifetimes: ``term`` is the leader's, and ``ttl`` is that of the
 whole Lease, with the register.
 """
@@ -85,8 +87,8 @@ class Run:
         self._leases = leases
         # ``prefix`` is the whole name of the run's Lease. The names of the run's other Leases begin with it.
         self._name = leases.prefix
-        # The leader's pod may own the Lease only beside a run owner. If it were the only owner, the register would be
-        # deleted with the pod.
+        # Kubernetes deletes an object when all its owners are gone. So the leader's pod may own the Lease only beside a
+        # run owner, the Job or the service account. Otherwise the register would be deleted with the pod.
         self._pod = pod if leases.run_owners else None
         self._own_leader: str | None = None
         """The node for which the last call of :meth:`lead` took or renewed the term. None if that call did neither.
@@ -130,9 +132,9 @@ class Run:
     def write(
         self, state: bytes, token: Token | None, *more: Step, first: str = ""
     ) -> tuple[bytes, Token, bool] | None:
-        """Write the register if it still has this token. The same patch also makes the steps ``more``.
+        """Write the register if it still has this token. ``more`` has further JSON patch steps for the same request.
 
-        With ``first``, the write wakes only that node.
+        With ``first``, a node's id, the write wakes only that node.
 
         Returns:
             The register, its token, and whether this call wrote it; None if it is empty.
@@ -166,11 +168,18 @@ class Run:
         return (*register, False) if register else None
 
     def wait(self, token: Token | None, timeout: float, node_ids: Collection[str]) -> tuple[bytes, Token] | None:
-        """Wait until the register has another token, or a leader has gone. ``node_ids`` are this client's nodes."""
+        """Wait until the register has another token, or a leader has resigned or lost its pod.
+
+        Return the register if its token has changed, else None. ``node_ids`` are this client's nodes: a write that is
+        meant to wake only another node need not end the wait.
+        """
         end = monotonic() + timeout
 
         def is_news(found: Mapping[str, Lease]) -> bool:
-            """Return whether the wait ends. Also note a leader's departure, so that it is reported only once."""
+            """Return whether the wait ends: for a write that concerns this client, or because a leader has gone.
+
+            Remember how that leader went (``_departure``), so that it is reported only once.
+            """
             run = found.get(self._name)
             has_changed = _token_of(run) != token
             departure = _departure_of(run)
@@ -191,10 +200,11 @@ class Run:
         return register_of(run) if _token_of(run) != token else None
 
     def lead(self, node_id: str, ttl: float, keep: float, count: int) -> Lease | None:
-        """Take the leader's lease if it is free, or renew it. Return the object, whichever node leads.
+        """Make this node the leader if there is none, or renew its term. Return the run's Lease, whichever node leads.
 
         The term lasts ``ttl`` seconds. A leader also publishes the ``count`` of nodes, and keeps the register for
-        ``keep`` more seconds, unless that is 0.
+        ``keep`` more seconds, unless that is 0. A renewal drops the Lease's copy of the round's member list
+        (``_NO_PAGES``).
         """
         renewal = [renew()]  # the term counts from now
         renewal += _NO_PAGES
@@ -237,7 +247,7 @@ class Run:
             self._patch(expect(_HOLDER, leader), *note(count=count))
 
     def resign(self, node_id: str) -> Lease | None:
-        """Give up the leader's lease, if this node has it. Return the object."""
+        """Give up the lead, if this node has it, and note when. Return the run's Lease, or None if there is none."""
         for _ in self._leases.api.attempts():
             run = self.get()
             if run is None or run.holder != node_id:
@@ -252,7 +262,11 @@ class Run:
         self._patch(*note(ttl=seconds, kept=timestamp()), *_NO_PAGES)
 
     def _hand_over(self, run: Lease, holder: str, pod: Owner | None, *steps: Step) -> Lease | None:
-        """Make ``holder`` the leader, or nobody if it is empty. Return None if the object has changed meanwhile."""
+        """Make ``holder`` the leader, or nobody if it is empty. Return None if the Lease has changed meanwhile.
+
+        The new leader's ``pod`` replaces the old one among the Lease's owners. The *run owners*, the Job or the service
+        account, stay. The same patch also makes ``steps``.
+        """
         # The patch replaces all owners. If this client knows no run owner, it takes the run owners that the Lease has
         # now.
         run_owners: tuple[Owner, ...] = self._leases.run_owners
@@ -286,7 +300,10 @@ class Run:
 
 
 def _can_sleep_through(run: Lease | None, node_ids: Collection[str], end_of_wait: float) -> bool:
-    """Whether the last write of the register is meant to wake only a node of another client."""
+    """Whether a waiting client may ignore the last write of the register, which is meant for another client's node.
+
+    Such a write names that node in the annotation ``first``, and repeats its token in the annotation ``quiet``.
+    """
     if run is None or not run.notes.token:  # the register is lost, which all nodes must learn
         return False
     is_quiet_write = run.notes.quiet == run.notes.token  # write() sets both if it is to wake only the node ``first``

@@ -65,7 +65,10 @@ class _FirstRuns:
 
 
 def compare_data(replay: Replay) -> Iterator[Finding]:
-    """Yield a finding for each repeated step."""
+    """Yield for each repeated step whether it has got the same batch as before the kill.
+
+    If the drill has seen no batch at all, yield one finding that says so.
+    """
     pairs_of_each_step = _pairs_by_step(replay)
     steps_with_data = [pairs for pairs in pairs_of_each_step if _had_data(pairs)]
     if not steps_with_data:
@@ -214,7 +217,11 @@ def _match_loaders(step: _Step) -> Match | None:
 
 
 def _match_delivery(was: Delivery, now: Delivery, step: _Step) -> Match:
-    """Judge what one loader has delivered. ``indices`` stands for the positions of the samples in the dataset."""
+    """Judge whether a data loader has delivered the same samples before the kill (``was``) and after it (``now``).
+
+    ``parts`` has the fingerprints of the batch's tensors, and ``indices`` that of the samples' positions in the
+    dataset. Tensors may also differ by noise, such as random augmentation.
+    """
     if was.parts and was.parts == now.parts:
         return Match.SAME
 
@@ -233,7 +240,11 @@ def _match_delivery(was: Delivery, now: Delivery, step: _Step) -> Match:
 
 
 def _join(updates: Sequence[Update]) -> Batch:
-    """Return the data of all updates of a step as one batch."""
+    """Merge the data of all optimizer updates of a step into one batch.
+
+    It has all inputs of the model, each loader's last batch, and each random generator used outside the model
+    (``drawn``). The generators' states (``random``) are those before the first update's forward pass.
+    """
     batches = [update.batch for update in updates]
     return Batch(
         inputs=tuple(tensor for batch in batches for tensor in batch.inputs),

@@ -12,7 +12,11 @@ from rdzv_drill.probe.records import Update
 
 
 def epoch_starts(updates: Sequence[Update]) -> Iterator[tuple[str, Update]]:
-    """Yield the loader and the first update of each epoch after the first, for one rank."""
+    """Yield the loader and the first update of each epoch after the first, for one rank.
+
+    An update's ``deliveries`` has the last batch of each data loader that has served it. An epoch begins when a loader
+    of training data begins a new pass.
+    """
     just_ended: list[str] = []
     for previous, update in pairwise(_with_deliveries(updates)):
         before, now = previous.batch.deliveries, update.batch.deliveries
@@ -30,7 +34,11 @@ def epoch_starts(updates: Sequence[Update]) -> Iterator[tuple[str, Update]]:
 
 
 def epoch_length(updates: Sequence[Update]) -> int | None:
-    """Return the steps of an epoch, from the first updates of one rank; None if no loader tells."""
+    """Estimate the steps of an epoch from the first updates of one rank; None if no data loader shows that.
+
+    Two updates show how many batches a step takes from a loader. The epoch consists of the steps so far, and those
+    for which the loader has batches ``left``.
+    """
     for previous, update in pairwise(_with_deliveries(updates)):
         for loader, now in update.batch.deliveries.items():
             before = previous.batch.deliveries.get(loader)

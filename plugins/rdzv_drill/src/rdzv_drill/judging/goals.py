@@ -1,4 +1,4 @@
-"""Decides after which step a start is killed."""
+"""Decides after which step the drill kills a *start*, which is one run of the job's command."""
 
 from __future__ import annotations
 
@@ -64,7 +64,10 @@ class Progress:
     """The last updates that got a batch from a loader."""
 
     def after(self, update: Update, goal: Goal) -> Progress:
-        """Return the progress with the next update."""
+        """Return the progress after one more optimizer update.
+
+        Also note when the job has loaded a checkpoint, which shows in its weights, and when an epoch has ended.
+        """
         step = update.step
         began = self.began or update.at
         served = self.served
@@ -98,7 +101,11 @@ def _begins_epoch(update: Update, recent: Sequence[Update]) -> bool:
 
 
 def repeating(history: Start) -> Goal:
-    """Return the goal of a start that only repeats the steps since the last checkpoint."""
+    """Return the goal for a restart that only repeats the steps since the last checkpoint, at least ``FEW_STEPS``.
+
+    The goal has the weights of earlier saves, by which a load is recognized. An update shows the weights before its
+    step, so they come from the step after each save.
+    """
     saves = set(history.saves)
     return Goal(
         steps=max(history.last_step - max(history.checkpoints, default=0), FEW_STEPS),
@@ -142,7 +149,11 @@ def is_reached(goal: Goal, progress: Progress, saves: Sequence[int], *, is_in_ba
 
 
 def _wanted_saves(goal: Goal, progress: Progress, saves: Sequence[int]) -> list[int]:
-    """Return the saves that come late enough for the goal."""
+    """Return the steps of the saves that come late enough for the kill to follow them.
+
+    If the goal awaits an epoch, they count from that epoch's end. If it interrupts a save, they count from
+    ``goal.steps``, the earliest step at which a save is interrupted.
+    """
     if goal.awaits_epoch:
         if progress.epoch_ended_after is None:
             return []

@@ -1,4 +1,4 @@
-"""Joins the starts of a job into one history, which is the reference for the next start.
+"""Joins the *starts* of a job, the runs of its command, into one history, with which the next start is compared.
 
 Each start counts its steps from 1. An update shows the state before its step, so the update of step 11 shows what a
 save after step 10 holds.
@@ -23,9 +23,10 @@ def without_warm_up(history: Start, start: Start) -> Start:
 
 
 def _steps_before_load(old: Sequence[Update], saves: set[int], new: Sequence[Update]) -> int:
-    """Return how many steps one rank has made before it loaded a checkpoint; 0 if no load is seen.
+    """Return how many warm-up steps one rank has made before it loaded a checkpoint; 0 if no load is seen.
 
-    ``old`` has the rank's updates in the history, and ``saves`` the steps after which the history has saved.
+    A load shows as a sudden change to saved weights. ``old`` and ``new`` have the rank's updates before and after the
+    restart, and ``saves`` the steps after which ``old`` has saved.
     """
     # The state in each checkpoint, and the state one step earlier. The key of both is the checkpoint's weights.
     saved: dict[str, State] = {}
@@ -57,9 +58,10 @@ def _steps_before_load(old: Sequence[Update], saves: set[int], new: Sequence[Upd
 
 
 def is_beyond(history: Start, start: Start) -> bool:
-    """Whether a start has loaded a save that is newer than the history, so that no step can be compared.
+    """Whether a restarted job has loaded a save that is newer than all recorded steps, so that none can be compared.
 
-    Its weights and its optimizer's state are then new, and its first batch does not follow the last known checkpoint.
+    Its weights and its optimizer's state (``moments``) are then new, and its first batch does not follow the last known
+    checkpoint.
     """
     updates = start.of_one_rank()
     if not updates:  # a job that has loaded a save of its last step has nothing left to do
@@ -85,7 +87,11 @@ def is_beyond(history: Start, start: Start) -> bool:
 
 
 def joined(history: Start, start: Start, resumed_after: int) -> Start:
-    """Return the history up to the checkpoint, continued by the start that has loaded it."""
+    """Append a resumed run of the job to the record of its earlier runs, as if it had never been killed.
+
+    ``resumed_after`` is the step of the checkpoint that ``start`` has loaded. If that is 10, its steps 1, 2, ... become
+    11, 12, ... ``full_saves`` are the saves with an optimizer's state.
+    """
     start = _shifted(start, resumed_after)  # number its steps as the history does
 
     # For the first step after the checkpoint, keep the history's update. The new start's update for that step also
@@ -104,7 +110,10 @@ def joined(history: Start, start: Start, resumed_after: int) -> Start:
 
 
 def _shifted(start: Start, by: int) -> Start:
-    """Add a number to all steps, and drop what then comes before step 1."""
+    """Renumber the steps of one run of the job by adding ``by``, and drop what then comes before step 1.
+
+    Each run counts from 1, even if it has resumed from a checkpoint or has first made warm-up steps.
+    """
     return replace(
         start,
         last_step=start.last_step + by,

@@ -90,7 +90,10 @@ def find_replays(old: Mapping[int, Sequence[Update]], new: Mapping[int, Sequence
 
 
 def _best_of_each_step(history: Sequence[Update], new: Sequence[Update]) -> dict[int, _Candidate]:
-    """With several optimizers, a step has several updates. The second start may go on from any of them."""
+    """Return for each step of the history how well the restarted job's updates, ``new``, fit if they begin there.
+
+    With several optimizers, a step has several updates, and the job may go on from any of them. The best one counts.
+    """
     first_updates = {update.optimizer: update for update in reversed(history)}
     best: dict[int, _Candidate] = {}
     for index, update in enumerate(history):
@@ -116,7 +119,11 @@ def _replay(history: Sequence[Update], index: int, new: Sequence[Update]) -> Rep
 
 
 def _score(replay: Replay, first_updates: Mapping[int, Update]) -> _Score:
-    """Rate how well the pairs agree. ``first_updates`` has each optimizer's first update in the first start."""
+    """Rate how well the updates after the restart agree with the earlier ones with which they are paired.
+
+    Weights and optimizer state are compared in each optimizer's first pair (``loaded``); data and rates only in the
+    very first pair. ``first_updates`` has each optimizer's first update of the training.
+    """
     if not replay.pairs:
         return _Score()
 

@@ -55,7 +55,11 @@ def _masks_of_moved_weights(updates: Sequence[Update], optimizer: int) -> list[i
 
 
 def compare_decay(replay: Replay) -> Iterator[Finding]:
-    """An average moves a share of the way to its weight. That share depends on no input and no random number."""
+    """Report a moving average of the weights whose decay differs after the restart.
+
+    In a step, an average moves a share of the way to its weight, whatever the inputs and random numbers are. Each run's
+    share is measured from its *surveys*: lists of all tensors before and after the step.
+    """
     if len(replay.surveys) < 2:
         return
     (was_before, now_before), (was_after, now_after) = replay.surveys
@@ -67,7 +71,11 @@ def compare_decay(replay: Replay) -> Iterator[Finding]:
 
 
 def _share_moved(before: Survey, after: Survey) -> float | None:
-    """Return the share of the way to their weights that the copies have moved in a step, if they are an average."""
+    """Return the share of the way to the trained weights that their moving average has moved in a step.
+
+    ``before`` and ``after`` list the tensors around that step, each with a few of its numbers. Return None if the
+    weights that no optimizer trains (``Role.COPY``) do not behave like an average.
+    """
     changed_before = _only_in(before, after)
     changed_after = _only_in(after, before)
     weights = [tensor for tensor in changed_after if tensor.role is Role.TRAINED]
@@ -102,7 +110,8 @@ def is_repeatable(replay: Replay) -> bool:
 def _drawn_in_each_step_after(first_step: int, replay: Replay) -> set[str]:
     """Return the random generators that each later step uses outside the model, as for augmentation.
 
-    A generator that only some steps use serves an evaluation, or the start of a data loader.
+    This looks at the repeated steps as they ran before the kill. A generator that only some steps use serves an
+    evaluation, or the start of a data loader.
     """
     first_runs = [was for was, _ in replay.pairs]
     steps = {update.step for update in first_runs if update.step > first_step}
@@ -147,7 +156,11 @@ def _has_same_conditions(was: Update, now: Update, generators: set[str]) -> bool
 
 
 def compare_result(replay: Replay, tolerance: float = guesses.EXACT_TOLERANCE) -> Iterator[Finding]:
-    """Compare how the first repeated step changes the weights and their averages."""
+    """Check that the first repeated step changes the weights and their averages as it did before the kill.
+
+    It compares a few numbers of some tensors. They come from *surveys*: lists of all tensors, made before and after the
+    step in both runs.
+    """
     if len(replay.surveys) < 2:  # it takes the surveys from before and after the step
         return
     (before, _), (after, after_repetition) = replay.surveys
@@ -168,9 +181,10 @@ def compare_result(replay: Replay, tolerance: float = guesses.EXACT_TOLERANCE) -
 
 
 def _votes(result: TensorInfo, before: Survey, after_repetition: Survey, tolerance: float) -> Iterator[bool]:
-    """Yield for each number that the step has changed whether the repeated step agrees.
+    """Yield for each recorded number of a tensor that the step has changed whether the repeated step gives it too.
 
-    ``result`` is a tensor after the first run of the step.
+    ``result`` is the tensor after the first run of the step. ``before`` lists all tensors before that run.
+    ``tolerance`` is a share of the change.
     """
     # Ignore a weight of a called module that has changed only by rounding. It is a frozen weight into which an adapter
     # was merged and taken out again.

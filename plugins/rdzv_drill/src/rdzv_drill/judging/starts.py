@@ -1,4 +1,7 @@
-"""What is known of one start of the command, and when a start is over."""
+"""What is known of one *start*, a run of the job's command, and when it is over.
+
+The *probe* is the drill's code inside the job.
+"""
 
 from __future__ import annotations
 
@@ -113,7 +116,11 @@ class Watch:
 
 
 def ending_of(watch: Watch, timeout: float) -> Ending | None:
-    """Say why a start is over; None if it goes on."""
+    """Say why this run of the job is over; None if it goes on.
+
+    ``watch`` is what the drill sees now, mostly through the probe, its code inside the job. ``GUARDED`` means that the
+    job was about to destroy an older checkpoint, and ``UNSEEN`` that a process uses torch without the probe.
+    """
     if isinstance(watch.end, str):  # an error message in place of an exit status
         return Ending.NOT_STARTED
     if watch.is_guarded:

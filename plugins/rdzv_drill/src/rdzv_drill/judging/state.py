@@ -35,7 +35,10 @@ def compare_state(replay: Replay) -> Iterator[Finding]:
 
 
 def compare_random(replay: Replay) -> Iterator[Finding]:
-    """Compare the random generators that the training uses. A difference is only a remark, and no fault."""
+    """Check that the training's random generators have the same state in the first repeated step as before the kill.
+
+    A difference changes such things as dropout. It is only a remark, and no fault.
+    """
     if not replay.pairs:
         return
     was, now = replay.pairs[0]
@@ -86,6 +89,11 @@ def _report_unseen_optimizers(replay: Replay, names: Mapping[int, str]) -> Itera
 
 
 def _compare_rates(replay: Replay, suffixes: Mapping[int, str]) -> Iterator[Finding]:
+    """Check that the repeated updates have the same learning rates as before the kill.
+
+    Each optimizer's first update counts, and later ones unless an overflow or the loss may have changed their rates.
+    ``suffixes`` has the words that name each optimizer in the report.
+    """
     for was, now in (*replay.loaded, *_pairs_with_fixed_rates(replay)):
         for old, new in zip(was.state.rates, now.state.rates, strict=False):
             if not math.isclose(old, new, rel_tol=guesses.RATE_TOLERANCE):
@@ -117,7 +125,10 @@ def _compare_schedules(replay: Replay, suffixes: Mapping[int, str]) -> Iterator[
 
 
 def _lost_schedules(was: Update, now: Update) -> list[str]:
-    """Return the classes of the schedulers that both runs have, but with different futures."""
+    """Return the classes of the schedulers whose position the restart has not restored.
+
+    Both runs have such a scheduler, but its ``future`` differs: the text that says how it will change the rate.
+    """
     kinds_now = {kind for kind, _ in now.state.schedules}
     lost = []
     for kind, future in was.state.schedules:
@@ -138,7 +149,10 @@ def _compare_scale(replay: Replay) -> Iterator[Finding]:
 
 
 def _compare_counters(replay: Replay) -> Iterator[Finding]:
-    """A number in a scheduler counts if it changes in training, and differs in all repeated steps."""
+    """Report the numeric attributes of schedulers, such as a count of steps, that the restart has not restored.
+
+    One counts only if it changes in training, and differs in all repeated steps of its optimizer.
+    """
     for first, repetition in replay.loaded:
         history = [update for update in replay.history if update.optimizer == first.optimizer]
         pairs = [(was, now) for was, now in replay.pairs if was.optimizer == first.optimizer]

@@ -1,4 +1,6 @@
-"""Compares the tensors that no optimizer holds: buffers, frozen weights and averages.
+"""Compares buffers, frozen weights and averages in *surveys*, lists of tensors from before and after a restart.
+
+No optimizer holds these tensors. The survey ``was`` is from before the kill, and ``now`` from after the restart.
 
 A *snapshot* is a copy with a value that the optimizer has had. A tensor *is used* if its module was called in the step.
 Names of tensors are not unique.
@@ -21,7 +23,10 @@ from rdzv_drill.probe.records import Role, TensorInfo
 
 
 def compare_tensors(replay: Replay, has_effect: bool | None) -> Iterator[Finding]:
-    """``has_effect`` says whether the repeated step has a different result. It is None if that is not known."""
+    """Check that the restart has restored buffers, frozen weights and moving averages.
+
+    ``has_effect`` says whether the repeated step has a different result. It is None if that is not known.
+    """
     surveys = replay.surveys
     if not surveys:  # only rank 0 makes surveys
         return
@@ -50,7 +55,10 @@ def _judge_difference(part: str, tensor: TensorInfo, has_effect: bool | None, re
 
 
 def _compare_buffers(was: Survey, now: Survey, has_effect: bool | None) -> Iterator[Finding]:
-    """Yield a finding for each buffer that matters to the training."""
+    """Check that the buffers that matter to the training have the same values after the restart.
+
+    ``has_effect`` says whether the repeated step has a different result; None if that is not known.
+    """
     values_now = {(tensor.name, value) for tensor in now for value in _values_of(tensor)}
     names_now = {tensor.name for tensor in now}
     used_now = {tensor.name for tensor in now if tensor.is_used}
@@ -81,7 +89,11 @@ def _values_of(buffer: TensorInfo) -> tuple[str, ...]:
 
 
 def _effect_of_buffer(buffer: TensorInfo, now: Survey, has_effect: bool | None) -> bool | None:
-    """Whether it matters that this buffer differs. None if that is not known."""
+    """Whether it matters that this buffer differs after the restart. None if that is not known.
+
+    A mere rounding error does not matter. For an ordinary buffer whose module was called, ``has_effect`` decides:
+    whether the repeated step has a different result.
+    """
     if is_rounded(buffer, now):
         return False
     if buffer.role is Role.STATISTICS:  # such as BatchNorm's: no training step reads them, but the final model does
@@ -92,7 +104,11 @@ def _effect_of_buffer(buffer: TensorInfo, now: Survey, has_effect: bool | None) 
 
 
 def _compare_frozen_weights(was: Survey, was_next: Survey, now: Survey, has_effect: bool | None) -> Iterator[Finding]:
-    """Yield a finding for each copy that the training does not change, such as a weight of a reference model."""
+    """Check that the restart has restored the weights that training does not change, such as a reference model's.
+
+    A *copy* is a weight that no optimizer trains. ``was_next`` is one step after ``was``. ``has_effect`` says whether
+    the repeated step has a different result; None if that is not known.
+    """
     # A copy is frozen if the next step has the same value. Both steps must also agree on whether it is used: a module
     # that only one of them calls belongs to an evaluation.
     in_next_step = {(tensor.name, tensor.value, tensor.is_used) for tensor in was_next}
@@ -128,7 +144,11 @@ def _compare_frozen_weights(was: Survey, was_next: Survey, now: Survey, has_effe
 
 
 def _effect_of_frozen_weight(weight: TensorInfo, counterparts: Survey, has_effect: bool | None) -> bool | None:
-    """Whether it matters that this weight differs. None if that is not known."""
+    """Whether it matters that this frozen weight differs after the restart. None if that is not known.
+
+    ``counterparts`` are the restarted job's weights that may stand for it. ``has_effect`` says whether the repeated
+    step has a different result.
+    """
     if not weight.is_used:
         return False
 

@@ -1,6 +1,6 @@
-"""The course of a drill: which starts it makes, and what it leaves untried.
+"""Plans a drill's restarts: a first resume, and then *trials*, harder cases such as a kill during a save.
 
-A *trial* is a harder case that follows the first resume.
+It also says what the drill leaves untried.
 """
 
 from __future__ import annotations
@@ -98,7 +98,11 @@ class _Trials:
         return not self._resumed_after and not has_loaded_checkpoint
 
     def _sum_up(self) -> Verdict:
-        """Return the verdict on the last start, with the rows of all starts and the cost of the first restart."""
+        """Return the drill's final verdict: that on the last restart, with the cost of the first restart.
+
+        Its report has one row for each part that was checked, such as the weights, with the worst finding of all
+        restarts.
+        """
         verdict = self._verdicts[-1]
         if verdict.outcome is Outcome.RIGHT:
             *earlier, latest = map(str, sorted(set(self._resumed_after)))
@@ -175,7 +179,11 @@ class _Trials:
         return start.ending is Ending.KILLED and has_left_something_new
 
     def _note_pass(self, trial: str | None, resumed_after: int) -> None:
-        """What was tried depends on the checkpoint that the job has chosen."""
+        """Record a correct resume, and add a row to the report for each trial that it has passed.
+
+        That also depends on the checkpoint that the job has chosen: whether it is newer than that of the first resume,
+        and whether an epoch has ended since.
+        """
         self._resumed_after.append(resumed_after)
         passed = {
             SECOND_RESUME: resumed_after > self._resumed_after[0],
@@ -249,7 +257,11 @@ def _is_resumable(start: Start) -> bool:
 
 
 def _name_trial(trial: str, verdict: Verdict, before: Start) -> Verdict:
-    """Add to a verdict which trial the start has not passed. ``before`` is the start whose kill prepared the trial."""
+    """Add to the verdict of a restart that has not passed which trial it was, such as the kill during a save.
+
+    The reason names the trial. For a fault, the report also gets a row for it. ``before`` is the previous run of the
+    job, whose kill prepared the trial.
+    """
     verdict = replace(verdict, reason=f"{verdict.reason} That was after the {trial}.")
     if verdict.outcome is Outcome.UNKNOWN:  # no fault was found, so the trial gets no row
         return verdict

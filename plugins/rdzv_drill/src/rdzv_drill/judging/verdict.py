@@ -1,4 +1,6 @@
-"""The verdict on two starts. What the drill has not seen is neither a pass nor a fault.
+"""Judges whether a job resumes correctly, from two *starts*: runs of its command, before and after a kill.
+
+What the drill has not seen is neither a pass nor a fault.
 
 The first start stands for the whole history, and the second one resumes from it.
 """
@@ -152,7 +154,10 @@ def _judge_fresh_start(first: Start, second: Start) -> Verdict:
 
 
 def _has_trained(first: Start) -> bool:
-    """Whether the last checkpoint has other weights than the first step."""
+    """Whether any weight has changed between the first step and the last save of the run before the kill.
+
+    If none has, a resume looks like a job that starts over.
+    """
     first_weights: dict[tuple[int, int], str] = {}
     for update in first.updates:
         if update.step <= first.saves[-1] + 1:  # an update shows the weights before its step
@@ -263,7 +268,11 @@ def _first_repeated(replays: Mapping[int, Replay]) -> int:
 
 
 def _cost(first: Start, second: Start, first_repeated: int) -> Cost:
-    """Return the steps and the time that the job needs to get back to the step of the kill."""
+    """Return the steps and the time that the restarted job needs to get back to the step of the kill.
+
+    ``first_repeated`` is the step after the loaded checkpoint, as the first start numbers it. The second start calls it
+    step 1.
+    """
 
     def end_of(start: Start, step: int) -> float:
         return max(update.at for update in start.updates if update.step == step)
@@ -279,7 +288,10 @@ def _cost(first: Start, second: Start, first_repeated: int) -> Cost:
 
 
 def _merge(by_rank: Mapping[int, Sequence[Finding]]) -> list[Finding]:
-    """Return one row for each part, with its worst finding. If only some ranks have that result, the row names them."""
+    """Merge the findings of all ranks into one row of the report for each part that was checked, such as the weights.
+
+    The row has the worst finding. If only some of the compared ranks have that result, its detail names them.
+    """
     rows = []
     all_findings = [finding for found in by_rank.values() for finding in found]
     for worst in worst_of_each_part(all_findings):

@@ -32,7 +32,7 @@ class Call:
 
 
 class Batches:
-    """Collects the calls and the deliveries of this process from one update to the next."""
+    """Collects the calls of the model, and the batches that loaders deliver, from one optimizer update to the next."""
 
     def __init__(self) -> None:
         self._calls: deque[Call] = deque(maxlen=MOST_CALLS)
@@ -47,7 +47,11 @@ class Batches:
         """The storages of the modules' outputs, by id. They identify an output even after ``detach()``."""
 
     def enter(self, arguments: object) -> Call | None:
-        """Note the arguments of a call of the model. Return None for a call without gradients, which trains nothing."""
+        """Record a call of the model: fingerprints of its inputs, and the states of the random generators.
+
+        An input ``is_computed`` if it is a parameter or a computed result, not plain data. Return None for a call
+        without gradients, which trains nothing.
+        """
         if not torch.is_grad_enabled():
             return None
         random = random_states()
@@ -64,7 +68,11 @@ class Batches:
         return call
 
     def leave(self, call: Call | None, output: object) -> None:
-        """Note the result of a call."""
+        """Remember the outputs of a call of the model, so that they do not count as data in a later call.
+
+        For a call with gradients, also watch for its backward pass. And note the random generators' states, to see
+        whether code outside the model uses them next.
+        """
         for tensor in leaves(output):
             memory = _memory_of(tensor)
             if memory is not None:
@@ -79,7 +87,11 @@ class Batches:
         self._deliveries[epoch.name] = epoch.deliver(batch, self._taken)
 
     def take(self) -> Batch:
-        """Return the data since the last update, and begin to collect for the next one."""
+        """Return the data since the last update, and begin to collect for the next one.
+
+        ``deliveries`` has each loader's last batch. ``drawn`` names the random generators that were used outside the
+        model, and ``spent`` those used from the forward pass on.
+        """
         # Keep the calls that had a backward pass: the others were evaluations. If no call had one, keep them all.
         training_calls = [call for call in self._calls if call.has_backward]
         calls = training_calls or list(self._calls)

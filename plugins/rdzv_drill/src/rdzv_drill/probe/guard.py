@@ -1,4 +1,4 @@
-"""Stops the job before it overwrites or deletes a checkpoint that is older than the drill."""
+"""Stops the job before it overwrites or deletes a checkpoint that existed before this run of ``rdzv drill``."""
 
 from __future__ import annotations
 
@@ -19,7 +19,11 @@ class Guard:
         self._project = os.getcwd()
 
     def check(self, path: str, *, is_save: bool = False) -> None:
-        """Return only if the file may be destroyed. What a save replaces is a checkpoint, whatever its name."""
+        """If this file is a protected checkpoint, tell the drill and block until the job is killed.
+
+        Call this before the file is overwritten or deleted. ``is_save`` says that a save replaces it: an old file that
+        is not empty then counts as a checkpoint, whatever its name.
+        """
         with suppress(OSError, ValueError):  # no such file, so nothing is lost
             changed_at = min(os.stat(path).st_mtime_ns, os.lstat(path).st_mtime_ns)  # of a link, or of its target
             if changed_at >= self._before:
@@ -37,7 +41,7 @@ class Guard:
             self.check(path_of(arguments[0]))
         elif event == "os.remove":  # the arguments are the path and its dir_fd, as for shutil.rmtree
             self.check(path_of(*arguments))
-        elif event == "os.rename":  # it destroys the file that has the new name
+        elif event == "os.rename":  # it destroys the target. The arguments are both paths and their dir_fds
             _, target, _, target_folder = arguments
             self.check(path_of(target, target_folder))
         elif event == "shutil.rmtree":

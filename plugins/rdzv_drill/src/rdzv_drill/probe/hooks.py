@@ -1,4 +1,7 @@
-"""Connects the probe to torch. Optimizers have public hooks; the other functions are wrapped."""
+"""Connects the probe, the drill's code inside the job, to torch.
+
+Optimizers have public hooks; the other functions are wrapped.
+"""
 
 from __future__ import annotations
 
@@ -29,7 +32,10 @@ Function = Callable[..., Any]
 
 
 def hook_into_torch(journal: Journal, guard: Guard) -> None:
-    """Watch this process from now on."""
+    """Record this process's model calls, batches, optimizer steps and saves in the journal from now on.
+
+    If the drill asks for a kill during a save, also prepare to stop the job there.
+    """
     batches = Batches()
     updates = Updates(journal, batches)
 
@@ -86,9 +92,10 @@ def _make_observer(batches: Batches, surveys: Surveys) -> Function:
 
     @torch._disable_dynamo  # type: ignore[untyped-decorator]
     def enter(module: Any, arguments: object) -> tuple[bool, Any]:
-        """Return whether this is an outermost call of a model, and the record of the call for ``leave()``.
+        """Note that a module is about to be called. If it is an outermost call of a model, record its inputs.
 
-        ``module`` is None for a compiled function.
+        Return whether it is one, and the record for ``leave()``. ``module`` is None for a compiled function.
+        ``observe()`` sets ``is_inside`` while a model runs.
         """
         with suppress(Exception):  # such as the tensors of vmap, which have no values
             surveys.note_use(module)
@@ -108,6 +115,10 @@ def _make_observer(batches: Batches, surveys: Surveys) -> Function:
             batches.leave(call, output)
 
     def observe(function: Function, module: Any, arguments: tuple[Any, ...], keywords: dict[str, Any]) -> Any:
+        """Call ``function``, and record its inputs and output if it is an outermost call of a model.
+
+        While that runs, ``is_inside`` keeps the model's inner modules from counting as models.
+        """
         is_call_of_model, call = enter(module, (*arguments, keywords))
         if not is_call_of_model:
             return function(*arguments, **keywords)

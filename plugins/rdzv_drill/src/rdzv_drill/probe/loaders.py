@@ -49,7 +49,11 @@ class Epoch:
         return f"{type(self._dataset).__name__} {size}"
 
     def deliver(self, batch: object, update: int) -> Delivery:
-        """Describe the batch that the loader delivers now. ``update`` is the number of optimizer updates so far."""
+        """Describe the loader's new batch: fingerprints of its indices and tensors, and its place in the pass.
+
+        Its indices are the oldest in ``asked``, the queue of what the sampler has chosen. ``update`` is the number of
+        optimizer updates so far.
+        """
         self._delivered += 1
         if self._first_update is None:
             self._first_update = update
@@ -88,7 +92,8 @@ class Epoch:
     def _samples(self) -> str | None:
         """A fingerprint of the samples that this pass draws from; None if they are unknown.
 
-        A script may choose them by a sampler's indices, by a subset, or by what it puts into the dataset.
+        A script may choose them by a sampler's indices, by a ``Subset``, or by what it puts into the dataset. So this
+        covers the chosen indices, and the first items of the dataset's lists and arrays.
         """
         with suppress(Exception):  # datasets and samplers are the script's own classes
             sampler = getattr(self._sampler, "sampler", self._sampler)  # the one inside a BatchSampler

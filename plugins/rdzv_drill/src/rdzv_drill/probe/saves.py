@@ -27,6 +27,7 @@ class Saves:
     """
 
     def __init__(self, journal: Journal, guard: Guard, updates: Updates, to_interrupt: Save | None, targets: Targets):
+        """``guard`` protects old checkpoints, ``updates`` counts steps, and ``targets`` picks the file for a kill."""
         self._journal = journal
         self._guard = guard
         self._updates = updates
@@ -42,7 +43,11 @@ class Saves:
         """The last file that was written, if no other file has changed since."""
 
     def note_state(self, *, of_optimizer: bool = False) -> None:
-        """The script has called ``state_dict()``."""
+        """Note that the script has called ``state_dict()``, which may begin a save.
+
+        The save is ``_unwritten`` until tensors are written. For an optimizer's state, also have all tensors listed in
+        the next steps (``surveys``).
+        """
         step = self._updates.step
         if not step:  # before the training, there is nothing to resume from
             return
@@ -58,7 +63,11 @@ class Saves:
         self._updates.surveys.note_load(self._updates.step)
 
     def torch_save(self, write: Callable[[], None], value: object, file: Any) -> None:
-        """Run ``torch.save(value, file)`` by calling ``write``. An interruption cuts the file to half its size."""
+        """Run ``torch.save(value, file)`` by calling ``write``, and note the write as a possible save.
+
+        First stop the job if it would overwrite a checkpoint that is older than the drill. If this save is to be
+        interrupted, cut the written file to half its size, and wait for the kill.
+        """
         with suppress(Exception):  # the value may be any object, and to look into it may fail
             # A script may save a whole model, without a call of state_dict().
             if any(isinstance(leaf, (torch.nn.Module, torch.nn.Parameter)) for leaf in leaves(value)):
@@ -121,6 +130,11 @@ class Saves:
         return self._last_file if is_waiting else ""
 
     def _before_rename(self, old: str, new: str) -> None:
+        """Record a rename that is about to happen, or stop the job here if this save is to be interrupted.
+
+        If it renames a file that was just written, that is then cut in half, as by a kill during its write. An
+        interruption never returns, so at most one happens.
+        """
         if self._may_interrupt and self._targets.is_hit_by_rename(old, new):
             # If the script has only just written what it renames, the kill may as well come during that write.
             if is_within(self._last_file, old):
@@ -130,7 +144,10 @@ class Saves:
         self._journal.write("rename", (old, new))
 
     def _before_write(self, path: str, *, truncates: bool) -> None:
-        """The script is about to open a file for writing. An interruption empties the file, as ``open()`` would."""
+        """Note that the script is about to open a file for writing, which may be part of a save.
+
+        If that save is to be interrupted here, empty the file, as ``open()`` would, and wait for the kill.
+        """
         if not path or (os.path.exists(path) and not os.path.isfile(path)):  # a descriptor, a device or a pipe
             return
         if not truncates:  # this is no part of a save, which would write the file from its beginning
@@ -164,7 +181,10 @@ class Saves:
         return bool(self._current) or not is_log(path)  # a file with the name of a log counts only during a save
 
     def _note_write(self, path: str) -> None:
-        """The script writes tensors. The path is empty for a buffer."""
+        """Tell the drill that the script writes tensors, and that this is a save if ``state_dict()`` came before.
+
+        The path is empty for a buffer. An *export* is a save that no resume reads, such as ``best.pt``.
+        """
         if self._may_be_part_of_checkpoint(path):
             self._last_file = path or self._last_file
             self._journal.write("write", (path, threading.get_native_id()))
@@ -186,7 +206,11 @@ class Saves:
         return bool(self._to_interrupt and self._updates.step >= self._to_interrupt.step)
 
     def _should_interrupt(self, path: str, *, has_tensors: bool = True, is_atomic: bool = False) -> bool:
-        """Note that the script writes this file, and return whether to kill the job during that write."""
+        """Note that the script writes this file, and return whether to kill the job during that write.
+
+        The kill should come where the save replaces *targets*, the files from which this process has resumed. That
+        shows whether the save is atomic.
+        """
         if not self._may_interrupt:
             return False
 

@@ -26,9 +26,10 @@ def drives(scheduler: Any, optimizer: Any) -> bool:
 
 
 def counters(scheduler: Any) -> dict[str, str]:
-    """Return the numeric attributes of a scheduler whose future :func:`outlook` does not know.
+    """Return a scheduler's numeric attributes, by which the drill compares it before and after a restart.
 
-    Attributes that have no effect on later rates are left out.
+    There are none if :func:`outlook` knows the class, and so describes its coming rates. Attributes that have no effect
+    on later rates are left out.
     """
     if outlook(scheduler) is not None:
         return {}

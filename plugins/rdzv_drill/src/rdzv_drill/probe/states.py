@@ -27,6 +27,7 @@ class States:
 
     def __init__(self) -> None:
         self._numbers: dict[tuple[type, int], int] = {}
+        """The number of each optimizer, by its class and the id of its first parameter."""
         self._owners: dict[int, int] = {}
         """By the id of a parameter, the first optimizer that has updated it."""
         self._trained: set[str] = set()
@@ -34,6 +35,7 @@ class States:
         self._weights: dict[int, list[str]] = {}
         """The latest fingerprints, by the number of the optimizer."""
         self._moments: set[str] = set()
+        """The fingerprints of the state and settings of the optimizer that was read last."""
         self._schedulers: list[weakref.ref[Any]] = []
 
     def is_trained(self, tensor: Any) -> bool:
@@ -59,7 +61,11 @@ class States:
         return self._numbers.setdefault(key, len(self._numbers) + 1)
 
     def read(self, optimizer: Any, scaler: Any = None) -> State:
-        """Take the fingerprints before an update."""
+        """Describe what a checkpoint must restore for this optimizer, just before its update.
+
+        That is fingerprints of its weights and of its own state (``moments``), its rates, its schedulers, and the
+        gradient scaler's scale. Also note which weights the previous update has changed.
+        """
         number = self.number_of(optimizer)
         parameters = parameters_of(optimizer)
 

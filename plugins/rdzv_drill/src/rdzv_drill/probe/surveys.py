@@ -1,4 +1,6 @@
-"""Lists the tensors of the whole process. That is slow, so it happens only after a start, a load and a save.
+"""Makes *surveys*, lists of all tensors of the process, in the first ``STEPS`` steps after a start, load or save.
+
+A survey is slow, so the other steps have none.
 
 Such a survey shows what no optimizer holds: buffers, frozen weights and moving averages.
 """
@@ -80,7 +82,10 @@ class Surveys:
             self._read_buffers()
 
     def read(self, optimizer: Any) -> None:
-        """Make a survey before an update, if one is due. :meth:`take` returns it after the update."""
+        """List the process's tensors before an update, if that is due. :meth:`take` returns the list after the update.
+
+        Each tensor gets a name, a fingerprint and a role, such as trained weight or buffer.
+        """
         if not self._steps_left:
             return
         objects = instances(_is_module_or_tensor)
@@ -100,7 +105,11 @@ class Surveys:
             self._found[id(owner), key] = info
 
     def take(self) -> tuple[TensorInfo, ...]:
-        """Return the survey of the step that ends, or nothing if it has none. Then begin anew for the next step."""
+        """Return the list of tensors made before this step, or nothing if there is none. Then begin anew.
+
+        Each entry now also says whether the tensor's module was called since the previous update (``is_used``), and
+        which values a buffer was seen to have in that time (``earlier``).
+        """
         survey = []
         for (owner_id, name), info in self._found.items():
             earlier_values = tuple(self._buffers[owner_id, name])
@@ -155,7 +164,11 @@ class Surveys:
             yield average, "", average, Role.COPY
 
     def _describe(self, info: TensorInfo, owner: Any, name: str, tensor: Any, role: Role) -> TensorInfo:
-        """Return ``info`` with the tensor's role, its fingerprint and a few of its numbers."""
+        """Return ``info`` with the tensor's role, its fingerprint and a few of its numbers.
+
+        ``owner`` is the tensor's module, or the tensor itself. ``is_snapshot`` marks a weight that no optimizer trains,
+        but that equals a past or present trained weight, or the optimizer's state.
+        """
         fingerprint = of_value(tensor)
         is_float = tensor.is_floating_point()
         first_fingerprint = self._remember_first(owner, name, fingerprint)

@@ -1,6 +1,6 @@
-"""Chooses the moment of a kill during a save, by the files that this process has read to resume.
+"""Chooses the moment of a kill during a save, by the *targets*: the files that this process has read to resume.
 
-Those files are the *targets*: a resume needs them, so a kill among them shows whether the save is atomic.
+A resume needs them, so a kill while a save replaces them shows whether the save is atomic.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ class Targets:
         """Whether the save has overwritten a target."""
 
     def note_read(self, path: str) -> None:
-        """The script opens this file."""
+        """Remember a file that the script reads, if it may be part of the checkpoint from which the script resumes."""
         with suppress(OSError):
             is_data = os.path.isfile(path) and os.path.getsize(path) > 0 and not path.endswith(".pyc")
             if not is_data:
@@ -64,7 +64,10 @@ class Targets:
         return tears_tensors or follows_replaced_file or is_last_file
 
     def is_hit_by_rename(self, old: str, new: str) -> bool:
-        """Like :meth:`is_hit`, for a rename."""
+        """Note that the script renames ``old`` to ``new``, and return whether to kill the job just before that.
+
+        :meth:`is_hit` decides, unless the rename cannot put a newly saved file in place.
+        """
         source = os.stat(old)
         if source.st_mtime <= self._until:  # to rotate old files is no save
             return False
@@ -75,7 +78,11 @@ class Targets:
 
 
 def _succeeded_by(path: str, pending: dict[str, float]) -> list[str]:
-    """Return the targets that a save under a new number has passed when it writes this path."""
+    """Return the files of the old checkpoint that count as replaced when a save writes ``path`` under a new number.
+
+    So ``step-20.pt`` replaces its namesake ``step-10.pt``, and also the files that were written before that one.
+    ``pending`` has the old files with their times.
+    """
     pattern = _without_counters(path)
     namesakes = [target for target in pending if is_within(_without_counters(target), pattern)]
     if not namesakes:

@@ -1,6 +1,6 @@
 """Writes a record for each update of an optimizer, and holds the process until the drill has read it.
 
-With several optimizers, a step has several updates, and their turn tells them apart.
+With several optimizers, a step has several updates. Their *turn*, a number that grows with each, tells them apart.
 """
 
 from __future__ import annotations
@@ -35,6 +35,7 @@ class Updates:
         self._counts: Counter[int] = Counter()
         """The updates of each optimizer."""
         self._turn = 0
+        """The number of the latest update. All ranks begin a step with the same one."""
         self._begun: dict[int, State] = {}
         """By the id of an optimizer whose ``step()`` runs now, its state before that."""
         self.scaler: Any = None
@@ -51,7 +52,10 @@ class Updates:
         return self._counts.total()
 
     def begin(self, optimizer: Any, arguments: tuple[Any, ...], keywords: dict[str, Any]) -> None:
-        """The hook before ``step()``."""
+        """Read an optimizer's state before its ``step()``, and keep it for the record that :meth:`end` writes.
+
+        Skip a framework's wrapper, a step that trains nothing, and a step during the capture of a CUDA graph.
+        """
         if is_capturing():
             return
         with self._journal.catching():
@@ -76,6 +80,11 @@ class Updates:
             self._write(optimizer, self._read(optimizer), is_skipped=True)
 
     def _read(self, optimizer: Any) -> State:
+        """Return an optimizer's state before its update.
+
+        After a start, a load or a save, also search the heap for schedulers, and make a *survey*: a list of all
+        tensors.
+        """
         # A search of the heap is slow. So only the first optimizer makes one, and only rank 0 a survey.
         is_first = self._states.number_of(optimizer) == 1
         if is_first and self.surveys.is_beginning:
@@ -86,7 +95,10 @@ class Updates:
         return state
 
     def _write(self, optimizer: Any, state: State, *, is_skipped: bool) -> None:
-        """Record an update with the state before it. Then wait until the drill lets the job go on, or kills it."""
+        """Write an update, with the state before it, into the journal that ``rdzv drill`` reads from outside the job.
+
+        Then wait until the drill lets the job go on, or kills it.
+        """
         with self._journal.catching():
             number = self._states.number_of(optimizer)
             self._counts[number] += 1

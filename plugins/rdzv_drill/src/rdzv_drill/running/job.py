@@ -1,4 +1,7 @@
-"""One start of the command, below a keeper and with the probe in its environment."""
+"""Runs the job's command once, below a *keeper*: a parent process that reports its end and kills what is left.
+
+The command's environment loads the *probe*, the drill's code inside the job.
+"""
 
 from __future__ import annotations
 
@@ -25,7 +28,11 @@ _KEEPER = (
 def variables_for(
     journal: Path, *, guard_before: int, to_interrupt: Save | None, previous: tuple[float, float] | None
 ) -> dict[str, str]:
-    """Return the variables that bring the probe into each Python. ``previous`` says when the last start trained."""
+    """Return the environment variables that load the probe into each Python of the job, and tell it what to do.
+
+    It reports into ``journal``, and protects checkpoints older than ``guard_before``. ``to_interrupt`` is the earliest
+    save in which to stop the job. ``previous`` says when the job's last run trained.
+    """
     path = [str(Path(probe.__file__).with_name("site")), os.environ.get("PYTHONPATH")]
     return {
         "PYTHONPATH": os.pathsep.join(filter(None, path)),

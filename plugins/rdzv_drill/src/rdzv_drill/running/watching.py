@@ -1,7 +1,7 @@
-"""Follows each start until it has reached its goal, or cannot reach it.
+"""Follows each *start*, a run of the job's command, until it is over or has reached its *goal*: the point for the kill.
 
-The probe holds the job for good in two cases: in a save that the drill wants to interrupt, and before it destroys a
-checkpoint that is older than the drill.
+The probe, the drill's code inside the job, holds the job for good in two cases: in a save that the drill wants to
+interrupt, and before it destroys a checkpoint that is older than the drill.
 """
 
 from __future__ import annotations
@@ -58,7 +58,10 @@ class Runner:
         self.leftovers = Leftovers()
 
     def run(self, goal: Goal) -> Start:
-        """Run the command, and kill it at its goal."""
+        """Run the command once, kill it at its goal, and return all that was seen of this run.
+
+        Most of that comes from the journal, in which the probe, the drill's code inside the job, reports.
+        """
         name = next(self._names)
         self._say(f"{name.capitalize()} start: {_describe(goal)}.")
         log = self._folder / f"{name}.log"
@@ -189,10 +192,13 @@ class _Pacer:
         """The step in which the goal was first reached."""
         self.progress = Progress()
         self.last_turn = math.inf
-        """The turn after which the job is killed, once that is decided."""
+        """The turn after which the job is killed, once that is decided. A turn is the number of an update."""
 
     def take(self, update: Update) -> None:
-        """Let the job go on after this update, unless it is the last."""
+        """Let the job go on after this optimizer update, unless the job is to be killed there.
+
+        Each rank waits after an update until the gate opens for its *turn*, a number that grows with each update.
+        """
         # The first rank to report a turn decides for all ranks, and nothing is left to decide after the last turn.
         if update.turn <= self.progress.turn or update.turn > self.last_turn:
             return
@@ -215,6 +221,11 @@ class _Pacer:
             self._say(f"  in this start: step {update.step}, {saved}")
 
     def _is_last_update(self, goal: Goal, saves: Sequence[int]) -> bool:
+        """Whether to kill the job after the latest update.
+
+        The goal must be reached, and each optimizer must have stepped since the last save, because only that shows its
+        state. The wait for the optimizers ends after ``LONGEST_DELAY`` steps.
+        """
         progress = self.progress
         if not is_reached(goal, progress, saves, is_in_background=bool(self._journal.background_writers)):
             return False
