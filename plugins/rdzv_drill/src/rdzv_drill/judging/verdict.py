@@ -123,7 +123,11 @@ def _has_fault(rows: Iterable[Finding]) -> bool:
 
 
 def _judge_fresh_start(first: Start, second: Start) -> Verdict:
-    """The second start has nothing that the first one has trained. That is a fault if it had a checkpoint to load."""
+    """Judge a restarted job that has none of the trained weights or optimizer state. That is usually a fault.
+
+    The drill cannot tell if it saw no save finish, if training had changed no weight, or if it chose the kill's step
+    itself and no save had an optimizer's state.
+    """
     if not first.completed:
         return _unknown(_no_checkpoint(first))
 
