@@ -112,7 +112,7 @@ def test_a_right_script_passes(drill, words, remarks):
         exhaustive("bad-crash", "restart", "the second start fails with status 1 before its first step"),
         exhaustive("bad-end", "restart", "the second start ends before its first step"),
         exhaustive("bad-no-load lists", "weights", "it begins at step 0 again"),
-        exhaustive("bad-no-load unseeded", "weights", "the first start never had these"),
+        exhaustive("bad-no-load unseeded", "weights", "not those from before the kill"),
         exhaustive("bad-model", "weights", "they are not those after step 5"),
         exhaustive("bad-critic two", "weights", "the weights of optimizer 2 (SGD) are not those after step 5"),
         exhaustive("bad-optimizer-on-1 ddp flat", "optimizer", "on rank 1, the state of AdamW"),

@@ -194,7 +194,7 @@ STARTS = {
     "one background save": (start(FIRST, saves_in_background=True), start([1, 2, 3]), UNKNOWN, "no end of a"),
     "two of them": (start(FIRST, saves=(2, 4), saves_in_background=True), start([1, 2, 3]), WRONG, "at step 0"),
     "it was still saving": (start(FIRST, is_saving=True), start([], **EXITED, status=1), UNKNOWN, "no end of a"),
-    "with new weights": (start(FIRST), start([7, 8, 9]), WRONG, "the first start never had these"),
+    "with new weights": (start(FIRST), start([7, 8, 9]), WRONG, "not those from before the kill"),
     "nothing was saved": (
         start(FIRST, saves=(), has_written=True),
         start([1, 2, 3]),

@@ -151,7 +151,10 @@ def _judge_fresh_start(first: Start, second: Start) -> Verdict:
     if is_initial:
         detail = f"it begins at step 0 again, although it has saved after step {first.saves[-1]}"
     else:
-        detail = "the first start never had these: it begins at step 0 with new ones, or loads them with a loss"
+        detail = (
+            "they are not those from before the kill. "
+            "Check that the script loads its checkpoint, and that neither save nor load changes them, as a cast does"
+        )
     row = Finding(part="weights", result=Result.NOT_RESTORED, detail=detail, remedy=findings.FLAG, ranks=tuple(old))
     cost = _cost(first, second, first_repeated=1) if is_initial else None
     return Verdict(outcome=Outcome.WRONG, reason="Not restored: weights.", findings=(row,), cost=cost)
