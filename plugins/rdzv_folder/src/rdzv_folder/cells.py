@@ -327,7 +327,7 @@ class Cells:
         age_by_name = (time.time_ns() - head.version) / 1e9 - self.files.clock_margin
         if age_by_name <= 0:  # the lower age counts, so the time stamp need not be read
             return time.monotonic()
-        age_by_stamp = self.files.age(self.path_of(key), probe=self.path)
+        age_by_stamp = self.files.age(self.path_of(key), clock_folder=self.path)
         return time.monotonic() - min(age_by_name, age_by_stamp)
 
     # --- writing

@@ -264,17 +264,17 @@ class Files:
         """Seconds by which a time in the folder must be in the past to count."""
         return TICK if self._stamps_by_one_clock else CLOCK_SKEW
 
-    def age(self, path: str, probe: str) -> float:
-        """Return the seconds since a folder changed, by its time stamp. A writer may touch the folder ``probe``."""
-        now = self._read_clock(probe) - self.clock_margin
+    def age(self, path: str, clock_folder: str) -> float:
+        """Return the seconds since a folder changed, by its time stamp. A writer may touch ``clock_folder``."""
+        now = self._read_clock(clock_folder) - self.clock_margin
         with ignoring(*GONE), _opened(path) as folder:
             return max(0.0, now - os.fstat(folder).st_mtime)
         return 0.0
 
-    def _read_clock(self, probe: str) -> float:
+    def _read_clock(self, clock_folder: str) -> float:
         """Return the file system's time, or this host's time if the file system's cannot be read.
 
-        Reading it means touching the folder ``probe``, which only a writer may do.
+        Reading it means touching ``clock_folder``, which only a writer may do.
         """
         if not self.is_writer:  # a client that has not written deletes nothing, so a wrong clock harms no other
             return time.time()
@@ -284,8 +284,8 @@ class Files:
         try:
             read_at, _ = self._clock
             if time.monotonic() - read_at > TICK:  # a reading is reused for one tick
-                os.utime(probe)  # the file server stamps it with its own time
-                self._clock = time.monotonic(), os.stat(probe).st_mtime
+                os.utime(clock_folder)  # the file server stamps it with its own time
+                self._clock = time.monotonic(), os.stat(clock_folder).st_mtime
         except OSError:
             # The folder cannot be touched, so use this host's clock. That may be ahead of the server's, for which age()
             # does not allow here. A writer acts on what it takes for expired, so go back: nothing must look too old.
