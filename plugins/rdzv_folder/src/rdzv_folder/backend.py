@@ -80,8 +80,8 @@ class FolderBackend(Unpicklable, KeyValueBackend):
     def write_value(self, key: str, value: bytes, ttl: float, version: int) -> int | None:
         """Write a key if it still has ``version``; 0 means that it must be missing or expired.
 
-        Return the new version, or None if another client has written first. The write takes effect by a *swap*: a
-        rename of the key's *head*, the folder whose name has its version and names the file with its bytes.
+        Return the new version, or None if another client has written first. The write takes effect by a swap: a
+        rename of the key's head, the folder whose name has its version and names the file with its bytes.
         """
         access = self._access.get()
         self._begin_writing()

@@ -1,4 +1,4 @@
-"""Keys with compare-and-set and a TTL: each is a folder, its *cell*, whose subfolder, the *head*, names its value.
+"""Keys with compare-and-set and a TTL: each is a folder, its cell, whose subfolder, the head, names its value.
 
 There is no lock.
 

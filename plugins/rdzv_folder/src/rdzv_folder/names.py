@@ -44,7 +44,7 @@ def group_of(key: str) -> str:
 def values_by_key(names: Iterable[str]) -> dict[str, set[str]]:
     """Return the names of each key's stored values, from the listing of a folder with keys.
 
-    An entry is ``KEY``, the key's own folder (its *cell*), or ``KEY@NAME``, one of its values. Foreign names are left
+    An entry is ``KEY``, the key's own folder (its cell), or ``KEY@NAME``, one of its values. Foreign names are left
     out.
     """
     found: dict[str, set[str]] = {}

@@ -1,6 +1,6 @@
 """Deletes what has expired, and what killed writers have left.
 
-A writer first stores a value, and then makes it current by renaming the key's *head*, a folder whose name points to it.
+A writer first stores a value, and then makes it current by renaming the key's head, a folder whose name points to it.
 
 Here, ``value`` is the name of a stored value, and not its bytes. That name begins with the version of the head that its
 writer wants to replace. If the head has changed since, the writer cannot win.
@@ -52,7 +52,7 @@ def _has_ended(cells: Cells) -> bool:
 def sweep_after_end(cells: Cells, count_nodes: Callable[[], int]) -> None:
     """Delete the tombstones that this node has written: the records that say that a node has left.
 
-    The last node also deletes the leader's lease and the *pages*, which list the members of rounds, and sweeps the run.
+    The last node also deletes the leader's lease and the pages, which list the members of rounds, and sweeps the run.
     """
     for key, seen in cells.seen.copy().items():
         is_own_tombstone = key.startswith(NODES) and seen.head.writer == cells.writer
@@ -110,7 +110,7 @@ def sweep_in_steps(cells: Cells, *, everything: bool) -> Iterator[bool]:
 def _sweep_key(cells: Cells, key: str, values: set[str], grace_period: float) -> None:
     """Delete those stored ``values`` of a key that are not current, and cannot become so.
 
-    A *first value* was stored for a key that did not exist. If its write is unfinished, it gets ``grace_period``
+    A first value was stored for a key that did not exist. If its write is unfinished, it gets ``grace_period``
     seconds while the key is missing.
     """
     # The head is read after the values were listed. So no listed value can have been made for a later head.

@@ -91,7 +91,7 @@ class Mirror:
     ) -> dict[str, Stored]:
         """Return the content and version of each live key that begins with ``prefix``, from a cache where possible.
 
-        ``names`` is a new listing of the keys' folder. It has an entry for each key (its *cell*) and each stored value,
+        ``names`` is a new listing of the keys' folder. It has an entry for each key (its cell) and each stored value,
         so it shows which keys may have changed. ``read`` gets the keys that are due, and reads them.
         """
         listed = {name for name in names if name.startswith(prefix)}

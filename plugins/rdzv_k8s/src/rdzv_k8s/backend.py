@@ -69,7 +69,7 @@ class K8sRendezvousBackend(Unpicklable, CoordinationBackend):
     def set_state_for(self, state: bytes, token: Token | None, audience: Audience) -> tuple[bytes, Token, bool] | None:
         """Write the register, the run's shared state, and wake the nodes that have something to do.
 
-        A small round's *pages*, which list its members and ranks, are copied into the same write. Then only rank 0,
+        A small round's pages, which list its members and ranks, are copied into the same write. Then only rank 0,
         ``audience.first``, is woken.
         """
         # The pages of a small round are copied into this write. Then only rank 0 must wake: the other members can do

@@ -111,8 +111,8 @@ class Leases:
     def delete_if_deserted(self) -> None:
         """Delete the Leases that only a running job needs, unless a node is alive.
 
-        These are those of the nodes that have left, the list of the run's pods (the *census*), and the lists of the
-        rounds' members (the *pages*).
+        These are those of the nodes that have left, the list of the run's pods (the census), and the lists of the
+        rounds' members (the pages).
         """
         # All nodes call this at the end of a run. Most of them find a live node among the first few, and so need no
         # full list.
@@ -181,7 +181,7 @@ class Leases:
         return self.parse(self.api.decode(answer, Object), answer.date) if answer else None
 
     def _apply_expiry(self, lease: Lease, *, remove: bool) -> Lease | None:
-        """Return a Lease as readers should see it: unchanged until it expires, and then None or marked as *silent*.
+        """Return a Lease as readers should see it: unchanged until it expires, and then None or marked as silent.
 
         The mark is for the record of a node in a pod, because a missing Lease would say that the pod was deleted. With
         ``remove``, also mark or delete it on the server.

@@ -1,4 +1,4 @@
-"""Stores *pages*, the parts of the list of a round's members, in one *group* for each round.
+"""Stores pages, the parts of the list of a round's members, in one group for each round.
 
 One Lease holds several pages, because a write is slow and a read is cheap.
 
@@ -124,7 +124,7 @@ class Pages:
     def _delete_older(self, group: str, found: Collection[Lease]) -> None:
         """Delete the pages that were first written before those of ``group``, because they would fill a quota.
 
-        Newer ones stay: the register may name them by now. So does the *census*, the list of the run's pods. Resetting
+        Newer ones stay: the register may name them by now. So does the census, the list of the run's pods. Resetting
         ``_current_group`` notes that this clean-up is done.
         """
         arrivals = [lease.arrival for lease in found if lease.name.startswith(self._prefix(group))]

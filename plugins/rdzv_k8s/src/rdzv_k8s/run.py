@@ -1,6 +1,6 @@
 """The run's own Lease: it holds the register and names the leader. It is the one object that all nodes watch.
 
-Our data are its annotations, the *notes*. ``note()`` returns the *steps* of a JSON patch that sets some of them.
+Our data are its annotations, the notes. ``note()`` returns the steps of a JSON patch that sets some of them.
 
 The leader is the Lease's holder. The notes have two lifetimes: ``term`` is the leader's, and ``ttl`` is that of the
 whole Lease, with the register.
@@ -264,7 +264,7 @@ class Run:
     def _hand_over(self, run: Lease, holder: str, pod: Owner | None, *steps: Step) -> Lease | None:
         """Make ``holder`` the leader, or nobody if it is empty. Return None if the Lease has changed meanwhile.
 
-        The new leader's ``pod`` replaces the old one among the Lease's owners. The *run owners*, the Job or the service
+        The new leader's ``pod`` replaces the old one among the Lease's owners. The run owners, the Job or the service
         account, stay. The same patch also makes ``steps``.
         """
         # The patch replaces all owners. If this client knows no run owner, it takes the run owners that the Lease has

@@ -1,4 +1,4 @@
-"""Decides after which step the drill kills a *start*, which is one run of the job's command."""
+"""Decides after which step the drill kills a start, which is one run of the job's command."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Joins the *starts* of a job, the runs of its command, into one history, with which the next start is compared.
+"""Joins the starts of a job, the runs of its command, into one history, with which the next start is compared.
 
 Each start counts its steps from 1. An update shows the state before its step, so the update of step 11 shows what a
 save after step 10 holds.

@@ -58,7 +58,7 @@ def compare_decay(replay: Replay) -> Iterator[Finding]:
     """Report a moving average of the weights whose decay differs after the restart.
 
     In a step, an average moves a share of the way to its weight, whatever the inputs and random numbers are. Each run's
-    share is measured from its *surveys*: lists of all tensors before and after the step.
+    share is measured from its surveys: lists of all tensors before and after the step.
     """
     if len(replay.surveys) < 2:
         return
@@ -158,7 +158,7 @@ def _has_same_conditions(was: Update, now: Update, generators: set[str]) -> bool
 def compare_result(replay: Replay, tolerance: float = guesses.EXACT_TOLERANCE) -> Iterator[Finding]:
     """Check that the first repeated step changes the weights and their averages as it did before the kill.
 
-    It compares a few numbers of some tensors. They come from *surveys*: lists of all tensors, made before and after the
+    It compares a few numbers of some tensors. They come from surveys: lists of all tensors, made before and after the
     step in both runs.
     """
     if len(replay.surveys) < 2:  # it takes the surveys from before and after the step

@@ -1,6 +1,6 @@
-"""What is known of one *start*, a run of the job's command, and when it is over.
+"""What is known of one start, a run of the job's command, and when it is over.
 
-The *probe* is the drill's code inside the job.
+The probe is the drill's code inside the job.
 """
 
 from __future__ import annotations

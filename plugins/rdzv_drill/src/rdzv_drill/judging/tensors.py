@@ -1,4 +1,4 @@
-"""Compares buffers, frozen weights and averages in *surveys*, lists of tensors from before and after a restart.
+"""Compares buffers, frozen weights and averages in surveys, lists of tensors from before and after a restart.
 
 No optimizer holds these tensors. The survey ``was`` is from before the kill, and ``now`` from after the restart.
 
@@ -106,7 +106,7 @@ def _effect_of_buffer(buffer: TensorInfo, now: Survey, has_effect: bool | None) 
 def _compare_frozen_weights(was: Survey, was_next: Survey, now: Survey, has_effect: bool | None) -> Iterator[Finding]:
     """Check that the restart has restored the weights that training does not change, such as a reference model's.
 
-    A *copy* is a weight that no optimizer trains. ``was_next`` is one step after ``was``. ``has_effect`` says whether
+    A copy is a weight that no optimizer trains. ``was_next`` is one step after ``was``. ``has_effect`` says whether
     the repeated step has a different result; None if that is not known.
     """
     # A copy is frozen if the next step has the same value. Both steps must also agree on whether it is used: a module

@@ -1,4 +1,4 @@
-"""Judges whether a job resumes correctly, from two *starts*: runs of its command, before and after a kill.
+"""Judges whether a job resumes correctly, from two starts: runs of its command, before and after a kill.
 
 What the drill has not seen is neither a pass nor a fault.
 

@@ -183,7 +183,7 @@ class Saves:
     def _note_write(self, path: str) -> None:
         """Tell the drill that the script writes tensors, and that this is a save if ``state_dict()`` came before.
 
-        The path is empty for a buffer. An *export* is a save that no resume reads, such as ``best.pt``.
+        The path is empty for a buffer. An export is a save that no resume reads, such as ``best.pt``.
         """
         if self._may_be_part_of_checkpoint(path):
             self._last_file = path or self._last_file
@@ -208,7 +208,7 @@ class Saves:
     def _should_interrupt(self, path: str, *, has_tensors: bool = True, is_atomic: bool = False) -> bool:
         """Note that the script writes this file, and return whether to kill the job during that write.
 
-        The kill should come where the save replaces *targets*, the files from which this process has resumed. That
+        The kill should come where the save replaces targets, the files from which this process has resumed. That
         shows whether the save is atomic.
         """
         if not self._may_interrupt:

@@ -1,4 +1,4 @@
-"""Makes *surveys*, lists of all tensors of the process, in the first ``STEPS`` steps after a start, load or save.
+"""Makes surveys, lists of all tensors of the process, in the first ``STEPS`` steps after a start, load or save.
 
 A survey is slow, so the other steps have none.
 

@@ -1,6 +1,6 @@
 """Writes a record for each update of an optimizer, and holds the process until the drill has read it.
 
-With several optimizers, a step has several updates. Their *turn*, a number that grows with each, tells them apart.
+With several optimizers, a step has several updates. Their turn, a number that grows with each, tells them apart.
 """
 
 from __future__ import annotations
@@ -82,7 +82,7 @@ class Updates:
     def _read(self, optimizer: Any) -> State:
         """Return an optimizer's state before its update.
 
-        After a start, a load or a save, also search the heap for schedulers, and make a *survey*: a list of all
+        After a start, a load or a save, also search the heap for schedulers, and make a survey: a list of all
         tensors.
         """
         # A search of the heap is slow. So only the first optimizer makes one, and only rank 0 a survey.

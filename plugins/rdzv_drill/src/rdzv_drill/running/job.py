@@ -1,6 +1,6 @@
-"""Runs the job's command once, below a *keeper*: a parent process that reports its end and kills what is left.
+"""Runs the job's command once, below a keeper: a parent process that reports its end and kills what is left.
 
-The command's environment loads the *probe*, the drill's code inside the job.
+The command's environment loads the probe, the drill's code inside the job.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Reads the end of a log, and a growing *journal*: the file in which the probe, our code inside the job, reports."""
+"""Reads the end of a log, and a growing journal: the file in which the probe, our code inside the job, reports."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ class JournalReader:
     """Creates the journal, and holds all that was read from it."""
 
     def __init__(self, path: Path, leftovers: Leftovers) -> None:
-        """Create the journal and its *gate*, a file whose size tells the job after which update it may go on.
+        """Create the journal and its gate, a file whose size tells the job after which update it may go on.
 
         ``leftovers`` is told which files the job writes and renames.
         """

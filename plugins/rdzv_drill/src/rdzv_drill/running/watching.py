@@ -1,4 +1,4 @@
-"""Follows each *start*, a run of the job's command, until it is over or has reached its *goal*: the point for the kill.
+"""Follows each start, a run of the job's command, until it is over or has reached its goal: the point for the kill.
 
 The probe, the drill's code inside the job, holds the job for good in two cases: in a save that the drill wants to
 interrupt, and before it destroys a checkpoint that is older than the drill.
@@ -197,7 +197,7 @@ class _Pacer:
     def take(self, update: Update) -> None:
         """Let the job go on after this optimizer update, unless the job is to be killed there.
 
-        Each rank waits after an update until the gate opens for its *turn*, a number that grows with each update.
+        Each rank waits after an update until the gate opens for its turn, a number that grows with each update.
         """
         # The first rank to report a turn decides for all ranks, and nothing is left to decide after the last turn.
         if update.turn <= self.progress.turn or update.turn > self.last_turn:
