@@ -81,7 +81,7 @@ class FolderBackend(Unpicklable, KeyValueBackend):
         """Write a key if it still has ``version``; 0 means that it must be missing or expired.
 
         Return the new version, or None if another client has written first. The write takes effect by a swap: a
-        rename of the key's head, the folder whose name has its version and names the file with its bytes.
+        rename that gives the key a new head, the folder whose name says which version and value are current.
         """
         access = self._access.get()
         self._begin_writing()

@@ -472,7 +472,7 @@ class Cells:
         return "cell" in names or "value" not in names
 
     def revoke(self, key: str, value: str) -> bool:
-        """Keep an unfinished first write of a key from taking effect. Return whether its value may be deleted.
+        """Try to keep a key's unfinished first write from taking effect. Return whether its value may be deleted.
 
         This deletes the *draft*, the cell that the writer has prepared to rename into place. The writer may only have
         paused, and may go on at any moment.

@@ -90,9 +90,9 @@ class K8sRendezvousBackend(Unpicklable, CoordinationBackend):
         return self._run.wait(token, timeout, self._announced)
 
     def announce(self, node_id: str, seq: int, record: bytes, ttl: float, *, lead: bool = True) -> KeepAliveAnswer:
-        """Write the node's record into its Lease, and say who leads.
+        """Write the node's record into its Lease, unless that has a newer one, and say who leads.
 
-        With ``lead``, the node takes the lead if that is free. Without, it gives up the lead if it has it.
+        If it was written, the node takes a free lead with ``lead``, and gives up its own without.
         """
         self._announced.add(node_id)
         self._left_open_run.discard(node_id)
@@ -120,10 +120,10 @@ class K8sRendezvousBackend(Unpicklable, CoordinationBackend):
         return answer
 
     def withdraw(self, node_id: str, seq: int, ttl: float, *, keep: float | None = None) -> None:
-        """Replace the node's record by a tombstone, which says that it has left, and give up the lead.
+        """Leave a tombstone, which says that the node has left, and give up the lead, unless its record is newer.
 
         With ``keep``, the run's data expires after so many seconds. The run then counts as ended, unless this node has
-        already withdrawn without ``keep``.
+        withdrawn without ``keep`` since it last announced itself.
         """
         has_withdrawn = self._nodes.withdraw(node_id, seq, ttl)
         if not has_withdrawn:

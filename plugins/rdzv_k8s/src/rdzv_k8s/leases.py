@@ -111,8 +111,8 @@ class Leases:
     def delete_if_deserted(self) -> None:
         """Delete the Leases that only a running job needs, unless a node is alive.
 
-        These are those of the nodes that have left, the list of the run's pods (the census), and the lists of the
-        rounds' members (the pages).
+        These are the nodes' own, the list of the nodes in pods (the census), and the lists of the rounds' members (the
+        pages).
         """
         # All nodes call this at the end of a run. Most of them find a live node among the first few, and so need no
         # full list.

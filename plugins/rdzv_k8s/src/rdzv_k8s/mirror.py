@@ -176,7 +176,7 @@ class Mirror:
                     del self._items[lease.name]
 
     def _open_after_pause(self, end_of_wait: float) -> None:
-        """List the Leases and open a new watch, once ``_pause`` has passed since the last attempt.
+        """List the Leases and open a new watch, ``_pause`` seconds after the last attempt, or when the wait ends.
 
         That pause grows while watches keep failing. Do nothing if the client is closed meanwhile.
         """

@@ -124,8 +124,7 @@ class Pages:
     def _delete_older(self, group: str, found: Collection[Lease]) -> None:
         """Delete the pages that were first written before those of ``group``, because they would fill a quota.
 
-        Newer ones stay: the register may name them by now. So does the census, the list of the run's pods. Resetting
-        ``_current_group`` notes that this clean-up is done.
+        Newer ones stay: the register may name them by now. The census, the list of the nodes in pods, stays too.
         """
         arrivals = [lease.arrival for lease in found if lease.name.startswith(self._prefix(group))]
         group_arrival = min(arrivals, default=0)  # if the group is missing, nothing counts as older

@@ -65,7 +65,7 @@ class _FirstRuns:
 
 
 def compare_data(replay: Replay) -> Iterator[Finding]:
-    """Yield for each repeated step whether it has got the same batch as before the kill.
+    """Yield for each repeated step with data whether it has got the same batch as before the kill.
 
     If the drill has seen no batch at all, yield one finding that says so.
     """

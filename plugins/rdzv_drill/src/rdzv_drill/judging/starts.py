@@ -116,11 +116,7 @@ class Watch:
 
 
 def ending_of(watch: Watch, timeout: float) -> Ending | None:
-    """Say why this run of the job is over; None if it goes on.
-
-    ``watch`` is what the drill sees now, mostly through the probe, its code inside the job. ``GUARDED`` means that the
-    job was about to destroy an older checkpoint, and ``UNSEEN`` that a process uses torch without the probe.
-    """
+    """Say why this run of the job is over; None if it goes on. ``watch`` is what the drill sees of it now."""
     if isinstance(watch.end, str):  # an error message in place of an exit status
         return Ending.NOT_STARTED
     if watch.is_guarded:

@@ -1,6 +1,6 @@
-"""Compares buffers, frozen weights and averages in surveys, lists of tensors from before and after a restart.
+"""Compares the tensors that no optimizer holds: buffers, frozen weights and averages.
 
-No optimizer holds these tensors. The survey ``was`` is from before the kill, and ``now`` from after the restart.
+A survey lists a process's tensors. The survey ``was`` is from before the kill, and ``now`` from after the restart.
 
 A *snapshot* is a copy with a value that the optimizer has had. A tensor *is used* if its module was called in the step.
 Names of tensors are not unique.

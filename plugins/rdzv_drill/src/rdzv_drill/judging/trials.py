@@ -182,7 +182,7 @@ class _Trials:
         """Record a correct resume, and add a row to the report for each trial that it has passed.
 
         That also depends on the checkpoint that the job has chosen: whether it is newer than that of the first resume,
-        and whether an epoch has ended since.
+        and whether an epoch has ended between the two.
         """
         self._resumed_after.append(resumed_after)
         passed = {
@@ -257,10 +257,10 @@ def _is_resumable(start: Start) -> bool:
 
 
 def _name_trial(trial: str, verdict: Verdict, before: Start) -> Verdict:
-    """Add to the verdict of a restart that has not passed which trial it was, such as the kill during a save.
+    """Name the trial, such as the kill during a save, in the verdict of a restart that has not passed.
 
-    The reason names the trial. For a fault, the report also gets a row for it. ``before`` is the previous run of the
-    job, whose kill prepared the trial.
+    For a fault, the trial gets a row, which after an interrupted save replaces all others. ``before`` is the run whose
+    kill prepared the trial.
     """
     verdict = replace(verdict, reason=f"{verdict.reason} That was after the {trial}.")
     if verdict.outcome is Outcome.UNKNOWN:  # no fault was found, so the trial gets no row

@@ -125,8 +125,8 @@ def _has_fault(rows: Iterable[Finding]) -> bool:
 def _judge_fresh_start(first: Start, second: Start) -> Verdict:
     """Judge a restarted job that has none of the trained weights or optimizer state. That is usually a fault.
 
-    The drill cannot tell if it saw no save finish, if training had changed no weight, or if it chose the kill's step
-    itself and no save had an optimizer's state.
+    The outcome is unknown if no save was seen to finish, if the initial weights are also the saved and the new ones,
+    or if the kill waited only for a save, and none had an optimizer's state.
     """
     if not first.completed:
         return _unknown(_no_checkpoint(first))

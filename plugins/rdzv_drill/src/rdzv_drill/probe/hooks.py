@@ -92,7 +92,7 @@ def _make_observer(batches: Batches, surveys: Surveys) -> Function:
 
     @torch._disable_dynamo  # type: ignore[untyped-decorator]
     def enter(module: Any, arguments: object) -> tuple[bool, Any]:
-        """Note that a module is about to be called. If it is an outermost call of a model, record its inputs.
+        """Note that a module is about to be called. Pass an outermost call of a model on to ``batches``.
 
         Return whether it is one, and the record for ``leave()``. ``module`` is None for a compiled function.
         ``observe()`` sets ``is_inside`` while a model runs.
@@ -115,7 +115,7 @@ def _make_observer(batches: Batches, surveys: Surveys) -> Function:
             batches.leave(call, output)
 
     def observe(function: Function, module: Any, arguments: tuple[Any, ...], keywords: dict[str, Any]) -> Any:
-        """Call ``function``, and record its inputs and output if it is an outermost call of a model.
+        """Call ``function``, and pass its inputs and output to ``batches`` if it is an outermost call of a model.
 
         While that runs, ``is_inside`` keeps the model's inner modules from counting as models.
         """

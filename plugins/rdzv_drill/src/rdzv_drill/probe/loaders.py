@@ -93,7 +93,7 @@ class Epoch:
         """A fingerprint of the samples that this pass draws from; None if they are unknown.
 
         A script may choose them by a sampler's indices, by a ``Subset``, or by what it puts into the dataset. So this
-        covers the chosen indices, and the first items of the dataset's lists and arrays.
+        covers the chosen indices, and the first items of the dataset's columns.
         """
         with suppress(Exception):  # datasets and samplers are the script's own classes
             sampler = getattr(self._sampler, "sampler", self._sampler)  # the one inside a BatchSampler

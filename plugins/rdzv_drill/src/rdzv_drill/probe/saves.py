@@ -132,8 +132,8 @@ class Saves:
     def _before_rename(self, old: str, new: str) -> None:
         """Record a rename that is about to happen, or stop the job here if this save is to be interrupted.
 
-        If it renames a file that was just written, that is then cut in half, as by a kill during its write. An
-        interruption never returns, so at most one happens.
+        An interruption never returns. If the script has just written what it renames, the interruption cuts that file
+        in half.
         """
         if self._may_interrupt and self._targets.is_hit_by_rename(old, new):
             # If the script has only just written what it renames, the kill may as well come during that write.
@@ -181,7 +181,7 @@ class Saves:
         return bool(self._current) or not is_log(path)  # a file with the name of a log counts only during a save
 
     def _note_write(self, path: str) -> None:
-        """Tell the drill that the script writes tensors, and that this is a save if ``state_dict()`` came before.
+        """Report a write of tensors that may be part of a checkpoint. It is a save if ``state_dict()`` came before.
 
         The path is empty for a buffer. An export is a save that no resume reads, such as ``best.pt``.
         """

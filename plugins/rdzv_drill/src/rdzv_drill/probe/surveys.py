@@ -1,8 +1,7 @@
-"""Makes surveys, lists of all tensors of the process, in the first ``STEPS`` steps after a start, load or save.
+"""Makes surveys, lists of the tensors of the whole process.
 
-A survey is slow, so the other steps have none.
-
-Such a survey shows what no optimizer holds: buffers, frozen weights and moving averages.
+A survey shows what no optimizer holds: buffers, frozen weights and moving averages. It is slow, so only the first
+``STEPS`` steps after a start, a load or a save may have one.
 """
 
 from __future__ import annotations

@@ -35,7 +35,7 @@ class Updates:
         self._counts: Counter[int] = Counter()
         """The updates of each optimizer."""
         self._turn = 0
-        """The number of the latest update. All ranks begin a step with the same one."""
+        """The turn of the latest update. All ranks begin a step with the same one."""
         self._begun: dict[int, State] = {}
         """By the id of an optimizer whose ``step()`` runs now, its state before that."""
         self.scaler: Any = None
@@ -54,7 +54,7 @@ class Updates:
     def begin(self, optimizer: Any, arguments: tuple[Any, ...], keywords: dict[str, Any]) -> None:
         """Read an optimizer's state before its ``step()``, and keep it for the record that :meth:`end` writes.
 
-        Skip a framework's wrapper, a step that trains nothing, and a step during the capture of a CUDA graph.
+        Skip a framework's wrapper, a step without rate, gradients or closure, and one in a CUDA graph's capture.
         """
         if is_capturing():
             return
@@ -80,11 +80,7 @@ class Updates:
             self._write(optimizer, self._read(optimizer), is_skipped=True)
 
     def _read(self, optimizer: Any) -> State:
-        """Return an optimizer's state before its update.
-
-        After a start, a load or a save, also search the heap for schedulers, and make a survey: a list of all
-        tensors.
-        """
+        """Return an optimizer's state before its update. If they are due, also find schedulers and list all tensors."""
         # A search of the heap is slow. So only the first optimizer makes one, and only rank 0 a survey.
         is_first = self._states.number_of(optimizer) == 1
         if is_first and self.surveys.is_beginning:

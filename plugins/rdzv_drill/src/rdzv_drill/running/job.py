@@ -1,4 +1,4 @@
-"""Runs the job's command once, below a keeper: a parent process that reports its end and kills what is left.
+"""Runs the job's command once, below a keeper: a parent process that reports its end, and kills the job.
 
 The command's environment loads the probe, the drill's code inside the job.
 """

@@ -192,7 +192,7 @@ class _Pacer:
         """The step in which the goal was first reached."""
         self.progress = Progress()
         self.last_turn = math.inf
-        """The turn after which the job is killed, once that is decided. A turn is the number of an update."""
+        """The turn after which the job is killed, once that is decided. The turn grows with each update."""
 
     def take(self, update: Update) -> None:
         """Let the job go on after this optimizer update, unless the job is to be killed there.
