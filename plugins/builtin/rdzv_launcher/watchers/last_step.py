@@ -1,4 +1,4 @@
-"""Keeps the last step that the workers have reported. The signs of life carry it to those who look at the run."""
+"""Keeps the last step that the workers have reported. The history carries it to those who look at the run."""
 
 from __future__ import annotations
 
