@@ -52,7 +52,7 @@ class LeaderEvents:
         self._delay_round: int | None = None
         """The round of the present delay (ranks wait or do not move, but need no restart); None without a delay."""
         self._delay_limit = math.inf
-        """After how many seconds the present delay is reported; infinite once it has been reported."""
+        """After how many seconds the present delay is reported at the latest; infinite once it has been reported."""
         self._was_idle = False
         """At the last delay that this leader saw, no rank showed a sign of work."""
 
