@@ -425,7 +425,7 @@ class JobTotals(Struct, kw_only=True, omit_defaults=True):
     def _is_other_job(self, first_id: str) -> bool:
         """Whether the new round 1 with the id ``first_id`` begins another job, instead of continuing this one.
 
-        It continues a job that has not ended and is known to have the same command.
+        It continues a job that has not ended, if both ids of round 1 have the same checksum of the command, or none.
         """
         if self.outcome:
             return True  # this one has ended
@@ -471,7 +471,7 @@ class JobTotals(Struct, kw_only=True, omit_defaults=True):
         """Return the seconds for which the job has waited for a next round that has not formed, up to ``until``.
 
         ``until`` is a time of day, or None if the job's nodes have gone. The wait then ends when the job was last
-        known to be alive.
+        known to be alive, and counts as 0 if it is shorter than ``TOGETHER``.
         """
         notes = self.notes.get(self.rounds, Notes())
         if not notes.waited:

@@ -100,7 +100,7 @@ class Watchers:
                 return  # another thread has taken over
 
     def _wait_for_register(self) -> StateSeen | Nudge | None:
-        """Block once at the store until the register changes. Return a message for the session, or None.
+        """Wait up to ``WATCH_SECONDS`` for the register to change. Return a message for the session, or None.
 
         A wait that ends early without a change means that the register may be lost, or the leader gone. A later call
         then returns a ``Nudge``, which makes the session ask the store.

@@ -55,7 +55,7 @@ class OtherKey:
         """When to call :meth:`is_free` again."""
 
     def is_free(self, deadline: float) -> Steps[bool]:
-        """Read the register and the records once, and return whether the other job's register is gone.
+        """Read the register and the records once, and return whether this node may join.
 
         If no node has a record, and the time for that job's nodes to return is over, try to replace its register.
 

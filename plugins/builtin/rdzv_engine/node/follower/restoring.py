@@ -23,7 +23,7 @@ TAKEN = Closed(
 
 
 class Restorer:
-    """Writes the register and the list of members again if the store has lost them, unless their job has ended."""
+    """Writes a lost register and list of members again, unless the history says that their job has ended."""
 
     def __init__(
         self, settings: SessionSettings, *, replica: Replica, lease: Lease, rng: Random, reporter: Reporter

@@ -253,7 +253,7 @@ def _storable_count(count: int) -> int:
 
 
 def _storable_stall(stall: Stall) -> Stall:
-    """Cut a report that the workers' steps have stopped down to what a node's record in the store can hold."""
+    """Make a report of stalled workers fit into a node's record."""
     places = merged(replace(place, where=storable(place.where, LONGEST_PLACE)) for place in stall.places)
     return replace(
         stall,
@@ -272,7 +272,7 @@ class _Kind(NamedTuple):
 
 
 def _storable_standstill(standstill: Standstill) -> Standstill:
-    """Cut a report that the workers' collectives have stopped down to what a node's record in the store can hold.
+    """Make a report of workers that do not move fit into a node's record.
 
     Each of its positions says where some workers are, and how many collectives they have begun. The positions that
     matter most for the leader's verdict on a hang are kept.
@@ -304,8 +304,8 @@ def _storable_standstill(standstill: Standstill) -> Standstill:
 def _storable_position(position: Position) -> Position:
     """Shorten the description of where some workers are, so that it can be stored.
 
-    Cut its texts, and keep the counts of begun collectives for ``MOST_GROUPS`` process groups. Groups without any
-    collective are dropped first.
+    Cut its texts, and keep the counts of begun collectives for at most ``MOST_GROUPS`` process groups. Groups without
+    any collective are dropped first.
     """
     counts = sorted(position.begun.items(), key=lambda group_and_count: group_and_count[1] == 0)
     return replace(

@@ -384,9 +384,9 @@ class LeaderTerm:
     def _trusts_silence(self, now: float, *, is_informed: bool) -> bool:
         """Whether a member whose record has expired may count as lost.
 
-        The leader must be informed: in contact with the store for a whole TTL. After an outage, a busy store may let
-        the nodes in one by one. So a leader that has just become informed also waits until their number has not grown
-        for ``QUIET_INTERVALS`` (rule 3).
+        The leader must be informed: for a TTL it had contact with the store, and saw no loss of data. Nodes may return
+        from an outage one by one, so a newly informed leader also waits until their number has not grown for
+        ``QUIET_INTERVALS`` (rule 3).
         """
         if is_informed and self._roster_growth is None:
             return True  # the usual case: this leader is not waiting for nodes to return

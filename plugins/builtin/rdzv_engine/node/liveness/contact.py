@@ -145,10 +145,10 @@ class Contact:
     def failed(
         self, call: str, cause: str, now: float, *, is_refused_record: bool = False, is_crowded: bool = False
     ) -> bool:
-        """Note that a call of the store has failed, and plan the retry. Return whether it is time to log that.
+        """Note a failed call, and plan the retry. Return whether to log it: a trouble is logged once a minute.
 
-        It is logged at once, and then every ``REMINDER`` seconds. ``is_refused_record``: the store answers other calls,
-        but refuses this node's record. ``is_crowded``: the call has only lost its races against other nodes.
+        ``is_crowded``: the call has only lost races against other nodes, which has a timer of its own for the log.
+        ``is_refused_record``: the store answers other calls, but refuses this node's record.
         """
         if self.outage_since is None:
             self.outage_since = now
@@ -221,7 +221,7 @@ class Contact:
     def kept_alive(self, sent: float, stretch: int = 1) -> None:
         """Note that the keep-alive sent at ``sent`` has renewed this node's record, and when that may soon expire.
 
-        On a slow store, the record is renewed for ``stretch`` times the run's TTL.
+        On a slow store, the record is renewed for at least ``stretch`` times the run's TTL.
         """
         self.kept_alive_at = sent
         self.at_risk_after = stretch * (self._rules.ttl - RISK_MARGIN * self._rules.interval)

@@ -167,7 +167,7 @@ class Presence:
         return self._stored_seq is not None
 
     def keep_alive(self, group: str, *, lead: bool) -> Steps[KeepAliveAnswer]:
-        """Renew this node's record before it expires. With ``lead``, also take or renew the leader's lease.
+        """Renew this node's record before it expires. With ``lead``, also try to take or renew the leader's lease.
 
         ``group`` is the id of the current round, whose list of members the store keeps too.
         """
@@ -184,7 +184,7 @@ class Presence:
     def _apply_answer(self, answer: KeepAliveAnswer, sent: float) -> None:
         """After the store has answered a write or a renewal of the record: plan the next keep-alive.
 
-        If the call was slow, the next one stretches the TTL by a factor. Also note if the store lacks the record.
+        If the call took over an interval, the next one stretches the TTL. Also note if the store lacks the record.
         """
         # The answered call has set the factor that was planned. Its duration decides the factor of the next call.
         plain_interval = self._settings.rules.interval
