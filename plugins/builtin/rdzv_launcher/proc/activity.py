@@ -108,8 +108,8 @@ class Activity:
     ) -> dict[Work, int]:
         """Return each kind of work since the last call, with the process that has done most of it.
 
-        Much I/O or CPU time of all threads together is work. Whether page faults or a small use count depends on what
-        the main thread waits for, which ``situation`` tells.
+        Much I/O or CPU time is work, unless it comes from monitoring or spinning. Whether page faults or a small use
+        count depends on what the main thread waits for, which ``situation`` tells.
         """
         seconds = 0.0 if self._looked_at is None else now - self._looked_at
         changes = self._find_changes(threads)

@@ -36,7 +36,7 @@ class Orphans:
         self._owns_process = owns_process
         self._looked_at = -math.inf
         self._zombies: dict[tuple[int, int], float] = {}
-        """By process id and start time: when each child of this process was first seen as a zombie."""
+        """By process id and start time: when a child that is not ``awaited`` was first seen as a zombie."""
 
         adopted = ctypes.c_int()
         _prctl(_PR_GET_CHILD_SUBREAPER, ctypes.addressof(adopted))

@@ -47,7 +47,7 @@ def exit_status(outcome: str | None, result: LauncherResult) -> int:
 
 
 def result_after(error: RendezvousError, outcome: str | None, *, is_replaced: bool) -> LauncherResult:
-    """Return what has become of a launcher whose join has raised this error. Its exit status follows from that.
+    """Return what has become of a launcher whose join has raised this error. Its exit status depends on that.
 
     Args:
         error: What the join has raised.

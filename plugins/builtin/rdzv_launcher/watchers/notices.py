@@ -50,7 +50,7 @@ class Notices(Watcher):
             yield Say(INFO, text)
 
     def look(self, scene: Scene, /) -> Iterator[Action]:
-        """Pass a notice on to the workers. Tell the leader whether they ask for notices, and how far their save is."""
+        """Pass a notice on to the workers. Tell the leader if they ask for notices, have saved, or are out of time."""
         yield from self._report_would_save(scene)
 
         if scene.notice is None:

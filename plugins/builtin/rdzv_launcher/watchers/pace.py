@@ -71,7 +71,7 @@ class Pace(Watcher):
     def _sample(self, rank: int, before: Signs, signs: Signs, timers_reset: float) -> None:
         """Record how long a worker's steps, or its own work in them, have taken since the previous check.
 
-        ``before`` and ``signs`` are its state then and now. Their ``calls`` count its calls of ``progress()``.
+        ``before`` and ``signs`` are its state then and now. ``calls`` counts ``progress()`` without a pause.
         """
         new_calls = signs.calls - before.calls
         if new_calls <= 0:
