@@ -229,8 +229,8 @@ class Pool:
     def _lend(self, state: _State, deadline: float) -> Connection:
         """Return an idle or a new connection, and count it as in use.
 
-        If earlier requests have timed out and are still unanswered (``late`` or ``silent``), first wait for their
-        answers, one thread at a time.
+        If earlier requests have timed out and are still unanswered (``late`` or ``silent``), first wait until a
+        connection is usable or it is time for a new one. Other threads queue behind this one.
         """
         self._check_open()
         with ExitStack() as locks:

@@ -153,7 +153,7 @@ def _bad_node_samples(overview: Overview) -> Iterator[_Sample]:
 
 
 def _without_backoff(account: Account, overview: Overview) -> Account:
-    """Return the summary of a job that goes on without its wait for the next round, unless it waits for nodes.
+    """If the job goes on, leave its wait for the next round out of the summary, unless it waits for nodes.
 
     The summary first books any such wait as ``waiting``. The next round books a backoff, the pause after a failure, as
     ``failure`` instead, so Prometheus's ``increase()`` would count it twice.

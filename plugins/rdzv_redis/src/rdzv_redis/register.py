@@ -292,8 +292,8 @@ class Register:
     def _note_messages(self, messages: list[bytes]) -> bytes:
         """Return the last of the pub/sub messages that tells of a write; empty bytes if none does.
 
-        An empty message says that the leader has given up its lease. One that begins with ``@`` has this node's part
-        of the list of members. Both are noted.
+        An empty message says that the leader's lease is free. One that begins with ``@`` has this node's part of the
+        list of members. Both are noted.
         """
         last_write = b""
         for message in messages:
