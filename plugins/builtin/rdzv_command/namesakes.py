@@ -35,7 +35,7 @@ def find_live_namesakes(args: Namespace, overview: Overview, namesakes: Iterable
     """If the run is lost, return the live jobs that wanted its id and run as ``ID@...``, by their full id.
 
     A run is lost if its nodes have all vanished without ending it. It may only be suspended, so it keeps its id. A
-    killed job that is submitted again therefore gets such a longer id.
+    killed job that is submitted again may therefore get such a longer id.
     """
     if overview.state != "lost":
         return {}

@@ -111,7 +111,7 @@ class K8sRendezvousBackend(Unpicklable, CoordinationBackend):
     ) -> KeepAliveAnswer:
         """Renew the node's Lease, and read or renew the run's Lease, which names the leader: two requests.
 
-        Unless ``keep`` is 0, a leader also keeps the register and the member list ``group`` for so many more seconds.
+        Unless ``keep`` is 0, a leader also keeps the register and the member list ``group`` at least so many seconds.
         """
         known = self._nodes.keep_alive(node_id, seq, ttl)
         answer = self._answer(node_id, ttl, keep, known=known, lead=lead)

@@ -126,8 +126,7 @@ def _as_shown(record: Record) -> Record:
 def _judge_failures(members: Sequence[Record], round_number: int) -> Cause | None:
     """Describe the workers' failures in the round, and blame a host if they point to one; None if none has failed.
 
-    The suspects are the members whose kind of error points most strongly to their own host. One of them is blamed
-    only if they are few, and such an error counts against a host.
+    The suspects are the members whose kind of error points most strongly to their own host.
     """
     failed = [record for record in members if record.report_on(round_number).failure]
     if not failed:

@@ -67,7 +67,7 @@ class _FirstRuns:
 def compare_data(replay: Replay) -> Iterator[Finding]:
     """Yield for each repeated step with data whether it has got the same batch as before the kill.
 
-    If the drill has seen no batch at all, yield one finding that says so.
+    If none of them had a batch before the kill, yield one finding that says so.
     """
     pairs_of_each_step = _pairs_by_step(replay)
     steps_with_data = [pairs for pairs in pairs_of_each_step if _had_data(pairs)]

@@ -70,7 +70,7 @@ class Batches:
     def leave(self, call: Call | None, output: object) -> None:
         """Remember the outputs of a call of the model, so that they do not count as data in a later call.
 
-        For a call with gradients, also watch for its backward pass. And note the random generators' states, to see
+        For a call with gradients, also watch for its backward pass, and note the random generators' states, to see
         whether code outside the model uses them next.
         """
         for tensor in leaves(output):
