@@ -220,7 +220,7 @@ class Replica:
         if token != self.token:
             self.read_soon(GRACE)  # unless a push comes first
         elif token is None:
-            # The store is empty, so a new node needs no read. A node that knows a register reads to confirm the loss.
+            # The store is empty, so a new node needs no read. A node that knows a register keeps any planned read.
             self.is_read = True
             if self.known is None:
                 self.read_at = None
