@@ -178,6 +178,19 @@ def test_result_lists_a_stopped_worker_only_if_it_is_the_cause(launch, start_pro
     assert root_cause(node) == ranks[0]
 
 
+def test_result_omits_a_stopped_worker_whose_known_program_has_not_raised(launch, start_process):
+    node = launch(crashed := start_process(rank=0), healthy := start_process(rank=1))
+    record(healthy, "OSError: the upload has failed", at=1)  # as a helper process does, which inherits the file's name
+    node.samplers[1].look(0, Mock())
+    assert node.samplers[1].program
+    exits(crashed, 3)
+    node.look()
+
+    node.workers.terminate()
+
+    assert list(node.workers.result().failures) == [0]
+
+
 def test_result_omits_a_worker_that_raises_after_our_sigterm(launch, start_process):
     node = launch(crashed := start_process(rank=0), stopped := start_process(rank=1))
     exits(crashed, 3)
