@@ -57,9 +57,10 @@ class Comparison:
         self._samples = read_samples(store)
 
     def compare(self, node_rank: int, nodes: int, world: int) -> None:
-        """Warn once of each difference between the members or from the last round, as in the version of torch.
+        """Warn once of each difference in torch's version or a script, between the members or from the last round.
 
-        Call it when the workers have started, ``world`` of them on all ``nodes`` together.
+        With a fixed number of nodes, also warn of a new world size. Call it when the workers have started, ``world`` of
+        them on all ``nodes`` together.
         """
         # The only member of a round exchanges no samples.
         samples = self._samples if nodes > 1 else self._own_samples()

@@ -54,7 +54,7 @@ class Notices(Watcher):
         yield from self._report_would_save(scene)
 
         if scene.notice is None:
-            # The saves so far were not for a notice, so they will not count when one comes.
+            # Of the saves so far, only those of the last EARLY_SAVE_SECONDS may count when a notice comes.
             self._saves_count_from = scene.now - EARLY_SAVE_SECONDS
             return
 
