@@ -35,7 +35,7 @@ _folders_that_keep_probes: set[Path] = set()
 class Mount:
     """The file system of a folder. The folder need not exist yet.
 
-    It is found by its device, in ``/proc/self/mountinfo``. The folder backend has its own ``rdzv_folder.mounts.Mount``.
+    It is found by its device, in ``/proc/self/mountinfo``.
     """
 
     def __init__(self, folder: Path) -> None:
