@@ -45,7 +45,7 @@ class Notices(Watcher):
             text = (
                 f"From now on, SIGTERM gives the workers a notice of {seconds:g} s (leave_notice), and they get the "
                 "signal itself only afterwards. To save during the notice, a script needs Checkpoints, "
-                "worker.notice(), or RendezvousCallback for Lightning or Transformers."
+                "worker.notice(), or our callback for Lightning or Transformers."
             )
             yield Say(INFO, text)
 
