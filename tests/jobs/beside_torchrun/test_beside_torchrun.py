@@ -17,7 +17,7 @@ AS_FAST_AS_TORCH = {"exit_timeout": 0, "kill_timeout": 30}
 """What the manual advises for a debugging run."""
 
 OPTIONS = {"kill": {}, "giving up": {**AS_FAST_AS_TORCH, "max_rounds_without_progress": 2}}
-"""For the other endings. The peer of a killed rank needs the default time to raise and exit."""
+"""The endings that do not use ``AS_FAST_AS_TORCH`` alone. A killed rank's peer needs the default time to exit."""
 
 EXPECTED = {
     "restart": {"status: 0"},
