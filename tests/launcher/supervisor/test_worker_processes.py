@@ -46,9 +46,10 @@ EXITS_WITH_0 = "signal.signal(signal.SIGTERM, lambda *_: os._exit(0))"
 class Node:
     """The workers of one launcher. Each look is ten seconds after the last."""
 
-    def __init__(self, scripted: tuple[ScriptedProcess, ...], memory, orphans) -> None:
+    def __init__(self, scripted: tuple[ScriptedProcess, ...], memory, orphans, stderrs=()) -> None:
         context = self.context = SubprocessContext.__new__(SubprocessContext)
-        context.entrypoint, context.nprocs, context.stdouts, context.stderrs = "python", len(scripted), {}, {}
+        context.entrypoint, context.nprocs, context.stdouts = "python", len(scripted), {}
+        context.stderrs = dict(stderrs)
         context.error_files = {rank: one.error_file for rank, one in enumerate(scripted)}
         context.subprocess_handlers = {rank: _handler_of(one) for rank, one in enumerate(scripted)}
         context._running_local_ranks, context._failures = set(range(len(scripted))), {}
@@ -176,6 +177,21 @@ def test_result_lists_a_stopped_worker_only_if_it_is_the_cause(launch, start_pro
 
     assert list(node.workers.result().failures) == ranks
     assert root_cause(node) == ranks[0]
+
+
+@pytest.mark.parametrize(("crash", "rank"), [(LOST_PEER, 1), ("KeyError: 'label'", 0)])
+def test_hidden_stderr_is_that_of_the_root_cause(share, orphans, start_process, crash, rank):
+    crashed, hung = start_process(rank=0), start_process(rank=1)
+    node = Node((crashed, hung), share(leave_notice=25.0), orphans, stderrs={0: "0.log", 1: "1.log"})
+    record(crashed, crash, at=1)
+    record(hung, "ValueError: no step", at=2)
+    exits(crashed, 1)
+    node.look()
+
+    node.workers.terminate()
+
+    assert root_cause(node) == rank
+    assert node.workers.describe_hidden_stderr() == f"See {rank}.log for the stderr of rank {rank}."
 
 
 def test_result_omits_a_stopped_worker_whose_known_program_has_not_raised(launch, start_process):
