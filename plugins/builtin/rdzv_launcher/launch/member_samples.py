@@ -1,4 +1,5 @@
 """Lets the members of a round compare things, such as their versions of torch, while they arrive at its store.
+
 Each such thing is a *topic*. A *sample* is one of its values, with the host of a member that has it.
 
 All samples are one value in the store of the round. It soon has each common value, and then a member needs one call to

@@ -1,5 +1,6 @@
 """Shows what a launcher's workers do to the watchers, such as that for hangs, and carries out what these ask for.
-They get a *scene*: all that the launcher sees at one moment, with each worker's *signs* of life.
+
+The watchers get a *scene*: all that the launcher sees at one moment, with each worker's *signs* of life.
 """
 
 from __future__ import annotations

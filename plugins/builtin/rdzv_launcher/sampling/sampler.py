@@ -1,6 +1,7 @@
 """Keeps the :class:`Signs` of one worker: when it last made a step, began a collective, wrote a file, and so on.
-They come from shared memory, in which the worker leaves its reports (the *slot* and the *note*) and regular *samples*
-of its state, and from what its processes (its *family*) do.
+
+The signs come from shared memory, in which the worker leaves its reports (the *slot* and the *note*) and regular
+*samples* of its state, and from what its processes (its *family*) do.
 
 - The launcher cannot judge a worker at all if it has ``no sample`` of the program, or if torch has ``no counters`` that
   show which collectives are complete.

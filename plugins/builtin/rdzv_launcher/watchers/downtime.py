@@ -1,4 +1,5 @@
 """Measures what a restart costs, on the clock of one node.
+
 A *call* is one of ``progress()`` without a pause, and the *stride* is the number of steps from one call to the next.
 """
 

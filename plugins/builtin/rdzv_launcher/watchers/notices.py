@@ -1,5 +1,7 @@
 """Passes a *notice* on to the workers: the warning to save before a planned restart or a preemption.
-It tells the leader that they would save at one, and when they have. A *soft* notice lasts longer while workers save.
+
+The leader is told that they would save at a notice, and when they have saved. A *soft* notice lasts longer while
+workers save.
 """
 
 from __future__ import annotations

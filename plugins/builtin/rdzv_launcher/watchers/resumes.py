@@ -1,4 +1,5 @@
 """Remembers how far a job has got, and warns if a restart has damaged its training.
+
 A worker *recounts* if its steps go down within a round, as in each epoch. Its *stride* is the number of steps between
 two *calls* of ``progress()``.
 """

@@ -1,4 +1,5 @@
 """Applies ``stall_timeout`` to workers that report their steps, with *calls* of ``progress()``.
+
 A node is *silent* here if its steps cannot show a stall. It then neither causes a restart nor prevents one.
 
 ``hangs.py`` applies the timeout to workers that report no steps.

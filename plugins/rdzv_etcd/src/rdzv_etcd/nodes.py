@@ -1,5 +1,7 @@
-"""Writes the records of nodes, keeps them alive, and takes the lead for them. Each such call also reads the status:
-the keys that show who leads, the leader's last keep-alive, and the last write of the run's shared state.
+"""Writes the records of nodes, keeps them alive, and takes the lead for them.
+
+Each such call also reads the status: the keys that show who leads, the leader's last keep-alive, and the last write of
+the run's shared state.
 
 A record is a key with a lease. A write is ignored if a later one of the same node has reached etcd first. The leader's
 key has the lease of the leader's record.

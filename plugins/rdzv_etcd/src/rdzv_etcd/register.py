@@ -1,5 +1,6 @@
-"""Reads, writes and watches the register of a run, the one value that all nodes share. In etcd it is two keys: its
-bytes, and the *fence*, which holds a new random word after each write.
+"""Reads, writes and watches the register of a run, the one value that all nodes share.
+
+In etcd it is two keys: its bytes, and the *fence*, which holds a new random word after each write.
 
 A token is ``<revision>.<word of the fence>``. A write compares both, because revisions repeat after a restore from a
 backup.

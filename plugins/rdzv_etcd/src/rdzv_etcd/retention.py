@@ -1,5 +1,7 @@
-"""Binds the register and the pages of a run to etcd's leases, and renews those. The fence is a small key that is
-written together with the register, and has the same lease. So each keep-alive reads that lease with the status.
+"""Binds the register and the pages of a run to etcd's leases, and renews those.
+
+The fence is a small key that is written together with the register, and has the same lease. So each keep-alive reads
+that lease with the status.
 
 No read here that needs a key's lease asks for ``keys_only``: etcd 3.7 then leaves the lease out.
 """
