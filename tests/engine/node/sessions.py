@@ -157,6 +157,7 @@ class SessionNode:
         self.connect_error: Exception | None = None
         self.connects = True
         self.hosted: list[Host] = []
+        self.store_addr = "h"
         self.hosts = True
         """Whether it opens a store when it is rank 0; otherwise it never comes to an end with that."""
         self.dead: frozenset[str] = frozenset()
@@ -204,7 +205,8 @@ class SessionNode:
                     self._answer = Placed()
                 case Host(assignment) if self.hosts:
                     self.hosted.append(order)
-                    self.session.inbox.append(Hosted(assignment.round_id, Bootstrap(addr="h", port=assignment.round)))
+                    address = Bootstrap(addr=self.store_addr, port=assignment.round)
+                    self.session.inbox.append(Hosted(assignment.round_id, address))
                 case Connect(assignment) if self.connects:
                     self.session.inbox.append(
                         Connected(assignment.round_id, f"store of {assignment.round_id}", self.connect_error)

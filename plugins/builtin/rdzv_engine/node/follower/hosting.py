@@ -28,6 +28,8 @@ class Hosting:
         self._reporter = reporter
         self._hosted: Hosted | None = None
         """The store that this node has ordered last. It has no address until it is open."""
+        self._published_addr = ""
+        """The address that this node has published last, also in an earlier round."""
 
     def forget(self) -> None:
         """This node is back at the barrier."""
@@ -64,7 +66,9 @@ class Hosting:
             return frozenset()
 
         roster = yield from read_roster()
-        versions = ip_versions(readable_records(roster))
+        addresses = [record.addr for record in readable_records(roster)]
+        # The published address counts too, because rank 0 may have switched to it for a node that has left since.
+        versions = ip_versions([*addresses, self._published_addr])
         return versions if len(versions) > 1 else frozenset()
 
     def _publish_address(self, address: Bootstrap) -> Steps[bool]:
@@ -75,5 +79,6 @@ class Hosting:
             self._replica.read_soon(GRACE)
             return False
 
+        self._published_addr = address.addr
         self._reporter.note(f"as rank 0 published the TCPStore at {address.addr}:{address.port}")
         return True
