@@ -85,7 +85,7 @@ class Starter:
         if len(began) != 1:
             errors.append(f"the ranks begin at {sorted(began)}")
         if errors:
-            return Outcome(None, errors[0], self._reported("warning"))
+            return Outcome(None, "; then ".join(errors), self._reported("warning"))
         return Outcome(began.pop(), None, self._reported("warning"))
 
     def _reported(self, key: str) -> list:
