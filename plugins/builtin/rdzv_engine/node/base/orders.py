@@ -70,7 +70,7 @@ class Host(Struct, frozen=True):
 
     assignment: Assignment
     versions: frozenset[int] = frozenset()
-    """The IP versions of the members' addresses, if they are known to differ."""
+    """Both IP versions if rank 0 should switch to its other one; otherwise empty."""
 
 
 class Connect(Struct, frozen=True):

@@ -57,9 +57,10 @@ class Hosting:
         return (yield from self._publish_address(hosted.address))
 
     def _ip_versions(self) -> Steps[frozenset[int]]:
-        """Return the nodes' IP versions if they differ, and a member could not connect in the last round.
+        """Return both IP versions if rank 0 should switch to its other one; otherwise none.
 
-        Rank 0 then switches to its other IP version. After any other restart, it must keep the one that has worked.
+        It should if a member could not connect in the last round, and both versions are in use. After any other
+        restart, it must keep the one that has worked.
         """
         assert self._replica.stored is not None
         if self._replica.stored.trouble is not Restart.UNREACHABLE:
