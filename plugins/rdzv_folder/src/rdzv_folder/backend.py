@@ -54,13 +54,12 @@ class FolderBackend(Unpicklable, KeyValueBackend):
     options = FOLDER_OPTIONS
 
     def __init__(self, folder: str, run_id: str, timeout: float | None = None) -> None:
-        """``_pace`` times the polling, ``_mirrors`` caches watched keys, and ``_sweep_at`` is the next clean-up."""
         super().__init__(run_id)
         self.folder = folder
         self._access = PerProcess(partial(Access, folder, run_id, timeout))
-        self._pace = PerProcess(Pace)
-        self._mirrors: dict[str, Mirror] = {}
-        self._sweep_at = -math.inf
+        self._pace = PerProcess(Pace)  # times the polling
+        self._mirrors: dict[str, Mirror] = {}  # a cache of the watched keys, for each group
+        self._sweep_at = -math.inf  # when the next clean-up is due
         self.has_ended = False
         """The handler sets this when the job has ended. A job that was only stopped may go on, and needs its pages."""
 
