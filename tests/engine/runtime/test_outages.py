@@ -259,6 +259,35 @@ def test_internal_error_that_lasts_a_ttl_ends_the_node(cluster: HandlerCluster, 
             call()
 
 
+@pytest.mark.filterwarnings("ignore::pytest.PytestUnhandledThreadExceptionWarning")
+@pytest.mark.parametrize("is_spare", [False, True])
+def test_node_whose_session_thread_has_died_fails_its_calls(cluster: HandlerCluster, monkeypatch, is_spare):
+    member = cluster.node(1, 1)
+    cluster.meet(member)
+    node = cluster.node(1, 1) if is_spare else member
+    runner = node.handler._runner
+    watch_register = runner._watchers.watch_register
+
+    def fail_in_session_thread() -> None:
+        if threading.current_thread().name == "rdzv-session":
+            raise MemoryError
+        watch_register()
+
+    monkeypatch.setattr(runner._watchers, "watch_register", fail_in_session_thread)
+    if not is_spare:
+        runner.post(Nudge())
+        cluster.until("its session has ended", lambda: runner.ended)
+
+    for call in (node.handler.next_rendezvous, node.handler.num_nodes_waiting):
+        with pytest.raises(RendezvousError, match="hit an internal error in tests: MemoryError"):
+            call()
+
+    session_threads = [thread for thread in threading.enumerate() if thread.name == "rdzv-session"]
+    member.handler.leave("the test is over")
+    for thread in session_threads:  # otherwise the exception might be reported during another test
+        thread.join(SOON)
+
+
 def test_leave_returns_despite_a_persistent_internal_error(cluster: HandlerCluster, alone: HandlerNode, monkeypatch):
     cluster.meet(alone)
     for name in ("keep_alive", "withdraw"):
