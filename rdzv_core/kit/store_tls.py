@@ -95,7 +95,9 @@ class StoreTLS:
             cause = "this node has no run key (RDZV_RUN_KEY_FILE)"
 
         if self.is_required:
-            raise RendezvousConnectionError(f"TLS is required, but {store} has none: {cause}.", permanent=True)
+            refusal = RendezvousConnectionError(f"TLS is required, but {store} has none: {cause}.", permanent=True)
+            refusal.is_final = True
+            raise refusal
         if not self._has_warned:
             self._has_warned = True
             logger.warning("Anyone who can reach %s can read and write it, since it has no TLS: %s.", store, cause)

@@ -19,14 +19,18 @@ logger = logging.getLogger("rdzv_core.torchrun")
 _REASON = "rdzv_reason"
 """The attribute of a ``SystemExit`` that has the text for the error file."""
 
+_TRACEBACK = "rdzv_traceback"
+"""The attribute of a ``SystemExit`` that has the traceback for the error file; empty if there is none."""
 
-def create_exit(status: int, reason: str) -> SystemExit:
+
+def create_exit(status: int, reason: str, traceback: str = "") -> SystemExit:
     """Return a ``SystemExit`` that carries the reason for the error file. Safe in a signal handler.
 
     The file is not written yet, because a launcher whose job has succeeded ignores a late signal.
     """
     ending = SystemExit(status)
     vars(ending)[_REASON] = reason
+    vars(ending)[_TRACEBACK] = traceback
     return ending
 
 
@@ -51,7 +55,8 @@ def record_exit(ending: BaseException | None) -> None:
         return
 
     # These are the keys of the file that torchrun writes for a failed worker. TorchX fails without "errorCode".
-    details = {"py_callstack": reason, "timestamp": str(int(time.time()))}
+    callstack = vars(ending)[_TRACEBACK] or reason
+    details = {"py_callstack": callstack, "timestamp": str(int(time.time()))}
     content = {"message": {"message": reason, "errorCode": ending.code, "extraInfo": details}}
     try:
         with open(path, "w", encoding="utf-8") as file:
