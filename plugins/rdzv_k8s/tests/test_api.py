@@ -9,17 +9,22 @@ from contextlib import closing, suppress
 from http.server import BaseHTTPRequestHandler, HTTPServer
 
 import pytest
+from rdzv_k8s import create_handler
 from rdzv_k8s.api import Api
 from rdzv_k8s.backend import K8sRendezvousBackend
 from rdzv_k8s.lookout import Lookout
 from rdzv_k8s.pod import Identity
 from rdzv_k8s.target import find_target
 
-from rdzv_core import RendezvousConnectionError
+from rdzv_core import RendezvousConnectionError, RendezvousParameters
 from rdzv_core.kit.tls import client_context
 
 MISSING = b'HTTP/1.0 404 Not Found\r\n\r\n{"kind": "Status", "message": "not found"}'
 EMPTY = b'HTTP/1.0 200 OK\r\n\r\n{"metadata": {"resourceVersion": "1"}, "items": []}'
+CONFLICT = b'HTTP/1.0 409 Conflict\r\n\r\n{"kind": "Status", "message": "exists"}'
+FAILED_TEST = b'HTTP/1.0 422 No\r\n\r\n{"kind": "Status", "message": "rejected"}'
+UNAUTHORIZED = b'HTTP/1.0 401 No\r\n\r\n{"kind": "Status", "message": "Unauthorized"}'
+FORBIDDEN = b'HTTP/1.0 403 No\r\n\r\n{"kind": "Status", "message": "the user cannot get resource leases"}'
 RUN = b'{"metadata": {"name": "%s", "resourceVersion": "2", "annotations": {"ttl": "900", "token": "t"}}}'
 
 
@@ -32,7 +37,7 @@ class Scripted(BaseHTTPRequestHandler):
             self.server.answers.pop(0).replace(b"%s", self.path.rpartition("%3D")[2].partition("&")[0].encode())
         )
 
-    do_PATCH = do_GET
+    do_PATCH = do_POST = do_DELETE = do_GET
 
 
 @pytest.fixture
@@ -128,3 +133,75 @@ def test_the_server_of_a_kubeconfig_may_have_a_path(script, tmp_path):
     with closing(Api(find_target("", "no account", {"KUBECONFIG": str(config)}, "it"), 20)) as api:
         api.call("get", "/api")
     assert script.path == "/clusters/a/api"
+
+
+@pytest.fixture
+def refusal_at(script, monkeypatch):
+    """Returns the error that one client raises for an answer at a given time. The first call creates that client."""
+    clients = []
+
+    def ask(now, answer, *, joins=True, **options):
+        monkeypatch.setattr("rdzv_k8s.api.monotonic", lambda: began + now)
+        if not clients:
+            params = RendezvousParameters("k8s", f"http://127.0.0.1:{script.server_port}/space", "run", 1, 1, **options)
+            params.joins = joins
+            clients.append(create_handler(params))
+        script.answers = [answer] * 2  # after a 401, the client asks again with a new token
+        with pytest.raises(RendezvousConnectionError) as caught:
+            clients[0].backend.get_state()
+        return caught.value
+
+    began = float(int(time.monotonic())) + 1000  # the sockets use the real clock, so no request times out
+    yield ask
+    clients[0].backend.close()
+
+
+@pytest.mark.parametrize("answer", [UNAUTHORIZED, FORBIDDEN], ids=["401", "403"])
+@pytest.mark.parametrize(
+    ("options", "seconds"), [({}, 30), ({"connect_timeout": 20}, 10), ({"join_timeout": 40}, 20)], ids=str
+)
+def test_a_node_retries_a_denial_for_a_while_after_the_first_one(refusal_at, answer, options, seconds):
+    assert not refusal_at(0, b"", **options).permanent  # the server is away at first, which does not use up the time
+
+    assert not refusal_at(100, answer).permanent
+    assert not refusal_at(100 + seconds - 1, answer).permanent
+    assert refusal_at(100 + seconds, answer).permanent
+
+
+def test_a_missing_role_is_named_at_once_and_is_final_only_later(refusal_at):
+    first, last = refusal_at(0, FORBIDDEN), refusal_at(30, FORBIDDEN)
+    assert "needs a Role" in str(first)
+    assert "needs a Role" in str(last)
+    assert (first.is_final, last.is_final) == (False, True)
+
+
+def test_a_command_does_not_retry_a_denial(refusal_at):
+    assert refusal_at(0, FORBIDDEN, joins=False).permanent
+
+
+def test_a_node_does_not_retry_the_refusal_of_a_server_that_is_not_kubernetes(refusal_at):
+    assert refusal_at(0, b"HTTP/1.0 404 Not Found\r\n\r\n<html>").permanent
+
+
+@pytest.mark.parametrize(
+    ("verb", "answer", "delay"),
+    [
+        ("get", EMPTY, 6),
+        ("list", EMPTY, 6),
+        ("delete", EMPTY, 6),
+        ("create", CONFLICT, 6),
+        ("patch", FAILED_TEST, 6),
+        ("create", EMPTY, 3),
+        ("patch", EMPTY, 3),
+    ],
+    ids=["get", "list", "delete", "refused create", "refused patch", "create", "patch"],
+)
+def test_only_a_fast_write_that_stores_an_object_lowers_the_expected_delay(
+    script, backend, monkeypatch, verb, answer, delay
+):
+    now = time.monotonic()
+    monkeypatch.setattr("rdzv_core.kit.http.connection.monotonic", lambda: now)  # each answer takes no time
+    backend.api.patience.note_answer(6)
+    script.answers = [answer]
+    backend.api.call(verb, "/leases")
+    assert backend.api.patience.delay == delay

@@ -1,17 +1,96 @@
-"""API servers that go away, and credentials that change."""
+"""API servers that go away, refuse or delay requests, and credentials that change."""
 
 from __future__ import annotations
 
+import select
+import socket
 import time
 from contextlib import suppress
 
 import pytest
 import trustme
 from rdzv_k8s import create_handler
-from rdzv_testing.conformance import eventually, together
+from rdzv_testing.conformance import Waiting, eventually, together
 
-from plugins.rdzv_k8s.tests.cluster import ApiServer
+from plugins.rdzv_k8s.tests.cluster import ApiServer, manifest
 from rdzv_core import RendezvousConnectionError, RendezvousParameters
+from rdzv_core.api import Observers
+from rdzv_core.events import StoreLost
+
+WEBHOOKS = "/apis/admissionregistration.k8s.io/v1/validatingwebhookconfigurations"
+
+
+@pytest.fixture
+def make_node(server):
+    """Makes the handlers of jobs with one node, and shuts them down."""
+    nodes = []
+
+    def make(account, **options):
+        options["service_account"] = str(account)
+        nodes.append(create_handler(RendezvousParameters("k8s", server.endpoint, "run", 1, 1, "127.0.0.1", **options)))
+        return nodes[-1]
+
+    yield make
+    for node in nodes:
+        node.shutdown()
+
+
+@pytest.fixture
+def _slow_writes(namespace):
+    """A webhook never answers. The API server waits a second for it at each write of a Lease, and then goes on."""
+    with socket.create_server(("127.0.0.1", 0), backlog=1024) as silent:
+        rule = {"apiGroups": ["*"], "apiVersions": ["*"], "operations": ["CREATE", "UPDATE"], "resources": ["leases"]}
+        webhook = {
+            "name": "policy.example.org",
+            "admissionReviewVersions": ["v1"],
+            "sideEffects": "None",
+            "rules": [rule],
+            "namespaceSelector": {"matchLabels": {"kubernetes.io/metadata.name": namespace.name}},
+            "clientConfig": {"url": f"https://127.0.0.1:{silent.getsockname()[1]}/"},
+            "failurePolicy": "Ignore",
+            "timeoutSeconds": 1,
+        }
+        namespace.ask("POST", WEBHOOKS, {"metadata": {"name": namespace.name}, "webhooks": [webhook]})
+
+        def is_webhook_asked():
+            namespace.ask("POST", f"{namespace.leases}?dryRun=All", {"metadata": {"name": "probe"}})
+            return select.select([silent], [], [], 0)[0]
+
+        eventually("the server asks the webhook", is_webhook_asked)
+        yield
+        namespace.ask("DELETE", f"{WEBHOOKS}/{namespace.name}")
+
+
+@pytest.mark.needs_torch
+def test_a_new_node_joins_if_the_server_learns_of_its_role_late(namespace, make_node, monkeypatch):
+    monkeypatch.setattr("rdzv_k8s.handler._STARTUP_SECONDS", 150)  # for a busy machine
+    node, events = make_node(namespace.account(name="default")), []
+    node.observe(Observers(events=events.append))
+
+    joining = Waiting(node.next_rendezvous)
+    warning = eventually("a warning", lambda: next((each for each in events if isinstance(each, StoreLost)), None))
+    assert "needs a Role" in warning.error
+
+    *_, binding = manifest("role.yaml")
+    subjects = [{"kind": "ServiceAccount", "name": "default"}]
+    namespace.create(binding | {"metadata": {"name": "late"}, "subjects": subjects})
+    assert joining.result().world_size == 1
+
+
+@pytest.mark.needs_torch
+def test_a_missing_role_fails_the_join_for_good_even_with_a_short_connect_timeout(namespace, make_node):
+    node = make_node(namespace.account(name="default"), connect_timeout=4)
+    with pytest.raises(RendezvousConnectionError, match="needs a Role") as caught:
+        node.next_rendezvous()
+    assert caught.value.permanent  # so torchrun exits with 1, and not with 75
+
+
+@pytest.mark.needs_torch
+@pytest.mark.before_release
+@pytest.mark.usefixtures("_slow_writes")
+def test_a_round_forms_although_a_webhook_delays_each_write_beyond_read_timeout(namespace, make_node):
+    node = make_node(namespace.pod("a"), read_timeout=0.8, join_timeout=120)
+    assert node.next_rendezvous().world_size == 1
 
 
 def test_a_token_is_read_again_when_it_is_old_and_when_it_is_refused(namespace, client, monkeypatch):

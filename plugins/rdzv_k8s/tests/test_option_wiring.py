@@ -44,9 +44,11 @@ OPTIONS = [
     Row("domain_label=rack", lambda handler: see(handler, NODE).domain, "rack-7"),
     Row("domain_label=rack", lambda handler: see(handler, DELETED_POD).domain, "rack-7"),
     Row("leave_taints=spot,repair", lambda handler: see(handler, NODE).notice is not None, True),
-    # An option of the handler that this plugin reads too.
+    # Options of the handler that this plugin reads too.
     Row("leave_notice=43", lambda handler: see(handler, NODE).notice, 43, given="leave_taints=repair"),
     Row("leave_notice=44", lambda handler: see(handler, DELETED_POD).notice, 44),
+    Row("connect_timeout=22", "backend.api._startup_seconds", 11),
+    Row("join_timeout=46", "backend.api._startup_seconds", 23),
 ]
 
 
