@@ -74,13 +74,17 @@ class Container:
 
 
 class Kubelet:
-    """``services`` maps the address of a Service to that of a server on loopback. ``program`` replaces train.py."""
+    """``services`` maps the address of a Service to that of a server on loopback. ``program`` replaces train.py.
+
+    ``sync`` starts no pod whose index is in ``pending``, as if its Node were still pulling the image.
+    """
 
     def __init__(self, namespace: Namespace, forks: ForkServer, folder: Path) -> None:
         self.namespace, self.forks, self.folder = namespace, forks, folder
         self.containers: dict[str, Container] = {}
         self.services: dict[str, str] = {}
         self.program: Path | None = None
+        self.pending: set[str] = set()
 
     def start(self, count: int, **variables: str) -> list[Container]:
         """Wait for so many new pods, and start them in the order of their names."""
@@ -97,7 +101,8 @@ class Kubelet:
         """Start new pods, stop deleted ones, and report those that have ended."""
         for pod in self.namespace.ask("GET", self.namespace.pods)["items"]:
             name, is_deleted = pod["metadata"]["name"], "deletionTimestamp" in pod["metadata"]
-            if name not in self.containers and is_deleted:
+            is_pending = pod["metadata"]["labels"].get("batch.kubernetes.io/job-completion-index") in self.pending
+            if name not in self.containers and (is_deleted or is_pending):
                 continue
             container = self.containers.get(name) or self._run(pod, variables)
             path, code = f"{self.namespace.pods}/{name}", container.process.poll()

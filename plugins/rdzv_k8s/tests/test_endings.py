@@ -8,6 +8,7 @@ import sys
 from contextlib import ExitStack
 from pathlib import Path
 
+import psutil
 import pytest
 from rdzv_redis import RedisServer
 from rdzv_testing.conformance import eventually
@@ -88,6 +89,45 @@ def test_the_job_ends_as_its_workers_do(job, ending):
     job.trains()
     job.scene.end(ending)
     job.ends_with(ENDINGS[ending])
+
+
+@pytest.mark.parametrize("recipe", [each for each in each_recipe(in_ci=True) if each.values != ("kubeflow.yaml",)])
+def test_a_pod_whose_launcher_has_an_accident_is_replaced_and_the_job_succeeds(job, kubelet):
+    # The third pod comes to a running job, so the test need not wait for the end of the job's first minute.
+    # That needs a range in --nnodes, which kubeflow.yaml lacks.
+    kubelet.pending = {"2"}
+    job.until("two pods train", lambda: job.scene.trains_on(2))
+
+    logs = kubelet.folder / "logs of the third pod"
+    job.variables["PET_LOG_DIR"] = str(logs)
+    kubelet.pending = set()
+    *healthy, sick = job.trains()
+    del job.variables["PET_LOG_DIR"]  # its replacement has a healthy disk
+
+    # The launcher can create no folder for the logs of its next workers, as on a full disk. Then a worker dies.
+    logs.rename(kubelet.folder / "old logs")
+    logs.touch()
+    for child in psutil.Process(healthy[0].process.pid).children():
+        child.kill()
+    assert sick.process.wait(120) == 75
+    assert "NotADirectoryError" in sick.log
+
+    job.until("a new pod starts", lambda: len(kubelet.containers) == 4)
+    *survivors, _ = job.trains()
+    assert survivors == healthy
+
+    job.scene.end("finish")
+    job.ends_with(0)
+
+
+@pytest.mark.parametrize("recipe", each_recipe(in_ci=True))
+def test_a_mistake_on_every_pod_fails_the_job_and_no_pod_is_replaced(job, kubelet):
+    # With --no-python, each launcher fails after the first round has formed, because train.py is not executable.
+    job.variables |= PATIENT | {"PET_RUN_PATH": "0", "PET_NO_PYTHON": "1"}
+    job.until("three pods start", lambda: len(kubelet.containers) == 3)
+
+    job.ends_with(1)
+    assert any("PermissionError" in pod.log for pod in kubelet.containers.values())
 
 
 @pytest.mark.parametrize("recipe", each_recipe())

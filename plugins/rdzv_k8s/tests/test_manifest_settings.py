@@ -11,7 +11,7 @@ pytestmark = pytest.mark.parametrize("name", ["job.yaml", "jobset.yaml", "kubefl
 
 def test_a_manifest_fails_its_job_at_the_exit_codes_that_the_manual_lists(name):
     lines = (EXAMPLES.parents[1] / "docs/kubernetes.md").read_text().splitlines()
-    listed = [int(line.split("|")[2]) for line in lines if line.endswith("| is `Failed` |")]
+    listed = sorted({int(line.split("|")[2]) for line in lines if line.endswith("| is `Failed` |")})
 
     (rule,) = [rule for rule in job_of(name)["spec"]["podFailurePolicy"]["rules"] if rule["action"] == "FailJob"]
 
