@@ -10,6 +10,7 @@ import pytest
 from rdzv_launcher.proc import processes
 from rdzv_launcher.proc.family import Family
 from tests.launcher.scripted import SHELL, await_end, await_state, end
+from tests.shortages import unreadable_proc
 
 pytestmark = pytest.mark.usefixtures("orphans")
 
@@ -163,3 +164,52 @@ def test_find_children_scans_all_processes_if_they_are_fewer_than_the_threads(
 
     assert processes.find_children()(worker.pid) == [child]
     assert (len(paths) > threads) == (reads_each_thread and processes.kernel_lists_children())
+
+
+def test_processes_that_cannot_be_read_for_a_moment_stay_in_their_family(start_process):
+    worker = start_process()
+    child = worker.fork()
+    family = found(worker.pid)
+
+    with unreadable_proc():
+        family.look()
+        assert set(family.attached) == {worker.pid, child}
+        assert processes.is_alive(child)
+        assert processes.is_unreadable(child)
+
+    family.look()
+    assert set(family.attached) == {worker.pid, child}
+    assert not processes.is_unreadable(child)
+
+
+def test_process_that_ends_while_nothing_can_be_read_leaves_its_family(start_process):
+    worker = start_process()
+    family = found(worker.pid)
+    worker.process.kill()
+    worker.process.wait()
+
+    with unreadable_proc():
+        family.look()
+        assert not family.living
+        assert not processes.is_alive(worker.pid)
+        assert not processes.is_unreadable(worker.pid)
+
+
+def test_worker_that_cannot_be_read_at_its_start_is_found_later(start_process):
+    worker = start_process()
+    child = worker.fork()
+    with unreadable_proc():
+        family = found(worker.pid)
+
+    family.look()
+    assert set(family.attached) == {worker.pid, child}
+    assert family.has_session
+
+
+def test_late_first_process_is_left_out_unless_it_is_a_child_of_the_launcher(start_process):
+    stranger = start_process().fork()
+    with unreadable_proc():
+        family = Family(stranger)
+
+    family.look()
+    assert not family.members
