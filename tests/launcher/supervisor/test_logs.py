@@ -2,16 +2,19 @@
 
 from __future__ import annotations
 
+import errno
 import shutil
 import tempfile
+from pathlib import Path
 from types import SimpleNamespace
+from unittest.mock import patch
 
 import pytest
 
 from rdzv_engine.machine.state.report import Evidence
 from rdzv_launcher.private_torch.agent import printed_logs
 from rdzv_launcher.supervisor.logs import KEPT_BYTES, cut_temporary_logs, describe_full_folder, prune_temporary_logs
-from rdzv_launcher.supervisor.worker_failures import describe_failure
+from rdzv_launcher.supervisor.worker_failures import _judge_exceptions, describe_failure, recorded_exceptions
 
 
 @pytest.mark.parametrize(
@@ -66,3 +69,26 @@ def test_printed_logs_excludes_a_log_that_torch_failed_to_tail(tmp_path, encodin
         tail.stop()
     agent = SimpleNamespace(_pcontext=SimpleNamespace(_tail_logs=[tail]))
     assert printed_logs(agent) == [str(log)] * is_printed
+
+
+def test_old_logs_are_deleted_in_the_round_after_an_error_of_their_folder(tmp_path, monkeypatch):
+    monkeypatch.setattr(tempfile, "tempdir", str(tmp_path))
+    run = tmp_path / "torchelastic_a1b2_c3d/job_x"
+    for number in range(15):
+        (run / f"attempt_{number}/0").mkdir(parents=True)
+    error_file = str(run / "attempt_14/0/error.json")
+
+    error = OSError(errno.EIO, "Input/output error")
+    with patch.object(Path, "iterdir", side_effect=error), patch.object(Path, "glob", side_effect=error):
+        prune_temporary_logs(error_file)
+    assert len(list(run.iterdir())) == 15
+
+    prune_temporary_logs(error_file)
+    assert len(list(run.iterdir())) == 10
+
+
+def test_exception_is_judged_although_the_file_beside_it_cannot_be_looked_up(tmp_path):
+    error_file = tmp_path / ("e" * 255)  # a name with a suffix is too long
+    error_file.write_text('{"message": {"message": "ValueError: bad batch"}}')
+    evidence, _ = _judge_exceptions(recorded_exceptions(str(error_file)), str(error_file))
+    assert evidence is Evidence.OWN_ERROR
