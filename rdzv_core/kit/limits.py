@@ -1,4 +1,4 @@
-"""The limits of this machine that a node can meet: open files, kernel settings and memory."""
+"""The limits of this machine that a node can meet: open files, threads, kernel settings and memory."""
 
 from __future__ import annotations
 
@@ -12,6 +12,7 @@ from typing import NamedTuple
 
 __all__ = [
     "MORE_FILES",
+    "MORE_THREADS",
     "available_in_cgroup",
     "available_memory",
     "count_open_files",
@@ -22,6 +23,9 @@ __all__ = [
 
 MORE_FILES = "Raise the hard limit: ulimit -Hn, LimitNOFILE in systemd, or --ulimit nofile in Docker."
 """Advice for a process that may open too few files."""
+
+MORE_THREADS = "check ulimit -u, or the container's limit on processes"
+"""Advice for a process that cannot start a thread, as a part of a sentence."""
 
 _NO_LIMIT = 1 << 62
 """cgroup v1 shows a number above this for no limit."""

@@ -5,6 +5,9 @@ import threading
 import pytest
 from rdzv_c10d.client_thread import ClientThread, NotStarted
 
+from rdzv_core import RendezvousConnectionError
+from tests.shortages import no_threads
+
 SOON = 20.0
 
 
@@ -60,3 +63,10 @@ def test_if_connecting_fails_every_job_gets_that_error():
     assert thread.join(SOON)
     with pytest.raises(NotStarted):
         thread.submit(list).result(SOON)
+
+
+def test_refused_thread_is_an_outage_that_names_the_limit():
+    with no_threads(), pytest.raises(RendezvousConnectionError, match="ulimit -u") as failure:
+        ClientThread(lambda: (None, None))
+    assert not failure.value.permanent
+    assert not failure.value.maybe_applied

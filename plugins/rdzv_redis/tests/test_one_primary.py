@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import socket
 import time
+from concurrent.futures import Future
 from contextlib import ExitStack, suppress
 from itertools import combinations
 from types import SimpleNamespace
@@ -13,13 +14,14 @@ import redis
 import trustme
 from rdzv_redis import RedisServer
 from rdzv_redis.cluster import Cluster, _View
-from rdzv_redis.sentinels import View, _ask_for_view, elect
+from rdzv_redis.sentinels import View, _ask_for_view, _is_second_primary, elect
 from rdzv_redis.witnesses import Witness
 from rdzv_testing.proxy import FaultProxy
 from redis.crc import key_slot
 
 from rdzv_core.endpoint import Address
 from rdzv_core.errors import RendezvousConnectionError
+from rdzv_core.kit.dialling import NoThreadError
 
 from .deployments import NEVER, Sentinel, Sentinels, until, valkey_binary
 
@@ -418,3 +420,13 @@ def test_a_sentinel_api_without_epochs_names_its_primary():
     view = _ask_for_view("jobs", stream, B, LONG)
 
     assert (view.primary, view.epoch) == (A, None)
+
+
+def test_rival_that_was_not_tried_for_lack_of_a_thread_does_not_count_as_down():
+    untried, refused = Future(), Future()
+    untried.set_exception(NoThreadError("can't start new thread"))
+    refused.set_exception(ConnectionRefusedError())
+
+    assert not _is_second_primary(B, refused, [], primary_at=("a", 1))
+    with pytest.raises(NoThreadError):
+        _is_second_primary(B, untried, [], primary_at=("a", 1))

@@ -18,6 +18,7 @@ from rdzv_core.events import Event, NodeSpare
 from rdzv_core.hooks import Hooks, JoinedRound, Member, hookimpl
 from rdzv_core.options import Option
 from tests.core.hooks.fake_plugins import Plugin, hooks_of, plugin
+from tests.shortages import no_threads
 
 SOON = 30.0
 """Seconds within which what must happen has happened, also on a busy machine."""
@@ -383,3 +384,10 @@ def test_the_environment_of_the_process_is_read_by_default(monkeypatch: pytest.M
     monkeypatch.setenv("RDZV_HOOKS", "")
     monkeypatch.setattr(logging.getLogger("rdzv_core.discovery"), "disabled", True)
     assert Hooks().manager.list_name_plugin() == []
+
+
+def test_place_hook_without_a_thread_is_a_failure_of_one_round_only():
+    hooks = hooks_of(a=plugin(rdzv_place=lambda: ["n2", "n1"]))
+    with no_threads():
+        assert "can't start new thread" in (hooks.place("job-7", MEMBERS, {}, SOON).failure or "")
+    assert hooks.place("job-7", MEMBERS, {}, SOON).order == ("n2", "n1")

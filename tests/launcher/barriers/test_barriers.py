@@ -24,6 +24,7 @@ from rdzv_engine.machine.state.jobs import Job, Relation, compare
 from rdzv_engine.machine.state.register import Restart
 from tests.engine.runtime.handlers import SOON, HandlerCluster
 from tests.launcher.parts import LeaveRecorder, called_from, hash_stores, kill, torchrun_handler
+from tests.shortages import no_threads
 
 if importlib.util.find_spec("torch") is not None:
     import torch.distributed as dist
@@ -471,3 +472,16 @@ def test_all_tries_share_one_join_timeout_but_the_time_as_a_spare_does_not_count
     with pytest.raises(torch_api.RendezvousTimeoutError, match=r"In 600 s, .* no round .* host-b is walled in"):
         handler.next_rendezvous()
     assert asked == timeouts
+
+
+def test_exit_barrier_without_a_thread_leaves_the_outcome_to_the_backend(monkeypatch):
+    monkeypatch.setattr(tallies, "PASS_SECONDS", 0.0)
+    complete = Mock()
+    with no_threads():
+        ExitBarrier(dist.HashStore(), 0, 1, complete).close(has_succeeded=True)
+    complete.assert_not_called()
+
+
+def test_member_without_a_thread_gives_the_round_up_when_it_ends():
+    with no_threads():
+        assert not all_arrive(dist.HashStore(), 1, lambda: False, SOON)

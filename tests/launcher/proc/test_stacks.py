@@ -11,9 +11,11 @@ import pytest
 from rdzv_testing.suite import Waiting
 
 from rdzv_launcher.proc import stacks
+from rdzv_launcher.proc.stacks import read_lines
 from rdzv_launcher.watchers.places import describe_place, main_thread
 from tests.engine.runtime.handlers import SOON
 from tests.launcher.scripted import await_state
+from tests.shortages import no_threads
 
 
 @pytest.fixture(autouse=True)
@@ -104,3 +106,9 @@ def test_a_source_line_that_cannot_be_read_is_left_out_with_a_warning(monkeypatc
     monkeypatch.setattr(stacks, "linecache", Mock(getline=Mock(side_effect=ValueError("a null byte"))))
     assert stacks.read_lines([("train.py", 3)]) == {}
     assert "train.py:3: a null byte" in caplog.text
+
+
+def test_source_line_is_left_out_while_no_thread_can_read_it():
+    place = (__file__, 1)
+    with no_threads():
+        assert read_lines([place]) == {}

@@ -15,6 +15,7 @@ from rdzv_testing.suite import Waiting, eventually, together
 
 from tests.engine.runtime.handlers import SOON, HandlerCluster
 from tests.launcher.parts import SIGNALS, LeaveRecorder, hash_stores, kill, torchrun_handler
+from tests.shortages import no_threads
 
 if importlib.util.find_spec("torch") is not None:
     from torch.distributed.elastic.multiprocessing import SignalException
@@ -324,3 +325,12 @@ def test_signal_during_the_first_rendezvous_withdraws_the_node(cluster: HandlerC
     killer.result(within=SOON)
     assert seen.value.code == 143
     eventually("the record is withdrawn", lambda: not cluster.records, within=SOON)
+
+
+def test_added_signal_without_a_thread_still_leaves_late_and_reaches_its_handler(monkeypatch):
+    calls = Mock()
+    monkeypatch.setattr("rdzv_launcher.supervisor.signals.sleep", calls.sleep)
+    signals = LeaveSignals(calls.leave)
+    with no_threads():
+        signals._leave_before(calls.handler)(signal.SIGUSR1, None)
+    assert [name for name, *_ in calls.mock_calls] == ["sleep", "leave", "handler"]

@@ -33,13 +33,17 @@ class Relay:
                 client, (peer, *_) = self._listener.accept()
                 is_local = peer == client.getsockname()[0] or is_loopback(peer)
                 target = self.target  # read once: another thread may change it
-                if is_local and target:
+                if not is_local or not target:
+                    client.close()
+                    continue
+
+                try:
                     threading.Thread(target=self._serve, args=(client, target), name="rdzv-relay", daemon=True).start()
-                else:
+                except RuntimeError:  # no thread can be started now, but this one must stay for later clients
                     client.close()
 
     def _serve(self, client: socket.socket, target: tuple[str, int]) -> None:
-        with client, suppress(OSError), socket.create_connection(target) as store:
+        with client, suppress(OSError, RuntimeError), socket.create_connection(target) as store:
             answers = threading.Thread(target=_copy, args=(store, client), name="rdzv-relay", daemon=True)
             answers.start()
             _copy(client, store)

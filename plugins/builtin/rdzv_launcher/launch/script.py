@@ -36,7 +36,8 @@ class Script:
         if self._reader is not None and self._reader.is_alive():
             return
         self._reader = threading.Thread(target=self._read, name="rdzv-script", daemon=True)
-        self._reader.start()
+        with suppress(RuntimeError):  # no thread can be started, so the last checksum stays
+            self._reader.start()
 
     def _read(self) -> None:
         if not os.path.isfile(self._path):  # what we read from a pipe, the workers would lack

@@ -12,7 +12,7 @@ from time import monotonic
 from typing import Any
 
 from rdzv_core.endpoint import Address
-from rdzv_core.kit.dialling import in_thread
+from rdzv_core.kit.dialling import NoThreadError, in_thread
 from rdzv_core.kit.http import Connection
 
 from .cluster import Cluster, host_and_port
@@ -38,7 +38,8 @@ def check_cluster_id(cluster: Cluster, member: int, found: int) -> None:
     """Check the cluster id that a member has sent, 0 for none. If it is new, ask the other members for theirs.
 
     Raises:
-        Broken: The members disagree, but some are still in the cluster that this process has used so far.
+        Broken: The members disagree, but some are still in the cluster that this process has used so far. Or
+            no thread could be started to ask them.
         EtcdError: The members disagree, and none is in a cluster that this process has used.
     """
     if len(cluster.members) == 1 or not found:  # there is nothing to compare
@@ -62,14 +63,21 @@ def check_cluster_id(cluster: Cluster, member: int, found: int) -> None:
 
 
 def _ask_others(cluster: Cluster, sender: tuple[str, int]) -> dict[tuple[str, int], int]:
-    """Ask all other members at once. Return the ids that come in time, by address."""
+    """Ask all other members at once. Return the ids that come in time, by address.
+
+    Raises:
+        Broken: No thread could be started to ask a member, so its silence would prove nothing.
+    """
     seconds = min(cluster.share, _LONGEST_WAIT)
     others = [address for address in cluster.members if address != sender]
     requests = {in_thread(_ask, cluster, address, monotonic() + seconds): address for address in others}
 
     ids = {}
     for request in wait(requests, seconds).done:
-        if not request.exception() and request.result():
+        failure = request.exception()
+        if isinstance(failure, NoThreadError):
+            raise Broken(str(failure), sent=True, has_advice=True)
+        if failure is None and request.result():
             ids[requests[request]] = request.result()
     return ids
 

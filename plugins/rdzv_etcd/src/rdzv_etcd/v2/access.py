@@ -20,7 +20,7 @@ from typing import Any, TypeVar
 
 from rdzv_core.errors import RendezvousConnectionError
 from rdzv_core.kit.backoff import Backoff
-from rdzv_core.kit.dialling import in_thread
+from rdzv_core.kit.dialling import NoThreadError, in_thread
 from rdzv_core.kit.forks import PerProcess
 from rdzv_core.kit.patience import Patience
 
@@ -167,6 +167,9 @@ class Access:
         set_timeout(client, self.patience.silence)
         errors: list[Exception] = []  # _run_call() puts the call's error here
         answer: Future[_T] = in_thread(_run_call, call, client, errors)
+        if answer.done() and isinstance(answer.exception(), NoThreadError):
+            raise Broken(str(answer.exception()), sent=False, has_advice=True)
+
         has_ended = self.patience.wait_for(answer, deadline)  # waits beyond the deadline if etcd has been slow
         if not has_ended:
             late[member] = answer
