@@ -29,6 +29,7 @@ from rdzv_engine.runtime.handler import DynamicRendezvousHandler
 from rdzv_engine.runtime.localhost import check_own_address, own_address
 from tests.engine.runtime.handlers import PATIENT, RUN, SOON, HandlerCluster, HandlerNode
 from tests.engine.runtime.tcp_stores import HERE, assignment, tcp
+from tests.shortages import no_ephemeral_ports
 
 
 @pytest.fixture
@@ -545,3 +546,22 @@ def test_no_name_of_this_machine_is_looked_up(cluster: HandlerCluster, monkeypat
         monkeypatch.setattr(socket, name, slow)
     node = cluster.node(1, 1, options=PATIENT)
     assert cluster.meet(node)[0].world_size == 1
+
+
+# --- used-up ephemeral ports ----------------------------------------------------------------------------------
+
+
+@pytest.mark.needs_torch
+@pytest.mark.parametrize("workers_open_store", ["0", "1"])
+def test_rounds_form_although_the_ephemeral_ports_are_used_up(cluster: HandlerCluster, monkeypatch, workers_open_store):
+    monkeypatch.setenv("TORCH_DISABLE_SHARE_RDZV_TCP_STORE", workers_open_store)
+    nodes = [cluster.node(2, 2, HERE, stores=tcp()) for _ in range(2)]
+    with no_ephemeral_ports():
+        for _ in range(2):
+            (port,) = {info.bootstrap_store_info.master_port for info in cluster.meet(*nodes)}
+            assert 61000 <= port < 62000
+
+
+def test_foreign_address_is_rejected_although_the_ephemeral_ports_are_used_up():
+    with no_ephemeral_ports(), pytest.raises(RendezvousConnectionError, match="--local-addr"):
+        check_own_address("192.0.2.1")
