@@ -17,6 +17,9 @@ ROLES = ("rank-0", "member", "spare", "newcomer")
 READS_THE_RUN = "rdzv_engine.node.follower.newcomer:_see_open_job"
 """A newcomer knows that a job runs once this place has returned."""
 
+RUNS_A_CHECK = "rdzv_core.hooks.manager:_objection"
+"""This place calls a plugin's check of the node. A check that raises is a veto, so the launcher exits with 69."""
+
 OPTIONS = {
     **CONF,
     "fail_when_drained": "true",
@@ -81,7 +84,8 @@ class InjectedJob:
         if not _is_running(victim):
             survivors.remove(victim.name)
             assert self.hit, self._job.story()
-            assert victim.process.poll() == 75, self._job.story()
+            statuses = (75, 69) if RUNS_A_CHECK in self.hit.splitlines() else (75,)
+            assert victim.process.poll() in statuses, self._job.story()
 
         self._end.touch()
         self._job.expect_to_end_well(*survivors)

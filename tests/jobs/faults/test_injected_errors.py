@@ -21,7 +21,7 @@ from pathlib import Path
 import pytest
 from rdzv_redis import RedisServer
 
-from tests.jobs.injected_jobs import READS_THE_RUN, ROLES, InjectedJob
+from tests.jobs.injected_jobs import READS_THE_RUN, ROLES, RUNS_A_CHECK, InjectedJob
 from tests.jobs.launcher import MakeJob
 from tests.tiers import before_release
 
@@ -110,7 +110,7 @@ def test_a_launcher_survives_an_exception_or_exits_with_75_and_the_job_finishes(
     assert any(is_hit_without_harm(redis_job, role, place) for place in places), f"no job has called any of {places}"
 
 
-@pytest.mark.parametrize("place", [READS_THE_RUN, *SKIPPED])
+@pytest.mark.parametrize("place", [READS_THE_RUN, RUNS_A_CHECK, *SKIPPED])
 def test_a_place_that_the_injection_names_exists(place):
     module, _, function = place.partition(":")
     source = Path(importlib.util.find_spec(module).origin).read_text()
