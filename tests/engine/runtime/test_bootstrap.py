@@ -565,3 +565,13 @@ def test_rounds_form_although_the_ephemeral_ports_are_used_up(cluster: HandlerCl
 def test_foreign_address_is_rejected_although_the_ephemeral_ports_are_used_up():
     with no_ephemeral_ports(), pytest.raises(RendezvousConnectionError, match="--local-addr"):
         check_own_address("192.0.2.1")
+
+
+def test_lack_of_file_descriptors_is_not_blamed_on_the_address(monkeypatch):
+    def fail(*_):
+        raise OSError(errno.EMFILE, "Too many open files")
+
+    monkeypatch.setattr("rdzv_engine.runtime.localhost.probe_own_address", fail)
+    with pytest.raises(RendezvousConnectionError, match="ulimit -Hn") as raised:
+        check_own_address("127.0.0.1")
+    assert "--local-addr" not in str(raised.value)

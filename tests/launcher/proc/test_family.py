@@ -213,3 +213,17 @@ def test_late_first_process_is_left_out_unless_it_is_a_child_of_the_launcher(sta
 
     family.look()
     assert not family.members
+
+
+def test_unreadable_process_gets_a_signal_only_if_it_is_our_child(start_process):
+    worker = start_process()
+    grandchild = worker.fork()
+    family = Family(worker.pid)
+    family.look()
+
+    with unreadable_proc():
+        family.send([grandchild], signal.SIGKILL)  # another process may have got its id
+        family.send([worker.pid], signal.SIGSTOP)
+
+    await_state(worker.pid, "T")
+    assert processes.is_alive(grandchild)
