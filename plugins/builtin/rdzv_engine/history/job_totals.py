@@ -12,7 +12,7 @@ The structs of this module are stored in the history, so the names of their fiel
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable
 from copy import deepcopy
 from dataclasses import replace
 from typing import Annotated, Literal, TypeAlias
@@ -57,6 +57,16 @@ MOST_HOSTS = 64
 
 _UNNAMED_LEAVER = {"": ""}
 """The entry for a notice whose node id and host are unknown, because a leader of an older release has written it."""
+
+_FAULTS_IN_ORDER: tuple[Cause, ...] = ("notice", "hang", "loss", "failure")
+
+
+def cause_of_round(faults: Collection[Cause]) -> Cause:
+    """Return which of a round's faults counts as the cause of its end; ``other`` if it had no fault.
+
+    Each reader of a history asks this function, so that all of them name the same cause.
+    """
+    return next((fault for fault in _FAULTS_IN_ORDER if fault in faults), "other")
 
 
 class Notes(Struct, kw_only=True, omit_defaults=True):
@@ -214,7 +224,7 @@ class Notes(Struct, kw_only=True, omit_defaults=True):
 
     @property
     def faults(self) -> list[tuple[Cause, str]]:
-        """Each fault with its host, which is empty if unknown. The first one counts as the cause of the restart."""
+        """Each fault with its host, which is empty if unknown."""
         # A notice without a node id counts only if no notice has one. Otherwise it is likely from one of those nodes.
         leavers = [host for node_id, host in self.leavers.items() if node_id]
         if not leavers:
@@ -225,7 +235,6 @@ class Notes(Struct, kw_only=True, omit_defaults=True):
         unnamed_losses = self.most_lost - len(self.lost)  # a leader has counted them, but did not know their ids
         lost += [""] * unnamed_losses
 
-        # This order decides which of several faults is the cause: notice, hang, loss, failure.
         faults: list[tuple[Cause, str]] = [("notice", host) for host in leavers]
         if self.hung is not None:
             faults.append(("hang", self.hung))
@@ -287,10 +296,8 @@ class Sums(Struct, kw_only=True, omit_defaults=True):
             return
 
         cause: Cause
-        if faults:
-            cause, _host = faults[0]
-        elif notes.is_decided:
-            cause = "other"  # a request, or a new node
+        if faults or notes.is_decided:  # without a fault, a request or a new node has ended the round
+            cause = cause_of_round([fault for fault, _host in faults])
         else:
             cause = "unknown"  # the events of this round are missing
         self._add_restart(number, cause, notes.standstill, following)
