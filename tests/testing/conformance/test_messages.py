@@ -30,6 +30,48 @@ def test_it_names_the_call_that_did_not_raise(read, text):
     assert str(caught.value) == f"{text} without a store; it must raise RendezvousConnectionError"
 
 
+class ReadTimeoutError(Exception):
+    """A client library's timeout, which is no ``TimeoutError``."""
+
+
+def caused_by(cause: Exception) -> RendezvousConnectionError:
+    error = RendezvousConnectionError("Cannot write to the store.")
+    error.__cause__ = cause
+    return error
+
+
+RACES = {
+    "Guard its connection": lambda laws, client: laws.test_it_is_safe_from_many_threads(client),
+    "A conflict is no error": lambda laws, client: laws.test_one_of_many_rivals_wins(lambda _: client, Mock(), "run"),
+    "go on without an error": lambda laws, client: laws.test_first_calls_at_once_all_succeed(lambda _: client, "run"),
+}
+"""The laws in which writes race, by their advice for an error that is no timeout."""
+
+
+@pytest.mark.parametrize("usual_advice", RACES)
+@pytest.mark.parametrize(
+    ("error", "is_timeout"),
+    [
+        (TimeoutError(), True),
+        (caused_by(TimeoutError()), True),
+        (caused_by(ReadTimeoutError()), True),
+        (RendezvousConnectionError("The write timed out."), True),
+        (RendezvousConnectionError("Read timeout on the store's URL."), True),
+        (RendezvousConnectionError("The store did not answer within 3 s."), True),
+        (caused_by(RuntimeError("another command is in progress")), False),
+        (RendezvousConnectionError("412 Precondition Failed (lock_timeout=2, timeout=3)."), False),
+    ],
+    ids=repr,
+)
+def test_the_advice_for_rival_writes_names_a_timeout_only_if_there_was_one(error, is_timeout, usual_advice):
+    client = Mock(get_state=Mock(return_value=None), set_state=Mock(side_effect=error))
+    with pytest.raises(AssertionError) as caught:
+        RACES[usual_advice](RegisterConformance(), client)
+
+    assert ("The call timed out while" in str(caught.value)) == is_timeout
+    assert (usual_advice in str(caught.value)) != is_timeout
+
+
 class BackDoor(ProxyBackDoor):
     def __init__(self, proxy: FaultProxy) -> None:
         self.proxy = proxy

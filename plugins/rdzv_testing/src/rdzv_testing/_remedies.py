@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterator
 from contextlib import contextmanager
 
@@ -41,6 +42,15 @@ DAMAGED_TOKEN = (
 THREADS = (
     "Several threads share one backend. Guard its connection and attributes with a lock, or give each call its own."
 )
+SLOW_RIVALS = (
+    "The call timed out while several writers raced for the register. All nodes of a job write it, so the store must "
+    "answer each rival in time. Check whether rival writes wait for a lock in the store, and whether your client's "
+    "timeout is too short for that."
+)
+SLOW_THREADS = (  # a thread also times out if another thread has read its answer
+    f"{SLOW_RIVALS} If test_one_of_many_rivals_wins passes, check instead whether threads share a connection without a "
+    "lock."
+)
 RUN_KEYS = (
     "Give each run id its own key. Do not drop or replace characters, ignore their case, or shorten the id. If the "
     "store restricts its keys, use a hash of the id."
@@ -64,10 +74,18 @@ CREATOR = (
     "function must accept the values of the fixtures `endpoint` and `options`, and pass params.run_id to the backend."
 )
 
+_TIMEOUT_WORDS = re.compile(r"\b(timed out|timeout(?!=)|not answer|no answer|deadline exceeded)\b", re.IGNORECASE)
+"""How a message tells of a timeout. A setting such as ``timeout=3`` does not."""
+
 
 @contextmanager
-def must_not_raise(call: str, remedy: str, *, but: tuple[type[Exception], ...] = ()) -> Iterator[None]:
-    """Turn an exception of the block into a failure with this remedy. Exceptions of the classes in ``but`` pass."""
+def must_not_raise(
+    call: str, remedy: str, *, but: tuple[type[Exception], ...] = (), timeout_remedy: str = ""
+) -> Iterator[None]:
+    """Turn an exception of the block into a failure with this remedy. Exceptions of the classes in ``but`` pass.
+
+    If there is a ``timeout_remedy``, a timeout gets that remedy instead.
+    """
     __tracebackhide__ = True  # pytest then shows the law instead of this function
     passing: tuple[type[Exception], ...] = (AssertionError, *but)  # a failed check has its own remedy
     try:
@@ -75,6 +93,22 @@ def must_not_raise(call: str, remedy: str, *, but: tuple[type[Exception], ...] =
     except passing:
         raise
     except Exception as error:
+        if timeout_remedy and _is_timeout(error):
+            remedy = timeout_remedy
+
         # The module tells torch's errors from ours, which have the same names.
         kind = f"{type(error).__module__}.{type(error).__qualname__}".removeprefix("builtins.")
         raise AssertionError(f"{call} raised {kind}: {str(error).rstrip('.')}. {remedy}") from error
+
+
+def _is_timeout(error: BaseException) -> bool:
+    """Whether the error or one of its causes is a timeout.
+
+    The timeouts of client libraries have no common base class, so the name of the class and the message decide.
+    """
+    chain: list[BaseException] = []
+    cause: BaseException | None = error
+    while cause is not None and cause not in chain:
+        chain.append(cause)
+        cause = cause.__cause__ or cause.__context__
+    return any("Timeout" in type(each).__name__ or _TIMEOUT_WORDS.search(str(each)) for each in chain)
