@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from itertools import product
 from pathlib import Path
 from typing import Any
 
 import msgspec
 import pytest
-from hypothesis import given
+from hypothesis import example, given
 
 from rdzv_engine.machine import follow as module
 from rdzv_engine.machine.follow import (
@@ -154,6 +155,8 @@ def test_join_completes_only_in_an_intact_round_with_a_rank_and_a_store():
 
 
 @given(nodes(), registers() | known_registers(), registers() | known_registers(), lookups())
+@example(me("in=4/r4"), register("r4 closed"), replace(register("r4"), revision=99), PageLookup())
+@example(me("in=5/r5"), register("r4 closed"), replace(register("r5"), revision=1), PageLookup())
 def test_closed_register_ends_a_node_unless_it_is_new_or_knows_a_newer_register(
     node: OwnState, stored: Any, known: Any, looked: PageLookup
 ):
@@ -161,8 +164,9 @@ def test_closed_register_ends_a_node_unless_it_is_new_or_knows_a_newer_register(
     if stored is not None and stored.closed is not None:
         assert isinstance(answer, Ended | Republish | BeginAnew)
         assert isinstance(answer, BeginAnew) == (known is None and node.joining)
-        newer = known is not None and known.life == stored.life and known.revision > stored.revision
-        assert isinstance(answer, Republish) == newer
+        # A higher revision need not be newer: within a round, a closed register wins over an open one.
+        knows_newer = known is not None and stored.precedes(known)
+        assert isinstance(answer, Republish) == knows_newer
 
 
 @given(nodes(), registers() | known_registers(), registers() | known_registers(), lookups())
