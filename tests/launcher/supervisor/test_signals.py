@@ -6,6 +6,7 @@ import importlib.util
 import os
 import signal
 import threading
+from collections.abc import Callable
 from functools import partial
 from typing import Any
 from unittest.mock import MagicMock, Mock
@@ -13,8 +14,9 @@ from unittest.mock import MagicMock, Mock
 import pytest
 from rdzv_testing.suite import Waiting, eventually, together
 
+from rdzv_launcher.private_torch.agent import LAUNCHER
 from tests.engine.runtime.handlers import SOON, HandlerCluster
-from tests.launcher.parts import SIGNALS, LeaveRecorder, hash_stores, kill, torchrun_handler
+from tests.launcher.parts import SIGNALS, LeaveRecorder, called_from, hash_stores, kill, torchrun_handler
 from tests.shortages import no_threads
 
 if importlib.util.find_spec("torch") is not None:
@@ -334,3 +336,96 @@ def test_added_signal_without_a_thread_still_leaves_late_and_reaches_its_handler
     with no_threads():
         signals._leave_before(calls.handler)(signal.SIGUSR1, None)
     assert [name for name, *_ in calls.mock_calls] == ["sleep", "leave", "handler"]
+
+
+# --- the exception of a signal is dropped --------------------------------------------------------------------
+
+
+def in_torchrun(call: Callable[[], Any]) -> Any:
+    return called_from(LAUNCHER, call)
+
+
+def drop(number: int) -> None:
+    """Get a signal, and drop its exception as a finalizer does."""
+    with pytest.raises((SignalException, SystemExit)):
+        kill(number)
+
+
+@pytest.mark.parametrize("number", SIGNALS)
+def test_dropped_exception_of_a_signal_is_raised_again_in_torchrun(leaves: LeaveRecorder, number: signal.Signals):
+    as_torch_installs_them()
+    signals = LeaveSignals(leaves)
+    signals.wrap()
+    in_torchrun(partial(drop, number))
+
+    with pytest.raises(SignalException) as seen:
+        signals.raise_dropped()
+    assert seen.value.sigval == number
+
+
+def test_library_program_that_catches_the_exception_of_a_signal_goes_on(leaves: LeaveRecorder):
+    as_torch_installs_them()
+    signals = LeaveSignals(leaves)
+    signals.wrap()
+    drop(signal.SIGTERM)
+    signals.raise_dropped()
+
+
+def test_sigterm_that_is_a_notice_raises_nothing_later(leaves: LeaveRecorder):
+    as_torch_installs_them()
+    signals = LeaveSignals(leaves, postpone=lambda: True)
+    signals.wrap()
+    in_torchrun(partial(kill, signal.SIGTERM))
+    signals.raise_dropped()
+
+
+@pytest.mark.usefixtures("leaves")
+@pytest.mark.parametrize("is_spare", [False, True], ids=["too few nodes", "spare"])
+def test_signal_that_is_dropped_during_a_join_gives_its_usual_status(cluster: HandlerCluster, monkeypatch, is_spare):
+    if is_spare:
+        cluster.meet(cluster.node(2, 2), cluster.node(2, 2))
+    handler = torchrun_handler(cluster, 2, 2)
+    refuse_after_shutdown = handler._handler._refuse_after_shutdown
+
+    def drop_once_it_waits() -> None:
+        refuse_after_shutdown()
+        if checks.call_count == 2:  # the node's threads run now
+            drop(signal.SIGTERM)
+
+    monkeypatch.setattr(handler._handler, "_refuse_after_shutdown", checks := Mock(side_effect=drop_once_it_waits))
+    with pytest.raises(SystemExit, match="143"):
+        in_torchrun(handler.next_rendezvous)
+
+
+@pytest.mark.usefixtures("leaves")
+@pytest.mark.parametrize("call", ["num_nodes_waiting", "next_rendezvous", "start of workers", "exit barrier"])
+def test_next_call_of_the_agent_raises_a_dropped_signal(cluster: HandlerCluster, call: str):
+    handler = torchrun_handler(cluster, 1, 1, stores=hash_stores())
+    handler.next_rendezvous()
+    calls = {
+        "num_nodes_waiting": handler.num_nodes_waiting,
+        "next_rendezvous": handler.next_rendezvous,
+        "start of workers": partial(handler._start_workers, Mock()),
+        "exit barrier": handler._rounds.await_outcome,
+    }
+    in_torchrun(partial(drop, signal.SIGHUP))
+
+    with pytest.raises(SystemExit, match="129"):
+        in_torchrun(calls[call])
+
+
+@pytest.mark.usefixtures("leaves")
+@pytest.mark.parametrize(("is_signalled", "status"), [(True, 143), (False, 75)])
+def test_error_after_a_dropped_signal_is_no_accident(cluster: HandlerCluster, monkeypatch, is_signalled, status):
+    monkeypatch.setattr("rdzv_launcher.rules.accidents.TRIAL_SECONDS", 0.0)
+    handler = torchrun_handler(cluster, 1, 1, stores=hash_stores(), fail_when_drained=True)
+    handler.next_rendezvous()
+    if is_signalled:
+        in_torchrun(partial(drop, signal.SIGTERM))
+
+    with pytest.raises(SystemExit) as seen:
+        try:
+            raise OSError("the disk is full")
+        finally:
+            in_torchrun(handler.shutdown)
+    assert seen.value.code == status
