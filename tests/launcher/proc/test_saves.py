@@ -13,6 +13,7 @@ from rdzv_testing.suite import eventually
 from rdzv_launcher.proc import processes
 from rdzv_launcher.proc.saves import WINDOW, Saves
 from rdzv_launcher.proc.traffic import Bytes, Connections
+from tests.launcher.kernel import Kernel
 from tests.launcher.scripted import await_state
 
 
@@ -212,9 +213,9 @@ def test_continued_writes_are_detected_in_a_fork_with_many_descriptors(start_pro
     ],
 )
 def test_blocking_file_system_calls_count_as_a_save(start_process, monkeypatch, call, is_save):
-    process, read = start_process(), processes.read
+    process = start_process()
     text = call.format(file=process.get("os.open('model', os.O_WRONLY | os.O_CREAT)")).encode()
-    monkeypatch.setattr(processes, "read", lambda path: text if path.endswith("/syscall") else read(path))
+    Kernel(monkeypatch).files["syscall"] = text
     assert saves(lambda: None, [process.pid]) == is_save
 
 

@@ -8,7 +8,7 @@ from collections import deque
 from collections.abc import Callable
 from contextlib import suppress
 
-from rdzv_launcher.proc import processes
+from rdzv_launcher.proc import processes, system_calls
 
 PAUSE = 0.25
 """Seconds between two looks."""
@@ -36,7 +36,7 @@ def watch_parent(parent: int, on_end: Callable[[], None], stop: threading.Event)
     """
     has_waited: deque[bool] = deque(maxlen=LOOKS)
     while os.getppid() == parent:
-        has_waited.append(processes.waits_for_child(parent))
+        has_waited.append(system_calls.waits_for_child(parent))
         if stop.wait(PAUSE):
             return
 
