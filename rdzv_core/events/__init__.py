@@ -59,6 +59,7 @@ __all__ = [
     "RoundStalled",
     "RunBeginsAnew",
     "RunClosed",
+    "SegmentsPacked",
     "StartedOver",
     "StoreBack",
     "StoreCrowded",

@@ -280,6 +280,24 @@ class HintShared(Event):
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
+class SegmentsPacked(Event):
+    """A round takes several segments from one domain. The event lists the domains, so that a wrong one stands out."""
+
+    round: int
+    """The number of the round."""
+    segment: int
+    """The number of nodes in a segment."""
+    domains: tuple[str, ...]
+    """The domains of the members, sorted by name. Nodes without a domain have the empty name."""
+    domain_sizes: tuple[int, ...]
+    """The number of members in each of these domains."""
+
+    def _text(self) -> str:
+        sizes = ", ".join(f"'{name}' has {size}" for name, size in zip(self.domains, self.domain_sizes, strict=True))
+        return f"Round {self.round} takes several segments of {count_nodes(self.segment)} from one domain: {sizes}"
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
 class HostCrowded(Event):
     """There are more launchers than the run has places, and several of them are on one host."""
 

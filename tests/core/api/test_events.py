@@ -25,6 +25,9 @@ VALUES: dict[str, Any] = {
     "world": 3,
     "rank": 1,
     "rank_hint": 1,
+    "segment": 2,
+    "domains": ("rack1", "rack2"),
+    "domain_sizes": (4, 2),
     "waited": 0.5,
     "dropped": "round 3 with 4 members",
     "reason": "The last call has ended.",
@@ -138,6 +141,8 @@ class TestEveryEvent:
             elsewhere.add("by_hand")  # its reason says so
         if kind is events.StoreLost:
             elsewhere.add("is_partial")  # it chooses the words
+        if kind is events.SegmentsPacked:
+            elsewhere |= {"domains", "domain_sizes"}  # its sentence pairs them
         if kind is events.JobDiffers:
             elsewhere |= {"rank", "round"}  # its reason names the round
         if kind is events.RoundDecided:

@@ -148,7 +148,7 @@ class WaitReports:
 
         # With the option ``segment``, only complete groups of nodes count, so their number says too little.
         rules = self._settings.rules
-        is_elastic = rules.min_nodes < rules.max_nodes  # a job of fixed size has no last call
+        is_elastic = rules.min_nodes < rules.max_nodes  # without segments, a job of fixed size has no last call
         return is_elastic and not self._settings.policy.segment
 
     def _last_call(self, node_count: int) -> float | None:
