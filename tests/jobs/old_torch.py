@@ -1,4 +1,4 @@
-"""Marks for what does not work with an older torch. `make test-torch` meets them."""
+"""Marks for what does not work with an older or a newer torch. `make test-torch` meets them."""
 
 from __future__ import annotations
 
@@ -21,3 +21,4 @@ FAILURE_COMES_LAST = pytest.mark.xfail(
     reason="a known fault: the agent calls shutdown() before it raises, so torch's report follows our last line",
     raises=AssertionError,
 )
+NEEDS_STORE_WITHOUT_LIBUV = pytest.mark.skipif(not is_torch_before("2.16"), reason="this torch always uses libuv")

@@ -29,6 +29,7 @@ from rdzv_engine.runtime.handler import DynamicRendezvousHandler
 from rdzv_engine.runtime.localhost import check_own_address, own_address
 from tests.engine.runtime.handlers import PATIENT, RUN, SOON, HandlerCluster, HandlerNode
 from tests.engine.runtime.tcp_stores import HERE, assignment, tcp
+from tests.jobs.old_torch import NEEDS_STORE_WITHOUT_LIBUV
 from tests.shortages import no_ephemeral_ports
 
 
@@ -254,6 +255,7 @@ def test_where_ipv6_is_switched_off_ipv4_is_listened_on_alone(monkeypatch: pytes
 
 
 @pytest.mark.needs_torch
+@NEEDS_STORE_WITHOUT_LIBUV
 def test_a_socket_that_libuv_does_not_take_is_not_left_open(free_ports: range, monkeypatch: pytest.MonkeyPatch):
     """torch 2.6 has it so: libuv by default, and a refusal that forgets the socket. The port would be lost for good."""
     import torch.distributed as dist
@@ -279,6 +281,7 @@ def test_a_socket_that_libuv_does_not_take_is_not_left_open(free_ports: range, m
 
 
 @pytest.mark.needs_torch
+@NEEDS_STORE_WITHOUT_LIBUV
 @pytest.mark.parametrize(("version", "has_libuv"), [("2.6.0+cu124", False), ("2.7.1", False), ("2.13.0", True)])
 def test_libuv_gets_no_socket_where_torch_would_print_an_error(monkeypatch, version: str, has_libuv: bool):
     monkeypatch.setattr("torch.__version__", version)

@@ -306,6 +306,7 @@ def test_listening_port_is_stable_and_within_the_allowed_range(launcher):
         assert node.peers.listen("127.0.0.1") == port
 
 
+@pytest.mark.filterwarnings("ignore:.*multi-threaded:DeprecationWarning")
 def test_a_child_that_was_forked_does_not_hide_a_death(launcher, rank_0):
     member = launcher("a")
     member.joins(rank_0.peers.listen("127.0.0.1"))

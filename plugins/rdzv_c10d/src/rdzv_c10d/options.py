@@ -53,7 +53,7 @@ C10D_OPTIONS: tuple[Option, ...] = (
         name="use_libuv",
         kind="flag",
         sentence="Whether a TCPStore that this node hosts uses libuv. By default torch decides. If torch was built "
-        "without libuv, the store works without it and logs a warning.",
+        "without libuv, the store works without it and logs a warning. From torch 2.16 on, it always uses libuv.",
     ),
 )
 """The options of ``c10d``, besides those of the handler."""
