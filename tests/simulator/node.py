@@ -103,6 +103,7 @@ class Node:
                 addr=world.address(place),
                 pid=100 + number,
                 local_id=0,
+                domain=plan.nodes[place].domain,
                 min_nodes=settings.rules.min_nodes,
                 max_nodes=settings.rules.max_nodes,
             ),

@@ -59,6 +59,8 @@ def _smaller(plan: Plan) -> Iterator[Plan]:
 
     defaults = Plan(seed=plan.seed, nodes=plan.nodes, min_nodes=plan.min_nodes, max_nodes=plan.max_nodes)
     for name in ("uneven", "collective", "placement", "last_call", "work", "max_restarts", "leave_timeout"):
+        if name == "placement" and plan.segment:
+            continue  # segments need their placement
         if getattr(plan, name) != getattr(defaults, name):
             yield replace(plan, **{name: getattr(defaults, name)})
 

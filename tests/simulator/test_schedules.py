@@ -20,6 +20,7 @@ from tests.simulator.plan import (
     SilentLink,
     SlowShutdown,
     SlowStore,
+    Wipe,
 )
 from tests.simulator.shrink import explain
 from tests.simulator.world import play
@@ -101,6 +102,31 @@ def test_a_node_of_the_old_primary_replaces_neither_the_round_nor_the_end_of_the
 
     assert outcome.ok, explain(outcome)
     assert not [line for line in outcome.transcript if "n0.0 restored" in line]
+
+
+SEGMENT_AND_SPARE = Plan(
+    seed=0,
+    nodes=(NodePlan(domain="x"), NodePlan(domain="x"), NodePlan(domain="x", start=1.0)),
+    min_nodes=2,
+    max_nodes=4,
+    placement="domain",
+    segment=2,
+    work=40.0,
+)
+
+
+@pytest.mark.parametrize("policy", ["never", "if_possible"])
+def test_a_spare_that_completes_no_segment_gives_up_when_all_members_are_lost(policy: str):
+    faults = Crash(at=20.0, node=0), Crash(at=20.0, node=1)
+    assert_invariants_hold(replace(SEGMENT_AND_SPARE, restart_on_node_loss=policy, faults=faults))
+
+
+@pytest.mark.parametrize("seed", range(10))
+def test_a_spare_that_completes_no_segment_restarts_no_round_after_a_loss_of_data(seed: int):
+    """The seed decides whether the spare's record returns before that of a member."""
+    outcome = play(replace(SEGMENT_AND_SPARE, seed=seed, faults=(Wipe(at=23.0),)))
+    assert outcome.ok, explain(outcome)
+    assert outcome.rounds == 1
 
 
 def test_a_launcher_that_is_stuck_twice_stays_stuck_for_the_longer_time():

@@ -1,5 +1,7 @@
 """I2 Validity: a round has between minimum and maximum members. Each has announced for it, and is not drained.
 
+With ``segment``, its ranks form whole segments, each from one domain. Nodes without a domain give at most one.
+
 Exception: a store that loses data may bring an old record of a dead node back, until that expires.
 """
 
@@ -25,6 +27,10 @@ class Validity(Invariant):
     def on_new_round(self, write: Write) -> None:
         self.check_pages_come_first(write)
         self.check_size(write.after)
+        if self.plan.segment:
+            domains = self._domains_by_rank(write.after)
+            self.check_segments_are_whole(domains, write.after)
+            self.check_nodes_without_domain_give_one_segment(domains, write.after)
 
         for member in self.truth.members(write.after.round_id):
             if not member.alive and self.truth.lost_data_within(WINDOW):
@@ -45,6 +51,22 @@ class Validity(Invariant):
         rules = register.rules
         if not rules.min_nodes <= register.world <= rules.max_nodes:
             raise Broken(self.name, f"round {register.round} has {register.world} members; rules: {rules}")
+
+    def _domains_by_rank(self, register: Register) -> list[str]:
+        ranks = self.truth.ranks[register.round_id]
+        members = sorted(self.truth.members(register.round_id), key=lambda member: ranks[member.node_id])
+        return [self.plan.nodes[member.place].domain for member in members]
+
+    def check_segments_are_whole(self, domains: list[str], register: Register) -> None:
+        size = self.plan.segment
+        for first in range(0, len(domains), size):
+            if domains[first : first + size] != [domains[first]] * size:
+                raise Broken(self.name, f"round {register.round} splits a segment of {size}; its domains: {domains}")
+
+    def check_nodes_without_domain_give_one_segment(self, domains: list[str], register: Register) -> None:
+        count = domains.count("")
+        if count > self.plan.segment:
+            raise Broken(self.name, f"round {register.round} has {count} members without a domain")
 
     def check_member_has_announced(self, member: Node, register: Register) -> None:
         record = self.truth.barrier_records.get(member.node_id)
