@@ -17,59 +17,10 @@ from rdzv_launcher.worker.trainer_checkpoints.huggingface import latest as huggi
 from rdzv_launcher.worker.trainer_checkpoints.lightning import latest as lightning_latest
 from tests.launcher.worker.checkpoints.jobs import Job, create, steps_in
 from tests.launcher.worker.saved_files import COMPLETE, archive
+from tests.launcher.worker.stale_mount import StaleMount
 
 NAME = Name(20, 1)
 READERS = [find_latest, Job, lightning_latest.latest_checkpoint, huggingface_latest.latest_checkpoint]
-
-
-class StaleMount:
-    """A FUSE mount that keeps each listing until this host creates or removes a folder in there."""
-
-    def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
-        self.kept: dict[Path, set[str]] = {}
-        self.blind_seconds = 0
-        self.probes: list[Path] = []
-
-        listdir, scandir, mkdir, rmdir, iterdir = os.listdir, os.scandir, Path.mkdir, Path.rmdir, Path.iterdir
-
-        def shows(folder, name: str) -> bool:
-            if isinstance(folder, int):  # rmtree() lists a descriptor
-                return True
-            return not self.blind_seconds and name in self.kept.setdefault(Path(folder), set(listdir(folder)))
-
-        def stale_scandir(folder):
-            with scandir(folder) as entries:
-                return Entries(entry for entry in entries if shows(folder, entry.name))
-
-        def changing(call):
-            def change(path, *arguments, **options):
-                is_new = not path.exists()
-                call(path, *arguments, **options)
-                if is_new or call is rmdir:
-                    self.kept.pop(path.parent, None)
-                if is_new and path.name.startswith(mounts.PROBE):
-                    self.probes.append(path)
-
-            return change
-
-        monkeypatch.setattr(os, "listdir", lambda folder: [name for name in listdir(folder) if shows(folder, name)])
-        monkeypatch.setattr(os, "scandir", stale_scandir)
-        monkeypatch.setattr(Path, "iterdir", lambda folder: (p for p in iterdir(folder) if shows(folder, p.name)))
-        monkeypatch.setattr(Path, "mkdir", changing(mkdir))
-        monkeypatch.setattr(Path, "rmdir", changing(rmdir))
-        monkeypatch.setattr(mounts, "read_type", lambda _: "fuse.s3fs")
-        monkeypatch.setattr(mounts, "sleep", self._sleep)
-
-    def _sleep(self, seconds: int) -> None:
-        self.blind_seconds = max(0, self.blind_seconds - seconds)
-
-
-class Entries(list):
-    def __enter__(self):
-        return iter(self)
-
-    def __exit__(self, *_):
-        pass
 
 
 @pytest.fixture
@@ -133,6 +84,68 @@ def test_a_listing_from_during_the_save_hides_no_mark(saved, monkeypatch, read):
     mount = StaleMount(monkeypatch)
     mount.kept = {saved / str(NAME): set(), saved / str(NAME) / "ranks-done": set(), saved / "checkpoint-20": set()}
     assert has_found(read(saved))
+
+
+@pytest.mark.parametrize(
+    ("paths", "counts"),
+    [
+        ("state ranks-done/0-of-2 ranks-done/1-of-2", True),
+        ("state ranks-done/0-of-2", False),
+        ("ranks-done/0-of-2 ranks-done/1-of-2", False),
+    ],
+)
+@pytest.mark.parametrize("stale", [[""], ["ranks-done"], ["", "ranks-done"]], ids=["files", "marks", "both"])
+def test_after_an_old_listing_the_fresh_listing_decides_whether_a_checkpoint_counts(
+    tmp_path, monkeypatch, stale, paths, counts
+):
+    checkpoint = tmp_path / str(NAME)
+    create(checkpoint, paths)
+    StaleMount(monkeypatch).kept = {checkpoint / name: set() for name in stale}
+
+    assert find_latest(tmp_path) == (checkpoint if counts else None)
+
+
+@pytest.mark.parametrize("stale", ["", "ranks-done"], ids=["files", "marks"])
+def test_an_old_listing_makes_no_job_delete_a_checkpoint_as_a_killed_save(tmp_path, monkeypatch, stale):
+    older = Job(tmp_path).train(10).finish()
+    Job(tmp_path).train(20).finish()
+
+    with monkeypatch.context() as patch:
+        StaleMount(patch).kept[older / stale] = set()
+        Job(tmp_path, keep=3).train(21).finish()
+
+    assert steps_in(tmp_path) == [10, 20, 21]
+
+
+@pytest.mark.parametrize(
+    ("read", "failing"),
+    [
+        (find_latest, str(NAME)),
+        (find_latest, "ranks-done"),
+        (lightning_latest.latest_checkpoint, "20.ckpt"),
+        (huggingface_latest.latest_checkpoint, "checkpoint-30"),
+        (huggingface_latest.latest_checkpoint, "trainer_state.json"),
+        (huggingface_latest.latest_checkpoint, "optimizer.pt"),
+    ],
+)
+@pytest.mark.usefixtures("any_mount")
+def test_an_error_of_the_storage_makes_no_reader_skip_a_checkpoint(saved, monkeypatch, read, failing):
+    def fail_or(real):
+        def call(path, *arguments, **options):
+            if os.path.basename(str(path)) == failing:
+                raise OSError(errno.EIO, "broken")
+            return real(path, *arguments, **options)
+
+        return call
+
+    create(saved, "checkpoint-30/optimizer.pt")
+    (saved / "checkpoint-30/trainer_state.json").write_text("{}")
+    calls = [(Path, "open")] if "." in failing else [(os, "listdir"), (os, "scandir")]
+    for owner, name in calls:
+        monkeypatch.setattr(owner, name, fail_or(getattr(owner, name)))
+
+    with pytest.raises(OSError, match="broken"):
+        read(saved)
 
 
 def test_an_evaluation_during_a_save_neither_fails_nor_deletes_it(tmp_path, monkeypatch):

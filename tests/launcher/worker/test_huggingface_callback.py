@@ -1,0 +1,305 @@
+"""What ``AtomicCheckpoints`` for Transformers marks and deletes, and in which order. A stand-in plays the trainer."""
+
+from __future__ import annotations
+
+import errno
+import json
+import os
+from itertools import count
+from pathlib import Path
+from types import SimpleNamespace
+from unittest.mock import Mock
+
+import pytest
+
+from rdzv_launcher.worker import mounts
+from rdzv_launcher.worker.trainer_checkpoints.huggingface.flaws import SENTINEL, STATE, WHOLE_FILE
+from tests.launcher.worker.saved_files import safetensors
+from tests.launcher.worker.stale_mount import StaleMount
+from tests.launcher.worker.stand_ins import Tensor, load_callback
+
+# The word for a file, its name, and its content.
+FILES = {
+    "weights": ("model.safetensors", safetensors()),
+    "adapter": ("adapter/model.safetensors", safetensors()),
+    "cut-extra": ("ema.pt", b""),
+    "state": (STATE, json.dumps({"best_model_checkpoint": "checkpoint-10"}).encode()),
+    "sentinel": (SENTINEL, b""),
+    "mark": (WHOLE_FILE, b""),
+}
+BEGUN = "weights"
+SAVED = "weights state"
+MARKED = "weights state mark"
+
+RANK_0 = {"should_save": True, "local_process_index": 0}
+NEIGHBOUR = {"should_save": False, "local_process_index": 1}
+OTHER_HOST = {"should_save": False, "local_process_index": 0}
+JIT = {"enable_jit_checkpoint": True}
+STEP_EVENTS = ["on_step_begin", "on_pre_optimizer_step", "on_step_end", "on_epoch_end"]
+
+
+class Trainer:
+    """One rank's trainer. It sends events to the callback, and records its collectives, syncs and marks."""
+
+    def __init__(self, folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+        self.folder = folder
+        self.accelerator = self
+        self.steps_of_others: list[int] = []
+        self.during_gather = lambda: None
+        self.actions: list[str] = []
+        self._steps: set[int] = set()
+        self._marks = 0
+
+        modules = {
+            "torch": {"tensor": lambda steps, **_: steps},
+            "transformers": {"TrainerCallback": object},
+            "rdzv_launcher.worker.huggingface": {"_calling_trainer": lambda: self},
+        }
+        self._callback = load_callback(monkeypatch, "huggingface", modules).AtomicCheckpoints()
+        monkeypatch.setattr(os, "fsync", self._fsync)
+
+    def create(self, folders: dict[int, str]) -> None:
+        """Create the checkpoints of these steps. Each file is newer than the file before it."""
+        clock = count(1)
+        for step, words in folders.items():
+            self._steps.add(step)
+            (self.folder / f"checkpoint-{step}").mkdir(exist_ok=True)
+            for name, data in map(FILES.get, words.split()):
+                path = self.folder / f"checkpoint-{step}" / name
+                path.parent.mkdir(exist_ok=True)
+                path.write_bytes(data)
+                os.utime(path, (next(clock),) * 2)
+        self._marks = self._count_marks()
+
+    def folders(self) -> dict[int, str]:
+        """Describe the checkpoints that are left. It makes no listing, which a mount could keep."""
+        described = {}
+        for step in self._steps:
+            checkpoint = self.folder / f"checkpoint-{step}"
+            if checkpoint.exists():
+                described[step] = " ".join(word for word, (name, _) in FILES.items() if (checkpoint / name).exists())
+        return described
+
+    def send(self, event: str, step: int, arguments: dict = RANK_0, *, is_stopping: bool = False) -> None:
+        args = SimpleNamespace(output_dir=str(self.folder), device="cpu", **arguments)
+        control = SimpleNamespace(should_training_stop=is_stopping)
+        getattr(self._callback, event)(args, SimpleNamespace(global_step=step), control, model=None)
+        self._note_marks()
+
+    def gather(self, steps: list[int]) -> Tensor:
+        self.during_gather()
+        return Tensor(steps + self.steps_of_others)
+
+    def wait_for_everyone(self) -> None:
+        self._note_marks()
+        self.actions.append("barrier")
+
+    def _fsync(self, descriptor: int) -> None:
+        path = Path(os.readlink(f"/proc/self/fd/{descriptor}"))
+        if path.is_relative_to(self.folder):  # an earlier test may still sync in the background
+            self._note_marks()
+            self.actions.append("sync")
+
+    def _note_marks(self) -> None:
+        marks = self._count_marks()
+        if marks > self._marks:
+            self.actions.append("mark")
+        self._marks = marks
+
+    def _count_marks(self) -> int:
+        return len([words for words in self.folders().values() if "mark" in words])
+
+
+@pytest.fixture
+def trainer(tmp_path, monkeypatch) -> Trainer:
+    return Trainer(tmp_path, monkeypatch)
+
+
+UNCHANGED = None
+
+# The folders from the oldest to the newest, the step at which the training begins, and the folders after that.
+STARTS = {
+    "an empty folder": ({}, 0, UNCHANGED),
+    "a healthy resume": ({10: MARKED, 20: MARKED}, 20, UNCHANGED),
+    # An interrupted save is deleted.
+    "a kill before the first file": ({10: MARKED, 20: ""}, 10, {10: MARKED}),
+    "a kill before the state": ({10: MARKED, 20: BEGUN}, 10, {10: MARKED}),
+    "a kill before the mark": ({20: MARKED, 30: SAVED}, 20, {20: MARKED}),
+    "a kill in a save at SIGTERM": ({20: MARKED, 25: f"{SAVED} sentinel"}, 20, {20: MARKED}),
+    "only the later flawed folder goes": ({5: BEGUN, 10: MARKED, 20: BEGUN}, 10, {5: BEGUN, 10: MARKED}),
+    # What may be the user's stays.
+    "an export from before the mark": ({20: BEGUN, 10: MARKED}, 10, UNCHANGED),
+    "two flawed folders": ({10: MARKED, 20: BEGUN, 30: BEGUN}, 10, UNCHANGED),
+    "a killed first save": ({10: BEGUN}, 0, UNCHANGED),
+    "the script starts over": ({10: MARKED, 20: BEGUN}, 0, UNCHANGED),
+    "the script goes back": ({5: MARKED, 10: MARKED, 20: BEGUN}, 5, UNCHANGED),
+    "the script takes the flawed folder": ({20: MARKED, 30: SAVED}, 30, UNCHANGED),
+    # A checkpoint without a mark is adopted.
+    "adopted": ({10: SAVED, 20: SAVED}, 20, {10: SAVED, 20: MARKED}),
+    "adopted beside an export": ({10: SAVED, 20: BEGUN}, 10, {10: MARKED, 20: BEGUN}),
+    "adopted because the previous save is gone": ({10: MARKED, 40: SAVED}, 40, {10: MARKED, 40: MARKED}),
+    "not adopted with a cut file": ({20: "weights cut-extra state"}, 20, UNCHANGED),
+    "not adopted if the script goes back": ({10: SAVED, 20: SAVED}, 10, UNCHANGED),
+    "not adopted if the script starts over": ({10: SAVED}, 0, UNCHANGED),
+}
+
+
+@pytest.mark.parametrize(("before", "step", "after"), STARTS.values(), ids=STARTS)
+@pytest.mark.usefixtures("any_mount")
+def test_a_start_deletes_only_an_interrupted_save_and_marks_only_its_own_checkpoint(trainer, before, step, after):
+    trainer.create(before)
+    trainer.send("on_train_begin", step)
+    assert trainer.folders() == (before if after is UNCHANGED else after)
+
+
+@pytest.mark.parametrize("before", [{10: MARKED, 20: BEGUN}, {10: SAVED}])
+@pytest.mark.parametrize("rank", [NEIGHBOUR, OTHER_HOST])
+def test_the_start_of_a_rank_that_does_not_save_changes_nothing(trainer, before, rank):
+    trainer.create(before)
+    trainer.send("on_train_begin", 10, rank)
+    assert trainer.folders() == before
+
+
+@pytest.mark.parametrize("before", [{10: MARKED, 20: BEGUN}, {10: SAVED}, {}])
+@pytest.mark.parametrize("rank", [RANK_0, OTHER_HOST])
+def test_ranks_at_different_steps_raise_before_they_change_anything(trainer, before, rank):
+    trainer.create(before)
+    trainer.steps_of_others = [10, 0]
+
+    with pytest.raises(RuntimeError, match=r"different steps: \[0, 10\]"):
+        trainer.send("on_train_begin", 10, rank)
+
+    assert trainer.folders() == before
+
+
+def test_a_save_that_begins_after_the_collective_is_not_deleted(trainer):
+    """This rank 0 may freeze right after the collective, and wake up beside its successor."""
+    trainer.create({10: MARKED})
+    trainer.during_gather = lambda: trainer.create({10: MARKED, 20: BEGUN})
+
+    trainer.send("on_train_begin", 10)
+
+    assert trainer.folders() == {10: MARKED, 20: BEGUN}
+
+
+# The folders, the folder with an old listing, the steps in that listing, and the folders after a start at step 10.
+OLD_LISTINGS = {
+    "it hides the mark": ({10: MARKED, 20: MARKED}, "checkpoint-20", [], UNCHANGED),
+    "it hides the state of the only later save": ({10: MARKED, 40: SAVED}, "checkpoint-40", [], UNCHANGED),
+    "it hides a later checkpoint": ({10: MARKED, 20: BEGUN, 30: MARKED}, "", [10, 20], UNCHANGED),
+    "it hides an interrupted save": ({10: MARKED, 20: BEGUN}, "", [10], {10: MARKED}),
+    "it hides the files of an export": ({20: BEGUN, 10: MARKED}, "checkpoint-20", [], UNCHANGED),
+}
+
+
+@pytest.mark.parametrize(("before", "listed", "steps", "after"), OLD_LISTINGS.values(), ids=OLD_LISTINGS)
+def test_an_old_listing_does_not_decide_what_is_deleted(trainer, monkeypatch, before, listed, steps, after):
+    trainer.create(before)
+    StaleMount(monkeypatch).kept[trainer.folder / listed] = {f"checkpoint-{step}" for step in steps}
+
+    trainer.send("on_train_begin", 10)
+
+    assert trainer.folders() == (before if after is UNCHANGED else after)
+
+
+@pytest.mark.parametrize(
+    ("before", "step", "warning"),
+    [
+        ({10: MARKED}, 0, "begins at step 0 beside the checkpoint {}/checkpoint-10,"),
+        ({10: MARKED, 20: BEGUN}, 10, "Deleting the interrupted save {}/checkpoint-20."),
+        ({10: BEGUN}, 0, None),
+        ({10: MARKED}, 10, None),
+        ({10: MARKED, 20: MARKED}, 10, None),
+    ],
+)
+def test_a_start_warns_if_it_starts_over_or_deletes(trainer, caplog, before, step, warning):
+    trainer.create(before)
+
+    trainer.send("on_train_begin", step)
+
+    assert len(caplog.messages) == (1 if warning else 0)
+    assert (warning or "").format(trainer.folder) in caplog.text
+
+
+def test_a_start_on_rclone_warns(trainer, monkeypatch, caplog):
+    monkeypatch.setattr(mounts, "read_type", lambda _: "fuse.rclone")
+    trainer.create({})
+    trainer.send("on_train_begin", 0)
+    assert "--vfs-cache-mode" in caplog.text
+
+
+# The folder of the current step, the trainer's arguments, whether it stops, and whether the folder gets the mark.
+STEPS = {
+    "a save at SIGTERM": (SAVED, RANK_0 | JIT, True, True),
+    "that save lacks its state": (BEGUN, RANK_0 | JIT, True, False),
+    "the trainer calls that save incomplete": (f"{SAVED} sentinel", RANK_0 | JIT, True, False),
+    "that save is marked already": (MARKED, RANK_0 | JIT, True, False),
+    "the trainer stops without a save": (None, RANK_0 | JIT, True, False),
+    "a neighbour of rank 0": (SAVED, NEIGHBOUR | JIT, True, False),
+    "another host": (SAVED, OTHER_HOST | JIT, True, False),
+    # An earlier job has left the folder.
+    "the training goes on": (SAVED, RANK_0 | JIT, False, False),
+    "the option is off": (SAVED, RANK_0 | {"enable_jit_checkpoint": False}, True, False),
+    "the trainer is too old for the option": (SAVED, RANK_0, True, False),
+}
+
+
+@pytest.mark.parametrize(("words", "arguments", "is_stopping", "gets_mark"), STEPS.values(), ids=STEPS)
+@pytest.mark.parametrize("event", STEP_EVENTS)
+def test_a_step_marks_only_a_whole_save_at_sigterm(trainer, event, words, arguments, is_stopping, gets_mark):
+    before = {10: SAVED, 20: words} if words else {10: SAVED}
+    trainer.create(before)
+
+    trainer.send(event, 20, arguments, is_stopping=is_stopping)
+
+    assert trainer.folders() == (before | {20: MARKED} if gets_mark else before)
+    assert bool(trainer.actions) == gets_mark
+
+
+@pytest.mark.parametrize(
+    ("event", "arguments", "actions"),
+    [
+        ("on_save", RANK_0, "barrier sync sync sync barrier mark"),
+        ("on_save", OTHER_HOST, "barrier sync sync sync barrier"),
+        ("on_save", NEIGHBOUR, "barrier barrier"),
+        # The other ranks may not have got SIGTERM, so a barrier could hang.
+        ("on_step_end", RANK_0 | JIT, "sync sync sync mark"),
+        ("on_train_begin", RANK_0, "sync sync sync mark"),
+    ],
+)
+@pytest.mark.usefixtures("any_mount")
+def test_the_mark_comes_after_all_ranks_have_written_and_each_file_is_synced(trainer, event, arguments, actions):
+    trainer.create({10: SAVED, 20: "weights adapter state"})
+
+    trainer.send(event, 20, arguments, is_stopping=True)
+
+    assert trainer.actions == actions.split()
+    assert trainer.folders()[10] == SAVED
+
+
+def test_a_resume_from_a_marked_checkpoint_syncs_nothing(trainer):
+    trainer.create({10: MARKED})
+    trainer.send("on_train_begin", 10)
+    assert trainer.actions == []
+
+
+def test_a_save_whose_sync_fails_raises_and_gets_no_mark(trainer, monkeypatch):
+    trainer.create({10: SAVED})
+    monkeypatch.setattr(os, "fsync", Mock(side_effect=OSError(errno.EIO, "broken")))
+
+    with pytest.raises(OSError, match="broken"):
+        trainer.send("on_save", 10)
+
+    assert trainer.folders() == {10: SAVED}
+
+
+@pytest.mark.parametrize("event", ["on_train_begin", "on_step_end"])
+@pytest.mark.parametrize(("owner", "failing"), [(os, "fsync"), (Path, "touch")], ids=["sync", "mark"])
+def test_a_checkpoint_that_cannot_be_adopted_only_gets_a_warning(trainer, monkeypatch, caplog, event, owner, failing):
+    trainer.create({10: SAVED})
+    monkeypatch.setattr(owner, failing, Mock(side_effect=OSError(errno.EACCES, "refused")))
+
+    trainer.send(event, 10, RANK_0 | JIT, is_stopping=True)
+
+    assert trainer.folders() == {10: SAVED}
+    assert f"Cannot mark {trainer.folder}/checkpoint-10 as complete" in caplog.text

@@ -1,0 +1,321 @@
+"""What ``AtomicCheckpoints`` for Lightning writes and deletes, and in which order. A stand-in plays the trainer."""
+
+from __future__ import annotations
+
+import os
+from pathlib import Path
+from types import SimpleNamespace
+from unittest.mock import Mock
+
+import pytest
+
+from rdzv_launcher.worker import mounts
+from tests.launcher.worker.saved_files import COMPLETE, ONLY_WEIGHTS, archive
+from tests.launcher.worker.stand_ins import Tensor, load_callback
+
+DRAFT = f"checkpoint.{'0f' * 16}.draft"
+OTHER_DRAFT = f"checkpoint.{'1e' * 16}.draft"
+WHOLE = archive(COMPLETE)
+
+
+class ModelCheckpoint(SimpleNamespace):
+    dirpath = filename = monitor = save_last = None
+    save_top_k = 1
+    save_weights_only = False
+    auto_insert_metric_name = True
+    CHECKPOINT_JOIN_CHAR = "-"
+    CHECKPOINT_NAME_LAST = "last"
+    FILE_EXTENSION = ".ckpt"
+
+
+class OnExceptionCheckpoint:
+    saves = 0
+
+    def on_exception(self, *_):
+        self.saves += 1
+
+
+class TorchCheckpointIO:
+    def __init__(self):
+        self.left_to_lightning = []
+
+    def save_checkpoint(self, checkpoint, path, storage_options=None):
+        self.left_to_lightning.append((checkpoint, path, storage_options))
+
+
+class AsyncCheckpointIO:
+    def __init__(self, checkpoint_io):
+        self.checkpoint_io = checkpoint_io
+        self.teardown = Mock()
+
+
+class Trainer:
+    """One rank's trainer, which calls the callback's hooks in Lightning's order."""
+
+    def __init__(self, folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+        self.strategy = SimpleNamespace(checkpoint_io=TorchCheckpointIO(), root_device="cpu", all_gather=self._gather)
+        self.is_global_zero = True
+        self.checkpoint_callbacks = []
+        self.steps_of_others: list[int] = []
+        self.during_gather = lambda: None
+
+        modules = {
+            "torch": {"tensor": lambda step, **_: step, "save": lambda data, file: file.write(data)},
+            "rdzv_launcher.worker.lightning": {"RendezvousCallback": Trainer},  # only its base class is read
+            "lightning.pytorch": {"Callback": object},
+            "lightning.pytorch.callbacks": {kind.__name__: kind for kind in (ModelCheckpoint, OnExceptionCheckpoint)},
+            "lightning.pytorch.plugins": {kind.__name__: kind for kind in (TorchCheckpointIO, AsyncCheckpointIO)},
+        }
+        self.callback = load_callback(monkeypatch, "lightning", modules).AtomicCheckpoints(folder)
+
+    def start(self, function: str = "fit", *, step: int = 0) -> None:
+        self.state = SimpleNamespace(fn=function)
+        self.global_step = 0
+        self.callback.setup(self, None, stage=function)
+        if step:
+            self.callback.on_load_checkpoint(self, None, {"global_step": step})
+
+        if function == "fit":
+            self.callback.on_fit_start(self, None)
+            self.global_step = step
+            self.callback.on_train_start(self, None)
+
+    def fail(self) -> None:
+        for callback in (self.callback, *self.checkpoint_callbacks):
+            callback.on_exception(self, None, RuntimeError())
+
+    def _gather(self, step: int) -> Tensor:
+        self.during_gather()
+        return Tensor([step, *self.steps_of_others])
+
+
+@pytest.fixture
+def trainer(tmp_path, monkeypatch) -> Trainer:
+    return Trainer(tmp_path, monkeypatch)
+
+
+def create(folder: Path, files: dict[str, bytes]) -> None:
+    """Create the files, from the oldest to the newest."""
+    for seconds, (name, data) in enumerate(files.items()):
+        path = folder / name
+        path.parent.mkdir(exist_ok=True)
+        path.write_bytes(data)
+        os.utime(path, (seconds, seconds))
+
+
+def files_in(folder: Path) -> dict[str, bytes]:
+    return {str(path.relative_to(folder)): path.read_bytes() for path in folder.rglob("*") if path.is_file()}
+
+
+@pytest.mark.parametrize(
+    ("function", "is_rank_0", "deleted"),
+    [
+        ("fit", True, [DRAFT, OTHER_DRAFT, "checkpoint.draft"]),
+        ("fit", False, []),
+        ("validate", True, []),
+        ("test", True, []),
+        ("predict", True, []),
+    ],
+)
+@pytest.mark.usefixtures("any_mount")
+def test_only_rank_0_of_a_training_deletes_and_only_drafts(trainer, tmp_path, function, is_rank_0, deleted):
+    names = [DRAFT, OTHER_DRAFT, "checkpoint.draft", "last.ckpt", "cut.ckpt", "paper.draft", f"other/{DRAFT}"]
+    create(tmp_path, dict.fromkeys(names, b"") | {"last.ckpt": WHOLE})
+    trainer.is_global_zero = is_rank_0
+
+    trainer.start(function, step=10)
+
+    assert [name for name in names if not (tmp_path / name).exists()] == deleted
+
+
+@pytest.mark.parametrize("is_rank_0", [True, False])
+@pytest.mark.parametrize(("own", "other"), [(10, 0), (0, 10)])
+def test_ranks_at_different_steps_raise_before_they_delete_a_draft(trainer, tmp_path, is_rank_0, own, other):
+    create(tmp_path, {DRAFT: b""})
+    trainer.is_global_zero = is_rank_0
+    trainer.steps_of_others = [other]
+
+    with pytest.raises(RuntimeError, match=r"different steps: \[0, 10\]"):
+        trainer.start(step=own)
+
+    assert list(files_in(tmp_path)) == [DRAFT]
+
+
+def test_a_draft_that_appears_after_the_collective_is_not_deleted(trainer, tmp_path):
+    """This rank 0 may freeze right after the collective, and wake up beside its successor."""
+    create(tmp_path, {DRAFT: b""})
+    trainer.during_gather = lambda: (tmp_path / DRAFT).rename(tmp_path / OTHER_DRAFT)
+
+    trainer.start()
+
+    assert list(files_in(tmp_path)) == [OTHER_DRAFT]
+
+
+def test_a_second_training_forgets_the_step_that_the_first_has_resumed_from(trainer):
+    trainer.start(step=10)
+    trainer.steps_of_others = [0]
+    trainer.start()
+
+
+@pytest.mark.parametrize("name", ["last.ckpt", "new/folder/last.ckpt"])
+def test_a_file_is_whole_and_synced_before_it_gets_its_name(trainer, tmp_path, monkeypatch, name):
+    def fsync(descriptor):
+        path = Path(os.readlink(f"/proc/self/fd/{descriptor}"))
+        if path.is_relative_to(tmp_path):  # an earlier test may still sync in the background
+            at_sync.append((path.suffix, path.read_bytes(), files_in(tmp_path).get(name)))
+
+    at_sync = []
+    monkeypatch.setattr(os, "fsync", fsync)
+    trainer.start()
+
+    for data in (b"old", b"new"):
+        trainer.strategy.checkpoint_io.save_checkpoint(data, str(tmp_path / name))
+
+    assert at_sync == [(".draft", b"old", None), (".draft", b"new", b"old")]
+    assert files_in(tmp_path) == {name: b"new"}
+    assert trainer.strategy.checkpoint_io.left_to_lightning == []
+
+
+def test_a_save_below_a_tilde_goes_to_the_home_folder(trainer, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("HOME", str(tmp_path / "home"))
+    trainer.start()
+
+    trainer.strategy.checkpoint_io.save_checkpoint(b"new", "~/last.ckpt")
+
+    assert files_in(tmp_path) == {"home/last.ckpt": b"new"}
+
+
+def test_a_save_fails_and_keeps_the_old_file_if_another_start_deletes_its_draft(trainer, tmp_path, monkeypatch):
+    create(tmp_path, {"last.ckpt": b"old"})
+    trainer.start()
+    monkeypatch.setattr(os, "fsync", lambda _: trainer.start())
+
+    with pytest.raises(RuntimeError, match="its draft was deleted"):
+        trainer.strategy.checkpoint_io.save_checkpoint(b"new", tmp_path / "last.ckpt")
+
+    assert files_in(tmp_path) == {"last.ckpt": b"old"}
+
+
+@pytest.mark.parametrize(("path", "options"), [("memory://run/last.ckpt", None), ("last.ckpt", {})])
+def test_a_save_to_a_url_or_with_options_is_left_to_lightning(trainer, tmp_path, monkeypatch, path, options):
+    monkeypatch.chdir(tmp_path)
+    trainer.start()
+
+    trainer.strategy.checkpoint_io.save_checkpoint(b"new", path, options)
+
+    assert trainer.strategy.checkpoint_io.left_to_lightning == [(b"new", path, options)]
+    assert files_in(tmp_path) == {}
+
+
+def test_a_background_saver_ends_its_running_save_and_then_saves_atomically(trainer, tmp_path):
+    old = trainer.strategy.checkpoint_io = AsyncCheckpointIO(TorchCheckpointIO())
+
+    trainer.start()
+    trainer.strategy.checkpoint_io.checkpoint_io.save_checkpoint(b"new", tmp_path / "last.ckpt")
+
+    old.teardown.assert_called_once()
+    assert files_in(tmp_path) == {"last.ckpt": b"new"}
+
+
+class OwnIO(TorchCheckpointIO):
+    pass
+
+
+class OwnAsyncIO(AsyncCheckpointIO):
+    pass
+
+
+@pytest.mark.parametrize("plugin", [OwnIO(), AsyncCheckpointIO(OwnIO()), OwnAsyncIO(TorchCheckpointIO())])
+def test_a_users_own_plugin_is_rejected(trainer, plugin):
+    trainer.strategy.checkpoint_io = plugin
+    with pytest.raises(TypeError, match=r"the plugin Own\w+ would both write"):
+        trainer.start()
+
+
+class OwnSaver(OnExceptionCheckpoint):
+    pass
+
+
+@pytest.mark.parametrize(
+    ("kind", "resumed", "reached", "saves"),
+    [
+        (OnExceptionCheckpoint, 0, 0, 0),
+        (OnExceptionCheckpoint, 0, 1, 1),
+        (OnExceptionCheckpoint, 10, 0, 0),  # the step is not restored yet
+        (OnExceptionCheckpoint, 10, 10, 0),
+        (OnExceptionCheckpoint, 10, 11, 1),
+        (OwnSaver, 10, 10, 1),
+    ],
+)
+def test_an_exception_is_followed_by_a_save_only_after_a_new_step(trainer, kind, resumed, reached, saves):
+    saver = kind()
+    trainer.checkpoint_callbacks = [saver]
+
+    trainer.start(step=resumed)
+    trainer.global_step = reached
+    trainer.fail()
+    assert saver.saves == saves
+
+    trainer.start(step=resumed)
+    trainer.global_step = resumed + 1
+    trainer.fail()
+    assert saver.saves == saves + 1
+
+
+@pytest.mark.parametrize(
+    ("files", "step", "named"),
+    [
+        ({}, 0, None),
+        ({"a.ckpt": WHOLE}, 10, None),
+        ({"a.ckpt": WHOLE, "b.ckpt": WHOLE}, 0, "b.ckpt"),
+        ({"b.ckpt": WHOLE, "a.ckpt": WHOLE}, 0, "a.ckpt"),
+        ({"a.ckpt": WHOLE, "b.ckpt": WHOLE[:-1], "c.ckpt": archive(ONLY_WEIGHTS)}, 0, "a.ckpt"),
+        ({"a.ckpt": WHOLE[:-1], DRAFT: WHOLE, "other/a.ckpt": WHOLE}, 0, None),
+        ({"best/model-v1.ckpt": WHOLE}, 0, "best/model-v1.ckpt"),
+    ],
+)
+def test_a_training_that_starts_over_names_the_newest_complete_file(trainer, tmp_path, caplog, files, step, named):
+    create(tmp_path, files)
+    best = ModelCheckpoint(dirpath=tmp_path / "best", filename="model", monitor="loss")
+    trainer.checkpoint_callbacks = [ModelCheckpoint(dirpath=tmp_path), best]
+
+    trainer.start(step=step)
+
+    expected = [f"This training begins at step 0 beside the checkpoint {tmp_path}/{named}"] if named else []
+    assert [message.partition(", which")[0] for message in caplog.messages] == expected
+
+
+@pytest.mark.parametrize(
+    ("savers", "warning"),
+    [
+        ([], None),
+        ([{"dirpath": "."}], None),
+        ([{"dirpath": None}], None),
+        ([{"dirpath": "other"}], "other/epoch=*-step=*.ckpt, but a restart looks only for"),
+        ([{"dirpath": "memory://run"}], "saves to memory://run/epoch="),
+        ([{"dirpath": ".", "save_weights_only": True}], "has save_weights_only=True"),
+        ([{"dirpath": ".", "save_weights_only": True}, {"dirpath": ".", "monitor": "loss"}], "has save_weights_only"),
+        ([{"dirpath": ".", "save_weights_only": True}, {"dirpath": "."}], None),
+    ],
+)
+def test_a_start_warns_if_a_restart_could_not_resume(trainer, tmp_path, monkeypatch, caplog, savers, warning):
+    monkeypatch.chdir(tmp_path)
+    trainer.checkpoint_callbacks = [OnExceptionCheckpoint(), *(ModelCheckpoint(**options) for options in savers)]
+
+    trainer.start()
+
+    assert len(caplog.messages) == (1 if warning else 0)
+    assert (warning or "") in caplog.text
+
+
+@pytest.mark.parametrize(("is_rank_0", "warnings"), [(True, 3), (False, 0)])
+def test_only_rank_0_warns(trainer, tmp_path, monkeypatch, caplog, is_rank_0, warnings):
+    monkeypatch.setattr(mounts, "read_type", lambda _: "fuse.rclone")
+    create(tmp_path, {"last.ckpt": WHOLE})
+    trainer.checkpoint_callbacks = [ModelCheckpoint(dirpath=tmp_path / "other")]
+    trainer.is_global_zero = is_rank_0
+
+    trainer.start()
+
+    assert len(caplog.messages) == warnings
