@@ -115,6 +115,7 @@ def test_an_old_listing_makes_no_job_delete_a_checkpoint_as_a_killed_save(tmp_pa
         Job(tmp_path, keep=3).train(21).finish()
 
     assert steps_in(tmp_path) == [10, 20, 21]
+    assert (older / "ranks-done/0-of-1").exists()
 
 
 @pytest.mark.parametrize(
