@@ -26,7 +26,7 @@ class Row:
     typed: str
     """``option=value`` as in ``--rdzv-conf``, ``VARIABLE=value``, or ``--flag=value``."""
     place: str | Callable[[Any], Any]
-    """An attribute such as ``policy.last_call``, or a function."""
+    """An attribute such as ``policy.last_call_seconds``, or a function."""
     expected: Any
     given: str = ""
     """More words, which are typed in both cases."""

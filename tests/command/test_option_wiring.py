@@ -72,7 +72,7 @@ ROWS = [
     Row("RDZV_OVERRIDE=memory://d", opened("endpoint"), {"memory://d"}, given="list RDZV_ENDPOINT="),
     Row("--all", prints("ended-job"), True, given="list"),
     Row("-a", prints("ended-job"), True, given="list"),
-    Row("--yes", "register.restart", True, given="restart RUN"),
+    Row("--yes", "register.is_restart_ordered", True, given="restart RUN"),
     Row("--yes", lambda result: result.register.closed is not None, True, given="close RUN"),
     Row("--yes", lambda result: "ended-job" in result.backend.remembered_runs(), False, given="free ended-job"),
     Row("--yes", "drained", {"host-0", "host-9"}, given="drain RUN NODE"),

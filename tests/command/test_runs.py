@@ -67,10 +67,12 @@ def test_member_pages_of_a_large_run_are_read_concurrently():
             return super().page(group, index)
 
     backend, members = Far(MemoryStore(), "a"), [f"n{number}" for number in range(16 * 8)]
-    (call,) = publish(Page(round_id="r1", ranks={node: rank for rank, node in enumerate(members)}), 60.0)
+    (call,) = publish(Page(round_id="r1", rank_by_id={node: rank for rank, node in enumerate(members)}), 60.0)
     backend.publish(*call.args)
-    rules = Rules(min_nodes=1, max_nodes=len(members), interval=5, ttl=15)
-    register = Register(life="l", revision=1, write_id="w", rules=rules, round=1, round_id="r1", world=len(members))
+    rules = Rules(min_nodes=1, max_nodes=len(members), keep_alive_interval=5, ttl=15)
+    register = Register(
+        life="l", revision=1, write_id="w", rules=rules, round=1, round_id="r1", member_count=len(members)
+    )
     backend.set_state(encode_register(register))
     assert [node.node_id for node in look(backend).nodes] == members
 
@@ -157,9 +159,11 @@ def test_run_state_is_derived_from_the_history_if_nothing_else_is_left(events: l
 
 
 def test_the_age_of_the_register_tells_since_when_a_run_is_lost(monkeypatch: pytest.MonkeyPatch):
-    backend, rules = remembering(FIRST), Rules(min_nodes=2, max_nodes=2, interval=5, ttl=15)
+    backend, rules = remembering(FIRST), Rules(min_nodes=2, max_nodes=2, keep_alive_interval=5, ttl=15)
     backend.set_state(
-        encode_register(Register(life="l", revision=1, write_id="w", rules=rules, round=1, round_id="r1", world=2))
+        encode_register(
+            Register(life="l", revision=1, write_id="w", rules=rules, round=1, round_id="r1", member_count=2)
+        )
     )
     monkeypatch.setattr(MemoryBackend, "expires_in", lambda _: FIRST.keep - 600)
     monkeypatch.setattr("time.time", lambda: 3600.0)
@@ -169,9 +173,11 @@ def test_the_age_of_the_register_tells_since_when_a_run_is_lost(monkeypatch: pyt
 def test_run_killed_before_its_first_keep_alive_is_dated_by_its_history(monkeypatch: pytest.MonkeyPatch):
     """Its register has the 15 minutes of a new one, and not the leader's ``keep``."""
     first = replace(FIRST, keep=330.0, at="1970-01-01 01:00:00.000 UTC")
-    backend, rules = remembering(first), Rules(min_nodes=2, max_nodes=2, interval=5, ttl=15)
+    backend, rules = remembering(first), Rules(min_nodes=2, max_nodes=2, keep_alive_interval=5, ttl=15)
     backend.set_state(
-        encode_register(Register(life="l", revision=1, write_id="w", rules=rules, round=1, round_id="r1", world=2))
+        encode_register(
+            Register(life="l", revision=1, write_id="w", rules=rules, round=1, round_id="r1", member_count=2)
+        )
     )
     monkeypatch.setattr(MemoryBackend, "expires_in", lambda _: 900 - 700)
     monkeypatch.setattr("time.time", lambda: 3600.0 + 700)
@@ -214,10 +220,10 @@ def test_history_lists_the_latest_other_runs_with_the_same_id():
 def stopped(monkeypatch: pytest.MonkeyPatch) -> MemoryBackend:
     """The run that the commands open. Its two nodes have left at Ctrl-C."""
     backend = remembering(FIRST, JobStopped(**ABOUT, round=1, reason="", interrupted=True))
-    (call,) = publish(Page(round_id="r1", ranks={"n1": 0, "n2": 1}), 600.0)
+    (call,) = publish(Page(round_id="r1", rank_by_id={"n1": 0, "n2": 1}), 600.0)
     backend.publish(*call.args)
-    rules = Rules(min_nodes=1, max_nodes=2, interval=5, ttl=15)
-    register = Register(life="l", revision=1, write_id="w", rules=rules, round=1, round_id="r1", world=2)
+    rules = Rules(min_nodes=1, max_nodes=2, keep_alive_interval=5, ttl=15)
+    register = Register(life="l", revision=1, write_id="w", rules=rules, round=1, round_id="r1", member_count=2)
     backend.set_state(encode_register(register))
     for module in ("read_commands", "change_commands"):
         monkeypatch.setattr(f"rdzv_command.{module}.open_run", lambda *_: nullcontext(Mock(backend=backend)))

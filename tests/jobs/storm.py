@@ -145,7 +145,7 @@ class Storm:
             self._replace()
             view = read_view(self._backend)
             assert view.register is not None
-            staying = [r.pid for r in view.records if not view.register.drain_reason(r.node_id, r.addr)]
+            staying = [r.pid for r in view.records if not view.register.exclusion_of(r.node_id, r.addr)]
             return sorted(staying) == sorted(node.process.pid for node in self.alive)
 
         self._wait(has_spare, "a spare")
@@ -223,7 +223,9 @@ class Storm:
     def _await_failure(self) -> None:
         def is_known() -> bool:
             view = read_view(self._backend)
-            return any(record.report_on(self.round).failure for record in view.records) and view.register.must_restart
+            return (
+                any(record.report_on(self.round).failure_text for record in view.records) and view.register.must_restart
+            )
 
         self._wait(is_known, "the failure")
 
@@ -320,7 +322,9 @@ class Storm:
             self._kill(node)
         self._count("loss", *nodes)
         self._restarts("loss")
-        self._wait(lambda: len((view := read_view(self._backend)).records) < MEMBERS and view.register.lost, "the loss")
+        self._wait(
+            lambda: len((view := read_view(self._backend)).records) < MEMBERS and view.register.lost_count, "the loss"
+        )
         since = time.monotonic()  # until now, more spares would not have helped
         self.job.let_pass(4.0)
         self._replace()

@@ -61,7 +61,7 @@ def test_handler_and_its_results_are_instances_of_torchs_classes(cluster: Handle
     assert isinstance(info, torch_api.RendezvousInfo)
     assert isinstance(info.bootstrap_store_info, torch_api.RendezvousStoreInfo)
     assert (info.rank, info.world_size) == (0, 1)
-    assert info.bootstrap_store_info.master_port == cluster.register.bootstrap.port
+    assert info.bootstrap_store_info.master_port == cluster.register.rank_0_address.port
     assert isinstance(info.store, dist.Store)
     assert (handler.get_backend(), handler.get_run_id(), handler.use_agent_store) == ("redis", "job-7", True)
     assert (handler.num_nodes_waiting(), handler.is_closed()) == (0, False)

@@ -31,9 +31,11 @@ def nodes_read_different_pages() -> None:
 
     def read_shuffled(self, group, index):
         stored = decode_page(page(self, group, index))
-        others = {node_id: rank for node_id, rank in stored.ranks.items() if rank}  # without rank 0, no round starts
+        others = {
+            node_id: rank for node_id, rank in stored.rank_by_id.items() if rank
+        }  # without rank 0, no round starts
         shuffled = zip(others, random.sample(list(others.values()), len(others)), strict=True)
-        return encode_page(replace(stored, ranks={**stored.ranks, **dict(shuffled)}))
+        return encode_page(replace(stored, rank_by_id={**stored.rank_by_id, **dict(shuffled)}))
 
     RegisterCoordination.page = read_shuffled
 

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 from rdzv_core.errors import RendezvousGracefulExitError, RendezvousTimeoutError, RendezvousVetoError
 from rdzv_core.events import LeaveKind
 from rdzv_engine.machine import news as machine_news
-from rdzv_engine.machine.state.record import ONCE_ATTRIBUTE
+from rdzv_engine.machine.state.record import FAILS_AT_LOSS_ATTRIBUTE
 from rdzv_engine.machine.state.register import Restart
 from rdzv_engine.machine.state.report import Evidence, Notice, Place, Stall, WorkerFailure
 from rdzv_engine.node.base.orders import (
@@ -100,7 +100,7 @@ class Agent:
         """What the supervisor knew when it last said to wait."""
         self._wake_at = math.inf
         if plan.min_nodes == plan.max_nodes and not plan.max_restarts:
-            node.session.presence.describe({ONCE_ATTRIBUTE: "1"})
+            node.session.presence.describe({FAILS_AT_LOSS_ATTRIBUTE: "1"})
 
     def _enter(self, state: str) -> None:
         self.state = state

@@ -13,7 +13,7 @@ from unittest.mock import Mock, patch
 from msgspec import structs
 
 from rdzv_core.events import RoundCompleted, RunClosed
-from rdzv_engine.machine.state.register import Bootstrap, Closed, Page, Register, rewritten
+from rdzv_engine.machine.state.register import Bootstrap, Closed, Page, Register, next_revision
 from rdzv_engine.node.base.orders import Call
 from rdzv_engine.wire import encode_page, encode_record, encode_register
 from tests.simulator.checks.i4_no_overlap import NoOverlap
@@ -68,7 +68,7 @@ def call_store(node: Node, name: str, *args: object) -> None:
 
 def write(world: World, **changes: Any) -> None:
     """Let the first node write the next revision of the register."""
-    register = rewritten(stored(world), "forged", **changes)
+    register = next_revision(stored(world), "forged", **changes)
     _, token = world.register_now
     call_store(world.nodes[0], "set_state", encode_register(register), token)
 
@@ -81,7 +81,7 @@ def announce(node: Node, **changes: Any) -> None:
 
 def form_round(world: World, ranks: tuple[int, int] = (0, 1), **changes: Any) -> None:
     """Let the first node publish and write round 2."""
-    page = Page(round_id="forged", ranks={"n0.0": ranks[0], "n1.0": ranks[1]})
+    page = Page(round_id="forged", rank_by_id={"n0.0": ranks[0], "n1.0": ranks[1]})
     call_store(world.nodes[0], "publish", page.round_id, [encode_page(page)], 60.0)
     write(world, round=2, round_id=page.round_id, **changes)
 
@@ -187,7 +187,7 @@ def _a_round_is_written_without_pages() -> None:
 @fires("check_member_has_announced")
 def _a_member_has_given_its_round_up_before() -> None:
     world = running_job()
-    announce(world.nodes[0], last_round=2)
+    announce(world.nodes[0], last_left_round=2)
     form_round(world)
 
 
@@ -228,7 +228,7 @@ def _the_members_of_a_failed_job_are_in_the_next() -> None:
     world = running_job()
     world.nodes[0].agent.faults = world.plan.max_restarts + 1
     write(world, closed=replace(BY_HAND, outcome="failed"))
-    form_round(world, life="next", after=stored(world).life, closed=None)
+    form_round(world, life="next", previous_life=stored(world).life, closed=None)
 
 
 @fires("check_live_job_keeps_its_run")
@@ -292,7 +292,7 @@ def _a_node_returns_after_it_has_read_the_end() -> None:
 def _a_member_is_still_connecting() -> None:
     world = running_job()
     follower = world.nodes[0].session.follower
-    follower.stage = structs.replace(follower.stage, address=stored(world).bootstrap)
+    follower.stage = structs.replace(follower.stage, address=stored(world).rank_0_address)
     world.play_until(30.0)
 
 
@@ -329,5 +329,5 @@ def _a_launcher_ignores_the_end_of_a_notice() -> None:
 
 @fires("check_end_is_not_of_earlier_job")
 def _a_node_does_not_recognise_the_job_before_its_own() -> None:
-    with patch.object(Register, "precedes", return_value=False):
+    with patch.object(Register, "is_older_than", return_value=False):
         fall_back_to_first_job(jobs=2)

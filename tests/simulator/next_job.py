@@ -61,7 +61,7 @@ class SecondJob:
             self.nodes.add(node)
 
         command = FIRST_COMMAND if self.is_awaited or self._plan.has_same_command else SECOND_COMMAND
-        origin = Job(port=1, arguments=command).origin if self._plan.is_overridden else ""
+        origin = Job(master_port=1, arguments_checksum=command).origin_json if self._plan.is_overridden else ""
         node.session.presence.describe({COMMAND_ATTRIBUTE: command, ORIGIN_ATTRIBUTE: origin})
 
     def is_of_other_job(self, node: Node) -> bool:

@@ -99,11 +99,11 @@ def _describe_register(register: Register | None) -> str:
         return "an empty register"
     parts = [f"revision {register.revision}", f"round {register.round}"]
     if register.round_id:
-        parts.append(f"({register.round_id[:6]}, {register.world} members)")
-    parts.append("bootstrap" if register.bootstrap is not None else "no bootstrap")
+        parts.append(f"({register.round_id[:6]}, {register.member_count} members)")
+    parts.append("bootstrap" if register.rank_0_address is not None else "no bootstrap")
     counts = {name: getattr(register, name) for name in ("waiting", "lost", "finished")}
     parts.extend(f"{name} {count}" for name, count in counts.items() if count)
-    if register.rollcall:
+    if register.asks_for_claims:
         parts.append("rollcall")
     if register.closed is not None:
         parts.append(f"CLOSED by {register.closed.by} ({register.closed.outcome})")
@@ -118,7 +118,7 @@ def _describe_arguments(call: Call) -> str:
         record = decode_record(args[2])
         claim = f", claim {record.claim.round} ({record.claim.round_id[:6]})" if record.claim is not None else ""
         flags = "".join(f", {name}" for name in ("steady", "done") if getattr(record, name))
-        return f": seq {record.seq}, left {record.last_round}{claim}{flags}"
+        return f": seq {record.seq}, left {record.last_left_round}{claim}{flags}"
     if call.name == "publish":
         return f" of {args[0][:6]}"
     if call.name == "withdraw":

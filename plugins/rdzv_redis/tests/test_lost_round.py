@@ -37,7 +37,7 @@ class Loss(Stores):
 
     def is_lost(self, state):
         register = state and decode_register(state)
-        return bool(register and register.round == self.number and (self.lost == "round" or register.bootstrap))
+        return bool(register and register.round == self.number and (self.lost == "round" or register.rank_0_address))
 
     def watch(self, backend):
         write = backend._register.write

@@ -375,7 +375,7 @@ def test_a_wait_that_no_round_follows_is_lost_time(more, now, sentence):
 def test_a_node_that_has_given_up_is_not_lost():
     gives_up = event(JoinGivenUp, 148, error="RendezvousTimeoutError", reason="nobody came", waited=45.0)
     events = [*read_events(waiting_job(gives_up), has_nodes=False)]
-    rules = Rules(min_nodes=2, max_nodes=2, interval=5, ttl=15)
-    register = Register(life="l", revision=1, write_id="w", rules=rules, round=1, round_id="a1", world=2)
-    seen = overview(View(register=register, records=(), members={"id-a": 0, "id-b": 1}), past_of(events))
+    rules = Rules(min_nodes=2, max_nodes=2, keep_alive_interval=5, ttl=15)
+    register = Register(life="l", revision=1, write_id="w", rules=rules, round=1, round_id="a1", member_count=2)
+    seen = overview(View(register=register, records=(), rank_by_member={"id-a": 0, "id-b": 1}), past_of(events))
     assert (seen.label, [node.label for node in seen.rows], seen.alive) == ("gave up", ["gave up", "lost"], 0)

@@ -6,7 +6,7 @@ from dataclasses import replace
 
 from hypothesis import strategies as st
 
-from rdzv_engine.machine.decide import Hold, Timers, WriteStamp
+from rdzv_engine.machine.decide import TimedWait, Timers, WriteStamp
 from rdzv_engine.machine.follow import Assignment, OwnState, PageLookup, PageState
 from rdzv_engine.machine.state.record import Claim, Record
 from rdzv_engine.machine.state.register import Bootstrap, Closed, Exclusion, Register
@@ -16,13 +16,15 @@ from rdzv_engine.machine.state.view import View
 IDS = [*"abcdef"]
 FAULTY = Exclusion(reason="faulty")
 ROUND_IDS = ["r1", "r2", "r3", "other"]
-FRESH = WriteStamp(life="fresh-life", round_id="fresh-round", write_id="fresh-write", by="leader", at="noon")
+FRESH = WriteStamp(
+    life="fresh-life", round_id="fresh-round", write_id="fresh-write", leader_id="leader", wall_time="noon"
+)
 TIMES = st.sampled_from([0.0, 0.5, 3.0, 10.0, 15.0, 30.0, 300.0, 1000.0])
 
 
 def all_rules() -> st.SearchStrategy[Rules]:
     return st.sampled_from([(1, 1), (1, 3), (2, 2), (2, 3), (3, 5)]).map(
-        lambda n: Rules(min_nodes=n[0], max_nodes=n[1], interval=5.0, ttl=15.0)
+        lambda n: Rules(min_nodes=n[0], max_nodes=n[1], keep_alive_interval=5.0, ttl=15.0)
     )
 
 
@@ -33,14 +35,14 @@ def registers(draw: st.DrawFn) -> Register:
     if number > 0:
         of_the_round = {
             "round_id": draw(st.sampled_from([f"r{number}", "other"])),
-            "world": draw(st.integers(1, 5)),
-            "bootstrap": draw(st.none() | st.just(Bootstrap(addr="h", port=1))),
-            "waiting": draw(st.integers(0, 2)),
-            "lost": draw(st.integers(0, 2)),
-            "finished": draw(st.integers(0, 1)),
-            "restart": draw(st.booleans()),
+            "member_count": draw(st.integers(1, 5)),
+            "rank_0_address": draw(st.none() | st.just(Bootstrap(addr="h", port=1))),
+            "waiting_count": draw(st.integers(0, 2)),
+            "lost_count": draw(st.integers(0, 2)),
+            "legacy_finished_count": draw(st.integers(0, 1)),
+            "is_restart_ordered": draw(st.booleans()),
             "drained": draw(st.sampled_from([{}, {}, {"h1": FAULTY}, {"a": FAULTY, "h2": FAULTY}])),
-            "rollcall": draw(st.booleans()),
+            "asks_for_claims": draw(st.booleans()),
         }
 
     return Register(
@@ -94,10 +96,10 @@ def records(draw: st.DrawFn, node_id: str, rules: Rules | None = None) -> Record
         addr=draw(st.sampled_from(["h1", "h2", "h10"])),
         pid=draw(st.integers(1, 2)),
         local_id=0,
-        last_round=draw(st.integers(0, 4)),
+        last_left_round=draw(st.integers(0, 4)),
         claim=claim,
-        steady=draw(st.booleans()),
-        done=draw(st.sampled_from([False, False, True])),
+        is_scale_up_due=draw(st.booleans()),
+        is_done=draw(st.sampled_from([False, False, True])),
         rank_hint=draw(st.none() | st.integers(0, 2)),
         min_nodes=wants.min_nodes,
         max_nodes=wants.max_nodes,
@@ -113,23 +115,23 @@ def views(draw: st.DrawFn, rules: Rules | None = None) -> View:
     live = draw(st.permutations(IDS).flatmap(lambda ids: st.integers(0, len(ids)).map(lambda n: ids[:n])))
     members = None
     if register is not None and register.round_id and draw(st.integers(0, 3)):
-        listed = draw(st.permutations(IDS))[: register.world]
+        listed = draw(st.permutations(IDS))[: register.member_count]
         members = {node_id: rank for rank, node_id in enumerate(listed)}
 
     return View(
         register=register,
         records=tuple(draw(records(node_id, rules)) for node_id in live),
-        withdrawn=frozenset(draw(st.sets(st.sampled_from(IDS)))) - frozenset(live),
-        members=members,
-        is_informed=draw(st.booleans()),
+        withdrawn_ids=frozenset(draw(st.sets(st.sampled_from(IDS)))) - frozenset(live),
+        rank_by_member=members,
+        is_leader_informed=draw(st.booleans()),
     )
 
 
 @st.composite
 def policies(draw: st.DrawFn) -> Policy:
     return Policy(
-        last_call=draw(st.sampled_from([0.1, 30.0])),
-        regroup=draw(st.sampled_from([None, 0.0, 0.5])),
+        last_call_seconds=draw(st.sampled_from([0.1, 30.0])),
+        regroup_seconds=draw(st.sampled_from([None, 0.0, 0.5])),
         leave_timeout=draw(st.sampled_from([10.0, 300.0])),
         restart_on_node_loss=draw(st.sampled_from(RESTARTS)),
         placement=draw(st.sampled_from(PLACEMENTS)),
@@ -140,10 +142,10 @@ def policies(draw: st.DrawFn) -> Policy:
 def timers(draw: st.DrawFn) -> Timers:
     since = st.none() | TIMES
     return Timers(
-        minimum_since=draw(since),
-        minimum_round=draw(st.sampled_from(["", *ROUND_IDS])),
+        min_nodes_since=draw(since),
+        min_nodes_round_id=draw(st.sampled_from(["", *ROUND_IDS])),
         must_leave_since=draw(since),
-        must_leave_round=draw(st.sampled_from(["", *ROUND_IDS])),
+        must_leave_round_id=draw(st.sampled_from(["", *ROUND_IDS])),
         ending_since=draw(since),
-        hold=draw(st.none() | st.builds(Hold, cause=st.just("a cause of its own"), until=TIMES)),
+        data_loss_wait=draw(st.none() | st.builds(TimedWait, cause=st.just("a cause of its own"), until=TIMES)),
     )

@@ -30,7 +30,7 @@ def is_inside(record: Record, register: Register, members: dict[str, int] | None
     """Rule 2, said once more."""
     if record.claim is not None:
         return record.claim.round_id == register.round_id
-    return members is not None and record.node_id in members and record.last_round < register.round
+    return members is not None and record.node_id in members and record.last_left_round < register.round
 
 
 @given(scenes)
@@ -41,13 +41,13 @@ def test_new_round_has_between_min_and_max_distinct_waiting_nodes(scene):
         return
 
     assert rules.min_nodes <= len(decision.member_ids) <= rules.max_nodes
-    assert len(set(decision.member_ids)) == len(decision.member_ids) == decision.register.world
+    assert len(set(decision.member_ids)) == len(decision.member_ids) == decision.register.member_count
 
     seated = [r for r in view.records if r.node_id in decision.member_ids]
     assert len(seated) == len(decision.member_ids)
     for record in seated:
         assert record.claim is None
-        assert not record.done
+        assert not record.is_done
         assert (record.min_nodes, record.max_nodes) == (rules.min_nodes, rules.max_nodes)
 
 
@@ -55,12 +55,16 @@ def test_new_round_has_between_min_and_max_distinct_waiting_nodes(scene):
 def test_new_round_number_exceeds_every_round_seen_so_far(scene):
     view, decision = scene[0], asked(*scene)
     if decision.member_ids:
-        seen = [r.last_round for r in view.records] + [view.register.round if view.register else 0]
+        seen = [r.last_left_round for r in view.records] + [view.register.round if view.register else 0]
         assert decision.register.round == 1 + max(seen)
 
-        mark = "loss" if group_nodes(view, overstayed=False).lost else ""
+        mark = "loss" if group_nodes(view, overstayed=False).lost_count else ""
         assert decision.register.round_id == FRESH.round_id + mark
-        assert (decision.register.bootstrap, decision.register.must_restart, decision.register.finished) == (
+        assert (
+            decision.register.rank_0_address,
+            decision.register.must_restart,
+            decision.register.legacy_finished_count,
+        ) == (
             None,
             False,
             0,
@@ -74,11 +78,11 @@ def test_new_round_waits_for_live_members_until_leave_timeout(scene):
     if not decision.member_ids or view.register is None:
         return
 
-    still = [r for r in view.records if is_inside(r, view.register, view.members)]
-    finished = [r for r in still if r.done and view.register.must_restart]
+    still = [r for r in view.records if is_inside(r, view.register, view.rank_by_member)]
+    finished = [r for r in still if r.is_done and view.register.must_restart]
     if len(still) > len(finished):  # then they have overstayed: told long ago, as this leader saw
         assert view.register.must_restart
-        assert memory.must_leave_round == view.register.round_id
+        assert memory.must_leave_round_id == view.register.round_id
         assert now - memory.must_leave_since >= policy.leave_timeout
         assert "overstayed" in decision.register.reason
 
@@ -86,12 +90,12 @@ def test_new_round_waits_for_live_members_until_leave_timeout(scene):
 @given(scenes)
 def test_member_is_replaced_only_after_it_has_withdrawn_or_is_known_lost(scene):
     view, decision = scene[0], asked(*scene)
-    if not decision.member_ids or view.register is None or view.is_informed or view.members is None:
+    if not decision.member_ids or view.register is None or view.is_leader_informed or view.rank_by_member is None:
         return
     live = {r.node_id for r in view.records}
-    silent = [n for n in view.members if n not in live and n not in view.withdrawn]
-    gone = [n for n in view.members if n not in live]
-    assert not silent or view.register.lost >= len(gone)
+    silent = [n for n in view.rank_by_member if n not in live and n not in view.withdrawn_ids]
+    gone = [n for n in view.rank_by_member if n not in live]
+    assert not silent or view.register.lost_count >= len(gone)
 
 
 @given(scenes)
@@ -141,8 +145,10 @@ def test_leader_stops_writing_when_nothing_changes(scene):
         if decision.register is None:
             return
         memory = decision.timers
-        members = {n: rank for rank, n in enumerate(decision.member_ids)} if decision.member_ids else view.members
-        view = replace(view, register=decision.register, members=members)
+        members = (
+            {n: rank for rank, n in enumerate(decision.member_ids)} if decision.member_ids else view.rank_by_member
+        )
+        view = replace(view, register=decision.register, rank_by_member=members)
 
     raise AssertionError(f"still writes: {decision}")
 
@@ -153,8 +159,8 @@ def test_leader_stops_writing_when_nothing_changes(scene):
     st.sampled_from([5.0, 30.0]),
 )
 def test_last_call_deadline_is_not_extended_by_later_arrivals(gaps, numbers, last_call):
-    rules = Rules(min_nodes=numbers[0], max_nodes=numbers[1], interval=5.0, ttl=15.0)
-    policy = Policy(last_call=last_call)
+    rules = Rules(min_nodes=numbers[0], max_nodes=numbers[1], keep_alive_interval=5.0, ttl=15.0)
+    policy = Policy(last_call_seconds=last_call)
     assume(len(gaps) >= rules.min_nodes)
     arrivals = [sum(gaps[: i + 1]) for i in range(len(gaps))]
     due = arrivals[rules.min_nodes - 1] + last_call
@@ -181,14 +187,14 @@ def test_last_call_deadline_is_not_extended_by_later_arrivals(gaps, numbers, las
 @given(st.lists(st.tuples(st.floats(0.1, 10.0), st.booleans()), min_size=1, max_size=12))
 def test_leader_waits_exactly_two_intervals_after_the_register_is_lost(looks):
     """A leader that met a loss looks again and again: it holds still up to the tenth second, and not after it."""
-    rules = Rules(min_nodes=2, max_nodes=2, interval=5.0, ttl=15.0)
-    records = tuple(replace(_node(n, rules), last_round=3) for n in "ab")
+    rules = Rules(min_nodes=2, max_nodes=2, keep_alive_interval=5.0, ttl=15.0)
+    records = tuple(replace(_node(n, rules), last_left_round=3) for n in "ab")
     memory, now, begun = Timers(), 0.0, None
 
     for gap, unfit in looks:
         now += gap
         begun = now if begun is None else begun
-        view = View(register=None, records=records, is_informed=not unfit)
+        view = View(register=None, records=records, is_leader_informed=not unfit)
         decision = asked(view, rules, Policy(), memory, now)
         memory = decision.timers
 
@@ -199,15 +205,23 @@ def test_leader_waits_exactly_two_intervals_after_the_register_is_lost(looks):
 
 @given(st.lists(TIMES, min_size=2, max_size=6, unique=True).map(sorted))
 def test_leave_timeout_counts_from_when_the_leader_first_sees_the_restart(times):
-    rules = Rules(min_nodes=1, max_nodes=3, interval=5.0, ttl=15.0)
+    rules = Rules(min_nodes=1, max_nodes=3, keep_alive_interval=5.0, ttl=15.0)
     register = Register(
-        life="life", revision=1, write_id="w", rules=rules, round=1, round_id="r1", world=2, waiting=1, reason="x"
+        life="life",
+        revision=1,
+        write_id="w",
+        rules=rules,
+        round=1,
+        round_id="r1",
+        member_count=2,
+        waiting_count=1,
+        reason="x",
     )
     view = View(
         register=register,
-        records=(_node("a", rules), replace(_node("b", rules), last_round=1)),
-        members={"a": 0, "b": 1},
-        is_informed=True,
+        records=(_node("a", rules), replace(_node("b", rules), last_left_round=1)),
+        rank_by_member={"a": 0, "b": 1},
+        is_leader_informed=True,
     )
     policy, memory = Policy(leave_timeout=300.0), Timers()
 

@@ -76,14 +76,14 @@ def register(text: str) -> Register | None:
         rules=rules(said.get("rules", "2:4")),
         round=number,
         round_id=said.get("id", f"r{number}") if number else "",
-        world=2 if number else 0,
-        bootstrap=Bootstrap(addr="h", port=1) if "boot" in said else None,
-        waiting=int(said.get("waiting", 0)),
-        lost=int(said.get("lost", 0)),
+        member_count=2 if number else 0,
+        rank_0_address=Bootstrap(addr="h", port=1) if "boot" in said else None,
+        waiting_count=int(said.get("waiting", 0)),
+        lost_count=int(said.get("lost", 0)),
         drained={said["drained"]: Exclusion(reason="it is faulty")} if "drained" in said else {},
-        rollcall="rollcall" in said,
+        asks_for_claims="rollcall" in said,
         reason="as was said",
-        after=said.get("after", ""),
+        previous_life=said.get("after", ""),
         closed=closed,
     )
 
@@ -140,14 +140,14 @@ def test_join_completes_only_in_an_intact_round_with_a_rank_and_a_store():
         answer = follow(node, stored, known, looked, now=0.0)
         if isinstance(answer, Completed):
             completed += 1
-            assert (stored.closed, stored.lost, stored.rules) == (None, 0, node.rules)
-            assert answer.bootstrap is stored.bootstrap is not None
+            assert (stored.closed, stored.lost_count, stored.rules) == (None, 0, node.rules)
+            assert answer.bootstrap is stored.rank_0_address is not None
             assert stored.round > node.last_round
             assignment = answer.assignment
             assert (assignment.round, assignment.round_id, assignment.world) == (
                 stored.round,
                 stored.round_id,
-                stored.world,
+                stored.member_count,
             )
             assert assignment.rank == looked.rank is not None
 
@@ -165,7 +165,7 @@ def test_closed_register_ends_a_node_unless_it_is_new_or_knows_a_newer_register(
         assert isinstance(answer, Ended | Republish | BeginAnew)
         assert isinstance(answer, BeginAnew) == (known is None and node.joining)
         # A higher revision need not be newer: within a round, a closed register wins over an open one.
-        knows_newer = known is not None and stored.precedes(known)
+        knows_newer = known is not None and stored.is_older_than(known)
         assert isinstance(answer, Republish) == knows_newer
 
 

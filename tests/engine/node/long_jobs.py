@@ -106,7 +106,7 @@ class LongJob(FailingRun):
             place = f"load {collectives - 1}" if name == behind else f"backward {collectives}"
             self.do(f"{name}: stand {place} 300")
         self.do("wait 1", f"{' '.join(members)}: show_stack all_reduce")
-        assert self.cluster.register.restart
+        assert self.cluster.register.is_restart_ordered
 
         self._restart(members, step=None)
 

@@ -134,8 +134,8 @@ class SessionNode:
         self.backend = MemoryBackend(cluster.store, RUN)
         self.events: list[Event] = []
         interval, ttl = settings.pop("interval", 5.0), settings.pop("ttl", 15.0)
-        rules = Rules(min_nodes=low, max_nodes=high, interval=interval, ttl=ttl)
-        policy = settings.pop("policy", Policy(last_call=1.0, regroup=0.5))
+        rules = Rules(min_nodes=low, max_nodes=high, keep_alive_interval=interval, ttl=ttl)
+        policy = settings.pop("policy", Policy(last_call_seconds=1.0, regroup_seconds=0.5))
         self.session = Session(
             Record(node_id=name, seq=0, addr=f"host-{name}", pid=1, local_id=0, min_nodes=low, max_nodes=high),
             SessionSettings(run_id=RUN, backend="memory", rules=rules, policy=policy, **settings),

@@ -24,7 +24,7 @@ def start(
     for command in commands:
         node = cluster.node(f"n{len(cluster.nodes)}", size, size, has_run_key=bool(key), **settings)
         node.cut = is_cut
-        origin = Job(port=1, program="train.py", arguments=command).origin if typed else ""
+        origin = Job(master_port=1, program="train.py", arguments_checksum=command).origin_json if typed else ""
         node.describe(attrs={COMMAND_ATTRIBUTE: command * 8, ORIGIN_ATTRIBUTE: origin})
         if key:
             node.backend = SignedBackend(node.backend, RUN, key)

@@ -65,7 +65,9 @@ def test_lost_push_delays_an_update_by_one_keep_alive_interval(cluster: SessionC
 
     cluster.back_door.set_state(
         encode_register(
-            Register(**{**fields_of(cluster.register), "revision": 99, "write_id": "x", "waiting": 1, "reason": "come"})
+            Register(
+                **{**fields_of(cluster.register), "revision": 99, "write_id": "x", "waiting_count": 1, "reason": "come"}
+            )
         ),
         cluster.back_door.get_state()[1],
     )
@@ -82,11 +84,11 @@ def test_reporting_the_last_step_costs_no_extra_store_call(cluster: SessionClust
     node.join()
     cluster.advance(1.0)
     assert node.count()["announce"] == 1
-    assert decode_record(cluster.back_door.roster().records[0].record).report.step == 7
+    assert decode_record(cluster.back_door.roster().records[0].record).report.furthest_step == 7
 
 
 def test_a_leader_needs_no_push_to_open_the_store_of_its_own_round(cluster: SessionCluster):
     cluster.pushes = False
     cluster.node("a").join()
     cluster.settle()
-    assert cluster.register.bootstrap is not None
+    assert cluster.register.rank_0_address is not None

@@ -33,7 +33,7 @@ def test_an_emptied_store_is_restored_without_a_restart(cluster: SessionCluster)
     cluster.advance(6.0)
 
     after = cluster.register
-    assert (after.life, after.round_id, after.bootstrap) == (before.life, before.round_id, before.bootstrap)
+    assert (after.life, after.round_id, after.rank_0_address) == (before.life, before.round_id, before.rank_0_address)
     assert after.revision >= before.revision
     assert after.write_id != before.write_id
     records = [decode_record(entry.record) for entry in cluster.back_door.roster().records]
@@ -54,7 +54,7 @@ def test_a_former_leader_restores_lost_pages(cluster: SessionCluster):
     a.backend.keep_alive("a", 1, 15.0, lead=False)  # the lease is free, and b, which never saw the pages, takes it
     cluster.advance(0.5)
     assert b.watches
-    assert cluster.register.rollcall
+    assert cluster.register.asks_for_claims
 
     cluster.advance(6.0)
     assert {group: held.pages for group, held in pages.items()} == before
@@ -70,7 +70,7 @@ def test_members_reconfirm_their_round_if_the_pages_are_lost_for_good(cluster: S
     cluster.store._runs[RUN].pages.clear()
     nodes[0].cut = True  # the only one that ever led
     cluster.advance(40.0)
-    assert cluster.register.rollcall
+    assert cluster.register.asks_for_claims
     records = [decode_record(entry.record) for entry in cluster.back_door.roster().records]
     claims = {(record.node_id, record.claim.round_id) for record in records}
     assert claims == {(name, cluster.register.round_id) for name in "bc"}
@@ -149,7 +149,7 @@ def test_unreadable_or_mislabelled_records_are_ignored(cluster: SessionCluster):
     assert told["y"] == "It says that it is node 'z'."
 
 
-@pytest.mark.parametrize("lie", [{"last_round": 2**53 - 1}, {"claim": Claim(round=2**53 - 1, round_id="x")}])
+@pytest.mark.parametrize("lie", [{"last_left_round": 2**53 - 1}, {"claim": Claim(round=2**53 - 1, round_id="x")}])
 def test_a_node_that_says_it_was_in_an_impossible_round_is_ignored(cluster: SessionCluster, lie: dict[str, Any]):
     forged = Record(node_id="x", seq=1, addr="h", pid=1, local_id=0, min_nodes=2, max_nodes=4, **lie)
     cluster.back_door.announce("x", 1, encode_record(forged), 900.0, lead=False)

@@ -79,7 +79,7 @@ def test_powered_off_host_is_detected_in_time_with_a_slow_store(cluster: Session
     a.tell(PeerSilent("c", True))
     cluster.advance(6.0)
     assert began + 1.4 <= times_of(cluster, HostSilent)[0] < times_of(cluster, MembersLost)[0] <= began + within
-    assert not cluster.register.asked
+    assert not cluster.register.probed_ids
 
 
 def test_the_node_that_withdraws_the_leader_takes_its_place_without_a_push(cluster: SessionCluster):
@@ -97,7 +97,7 @@ def test_probed_member_gets_enough_time_to_answer_through_a_slow_store(cluster: 
 
     def answer_late(_: Call) -> None:
         cluster.now += 0.7
-        if cluster.register.asked and not asked_at:
+        if cluster.register.probed_ids and not asked_at:
             asked_at.append(cluster.now - 0.7)
         if c.over and asked_at and cluster.now > asked_at[0] + 4 * 0.7:
             c.over = False
@@ -115,7 +115,7 @@ def test_silent_member_that_reconnects_during_the_probe_is_kept(cluster: Session
     a, _, c = far_from_the_store(cluster, 0.15)
     c.over = True
     a.tell(PeerSilent("c", True))
-    run_until(cluster, a, lambda: cluster.register.asked)
+    run_until(cluster, a, lambda: cluster.register.probed_ids)
     a.before = lambda call: call.name == "roster" and a.tell(PeerHeard("c"))
     cluster.advance(3.0)
     assert not times_of(cluster, HostSilent)
@@ -139,4 +139,4 @@ def test_members_that_return_one_by_one_after_an_outage_are_not_lost(cluster: Se
         cluster.advance(8.0)
     assert not times_of(cluster, MembersLost)
     cluster.advance(8.0)
-    assert cluster.register.lost == 1
+    assert cluster.register.lost_count == 1

@@ -202,7 +202,7 @@ def test_workers_may_be_told_to_open_a_store_of_their_own(cluster: HandlerCluste
     told = {(i.bootstrap_store_info.master_addr, i.bootstrap_store_info.master_port) for i in infos}
     assert len(told) == 1, "all learn the same"
     ((_, port),) = told
-    assert port != cluster.register.bootstrap.port
+    assert port != cluster.register.rank_0_address.port
     assert not nodes[0].handler.use_agent_store
 
 
@@ -337,7 +337,7 @@ def test_the_port_for_workers_is_an_allowed_one(
     monkeypatch.setenv("TORCH_DISABLE_SHARE_RDZV_TCP_STORE", "1")
     (info,) = cluster.meet(cluster.node(1, 1, HERE, stores=tcp(ports=free_ports)))
     assert info.bootstrap_store_info.master_port in free_ports
-    assert info.bootstrap_store_info.master_port != cluster.register.bootstrap.port
+    assert info.bootstrap_store_info.master_port != cluster.register.rank_0_address.port
 
 
 @pytest.mark.needs_torch

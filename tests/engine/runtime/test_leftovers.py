@@ -35,7 +35,7 @@ OTHER = replace(OWN, node_id="old", pid=os.getppid())
         pytest.param({"addr": "b"}, False, id="all nodes have rank 0"),
         pytest.param({"pid": NO_PROCESS}, False, id="it was killed"),
         pytest.param({"report": Report(notice=Notice(seconds=30, reason="SIGTERM"))}, False, id="it still saves"),
-        pytest.param({"done": True}, False, id="it has finished"),
+        pytest.param({"is_done": True}, False, id="it has finished"),
     ],
 )
 def test_find_leftover_recognizes_a_launcher_from_an_earlier_attempt(changes, is_leftover):

@@ -59,7 +59,7 @@ def test_rank_0_reports_a_member_alive_that_is_cut_off_only_from_the_store(clust
     first, second = (nodes[ranks.index(rank)] for rank in range(2))
 
     second.backend.cut = True
-    cluster.until("it vouches", lambda: cluster.seen(first).report.vouches == (1,))
+    cluster.until("it vouches", lambda: cluster.seen(first).report.cut_off_ranks == (1,))
 
 
 def test_job_survives_a_wiped_store_without_a_restart(cluster: HandlerCluster):
@@ -70,7 +70,7 @@ def test_job_survives_a_wiped_store_without_a_restart(cluster: HandlerCluster):
     cluster.until("the register is back", lambda: cluster.register is not None)
     cluster.until("both are known again", lambda: len(cluster.records) == 2)
     after = cluster.register
-    assert (after.life, after.round_id, after.bootstrap) == (before.life, before.round_id, before.bootstrap)
+    assert (after.life, after.round_id, after.rank_0_address) == (before.life, before.round_id, before.rank_0_address)
     assert [node.handler.num_nodes_waiting() for node in nodes] == [0, 0]
     cluster.until("a node reports it", lambda: any(isinstance(e, RegisterRepublished) for g in nodes for e in g.events))
 

@@ -15,7 +15,7 @@ from rdzv_engine.runtime.register_sharing import RegisterSharing
 from rdzv_engine.runtime.signed import SignedBackend
 from tests.engine.machine.script import rules
 
-REGISTER = Register(life="life", revision=3, write_id="w", rules=rules("1:2"), restart=True)
+REGISTER = Register(life="life", revision=3, write_id="w", rules=rules("1:2"), is_restart_ordered=True)
 
 
 def sharing(run: str, key: str, known: Register | None = None) -> tuple[RegisterSharing, list[Message]]:

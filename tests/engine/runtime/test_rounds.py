@@ -22,7 +22,7 @@ def test_only_rank_0_hosts_and_all_learn_where(cluster: HandlerCluster):
     nodes = [cluster.node(2, 2, addr) for addr in ("host-b", "host-a")]
     infos = cluster.meet(*nodes)
     assert [len(node.stores.hosted) for node in nodes] == [0, 1]
-    port = cluster.register.bootstrap.port
+    port = cluster.register.rank_0_address.port
     assert [info.store[2] for info in infos] == [port, port]
     for info in infos:
         assert info.bootstrap_store_info.master_addr == "127.0.0.1"
@@ -37,8 +37,8 @@ def test_a_newcomer_waits_for_the_scale_up_delay(cluster: HandlerCluster):
     joining = late.joins()
     cluster.seen(late)
     cluster.until("it knows that it was passed over", lambda: "runs with 1 members" in "".join(late.handler.story[-1:]))
-    assert not cluster.seen(late).steady
-    assert cluster.register.waiting == 0
+    assert not cluster.seen(late).is_scale_up_due
+    assert cluster.register.waiting_count == 0
 
     late.handler.leave("crashed")
     with pytest.raises(Exception, match="has left"):

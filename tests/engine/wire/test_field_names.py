@@ -30,8 +30,8 @@ VALUE_BY_FORM = {
 }
 
 ENCODED_BY_HAND = {
-    forms.RegisterForm: {"v", "trouble"},
-    forms.RecordForm: {"v", "minor", "tls", "lags", "report", "hostname"},
+    forms.RegisterForm: {"v", "reason_kind"},
+    forms.RecordForm: {"v", "format_minor", "can_use_tls", "has_slow_keep_alives", "report", "hostname"},
     forms.ReportForm: {"kind"},
     forms.PageForm: {"v"},
 }

@@ -20,7 +20,7 @@ from rdzv_testing.suite import Waiting, eventually, together
 from rdzv_core import RendezvousInfo, errors
 from rdzv_core.events import NodeSpare
 from rdzv_engine.machine.news import Trouble
-from rdzv_engine.machine.state.jobs import Job, Relation, compare
+from rdzv_engine.machine.state.jobs import Job, Relation, relation_to_job
 from rdzv_engine.machine.state.register import Restart
 from tests.engine.runtime.handlers import SOON, HandlerCluster
 from tests.launcher.parts import LeaveRecorder, called_from, hash_stores, kill, torchrun_handler
@@ -266,7 +266,7 @@ def test_the_exit_barrier_lasts_until_the_job_has_an_outcome(cluster: HandlerClu
     first, last = handlers = [torchrun_handler(cluster, 2, 2, stores=stores) for _ in range(2)]
     info, _ = together([handler.next_rendezvous for handler in handlers])
     waiting = Waiting(lambda: exit_barrier(info.store, 2, timeout=0.001))
-    eventually("it is done", lambda: any(record.done for record in cluster.records.values()), within=SOON)
+    eventually("it is done", lambda: any(record.is_done for record in cluster.records.values()), within=SOON)
     assert waiting.blocks()
     last.set_closed()
     waiting.result(within=SOON)
@@ -312,7 +312,8 @@ def test_jobs_with_the_default_run_id_are_distinguished_by_their_worker_spec(
     first = {"role": "", "entrypoint": "a/run", "local_world_size": 1, "rdzv_handler": None}
     specs = [WorkerSpec(**first | changes) for changes in ({}, other)]
     assert (
-        compare(*(default_job(spec, cluster.node(1, max_nodes).handler) for spec in specs)) is Relation.OTHER_LAUNCH
+        relation_to_job(*(default_job(spec, cluster.node(1, max_nodes).handler) for spec in specs))
+        is Relation.OTHER_LAUNCH
     ) == differs
 
 
@@ -326,7 +327,7 @@ def test_nodes_with_other_commands_are_one_job_only_in_one_srun(
         monkeypatch.setenv("SLURM_STEP_ID", step)
         spec = WorkerSpec(role="", entrypoint=program, local_world_size=1, rdzv_handler=None)
         jobs.append(default_job(spec, cluster.node(2, 2).handler))
-    assert compare(*jobs, has_begun=False).may_join != differs
+    assert relation_to_job(*jobs, has_begun=False).may_join != differs
 
 
 PATIENT = 600.0

@@ -32,8 +32,8 @@ class Agreement(Invariant):
 
     def check_ranks_are_complete(self, register: Register) -> None:
         ranks = sorted(self.truth.ranks[register.round_id].values())
-        if ranks != list(range(register.world)):
-            raise Broken(self.name, f"round {register.round} of {register.world} has the ranks {ranks}")
+        if ranks != list(range(register.member_count)):
+            raise Broken(self.name, f"round {register.round} of {register.member_count} has the ranks {ranks}")
 
     def check_round_was_formed(self, node: Node, assignment: Assignment) -> None:
         if assignment.round_id not in self.truth.rounds:

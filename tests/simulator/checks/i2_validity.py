@@ -49,8 +49,8 @@ class Validity(Invariant):
 
     def check_size(self, register: Register) -> None:
         rules = register.rules
-        if not rules.min_nodes <= register.world <= rules.max_nodes:
-            raise Broken(self.name, f"round {register.round} has {register.world} members; rules: {rules}")
+        if not rules.min_nodes <= register.member_count <= rules.max_nodes:
+            raise Broken(self.name, f"round {register.round} has {register.member_count} members; rules: {rules}")
 
     def _domains_by_rank(self, register: Register) -> list[str]:
         ranks = self.truth.ranks[register.round_id]
@@ -70,14 +70,14 @@ class Validity(Invariant):
 
     def check_member_has_announced(self, member: Node, register: Register) -> None:
         record = self.truth.barrier_records.get(member.node_id)
-        if record is None or record.last_round >= register.round:
+        if record is None or record.last_left_round >= register.round:
             raise Broken(self.name, f"{member} is in round {register.round} and had not announced for it")
 
     def check_member_is_not_drained(self, record: Record, write: Write) -> None:
         register = write.before
         if register is None or register.life != write.after.life:
             register = write.after  # the drains of the last life do not count
-        if register.drain_reason(record.node_id, record.addr):
+        if register.exclusion_of(record.node_id, record.addr):
             raise Broken(self.name, f"{record.node_id} is in round {write.after.round}, and is drained")
 
     def check_member_is_in_no_other_round(self, member: Node, write: Write) -> None:

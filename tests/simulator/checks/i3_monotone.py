@@ -39,7 +39,7 @@ class Monotone(Invariant):
             raise Broken(self.name, f"{node} wrote round {after.round} over round {before.round}")
 
     def check_open_life_stays(self, node: Node, before: Register, after: Register) -> None:
-        if after.round_id in self.truth.rounds and after.after == before.life:
+        if after.round_id in self.truth.rounds and after.previous_life == before.life:
             return  # the store had fallen back to the life before, and the node restores the newer one
         if before.closed is None:
             raise Broken(self.name, f"{node} overwrote life {before.life} with life {after.life}")

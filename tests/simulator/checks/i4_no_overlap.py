@@ -96,4 +96,4 @@ def _is_still_in(member: Node, last: Register, stored: Register | None) -> bool:
 
     if stored is None or stored.round_id != last.round_id:
         return False  # the store has lost that round
-    return stored.closed is None and not stored.rollcall
+    return stored.closed is None and not stored.asks_for_claims

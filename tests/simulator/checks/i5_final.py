@@ -131,7 +131,7 @@ class Final(Invariant):
         if not self.truth.is_up_to_date(member) or self.truth.lost_data_within(WINDOW):
             return  # the leader may have seen an old record of it
 
-        store_shows_end = register.after == life or self.world.has_end_in_history(life)
+        store_shows_end = register.previous_life == life or self.world.has_end_in_history(life)
         if store_shows_end or member in self._have_seen_end:
             raise Broken(self.name, f"{member} is in round {register.round} of a life after its own, which has ended")
 

@@ -74,7 +74,7 @@ class NoZombies(Invariant):
     def _only_peer_knows_end_of_round(self, node: Node) -> bool:
         if self.world.network.reaches(node) or node.paused:
             return False
-        if node.session.failure or node.stage.own_report.failure:
+        if node.session.failure or node.stage.own_report.failure_text:
             return False  # its workers end anyway
         assignment = _undisturbed_round(node)
         if assignment is None:
@@ -105,7 +105,7 @@ class NoZombies(Invariant):
             raise Broken(self.name, f"{node} vouches for a member that has died or is frozen")
 
     def _vouched_for_by(self, node: Node) -> list[Node]:
-        vouches = node.stage.own_report.vouches
+        vouches = node.stage.own_report.cut_off_ranks
         if not vouches or node.assignment is None:
             return []
         ranks = self.truth.ranks[node.assignment.round_id]

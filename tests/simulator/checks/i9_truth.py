@@ -36,5 +36,5 @@ class TrueSuccess(Invariant):
     def check_workers_have_finished(self, claim: str, round_id: str) -> None:
         self.has_judged = True
         register = self.truth.rounds[round_id].register
-        if not self.world.job.crew(round_id, register.world).has_finished:
+        if not self.world.job.crew(round_id, register.member_count).has_finished:
             raise Broken(self.name, f"{claim} as a success, but round {register.round} has not finished")

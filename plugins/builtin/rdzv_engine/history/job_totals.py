@@ -440,7 +440,7 @@ class JobTotals(Struct, kw_only=True, omit_defaults=True):
             return True  # this job's command is unknown, so nothing shows that the new round continues it
 
         # The id of a round includes a checksum of the command.
-        return facts_of(self.first_id).first_command != facts_of(first_id).first_command
+        return facts_of(self.first_id).first_command_checksum != facts_of(first_id).first_command_checksum
 
     def _add(self, event: Event) -> None:
         """Add an event of this job to the notes of its round. Move the rounds that become old into the sums."""

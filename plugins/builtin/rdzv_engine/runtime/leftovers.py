@@ -83,7 +83,7 @@ def find_leftover(own: Record, records: Iterable[Record]) -> Record | None:
             continue  # another node of this very process is no leftover
 
         # A launcher that has finished, or has given notice, is about to free its place.
-        is_leaving = record.done or record.report.notice is not None
+        is_leaving = record.is_done or record.report.notice is not None
         if not is_leaving and _is_alive(record.pid):
             return record
     return None

@@ -70,15 +70,15 @@ def test_node_groups_are_disjoint_and_keep_the_arrival_order(view: View):
 @given(views())
 def test_leader_counts_unproven_losses_only_after_unbroken_store_contact(view: View):
     groups = group_nodes(view, overstayed=False)
-    assert 0 <= groups.lost <= groups.absent
-    if view.is_informed:
+    assert 0 <= groups.lost_count <= groups.absent_count
+    if view.is_leader_informed:
         assert groups.are_all_absent_lost
         return
     live = {r.node_id for r in view.records}
-    proven = {n for n in view.members or {} if n not in live and n in view.withdrawn}
-    said = view.register.lost if view.register is not None else 0
-    assert groups.lost <= max(len(proven), said)
-    assert groups.lost >= len(proven)
+    proven = {n for n in view.rank_by_member or {} if n not in live and n in view.withdrawn_ids}
+    said = view.register.lost_count if view.register is not None else 0
+    assert groups.lost_count <= max(len(proven), said)
+    assert groups.lost_count >= len(proven)
 
 
 def test_missing_count_is_not_negative_if_too_many_nodes_claim_a_round():
@@ -87,4 +87,4 @@ def test_missing_count_is_not_negative_if_too_many_nodes_claim_a_round():
     for line in ("round 4: a rollcall", "unreadable", "live: a claim=4/r4, b claim=4/r4"):
         scene.play(line)
     groups = group_nodes(scene.view(), overstayed=False)
-    assert (groups.absent, groups.lost) == (0, 0)
+    assert (groups.absent_count, groups.lost_count) == (0, 0)

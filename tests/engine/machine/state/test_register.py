@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 from rdzv_engine.machine.state.register import PAGE_SIZE, Page, Register, page_count, page_index, paginate
 from rdzv_engine.machine.state.rules import PLACEMENTS, RESTARTS, Policy, Rules
 
-RULES = Rules(min_nodes=2, max_nodes=4, interval=5.0, ttl=15.0)
+RULES = Rules(min_nodes=2, max_nodes=4, keep_alive_interval=5.0, ttl=15.0)
 
 
 def node_ids(world: int) -> list[str]:
@@ -17,7 +17,7 @@ def node_ids(world: int) -> list[str]:
 
 
 def members(seats: list[str]) -> Page:
-    return Page(round_id="r1", ranks={node_id: rank for rank, node_id in enumerate(seats)})
+    return Page(round_id="r1", rank_by_id={node_id: rank for rank, node_id in enumerate(seats)})
 
 
 @given(st.integers(1, 5000))
@@ -27,17 +27,17 @@ def test_each_member_finds_its_rank_on_the_one_page_that_it_reads(world: int):
     assert len(pages) == page_count(world)
     for rank in {0, world // 2, world - 1}:
         page = pages[page_index(seats[rank], page_count(world))]
-        assert page.ranks[seats[rank]] == rank
+        assert page.rank_by_id[seats[rank]] == rank
         assert page.round_id == "r1"
 
 
 @given(st.lists(st.text(min_size=1, max_size=20), min_size=1, max_size=200, unique=True))
 def test_pages_hold_every_member_once_whatever_its_id(seats: list[str]):
     pages = paginate(members(seats))
-    gathered = [(rank, node_id) for page in pages for node_id, rank in page.ranks.items()]
+    gathered = [(rank, node_id) for page in pages for node_id, rank in page.rank_by_id.items()]
     assert sorted(gathered) == list(enumerate(seats))
     for number, page in enumerate(pages):
-        assert all(page_index(node_id, len(pages)) == number for node_id in page.ranks)
+        assert all(page_index(node_id, len(pages)) == number for node_id in page.rank_by_id)
 
 
 @pytest.mark.parametrize(
@@ -48,13 +48,13 @@ def test_page_count_follows_from_the_world_size(world: int, pages: int):
 
 
 def test_pages_stay_below_three_times_the_page_size():
-    sizes = [len(page.ranks) for page in paginate(members(node_ids(10_000)))]
+    sizes = [len(page.rank_by_id) for page in paginate(members(node_ids(10_000)))]
     assert max(sizes) < 3 * PAGE_SIZE
 
 
 @pytest.mark.parametrize(("waiting", "lost", "told"), [(0, 0, False), (1, 0, True), (0, 1, True), (2, 3, True)])
 def test_must_restart_is_true_if_nodes_are_waiting_or_lost(waiting: int, lost: int, told: bool):
-    register = Register(life="l", revision=1, write_id="w", rules=RULES, waiting=waiting, lost=lost)
+    register = Register(life="l", revision=1, write_id="w", rules=RULES, waiting_count=waiting, lost_count=lost)
     assert register.must_restart is told
 
 
@@ -66,19 +66,19 @@ def test_must_restart_is_true_if_nodes_are_waiting_or_lost(waiting: int, lost: i
             {"max_nodes": 1},
             "The maximum number of nodes (1) must be greater than or equal to the minimum number of nodes (2).",
         ),
-        ({"interval": 0.0}, "The keep-alive interval (0.0 s) must be positive."),
+        ({"keep_alive_interval": 0.0}, "The keep-alive interval (0.0 s) must be positive."),
         ({"ttl": 14.9}, "The TTL (14.9 s) must be at least three keep-alive intervals (15.0 s)."),
     ],
 )
 def test_invalid_rules_are_rejected_with_the_offending_value(wrong: dict, sentence: str):
     with pytest.raises(ValueError, match=r".") as refused:
-        Rules(**{"min_nodes": 2, "max_nodes": 4, "interval": 5.0, "ttl": 15.0, **wrong})
+        Rules(**{"min_nodes": 2, "max_nodes": 4, "keep_alive_interval": 5.0, "ttl": 15.0, **wrong})
     assert str(refused.value) == sentence
 
 
 @pytest.mark.parametrize("interval", [0.1, 0.2, 0.3, 1 / 3, 5.0])
 def test_ttl_of_three_intervals_is_accepted_despite_float_rounding(interval: float):
-    assert Rules(min_nodes=1, max_nodes=1, interval=interval, ttl=3 * interval)
+    assert Rules(min_nodes=1, max_nodes=1, keep_alive_interval=interval, ttl=3 * interval)
 
 
 def test_rules_are_shown_in_one_line():

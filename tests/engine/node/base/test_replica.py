@@ -12,13 +12,13 @@ from rdzv_engine.node.base.replica import Replica
 from rdzv_engine.runtime.clock import Clock
 from rdzv_engine.wire import encode_register
 
-RULES = Rules(min_nodes=1, max_nodes=2, interval=5.0, ttl=15.0)
+RULES = Rules(min_nodes=1, max_nodes=2, keep_alive_interval=5.0, ttl=15.0)
 ENDED = Closed(by="n1", outcome="failed", reason="workers failed", at="noon")
 
 
 def written(life: str, revision: int, *, after: str = "", writer: str = "n1", closed: Closed | None = None) -> Register:
     write_id = f"{writer}-{life}-{revision}"
-    return Register(life=life, revision=revision, write_id=write_id, rules=RULES, after=after, closed=closed)
+    return Register(life=life, revision=revision, write_id=write_id, rules=RULES, previous_life=after, closed=closed)
 
 
 FIRST, FIRST_CLOSED, SECOND = written("a", 1), written("a", 3, closed=ENDED), written("b", 1, after="a")

@@ -15,7 +15,7 @@ from rdzv_engine.node.base.orders import (
 )
 from tests.engine.node.sessions import SessionCluster, SessionNode, in_a_round
 
-SLOW_LEAVERS = {"policy": Policy(last_call=1.0, regroup=0.5, leave_timeout=30.0)}
+SLOW_LEAVERS = {"policy": Policy(last_call_seconds=1.0, regroup_seconds=0.5, leave_timeout=30.0)}
 
 
 def closed_by_hand(node: SessionNode) -> Future:
@@ -63,7 +63,9 @@ def test_a_member_that_still_finishes_a_job_that_succeeded_is_left_alone(cluster
 def test_dropped_member_is_told_to_stop_even_after_the_others_succeed(
     cluster: SessionCluster,
 ):
-    stays, *others = in_a_round(cluster, "a", "b", "c", policy=Policy(last_call=1.0, regroup=0.5, leave_timeout=3.0))
+    stays, *others = in_a_round(
+        cluster, "a", "b", "c", policy=Policy(last_call_seconds=1.0, regroup_seconds=0.5, leave_timeout=3.0)
+    )
     for node in others:
         node.join()
     cluster.advance(10.0)

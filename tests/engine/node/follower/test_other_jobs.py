@@ -12,7 +12,7 @@ from rdzv_core.errors import RendezvousClosedError, RendezvousConnectionError, R
 from rdzv_core.events import RunClosed, StoreLost
 from rdzv_engine.history.entries import JobStopped, encode_event
 from rdzv_engine.machine.state.jobs import Job
-from rdzv_engine.machine.state.record import ONCE_ATTRIBUTE
+from rdzv_engine.machine.state.record import FAILS_AT_LOSS_ATTRIBUTE
 from rdzv_engine.node.base.orders import Leave, StateSeen
 from rdzv_engine.runs.live_jobs import read_jobs
 from rdzv_engine.runtime.clock import Clock
@@ -187,12 +187,12 @@ def test_read_jobs_finds_a_job_with_any_run_key_until_it_has_left(theirs, own, s
         end(cluster, nodes, state)
     cluster.advance(30)
     found = read_jobs(SignedBackend(cluster.back_door, RUN, own) if own else cluster.back_door, Job())
-    assert [job.port for job in found] == [1] * is_there
+    assert [job.master_port for job in found] == [1] * is_there
     assert [*found.values()] == [{"waits": "waiting", "runs": "settled"}.get(state, "silent")] * is_there
 
 
 AUTHOR = {"run_id": RUN, "node_id": "n0", "backend": "memory", "at": Clock().wall(), "reason": ""}
-SIGN = JobStopped(**AUTHOR, round=1, origin=Job(port=1, scheduler="7").origin)
+SIGN = JobStopped(**AUTHOR, round=1, origin=Job(master_port=1, scheduler_checksum="7").origin_json)
 HISTORIES = {  # the events, the scheduler job of the node that looks, and whether the run is taken
     "suspended for hours": ([SIGN], "8", True),
     "and no scheduler": ([SIGN], "", True),
@@ -210,7 +210,9 @@ def test_a_job_keeps_its_run_after_its_register_has_expired(events, scheduler, i
     cluster.back_door.count = lambda: stale_count
     for event in events:
         SignedBackend(cluster.back_door, RUN, "one").remember(encode_event(event), 100)
-    assert [job.port for job in read_jobs(cluster.back_door, Job(scheduler=scheduler))] == [1] * is_taken
+    assert [job.master_port for job in read_jobs(cluster.back_door, Job(scheduler_checksum=scheduler))] == [
+        1
+    ] * is_taken
 
 
 def test_read_jobs_ignores_an_unreadable_register():
@@ -264,7 +266,7 @@ def test_a_leader_that_leaves_a_job_without_restarts_says_why(kind, cause):
     cluster = SessionCluster()
     nodes = start(cluster, "aa")
     for node in nodes:
-        node.describe(attrs={ONCE_ATTRIBUTE: "1"})
+        node.describe(attrs={FAILS_AT_LOSS_ATTRIBUTE: "1"})
     cluster.advance(20)
     nodes[0].tell(Leave("it is time", 2.0, kind))
     cluster.settle()

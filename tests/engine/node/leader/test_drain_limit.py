@@ -54,7 +54,7 @@ class ReplacedJob(LongJob):
 
 @pytest.mark.parametrize(("max_nodes", "limit"), [(2, 10), (19, 10), (20, 20), (209, 20), (210, 21), (1000, 100)])
 def test_the_limit_grows_with_the_maximum_size(max_nodes, limit):
-    assert most_drains(Rules(min_nodes=1, max_nodes=max_nodes, interval=5, ttl=15)) == limit
+    assert most_drains(Rules(min_nodes=1, max_nodes=max_nodes, keep_alive_interval=5, ttl=15)) == limit
 
 
 def test_a_bug_with_a_random_text_drains_ten_hosts_and_ends_with_its_error():
@@ -134,7 +134,7 @@ def test_a_long_round_after_the_limit_allows_drains_again():
     job.fail_on_rank_0(1)
 
     assert len(job.drained) == 11
-    assert not job.cluster.register.ledger.drained_in_vain
+    assert not job.cluster.register.ledger.were_drains_in_vain
 
 
 @pytest.mark.parametrize("interrupt", [ReplacedJob.restart_by_hand, ReplacedJob.lose_rank_1])

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from rdzv_engine.machine.state.register import Closed, page_index, rewritten
+from rdzv_engine.machine.state.register import Closed, next_revision, page_index
 from rdzv_engine.node.base.orders import Connected, RosterSeen, StateSeen, WorkersPaced
 from rdzv_engine.wire import encode_register
 from tests.engine.node.sessions import in_a_round
@@ -26,7 +26,7 @@ def test_a_slow_leader_does_not_use_the_pages_of_other_members(cluster):
     cluster.advance(0.1)
     leaves.join()
     cluster.advance(10)
-    assert (cluster.register.round, [*leader.session.lease.term.members.ranks]) == (1, ["a", "c"])
+    assert (cluster.register.round, [*leader.session.lease.term.members.rank_by_id]) == (1, ["a", "c"])
 
 
 def test_page_index_of_a_node_id_is_stable():
@@ -43,7 +43,7 @@ def test_a_leader_keeps_the_newer_of_two_records_of_one_round(cluster):
 
     term = leader.session.lease.term
     term.saw_roster(rosters[0], cluster.now + 1)
-    assert term.records[1].report.pace == 2.0
+    assert term.records[1].report.work_seconds_per_step == 2.0
 
 
 def test_a_leader_ignores_a_roster_from_before_its_last_one(cluster):
@@ -86,14 +86,14 @@ def test_a_late_connection_to_the_last_round_does_not_complete_the_next(cluster)
 def test_a_late_push_does_not_take_a_restart_back(cluster):
     _, member = in_a_round(cluster, "a", "b")
     replica, old = member.session.replica, cluster.back_door.get_state()
-    replica.adopt(encode_register(rewritten(cluster.register, "w", restart=True)), "newer")
+    replica.adopt(encode_register(next_revision(cluster.register, "w", is_restart_ordered=True)), "newer")
     replica.saw(StateSeen(*old))
-    assert (replica.stored.restart, replica.is_due) == (True, True)
+    assert (replica.stored.is_restart_ordered, replica.is_due) == (True, True)
 
 
 def test_a_peer_confirms_a_restart_that_came_just_before_the_store_went(cluster):
     _, member = in_a_round(cluster, "a", "b")
-    replica, restart = member.session.replica, rewritten(cluster.register, "w", restart=True)
+    replica, restart = member.session.replica, next_revision(cluster.register, "w", is_restart_ordered=True)
     replica.saw(StateSeen(encode_register(restart), "newer"))
     replica.hear(restart)
     assert replica.believe_peers()
@@ -101,17 +101,17 @@ def test_a_peer_confirms_a_restart_that_came_just_before_the_store_went(cluster)
 
 def test_the_newest_register_of_the_peers_counts_in_any_order(cluster):
     _, member = in_a_round(cluster, "a", "b")
-    older = rewritten(cluster.register, "w1")
+    older = next_revision(cluster.register, "w1")
     replica = member.session.replica
-    replica.hear(rewritten(older, "w2", restart=True))
+    replica.hear(next_revision(older, "w2", is_restart_ordered=True))
     replica.hear(older)
-    assert (replica.believe_peers(), replica.stored.restart) == (True, True)
+    assert (replica.believe_peers(), replica.stored.is_restart_ordered) == (True, True)
 
 
 def test_a_close_by_hand_outlasts_a_failover_to_another_round(cluster):
     (node,) = in_a_round(cluster, "a")
     replica = node.session.replica
-    closed = rewritten(cluster.register, "w", closed=Closed(by="ann", outcome="closed", reason="enough", at="noon"))
+    closed = next_revision(cluster.register, "w", closed=Closed(by="ann", outcome="closed", reason="enough", at="noon"))
     replica.adopt(encode_register(closed), "old primary")
     replica.remember()
     replica.adopt(encode_register(replace(cluster.register, round_id="another")), "new primary")

@@ -33,10 +33,10 @@ def test_a_leader_that_shared_the_outage_calls_no_member_lost(cluster: SessionCl
     b.cut = False
     cluster.advance(14.0)
     assert b.watches
-    assert cluster.register.lost == 0
+    assert cluster.register.lost_count == 0
 
     cluster.advance(6.0)
-    assert cluster.register.lost == 2, "after a whole TTL of unbroken contact silence is death"
+    assert cluster.register.lost_count == 2, "after a whole TTL of unbroken contact silence is death"
 
 
 @pytest.mark.parametrize("dead", [0, 2], ids=["the leader", "a follower"])
@@ -109,4 +109,4 @@ def test_many_silent_hosts_are_probed_in_batches_and_removed_only_if_dead(cluste
 
     assert len(cluster.back_door.roster().withdrawn) == (70 if are_dead else 0)
     assert are_dead or cluster.register.revision == revision + 2
-    assert not cluster.register.asked
+    assert not cluster.register.probed_ids

@@ -31,12 +31,12 @@ def counts_towards_limit(cause: Cause) -> bool:
 
 def is_over_limit(cause: Cause, ledger: Ledger, rules: Rules) -> bool:
     """Whether the limit forbids a drain for this cause."""
-    return counts_towards_limit(cause) and ledger.drains >= most_drains(rules)
+    return counts_towards_limit(cause) and ledger.unproven_drain_count >= most_drains(rules)
 
 
 def explain_limit(reason: str, ledger: Ledger) -> str:
     """Return the reason of a failure. If the ledger shows that the drains were in vain, say that first."""
-    if not ledger.drained_in_vain:
+    if not ledger.were_drains_in_vain:
         return reason
-    limit = f"the limit of {ledger.drains} drains without progress is reached"
+    limit = f"the limit of {ledger.unproven_drain_count} drains without progress is reached"
     return f"{limit}, so the program is the likely cause: {reason}"

@@ -9,13 +9,13 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from rdzv_engine.machine.state.record import Record
-from rdzv_engine.machine.state.report import MOST_PLACES, Place, Position, merged
+from rdzv_engine.machine.state.report import MOST_PLACES, Place, Position, merge_places
 
 
 def describe_places(found: Sequence[tuple[Record, Place]]) -> str:
     """Group the workers by place. Those that do not wait come first."""
     host_of_rank = {place.rank: record.addr for record, place in found}
-    places = merged(place for _, place in found)
+    places = merge_places(place for _, place in found)
     parts = [_describe_place(place, host_of_rank[place.rank]) for place in places[:MOST_PLACES]]
 
     ranks_elsewhere = sum(place.count for place in places[MOST_PLACES:])

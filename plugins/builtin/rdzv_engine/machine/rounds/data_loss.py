@@ -8,8 +8,8 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from rdzv_engine.machine.state.decision import Decision, Hold, Timers, WriteStamp
-from rdzv_engine.machine.state.register import Register, rewritten
+from rdzv_engine.machine.state.decision import Decision, TimedWait, Timers, WriteStamp
+from rdzv_engine.machine.state.register import Register, next_revision
 from rdzv_engine.machine.state.rules import Rules
 from rdzv_engine.machine.state.view import View
 
@@ -21,15 +21,17 @@ def find_data_loss(view: View) -> str | None:
     """Say what shows that the store has lost data; None if nothing does."""
     register = view.register
     if register is None:
-        has_any_left_a_round = any(record.last_round > 0 for record in view.records)
+        has_any_left_a_round = any(record.last_left_round > 0 for record in view.records)
         if has_any_left_a_round or any(record.claim is not None for record in view.records):
             return "the register is empty, yet nodes have been in rounds"
-        if view.seen_job:  # the leader has seen a job here that has not ended, or may have missed one in an outage
+        if (
+            view.seen_job_rules
+        ):  # the leader has seen a job here that has not ended, or may have missed one in an outage
             return "the register is empty, and may have had a job"
         return None
 
     # A round has formed, but the list of its members is missing.
-    if register.round_id and view.members is None:
+    if register.round_id and view.rank_by_member is None:
         return f"the members of round {register.round} ({register.round_id}) cannot be read"
 
     for record in view.records:
@@ -54,29 +56,31 @@ def hold_after_data_loss(
 
     # Each loss starts one hold. A new request for claims starts one too, even for the same cause: the store may have
     # lost the previous request, and the members need time to answer this one.
-    is_new_loss = timers.hold is None or timers.hold.cause != cause
+    is_new_loss = timers.data_loss_wait is None or timers.data_loss_wait.cause != cause
     if is_new_loss or claim_request is not None:
         # The awaited nodes may belong to a job with another keep-alive interval.
-        awaited_rules = view.seen_job or rules
-        hold = Hold(cause=cause, until=now + HOLD_INTERVALS * awaited_rules.interval)
-        return Decision(register=claim_request, wake_at=hold.until, timers=replace(timers, hold=hold), why=why)
+        awaited_rules = view.seen_job_rules or rules
+        hold = TimedWait(cause=cause, until=now + HOLD_INTERVALS * awaited_rules.keep_alive_interval)
+        return Decision(
+            register=claim_request, wake_at=hold.until, timers=replace(timers, data_loss_wait=hold), why=why
+        )
 
-    assert timers.hold is not None  # or the loss would be new
-    if now < timers.hold.until:
-        return Decision(wake_at=timers.hold.until, timers=timers, why=why)
+    assert timers.data_loss_wait is not None  # or the loss would be new
+    if now < timers.data_loss_wait.until:
+        return Decision(wake_at=timers.data_loss_wait.until, timers=timers, why=why)
     return None
 
 
 def _ask_for_claims(view: View, stamp: WriteStamp) -> Register | None:
     """If the list of members is lost, return a register that asks each member to say which round it is in.
 
-    The flag ``rollcall`` is that request. Return None if the list is not lost, or the flag is set already.
+    The flag ``asks_for_claims`` is that request. Return None if the list is not lost, or the flag is set already.
     """
     register = view.register
     if register is None or not register.round_id:
         return None
-    if view.members is not None or register.rollcall:
+    if view.rank_by_member is not None or register.asks_for_claims:
         return None
 
     reason = "the list of members is lost: every member announces itself"
-    return rewritten(register, stamp.write_id, rollcall=True, reason=reason)
+    return next_revision(register, stamp.write_id, asks_for_claims=True, reason=reason)

@@ -33,7 +33,7 @@ def publish(members: Page, keep: float) -> Steps[tuple[Page, ...]]:
 
 def read_page(register: Register, node_id: str) -> Steps[Page | None]:
     """Read the page that lists this node if it is a member; None if the page is missing."""
-    index = page_index(node_id, page_count(register.world))
+    index = page_index(node_id, page_count(register.member_count))
     data = yield from ask(CoordinationBackend.page, register.round_id, index)
     return None if data is None else decode_page(data)
 
@@ -58,12 +58,12 @@ def read_page_at(register: Register, index: int) -> Steps[Page | None]:
 def read_members(register: Register) -> Steps[dict[str, int] | None]:
     """Read all pages of the register's round; returns ids and ranks, or None if one cannot be read."""
     ranks: dict[str, int] = {}
-    for index in range(page_count(register.world)):
+    for index in range(page_count(register.member_count)):
         page = yield from read_page_at(register, index)
         if page is None:
             return None
-        ranks.update(page.ranks)
-    return ranks if len(ranks) == register.world else None
+        ranks.update(page.rank_by_id)
+    return ranks if len(ranks) == register.member_count else None
 
 
 def read_hosts() -> Steps[dict[str, str]]:
@@ -119,17 +119,17 @@ def read_view(register: Register | None, largest: float = math.inf) -> Steps[Vie
     roster = yield from read_roster()
     members = None
     if register is not None and register.round_id:  # a round has formed
-        is_small_enough = register.world <= largest
+        is_small_enough = register.member_count <= largest
         if is_small_enough:
             members = yield from read_members(register)
 
     records = tuple(readable_records(roster))
-    view = View(register=register, records=records, withdrawn=roster.withdrawn, members=members)
-    if not view.gone:  # no member lacks a record, so the records have all the hosts
+    view = View(register=register, records=records, withdrawn_ids=roster.withdrawn, rank_by_member=members)
+    if not view.absent_ids:  # no member lacks a record, so the records have all the hosts
         return view
 
     hosts = yield from read_hosts()
-    return replace(view, hosts=hosts)
+    return replace(view, host_by_id=hosts)
 
 
 def readable_record(node_id: str, data: bytes) -> Record:

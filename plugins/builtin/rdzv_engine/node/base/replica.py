@@ -108,8 +108,10 @@ class Replica:
             return
 
         # This node has a job, and finds the register of a job with another run key (rule 10).
-        is_replacement_final = bool(theirs.round_id or theirs.after)  # their job has begun, or ours had ended
-        is_previous_job = theirs.life == self.known.after  # the store has lost data, and shows the job before ours
+        is_replacement_final = bool(theirs.round_id or theirs.previous_life)  # their job has begun, or ours had ended
+        is_previous_job = (
+            theirs.life == self.known.previous_life
+        )  # the store has lost data, and shows the job before ours
         if is_replacement_final and not is_previous_job:
             self.is_taken = True
             self.token = token
@@ -180,7 +182,7 @@ class Replica:
             return
 
         register = decode_register(seen.data)
-        if self.stored is not None and register.precedes(self.stored):
+        if self.stored is not None and register.is_older_than(self.stored):
             self.read_soon()  # a push that came late, or a store that fell back: only a read can tell
         else:
             self._take(register, seen.token)
@@ -189,7 +191,7 @@ class Replica:
         """A peer has sent its register. If that is newer, keep it for an outage, and read the store's own (rule 8)."""
         if not self._is_news(register):
             return
-        if self._from_peers is None or self._from_peers.precedes(register):
+        if self._from_peers is None or self._from_peers.is_older_than(register):
             self._from_peers = register
             self.read_soon(GRACE)
 
@@ -208,12 +210,12 @@ class Replica:
 
     def _is_news(self, register: Register) -> bool:
         """Whether a peer's register is newer than the one that this node has acted on."""
-        if self.known is None or not self.known.precedes(register):
+        if self.known is None or not self.known.is_older_than(register):
             return False
 
         # A register that equals ``stored`` is news too if the store went away before this node could act on it.
         stored = self.stored
-        return stored is None or stored == register or stored.precedes(register)
+        return stored is None or stored == register or stored.is_older_than(register)
 
     def compare(self, token: object) -> None:
         """Plan a read if the store's present ``token``, from a keep-alive, shows that this copy may be old."""
@@ -246,7 +248,7 @@ class Replica:
         else:
             # Another job has the run. This node's own job has ended if the node has seen it closed, or if the other job
             # names it as the one before. Otherwise the store has lost it, and this node goes on in the other job.
-            has_own_job_ended = known.closed is not None or stored.after == known.life
+            has_own_job_ended = known.closed is not None or stored.previous_life == known.life
             belongs = not has_own_job_ended
 
         if belongs:
@@ -260,7 +262,7 @@ def _shows_data_loss(old: Register | None, found: Register) -> bool:
     """
     if old is None:
         return False
-    if found.precedes(old):
+    if found.is_older_than(old):
         return True
 
     is_same_revision = found.life == old.life and found.revision == old.revision

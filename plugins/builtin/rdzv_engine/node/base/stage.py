@@ -83,12 +83,12 @@ class Stage(Struct, frozen=True, kw_only=True):
     def needs_leader(self) -> bool:
         """The workers of this member have ended or may hang, or it has failed a check. The leader must decide."""
         report = self.own_report
-        return self.done or any((report.failure, report.stall, report.standstill, report.unfit))
+        return self.done or any((report.failure_text, report.stall, report.standstill, report.veto))
 
     @property
     def is_join_timed(self) -> bool:
         """Whether the join timeout applies. With a rank it does not, unless connecting to rank 0 has failed before."""
-        return self.join is not None and (self.assignment is None or self.report.attempts > 0)
+        return self.join is not None and (self.assignment is None or self.report.failed_connect_rounds > 0)
 
     def joins(self, join: Joining) -> Stage:
         """``next_rendezvous()``: from any stage to the barrier."""
@@ -152,7 +152,9 @@ class Stage(Struct, frozen=True, kw_only=True):
 
     def cannot_connect(self, why: str) -> Stage:
         """Rank 0 of the round that this node has just given up could not be reached."""
-        report = Report(round=self.last_round, unreachable=why, attempts=self.report.attempts + 1)
+        report = Report(
+            round=self.last_round, connect_error=why, failed_connect_rounds=self.report.failed_connect_rounds + 1
+        )
         return replace(self, report=report)
 
     def reports(self, report: Report) -> Stage:

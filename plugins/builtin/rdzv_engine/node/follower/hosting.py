@@ -1,6 +1,6 @@
 """Rank 0's part in a new round: it opens the round's store, and publishes the address (rule 14).
 
-The address goes into the register, as its ``bootstrap``.
+The address goes into the register, as its ``rank_0_address``.
 
 The order ``Host`` opens the store in the background, and the message ``Hosted`` brings the result.
 """
@@ -11,7 +11,7 @@ from random import Random
 
 from rdzv_engine.machine.follow import Assignment
 from rdzv_engine.machine.rounds.reach import ip_versions
-from rdzv_engine.machine.state.register import Bootstrap, Restart, rewritten
+from rdzv_engine.machine.state.register import Bootstrap, Restart, next_revision
 from rdzv_engine.node.base.node_lists import read_roster, readable_records
 from rdzv_engine.node.base.orders import Host, Hosted, Steps
 from rdzv_engine.node.base.random_ids import random_id
@@ -63,7 +63,7 @@ class Hosting:
         restart, it must keep the one that has worked.
         """
         assert self._replica.stored is not None
-        if self._replica.stored.trouble is not Restart.UNREACHABLE:
+        if self._replica.stored.reason_kind is not Restart.UNREACHABLE:
             return frozenset()
 
         roster = yield from read_roster()
@@ -74,7 +74,7 @@ class Hosting:
 
     def _publish_address(self, address: Bootstrap) -> Steps[bool]:
         assert self._replica.stored is not None
-        register = rewritten(self._replica.stored, random_id(self._rng), bootstrap=address)
+        register = next_revision(self._replica.stored, random_id(self._rng), rank_0_address=address)
         is_written = yield from self._replica.write(register)
         if not is_written:  # another node has written first
             self._replica.read_soon(GRACE)

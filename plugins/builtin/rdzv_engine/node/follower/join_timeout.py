@@ -78,7 +78,9 @@ class JoinTimeout:
     def _read_view_for_error(self) -> Steps[View]:
         """Read which nodes are there. Skip the last round's members if their pages would delay a keep-alive."""
         register = self._replica.stored
-        calls = 2 + page_count(register.world) if register is not None else 0  # 2: the lists of live and earlier nodes
+        calls = (
+            2 + page_count(register.member_count) if register is not None else 0
+        )  # 2: the lists of live and earlier nodes
         has_time = calls * self._contact.delay < self._presence.interval
         return (yield from read_view(register, largest=NAMED_WORLD if has_time else 0))
 
@@ -89,15 +91,17 @@ class JoinTimeout:
         stage = self._follower.stage
         if register is None or register.closed is not None:
             return False  # there is no round
-        if register.lost:
+        if register.lost_count:
             return False  # the round has lost a member, so it cannot start
         if register.round <= stage.last_round:
             return False  # this node has left that round
-        if stage.report.attempts:  # this node has failed to connect to rank 0 in the last round, or in several
+        if (
+            stage.report.failed_connect_rounds
+        ):  # this node has failed to connect to rank 0 in the last round, or in several
             return False  # if each new rank extended the join, it would never end (rule 6)
 
         page = yield from read_page(register, self._reporter.node_id)
-        if page is None or self._reporter.node_id not in page.ranks:
+        if page is None or self._reporter.node_id not in page.rank_by_id:
             return False
 
         self._reporter.note("got a rank just before the timeout; continuing")

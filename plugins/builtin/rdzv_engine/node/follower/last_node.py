@@ -12,7 +12,7 @@ from __future__ import annotations
 from random import Random
 
 from rdzv_core.backend import CoordinationBackend
-from rdzv_engine.machine.state.register import Register, page_count, rewritten
+from rdzv_engine.machine.state.register import Register, next_revision, page_count
 from rdzv_engine.node.base.node_lists import read_view
 from rdzv_engine.node.base.orders import Steps, ask
 from rdzv_engine.node.base.random_ids import random_id
@@ -38,18 +38,18 @@ def note_if_last(replica: Replica, presence: Presence, rng: Random, keep: float)
         return  # the register already shows that no job runs
 
     if register.has_automatic_drains:
-        register = rewritten(register.without_automatic_drains(), random_id(rng))
+        register = next_revision(register.without_automatic_drains(), random_id(rng))
         is_written = yield from _write(register, replica, presence, keep)
         if not is_written:
             return  # another node that leaves was faster, or a new one has come
 
-    if register.lost == register.world:
+    if register.lost_count == register.member_count:
         return  # the register already counts all members as lost
 
     # If many nodes leave together, each of them gets here, and would read all pages. So in a round with several pages,
     # they first compete for one write, and only the winner goes on.
-    if page_count(register.world) > 1:
-        marked = rewritten(register, LAST + random_id(rng))
+    if page_count(register.member_count) > 1:
+        marked = next_revision(register, LAST + random_id(rng))
         if register.write_id.startswith(LAST):
             return  # another node has won already
         has_won = yield from _write(marked, replica, presence, keep)
@@ -59,10 +59,12 @@ def note_if_last(replica: Replica, presence: Presence, rng: Random, keep: float)
 
     # Count the members that have left a tombstone. A member without one may only be cut off from the store.
     view = yield from read_view(register)
-    members_without_record = view.gone
-    withdrawn_members = view.withdrawn.intersection(members_without_record)
-    if len(withdrawn_members) == register.world:
-        all_lost = rewritten(register, random_id(rng), lost=register.world, reason="all members have left")
+    members_without_record = view.absent_ids
+    withdrawn_members = view.withdrawn_ids.intersection(members_without_record)
+    if len(withdrawn_members) == register.member_count:
+        all_lost = next_revision(
+            register, random_id(rng), lost_count=register.member_count, reason="all members have left"
+        )
         yield from _write(all_lost, replica, presence, keep)
 
 

@@ -65,7 +65,7 @@ class MemberEvents:
             return
 
         # When a notice is over, the restart always has the kind REQUEST. The notice says whether it was for a new node.
-        is_notice_for_new_node = register.notice is not None and register.notice.admits
+        is_notice_for_new_node = register.notice is not None and register.notice.is_for_new_node
         if kind is Restart.REQUEST and is_notice_for_new_node:
             kind = Restart.ADMISSION
 

@@ -9,7 +9,7 @@ import math
 from random import Random
 
 from rdzv_core.errors import RendezvousError
-from rdzv_engine.machine.state.register import Closed, Register, closing
+from rdzv_engine.machine.state.register import Closed, Register, closed_revision
 from rdzv_engine.node.base.clock import Clock
 from rdzv_engine.node.base.orders import Close, Look, Steps, reject, resolve
 from rdzv_engine.node.base.random_ids import random_id
@@ -117,4 +117,4 @@ class Requests:
         if register is None:  # the store has lost it, or the run has never had one
             first = Register(life=random_id(self._rng), revision=0, write_id="", rules=self._settings.rules)
             register = self._replica.known or first
-        return closing(register, random_id(self._rng), closed)
+        return closed_revision(register, random_id(self._rng), closed)

@@ -62,10 +62,10 @@ class Restorer:
     def publish_pages_again(self) -> Steps[None]:
         """Store the round's list of members (its pages) again, if this node once led and still has that list.
 
-        The present leader says that it misses the list by setting ``rollcall`` in the register.
+        The present leader says that it misses the list by setting ``asks_for_claims`` in the register.
         """
         register = self._replica.stored
-        if register is None or not register.rollcall:
+        if register is None or not register.asks_for_claims:
             return
         if self._lease.term is not None:
             return  # this node is the leader that misses them

@@ -121,12 +121,14 @@ class WaitReports:
     def _has_loss(self) -> bool:
         """The last round that this node was in has lost a member."""
         register = self._replica.stored
-        return register is not None and register.lost > 0 and register.round_id == self._follower.stage.last_round_id
+        return (
+            register is not None and register.lost_count > 0 and register.round_id == self._follower.stage.last_round_id
+        )
 
     @property
     def _is_peer_stopping(self) -> bool:
         register = self._replica.stored
-        return register is not None and register.stopping
+        return register is not None and register.is_leaver_stopping
 
     @property
     def _last_call_until(self) -> float | None:
@@ -149,7 +151,7 @@ class WaitReports:
         # With the option ``segment``, only complete groups of nodes count, so their number says too little.
         rules = self._settings.rules
         is_elastic = rules.min_nodes < rules.max_nodes  # without segments, a job of fixed size has no last call
-        return is_elastic and not self._settings.policy.segment
+        return is_elastic and not self._settings.policy.segment_size
 
     def _last_call(self, node_count: int) -> float | None:
         """Return the most seconds for which the run waits for more nodes once it has enough; None if that is unknown.
@@ -162,7 +164,7 @@ class WaitReports:
             return max(0.0, until - self._clock.monotonic())
 
         has_room = 0 < node_count < self._settings.rules.max_nodes  # 0 means that the number is unknown
-        return self._settings.policy.last_call if has_room and self._may_guess_last_call else None
+        return self._settings.policy.last_call_seconds if has_room and self._may_guess_last_call else None
 
     def _report_round(self, time_left: float) -> Steps[None]:
         """Say which nodes are there for the next round, and for how long this node still waits."""
@@ -197,16 +199,16 @@ class WaitReports:
         if register is None:
             return  # the store has lost it, so the members are unknown
         finished = register.finished_ranks
-        names = {rank: f"rank {rank}" for rank in range(register.world) if rank not in finished}
+        names = {rank: f"rank {rank}" for rank in range(register.member_count) if rank not in finished}
 
         # In a small round, read the records too. They have the hosts, and show a finish before the register does.
-        if register.world <= COUNTED_WORLD:
+        if register.member_count <= COUNTED_WORLD:
             with suppress(RendezvousError):  # the ranks alone will do
                 view = yield from read_view(register)
-                ranks = view.members or {}
+                ranks = view.rank_by_member or {}
                 for record in view.live_members:
                     rank = ranks[record.node_id]
-                    if record.done:
+                    if record.is_done:
                         names.pop(rank, None)
                     else:
                         names[rank] = f"{record.addr} (rank {rank})"
@@ -246,12 +248,12 @@ class WaitReports:
         waited = self._clock.monotonic() - stage.join.since
 
         trouble = self._follower.last_trouble  # why its last round could not start, or had to restart
-        if stage.report.attempts:  # this node has tried to connect to rank 0, and failed
-            cause = stage.report.unreachable
+        if stage.report.failed_connect_rounds:  # this node has tried to connect to rank 0, and failed
+            cause = stage.report.connect_error
         elif trouble.kind is Restart.UNREACHABLE:  # another member could not connect to rank 0
             cause = f"{trouble.text}."
         else:
-            cause = describe_missing_nodes(view, settings.rules, settings.policy.segment)
+            cause = describe_missing_nodes(view, settings.rules, settings.policy.segment_size)
 
         return (
             f"Round {number} of run '{settings.run_id}' (backend '{settings.backend}') did not complete in "

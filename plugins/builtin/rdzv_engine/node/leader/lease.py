@@ -10,7 +10,7 @@ from random import Random
 from rdzv_core.errors import RendezvousConnectionError, RendezvousError, RendezvousStateError
 from rdzv_core.events import LeaderChanged, LeaderGaveWay
 from rdzv_engine.machine.rounds.missing_nodes import describe_nnodes
-from rdzv_engine.machine.state.record import able_to_lead
+from rdzv_engine.machine.state.record import ids_able_to_lead
 from rdzv_engine.machine.state.register import Page
 from rdzv_engine.node.base.clock import Clock
 from rdzv_engine.node.base.orders import Steps, WatchRoster
@@ -79,7 +79,7 @@ class Lease:
             self._faster_since = {}
             return
 
-        faster = able_to_lead(self.term.records, rules) - {self._reporter.node_id}  # the nodes that do not lag
+        faster = ids_able_to_lead(self.term.records, rules) - {self._reporter.node_id}  # the nodes that do not lag
         # A node that was faster at the last call keeps its time. The time of any other begins now.
         self._faster_since = {node_id: self._faster_since.get(node_id, now) for node_id in faster}
 
@@ -87,7 +87,7 @@ class Lease:
         # A node that dies first reports nothing, but its record expires by then. So only a node that has not lagged for
         # so long is really faster. The roster shows that one call later.
         earliest = min(self._faster_since.values(), default=now)
-        has_faster_node = now >= earliest + rules.ttl + rules.interval + contact.last_delay
+        has_faster_node = now >= earliest + rules.ttl + rules.keep_alive_interval + contact.last_delay
         should_give_way = has_faster_node and not contact.is_informed(now)
         if should_give_way and self.is_wanted:  # if the lease is not wanted, it has given way already
             self.decline("it cannot stay informed, and other nodes reach the backend faster")
@@ -183,8 +183,8 @@ class Lease:
             RendezvousStateError: This node was also outvoted when it last led, so giving way has not helped.
         """
         was_outvoted = self._was_outvoted
-        self._was_outvoted = term.decision.outvoted
-        if not term.decision.outvoted:
+        self._was_outvoted = term.decision.is_leader_outvoted
+        if not term.decision.is_leader_outvoted:
             return
 
         self.decline("most nodes use other settings")

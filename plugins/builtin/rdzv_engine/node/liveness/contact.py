@@ -88,7 +88,7 @@ class Contact:
         """The same, but without the records that a full store has refused. They say nothing about lag."""
         self.kept_alive_at = -math.inf
         """When the last keep-alive was sent that has renewed this node's record."""
-        self.at_risk_after = rules.ttl - RISK_MARGIN * rules.interval
+        self.at_risk_after = rules.ttl - RISK_MARGIN * rules.keep_alive_interval
         """Seconds after that keep-alive from which the record may soon expire."""
         self._report_at = 0.0
         """When to report the trouble again."""
@@ -224,7 +224,7 @@ class Contact:
         On a slow store, the record is renewed for at least ``stretch`` times the run's TTL.
         """
         self.kept_alive_at = sent
-        self.at_risk_after = stretch * (self._rules.ttl - RISK_MARGIN * self._rules.interval)
+        self.at_risk_after = stretch * (self._rules.ttl - RISK_MARGIN * self._rules.keep_alive_interval)
 
         # Keep one keep-alive that is a TTL old or older: it shows that the contact has lasted for a whole TTL.
         self._kept_alive.append(sent)
@@ -234,7 +234,7 @@ class Contact:
     def time_keep_alive(self, sent: float, now: float) -> None:
         """Rate an answered keep-alive, for :attr:`lags` (rule 11). Call this before :meth:`kept_alive`."""
         seconds = now - sent
-        interval = self._rules.interval
+        interval = self._rules.keep_alive_interval
         is_first = self.kept_alive_at == -math.inf
         follows_failure = not is_first and self._unanswered_at > self.kept_alive_at  # since the last keep-alive
 
@@ -253,7 +253,7 @@ class Contact:
 
     def is_unanswered(self, now: float) -> bool:
         """Whether no call has been answered for so long that this node must not renew its record and lease blindly."""
-        return self.outage_since is not None and now - self.outage_since > LONGEST_GAP * self._rules.interval
+        return self.outage_since is not None and now - self.outage_since > LONGEST_GAP * self._rules.keep_alive_interval
 
     def forget_keep_alives(self) -> None:
         """The store holds no record of this node, so its time of unbroken contact starts again."""
@@ -268,7 +268,7 @@ class Contact:
         if not sent or sent[0] > now - self._rules.ttl:
             return False
 
-        longest_gap = LONGEST_GAP * self._rules.interval
+        longest_gap = LONGEST_GAP * self._rules.keep_alive_interval
         if now - sent[-1] > longest_gap:
             return False
         return all(later - earlier <= longest_gap for earlier, later in pairwise(sent))

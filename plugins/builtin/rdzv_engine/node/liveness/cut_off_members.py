@@ -1,13 +1,13 @@
 """Keeps members in their round that live, but cannot reach the store (rule 8).
 
 Such a member sends a peer heartbeat on its direct connection to rank 0. Rank 0 then lists the member's rank in
-``vouches`` of its own record, so that the leader does not count the member as lost. If rank 0 itself is cut off, the
-next ranks vouch for it. An open connection alone proves nothing: the kernel keeps it open for a frozen launcher.
+``cut_off_ranks`` of its own record, so that the leader does not count the member as lost. If rank 0 itself is cut off,
+the next ranks vouch for it. An open connection alone proves nothing: the kernel keeps it open for a frozen launcher.
 """
 
 from __future__ import annotations
 
-from rdzv_engine.machine.state.report import MOST_VOUCHED
+from rdzv_engine.machine.state.report import MOST_CUT_OFF_RANKS
 from rdzv_engine.node.base.orders import PeerCutOff, PeerHeartbeat
 from rdzv_engine.node.base.settings import SessionSettings
 from rdzv_engine.node.base.stage import Stage
@@ -29,7 +29,7 @@ class CutOffMembers:
     @property
     def pause(self) -> float:
         """Seconds between two calls of :meth:`own_heartbeat`."""
-        return self._settings.rules.interval / HEARTBEATS_PER_INTERVAL
+        return self._settings.rules.keep_alive_interval / HEARTBEATS_PER_INTERVAL
 
     def own_heartbeat(self, stage: Stage, now: float) -> PeerHeartbeat | None:
         """Return the message by which this node tells its peers that it lives; None if it need not send one now.
@@ -40,7 +40,7 @@ class CutOffMembers:
         assignment = stage.member_of
         if assignment is None:
             return None
-        if stage.own_report.failure:
+        if stage.own_report.failure_text:
             return None  # its workers have failed, so the round restarts; without the store it cannot join the next
 
         # Send heartbeats from shortly before the record expires, until this node has given up on the store.
@@ -52,14 +52,14 @@ class CutOffMembers:
             return None
 
         # Rank 0 cannot write its record now, so its heartbeat also names the members that it vouches for.
-        others = stage.own_report.vouches if assignment.rank == 0 else ()
+        others = stage.own_report.cut_off_ranks if assignment.rank == 0 else ()
         return PeerHeartbeat(assignment.round_id, (assignment.rank, *others))
 
     def take(self, message: PeerCutOff, now: float) -> None:
         """Another member has said that it lives."""
-        has_room = len(self._heard) < MOST_VOUCHED
+        has_room = len(self._heard) < MOST_CUT_OFF_RANKS
         if message.node_id in self._heard or has_room:
-            self._heard[message.node_id] = message.heartbeat, now + self._settings.rules.interval
+            self._heard[message.node_id] = message.heartbeat, now + self._settings.rules.keep_alive_interval
 
     def forget(self, node_id: str) -> None:
         """The connection to that member has ended, or is silent."""
@@ -84,7 +84,7 @@ class CutOffMembers:
         for heartbeat, _ in self._heard.values():
             if heartbeat.round_id == assignment.round_id:  # in another round, the same rank is another node
                 ranks.update(heartbeat.ranks)
-        return tuple(sorted(ranks)[:MOST_VOUCHED])  # a record has no room for more
+        return tuple(sorted(ranks)[:MOST_CUT_OFF_RANKS])  # a record has no room for more
 
     def wake_at(self) -> float | None:
         """When the next heartbeat expires."""
