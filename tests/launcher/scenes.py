@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Any, TypeVar
 
-from rdzv_launcher.rules.signs import Signs
-from rdzv_launcher.watchers.interface import Action, Round, Say, Scene, Watcher
+from rdzv_launcher.rules.signs import WorkerSigns
+from rdzv_launcher.watchers.interface import Action, NodeSnapshot, Round, Say, Watcher
 
 OPTIONS = {"hang_timeout": None, "stall_timeout": None, "leave_notice": 0.0, "exit_timeout": 20.0}
 
@@ -19,12 +19,12 @@ def begun(kind: type[SomeWatcher], this: Round | None = None, **options: Any) ->
     return watcher
 
 
-def scene(now: float, *workers: Signs, **more: Any) -> Scene:
-    return Scene(now=now, workers=dict(enumerate(workers)), **more)
+def snapshot(now: float, *workers: WorkerSigns, **more: Any) -> NodeSnapshot:
+    return NodeSnapshot(now=now, signs_by_rank=dict(enumerate(workers)), **more)
 
 
-def look(watcher: Watcher, now: float, *workers: Signs, **more: Any) -> list[Action]:
-    return list(watcher.look(scene(now, *workers, **more)))
+def look(watcher: Watcher, now: float, *workers: WorkerSigns, **more: Any) -> list[Action]:
+    return list(watcher.look(snapshot(now, *workers, **more)))
 
 
 def said(actions: Iterable[Action]) -> str:

@@ -82,9 +82,9 @@ class RunSwitchingHandler(torch_api.RendezvousHandler):  # type: ignore[misc] # 
 
     def _find_run_after(self, error: Exception) -> str | None:
         """Return the run to try after a join has failed; None if the error ends the launcher."""
-        better_run = self._watcher.better_run
-        if better_run is not None:  # the watcher has interrupted the join for that run
-            return better_run
+        run_to_switch_to = self._watcher.run_to_switch_to
+        if run_to_switch_to is not None:  # the watcher has interrupted the join for that run
+            return run_to_switch_to
 
         # This is the error of a run that belongs to another job. No other run would help against any other error.
         was_refused = isinstance(error, torch_api.RendezvousStateError)
@@ -97,7 +97,7 @@ class RunSwitchingHandler(torch_api.RendezvousHandler):  # type: ignore[misc] # 
         return None if run_id in self._tried_runs else run_id
 
     def _enter_run(self, run_id: str) -> None:
-        """Build the handler for this run, and a watcher that looks for a better run while the node waits.
+        """Build the handler for this run, and a watcher that looks for the job in other runs while the node waits.
 
         Nodes of one job that spell the master's address differently may wait in different ones of ``_same_runs``.
         """
@@ -146,10 +146,10 @@ class RunSwitchingHandler(torch_api.RendezvousHandler):  # type: ignore[misc] # 
 
 
 class _RunWatcher:
-    """While a node waits for its first round in one run: searches again, and ends the wait if another run is better.
+    """While a node waits for its first round in one run: searches again, and ends the wait to switch to another.
 
     Args:
-        find: Returns the best run now.
+        find: Returns the run that the job should use now.
         ignored_runs: The node does not move to one of these.
         has_other_aliases: Nodes of this job may wait in the run of another alias. No event shows that, so the
             watcher then polls.
@@ -171,7 +171,7 @@ class _RunWatcher:
         self._interrupt = weakref.WeakMethod(handler.interrupt)
         self._stopped = threading.Event()
         self._is_polling = False
-        self.better_run: str | None = None
+        self.run_to_switch_to: str | None = None
         """Set before the wait is ended."""
 
     def observe(self, event: Event) -> None:
@@ -184,7 +184,7 @@ class _RunWatcher:
             case RoundCompleted() | NodeLeft():  # the node has got its first round, or has left
                 self._stopped.set()
             case NodeSpare() if self._has_other_aliases:
-                # A round runs here, so the job has begun under this alias, and polling would find no better one.
+                # A round runs here, so the job has begun under this alias, and polling would find no other run.
                 self._stopped.set()
             case NodeJoining() if self._has_other_aliases and not self._is_polling:  # the wait begins
                 self._is_polling = True
@@ -201,7 +201,7 @@ class _RunWatcher:
             pause = min(2 * pause, LONGEST_PAUSE)
 
     def _search_once(self) -> None:
-        """Search, and if there is a better run, interrupt the node's join so that it goes there."""
+        """Search, and if the node belongs in another run, interrupt the node's join so that it goes there."""
         with suppress(RendezvousError):  # if the store is away, the join itself reports that
             run_id = self._find()
             interrupt = self._interrupt()  # None if the handler has been dropped
@@ -212,5 +212,5 @@ class _RunWatcher:
                 return
 
             self._stopped.set()
-            self.better_run = run_id
+            self.run_to_switch_to = run_id
             interrupt()

@@ -11,7 +11,7 @@ import pytest
 from rdzv_testing.suite import eventually
 
 from rdzv_launcher.proc import processes
-from rdzv_launcher.proc.saves import WINDOW, Saves
+from rdzv_launcher.proc.saves import WINDOW_SECONDS, Saves
 from rdzv_launcher.proc.traffic import Bytes, Connections
 from tests.launcher.kernel import Kernel
 from tests.launcher.scripted import await_state
@@ -24,7 +24,7 @@ def saves(action: Callable[[], object], pids: list[int], connections: Connection
         watch.look(pids, now, Connections())
     action()
     watch.look(pids, 1.0, connections or Connections())
-    return watch.last == 1.0
+    return watch.seen_saving_at == 1.0
 
 
 @pytest.mark.parametrize(
@@ -84,17 +84,17 @@ def test_writes_before_the_first_scan_do_not_count_as_a_save(start_process):
     process, watch = start_process(), Saves()
     process.do("with open('model', 'wb') as file: file.write(bytes(2**20))")
     watch.look([process.pid], 0.0, Connections())
-    assert watch.last < 0
+    assert watch.seen_saving_at < 0
 
 
-@pytest.mark.parametrize(("seconds", "adds_up"), [(WINDOW / 10, True), (WINDOW, False)])
+@pytest.mark.parametrize(("seconds", "adds_up"), [(WINDOW_SECONDS / 10, True), (WINDOW_SECONDS, False)])
 def test_small_writes_add_up_only_within_a_short_time(start_process, seconds, adds_up):
     process, watch = start_process(), Saves()
     process.do("file = os.open(os.devnull, os.O_WRONLY)")
     for number in range(5):
         watch.look([process.pid], number * seconds, Connections())
         process.do("os.write(file, bytes(100_000))")
-    assert (watch.last > 0) == adds_up
+    assert (watch.seen_saving_at > 0) == adds_up
 
 
 class Carrying(Connections):
@@ -175,7 +175,7 @@ def test_newly_opened_file_is_detected_in_a_process_with_many_descriptors(start_
     eventually("it has opened it", lambda: processes.count_descriptors(pid) > before)
     await_state(pid, "S")
     watch.look([pid], 1.0, Connections())
-    assert (watch.last == 1.0) == is_save
+    assert (watch.seen_saving_at == 1.0) == is_save
 
 
 def test_continued_writes_are_detected_in_a_fork_with_many_descriptors(start_process):
@@ -191,7 +191,7 @@ def test_continued_writes_are_detected_in_a_fork_with_many_descriptors(start_pro
         eventually("it has written", lambda before=before: processes.read_io(saver, b"wchar") > before)
         await_state(saver, "S")
         watch.look([worker.pid, saver], now, Connections())
-    assert watch.last == 2.0
+    assert watch.seen_saving_at == 2.0
 
 
 @pytest.mark.skipif(os.uname().machine != "x86_64", reason="has the numbers of its system calls")

@@ -12,7 +12,7 @@ from rdzv_testing.suite import Waiting
 
 from rdzv_launcher.proc import stacks
 from rdzv_launcher.proc.stacks import read_lines
-from rdzv_launcher.watchers.places import describe_place, main_thread
+from rdzv_launcher.watchers.places import describe_place, main_thread_frames
 from tests.engine.runtime.handlers import SOON
 from tests.launcher.scripted import await_state
 from tests.shortages import no_threads
@@ -51,7 +51,7 @@ def test_the_main_thread_is_named_among_more_threads_than_python_writes(start_pr
     worker.tell("load()")
     worker.process.stdout.readline()
     await_state(worker.pid, "S")
-    assert "load" in [frame.function for frame in main_thread(stacks.collect({0: worker.pid})[0])]
+    assert "load" in [frame.function for frame in main_thread_frames(stacks.collect({0: worker.pid})[0])]
 
 
 @pytest.mark.parametrize(
@@ -82,7 +82,7 @@ def test_each_fork_gives_its_own_stack(start_process):
     for pid in forks:
         await_state(pid, "S")
     texts = list(stacks.collect_of_forks(worker.pid, forks))
-    assert [main_thread(text)[1].function for text in texts] == ["fetch", "fork"]
+    assert [main_thread_frames(text)[1].function for text in texts] == ["fetch", "fork"]
     assert "fetch" not in texts[1]
 
 

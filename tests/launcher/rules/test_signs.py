@@ -6,51 +6,71 @@ import pytest
 
 from rdzv_launcher.rules.signs import (
     AGAINST_HANG,
-    AGAINST_LIMIT,
     AGAINST_STALL,
-    MOVE,
+    AGAINST_STALL_WITHOUT_STEPS,
+    MOVE_SIGNS,
     NEVER,
-    SAVE,
-    Signs,
+    SAVE_SIGNS,
+    WorkerSigns,
     furthest_step,
 )
 
-PROOFS = {"move": MOVE, "stall": AGAINST_STALL, "hang": AGAINST_HANG, "limit": AGAINST_LIMIT, "save": SAVE}
+SIGN_SETS = {
+    "move": MOVE_SIGNS,
+    "stall": AGAINST_STALL,
+    "hang": AGAINST_HANG,
+    "limit": AGAINST_STALL_WITHOUT_STEPS,
+    "save": SAVE_SIGNS,
+}
 
 COUNTS_FOR = {
-    "stepped": "move stall hang limit",
-    "ended": "move stall hang limit",
-    "counted": "move hang limit",
-    "unknown": "hang limit",
-    "debugged": "hang limit",
-    "unmeasured": "hang",
-    "ran": "hang",
-    "computed": "hang",
-    "read": "hang",
-    "wrote": "hang",
-    "sent": "hang",
-    "saving": "save",
-    "paused_until": "stall hang limit save",
-    "step_paused_until": "stall save",  # so a callback's pause hides no hang
-    "raised": "",
-    "recorded": "",
+    "progress_called_at": "move stall hang limit",
+    "program_ended_at": "move stall hang limit",
+    "last_collective_at": "move hang limit",
+    "unwatchable_at": "hang limit",
+    "in_debugger_at": "hang limit",
+    "maybe_worked_at": "hang",
+    "ran_python_at": "hang",
+    "computed_at": "hang",
+    "read_at": "hang",
+    "wrote_at": "hang",
+    "sent_at": "hang",
+    "seen_saving_at": "save",
+    "own_pause_ends_at": "stall hang limit save",
+    "any_pause_ends_at": "stall save",  # so a callback's pause hides no hang
+    "raised_at": "",
+    "error_file_seen_at": "",
     "woke": "",
-    "saved": "",
+    "reported_save_at": "",
 }
 
 
-@pytest.mark.parametrize("sign", [name for name in Signs.__struct_fields__ if getattr(Signs(), name) == NEVER])
+@pytest.mark.parametrize(
+    "sign", [name for name in WorkerSigns.__struct_fields__ if getattr(WorkerSigns(), name) == NEVER]
+)
 def test_each_kind_of_activity_resets_the_expected_timers(sign: str):
-    signs = Signs(**{sign: 7.0})
-    assert [name for name, proof in PROOFS.items() if signs.quiet_since(proof) == 7] == COUNTS_FOR[sign].split()
+    signs = WorkerSigns(**{sign: 7.0})
+    assert [name for name, sign_set in SIGN_SETS.items() if signs.quiet_since(sign_set) == 7] == COUNTS_FOR[
+        sign
+    ].split()
 
 
 def test_quiet_time_starts_at_the_latest_activity_or_the_end_of_a_pause():
-    signs = Signs(stepped=1, read=3, counted=2, paused_until=9, step_paused_until=20)
-    assert (signs.last(AGAINST_HANG), signs.pause_end(AGAINST_HANG), signs.quiet_since(AGAINST_HANG)) == (3, 9, 9)
-    assert (signs.last(MOVE), signs.pause_end(MOVE), signs.quiet_since(MOVE)) == (2, NEVER, 2)
+    signs = WorkerSigns(
+        progress_called_at=1, read_at=3, last_collective_at=2, own_pause_ends_at=9, any_pause_ends_at=20
+    )
+    assert (signs.last_shown_at(AGAINST_HANG), signs.pause_end(AGAINST_HANG), signs.quiet_since(AGAINST_HANG)) == (
+        3,
+        9,
+        9,
+    )
+    assert (signs.last_shown_at(MOVE_SIGNS), signs.pause_end(MOVE_SIGNS), signs.quiet_since(MOVE_SIGNS)) == (
+        2,
+        NEVER,
+        2,
+    )
 
 
 @pytest.mark.parametrize(("steps", "furthest"), [([], None), ([None], None), ([None, 0], 0), ([3, 0], 3)])
 def test_furthest_step_is_the_highest_step_of_any_worker(steps: list[int | None], furthest: int | None):
-    assert furthest_step(Signs(step=step) for step in steps) == furthest
+    assert furthest_step(WorkerSigns(step=step) for step in steps) == furthest

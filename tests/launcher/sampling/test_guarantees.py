@@ -17,7 +17,7 @@ from rdzv_launcher.proc.sources import Source
 from rdzv_launcher.proc.traffic import Connections
 from rdzv_launcher.sampling import sampler
 from rdzv_launcher.watchers.hangs import Hangs
-from rdzv_launcher.watchers.interface import Scene
+from rdzv_launcher.watchers.interface import NodeSnapshot
 from rdzv_launcher.worker.board import Slot
 from rdzv_launcher.worker.notes import Note
 from rdzv_launcher.worker.samples import Awaited, Gap, Sample, Stage
@@ -144,7 +144,9 @@ class RandomJob:
             for watcher, workers, report in self._nodes:
                 for worker in workers:
                     worker.look(self.now, Connections())
-                for news in unsaid(watcher.look(Scene(now=self.now, workers={w.rank: w.signs for w in workers}))):
+                for news in unsaid(
+                    watcher.look(NodeSnapshot(now=self.now, signs_by_rank={w.rank: w.signs for w in workers}))
+                ):
                     report["standstill"] = news.standstill and _storable_standstill(news.standstill)
             records = members(report for *_, report in self._nodes)
             if stall_cause(records, 1):

@@ -15,7 +15,7 @@ from rdzv_engine.for_launcher import News, Restart, WorkersCounted, WorkersPaced
 from rdzv_launcher import watchers
 from rdzv_launcher.proc import processes, sources
 from rdzv_launcher.sampling.monitor import Monitor, create_watchers
-from rdzv_launcher.watchers.interface import Action, Emit, Round, Say, Scene, Watcher
+from rdzv_launcher.watchers.interface import Action, Emit, NodeSnapshot, Round, Say, Watcher
 from rdzv_launcher.worker import board
 from rdzv_launcher.worker.samples import VARIABLE, Awaited, Sample, find_samples
 from tests.launcher.scenes import OPTIONS
@@ -48,9 +48,9 @@ def test_monitor_calls_a_newly_listed_watcher_and_executes_its_actions(create, s
         def begin(self, this: Round, /) -> Iterator[Action]:
             yield Say(logging.WARNING, f"Round {this.number} has begun.")
 
-        def look(self, scene: Scene, /) -> Iterator[Action]:
-            yield WorkersPaced(scene.workers[5].work)
-            yield Emit(StartedOver, {"step": scene.workers[5].step})
+        def look(self, scene: NodeSnapshot, /) -> Iterator[Action]:
+            yield WorkersPaced(scene.signs_by_rank[5].work_seconds)
+            yield Emit(StartedOver, {"step": scene.signs_by_rank[5].step})
 
         def hear(self, event: Any, /) -> None:
             heard.append(event)
@@ -144,7 +144,7 @@ def test_the_stacks_of_stalled_workers_are_logged_and_reported_once(create, star
     monitor.explain(0)
     assert not caplog.messages, "they have not stalled yet"
 
-    monitor.check(now := monitor.samplers[0].signs.stepped + 11)
+    monitor.check(now := monitor.samplers[0].signs.progress_called_at + 11)
     monitor.explain(now)
     monitor.explain(now)
 

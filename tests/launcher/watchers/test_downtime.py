@@ -8,10 +8,10 @@ import pytest
 
 from rdzv_core.events import ProgressResumed, RankAssigned
 from rdzv_engine.runs.past import read_events
-from rdzv_launcher.rules.signs import Signs
+from rdzv_launcher.rules.signs import WorkerSigns
 from rdzv_launcher.watchers.downtime import Downtime
 from rdzv_launcher.watchers.interface import Emit
-from tests.launcher.scenes import begun, look, scene
+from tests.launcher.scenes import begun, look, snapshot
 
 
 def resumed(outage: float) -> list[Emit]:
@@ -19,26 +19,40 @@ def resumed(outage: float) -> list[Emit]:
 
 
 def test_downtime_spans_from_the_last_step_to_the_next_across_failed_rounds():
-    downtime, only_paused = begun(Downtime), Signs(stepped=11, paused_until=71)
-    assert look(downtime, 1, Signs(stepped=1, calls=1)) == [], "the first start is no restart"
-    list(downtime.end(scene(10, Signs(stepped=9, calls=5), Signs(stepped=10, calls=6))))
-    assert look(downtime, 11, Signs(), only_paused) == []
-    list(downtime.end(scene(12, Signs(), only_paused)))
-    assert look(downtime, 20, Signs(), Signs(stepped=14, calls=1), Signs(stepped=15, calls=1)) == resumed(4)
-    assert look(downtime, 21, Signs(), Signs(stepped=15, calls=2)) == []
+    downtime, only_paused = begun(Downtime), WorkerSigns(progress_called_at=11, own_pause_ends_at=71)
+    assert look(downtime, 1, WorkerSigns(progress_called_at=1, progress_count=1)) == [], "the first start is no restart"
+    list(
+        downtime.end(
+            snapshot(
+                10,
+                WorkerSigns(progress_called_at=9, progress_count=5),
+                WorkerSigns(progress_called_at=10, progress_count=6),
+            )
+        )
+    )
+    assert look(downtime, 11, WorkerSigns(), only_paused) == []
+    list(downtime.end(snapshot(12, WorkerSigns(), only_paused)))
+    assert look(
+        downtime,
+        20,
+        WorkerSigns(),
+        WorkerSigns(progress_called_at=14, progress_count=1),
+        WorkerSigns(progress_called_at=15, progress_count=1),
+    ) == resumed(4)
+    assert look(downtime, 21, WorkerSigns(), WorkerSigns(progress_called_at=15, progress_count=2)) == []
 
 
 @pytest.mark.parametrize(("rounds", "actions"), [((2, 3), resumed(600)), ((3,), [])])
 def test_downtime_is_not_reported_by_a_node_that_missed_a_round(rounds: tuple[int, ...], actions: list[Emit]):
     downtime = begun(Downtime)
-    list(downtime.end(scene(1, Signs(stepped=1, calls=1))))
+    list(downtime.end(snapshot(1, WorkerSigns(progress_called_at=1, progress_count=1))))
     for number in (1, *rounds):
         downtime.hear(RankAssigned(run_id="job", node_id="a", backend="redis", round=number, rank=1, world=2))
-    assert look(downtime, 601, Signs(stepped=601, calls=1)) == actions
+    assert look(downtime, 601, WorkerSigns(progress_called_at=601, progress_count=1)) == actions
 
 
-def stepping(first: int, step: int, calls: int, **more: bool) -> Signs:
-    return Signs(stepped=20, first_step=first, step=step, calls=calls, **more)
+def stepping(first: int, step: int, calls: int, **more: bool) -> WorkerSigns:
+    return WorkerSigns(progress_called_at=20, first_step=first, step=step, progress_count=calls, **more)
 
 
 @pytest.mark.parametrize(
@@ -49,29 +63,35 @@ def stepping(first: int, step: int, calls: int, **more: bool) -> Signs:
         pytest.param(stepping(10, 70, 7), stepping(60, 60, 1), 20, id="each tenth step is reported"),
         pytest.param(stepping(1, 57, 57), stepping(1, 2, 2), 57, id="no checkpoint"),
         pytest.param(stepping(0, 57, 58), stepping(0, 52, 3), 7, id="step 0 is said before the checkpoint is loaded"),
-        pytest.param(stepping(1, 7, 57, recounts=True), stepping(3, 3, 1), None, id="each epoch counts anew"),
+        pytest.param(stepping(1, 7, 57, has_step_gone_down=True), stepping(3, 3, 1), None, id="each epoch counts anew"),
     ],
 )
-def test_downtime_counts_the_steps_repeated_after_a_restart(before: Signs, after: Signs, repeated: int | None):
+def test_downtime_counts_the_steps_repeated_after_a_restart(
+    before: WorkerSigns, after: WorkerSigns, repeated: int | None
+):
     downtime = begun(Downtime)
-    list(downtime.end(scene(10, before)))
+    list(downtime.end(snapshot(10, before)))
     assert [action.facts["repeated"] for action in look(downtime, 21, after)] == [repeated]
 
 
 def test_time_for_repeated_steps_is_estimated_without_the_warm_up():
     downtime = begun(Downtime)
     for calls, second in ((1, 1), (2, 100)):
-        look(downtime, second, Signs(stepped=second, first_step=10, step=10 * calls, calls=calls))
-    list(downtime.end(scene(115, Signs(stepped=115, first_step=10, step=70, calls=7))))
-    (action,) = look(downtime, 120, Signs(stepped=120, first_step=60, step=60, calls=1))
+        look(
+            downtime,
+            second,
+            WorkerSigns(progress_called_at=second, first_step=10, step=10 * calls, progress_count=calls),
+        )
+    list(downtime.end(snapshot(115, WorkerSigns(progress_called_at=115, first_step=10, step=70, progress_count=7))))
+    (action,) = look(downtime, 120, WorkerSigns(progress_called_at=120, first_step=60, step=60, progress_count=1))
     assert (action.facts["repeated"], action.facts["repeated_seconds"]) == (20, 6.0)
 
 
 def test_downtime_report_is_deferred_if_the_first_step_is_0():
-    downtime, first = begun(Downtime), Signs(stepped=14, first_step=0, step=0, calls=1)
-    list(downtime.end(scene(10, Signs(stepped=10, first_step=0, step=57, calls=58))))
+    downtime, first = begun(Downtime), WorkerSigns(progress_called_at=14, first_step=0, step=0, progress_count=1)
+    list(downtime.end(snapshot(10, WorkerSigns(progress_called_at=10, first_step=0, step=57, progress_count=58))))
     assert look(downtime, 15, first) == []
-    assert list(downtime.end(scene(16, first))) == resumed(4)
+    assert list(downtime.end(snapshot(16, first))) == resumed(4)
 
 
 def test_a_history_shows_each_restart_once():

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from rdzv_engine.for_launcher import WorkersSaved
-from rdzv_launcher.rules.signs import Signs
+from rdzv_launcher.rules.signs import WorkerSigns
 from rdzv_launcher.watchers.interface import Round
 from rdzv_launcher.watchers.notices import Notices
 from rdzv_launcher.worker.board import Notice
@@ -17,17 +17,33 @@ NOTICE = Notice("gpu-07 leaves", 130.0)
 @pytest.mark.parametrize(
     ("workers", "have_saved"),
     [
-        pytest.param([Signs(saved=101), Signs(saved=102)], True, id="all"),
-        pytest.param([Signs(saved=101), Signs()], False, id="one of two"),
-        pytest.param([Signs(saved=99.5)], True, id="just before its launcher knew"),
-        pytest.param([Signs(saved=98)], False, id="long before"),
-        pytest.param([Signs(saved=101), Signs(ended=101, has_exited=True)], True, id="the other has exited"),
-        pytest.param([Signs(saved=101), Signs(ended=101, raised=101)], True, id="the other has raised"),
-        pytest.param([Signs(saved=101), Signs(ended=101)], False, id="the shell of the other goes on"),
-        pytest.param([Signs(ended=101, has_exited=True)], False, id="none is left, so they may have finished"),
+        pytest.param([WorkerSigns(reported_save_at=101), WorkerSigns(reported_save_at=102)], True, id="all"),
+        pytest.param([WorkerSigns(reported_save_at=101), WorkerSigns()], False, id="one of two"),
+        pytest.param([WorkerSigns(reported_save_at=99.5)], True, id="just before its launcher knew"),
+        pytest.param([WorkerSigns(reported_save_at=98)], False, id="long before"),
+        pytest.param(
+            [WorkerSigns(reported_save_at=101), WorkerSigns(program_ended_at=101, has_exited=True)],
+            True,
+            id="the other has exited",
+        ),
+        pytest.param(
+            [WorkerSigns(reported_save_at=101), WorkerSigns(program_ended_at=101, raised_at=101)],
+            True,
+            id="the other has raised",
+        ),
+        pytest.param(
+            [WorkerSigns(reported_save_at=101), WorkerSigns(program_ended_at=101)],
+            False,
+            id="the shell of the other goes on",
+        ),
+        pytest.param(
+            [WorkerSigns(program_ended_at=101, has_exited=True)], False, id="none is left, so they may have finished"
+        ),
     ],
 )
-def test_the_workers_get_the_notice_and_the_leader_hears_when_they_have_saved(workers: list[Signs], have_saved: bool):
+def test_the_workers_get_the_notice_and_the_leader_hears_when_they_have_saved(
+    workers: list[WorkerSigns], have_saved: bool
+):
     notices = begun(Notices)
     assert look(notices, 100, *workers) == []
     assert unsaid(look(notices, 105, *workers, notice=NOTICE)) == [NOTICE, *[WorkersSaved()] * have_saved]
@@ -36,25 +52,31 @@ def test_the_workers_get_the_notice_and_the_leader_hears_when_they_have_saved(wo
 @pytest.mark.parametrize(
     ("rank_0", "claims_save"),
     [
-        pytest.param(Signs(saved=101), True, id="has saved"),
-        pytest.param(Signs(saved=101, ended=102, has_exited=True), True, id="has saved and exited"),
-        pytest.param(Signs(ended=101, raised=101), False, id="has raised"),
-        pytest.param(Signs(ended=101, has_exited=True), False, id="has exited"),
-        pytest.param(Signs(saved=50, ended=101, raised=101), False, id="has saved only before the notice"),
+        pytest.param(WorkerSigns(reported_save_at=101), True, id="has saved"),
+        pytest.param(
+            WorkerSigns(reported_save_at=101, program_ended_at=102, has_exited=True), True, id="has saved and exited"
+        ),
+        pytest.param(WorkerSigns(program_ended_at=101, raised_at=101), False, id="has raised"),
+        pytest.param(WorkerSigns(program_ended_at=101, has_exited=True), False, id="has exited"),
+        pytest.param(
+            WorkerSigns(reported_save_at=50, program_ended_at=101, raised_at=101),
+            False,
+            id="has saved only before the notice",
+        ),
     ],
 )
-def test_the_log_claims_a_save_only_if_each_worker_has_reported_one(rank_0: Signs, claims_save: bool):
+def test_the_log_claims_a_save_only_if_each_worker_has_reported_one(rank_0: WorkerSigns, claims_save: bool):
     notices = begun(Notices)
-    look(notices, 100, Signs(), Signs())
-    text = said(look(notices, 105, rank_0, Signs(saved=101), notice=NOTICE))
+    look(notices, 100, WorkerSigns(), WorkerSigns())
+    text = said(look(notices, 105, rank_0, WorkerSigns(reported_save_at=101), notice=NOTICE))
     assert ("have saved" in text, "without reporting a save: 0." in text) == (claims_save, not claims_save)
 
 
 def test_save_is_reported_to_the_leader_once_per_round():
     notices = begun(Notices)
     for _ in range(2):
-        assert WorkersSaved() in look(notices, 105, Signs(saved=101), notice=NOTICE)
-        assert look(notices, 106, Signs(saved=101), notice=NOTICE) == [NOTICE]
+        assert WorkersSaved() in look(notices, 105, WorkerSigns(reported_save_at=101), notice=NOTICE)
+        assert look(notices, 106, WorkerSigns(reported_save_at=101), notice=NOTICE) == [NOTICE]
         list(notices.begin(Round()))
 
 
@@ -67,16 +89,16 @@ def test_the_log_says_what_sigterm_does_only_with_leave_notice():
 
 @pytest.mark.parametrize(("seconds", "asks"), [(25.0, True), (25.0, False), (0.0, True)])
 def test_ability_to_save_at_a_notice_is_reported_once_per_round(seconds: float, asks: bool):
-    notices, workers = Notices({"leave_notice": seconds}), (Signs(), Signs(asks_for_notices=asks))
+    notices, workers = Notices({"leave_notice": seconds}), (WorkerSigns(), WorkerSigns(asks_for_notices=asks))
     for _ in range(2):
         list(notices.begin(Round()))
         assert look(notices, 100, *workers) == ([WorkersSaved(would_within=25.0)] if seconds and asks else [])
         assert look(notices, 101, *workers) == []
 
 
-def out_of_time_reports(workers_by_time: dict[float, list[Signs]], *, is_soft: bool = True) -> dict[int, bool]:
+def out_of_time_reports(workers_by_time: dict[float, list[WorkerSigns]], *, is_soft: bool = True) -> dict[int, bool]:
     """Look once a second, during a notice from 105 to 130. Return the reports on whether the time is over."""
-    notices, workers, reports = begun(Notices, leave_notice=25.0), [Signs()], {}
+    notices, workers, reports = begun(Notices, leave_notice=25.0), [WorkerSigns()], {}
     for now in range(105, 400):
         workers = workers_by_time.get(now, workers)
         for news in look(notices, now, *workers, notice=NOTICE, has_soft_notice=is_soft):
@@ -89,13 +111,29 @@ def out_of_time_reports(workers_by_time: dict[float, list[Signs]], *, is_soft: b
     ("workers_by_time", "reports"),
     [
         pytest.param({}, {130: True}, id="a hung worker writes nothing"),
-        pytest.param({now: [Signs(saving=now)] for now in range(106, 200, 10)}, {222: True}, id="a slow save"),
-        pytest.param({106: [Signs(paused_until=700)], 200: [Signs()]}, {225: True}, id="a pause, and time to save"),
-        pytest.param({106: [Signs(step_paused_until=700)]}, {}, id="the pause of a callback"),
-        pytest.param({105: [Signs(step_paused_until=700, is_blocked=True)]}, {130: True}, id="it only waits in it"),
-        pytest.param({140: [Signs(saving=140)]}, {130: True, 140: False, 166: True}, id="a save that begins late"),
-        pytest.param({120: [Signs(saving=120, saved=120)]}, {146: True}, id="the next node may have its turn now"),
-        pytest.param({129: [Signs(), Signs(saving=129, has_exited=True)]}, {130: True}, id="an orphan"),
+        pytest.param(
+            {now: [WorkerSigns(seen_saving_at=now)] for now in range(106, 200, 10)}, {222: True}, id="a slow save"
+        ),
+        pytest.param(
+            {106: [WorkerSigns(own_pause_ends_at=700)], 200: [WorkerSigns()]},
+            {225: True},
+            id="a pause, and time to save",
+        ),
+        pytest.param({106: [WorkerSigns(any_pause_ends_at=700)]}, {}, id="the pause of a callback"),
+        pytest.param(
+            {105: [WorkerSigns(any_pause_ends_at=700, is_blocked_on_peers=True)]}, {130: True}, id="it only waits in it"
+        ),
+        pytest.param(
+            {140: [WorkerSigns(seen_saving_at=140)]}, {130: True, 140: False, 166: True}, id="a save that begins late"
+        ),
+        pytest.param(
+            {120: [WorkerSigns(seen_saving_at=120, reported_save_at=120)]},
+            {146: True},
+            id="the next node may have its turn now",
+        ),
+        pytest.param(
+            {129: [WorkerSigns(), WorkerSigns(seen_saving_at=129, has_exited=True)]}, {130: True}, id="an orphan"
+        ),
     ],
 )
 def test_a_soft_notice_is_over_on_a_node_when_no_worker_saves(workers_by_time, reports):

@@ -4,7 +4,14 @@ from __future__ import annotations
 
 import pytest
 
-from rdzv_launcher.watchers.places import Frame, describe_fetch, describe_place, for_reading, main_thread, may_wait
+from rdzv_launcher.watchers.places import (
+    Frame,
+    describe_fetch,
+    describe_place,
+    format_for_log,
+    main_thread_frames,
+    may_wait,
+)
 
 LOADER = "site-packages/torch/utils/data/dataloader.py __next__"
 LOOP = "site-packages/torch/utils/data/_utils/worker.py _worker_loop"
@@ -29,7 +36,7 @@ def stack(*frames: str) -> str:
 )
 def test_stack_location_names_a_public_function_and_the_users_line(frames, function, waits):
     assert describe_place(stack(*frames)) == f"{function} (train.py:1)"
-    assert may_wait(main_thread(stack(*frames))[0], "pass") == waits
+    assert may_wait(main_thread_frames(stack(*frames))[0], "pass") == waits
 
 
 @pytest.mark.parametrize(
@@ -62,4 +69,4 @@ def test_empty_stack_gives_an_empty_location():
 
 def test_logged_stacks_put_the_main_thread_first_and_omit_our_threads():
     ours = 'Thread 0x3 (most recent call first):\n  File "/lib/rdzv_launcher/worker/watch.py", line 5 in _run\n\n'
-    assert [thread.split()[1] for thread in for_reading(ours + stack()).split("\n\n")] == ["0x1", "0x2"]
+    assert [thread.split()[1] for thread in format_for_log(ours + stack()).split("\n\n")] == ["0x1", "0x2"]

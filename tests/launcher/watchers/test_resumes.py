@@ -6,30 +6,34 @@ import pytest
 
 from rdzv_core.events import StartedOver, TrainingChanged
 from rdzv_engine.for_launcher import WorkersEnded
-from rdzv_launcher.rules.signs import Signs
+from rdzv_launcher.rules.signs import WorkerSigns
 from rdzv_launcher.watchers.interface import Action, Emit, Round
 from rdzv_launcher.watchers.resumes import KEY, Furthest, Resumes
 from rdzv_launcher.worker.notes import ResumeWarning
-from tests.launcher.scenes import begun, look, said, scene
+from tests.launcher.scenes import begun, look, said, snapshot
 
 
-def after(*steps: int) -> Signs:
+def after(*steps: int) -> WorkerSigns:
     """The signs of a worker that has reported these steps."""
-    recounts = list(steps) != sorted(steps)
-    return Signs(
-        stepped=1, step=steps[-1], calls=len(steps), first_step=None if recounts else steps[0], recounts=recounts
+    has_step_gone_down = list(steps) != sorted(steps)
+    return WorkerSigns(
+        progress_called_at=1,
+        step=steps[-1],
+        progress_count=len(steps),
+        first_step=None if has_step_gone_down else steps[0],
+        has_step_gone_down=has_step_gone_down,
     )
 
 
-def end_rounds(resumes: Resumes, workers: list[Signs]) -> list[Action]:
+def end_rounds(resumes: Resumes, workers: list[WorkerSigns]) -> list[Action]:
     """Let each worker have one round. Return the actions at the end of the last."""
     for number, signs in enumerate(workers, 1):
-        actions = list(resumes.end(scene(1, signs, Signs(), round=Round(number=number))))
+        actions = list(resumes.end(snapshot(1, signs, WorkerSigns(), round=Round(number=number))))
         resumes.begin(Round(number=number + 1))
     return actions
 
 
-FAR, NO_STEPS = after(*range(1, 51)), Signs(stepped=1, calls=500)
+FAR, NO_STEPS = after(*range(1, 51)), WorkerSigns(progress_called_at=1, progress_count=500)
 
 
 @pytest.mark.parametrize(
@@ -37,7 +41,7 @@ FAR, NO_STEPS = after(*range(1, 51)), Signs(stepped=1, calls=500)
     [
         pytest.param([FAR], after(1, 2), 1, id="from step 1"),
         pytest.param([FAR], after(*range(900)), 0, id="already beyond the old step at the first look"),
-        pytest.param([FAR, Signs(), after(1, 2, 3)], after(1, 2), 1, id="after short rounds"),
+        pytest.param([FAR, WorkerSigns(), after(1, 2, 3)], after(1, 2), 1, id="after short rounds"),
         pytest.param([after(0, 100, 200)], after(0, 100), 0, id="a report in each hundred steps"),
         pytest.param([FAR], after(0, 0, 0, 1), 0, id="several reports in a step"),
         pytest.param([FAR], after(41, 42), None, id="from a checkpoint"),
@@ -52,13 +56,13 @@ FAR, NO_STEPS = after(*range(1, 51)), Signs(stepped=1, calls=500)
     ],
 )
 def test_round_that_starts_over_instead_of_resuming_is_reported_once(
-    earlier: list[Signs], now: Signs, first: int | None
+    earlier: list[WorkerSigns], now: WorkerSigns, first: int | None
 ):
     resumes = begun(Resumes)
     end_rounds(resumes, earlier)
     event = Emit(StartedOver, {"rank": 0, "step": first, "last_round": 1, "reached": earlier[0].step})
-    assert look(resumes, 2, Signs(), now) == ([] if first is None else [event])
-    assert look(resumes, 3, Signs(), now) == []
+    assert look(resumes, 2, WorkerSigns(), now) == ([] if first is None else [event])
+    assert look(resumes, 3, WorkerSigns(), now) == []
 
 
 @pytest.mark.parametrize(
@@ -67,12 +71,12 @@ def test_round_that_starts_over_instead_of_resuming_is_reported_once(
         pytest.param([after(5, 9)], 9, False, id="the first round"),
         pytest.param([after(5, 9), after(5, 7)], 7, False, id="from the same checkpoint"),
         pytest.param([after(5, 9), after(8, 9)], 9, True, id="from another one"),
-        pytest.param([after(5, 9), Signs(), after(8, 9)], 9, True, id="after a round without steps"),
-        pytest.param([after(5, 9), Signs()], None, False, id="no steps"),
+        pytest.param([after(5, 9), WorkerSigns(), after(8, 9)], 9, True, id="after a round without steps"),
+        pytest.param([after(5, 9), WorkerSigns()], None, False, id="no steps"),
         pytest.param([after(5, 9, 0)], 0, True, id="a new epoch"),
     ],
 )
-def test_the_leader_hears_how_far_a_round_has_got(rounds: list[Signs], step: int | None, advanced: bool):
+def test_the_leader_hears_how_far_a_round_has_got(rounds: list[WorkerSigns], step: int | None, advanced: bool):
     (ended,) = end_rounds(begun(Resumes), rounds)
     assert ended == WorkersEnded(step, advanced=advanced)
 
@@ -87,15 +91,15 @@ def test_the_leader_hears_how_far_a_round_has_got(rounds: list[Signs], step: int
         pytest.param(after(5, 5, 5), False, id="one long epoch"),
         pytest.param(after(0, 5, 5, 5), False, id="step 0 before the checkpoint is loaded, and then one long epoch"),
         pytest.param(after(4, 5, 5), False, id="the epoch of the checkpoint, and then the next one"),
-        pytest.param(Signs(), False, id="no steps"),
+        pytest.param(WorkerSigns(), False, id="no steps"),
     ],
 )
-def test_the_leader_hears_whether_a_round_has_counted_on_from_a_checkpoint(signs: Signs, resumed: bool):
+def test_the_leader_hears_whether_a_round_has_counted_on_from_a_checkpoint(signs: WorkerSigns, resumed: bool):
     (ended,) = end_rounds(begun(Resumes), [signs])
     assert ended.resumed == resumed
 
 
-@pytest.mark.parametrize(("next_round", "is_repeated"), [(Signs(), True), (after(7, 8), False)])
+@pytest.mark.parametrize(("next_round", "is_repeated"), [(WorkerSigns(), True), (after(7, 8), False)])
 def test_resume_warning_is_emitted_once_and_repeated_at_exit_unless_resolved(next_round, is_repeated):
     resumes, warning = begun(Resumes), ResumeWarning("the batch has shrunk", 1200)
     event = Emit(TrainingChanged, {"rank": 0, "reason": warning.text, "left_out": 1200})

@@ -1,6 +1,6 @@
-"""Lets the members of a round compare things, such as their versions of torch, while they arrive at its store.
+"""Lets the members of a round compare properties, such as their versions of torch, while they arrive at its store.
 
-Each such thing is a *topic*. A *sample* is one of its values, with the host of a member that has it.
+A *sample* is one value of a property, with the host of a member that has it.
 
 All samples are one value in the store of the round. It soon has each common value, and then a member needs one call to
 offer its own, and one to read them. So the cost for a member does not grow with the size of the job.
@@ -16,15 +16,15 @@ import msgspec
 KEY = "rdzv/samples"
 
 # These limits keep the value small, however many members differ.
-MOST_TOPICS = 16
+MOST_PROPERTIES = 16
 MOST_VALUES = 4
 
 Samples: TypeAlias = dict[str, dict[str, str]]
-"""By topic: some values, each with the host of one member that has it."""
+"""By property: some values, each with the host of one member that has it."""
 
 
 def offer_samples(store: Any, own: Samples) -> None:
-    """Add this member's values to the store, if they are new and fit within ``MOST_TOPICS`` and ``MOST_VALUES``."""
+    """Add this member's values to the store, if they are new and fit within ``MOST_PROPERTIES`` and ``MOST_VALUES``."""
     # compare_set returns what the key holds afterwards: our value if it was written, or else the value of another
     # member. The next pass checks that value in either case. The first pass assumes that the key is empty.
     stored = ""
@@ -53,13 +53,13 @@ def read_samples(store: Any) -> Samples:
 def _merged(known: Samples, own: Samples) -> Samples:
     """Return a copy of ``known`` with ``own`` added, as far as there is room.
 
-    Both have the form ``{topic: {value: host}}``. A value keeps its first host.
+    Both have the form ``{property: {value: host}}``. A value keeps its first host.
     """
-    samples = {topic: dict(values) for topic, values in known.items()}
-    for topic, own_values in own.items():
-        if topic not in samples and len(samples) >= MOST_TOPICS:
+    samples = {property_name: dict(values) for property_name, values in known.items()}
+    for property_name, own_values in own.items():
+        if property_name not in samples and len(samples) >= MOST_PROPERTIES:
             continue
-        values = samples.setdefault(topic, {})
+        values = samples.setdefault(property_name, {})
         for value, host in own_values.items():
             if len(values) < MOST_VALUES:
                 values.setdefault(value, host)

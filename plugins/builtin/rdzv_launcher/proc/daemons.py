@@ -29,7 +29,7 @@ class Daemons:
         """The processes of the daemons that were ever seen to save or upload."""
         saving = []
         for session, pids in self._by_session().items():
-            if self._saves[session].last > -math.inf:
+            if self._saves[session].seen_saving_at > -math.inf:
                 saving += pids
         return saving
 

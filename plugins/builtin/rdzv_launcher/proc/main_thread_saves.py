@@ -11,22 +11,22 @@ from collections import deque
 from collections.abc import Iterable
 
 from rdzv_launcher.proc import processes
-from rdzv_launcher.proc.saves import FEW_DESCRIPTORS, MUCH
-from rdzv_launcher.proc.writes import is_sending_file, read_written, written_files
+from rdzv_launcher.proc.saves import FEW_DESCRIPTORS, MANY_BYTES
+from rdzv_launcher.proc.writes import is_sending_file, read_written_bytes, written_files
 
 
 class ProgramSaves:
     """Watches the main threads of one worker's programs."""
 
     def __init__(self) -> None:
-        self.last = -math.inf
+        self.seen_saving_at = -math.inf
         """When a :meth:`look` last saw one of these threads save."""
         self._written: dict[int, int] = {}
         """By program: the bytes that its main thread had written when it last saved, or at the first look."""
         self._counts: deque[tuple[int, int]] = deque(maxlen=2)
-        """The program and the bytes of the last two calls of :meth:`count`."""
+        """The program and the bytes of the last two calls of :meth:`note_written_bytes`."""
 
-    def count(self, pid: int) -> None:
+    def note_written_bytes(self, pid: int) -> None:
         """Remember how much a program has written. Call this once a second while the worker runs."""
         self._counts.append((pid, _written_by_main_thread(pid)))
 
@@ -36,22 +36,22 @@ class ProgramSaves:
         if len(self._counts) == self._counts.maxlen:
             counted_pid, written = self._counts[0]
             before = written if counted_pid == pid else 0
-        return _written_by_main_thread(pid) >= before + MUCH
+        return _written_by_main_thread(pid) >= before + MANY_BYTES
 
     def look(self, programs: Iterable[int], now: float) -> None:
-        """Bring :attr:`last` up to date."""
+        """Bring :attr:`seen_saving_at` up to date."""
         for pid in programs:
             written = _written_by_main_thread(pid)
             before = self._written.setdefault(pid, written)
 
-            has_written_much = written >= before + MUCH  # a log writes too little
+            has_written_much = written >= before + MANY_BYTES  # a log writes too little
             if has_written_much or is_sending_file(pid, thread=pid):
-                self.last = now
+                self.seen_saving_at = now
                 self._written[pid] = written
 
 
 def _written_by_main_thread(pid: int) -> int:
-    return max(read_written(f"{pid}/task/{pid}"))  # the main thread has the id of its process
+    return max(read_written_bytes(f"{pid}/task/{pid}"))  # the main thread has the id of its process
 
 
 def may_have_file_open(pid: int) -> bool:

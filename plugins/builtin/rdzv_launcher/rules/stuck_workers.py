@@ -5,29 +5,29 @@ An error file alone proves nothing: the program may have caught the exception, o
 
 from __future__ import annotations
 
-from rdzv_launcher.rules.signs import NEVER, SAVE, Signs
+from rdzv_launcher.rules.signs import NEVER, SAVE_SIGNS, WorkerSigns
 from rdzv_launcher.rules.supervise import LONGEST_SAVE
 
-EXIT_SECONDS = 3.0
+IDLE_EXIT_SECONDS = 3.0
 """A worker that has printed an uncaught exception, and is then idle for so many seconds, has failed."""
 
 
-def may_hang_at_exit(signs: Signs) -> bool:
+def may_hang_at_exit(signs: WorkerSigns) -> bool:
     """Whether a worker has printed an uncaught exception, and still lives."""
-    return signs.raised > NEVER
+    return signs.raised_at > NEVER
 
 
-def hangs_at_exit(signs: Signs, now: float, exit_timeout: float) -> bool:
+def hangs_at_exit(signs: WorkerSigns, now: float, exit_timeout: float) -> bool:
     """Whether a worker that lives on after an uncaught exception has failed: it is idle, or has used up its time."""
     if not may_hang_at_exit(signs):
         return False
 
     # A worker that uses the CPU may compress a checkpoint, or may only spin in CUDA. So CPU time counts as work only
     # within exit_timeout after the worker's exception or its last save.
-    raised_or_saved_at = max(signs.raised, signs.last(SAVE))
-    computed_at = min(signs.computed, raised_or_saved_at + exit_timeout)
+    raised_or_saved_at = max(signs.raised_at, signs.last_shown_at(SAVE_SIGNS))
+    computed_at = min(signs.computed_at, raised_or_saved_at + exit_timeout)
     worked_at = max(raised_or_saved_at, computed_at)
 
     # Even a worker that keeps saving must not hold the job for ever.
-    latest = signs.raised + max(LONGEST_SAVE, exit_timeout)
-    return now >= min(worked_at, latest) + EXIT_SECONDS
+    latest = signs.raised_at + max(LONGEST_SAVE, exit_timeout)
+    return now >= min(worked_at, latest) + IDLE_EXIT_SECONDS

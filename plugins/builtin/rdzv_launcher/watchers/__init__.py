@@ -7,7 +7,6 @@ out what it returns.
 
 The shared words are in ``docs/internals/glossary.md``. This package adds:
 
-* A *scene* has the signs of all workers of this node at one moment.
 * The *stride* is the number of steps between two calls of ``progress()``.
 * A worker is *at work* until its program ends, even if it is idle.
 """

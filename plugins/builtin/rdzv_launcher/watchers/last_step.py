@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from rdzv_launcher.watchers.interface import Action, Scene, Watcher
+from rdzv_launcher.watchers.interface import Action, NodeSnapshot, Watcher
 
 
 class LastStep(Watcher):
@@ -12,8 +12,12 @@ class LastStep(Watcher):
 
     _last: tuple[int, float] | None = None
 
-    def look(self, scene: Scene, /) -> Iterable[Action]:
-        steps = [(signs.step, signs.stepped) for signs in scene.workers.values() if signs.step is not None]
+    def look(self, snapshot: NodeSnapshot, /) -> Iterable[Action]:
+        steps = [
+            (signs.step, signs.progress_called_at)
+            for signs in snapshot.signs_by_rank.values()
+            if signs.step is not None
+        ]
         self._last = max(steps, default=self._last)  # after a restart, the old step stays until a new one comes
         return ()
 

@@ -11,9 +11,9 @@ from collections.abc import Iterable, Iterator, Mapping
 from statistics import median
 
 from rdzv_engine.for_launcher import WorkersPaced
-from rdzv_launcher.rules.signs import Signs
-from rdzv_launcher.watchers.interface import Action, Round, Scene, Watcher
-from rdzv_launcher.watchers.steps import NOT_STARTED, SAMPLES, time_between
+from rdzv_launcher.rules.signs import WorkerSigns
+from rdzv_launcher.watchers.interface import Action, NodeSnapshot, Round, Watcher
+from rdzv_launcher.watchers.steps import NOT_STARTED, SAMPLES, seconds_between_calls
 
 FEWEST_SAMPLES = 10
 """A worker with fewer samples has no pace yet."""
@@ -21,7 +21,7 @@ FEWEST_SAMPLES = 10
 NO_PACE = 0.0
 """The pace of a node whose workers all have too few samples. The leader leaves such a node out of its comparison."""
 
-LEAST_WORK = 0.1
+LEAST_WORK_SHARE = 0.1
 """Less work counts as this part of its step: it delays nobody, and its differences are noise."""
 
 PACE_SECONDS = 60.0
@@ -35,7 +35,7 @@ class Pace(Watcher):
     """How fast is the slowest worker?"""
 
     def begin(self, _round: Round, /) -> Iterable[Action]:
-        self._before: Mapping[int, Signs] = {}
+        self._last_signs_by_rank: Mapping[int, WorkerSigns] = {}
         self._samples: dict[int, deque[float]] = defaultdict(lambda: deque(maxlen=SAMPLES))
         """By rank: the seconds of its last steps."""
         self._has_work_times = False
@@ -44,13 +44,13 @@ class Pace(Watcher):
         self._next_report_at = 0.0
         return ()
 
-    def look(self, scene: Scene, /) -> Iterator[Action]:
-        for rank, signs in scene.workers.items():
-            signs_at_last_look = self._before.get(rank, NOT_STARTED)
-            self._sample(rank, signs_at_last_look, signs, scene.timers_reset)
-        self._before = scene.workers
+    def look(self, snapshot: NodeSnapshot, /) -> Iterator[Action]:
+        for rank, signs in snapshot.signs_by_rank.items():
+            signs_at_last_look = self._last_signs_by_rank.get(rank, NOT_STARTED)
+            self._sample(rank, signs_at_last_look, signs, snapshot.timers_reset_at)
+        self._last_signs_by_rank = snapshot.signs_by_rank
 
-        if scene.now < self._next_report_at or not self._samples:
+        if snapshot.now < self._next_report_at or not self._samples:
             return
 
         # The node is as slow as its slowest worker.
@@ -65,31 +65,31 @@ class Pace(Watcher):
         has_changed_much = change > tolerated_change
         if has_changed_much:
             self._reported_pace = pace
-            self._next_report_at = scene.now + PACE_SECONDS
+            self._next_report_at = snapshot.now + PACE_SECONDS
             yield WorkersPaced(pace)
 
-    def _sample(self, rank: int, before: Signs, signs: Signs, timers_reset: float) -> None:
+    def _sample(self, rank: int, before: WorkerSigns, signs: WorkerSigns, timers_reset_at: float) -> None:
         """Record how long a worker's steps, or its own work in them, have taken since the previous check.
 
-        ``before`` and ``signs`` are its state then and now. ``calls`` counts ``progress()`` without a pause.
+        ``before`` and ``signs`` are its state then and now. ``progress_count`` counts ``progress()`` without a pause.
         """
-        new_calls = signs.calls - before.calls
+        new_calls = signs.progress_count - before.progress_count
         if new_calls <= 0:
             return
-        if before.calls <= 1:
+        if before.progress_count <= 1:
             return  # the time up to the second call is that of the first step, which may include a warm-up
-        seconds = time_between(before, signs, timers_reset)
+        seconds = seconds_between_calls(before, signs, timers_reset_at)
         if seconds is None:
             return  # the time includes an announced pause, a notice, or a suspension of the job
         interval = seconds / new_calls
 
         # Prefer the time of its own work, which the worker may give with progress(work=...).
-        has_work_time = 0 < signs.work < math.inf
+        has_work_time = 0 < signs.work_seconds < math.inf
         if has_work_time:
             if not self._has_work_times:
                 self._samples.clear()  # whole steps include the wait for other workers, so the two kinds must not mix
             self._has_work_times = True
-            self._samples[rank].append(max(signs.work, LEAST_WORK * interval))
+            self._samples[rank].append(max(signs.work_seconds, LEAST_WORK_SHARE * interval))
             return
 
         # Otherwise take the time of a whole step. Skip a call that repeats its step: the worker may be evaluating

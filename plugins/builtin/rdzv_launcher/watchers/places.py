@@ -28,13 +28,13 @@ class Frame(NamedTuple):
     function: str
 
 
-def main_thread(stacks: str) -> list[Frame]:
+def main_thread_frames(stacks: str) -> list[Frame]:
     """Return the frames of the main thread, from the innermost outwards. ``faulthandler`` writes that thread last."""
     _, _, last_stack = stacks.rpartition("(most recent call first):")
     return [Frame(file, int(line), function) for file, line, function in _FRAME.findall(last_stack)]
 
 
-def for_reading(stacks: str) -> str:
+def format_for_log(stacks: str) -> str:
     """Put the main thread first, and leave out the threads of rdzv-core."""
     *others, main = stacks.rstrip().split("\n\n")
     return "\n\n".join([main, *(thread for thread in others if not _OUR_THREAD.search(thread))])
@@ -48,7 +48,7 @@ def describe_place(stacks: str, *, loads: bool = False, loader: str = "") -> str
         loads: Whether the worker waits for a DataLoader.
         loader: What :func:`describe_fetch` has found in a process of that DataLoader, if anything.
     """
-    where = _describe(main_thread(stacks))
+    where = _describe(main_thread_frames(stacks))
     if not where or not loads:
         return where
     if loader:
@@ -59,7 +59,7 @@ def describe_place(stacks: str, *, loads: bool = False, loader: str = "") -> str
 def describe_fetch(stacks: str) -> str:
     """Say where a process of a DataLoader is; empty if it only waits for its next task."""
     # A fork has the frames of its parent too. Its own begin at torch's _worker_loop.
-    frames = main_thread(stacks)
+    frames = main_thread_frames(stacks)
     loop_index = next((index for index, frame in enumerate(frames) if frame.function == "_worker_loop"), 0)
     inside_loop = frames[:loop_index]
 

@@ -6,7 +6,7 @@ from collections.abc import Iterable, Iterator, Mapping
 from logging import WARNING
 from typing import Any
 
-from rdzv_launcher.watchers.interface import Action, Round, Say, Scene, Watcher
+from rdzv_launcher.watchers.interface import Action, NodeSnapshot, Round, Say, Watcher
 
 
 class RestartWarning(Watcher):
@@ -32,6 +32,6 @@ class RestartWarning(Watcher):
             )
             yield Say(WARNING, f"{text} {self._instead}")
 
-    def end(self, scene: Scene, /) -> Iterable[Action]:
-        self._has_steps |= any(signs.reports_steps for signs in scene.workers.values())
+    def end(self, snapshot: NodeSnapshot, /) -> Iterable[Action]:
+        self._has_steps |= any(signs.reports_steps for signs in snapshot.signs_by_rank.values())
         return ()

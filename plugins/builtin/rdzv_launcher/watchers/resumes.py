@@ -1,7 +1,6 @@
 """Remembers how far a job has got, and warns if a restart has damaged its training.
 
-A worker *recounts* if its steps go down within a round, as in each epoch. Its *stride* is the number of steps between
-two *calls* of ``progress()``.
+A worker's *stride* is the number of steps between two *calls* of ``progress()``.
 """
 
 from __future__ import annotations
@@ -14,12 +13,12 @@ from typing import Any, NamedTuple
 
 from rdzv_core.events import StartedOver, TrainingChanged
 from rdzv_engine.for_launcher import WorkersEnded
-from rdzv_launcher.rules.signs import Signs, furthest_step
-from rdzv_launcher.watchers.interface import Action, Emit, Round, Say, Scene, Watcher
+from rdzv_launcher.rules.signs import WorkerSigns, furthest_step
+from rdzv_launcher.watchers.interface import Action, Emit, NodeSnapshot, Round, Say, Watcher
 from rdzv_launcher.watchers.steps import steps_advanced
 from rdzv_launcher.worker.notes import ResumeWarning
 
-FAR = 20
+FAR_STEP = 20
 """A job has got far from this step on. Before it, a start from the beginning loses little, and few jobs have saved."""
 
 KEY = "rdzv/reached"
@@ -29,7 +28,7 @@ KEY = "rdzv/reached"
 class Furthest(NamedTuple):
     """The furthest step of a job. Of two values, the greater one says more."""
 
-    recounts: int = 0
+    has_step_gone_down: int = 0
     """1 if its steps have gone down within a round, as in each epoch. Then they do not show how far it is."""
     step: int = 0
     round: int = 0
@@ -42,46 +41,46 @@ class Resumes(Watcher):
 
     furthest = Furthest()
     _last_first_step: int | None = None
-    _left_out = 0
+    _left_out_samples = 0
     """How many samples of its data the training has left out, according to the last round that has trained."""
     _run_id = ""
 
-    def begin(self, this: Round, /) -> Iterable[Action]:
-        self._run_id = this.run_id
+    def begin(self, this_round: Round, /) -> Iterable[Action]:
+        self._run_id = this_round.run_id
         self._has_judged_start = False
         self._warning: ResumeWarning | None = None
         return ()
 
-    def look(self, scene: Scene, /) -> Iterator[Action]:
+    def look(self, snapshot: NodeSnapshot, /) -> Iterator[Action]:
         """Warn if the workers have started over. Pass on a worker's warning that a resume has changed the training."""
         if not self._has_judged_start:
-            yield from self._judge_start(scene)
+            yield from self._judge_start(snapshot)
 
         # RendezvousCallback warns if a resume repeats samples, leaves some out, or changes the global batch.
-        warning = scene.resume_warning
+        warning = snapshot.resume_warning
         if warning is not None and warning != self._warning:
             self._warning = warning
-            self._left_out = warning.left_out
-            facts = {"rank": scene.round.node_rank, "reason": warning.text, "left_out": warning.left_out}
+            self._left_out_samples = warning.left_out
+            facts = {"rank": snapshot.round.node_rank, "reason": warning.text, "left_out": warning.left_out}
             yield Emit(TrainingChanged, facts)
 
         # An earlier round has warned of samples that were left out, but this round trains without a warning. It may
         # have resumed correctly and trained on those samples, so forget them.
-        has_only_old_warning = self._left_out != 0 and self._warning is None
-        if has_only_old_warning and any(signs.calls for signs in scene.workers.values()):
-            self._left_out = 0
+        has_only_old_warning = self._left_out_samples != 0 and self._warning is None
+        if has_only_old_warning and any(signs.progress_count for signs in snapshot.signs_by_rank.values()):
+            self._left_out_samples = 0
 
-    def end(self, scene: Scene, /) -> Iterator[Action]:
+    def end(self, snapshot: NodeSnapshot, /) -> Iterator[Action]:
         """Note how far the job has got. Tell the leader the last step, and whether the job has advanced."""
-        yield from self.look(scene)
+        yield from self.look(snapshot)
 
-        workers = scene.workers.values()
+        workers = snapshot.signs_by_rank.values()
         for signs in workers:
-            self._update_furthest(signs, scene.round.number)
+            self._update_furthest(signs, snapshot.round.number)
 
         # The leader compares the last steps of the rounds. But even without a higher step, the job has advanced if it
         # has begun a new epoch, or if this round has resumed from another checkpoint than the previous round.
-        has_advanced = any(signs.recounts for signs in workers)
+        has_advanced = any(signs.has_step_gone_down for signs in workers)
         first_steps = [signs.first_step for signs in workers if signs.first_step is not None]
         if first_steps:
             first_step = min(first_steps)
@@ -94,8 +93,8 @@ class Resumes(Watcher):
         yield WorkersEnded(furthest_step(workers), advanced=has_advanced, resumed=resumed)
 
     def close(self) -> Iterator[Action]:
-        samples = self._left_out
-        self._left_out = 0
+        samples = self._left_out_samples
+        self._left_out_samples = 0
         if samples:  # the exit status does not show it, so the end of the log must
             text = f"The training of run '{self._run_id}' has skipped about {samples:,} samples after a restart."
             yield Say(WARNING, f"{text} See docs/trainers.md.")
@@ -118,30 +117,30 @@ class Resumes(Watcher):
             stored = bytes(store.get(KEY)).decode()
             self.furthest = max(self.furthest, _parse_furthest(stored))
 
-    def _judge_start(self, scene: Scene) -> Iterator[Action]:
-        """Warn if the workers have begun at step 0 or 1 again, although an earlier round had reached step ``FAR``."""
+    def _judge_start(self, snapshot: NodeSnapshot) -> Iterator[Action]:
+        """Warn if the workers have begun at step 0 or 1 again, although an earlier round had reached ``FAR_STEP``."""
         # The second step decides: a program may report step 0 before it loads its checkpoint.
-        past_first_step = [signs for signs in scene.workers.values() if _has_second_step(signs)]
+        past_first_step = [signs for signs in snapshot.signs_by_rank.values() if _has_second_step(signs)]
         if not past_first_step:
             return  # a later look will judge
         self._has_judged_start = True
 
         furthest = self.furthest
-        if furthest.step < FAR:
+        if furthest.step < FAR_STEP:
             return
-        if furthest.recounts:
+        if furthest.has_step_gone_down:
             return  # in a job that counts its steps anew in each epoch, a low step does not mean that it started over
 
         # If the step has grown by more than the calls explain, the worker has jumped to the step of a checkpoint.
         foremost = max(past_first_step, key=lambda signs: signs.step or 0)
-        steps_explained_by_calls = furthest.stride * max(1, foremost.calls)
+        steps_explained_by_calls = furthest.stride * max(1, foremost.progress_count)
         has_loaded_checkpoint = steps_advanced(foremost) > steps_explained_by_calls
         began_at_start = foremost.first_step in (0, 1)  # programs count from either number
         if began_at_start and not has_loaded_checkpoint:
             facts = {"step": foremost.first_step, "last_round": furthest.round, "reached": furthest.step}
-            yield Emit(StartedOver, {"rank": scene.round.node_rank, **facts})
+            yield Emit(StartedOver, {"rank": snapshot.round.node_rank, **facts})
 
-    def _has_counted_on_from_checkpoint(self, signs: Signs) -> bool:
+    def _has_counted_on_from_checkpoint(self, signs: WorkerSigns) -> bool:
         """Whether the worker's steps surely show its position in the training.
 
         They do if they began beyond the start of the training, as after loading a checkpoint, and have kept rising.
@@ -155,22 +154,24 @@ class Resumes(Watcher):
         has_kept_rising = steps_advanced(signs) > stride
         return began_at_checkpoint and has_kept_rising
 
-    def _update_furthest(self, signs: Signs, round_number: int) -> None:
+    def _update_furthest(self, signs: WorkerSigns, round_number: int) -> None:
         """Merge this worker's last step into :attr:`furthest`, with its round and an estimate of the stride."""
         if signs.step is None:
             return
 
-        gaps_between_calls = max(1, signs.calls - 1)
+        gaps_between_calls = max(1, signs.progress_count - 1)
         stride = math.ceil(steps_advanced(signs) / gaps_between_calls)
         if self.furthest.step:  # a resume jumps many steps at once, so keep the smaller stride
             stride = min(stride, self.furthest.stride)
-        reached = Furthest(recounts=int(signs.recounts), step=signs.step, round=round_number, stride=max(1, stride))
+        reached = Furthest(
+            has_step_gone_down=int(signs.has_step_gone_down), step=signs.step, round=round_number, stride=max(1, stride)
+        )
         self.furthest = max(self.furthest, reached)
 
 
-def _has_second_step(signs: Signs) -> bool:
+def _has_second_step(signs: WorkerSigns) -> bool:
     """Whether the worker has reported a lower or a higher step than its first one."""
-    return signs.recounts or signs.step != signs.first_step
+    return signs.has_step_gone_down or signs.step != signs.first_step
 
 
 def _parse_furthest(text: str) -> Furthest:
