@@ -36,7 +36,7 @@ def start(steps, changes=None, *, only=None, optimizers=(1,), **fields) -> Start
         for place in ({"rank": rank, "optimizer": number} for rank in (0, 1) for number in optimizers):
             own = (changes or {}) if (only or {}).items() <= place.items() else {}
             updates.append(replace(update(n, **place, **own), step=count))
-    usual = {"ending": Ending.KILLED, "last_step": 5, "began": 6.0, "saves": (2,), "updates": tuple(updates)}
+    usual = {"ending": Ending.KILLED, "last_step": 5, "began": 6.0, "save_steps": (2,), "updates": tuple(updates)}
     return Start(name="second", **usual | fields)
 
 

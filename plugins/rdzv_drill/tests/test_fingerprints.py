@@ -10,9 +10,9 @@ import numpy
 import pytest
 import torch
 from rdzv_drill.probe.batches import Batches
-from rdzv_drill.probe.fingerprints import data_in, of_value
+from rdzv_drill.probe.fingerprints import data_in, fingerprint_of
 from rdzv_drill.probe.journal import Journal
-from rdzv_drill.probe.schedules import outlook
+from rdzv_drill.probe.schedules import describe_future
 from rdzv_drill.probe.updates import Updates
 
 FORMS = {
@@ -31,20 +31,20 @@ FORMS = {
 def test_a_change_in_any_region_shows(form, rows):
     old, new = torch.zeros(500, 300), torch.zeros(500, 300)
     new[rows] = 1
-    assert of_value(form(old)) != of_value(form(new)) == of_value(form(new.clone()))
+    assert fingerprint_of(form(old)) != fingerprint_of(form(new)) == fingerprint_of(form(new.clone()))
 
 
 def test_the_layout_and_the_type_of_a_counter_do_not_matter():
     values = torch.arange(9000.0).view(90, 100)
-    assert of_value(values) == of_value(values.t().contiguous().t())
-    assert of_value(values[50:]) == of_value(values[50:].clone())
-    assert len({of_value(one) for one in (3, 3.0, torch.tensor(3), torch.tensor([3.0]), numpy.int64(3))}) == 1
+    assert fingerprint_of(values) == fingerprint_of(values.t().contiguous().t())
+    assert fingerprint_of(values[50:]) == fingerprint_of(values[50:].clone())
+    assert len({fingerprint_of(one) for one in (3, 3.0, torch.tensor(3), torch.tensor([3.0]), numpy.int64(3))}) == 1
 
 
 def test_freed_memory_is_not_read():
     tensor = torch.ones(10_000)
     tensor.untyped_storage().resize_(0)
-    assert of_value(tensor) == of_value(torch.empty(0))
+    assert fingerprint_of(tensor) == fingerprint_of(torch.empty(0))
 
 
 @pytest.mark.parametrize("kind", [dict, UserDict, SimpleNamespace, make_dataclass("Batch", ["a", "b", "step"])])
@@ -69,13 +69,13 @@ def test_the_data_is_found_in_any_container(kind):
         ("LambdaLR", {"lr_lambda": lambda step: 1}, False),
     ],
 )
-def test_the_outlook_differs_if_the_place_in_the_schedule_matters(kind, settings, does_matter):
+def test_the_future_differs_if_the_place_in_the_schedule_matters(kind, settings, does_matter):
     optimizer = torch.optim.SGD([torch.zeros(1)])
     scheduler = getattr(torch.optim.lr_scheduler, kind)(optimizer, **settings)
-    fresh = outlook(scheduler)
+    fresh = describe_future(scheduler)
     for _ in range(10):
         scheduler.step()
-    assert (outlook(scheduler) != fresh) == does_matter
+    assert (describe_future(scheduler) != fresh) == does_matter
 
 
 def test_nothing_is_read_while_a_cuda_graph_is_captured(monkeypatch, tmp_path):

@@ -30,7 +30,7 @@ def seconds_for_a_step(line):
 
 def drill(line):
     """A drill of two made-up starts. Return the goal of each, and the output."""
-    starts = [start(FIRST), start(REPEATED, saves=())]
+    starts = [start(FIRST), start(REPEATED, save_steps=())]
     with patch("rdzv_drill.running.watching.Runner.run", side_effect=starts) as run, redirect_stderr(StringIO()) as log:
         report = printed(main, line)
     first, second = (call.args[0] for call in run.call_args_list)
@@ -38,7 +38,7 @@ def drill(line):
 
 
 FLAGS = [
-    Row("--kill-at=17", lambda line: drill(line).first.steps, 17),
+    Row("--kill-at=17", lambda line: drill(line).first.fewest_steps, 17),
     Row("--quick", lambda line: drill(line).second.awaits_save, False),
     Row("--quick", lambda line: "without --quick" in drill(line).report, True),
     Row("--overwrite", lambda line: job(line).guards_old_checkpoints, False),

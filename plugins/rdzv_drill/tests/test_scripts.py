@@ -40,7 +40,7 @@ def drill(forks, tmp_path, monkeypatch):
                 self._fork = forks.start([*TWO_WORKERS, "--run-path", "--start-method=fork", *command], variables, log)
             else:
                 self._fork = forks.start(command[1:], variables, log, script=command[0])
-            self.end, self.processes = self._fork.poll, list
+            self.status_or_error, self.processes = self._fork.poll, list
 
         def __enter__(self):
             return self
@@ -52,7 +52,7 @@ def drill(forks, tmp_path, monkeypatch):
 
     def drill(words: str, script: str = "trainee.py", **options) -> Verdict:
         command = [str(Path(__file__).with_name(script)), str(tmp_path), *words.split()]
-        monkeypatch.setattr(watching, "QUIET", 0.3 if {"thread", "async-save"} & set(command) else 0)
+        monkeypatch.setattr(watching, "QUIET_SECONDS", 0.3 if {"thread", "async-save"} & set(command) else 0)
         return drill_in(tmp_path, command, Options(timeout=300, **options))
 
     monkeypatch.setattr(watching, "Job", ForkedJob)

@@ -9,10 +9,10 @@ import pytest
 from rdzv_drill import report
 from rdzv_drill.judging import findings
 from rdzv_drill.judging.findings import Cost, Outcome, Remedy, Result
-from rdzv_drill.judging.goals import Goal, Progress, is_reached, repeating
+from rdzv_drill.judging.goals import Goal, Progress, goal_of_repetition, is_reached
 from rdzv_drill.judging.history import without_warm_up
-from rdzv_drill.judging.starts import GRACE, Ending, Watch, ending_of
-from rdzv_drill.judging.verdict import judge, obstacle
+from rdzv_drill.judging.starts import GRACE_SECONDS, Ending, Watch, ending_of
+from rdzv_drill.judging.verdict import judge, verdict_if_incomparable
 from rdzv_drill.probe.records import Delivery, Role, TensorInfo
 
 from .starts import FIRST, REPEATED, inputs, start, update
@@ -192,35 +192,45 @@ STARTS = {
     "an optimizer is left out": (start(FIRST, **TWO), start(REPEATED), WRONG, "optimizer 2 (Adam) in its turn"),
     "from step 0": (start(FIRST), start([1, 2, 3]), WRONG, "it begins at step 0 again"),
     "one background save": (start(FIRST, saves_in_background=True), start([1, 2, 3]), UNKNOWN, "no end of a"),
-    "two of them": (start(FIRST, saves=(2, 4), saves_in_background=True), start([1, 2, 3]), WRONG, "at step 0"),
+    "two of them": (start(FIRST, save_steps=(2, 4), saves_in_background=True), start([1, 2, 3]), WRONG, "at step 0"),
     "it was still saving": (start(FIRST, is_saving=True), start([], **EXITED, status=1), UNKNOWN, "no end of a"),
     "with new weights": (start(FIRST), start([7, 8, 9]), WRONG, "not those from before the kill"),
     "nothing was saved": (
-        start(FIRST, saves=(), has_written=True),
+        start(FIRST, save_steps=(), has_written_tensors=True),
         start([1, 2, 3]),
         UNKNOWN,
         "saw no checkpoint before the kill",
     ),
-    "a save was not seen": (start(FIRST, saves=(), has_written=True), start(REPEATED), RIGHT, "resumed after step 2"),
+    "a save was not seen": (
+        start(FIRST, save_steps=(), has_written_tensors=True),
+        start(REPEATED),
+        RIGHT,
+        "resumed after step 2",
+    ),
     "nothing was learnt": (start(FIRST, IDLE), start(REPEATED, IDLE), UNKNOWN, "No weight has changed"),
-    "an older checkpoint": (start(FIRST, saves=(2, 4)), start(REPEATED), RIGHT, "checkpoint remark it loads that of"),
+    "an older checkpoint": (
+        start(FIRST, save_steps=(2, 4)),
+        start(REPEATED),
+        RIGHT,
+        "checkpoint remark it loads that of",
+    ),
     "it finishes": (start(FIRST), start(REPEATED, **EXITED, status=0), RIGHT, ""),
     "it finishes early": (start(FIRST), start([3], **EXITED, status=0), WRONG, "ends after 1 of the repeated steps"),
     "it does nothing": (start(FIRST), start([], **EXITED, status=0), WRONG, "ends before its first step"),
     "it fails": (start(FIRST), start([], **EXITED, status=1, output=("KeyError",)), WRONG, "job: KeyError"),
     "it fails later": (start(FIRST), start([3], **EXITED, status=1), WRONG, "fails with status 1 after 1 of"),
     "it fails without a save": (
-        start(FIRST, saves=(), has_written=True),
+        start(FIRST, save_steps=(), has_written_tensors=True),
         start([], **EXITED, status=1),
         UNKNOWN,
         "saw no checkpoint",
     ),
     "it fails in a new step": (start(FIRST), start(range(3, 9), **EXITED, status=1), UNKNOWN, "may not be the cause"),
-    "only an export": (start(FIRST, is_step_chosen=False), start([1, 2, 3]), UNKNOWN, "has no optimizer state"),
+    "only an export": (start(FIRST, has_step_goal=False), start([1, 2, 3]), UNKNOWN, "has no optimizer state"),
     "it is killed": (start(FIRST), start([], **EXITED, status=-9), UNKNOWN, "was killed by signal 9"),
     "its port is taken": (
         start(FIRST),
-        start([], **EXITED, status=1, is_disturbed=True),
+        start([], **EXITED, status=1, shows_outside_cause=True),
         UNKNOWN,
         "failed with status 1",
     ),
@@ -232,7 +242,7 @@ STARTS = {
 
 @pytest.mark.parametrize(("first", "second", "outcome", "words"), STARTS.values(), ids=STARTS)
 def test_whole_starts(first, second, outcome, words):
-    assert obstacle(first) is None
+    assert verdict_if_incomparable(first) is None
     verdict = judge(first, second)
     assert verdict.outcome is outcome, text_of(verdict)
     assert words in text_of(verdict)
@@ -250,15 +260,15 @@ def test_whole_starts(first, second, outcome, words):
         (start([1, 2], **EXITED, status=3), "failed with status 3 after step 2"),
         (start([], **EXITED, status=0), "no step of an optimizer"),
         (start([], **EXITED, status=0, is_probed=False), "saw no Python"),
-        (start(FIRST, saves=()), "saw no checkpoint before the kill"),
-        (start([1], **EXITED, status=0, saves=(), is_step_chosen=False), "the drill saw no checkpoint"),
-        (start([1], ending=Ending.TIMED_OUT, has_graph=True), "captured a CUDA graph"),
+        (start(FIRST, save_steps=()), "saw no checkpoint before the kill"),
+        (start([1], **EXITED, status=0, save_steps=(), has_step_goal=False), "the drill saw no checkpoint"),
+        (start([1], ending=Ending.TIMED_OUT, has_cuda_graph=True), "captured a CUDA graph"),
         (start(FIRST, {"pid": lambda n: n // 3}), "as the same rank"),
     ],
 )
 def test_a_first_start_that_gives_nothing_to_compare(first, words):
-    assert obstacle(first).outcome is UNKNOWN
-    assert words in obstacle(first).reason
+    assert verdict_if_incomparable(first).outcome is UNKNOWN
+    assert words in verdict_if_incomparable(first).reason
 
 
 @pytest.mark.parametrize(
@@ -266,56 +276,56 @@ def test_a_first_start_that_gives_nothing_to_compare(first, words):
     [
         (Watch(seconds_without_step=99), None),
         (Watch(seconds_without_step=101), Ending.TIMED_OUT),
-        (Watch(world=2, ranks_at_end=1), None),
-        (Watch(world=2, ranks_at_end=2), Ending.KILLED),
-        (Watch(world=2, ranks_at_end=1, seconds_without_step=GRACE + 1), Ending.RANKS_MISSING),
-        (Watch(end="No such file"), Ending.NOT_STARTED),
-        (Watch(end=1), Ending.EXITED),
-        (Watch(end=0, has_processes=False), Ending.EXITED),
-        (Watch(end=0), None),  # a shell script has put the job into the background
-        (Watch(end=0, seconds_without_step=GRACE + 1), Ending.EXITED),
-        (Watch(seconds_unseen=GRACE - 1), None),
-        (Watch(seconds_unseen=GRACE + 1), Ending.UNSEEN),
-        (Watch(ranks_at_end=1, has_trouble=True), Ending.PROBE_FAILED),
+        (Watch(world=2, waiting_rank_count=1), None),
+        (Watch(world=2, waiting_rank_count=2), Ending.KILLED),
+        (Watch(world=2, waiting_rank_count=1, seconds_without_step=GRACE_SECONDS + 1), Ending.RANKS_MISSING),
+        (Watch(status_or_error="No such file"), Ending.NOT_STARTED),
+        (Watch(status_or_error=1), Ending.EXITED),
+        (Watch(status_or_error=0, has_processes=False), Ending.EXITED),
+        (Watch(status_or_error=0), None),  # a shell script has put the job into the background
+        (Watch(status_or_error=0, seconds_without_step=GRACE_SECONDS + 1), Ending.EXITED),
+        (Watch(seconds_unseen=GRACE_SECONDS - 1), None),
+        (Watch(seconds_unseen=GRACE_SECONDS + 1), Ending.UNSEEN),
+        (Watch(waiting_rank_count=1, has_probe_failed=True), Ending.PROBE_FAILED),
     ],
 )
 def test_when_a_start_is_over(watch, ending):
     assert ending_of(watch, timeout=100) is ending
 
 
-@pytest.mark.parametrize(("saves", "steps"), [((), 20), ((5, 10), 10), ((19,), 3)])
-def test_the_second_start_repeats_all_steps_since_the_last_save(saves, steps):
-    assert repeating(start([], last_step=20, saves=saves)).steps == steps
+@pytest.mark.parametrize(("save_steps", "steps"), [((), 20), ((5, 10), 10), ((19,), 3)])
+def test_the_second_start_repeats_all_steps_since_the_last_save(save_steps, steps):
+    assert goal_of_repetition(start([], last_step=20, save_steps=save_steps)).fewest_steps == steps
 
 
 @pytest.mark.parametrize(
-    ("goal", "progress", "saves", "last_step"),
+    ("goal", "progress", "save_steps", "last_step"),
     [
-        (Goal(steps=14), {}, [10], 14),
+        (Goal(fewest_steps=14), {}, [10], 14),
         (Goal(awaits_save=True), {}, [10, 20], 13),
         (Goal(awaits_save=True), {}, range(1, 99), 5),
         (Goal(awaits_save=True, most_steps=30), {}, [], 30),
         (Goal(awaits_save=True, most_seconds=20), {}, [], 20),
         (Goal(awaits_save=True, awaits_epoch=True), {"epoch_ended_after": 14}, [10, 20], 23),
-        (Goal(steps=3, saved_weights={"w": 3}), {"loaded_after": 6}, [], 9),
-        (Goal(steps=3, saved_weights={"w": 3}), {}, [], 51),
+        (Goal(fewest_steps=3, step_by_saved_weights={"w": 3}), {"steps_before_load": 6}, [], 9),
+        (Goal(fewest_steps=3, step_by_saved_weights={"w": 3}), {}, [], 51),
     ],
 )
-def test_when_the_job_is_killed(goal, progress, saves, last_step):
+def test_when_the_job_is_killed(goal, progress, save_steps, last_step):
     def is_last(n):
-        return is_reached(goal, Progress(step=n, seconds=n, **progress), [save for save in saves if save < n])
+        return is_reached(goal, Progress(step=n, seconds=n, **progress), [save for save in save_steps if save < n])
 
     assert next(filter(is_last, range(1, 99))) == last_step
 
 
-@pytest.mark.parametrize(("saves", "expected"), [([10], False), ([10, 20], True)])
-def test_a_job_that_saves_in_the_background_trains_until_its_next_save(saves, expected):
-    assert is_reached(Goal(awaits_save=True), Progress(step=23), saves, is_in_background=True) is expected
+@pytest.mark.parametrize(("save_steps", "expected"), [([10], False), ([10, 20], True)])
+def test_a_job_that_saves_in_the_background_trains_until_its_next_save(save_steps, expected):
+    assert is_reached(Goal(awaits_save=True), Progress(step=23), save_steps, is_in_background=True) is expected
 
 
 @pytest.mark.parametrize(("steps", "kept"), [([3, 4], 2), ([1, 3, 4], 2), ([8, 9, 3, 4], 2), ([1, 2, 3, 4], 4)])
 def test_steps_before_the_load_do_not_count(steps, kept):
-    assert without_warm_up(start(FIRST), start(steps)).steps == kept
+    assert without_warm_up(start(FIRST), start(steps)).steps_made == kept
 
 
 def test_the_cost_is_the_time_until_the_job_is_back():

@@ -37,8 +37,8 @@ class Match(Enum):
 class _Step:
     was: Batch
     now: Batch
-    common: frozenset[str]
-    """Fingerprints that a neighbouring step has too, such as that of a mask. They prove nothing."""
+    fingerprints_of_neighbours: frozenset[str]
+    """What a neighbouring step has too, such as a mask, proves nothing."""
     has_other_noise: bool
     """A generator was used outside the model, and has another state now."""
 
@@ -85,8 +85,8 @@ def compare_data(replay: Replay) -> Iterator[Finding]:
         first_update, _ = pairs[0]
         step_number = first_update.step
         is_first_after_restart = first_update is first_repeated_update
-        neighbours_fingerprints = first_runs.of_neighbours(step_number)
-        step = _describe_step(pairs, neighbours_fingerprints, is_first=is_first_after_restart)
+        fingerprints_of_neighbours = first_runs.of_neighbours(step_number)
+        step = _describe_step(pairs, fingerprints_of_neighbours, is_first=is_first_after_restart)
 
         # A new order of the samples is harmless if it begins with an epoch, because each sample then still comes once.
         # Remember such a loader for the further steps of that epoch.
@@ -158,13 +158,18 @@ def _finding(match: Match, step: int, source: int | None) -> Finding:
     return Finding(part=PART, result=Result.NOT_RESTORED, detail=f"step {step} gets {batch}", remedy=findings.DATA)
 
 
-def _describe_step(pairs: Sequence[Pair], common: set[str], *, is_first: bool) -> _Step:
+def _describe_step(pairs: Sequence[Pair], fingerprints_of_neighbours: set[str], *, is_first: bool) -> _Step:
     was = _join([was for was, _ in pairs])
     now = _join([now for _, now in pairs])
     if is_first and was.inputs:  # a script may warm up with a batch of its own
         now = Batch(inputs=now.inputs[-len(was.inputs) :], deliveries=now.deliveries, random=now.random)
     has_other_noise = any(was.random.get(name) != now.random.get(name) for name in was.drawn)
-    return _Step(was=was, now=now, common=frozenset(common), has_other_noise=has_other_noise)
+    return _Step(
+        was=was,
+        now=now,
+        fingerprints_of_neighbours=frozenset(fingerprints_of_neighbours),
+        has_other_noise=has_other_noise,
+    )
 
 
 def _match(step: _Step) -> Match:
@@ -182,7 +187,7 @@ def _match(step: _Step) -> Match:
     inputs = list(zip(was.inputs, now.inputs, strict=True))
     unchanged = [old for old, new in inputs if old == new]
     unchanged_data = [old for old in unchanged if not old.is_computed]
-    has_proof = any(old.fingerprint not in step.common for old in unchanged_data)
+    has_proof = any(old.fingerprint not in step.fingerprints_of_neighbours for old in unchanged_data)
 
     # A computed input may change by rounding or dropout, so its change is no sign of other samples.
     changed = [old for old, new in inputs if old.fingerprint != new.fingerprint]
@@ -227,7 +232,7 @@ def _match_delivery(was: Delivery, now: Delivery, step: _Step) -> Match:
 
     has_same_indices = was.indices == now.indices
     same_parts = set(was.parts) & set(now.parts)
-    telling_parts = same_parts - step.common  # such as the labels, but not a mask that is the same in each step
+    telling_parts = same_parts - step.fingerprints_of_neighbours  # such as the labels, but not a constant mask
     if telling_parts:
         return Match.NOISY if has_same_indices else Match.UNCLEAR
 

@@ -16,23 +16,23 @@ from rdzv_drill.probe.records import State, Update
 
 def without_warm_up(history: Start, start: Start) -> Start:
     """Drop the steps that a start has made before it loaded its checkpoint."""
-    old = history.by_rank()
-    saves = set(history.saves)
-    warm_ups = [_steps_before_load(old.get(rank, []), saves, new) for rank, new in start.by_rank().items()]
+    old = history.updates_by_rank()
+    save_steps = set(history.save_steps)
+    warm_ups = [_steps_before_load(old.get(rank, []), save_steps, new) for rank, new in start.updates_by_rank().items()]
     return _shifted(start, -min(warm_ups, default=0))
 
 
-def _steps_before_load(old: Sequence[Update], saves: set[int], new: Sequence[Update]) -> int:
+def _steps_before_load(old: Sequence[Update], save_steps: set[int], new: Sequence[Update]) -> int:
     """Return how many warm-up steps one rank has made before it loaded a checkpoint; 0 if no load is seen.
 
     A load shows as a sudden change to saved weights. ``old`` and ``new`` have the rank's updates before and after the
-    restart, and ``saves`` the steps after which ``old`` has saved.
+    restart, and ``save_steps`` the steps after which ``old`` has saved.
     """
     # The state in each checkpoint, and the state one step earlier. The key of both is the checkpoint's weights.
     saved: dict[str, State] = {}
     before_saved: dict[str, State] = {}
     for previous, update in pairwise(_of_first_optimizer(old)):
-        follows_save = update.step - 1 in saves
+        follows_save = update.step - 1 in save_steps
         if follows_save:
             saved[update.state.weights] = update.state
             before_saved[update.state.weights] = previous.state
@@ -57,17 +57,17 @@ def _steps_before_load(old: Sequence[Update], saves: set[int], new: Sequence[Upd
     return load.step - 1
 
 
-def is_beyond(history: Start, start: Start) -> bool:
+def has_loaded_newer_save(history: Start, start: Start) -> bool:
     """Whether a restarted job has loaded a save that is newer than all recorded steps, so that none can be compared.
 
     Its weights and its optimizer's state (``moments``) are then new, and its first batch does not follow the last known
     checkpoint.
     """
-    updates = start.of_one_rank()
+    updates = start.updates_of_lowest_rank()
     if not updates:  # a job that has loaded a save of its last step has nothing left to do
         return True
     first = updates[0]
-    old = _of_first_optimizer(history.of_one_rank())
+    old = _of_first_optimizer(history.updates_of_lowest_rank())
 
     has_known_weights = any(update.state.weights == first.state.weights for update in old)
     if has_known_weights:
@@ -81,7 +81,7 @@ def is_beyond(history: Start, start: Start) -> bool:
         return False
 
     steps_with_same_batch = [update.step for update in old if update.batch.inputs == first.batch.inputs]
-    step_after_checkpoint = history.checkpoints[-1] + 1
+    step_after_checkpoint = history.checkpoint_steps[-1] + 1
     continues_at_checkpoint = steps_with_same_batch == [step_after_checkpoint]
     return not continues_at_checkpoint
 
@@ -90,7 +90,7 @@ def joined(history: Start, start: Start, resumed_after: int) -> Start:
     """Append a resumed run of the job to the record of its earlier runs, as if it had never been killed.
 
     ``resumed_after`` is the step of the checkpoint that ``start`` has loaded. If that is 10, its steps 1, 2, ... become
-    11, 12, ... ``full_saves`` are the saves with an optimizer's state.
+    11, 12, ... ``full_save_steps`` are the saves with an optimizer's state.
     """
     start = _shifted(start, resumed_after)  # number its steps as the history does
 
@@ -99,13 +99,13 @@ def joined(history: Start, start: Start, resumed_after: int) -> Start:
     old_updates = [update for update in history.updates if update.step <= resumed_after + 1]
     new_updates = [update for update in start.updates if update.step > resumed_after + 1]
 
-    old_saves = [step for step in history.saves if step <= resumed_after]
-    old_full_saves = [step for step in history.full_saves if step <= resumed_after]
+    old_save_steps = [step for step in history.save_steps if step <= resumed_after]
+    old_full_save_steps = [step for step in history.full_save_steps if step <= resumed_after]
     return replace(
         start,
         updates=(*old_updates, *new_updates),
-        saves=(*old_saves, *start.saves),
-        full_saves=(*old_full_saves, *start.full_saves),
+        save_steps=(*old_save_steps, *start.save_steps),
+        full_save_steps=(*old_full_save_steps, *start.full_save_steps),
     )
 
 
@@ -118,8 +118,8 @@ def _shifted(start: Start, by: int) -> Start:
         start,
         last_step=start.last_step + by,
         updates=tuple(replace(update, step=update.step + by) for update in start.updates if update.step + by > 0),
-        saves=tuple(step + by for step in start.saves if step + by > 0),
-        full_saves=tuple(step + by for step in start.full_saves if step + by > 0),
+        save_steps=tuple(step + by for step in start.save_steps if step + by > 0),
+        full_save_steps=tuple(step + by for step in start.full_save_steps if step + by > 0),
     )
 
 

@@ -11,9 +11,9 @@ from rdzv_drill.probe.records import TensorInfo, Update
 Pair = tuple[Update, Update]
 """An update of the first start, and its repetition."""
 
-Survey = Sequence[TensorInfo]
+TensorSurvey = Sequence[TensorInfo]
 
-HEAD = 16
+DECIDING_UPDATE_COUNT = 16
 """This many updates of the second start decide where it continues."""
 
 
@@ -26,11 +26,11 @@ class Replay:
     resumed: Sequence[Update]
     """All updates of the second start."""
     pairs: Sequence[Pair]
-    stray: Update | None = None
+    displaced_update: Update | None = None
     """The update of the first start in whose place another optimizer has made one. The pairs end before it."""
 
     @property
-    def loaded(self) -> list[Pair]:
+    def first_pairs_of_optimizers(self) -> list[Pair]:
         """The first pair of each optimizer. Its repetition shows the state just as the second start has loaded it."""
         first_pairs: dict[int, Pair] = {}
         for was, now in self.pairs:
@@ -38,10 +38,10 @@ class Replay:
         return list(first_pairs.values())
 
     @property
-    def surveys(self) -> list[tuple[Survey, Survey]]:
+    def tensor_survey_pairs(self) -> list[tuple[TensorSurvey, TensorSurvey]]:
         """The surveys of both starts before the first repeated step and after it, as far as both have them."""
         pairs = [(was, now) for was, now in self.pairs if was.optimizer == 1]  # only that optimizer gets surveys
-        surveys: list[tuple[Survey, Survey]] = []
+        surveys: list[tuple[TensorSurvey, TensorSurvey]] = []
         for was, now in pairs[:2]:
             if not was.survey or not now.survey:
                 break
@@ -77,7 +77,7 @@ def find_replays(old: Mapping[int, Sequence[Update]], new: Mapping[int, Sequence
     """
     candidates: dict[int, dict[int, _Candidate]] = {}  # by step and rank
     for rank, history in old.items():
-        first_new_updates = new[rank][:HEAD]
+        first_new_updates = new[rank][:DECIDING_UPDATE_COUNT]
         for step, candidate in _best_of_each_step(history, first_new_updates).items():
             candidates.setdefault(step, {})[rank] = candidate
 
@@ -113,7 +113,7 @@ def _replay(history: Sequence[Update], index: int, new: Sequence[Update]) -> Rep
     pairs: list[Pair] = []
     for was, now in zip(history[index : index + len(new)], new, strict=False):
         if was.kind != now.kind or was.shapes != now.shapes:
-            return Replay(history=history, resumed=new, pairs=pairs, stray=was)
+            return Replay(history=history, resumed=new, pairs=pairs, displaced_update=was)
         pairs.append((was, now))
     return Replay(history=history, resumed=new, pairs=pairs)
 
@@ -121,8 +121,8 @@ def _replay(history: Sequence[Update], index: int, new: Sequence[Update]) -> Rep
 def _score(replay: Replay, first_updates: Mapping[int, Update]) -> _Score:
     """Rate how well the updates after the restart agree with the earlier ones with which they are paired.
 
-    Weights and optimizer state are compared in each optimizer's first pair (``loaded``); data and rates only in the
-    very first pair. ``first_updates`` has each optimizer's first update of the training.
+    Weights and optimizer state are compared in each optimizer's first pair; data and rates only in the very first
+    pair. ``first_updates`` has each optimizer's first update of the training.
     """
     if not replay.pairs:
         return _Score()
@@ -130,7 +130,7 @@ def _score(replay: Replay, first_updates: Mapping[int, Update]) -> _Score:
     # Equal weights count twice as much as an equal optimizer state ("moments"). Values that the first start had before
     # any training do not count: a job that starts over has them too.
     trained_values = 0
-    for was, now in replay.loaded:
+    for was, now in replay.first_pairs_of_optimizers:
         initial = first_updates[was.optimizer].state
         were_weights_trained = was.state.weights != initial.weights
         if were_weights_trained and now.state.weights == was.state.weights:

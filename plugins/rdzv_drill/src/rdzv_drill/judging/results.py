@@ -12,7 +12,7 @@ from statistics import median
 
 from rdzv_drill.judging import findings
 from rdzv_drill.judging.findings import Finding, Result, check
-from rdzv_drill.judging.pairing import Replay, Survey
+from rdzv_drill.judging.pairing import Replay, TensorSurvey
 from rdzv_drill.judging.tensors import is_rounded
 from rdzv_drill.probe import guesses
 from rdzv_drill.probe.records import Role, TensorInfo, Update
@@ -28,7 +28,7 @@ _FULL_PRECISION = 1e-6
 
 def compare_movement(replay: Replay) -> Iterator[Finding]:
     """A weight that has moved in each of the last steps must move again, whatever the inputs are."""
-    for was, now in replay.loaded:
+    for was, now in replay.first_pairs_of_optimizers:
         all_old_masks = _masks_of_moved_weights(replay.history, was.optimizer)
         old_masks = all_old_masks[-guesses.STEADY_STEPS :]
         new_masks = _masks_of_moved_weights(replay.resumed, now.optimizer)
@@ -60,17 +60,17 @@ def compare_decay(replay: Replay) -> Iterator[Finding]:
     In a step, an average moves a share of the way to its weight, whatever the inputs and random numbers are. Each run's
     share is measured from its surveys: lists of all tensors before and after the step.
     """
-    if len(replay.surveys) < 2:
+    if len(replay.tensor_survey_pairs) < 2:
         return
-    (was_before, now_before), (was_after, now_after) = replay.surveys
-    was = _share_moved(was_before, was_after)
-    now = _share_moved(now_before, now_after)
+    (before_first_run, before_repetition), (after_first_run, after_repetition) = replay.tensor_survey_pairs
+    was = _share_moved(before_first_run, after_first_run)
+    now = _share_moved(before_repetition, after_repetition)
     if was and now and not math.isclose(was, now, rel_tol=guesses.ROUGH_TOLERANCE):
         detail = f"the decay of an average of the weights is {1 - now:.4g}, and was {1 - was:.4g}"
         yield Finding(part=PART, result=Result.NOT_RESTORED, detail=detail, remedy=findings.RESULT)
 
 
-def _share_moved(before: Survey, after: Survey) -> float | None:
+def _share_moved(before: TensorSurvey, after: TensorSurvey) -> float | None:
     """Return the share of the way to the trained weights that their moving average has moved in a step.
 
     ``before`` and ``after`` list the tensors around that step, each with a few of its numbers. Return None if the
@@ -118,8 +118,7 @@ def _drawn_in_each_step_after(first_step: int, replay: Replay) -> set[str]:
 
     # If the kill came before the last optimizer's update, the last step shows only some of its generators. Leave that
     # step out, unless it is the only one. Optimizers are numbered from 1.
-    first_pair_of_each_optimizer = replay.loaded
-    optimizer_count = len(first_pair_of_each_optimizer)
+    optimizer_count = len(replay.first_pairs_of_optimizers)
     is_last_step_incomplete = first_runs[-1].optimizer < optimizer_count
     if is_last_step_incomplete and len(steps) > 1:
         steps.remove(max(steps))
@@ -161,9 +160,9 @@ def compare_result(replay: Replay, tolerance: float = guesses.EXACT_TOLERANCE) -
     It compares a few numbers of some tensors. They come from surveys: lists of all tensors, made before and after the
     step in both runs.
     """
-    if len(replay.surveys) < 2:  # it takes the surveys from before and after the step
+    if len(replay.tensor_survey_pairs) < 2:  # it takes the surveys from before and after the step
         return
-    (before, _), (after, after_repetition) = replay.surveys
+    (before, _), (after, after_repetition) = replay.tensor_survey_pairs
     changed_before = _only_in(before, after)
     changed_after = _only_in(after, before)
 
@@ -180,7 +179,9 @@ def compare_result(replay: Replay, tolerance: float = guesses.EXACT_TOLERANCE) -
             yield check(PART, is_same, detail, findings.RESULT)
 
 
-def _votes(result: TensorInfo, before: Survey, after_repetition: Survey, tolerance: float) -> Iterator[bool]:
+def _votes(
+    result: TensorInfo, before: TensorSurvey, after_repetition: TensorSurvey, tolerance: float
+) -> Iterator[bool]:
     """Yield for each recorded number of a tensor that the step has changed whether the repeated step gives it too.
 
     ``result`` is the tensor after the first run of the step. ``before`` lists all tensors before that run.
@@ -204,7 +205,7 @@ def _votes(result: TensorInfo, before: Survey, after_repetition: Survey, toleran
             yield abs(repeated - new) <= allowed_difference
 
 
-def _only_in(survey: Survey, other: Survey) -> list[TensorInfo]:
+def _only_in(survey: TensorSurvey, other: TensorSurvey) -> list[TensorInfo]:
     """Return the tensors whose values are more frequent in ``survey`` than in ``other``.
 
     Values are counted, so that a tensor is found even if an unchanged clone of it lies in both surveys.
@@ -213,23 +214,23 @@ def _only_in(survey: Survey, other: Survey) -> list[TensorInfo]:
     return [tensor for tensor in survey if (tensor.role, tensor.value) in surplus]
 
 
-def _count_values(survey: Survey) -> Counter[tuple[Role, str]]:
+def _count_values(survey: TensorSurvey) -> Counter[tuple[Role, str]]:
     return Counter((tensor.role, tensor.value) for tensor in survey)
 
 
-def _sample(role: Role, survey: Survey) -> list[TensorInfo]:
+def _sample(role: Role, survey: TensorSurvey) -> list[TensorInfo]:
     """Return tensors from all over the model, without plain copies of the trained weights."""
     tensors = [tensor for tensor in survey if tensor.role is role and not tensor.is_snapshot]
     stride = len(tensors) // MOST_TENSORS + 1
     return tensors[::stride]
 
 
-def _numbers_in(survey: Survey, tensor: TensorInfo) -> tuple[float, ...]:
+def _numbers_in(survey: TensorSurvey, tensor: TensorInfo) -> tuple[float, ...]:
     """Return the numbers that a tensor has in another survey. Names are not unique, so the nearest numbers decide."""
     namesakes = [other for other in survey if other.name == tensor.name and other.role is tensor.role]
     return _nearest_numbers(tensor, namesakes)
 
 
-def _nearest_numbers(tensor: TensorInfo, others: Survey) -> tuple[float, ...]:
+def _nearest_numbers(tensor: TensorInfo, others: TensorSurvey) -> tuple[float, ...]:
     candidates = (other.numbers for other in others if len(other.numbers) == len(tensor.numbers))
     return min(candidates, key=lambda numbers: math.dist(numbers, tensor.numbers), default=())

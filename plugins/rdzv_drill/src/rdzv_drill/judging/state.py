@@ -56,7 +56,7 @@ def compare_random(replay: Replay) -> Iterator[Finding]:
 
 def _compare_optimizers(replay: Replay, names: Mapping[int, str]) -> Iterator[Finding]:
     """Compare the weights and the state of each optimizer. ``names`` has their names for the report, by number."""
-    for original, resumed in replay.loaded:
+    for original, resumed in replay.first_pairs_of_optimizers:
         name = names[original.optimizer]
         saved_step = original.step - 1  # an update holds the state before its step
 
@@ -75,7 +75,7 @@ def _check_optimizer_order(replay: Replay, names: Mapping[int, str]) -> Iterator
 
     That happens if optimizers take turns by the number of the step, and the script has not restored that number.
     """
-    if expected := replay.stray:
+    if expected := replay.displaced_update:
         detail = f"step {expected.step} does not update the parameters of {names[expected.optimizer]} in its turn"
         yield check("optimizer", is_same=False, detail=detail, remedy=findings.COUNTER)
 
@@ -94,7 +94,7 @@ def _compare_rates(replay: Replay, suffixes: Mapping[int, str]) -> Iterator[Find
     Each optimizer's first update counts, and later ones unless an overflow or the loss may have changed their rates.
     ``suffixes`` has the words that name each optimizer in the report.
     """
-    for was, now in (*replay.loaded, *_pairs_with_fixed_rates(replay)):
+    for was, now in (*replay.first_pairs_of_optimizers, *_pairs_with_fixed_rates(replay)):
         for old, new in zip(was.state.rates, now.state.rates, strict=False):
             if not math.isclose(old, new, rel_tol=guesses.RATE_TOLERANCE):
                 detail = f"the rate{suffixes[was.optimizer]} in step {was.step} is {new:.7g}, and was {old:.7g}"
@@ -153,7 +153,7 @@ def _compare_counters(replay: Replay) -> Iterator[Finding]:
 
     One counts only if it changes in training, and differs in all repeated steps of its optimizer.
     """
-    for first, repetition in replay.loaded:
+    for first, repetition in replay.first_pairs_of_optimizers:
         history = [update for update in replay.history if update.optimizer == first.optimizer]
         pairs = [(was, now) for was, now in replay.pairs if was.optimizer == first.optimizer]
         for name in sorted(_names_that_change(history, lambda update: update.state.counters)):

@@ -1,6 +1,6 @@
 """Compares the tensors that no optimizer holds: buffers, frozen weights and averages.
 
-A survey lists a process's tensors. The survey ``was`` is from before the kill, and ``now`` from after the restart.
+A survey lists a process's tensors. The first run of a step came before the kill, and its repetition after the restart.
 
 A *snapshot* is a copy with a value that the optimizer has had. A tensor *is used* if its module was called in the step.
 Names of tensors are not unique.
@@ -17,7 +17,7 @@ from collections.abc import Iterator
 
 from rdzv_drill.judging import findings
 from rdzv_drill.judging.findings import Finding, Remedy, Result, check
-from rdzv_drill.judging.pairing import Replay, Survey
+from rdzv_drill.judging.pairing import Replay, TensorSurvey
 from rdzv_drill.probe import guesses
 from rdzv_drill.probe.records import Role, TensorInfo
 
@@ -27,17 +27,17 @@ def compare_tensors(replay: Replay, has_effect: bool | None) -> Iterator[Finding
 
     ``has_effect`` says whether the repeated step has a different result. It is None if that is not known.
     """
-    surveys = replay.surveys
+    surveys = replay.tensor_survey_pairs
     if not surveys:  # only rank 0 makes surveys
         return
-    was, now = surveys[0]
-    was_next, now_next = surveys[-1]  # before the next step; the same surveys again if that step has none
-    yield from _compare_buffers(was, now, has_effect)
-    yield from _compare_frozen_weights(was, was_next, now, has_effect)
-    yield from _compare_averages(was, was_next, now, now_next)
+    before_first_run, before_repetition = surveys[0]
+    after_first_run, after_repetition = surveys[-1]  # the same surveys again if the next step has none
+    yield from _compare_buffers(before_first_run, before_repetition, has_effect)
+    yield from _compare_frozen_weights(before_first_run, after_first_run, before_repetition, has_effect)
+    yield from _compare_averages(before_first_run, after_first_run, before_repetition, after_repetition)
 
 
-def is_rounded(tensor: TensorInfo, survey: Survey) -> bool:
+def is_rounded(tensor: TensorInfo, survey: TensorSurvey) -> bool:
     """Whether a survey has this tensor apart from rounding, as after an adapter was merged and taken out again."""
     limit = guesses.ROUNDING_ERRORS * tensor.epsilon * math.hypot(*tensor.numbers)
     namesakes = (other for other in survey if other.name == tensor.name and len(other.numbers) == len(tensor.numbers))
@@ -54,16 +54,18 @@ def _judge_difference(part: str, tensor: TensorInfo, has_effect: bool | None, re
     return Finding(part=part, result=Result.REMARK, detail=f"{tensor.full_name} differs, but the drill saw no effect")
 
 
-def _compare_buffers(was: Survey, now: Survey, has_effect: bool | None) -> Iterator[Finding]:
+def _compare_buffers(
+    before_first_run: TensorSurvey, before_repetition: TensorSurvey, has_effect: bool | None
+) -> Iterator[Finding]:
     """Check that the buffers that matter to the training have the same values after the restart.
 
     ``has_effect`` says whether the repeated step has a different result; None if that is not known.
     """
-    values_now = {(tensor.name, value) for tensor in now for value in _values_of(tensor)}
-    names_now = {tensor.name for tensor in now}
-    used_now = {tensor.name for tensor in now if tensor.is_used}
+    values_now = {(tensor.name, value) for tensor in before_repetition for value in _values_of(tensor)}
+    names_now = {tensor.name for tensor in before_repetition}
+    used_now = {tensor.name for tensor in before_repetition if tensor.is_used}
 
-    for buffer in was:
+    for buffer in before_first_run:
         is_buffer = buffer.role in (Role.STATISTICS, Role.BUFFER, Role.CACHE)  # a survey also lists weights
         if not is_buffer:
             continue
@@ -77,7 +79,7 @@ def _compare_buffers(was: Survey, now: Survey, has_effect: bool | None) -> Itera
 
         is_same = any((buffer.name, value) in values_now for value in _values_of(buffer))
         if not is_same:
-            effect = _effect_of_buffer(buffer, now, has_effect)
+            effect = _effect_of_buffer(buffer, before_repetition, has_effect)
             yield _judge_difference("buffers", buffer, effect, findings.BUFFERS)
         elif buffer.role is not Role.CACHE:  # a cache is not in state_dict(), so the report must not call it restored
             yield Finding(part="buffers", result=Result.RESTORED)
@@ -88,13 +90,13 @@ def _values_of(buffer: TensorInfo) -> tuple[str, ...]:
     return buffer.value, *buffer.earlier
 
 
-def _effect_of_buffer(buffer: TensorInfo, now: Survey, has_effect: bool | None) -> bool | None:
+def _effect_of_buffer(buffer: TensorInfo, before_repetition: TensorSurvey, has_effect: bool | None) -> bool | None:
     """Whether it matters that this buffer differs after the restart. None if that is not known.
 
     A mere rounding error does not matter. For an ordinary buffer whose module was called, ``has_effect`` decides:
     whether the repeated step has a different result.
     """
-    if is_rounded(buffer, now):
+    if is_rounded(buffer, before_repetition):
         return False
     if buffer.role is Role.STATISTICS:  # such as BatchNorm's: no training step reads them, but the final model does
         return True
@@ -103,20 +105,25 @@ def _effect_of_buffer(buffer: TensorInfo, now: Survey, has_effect: bool | None) 
     return has_effect if buffer.is_used else False
 
 
-def _compare_frozen_weights(was: Survey, was_next: Survey, now: Survey, has_effect: bool | None) -> Iterator[Finding]:
+def _compare_frozen_weights(
+    before_first_run: TensorSurvey,
+    after_first_run: TensorSurvey,
+    before_repetition: TensorSurvey,
+    has_effect: bool | None,
+) -> Iterator[Finding]:
     """Check that the restart has restored the weights that training does not change, such as a reference model's.
 
-    A copy is a weight that no optimizer trains. ``was_next`` is one step after ``was``. ``has_effect`` says whether
-    the repeated step has a different result; None if that is not known.
+    A copy is a weight that no optimizer trains. ``has_effect`` says whether the repeated step has a different result;
+    None if that is not known.
     """
     # A copy is frozen if the next step has the same value. Both steps must also agree on whether it is used: a module
     # that only one of them calls belongs to an evaluation.
-    in_next_step = {(tensor.name, tensor.value, tensor.is_used) for tensor in was_next}
-    frozen = [copy for copy in _copies(was) if (copy.name, copy.value, copy.is_used) in in_next_step]
+    in_next_step = {(tensor.name, tensor.value, tensor.is_used) for tensor in after_first_run}
+    frozen = [copy for copy in _copies(before_first_run) if (copy.name, copy.value, copy.is_used) in in_next_step]
 
     used_now: dict[str, list[TensorInfo]] = defaultdict(list)
     unused_now: dict[str, list[TensorInfo]] = defaultdict(list)
-    for copy in _copies(now):
+    for copy in _copies(before_repetition):
         by_name = used_now if copy.is_used else unused_now
         by_name[copy.name].append(copy)
 
@@ -143,7 +150,7 @@ def _compare_frozen_weights(was: Survey, was_next: Survey, now: Survey, has_effe
             yield _judge_difference("frozen weights", weight, effect, findings.FROZEN)
 
 
-def _effect_of_frozen_weight(weight: TensorInfo, counterparts: Survey, has_effect: bool | None) -> bool | None:
+def _effect_of_frozen_weight(weight: TensorInfo, counterparts: TensorSurvey, has_effect: bool | None) -> bool | None:
     """Whether it matters that this frozen weight differs after the restart. None if that is not known.
 
     ``counterparts`` are the restarted job's weights that may stand for it. ``has_effect`` says whether the repeated
@@ -162,14 +169,19 @@ def _effect_of_frozen_weight(weight: TensorInfo, counterparts: Survey, has_effec
     return False if is_rounded(weight, counterparts) else has_effect
 
 
-def _compare_averages(was: Survey, was_next: Survey, now: Survey, now_next: Survey) -> Iterator[Finding]:
+def _compare_averages(
+    before_first_run: TensorSurvey,
+    after_first_run: TensorSurvey,
+    before_repetition: TensorSurvey,
+    after_repetition: TensorSurvey,
+) -> Iterator[Finding]:
     """Yield a finding for each copy that changes during the training, such as a moving average."""
-    replaced_in_first_run = _replaced_values(was, was_next)
-    replaced_in_repetition = _replaced_values(now, now_next)
-    values_now = _count_values(now)
-    trained_epsilon = max((tensor.epsilon for tensor in was if tensor.role is Role.TRAINED), default=0)
+    replaced_in_first_run = _replaced_values(before_first_run, after_first_run)
+    replaced_in_repetition = _replaced_values(before_repetition, after_repetition)
+    values_now = _count_values(before_repetition)
+    trained_epsilon = max((tensor.epsilon for tensor in before_first_run if tensor.role is Role.TRAINED), default=0)
 
-    for copy in _copies(was):
+    for copy in _copies(before_first_run):
         if copy.is_snapshot:  # a plain copy of the trained weights needs no checkpoint
             continue
         detail = f"weights that change without an optimizer, such as a moving average, differ: {copy.full_name}"
@@ -183,7 +195,7 @@ def _compare_averages(was: Survey, was_next: Survey, now: Survey, now_next: Surv
         else:
             may_be_merged = copy.has_changed  # in an earlier step
         may_differ_by_merge = may_be_merged and not has_same_value_now
-        if may_differ_by_merge and is_rounded(copy, now):
+        if may_differ_by_merge and is_rounded(copy, before_repetition):
             yield _judge_difference("model copies", copy, has_effect=False, remedy=findings.COPIES)
         elif is_replaced_by_step:
             # The step has updated this average, so the repetition must update the same values. Otherwise they only lie
@@ -196,15 +208,15 @@ def _compare_averages(was: Survey, was_next: Survey, now: Survey, now_next: Surv
             yield check("model copies", has_same_value_now, detail, findings.COPIES)
 
 
-def _copies(survey: Survey) -> list[TensorInfo]:
+def _copies(survey: TensorSurvey) -> list[TensorInfo]:
     return [tensor for tensor in survey if tensor.role is Role.COPY]
 
 
-def _count_values(survey: Survey) -> Counter[str]:
+def _count_values(survey: TensorSurvey) -> Counter[str]:
     return Counter(copy.value for copy in _copies(survey))
 
 
-def _replaced_values(before: Survey, after: Survey) -> set[str]:
+def _replaced_values(before: TensorSurvey, after: TensorSurvey) -> set[str]:
     """Return the values of copies that a step has replaced. If no new value has come, the copies were only freed."""
     old = _count_values(before)
     new = _count_values(after)

@@ -13,10 +13,10 @@ from os.path import basename
 from rdzv_drill.judging import findings, results
 from rdzv_drill.judging.epochs import epoch_length, epoch_starts
 from rdzv_drill.judging.findings import Finding, Outcome, Result, Untried, Verdict, worst_of_each_part
-from rdzv_drill.judging.goals import Goal, repeating
-from rdzv_drill.judging.history import is_beyond, joined, without_warm_up
+from rdzv_drill.judging.goals import Goal, goal_of_repetition
+from rdzv_drill.judging.history import has_loaded_newer_save, joined, without_warm_up
 from rdzv_drill.judging.starts import Ending, Start
-from rdzv_drill.judging.verdict import judge, obstacle
+from rdzv_drill.judging.verdict import judge, verdict_if_incomparable
 from rdzv_drill.probe.records import Role
 
 SECOND_RESUME = "second resume"
@@ -51,8 +51,8 @@ class Options:
 
 def run_trials(run: Run, options: Options) -> Verdict:
     """Start the job again and again. The first resume that does not pass ends the drill."""
-    first = run(Goal(steps=options.kill_at) if options.kill_at else Goal(awaits_save=True))
-    if verdict := obstacle(first):
+    first = run(Goal(fewest_steps=options.kill_at) if options.kill_at else Goal(awaits_save=True))
+    if verdict := verdict_if_incomparable(first):
         return verdict
     return _Trials(run, options, first).carry_out()
 
@@ -63,14 +63,12 @@ class _Trials:
     def __init__(self, run: Run, options: Options, first: Start) -> None:
         self._run = run
         self._options = options
-        self._first = first
-        self._last = first
-        """The latest start."""
+        self._first_start = first
+        self._last_start = first
         self._history = first
         """One made-up ``Start`` that joins the steps of all starts so far. At first, those are the first start's."""
         self._most_steps = 2 * first.last_step + EXTRA_STEPS
-        updates_of_lowest_rank = first.of_one_rank()
-        self._epoch_length = epoch_length(updates_of_lowest_rank)
+        self._epoch_length = epoch_length(first.updates_of_lowest_rank())
         """In steps; None if no data loader shows it."""
         self._verdicts: list[Verdict] = []
         self._resumed_after: list[int] = []
@@ -87,9 +85,9 @@ class _Trials:
 
         # A job may start over because its first save was only an export. If the last start has written a real
         # checkpoint, begin the drill again with that start as the first.
-        can_begin_again = self._has_started_over() and _is_resumable(self._last)
-        if can_begin_again and not _is_resumable(self._first):
-            return _Trials(self._run, self._options, self._last).carry_out()
+        can_begin_again = self._has_started_over() and _is_resumable(self._last_start)
+        if can_begin_again and not _is_resumable(self._first_start):
+            return _Trials(self._run, self._options, self._last_start).carry_out()
         return self._sum_up()
 
     def _has_started_over(self) -> bool:
@@ -116,20 +114,20 @@ class _Trials:
     def _plan_restarts(self) -> Iterator[tuple[Goal, str | None]]:
         """Yield the goal of each restart, and the trial that the restart after it will be.
 
-        The caller makes each restart before it asks for the next, so ``_history`` and ``_last`` change at each yield.
+        The caller makes each restart before it asks for the next, which changes ``_history`` and ``_last_start``.
         """
-        goal = repeating(self._history) if self._options.is_quick else self._until_save()
-        if self._first.saves and not _is_resumable(self._first):
+        goal = goal_of_repetition(self._history) if self._options.is_quick else self._until_save()
+        if self._first_start.save_steps and not _is_resumable(self._first_start):
             # The saves so far may be exports, so the job may rightly start over. If it loads nothing, let it train
             # until it has written a checkpoint with the optimizer.
             until_full_save = Goal(awaits_save=True, needs_optimizer=True, most_seconds=self._options.timeout)
-            goal = replace(goal, without_load=until_full_save)
+            goal = replace(goal, fallback_without_load=until_full_save)
         yield goal, SECOND_RESUME
         if self._options.is_quick:
             return
 
         yield replace(self._until_save(), interrupts_save=True), KILL_IN_SAVE
-        if not self._last.interruption:  # the drill has found no save to interrupt
+        if not self._last_start.interruption:  # the drill has found no save to interrupt
             return
 
         # This trial comes last, because the job may end with the epoch.
@@ -137,12 +135,12 @@ class _Trials:
 
         # Restart once more only if the newest checkpoint tests an epoch change better than the earlier resumes did.
         best_tried = max(map(self._epoch_of, self._resumed_after))
-        newest_checkpoint = self._history.checkpoints[-1]
+        newest_checkpoint = self._history.checkpoint_steps[-1]
         if self._epoch_of(newest_checkpoint) > best_tried:
-            yield repeating(self._history), None
+            yield goal_of_repetition(self._history), None
 
     def _until_save(self) -> Goal:
-        goal = repeating(self._history)
+        goal = goal_of_repetition(self._history)
         return replace(goal, awaits_save=True, most_steps=self._most_steps, most_seconds=self._options.timeout)
 
     def _restart(self, trial: str | None, goal: Goal) -> bool:
@@ -150,29 +148,29 @@ class _Trials:
 
         ``trial`` names what the resume of this start tests.
         """
-        before = self._last
+        before = self._last_start
         start = without_warm_up(self._history, self._run(goal))
         # The history may lack the steps of a start that was killed during a save, but they are known to work.
-        proven_steps = before.steps if before.interruption else 0
+        proven_steps = before.steps_made if before.interruption else 0
         verdict = judge(self._history, start, proven_steps=proven_steps)
 
         # The interrupted save may have been usable. A job that has loaded it is beyond the history and repeats no step.
         # That looks like a fault but is none, so end the trials without this verdict.
         is_wrong_without_crash = verdict.outcome is Outcome.WRONG and not start.status
         may_have_loaded_interrupted_save = before.interruption and is_wrong_without_crash
-        if may_have_loaded_interrupted_save and is_beyond(self._history, start):
+        if may_have_loaded_interrupted_save and has_loaded_newer_save(self._history, start):
             return False
 
         if trial and verdict.outcome is not Outcome.RIGHT:
             verdict = _name_trial(trial, verdict, before)
-        self._last = start
+        self._last_start = start
         self._verdicts.append(verdict)
         self._rows += verdict.findings
         if verdict.outcome is not Outcome.RIGHT or not verdict.cost:  # each pass has a cost, which names its checkpoint
             return False
 
         self._note_pass(trial, verdict.cost.resumed_after)
-        has_saved = bool(start.full_saves if goal.needs_optimizer else start.saves)
+        has_saved = bool(start.full_save_steps if goal.needs_optimizer else start.save_steps)
         if has_saved:  # otherwise the next start repeats the same steps
             self._history = joined(self._history, start, verdict.cost.resumed_after)
         has_left_something_new = has_saved or start.interruption is not None
@@ -190,11 +188,11 @@ class _Trials:
             KILL_IN_SAVE: trial == KILL_IN_SAVE,
             NEW_EPOCH: self._epoch_of(resumed_after) > _Epoch.SAME,
         }
-        ranks = tuple(self._first.by_rank())
+        ranks = tuple(self._first_start.updates_by_rank())
         self._rows += [Finding(part=part, result=Result.RESTORED, ranks=ranks) for part in TRIALS if passed[part]]
 
     def _epoch_of(self, checkpoint: int) -> _Epoch:
-        ends = [update.step - 1 for _, update in epoch_starts(self._history.of_one_rank())]
+        ends = [update.step - 1 for _, update in epoch_starts(self._history.updates_of_lowest_rank())]
         if not any(self._resumed_after[0] <= end <= checkpoint for end in ends):
             return _Epoch.SAME
         return _Epoch.AT_AN_END if checkpoint in ends else _Epoch.WITHIN_A_LATER
@@ -203,7 +201,7 @@ class _Trials:
         """Whether no checkpoint follows the end of an epoch yet, and such an end is near."""
         if not self._epoch_length:
             return False
-        checkpoint = self._history.checkpoints[-1]
+        checkpoint = self._history.checkpoint_steps[-1]
         steps_to_end = -checkpoint % self._epoch_length
         return steps_to_end <= EXTRA_STEPS and self._epoch_of(checkpoint) is _Epoch.SAME
 
@@ -220,14 +218,14 @@ class _Trials:
         # Buffers and averages are compared by a survey: the list of all tensors that rank 0 makes in the step after a
         # save. It makes none if the drill has not seen that save on rank 0.
         step_after_save = self._resumed_after[0] + 1
-        first_repeated = [update for update in self._first.updates if update.step == step_after_save]
+        first_repeated = [update for update in self._first_start.updates if update.step == step_after_save]
         survey = [tensor for update in first_repeated for tensor in update.survey]
         if not survey:
             untried.append(findings.OTHER_TENSORS)
         names = [tensor.full_name for tensor in survey if tensor.role is Role.UNREADABLE]
         if names:
             untried.append(Untried(what="unreadable tensors", how=f"Compare them by hand. One is {min(names)}."))
-        if self._first.has_graph:  # it has captured a CUDA graph
+        if self._first_start.has_cuda_graph:
             untried.append(findings.GRAPHS)
         return (*untried, *findings.NEVER_TRIED)
 
@@ -235,25 +233,25 @@ class _Trials:
         """Say why the drill has not reached a trial, and what the user can change."""
         if self._options.is_quick:
             return "Run the drill without --quick."
-        if trial == KILL_IN_SAVE and self._last.interruption:
+        if trial == KILL_IN_SAVE and self._last_start.interruption:
             return (
                 "The job seems to have loaded the interrupted save, so it repeated no step. Compare the loss by hand."
             )
         if trial == NEW_EPOCH and not self._epoch_length:
             return "No DataLoader shows where an epoch ends. Set --kill-at two steps after the end of one."
-        if self._last.ending is Ending.EXITED and not self._last.status:
+        if self._last_start.ending is Ending.EXITED and not self._last_start.status:
             return "The job finished too soon. Let it train for longer."
         if trial == NEW_EPOCH and self._epoch_length:
             # The end of the epoch was too far away. A kill two steps after it leaves room for a save in the new epoch.
             return f"Use a smaller dataset, or --kill-at={self._epoch_length + 2}."
-        if trial == KILL_IN_SAVE and self._last.saves:
+        if trial == KILL_IN_SAVE and self._last_start.save_steps:
             return "The drill saw no file that it could interrupt. Save with torch.save() to a local path."
         return "The job did not save and load a further checkpoint in time. Save more often, or raise --timeout."
 
 
 def _is_resumable(start: Start) -> bool:
     """Whether it has left a whole checkpoint with the optimizer. If not, a job that starts over is tried again."""
-    return bool(start.full_saves and start.completed) and not obstacle(start)
+    return bool(start.full_save_steps and start.completed_checkpoint_steps) and not verdict_if_incomparable(start)
 
 
 def _name_trial(trial: str, verdict: Verdict, before: Start) -> Verdict:

@@ -9,7 +9,7 @@ from typing import Any
 
 import torch
 
-from .fingerprints import DATA_RUNS, data_in, leaves, of_value
+from .fingerprints import DATA_RUNS, data_in, fingerprint_of, leaves
 from .loaders import Epoch
 from .randomness import random_states
 from .records import Batch, Delivery, Input
@@ -37,14 +37,13 @@ class Batches:
     def __init__(self) -> None:
         self._calls: deque[Call] = deque(maxlen=MOST_CALLS)
         self._deliveries: dict[str, Delivery] = {}
-        self._taken = 0
-        """The number of updates so far."""
+        self._update_count = 0
         self._random: dict[str, str] = {}
         """The state of each global RNG at the end of the last call or update."""
         self._drawn: set[str] = set()
         """The global RNGs that were used outside the model."""
-        self._computed: weakref.WeakValueDictionary[int, Any] = weakref.WeakValueDictionary()
-        """The storages of the modules' outputs, by id. They identify an output even after ``detach()``."""
+        self._output_storages: weakref.WeakValueDictionary[int, Any] = weakref.WeakValueDictionary()
+        """Of the modules, by id. They identify an output even after ``detach()``."""
 
     def enter(self, arguments: object) -> Call | None:
         """Record a call of the model: fingerprints of its inputs, and the states of the random generators.
@@ -60,7 +59,7 @@ class Batches:
 
         # ``data_in()`` finds the tensors, arrays and lists. ``DATA_RUNS`` sets how much of each the fingerprint reads.
         inputs = tuple(
-            Input(fingerprint=of_value(leaf, DATA_RUNS), is_computed=self._is_computed(leaf))
+            Input(fingerprint=fingerprint_of(leaf, DATA_RUNS), is_computed=self._is_computed(leaf))
             for leaf in data_in(arguments)
         )
         call = Call(inputs=inputs, random=random)
@@ -76,7 +75,7 @@ class Batches:
         for tensor in leaves(output):
             memory = _memory_of(tensor)
             if memory is not None:
-                self._computed[id(memory)] = memory
+                self._output_storages[id(memory)] = memory
             if call and getattr(tensor, "grad_fn", None) is not None:
                 tensor.register_hook(call.note_backward)
         if call:
@@ -84,7 +83,7 @@ class Batches:
 
     def deliver(self, epoch: Epoch, batch: object) -> None:
         """Note a batch of a loader."""
-        self._deliveries[epoch.name] = epoch.deliver(batch, self._taken)
+        self._deliveries[epoch.loader_name] = epoch.deliver(batch, self._update_count)
 
     def take(self) -> Batch:
         """Return the data since the last update, and begin to collect for the next one.
@@ -113,7 +112,7 @@ class Batches:
             drawn=tuple(sorted(self._drawn)),
             spent=tuple(used_by_step),
         )
-        self._taken += 1
+        self._update_count += 1
         self._calls.clear()
         self._deliveries = {}
         self._drawn = set()
@@ -122,7 +121,7 @@ class Batches:
     def _is_computed(self, leaf: Any) -> bool:
         if isinstance(leaf, torch.nn.Parameter) or getattr(leaf, "grad_fn", None) is not None:
             return True
-        return id(_memory_of(leaf)) in self._computed
+        return id(_memory_of(leaf)) in self._output_storages
 
 
 def _memory_of(leaf: Any) -> Any:

@@ -11,15 +11,15 @@ from typing import Any
 
 import torch
 
-RUN = 64
+RUN_LENGTH = 64
 """A sample consists of runs of so many neighbours, spread over the tensor. Single numbers would each miss the cache."""
 
 WEIGHT_RUNS = 32
 DATA_RUNS = 1024
 """Data gets the larger sample, because much of it may be padding."""
 
-NUMBERS = 32
-"""How many numbers :func:`numbers_of` returns at most."""
+MOST_NUMBERS = 32
+"""For :func:`numbers_of`."""
 
 _DEEPEST = 6
 """Containers are searched to this depth. They may refer to themselves."""
@@ -27,12 +27,12 @@ _DEEPEST = 6
 _PLAIN = (str, bytes, int, float)
 
 
-def of_text(value: object) -> str:
+def fingerprint_of_repr(value: object) -> str:
     """Return the fingerprint of a value's ``repr()``."""
     return _digest(repr(value).encode())
 
 
-def of_value(value: Any, runs: int = WEIGHT_RUNS) -> str:
+def fingerprint_of(value: Any, runs: int = WEIGHT_RUNS) -> str:
     """Return the fingerprint of one of the :func:`leaves`. Of a large tensor, only ``runs`` runs are read."""
     if isinstance(value, torch.Tensor):
         is_scalar = type(value) is torch.Tensor and not value.ndim
@@ -45,11 +45,11 @@ def of_value(value: Any, runs: int = WEIGHT_RUNS) -> str:
 
     if _is_array(value):
         if value.dtype.hasobject:  # its bytes are addresses, which differ in each process
-            return of_text(value.tolist())
+            return fingerprint_of_repr(value.tolist())
         return _digest(value.tobytes())
 
     # Turn each number into a float: a counter may be an int before a save, and a float or a tensor after the load.
-    return of_text(float(value) if hasattr(value, "__float__") else value)
+    return fingerprint_of_repr(float(value) if hasattr(value, "__float__") else value)
 
 
 def sample_of(tensor: Any, runs: int = WEIGHT_RUNS) -> Any:
@@ -64,18 +64,18 @@ def sample_of(tensor: Any, runs: int = WEIGHT_RUNS) -> Any:
 
     tensor = tensor.contiguous()
     size = tensor.numel()
-    if size > runs * RUN:
-        distance = (size - RUN) // (runs - 1)  # the first run is at the start, and the last one near the end
+    if size > runs * RUN_LENGTH:
+        distance = (size - RUN_LENGTH) // (runs - 1)  # the first run is at the start, and the last one near the end
         # One row for each run. The rows begin ``distance`` numbers apart.
-        tensor = tensor.as_strided((runs, RUN), (distance, 1)).contiguous()
+        tensor = tensor.as_strided((runs, RUN_LENGTH), (distance, 1)).contiguous()
     return tensor if tensor.is_cpu else tensor.cpu()
 
 
 def numbers_of(tensor: Any) -> Any:
     """Return a few numbers from all over a tensor, for comparisons with a tolerance."""
     sample = sample_of(tensor).flatten()
-    stride = max(1, len(sample) // NUMBERS)
-    return sample[::stride][:NUMBERS].double()
+    stride = max(1, len(sample) // MOST_NUMBERS)
+    return sample[::stride][:MOST_NUMBERS].double()
 
 
 def _values_of(tensor: Any) -> Any:

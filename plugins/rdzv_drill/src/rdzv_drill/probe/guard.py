@@ -13,9 +13,9 @@ from .journal import Journal
 class Guard:
     """Protects the checkpoints that were last changed before a time, in nanoseconds. It needs no torch."""
 
-    def __init__(self, journal: Journal, before: int) -> None:
+    def __init__(self, journal: Journal, protects_before_ns: int) -> None:
         self._journal = journal
-        self._before = before
+        self._protects_before_ns = protects_before_ns
         self._project = os.getcwd()
 
     def check(self, path: str, *, is_save: bool = False) -> None:
@@ -26,10 +26,10 @@ class Guard:
         """
         with suppress(OSError, ValueError):  # no such file, so nothing is lost
             changed_at = min(os.stat(path).st_mtime_ns, os.lstat(path).st_mtime_ns)  # of a link, or of its target
-            if changed_at >= self._before:
+            if changed_at >= self._protects_before_ns:
                 return
             is_replaced_by_save = is_save and os.path.getsize(path) > 0
-            if is_replaced_by_save or is_checkpoint(path, self._before, self._project):
+            if is_replaced_by_save or is_checkpoint(path, self._protects_before_ns, self._project):
                 self._journal.write("guarded", path)
                 self._journal.await_kill()
 

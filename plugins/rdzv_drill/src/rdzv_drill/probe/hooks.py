@@ -24,7 +24,7 @@ from .journal import INTERRUPT, Journal
 from .loaders import Epoch
 from .records import Save
 from .saves import Saves
-from .surveys import Surveys
+from .surveys import TensorSurveys
 from .targets import Targets
 from .updates import Updates, is_capturing
 
@@ -46,11 +46,11 @@ def hook_into_torch(journal: Journal, guard: Guard) -> None:
 
     # This process resumes from files that were written during the previous training. ``targets`` interrupts a save
     # where it replaces one of them. A resume needs these files, so a kill there shows whether the save is atomic.
-    since, until = previous_training
-    targets = Targets(since, until)
+    training_began_at, training_ended_at = previous_training
+    targets = Targets(training_began_at, training_ended_at)
     saves = Saves(journal, guard, updates, to_interrupt, targets)
 
-    observe = _make_observer(batches, updates.surveys)
+    observe = _make_observer(batches, updates.tensor_surveys)
     _watch_modules(observe)
     _watch_compiled_functions(observe)
     _watch_loaders(batches)
@@ -86,7 +86,7 @@ def _precede(owner: Any, name: str, act: Callable[[], None]) -> None:
         return old(*arguments, **keywords)
 
 
-def _make_observer(batches: Batches, surveys: Surveys) -> Function:
+def _make_observer(batches: Batches, tensor_surveys: TensorSurveys) -> Function:
     """Return ``observe()``, which calls a module or a compiled function, and notes its inputs and outputs."""
     thread = threading.local()
 
@@ -98,11 +98,11 @@ def _make_observer(batches: Batches, surveys: Surveys) -> Function:
         ``observe()`` sets ``is_inside`` while a model runs.
         """
         with suppress(Exception):  # such as the tensors of vmap, which have no values
-            surveys.note_use(module)
+            tensor_surveys.note_module_call(module)
             # Only the outermost call gets the batch as its arguments. Inner modules get activations.
             if getattr(thread, "is_inside", False) or not _is_plain_call():
                 return False, None
-            surveys.note_call()
+            tensor_surveys.before_forward_pass()
             # A compiled function or a module with parameters is a model. A loss or a transform has no parameters.
             is_model = module is None or next(module.parameters(), None) is not None
             if is_model:
@@ -196,7 +196,7 @@ def _watch_loaders(batches: Batches) -> None:
     def _next_index(old: Function, loader: Any) -> Any:
         epoch = epoch_of(loader)
         indices = old(loader)
-        epoch.asked.append(indices)  # the Epoch takes them out again when their batch is delivered
+        epoch.undelivered_indices.append(indices)  # the Epoch takes them out again when their batch is delivered
         return indices
 
     @_wrap(iterator, "__next__")

@@ -9,7 +9,7 @@ from typing import Any
 
 import torch
 
-from .fingerprints import DATA_RUNS, data_in, leaves, of_text, of_value
+from .fingerprints import DATA_RUNS, data_in, fingerprint_of, fingerprint_of_repr, leaves
 from .records import Delivery
 
 _HEAD = 64
@@ -23,7 +23,7 @@ class Epoch:
     """
 
     def __init__(self, iterator: Any) -> None:
-        self.asked: deque[Any] = deque(maxlen=10_000)
+        self.undelivered_indices: deque[Any] = deque(maxlen=10_000)
         """The indices of the batches that are still to come. The limit bounds the memory if nothing takes them out.
 
         The probe's wrapper of the loader's ``_next_index()`` appends to it, in ``hooks``.
@@ -31,7 +31,7 @@ class Epoch:
         self._dataset = iterator._dataset
         self._sampler = iterator._index_sampler
         self._has_workers = iterator._num_workers > 0
-        self._delivered = 0
+        self._delivered_count = 0
         self._first_update: int | None = None
         """How many optimizer updates there had been when the first batch was delivered."""
 
@@ -43,7 +43,7 @@ class Epoch:
         self._is_stream = isinstance(self._dataset, torch.utils.data.IterableDataset)
 
     @property
-    def name(self) -> str:
+    def loader_name(self) -> str:
         """A name of the loader that is the same in each start."""
         size = "" if self._is_stream else _length(self._dataset)
         return f"{type(self._dataset).__name__} {size}"
@@ -51,31 +51,30 @@ class Epoch:
     def deliver(self, batch: object, update: int) -> Delivery:
         """Describe the loader's new batch: fingerprints of its indices and tensors, and its place in the pass.
 
-        Its indices are the oldest in ``asked``, the queue of what the sampler has chosen. ``update`` is the number of
-        optimizer updates so far.
+        Its indices are the oldest in ``undelivered_indices``. ``update`` is the number of optimizer updates so far.
         """
-        self._delivered += 1
+        self._delivered_count += 1
         if self._first_update is None:
             self._first_update = update
 
         # A stream has no indices, and a sampler may yield other keys than numbers.
-        has_indices = self.asked and not self._is_stream
-        asked = self.asked.popleft() if has_indices else None
-        are_numbers = isinstance(asked, list) and all(hasattr(index, "__index__") for index in asked)
-        indices = self._resolve(asked) if are_numbers else asked
+        has_indices = self.undelivered_indices and not self._is_stream
+        sampled = self.undelivered_indices.popleft() if has_indices else None
+        are_numbers = isinstance(sampled, list) and all(hasattr(index, "__index__") for index in sampled)
+        indices = self._resolve(sampled) if are_numbers else sampled
 
         fingerprint_of_indices = None
-        if asked is not None:
-            fingerprint_of_indices = of_text([of_value(leaf) for leaf in leaves(indices)])
+        if sampled is not None:
+            fingerprint_of_indices = fingerprint_of_repr([fingerprint_of(leaf) for leaf in leaves(indices)])
 
         return Delivery(
             indices=fingerprint_of_indices,
-            parts=tuple(of_value(leaf, DATA_RUNS) for leaf in data_in(batch)),
+            parts=tuple(fingerprint_of(leaf, DATA_RUNS) for leaf in data_in(batch)),
             has_workers=self._has_workers,
             samples=self._samples,
-            left=None if self._batches is None else self._batches - self._delivered,
+            left=None if self._batch_count is None else self._batch_count - self._delivered_count,
             is_new_epoch=update == self._first_update,  # no optimizer has stepped since this pass began
-            is_shuffled=are_numbers and asked != sorted(asked or ()),
+            is_shuffled=are_numbers and sampled != sorted(sampled or ()),
         )
 
     def _resolve(self, indices: Any) -> list[int]:
@@ -85,7 +84,7 @@ class Epoch:
         return [int(index) for index in indices]
 
     @cached_property
-    def _batches(self) -> int | None:
+    def _batch_count(self) -> int | None:
         return _length(self._sampler)
 
     @cached_property
@@ -100,7 +99,7 @@ class Epoch:
             whole_subset = range(len(self._subsets[0])) if self._subsets else ()
             chosen = getattr(sampler, "indices", whole_subset)
             heads = _heads_of_columns(self._dataset)
-            return of_text([sorted(self._resolve(chosen)), heads])
+            return fingerprint_of_repr([sorted(self._resolve(chosen)), heads])
         return None
 
 
@@ -110,7 +109,7 @@ def _heads_of_columns(dataset: Any) -> list[str]:
     members = [dataset, *getattr(dataset, "tensors", ()), *getattr(dataset, "__dict__", {}).values()]
     sequences = [member for member in members if isinstance(member, list) or hasattr(member, "dtype")]
     columns = (sequence for sequence in sequences if _length(sequence) == size)
-    return [of_value(leaf) for column in columns for leaf in leaves(column[:_HEAD])]
+    return [fingerprint_of(leaf) for column in columns for leaf in leaves(column[:_HEAD])]
 
 
 def _length(value: Any) -> int | None:

@@ -6,17 +6,17 @@ import sys
 
 import torch
 
-from .fingerprints import DATA_RUNS, of_text, of_value
+from .fingerprints import DATA_RUNS, fingerprint_of, fingerprint_of_repr
 
 
 def random_states() -> dict[str, str]:
     """Return a fingerprint for each generator that the program can have used."""
-    states = {"torch": of_value(torch.get_rng_state(), DATA_RUNS)}
+    states = {"torch": fingerprint_of(torch.get_rng_state(), DATA_RUNS)}
     if torch.cuda.is_initialized():
-        states["CUDA"] = of_value(torch.cuda.get_rng_state())
+        states["CUDA"] = fingerprint_of(torch.cuda.get_rng_state())
     if python := sys.modules.get("random"):
         states["Python"] = str(hash(python.getstate()[1]))
     if numpy := sys.modules.get("numpy.random"):
         state = numpy.get_state(legacy=False)["state"]
-        states["NumPy"] = of_text([of_value(state[key]) for key in sorted(state)])
+        states["NumPy"] = fingerprint_of_repr([fingerprint_of(state[key]) for key in sorted(state)])
     return states

@@ -35,9 +35,9 @@ class Saves:
         self._targets = targets
         self._interruptible_steps: set[int] = set()
         """The steps of the saves that could have been interrupted."""
-        self._unwritten: Save | None = None
+        self._unwritten_save: Save | None = None
         """The save whose ``state_dict()`` was called, until it is written. A thread may write it some steps later."""
-        self._written: Save | None = None
+        self._last_written_save: Save | None = None
         """The last save. More files of it may follow in the same step."""
         self._last_file = ""
         """The last file that was written, if no other file has changed since."""
@@ -45,22 +45,22 @@ class Saves:
     def note_state(self, *, of_optimizer: bool = False) -> None:
         """Note that the script has called ``state_dict()``, which may begin a save.
 
-        The save is ``_unwritten`` until tensors are written. For an optimizer's state, also have all tensors listed in
-        the next steps (``surveys``).
+        It is the ``_unwritten_save`` until tensors are written. For an optimizer's state, also have all tensors listed
+        in the next steps.
         """
         step = self._updates.step
         if not step:  # before the training, there is nothing to resume from
             return
 
         # A save stays a full one if the script asks for the model after the optimizer.
-        has_optimizer = of_optimizer or self._current == Save(step=step, has_optimizer=True)
-        self._unwritten = Save(step=step, has_optimizer=has_optimizer)
+        has_optimizer = of_optimizer or self._current_save == Save(step=step, has_optimizer=True)
+        self._unwritten_save = Save(step=step, has_optimizer=has_optimizer)
         if of_optimizer:
-            self._updates.surveys.note_save(step)
+            self._updates.tensor_surveys.note_save(step)
 
     def note_load(self) -> None:
         """The script has called ``load_state_dict()``."""
-        self._updates.surveys.note_load(self._updates.step)
+        self._updates.tensor_surveys.note_load(self._updates.step)
 
     def torch_save(self, write: Callable[[], None], value: object, file: Any) -> None:
         """Run ``torch.save(value, file)`` by calling ``write``, and note the write as a possible save.
@@ -75,7 +75,7 @@ class Saves:
 
         path = path_of(file)
         if path:
-            self._guard.check(path, is_save=bool(self._unwritten))
+            self._guard.check(path, is_save=bool(self._unwritten_save))
         write()
 
         # ``file`` may also be an open file, or a buffer whose bytes are about to go into a file.
@@ -87,14 +87,14 @@ class Saves:
     def safetensors_save(self, file: object) -> None:
         """Call this before safetensors writes. It may do so atomically, so an interruption leaves the file alone."""
         path = path_of(file)
-        self._guard.check(path, is_save=bool(self._current))
+        self._guard.check(path, is_save=bool(self._current_save))
         if self._should_interrupt(path, is_atomic=True):
             self._interrupt_and_await_kill(path)
         self._note_write(path)
 
     def note_thread(self, thread: threading.Thread) -> None:
         """A thread that starts during a save may be the one to complete it."""
-        if self._current and not thread.daemon:
+        if self._current_save and not thread.daemon:
             self._journal.write("write", ("", thread.native_id))
 
     def note_read(self, file: object) -> None:
@@ -135,7 +135,7 @@ class Saves:
         An interruption never returns. If the script has just written what it renames, the interruption cuts that file
         in half.
         """
-        if self._may_interrupt and self._targets.is_hit_by_rename(old, new):
+        if self._may_interrupt and self._targets.should_kill_before_rename(old, new):
             # If the script has only just written what it renames, the kill may as well come during that write.
             if is_within(self._last_file, old):
                 self._interrupt_and_await_kill(self._last_file, keep=0.5)
@@ -156,7 +156,7 @@ class Saves:
         self._last_file = path
 
         # If this step has already serialized its state, perhaps into a buffer, any file but a log may get those bytes.
-        is_serialized = self._current is not None and self._unwritten is None
+        is_serialized = self._current_save is not None and self._unwritten_save is None
         may_get_serialized_state = is_serialized and not is_log(path)
         has_tensors = may_get_serialized_state or is_named_for_tensors(path)
         if self._should_interrupt(path, has_tensors=has_tensors):
@@ -165,20 +165,20 @@ class Saves:
             self._note_write(path)
 
     @property
-    def _current(self) -> Save | None:
+    def _current_save(self) -> Save | None:
         """The save that is under way."""
-        if asked := self._unwritten:
+        if asked := self._unwritten_save:
             return asked
-        if self._written and self._written.step == self._updates.step:
-            return self._written
+        if self._last_written_save and self._last_written_save.step == self._updates.step:
+            return self._last_written_save
         return None
 
     def _may_be_part_of_checkpoint(self, path: str) -> bool:
-        if self._unwritten:  # after state_dict(), any write of tensors may be
+        if self._unwritten_save:  # after state_dict(), any write of tensors may be
             return True
         if not path:  # a buffer
             return False
-        return bool(self._current) or not is_log(path)  # a file with the name of a log counts only during a save
+        return bool(self._current_save) or not is_log(path)  # a file with the name of a log counts only during a save
 
     def _note_write(self, path: str) -> None:
         """Report a write of tensors that may be part of a checkpoint. It is a save if ``state_dict()`` came before.
@@ -189,17 +189,17 @@ class Saves:
             self._last_file = path or self._last_file
             self._journal.write("write", (path, threading.get_native_id()))
 
-        save = self._unwritten
+        save = self._unwritten_save
         if not save:  # without a call of state_dict(), these tensors are no checkpoint
             return
         if save.has_optimizer and is_named_as_export(path):
             # Report an export as a save without the optimizer, and keep waiting: the real checkpoint may follow.
             save = Save(step=save.step)
         else:
-            self._unwritten = None
-            self._written = save
+            self._unwritten_save = None
+            self._last_written_save = save
         self._journal.write("save", save)
-        self._updates.surveys.note_save(save.step)
+        self._updates.tensor_surveys.note_save(save.step)
 
     @property
     def _may_interrupt(self) -> bool:
@@ -216,7 +216,7 @@ class Saves:
 
         # Usually the targets choose the file, below. But there may be none, or an earlier save may have passed without
         # touching them. Then kill the job at the first tensors of a checkpoint.
-        save = self._current
+        save = self._current_save
         if has_tensors and save and self._is_wanted(save, path):
             self._interruptible_steps.add(save.step)
             has_missed_a_save = len(self._interruptible_steps) > 1  # the set has an earlier save besides this one
@@ -224,8 +224,8 @@ class Saves:
                 return True
 
         overwrites_tensors_in_place = has_tensors and not is_atomic
-        # is_hit() also strikes this file off the pending targets.
-        return self._targets.is_hit(path, tears_tensors=overwrites_tensors_in_place)
+        # should_kill_at() also strikes this file off the pending targets.
+        return self._targets.should_kill_at(path, tears_tensors=overwrites_tensors_in_place)
 
     def _is_wanted(self, save: Save, path: str) -> bool:
         """If the job's checkpoints have the optimizer's state, any other save is only an export."""
@@ -238,7 +238,7 @@ class Saves:
         if keep is not None:
             with open(path, "ab") as file:
                 file.truncate(int(keep * file.tell()))
-        save = self._current
+        save = self._current_save
         step = save.step if save else self._updates.step
         self._journal.write("interruption", Interruption(step=step, path=path, is_damaged=keep is not None))
         self._journal.await_kill()

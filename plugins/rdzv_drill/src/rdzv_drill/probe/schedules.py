@@ -28,10 +28,9 @@ def drives(scheduler: Any, optimizer: Any) -> bool:
 def counters(scheduler: Any) -> dict[str, str]:
     """Return a scheduler's numeric attributes, by which the drill compares it before and after a restart.
 
-    There are none if :func:`outlook` knows the class, and so describes its coming rates. Attributes that have no effect
-    on later rates are left out.
+    There are none if :func:`describe_future` knows the class. Attributes without effect on later rates are left out.
     """
-    if outlook(scheduler) is not None:
+    if describe_future(scheduler) is not None:
         return {}
     without_effect = set(guesses.IDLE_SCHEDULER_ATTRIBUTES)
     if isinstance(scheduler, torch.optim.lr_scheduler.ReduceLROnPlateau):
@@ -43,7 +42,7 @@ def counters(scheduler: Any) -> dict[str, str]:
     }
 
 
-def outlook(scheduler: Any) -> str | None:
+def describe_future(scheduler: Any) -> str | None:
     """Return a text that is equal for two schedulers that will change the rate in the same way.
 
     It is empty if the scheduler's position has no effect any more, and None for a class that is not known here.

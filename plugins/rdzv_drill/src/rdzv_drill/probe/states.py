@@ -8,10 +8,10 @@ from typing import Any
 
 import torch
 
-from .fingerprints import leaves, of_text, of_value
+from .fingerprints import fingerprint_of, fingerprint_of_repr, leaves
 from .heap import instances
 from .records import State
-from .schedules import counters, drives, is_scheduler, outlook
+from .schedules import counters, describe_future, drives, is_scheduler
 
 SETTINGS = ("betas", "eps", "momentum", "weight_decay")
 """Of a group of parameters. Loading may add other keys that change nothing."""
@@ -26,13 +26,13 @@ class States:
     """Reads the optimizers of this process, and remembers what it has seen."""
 
     def __init__(self) -> None:
-        self._numbers: dict[tuple[type, int], int] = {}
+        self._number_by_optimizer: dict[tuple[type, int], int] = {}
         """The number of each optimizer, by its class and the id of its first parameter."""
-        self._owners: dict[int, int] = {}
+        self._owner_by_parameter: dict[int, int] = {}
         """By the id of a parameter, the first optimizer that has updated it."""
-        self._trained: set[str] = set()
+        self._trained_fingerprints: set[str] = set()
         """All fingerprints that trained parameters have had. A plain copy of one needs no checkpoint."""
-        self._weights: dict[int, list[str]] = {}
+        self._weights_by_optimizer: dict[int, list[str]] = {}
         """The latest fingerprints, by the number of the optimizer."""
         self._moments: set[str] = set()
         """The fingerprints of the state and settings of the optimizer that was read last."""
@@ -40,11 +40,11 @@ class States:
 
     def is_trained(self, tensor: Any) -> bool:
         """Whether an optimizer updates this tensor."""
-        return id(tensor) in self._owners
+        return id(tensor) in self._owner_by_parameter
 
     def has_seen(self, fingerprint: str) -> bool:
         """Whether a weight has ever had this value, or the optimizer's state has it now."""
-        return fingerprint in self._trained or fingerprint in self._moments
+        return fingerprint in self._trained_fingerprints or fingerprint in self._moments
 
     def find_schedulers(self) -> None:
         """Search the heap. A scheduler that the script has replaced must not be found."""
@@ -58,7 +58,7 @@ class States:
         """Count the optimizers from 1. A new one for the same parameters gets the old number."""
         first_parameter = next(iter(parameters_of(optimizer)), None)
         key = type(optimizer), id(first_parameter)
-        return self._numbers.setdefault(key, len(self._numbers) + 1)
+        return self._number_by_optimizer.setdefault(key, len(self._number_by_optimizer) + 1)
 
     def read(self, optimizer: Any, scaler: Any = None) -> State:
         """Describe what a checkpoint must restore for this optimizer, just before its update.
@@ -73,25 +73,27 @@ class States:
         for parameter in parameters:
             # A shared parameter counts only for its first optimizer. The second one sees it after the first has updated
             # it, and so not as it was loaded.
-            owner = self._owners.setdefault(id(parameter), number)  # records this optimizer if it is the first
+            owner = self._owner_by_parameter.setdefault(id(parameter), number)  # records it if it is the first
             if owner == number:
-                weights.append(of_value(parameter))
-        self._trained.update(weights)
+                weights.append(fingerprint_of(parameter))
+        self._trained_fingerprints.update(weights)
 
         moments = _read_moments(optimizer, parameters)
-        previous_weights = self._weights.get(number, weights)  # before the first update, nothing has moved
+        previous_weights = self._weights_by_optimizer.get(number, weights)  # before the first update, nothing has moved
         moved = _mask_of_changes(previous_weights, weights)
-        self._weights[number] = weights
+        self._weights_by_optimizer[number] = weights
         self._moments = set(moments)
 
         known_schedulers = (reference() for reference in self._schedulers)  # these are weak references
         schedulers = [scheduler for scheduler in known_schedulers if drives(scheduler, optimizer)]
         return State(
-            weights=of_text(weights),
-            moments=of_text(moments),
+            weights=fingerprint_of_repr(weights),
+            moments=fingerprint_of_repr(moments),
             rates=tuple(float(group["lr"]) for group in optimizer.param_groups if group.get("lr") is not None),
             # Describe each scheduler by its future rates if those are known, and otherwise by its counters.
-            schedules=tuple(sorted((type(scheduler).__name__, outlook(scheduler) or "") for scheduler in schedulers)),
+            schedules=tuple(
+                sorted((type(scheduler).__name__, describe_future(scheduler) or "") for scheduler in schedulers)
+            ),
             scale=None if scaler is None else float(scaler.get_scale()),
             counters=dict(sorted(item for scheduler in schedulers for item in counters(scheduler).items())),
             moved=f"{moved:x}",  # in hexadecimal: a bit for each weight that the previous update has changed
@@ -106,7 +108,7 @@ def _read_moments(optimizer: Any, parameters: list[Any]) -> list[str]:
     settings = [[group.get(name) for name in SETTINGS] for group in optimizer.param_groups]
     states = [optimizer.state.get(parameter) for parameter in parameters]
     # A module is a leaf too, but it has no value to compare.
-    return [of_value(leaf) for leaf in leaves([*states, *settings]) if not isinstance(leaf, torch.nn.Module)]
+    return [fingerprint_of(leaf) for leaf in leaves([*states, *settings]) if not isinstance(leaf, torch.nn.Module)]
 
 
 def _mask_of_changes(before: list[str], after: list[str]) -> int:

@@ -1,7 +1,7 @@
 """Makes surveys, lists of the tensors of the whole process.
 
 A survey shows what no optimizer holds: buffers, frozen weights and moving averages. It is slow, so only the first
-``STEPS`` steps after a start, a load or a save may have one.
+``SURVEYED_STEPS`` steps after a start, a load or a save may have one.
 """
 
 from __future__ import annotations
@@ -16,32 +16,32 @@ import torch
 from torch.utils.weak import WeakIdKeyDictionary
 
 from . import guesses
-from .fingerprints import leaves, numbers_of, of_value, sample_of
+from .fingerprints import fingerprint_of, leaves, numbers_of, sample_of
 from .heap import instances
 from .records import Role, TensorInfo
 from .states import States, parameters_of
 
-STEPS = 2
+SURVEYED_STEPS = 2
 """One survey shows the state before a step, and the next one shows the result."""
 
 Slot = tuple[int, str]
 """The id of a module and the name of its tensor; or the id of a tensor outside modules, and no name."""
 
 
-class Surveys:
+class TensorSurveys:
     """Decides when this process needs a survey, and collects it."""
 
     def __init__(self, states: States) -> None:
         self._states = states
-        self._steps_left = STEPS
-        self._saved_at = 0
-        """The step of the last save; 0 before the first."""
-        self._found: dict[Slot, TensorInfo] = {}
+        self._steps_left = SURVEYED_STEPS
+        self._last_save_step = 0
+        """0 before the first save."""
+        self._pending_survey: dict[Slot, TensorInfo] = {}
         """The survey of the update that runs now."""
-        self._buffers: dict[Slot, set[str]] = defaultdict(set)
+        self._fingerprints_by_buffer: dict[Slot, set[str]] = defaultdict(set)
         """The fingerprints that each buffer has had since the previous update."""
-        self._called: set[int] = set()
-        """The ids of the modules that were called since the previous update."""
+        self._called_module_ids: set[int] = set()
+        """Since the previous update."""
         self._grad_modes: set[bool] = set()
         """The values of ``is_grad_enabled()`` with which the buffers were read since the previous update."""
         self._first_values: Any = WeakIdKeyDictionary()
@@ -51,36 +51,36 @@ class Surveys:
         """
 
     @property
-    def is_beginning(self) -> bool:
+    def is_first_step_to_survey(self) -> bool:
         """Whether this is the first step after a start, a load or a save."""
-        return self._steps_left == STEPS
+        return self._steps_left == SURVEYED_STEPS
 
     def note_load(self, step: int) -> None:
         """Survey the next steps, and read the buffers again."""
-        may_be_resume = step <= guesses.LATEST_LOAD and not self._saved_at
+        may_be_resume = step <= guesses.LATEST_LOAD and not self._last_save_step
         if may_be_resume:
-            self._steps_left = STEPS
+            self._steps_left = SURVEYED_STEPS
             self._grad_modes.clear()
 
     def note_save(self, step: int) -> None:
         """Survey the next steps."""
-        if step > self._saved_at:
-            self._steps_left = STEPS
-            self._saved_at = step
+        if step > self._last_save_step:
+            self._steps_left = SURVEYED_STEPS
+            self._last_save_step = step
             self._read_buffers()
 
-    def note_use(self, module: Any) -> None:
+    def note_module_call(self, module: Any) -> None:
         """The script or another module calls this module."""
-        self._called.add(id(module))
+        self._called_module_ids.add(id(module))
 
-    def note_call(self) -> None:
+    def before_forward_pass(self) -> None:
         """Call this before a forward pass, which may change buffers."""
         # An evaluation may come before the step's own pass. So read the buffers once with gradients and once without.
-        if self.is_beginning and torch.is_grad_enabled() not in self._grad_modes:
+        if self.is_first_step_to_survey and torch.is_grad_enabled() not in self._grad_modes:
             self._grad_modes.add(torch.is_grad_enabled())
             self._read_buffers()
 
-    def read(self, optimizer: Any) -> None:
+    def list_tensors_if_due(self, optimizer: Any) -> None:
         """List the process's tensors before an update, if that is due. :meth:`take` returns the list after the update.
 
         Each tensor gets a name, a fingerprint and a role, such as trained weight or buffer.
@@ -91,7 +91,7 @@ class Surveys:
         modules = [found for found in objects if _is_module(type(found))]
         paths = _paths(modules)
 
-        self._found = {}
+        self._pending_survey = {}
         for owner, key, tensor, role in self._tensors(optimizer, modules, objects):
             name = f"{type(owner).__name__}.{key}" if key else f"a tensor of shape {list(tensor.shape)}"
             full_name = f"{paths[id(owner)]}.{key}" if id(owner) in paths else name
@@ -101,7 +101,7 @@ class Surveys:
             with suppress(Exception):
                 if _has_memory(tensor):
                     info = self._describe(info, owner, key, tensor, role)
-            self._found[id(owner), key] = info
+            self._pending_survey[id(owner), key] = info
 
     def take(self) -> tuple[TensorInfo, ...]:
         """Return the list of tensors made before this step, or nothing if there is none. Then begin anew.
@@ -110,14 +110,14 @@ class Surveys:
         which values a buffer was seen to have in that time (``earlier``).
         """
         survey = []
-        for (owner_id, name), info in self._found.items():
-            earlier_values = tuple(self._buffers[owner_id, name])
-            survey.append(replace(info, is_used=owner_id in self._called, earlier=earlier_values))
+        for (owner_id, name), info in self._pending_survey.items():
+            earlier_values = tuple(self._fingerprints_by_buffer[owner_id, name])
+            survey.append(replace(info, is_used=owner_id in self._called_module_ids, earlier=earlier_values))
 
         self._steps_left = max(0, self._steps_left - 1)
-        self._found = {}
-        self._buffers = defaultdict(set)
-        self._called = set()
+        self._pending_survey = {}
+        self._fingerprints_by_buffer = defaultdict(set)
+        self._called_module_ids = set()
         self._grad_modes = set()
         return tuple(survey)
 
@@ -125,7 +125,7 @@ class Surveys:
         for module in instances(_is_module):
             for name, buffer in _members(module, "_buffers"):
                 with suppress(Exception):  # it may have no values
-                    self._buffers[id(module), name].add(of_value(buffer))
+                    self._fingerprints_by_buffer[id(module), name].add(fingerprint_of(buffer))
 
     def _tensors(self, optimizer: Any, modules: list[Any], objects: list[Any]) -> Iterator[tuple[Any, str, Any, Role]]:
         """Yield the owner, the name, the tensor and its role.
@@ -168,7 +168,7 @@ class Surveys:
         ``owner`` is the tensor's module, or the tensor itself. ``is_snapshot`` marks a weight that no optimizer trains,
         but that equals a past or present trained weight, or the optimizer's state.
         """
-        fingerprint = of_value(tensor)
+        fingerprint = fingerprint_of(tensor)
         is_float = tensor.is_floating_point()
         first_fingerprint = self._remember_first(owner, name, fingerprint)
 

@@ -14,11 +14,11 @@ from typing import Any
 import torch
 
 from .batches import Batches
-from .fingerprints import of_text, sample_of
+from .fingerprints import fingerprint_of_repr, sample_of
 from .journal import Journal
 from .records import State, Update
 from .states import States, parameters_of
-from .surveys import Surveys
+from .surveys import TensorSurveys
 
 TURNS_PER_STEP = 1024
 """Each step begins at a multiple of this, so that ranks with different numbers of optimizers agree on its turn."""
@@ -31,12 +31,11 @@ class Updates:
         self._journal = journal
         self._batches = batches
         self._states = States()
-        self.surveys = Surveys(self._states)
-        self._counts: Counter[int] = Counter()
-        """The updates of each optimizer."""
+        self.tensor_surveys = TensorSurveys(self._states)
+        self._count_by_optimizer: Counter[int] = Counter()
         self._turn = 0
         """The turn of the latest update. All ranks begin a step with the same one."""
-        self._begun: dict[int, State] = {}
+        self._states_before_step: dict[int, State] = {}
         """By the id of an optimizer whose ``step()`` runs now, its state before that."""
         self.scaler: Any = None
         """The gradient scaler whose ``step()`` runs now."""
@@ -44,12 +43,12 @@ class Updates:
     @property
     def step(self) -> int:
         """The number of steps so far."""
-        return max(self._counts.values(), default=0)
+        return max(self._count_by_optimizer.values(), default=0)
 
     @property
     def count(self) -> int:
         """The number of updates so far."""
-        return self._counts.total()
+        return self._count_by_optimizer.total()
 
     def begin(self, optimizer: Any, arguments: tuple[Any, ...], keywords: dict[str, Any]) -> None:
         """Read an optimizer's state before its ``step()``, and keep it for the record that :meth:`end` writes.
@@ -64,12 +63,12 @@ class Updates:
             # With a closure, as in Lightning, the forward pass is still to come. So it may have no gradients yet.
             has_closure = any(map(callable, (*arguments[1:], *keywords.values())))
             if has_closure or not _is_empty(optimizer):
-                self._begun[id(optimizer)] = self._read(optimizer)
+                self._states_before_step[id(optimizer)] = self._read(optimizer)
 
     def end(self, optimizer: Any, *_: object) -> None:
         """The hook after ``step()``. If an optimizer calls another, only the inner one counts."""
-        if state := self._begun.get(id(optimizer)):
-            self._begun.clear()
+        if state := self._states_before_step.get(id(optimizer)):
+            self._states_before_step.clear()
             self._write(optimizer, state, is_skipped=False)
 
     def skip(self, optimizer: Any) -> None:
@@ -83,11 +82,11 @@ class Updates:
         """Return an optimizer's state before its update. If they are due, also find schedulers and list all tensors."""
         # A search of the heap is slow. So only the first optimizer makes one, and only rank 0 a survey.
         is_first = self._states.number_of(optimizer) == 1
-        if is_first and self.surveys.is_beginning:
+        if is_first and self.tensor_surveys.is_first_step_to_survey:
             self._states.find_schedulers()
         state = self._states.read(optimizer, self.scaler)
         if is_first and _rank_and_world_size()[0] == 0:
-            self.surveys.read(optimizer)
+            self.tensor_surveys.list_tensors_if_due(optimizer)
         return state
 
     def _write(self, optimizer: Any, state: State, *, is_skipped: bool) -> None:
@@ -97,7 +96,7 @@ class Updates:
         """
         with self._journal.catching():
             number = self._states.number_of(optimizer)
-            self._counts[number] += 1
+            self._count_by_optimizer[number] += 1
             # The first update of a step jumps to that step's first turn. Further updates count on from there.
             self._turn = max(self._turn + 1, self.step * TURNS_PER_STEP)
             rank, world = _rank_and_world_size()
@@ -108,14 +107,14 @@ class Updates:
                 step=self.step,
                 optimizer=number,
                 kind=type(optimizer).__name__,
-                shapes=of_text([tuple(parameter.shape) for parameter in parameters_of(optimizer)]),
+                shapes=fingerprint_of_repr([tuple(parameter.shape) for parameter in parameters_of(optimizer)]),
                 state=state,
                 batch=self._batches.take(),  # the data since the previous update
                 at=time.monotonic(),
                 turn=self._turn,
                 thread=threading.get_native_id(),
                 is_skipped=is_skipped,
-                survey=self.surveys.take() if number == 1 else (),  # only the first optimizer makes surveys
+                survey=self.tensor_surveys.take() if number == 1 else (),  # only the first optimizer makes surveys
             )
             self._journal.write("update", update)
             # Wait until the drill lets the job go on after this turn.

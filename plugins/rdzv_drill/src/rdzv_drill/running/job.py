@@ -56,7 +56,7 @@ class Job:
                 stderr=output,
                 start_new_session=True,
             )
-        self._end: int | str | None = None
+        self._status_or_error: int | str | None = None
 
     def __enter__(self) -> Job:
         return self
@@ -64,15 +64,15 @@ class Job:
     def __exit__(self, *_: object) -> None:
         self._keeper.communicate()  # closes its input, and waits until it has killed the job
 
-    def end(self) -> int | str | None:
+    def status_or_error(self) -> int | str | None:
         """Return the command's exit status, or why it did not start; None while it runs."""
         assert self._keeper.stdout
-        if self._end is None:
+        if self._status_or_error is None:
             readable, _, _ = select.select([self._keeper.stdout], [], [], 0)
             if readable:
                 line = self._keeper.stdout.readline()
-                self._end = json.loads(line) if line else "the process that keeps the job has ended"
-        return self._end
+                self._status_or_error = json.loads(line) if line else "the process that keeps the job has ended"
+        return self._status_or_error
 
     def processes(self) -> list[int]:
         """Return the ids of the job's living processes."""

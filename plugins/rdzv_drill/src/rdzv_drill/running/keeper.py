@@ -25,8 +25,8 @@ _EXIT_POLL_INTERVAL = 0.05
 _KILL_POLL_INTERVAL = 0.01
 """Seconds between two looks at whether the command has exited, and at whether the killed processes have ended."""
 
-PATIENCE = 60.0
-"""Seconds for killed processes to end. One that waits in a driver may never do so."""
+KILL_TIMEOUT_SECONDS = 60.0
+"""For killed processes to end. One that waits in a driver may never do so."""
 
 
 def keep(command: list[str], variables: dict[str, str]) -> None:
@@ -66,7 +66,7 @@ def _kill_all() -> None:
 
     Otherwise a launcher could restart a worker, or a worker could save when its peer dies.
     """
-    deadline = time.monotonic() + PATIENCE
+    deadline = time.monotonic() + KILL_TIMEOUT_SECONDS
     while (pids := descendants(os.getpid())) and time.monotonic() < deadline:
         for number in (signal.SIGSTOP, signal.SIGKILL):
             for pid in pids:

@@ -14,27 +14,27 @@ class Leftovers:
     """The files that the job has written in all its starts, under their latest names."""
 
     def __init__(self) -> None:
-        self._cut_to: dict[str, int | None] = {}
+        self._cut_size_by_path: dict[str, int | None] = {}
         """Each file, with the size that an interruption has left. A later save may repair it unseen."""
 
     def note_write(self, path: str, *, is_interrupted: bool = False) -> None:
         """The job writes this file."""
-        self._cut_to[path] = os.path.getsize(path) if is_interrupted and os.path.isfile(path) else None
+        self._cut_size_by_path[path] = os.path.getsize(path) if is_interrupted and os.path.isfile(path) else None
 
     def note_rename(self, old: str, new: str) -> None:
         """The job renames a file or a folder."""
-        if old in self._cut_to:
+        if old in self._cut_size_by_path:
             moved = [old]
         else:
-            moved = [path for path in self._cut_to if path.startswith(old + os.sep)]
+            moved = [path for path in self._cut_size_by_path if path.startswith(old + os.sep)]
         for path in moved:
-            self._cut_to[new + path.removeprefix(old)] = self._cut_to.pop(path)
+            self._cut_size_by_path[new + path.removeprefix(old)] = self._cut_size_by_path.pop(path)
 
     def existing(self) -> tuple[Leftover, ...]:
         """Return the files that are still there."""
         return tuple(
             Leftover(path=path, is_damaged=size == os.path.getsize(path) or _is_truncated(path))
-            for path, size in sorted(self._cut_to.items())
+            for path, size in sorted(self._cut_size_by_path.items())
             if os.path.isfile(path)
         )
 
