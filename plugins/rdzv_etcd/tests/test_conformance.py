@@ -224,7 +224,7 @@ class V2BackDoor(EtcdBackDoor):
 
     def let_calls_take(self, seconds):
         for backend in self.backends:
-            backend._access.timeout = backend._access.patience.timeout = seconds
+            backend._access.timeout = backend._access.time_limits.timeout = seconds
 
 
 class V2Laws(EtcdLaws):

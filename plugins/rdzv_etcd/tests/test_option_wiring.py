@@ -62,7 +62,7 @@ V2_OPTIONS = [
     Row("etcd_password=sesame", lambda v2: client(v2).password, "sesame", given=USER),
     Row("password_file=secret", lambda v2: client(v2).password, "text of secret", given=USER),
     Row("read_timeout=3.5", "_access.timeout", 3.5),
-    Row("read_timeout=4.5", "_access.patience.timeout", 4.5),
+    Row("read_timeout=4.5", "_access.time_limits.timeout", 4.5),
     Row("read_timeout=5.5", lambda v2: client(v2).read_timeout, 5.5),
     Row("key_prefix=/team", lambda v2: v2._names.register.split("/")[1], "team"),
 ]

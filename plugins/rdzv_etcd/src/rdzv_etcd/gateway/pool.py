@@ -25,16 +25,18 @@ from .watch import Watch
 class Pool:
     """Lends connections, and keeps those to the member in use for later calls. Thread-safe."""
 
-    def __init__(self, cluster: Cluster, patience: Patience) -> None:
-        self._patience = patience
+    def __init__(self, cluster: Cluster, time_limits: Patience) -> None:
+        self._time_limits = time_limits
         self._cluster = cluster
         self.member = SystemRandom().randrange(len(cluster.members))  # the one in use; random, to spread the nodes
         self.is_closed = False
         self._changed = threading.Condition()
-        self._connections = [http.Pool(partial(self._dial, member), patience) for member in range(len(cluster.members))]
+        self._connections = [
+            http.Pool(partial(self._dial, member), time_limits) for member in range(len(cluster.members))
+        ]
         self._watches: set[Watch] = set()
         self._watches_to_reopen: set[Watch] = set()
-        self._losses = 0  # how many connections had been found dead by the time of the last answer
+        self._known_dead_connection_count = 0  # as of the last answer
         self._failed_members: set[int] = set()  # members that have failed since the last answer
         self._context: ssl.SSLContext | None = None
         self._files_version: object = None  # of the certificate files from which that context was made
@@ -55,7 +57,7 @@ class Pool:
                 self._files_version = version
 
         host, port = self._cluster.members[member]
-        return http.Connection(Address(host=host, port=port), self._context, deadline, patience=self._patience)
+        return http.Connection(Address(host=host, port=port), self._context, deadline, patience=self._time_limits)
 
     @contextmanager
     def borrow(self, member: int, deadline: float) -> Iterator[http.Connection]:
@@ -123,9 +125,9 @@ class Pool:
                 if failed != member:
                     self._connections[failed].close_late()
 
-            losses = sum(connections.losses for connections in self._connections)
-            if losses != self._losses:  # a connection was found dead since the last answer
-                self._losses = losses
+            dead_connection_count = sum(connections.losses for connections in self._connections)
+            if dead_connection_count != self._known_dead_connection_count:  # more have died since the last answer
+                self._known_dead_connection_count = dead_connection_count
                 if len(self._cluster.members) == 1:  # with several members, switch_away_from() ends the watches
                     self._watches_to_reopen |= self._watches
 

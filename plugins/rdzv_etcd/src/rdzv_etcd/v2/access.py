@@ -59,8 +59,8 @@ class Access:
         self.where = ",".join(each.base_uri for each in self._clients)
         """The members' URLs, for errors."""
         seconds_per_try = self._own_clients.cluster.share if self._own_clients else self.timeout
-        self.patience = Patience(seconds_per_try)
-        """The time limits of one try. They grow while etcd is slow."""
+        self.time_limits = Patience(seconds_per_try)
+        """Those of one try. They grow while etcd is slow."""
 
         # The first use in each process drops the clients' idle connections.
         self._clients_of_process = PerProcess(self._drop_connections)
@@ -155,22 +155,22 @@ class Access:
     def _call_in_thread(self, call: Callable[[Any], _T], client: Any, member: int) -> _T:
         """Make one try on a member, and wait for it until the timeout."""
         late = self._late_calls.get()
-        deadline = monotonic() + self.patience.timeout
+        deadline = monotonic() + self.time_limits.timeout
 
         # First wait for this member's late call. More requests would make an overloaded server worse.
         if member in late:
-            ended = wait([late[member]], self.patience.timeout).done
+            ended = wait([late[member]], self.time_limits.timeout).done
             if not ended:
                 raise Broken(_NO_ANSWER, sent=False)
 
         # python-etcd gets the longer time after which a connection counts as dead, so it keeps waiting after we stop.
-        set_timeout(client, self.patience.silence)
+        set_timeout(client, self.time_limits.silence)
         errors: list[Exception] = []  # _run_call() puts the call's error here
         answer: Future[_T] = in_thread(_run_call, call, client, errors)
         if answer.done() and isinstance(answer.exception(), NoThreadError):
             raise Broken(str(answer.exception()), sent=False, has_advice=True)
 
-        has_ended = self.patience.wait_for(answer, deadline)  # waits beyond the deadline if etcd has been slow
+        has_ended = self.time_limits.wait_for(answer, deadline)  # waits beyond the deadline if etcd has been slow
         if not has_ended:
             late[member] = answer
             raise Broken(_NO_ANSWER, sent=True)
