@@ -236,7 +236,7 @@ def test_the_port_of_a_master_opens_before_dns_knows_its_name(job, lan, tmp_path
 def test_nodes_that_all_have_rank_0_train_and_only_the_master_keeps_its_port(job, lan):
     first, second, _ = lan.hosts.values()
     late = launch(job, second, 0, first.address, WAITS, RDZV_OVERRIDE="c10d")
-    job.wait(lambda: f"*:{PORT}" in second.listeners(), "its store on trial")
+    job.wait(lambda: f"*:{PORT}" in second.listeners(), "the store of its NAT test")
     launch(job, first, 0, first.address, WAITS, RDZV_OVERRIDE="c10d")
     job.wait(lambda: "world 2" in late.log(), "the round")
     assert f"*:{PORT}" not in second.listeners()
