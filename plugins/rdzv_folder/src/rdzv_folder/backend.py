@@ -98,7 +98,7 @@ class FolderBackend(Unpicklable, KeyValueBackend):
         # A keep-alive writes the same bytes again. The stored value can then stay, and one rename is enough.
         is_live = version != 0
         if is_live and seen and self._is_stored(key, seen, value):
-            swap = partial(access.cells.swap, key, old=seen.head, value=seen.head.value, content=value, ttl=ttl)
+            swap = partial(access.cells.swap, key, seen.head, seen.head.value_name, content=value, ttl=ttl)
             new = access.call(swap, writes=True)
         else:
             new = self._store_and_swap(key, seen.head if seen else None, value, ttl)
@@ -112,7 +112,7 @@ class FolderBackend(Unpicklable, KeyValueBackend):
     def _is_stored(self, key: str, seen: CacheEntry, content: bytes) -> bool:
         """Return whether the current value has this content, and its file is still there."""
         access = self._access.get()
-        return seen.content == content and access.call(partial(access.cells.has_value, key, seen.head.value))
+        return seen.content == content and access.call(partial(access.cells.has_value, key, seen.head.value_name))
 
     def _store_and_swap(self, key: str, old: Head | None, content: bytes, ttl: float) -> Head | None:
         """Write new content, if the head is still ``old``. Return the new head, or None."""
@@ -127,7 +127,7 @@ class FolderBackend(Unpicklable, KeyValueBackend):
         if new is None:  # another client has won, so the new value will never be used
             access.clean(partial(cells.discard, key, value_name))
         elif old is not None:  # the new value has replaced the old one
-            access.clean(partial(cells.discard, key, old.value))
+            access.clean(partial(cells.discard, key, old.value_name))
 
         self._pace.get().hurry()  # the key has changed, and the next step of a round follows soon
         return new

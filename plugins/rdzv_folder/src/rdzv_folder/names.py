@@ -41,7 +41,7 @@ def group_of(key: str) -> str:
     return key.partition(".")[0].partition("@")[0]
 
 
-def values_by_key(names: Iterable[str]) -> dict[str, set[str]]:
+def value_names_by_key(names: Iterable[str]) -> dict[str, set[str]]:
     """Return the names of each key's stored values, from the listing of a folder with keys.
 
     An entry is ``KEY``, the key's own folder (its cell), or ``KEY@NAME``, one of its values. Foreign names are left
@@ -52,21 +52,21 @@ def values_by_key(names: Iterable[str]) -> dict[str, set[str]]:
         entry = _ENTRY.fullmatch(name)
         if entry is None:
             continue
-        key, value = entry.groups()
-        values = found.setdefault(key, set())  # adds the key, even if it turns out to have no value
-        if value:  # a name without "@" is the key's cell, and not a value
-            values.add(value)
+        key, value_name = entry.groups()
+        value_names = found.setdefault(key, set())  # adds the key, even if it turns out to have no value
+        if value_name:  # a name without "@" is the key's cell, and not a value
+            value_names.add(value_name)
     return found
 
 
-def replaces(value: str, version: int) -> bool:
+def replaces(value_name: str, version: int) -> bool:
     """Return whether a value was stored to replace this version. A key that does not exist has the version 0."""
-    return value.startswith(f"{version}-")
+    return value_name.startswith(f"{version}-")
 
 
-def is_first_value(value: str) -> bool:
+def is_first_value(value_name: str) -> bool:
     """Return whether a value was stored for a key that did not exist."""
-    return replaces(value, 0)
+    return replaces(value_name, 0)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -77,14 +77,14 @@ class Head:
     """Grows with each write of the key, and with each write of the writer."""
     ttl: float
     writer: str
-    value: str
+    value_name: str
     """``BASE-STAMP``."""
     stamps: tuple[str, ...]
     """The random stamps of this write and of those before it."""
 
     def __str__(self) -> str:
         milliseconds = round(min(self.ttl, 1e12) * 1000)  # the limit gives even an infinite TTL a short name
-        return f"v1.{self.version}.{milliseconds}.{self.writer}.{self.value}.{'-'.join(self.stamps)}"
+        return f"v1.{self.version}.{milliseconds}.{self.writer}.{self.value_name}.{'-'.join(self.stamps)}"
 
     @classmethod
     def parse(cls, name: str) -> Head | None:
@@ -93,9 +93,9 @@ class Head:
         if found is None:
             return None
 
-        version, milliseconds, writer, value, stamps = found.groups()
+        version, milliseconds, writer, value_name, stamps = found.groups()
         ttl = int(milliseconds) / 1000
-        head = cls(version=int(version), ttl=ttl, writer=writer, value=value, stamps=tuple(stamps.split("-")))
+        head = cls(version=int(version), ttl=ttl, writer=writer, value_name=value_name, stamps=tuple(stamps.split("-")))
 
         # A write renames the folder that is called str(head). So refuse a name that is spelled in any other way, as
         # with a leading zero: no write could find it.

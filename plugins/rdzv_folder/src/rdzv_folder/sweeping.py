@@ -2,8 +2,8 @@
 
 A writer first stores a value, and then makes it current by renaming the key's head, a folder whose name points to it.
 
-Here, ``value`` is the name of a stored value, and not its bytes. That name begins with the version of the head that its
-writer wants to replace. If the head has changed since, the writer cannot win.
+A value's name begins with the version of the head that its writer wants to replace. If the head has changed since, the
+writer cannot win.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from rdzv_core.kit.key_value import LEASE, NODES
 
 from .cells import CacheEntry, Cells
 from .files import Files, remove_if_empty
-from .names import GROUP, RUN, is_first_value, replaces, values_by_key
+from .names import GROUP, RUN, is_first_value, replaces, value_names_by_key
 
 NEIGHBOURS = 10
 """How many other runs one sweep visits. Each job adds one run, so more than one is enough."""
@@ -90,14 +90,14 @@ def sweep_in_steps(cells: Cells, *, everything: bool) -> Iterator[bool]:
     for group in groups:
         cells.files.check_owner(f"{cells.path}/{group}")  # raises rather than delete behind a symbolic link
         listing = cells.names(group)
-        for key, values in values_by_key(listing).items():
+        for key, value_names in value_names_by_key(listing).items():
             if everything:
                 seen = cells.look(key)
                 if seen is not None:
                     cells.delete(key, seen.head)
 
             try:
-                _sweep_key(cells, key, values, grace_period)
+                _sweep_key(cells, key, value_names, grace_period)
             except OSError:
                 # A caller that deletes the whole run must learn of a failure. A routine sweep takes the next key.
                 if everything:
@@ -107,40 +107,40 @@ def sweep_in_steps(cells: Cells, *, everything: bool) -> Iterator[bool]:
     remove_if_empty(cells.path)
 
 
-def _sweep_key(cells: Cells, key: str, values: set[str], grace_period: float) -> None:
-    """Delete those stored ``values`` of a key that are not current, and cannot become so.
+def _sweep_key(cells: Cells, key: str, value_names: set[str], grace_period: float) -> None:
+    """Delete those stored values of a key that are not current, and cannot become so.
 
     A first value was stored for a key that did not exist. If its write is unfinished, it gets ``grace_period``
     seconds while the key is missing.
     """
     # The head is read after the values were listed. So no listed value can have been made for a later head.
     seen = cells.look(key)
-    for value in values:
-        if _is_needed(cells, key, value, seen, grace_period):
+    for value_name in value_names:
+        if _is_needed(cells, key, value_name, seen, grace_period):
             continue
         # A first value can still become current whenever the key is missing. revoke() takes that chance from its
         # writer. If revoke() returns False, the writer may win or has won, and the value must stay.
-        if is_first_value(value) and not cells.revoke(key, value):
+        if is_first_value(value_name) and not cells.revoke(key, value_name):
             continue
-        cells.discard(key, value)
+        cells.discard(key, value_name)
 
 
-def _is_needed(cells: Cells, key: str, value: str, seen: CacheEntry | None, grace_period: float) -> bool:
+def _is_needed(cells: Cells, key: str, value_name: str, seen: CacheEntry | None, grace_period: float) -> bool:
     """Return whether a stored value is the key's current one, or its writer may be about to make it so.
 
     ``seen`` is the key as it was just read; None if it does not exist. The write that would create the key is then
     given ``grace_period`` seconds.
     """
     if seen is not None:
-        is_current = value == seen.head.value
-        is_made_for_this_head = replaces(value, seen.head.version)  # its writer can still rename the head
+        is_current = value_name == seen.head.value_name
+        is_made_for_this_head = replaces(value_name, seen.head.version)  # its writer can still rename the head
         return is_current or is_made_for_this_head
 
     # The key does not exist, so only an unfinished first write can still make its value current.
-    if not is_first_value(value) or not cells.is_being_written(key, value):
+    if not is_first_value(value_name) or not cells.is_being_written(key, value_name):
         return False
 
     # The writer of that value may be dead, so wait for it only for a limited time.
     # The first watch() of a path starts a timer for it, and each call returns the seconds on that timer.
-    seconds_unfinished = cells.files.watch(cells.path_of(key, value))
+    seconds_unfinished = cells.files.watch(cells.path_of(key, value_name))
     return seconds_unfinished < grace_period

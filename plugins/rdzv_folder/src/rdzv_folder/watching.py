@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from rdzv_core.kit.key_value import Stored
 
 from .cells import CacheEntry
-from .names import replaces, values_by_key
+from .names import replaces, value_names_by_key
 
 SHORTEST_PAUSE = 0.03
 LONGEST_PAUSE = 0.6
@@ -51,19 +51,19 @@ class _Known:
     """What a mirror remembers of one key."""
 
     seen: CacheEntry
-    settled_values: frozenset[str]
+    settled_value_names: frozenset[str]
     """The listed values whose fate was known when the head was read: each is current, or can never become so."""
 
-    def is_up_to_date(self, listed_values: set[str], now: float, shortest_interval: float) -> bool:
+    def is_up_to_date(self, listed_value_names: set[str], now: float, shortest_interval: float) -> bool:
         """Return whether the cache entry still holds, so that the key need not be read again.
 
-        ``listed_values`` names the key's stored values in a new listing. A writer stores a value before it makes it
-        current, so a new name may mean a change. ``shortest_interval`` limits how often the key is read.
+        A writer stores a value before it makes it current, so a new name in ``listed_value_names`` may mean a change.
+        ``shortest_interval`` limits how often the key is read.
         """
         seen = self.seen
-        if seen.head.value not in listed_values:  # a writer has replaced it
+        if seen.head.value_name not in listed_value_names:  # a writer has replaced it
             return False
-        if not listed_values.issubset(self.settled_values):  # there is a value that may have become current since
+        if not listed_value_names.issubset(self.settled_value_names):  # a value may have become current since
             return False
 
         # A listing does not show keep-alives. So read the head now and then, and before the key counts as expired.
@@ -96,25 +96,27 @@ class Mirror:
         """
         listed = {name for name in names if name.startswith(prefix)}
         # A cell has the name of its key. A key whose cell is not listed does not exist, even if values of it are left.
-        all_values = values_by_key(listed)
-        values = {key: value_names for key, value_names in all_values.items() if key in listed}
+        all_names_by_key = value_names_by_key(listed)
+        names_by_key = {key: value_names for key, value_names in all_names_by_key.items() if key in listed}
 
         now = time.monotonic()
-        shortest_interval = len(values) / LOOKS_PER_SECOND  # with many keys, each is read less often
+        shortest_interval = len(names_by_key) / LOOKS_PER_SECOND  # with many keys, each is read less often
 
         # Keep the cache entries that still hold, and read all other keys.
         known = {
             key: old
             for key, old in self._known.items()
-            if key in values and old.is_up_to_date(values[key], now, shortest_interval)
+            if key in names_by_key and old.is_up_to_date(names_by_key[key], now, shortest_interval)
         }
 
-        due = [key for key in values if key not in known]
+        due = [key for key in names_by_key if key not in known]
         for key, seen in zip(due, read(due), strict=True):
             if seen is not None:
                 # A value that was stored to replace the present head may still become current. All others are settled.
-                settled_values = frozenset(value for value in values[key] if not replaces(value, seen.head.version))
-                known[key] = _Known(seen, settled_values)
+                settled_value_names = frozenset(
+                    value_name for value_name in names_by_key[key] if not replaces(value_name, seen.head.version)
+                )
+                known[key] = _Known(seen, settled_value_names)
         self._known = known  # replaced as a whole, so threads need no lock
 
         live = {key: entry.seen for key, entry in known.items() if entry.seen.is_live}
