@@ -192,7 +192,7 @@ class Agent:
         self._has_processes = True
         self._has_counted = False
         self._enter("running")
-        self.crew = self.world.job.crew(joined.assignment.round_id, joined.assignment.world)
+        self.crew = self.world.job.crew(joined.assignment.round_id, joined.assignment.member_count)
         self.world.agenda.after(self.world.rng.uniform(0.02, 0.3), self.node.happen, self._spawn, self.crew)
 
     def _spawn(self, crew: Crew) -> None:

@@ -212,7 +212,7 @@ def test_the_pause_after_ctrl_c_is_no_part_of_the_job(number: int):
 
 def test_totals_count_nothing_twice_when_a_liveness_entry_is_replaced():
     entries = long_job(30)
-    totals = add_up([*entries, encode_event(alive(5, 30))]).new_totals
+    totals = add_up([*entries, encode_event(alive(5, 30))]).new_totals_entry
     later = [encode_event(one) for one in (alive(9, 30), *all_new(20, 31))]
     assert read_account([*entries, totals, *later]) == read_account([*entries, *later])
 
@@ -296,7 +296,7 @@ def test_totals_give_the_same_account_as_all_entries_and_do_not_grow(delay: int)
 
     for index, entry in enumerate(everything):
         kept.append(entry)
-        if index % 12 == 0 and (totals := add_up(kept).new_totals):
+        if index % 12 == 0 and (totals := add_up(kept).new_totals_entry):
             due[index + delay] = totals
             sizes.append(len(totals))
         kept = [*kept, *([due[index]] if index in due else [])][-200:]
@@ -324,7 +324,7 @@ def test_account_tolerates_arbitrary_numbers_in_history_entries(changes: list[tu
 
 
 def test_older_releases_skip_the_totals():
-    totals = add_up(long_job(30)).new_totals
+    totals = add_up(long_job(30)).new_totals_entry
     assert json.loads(totals)["event"].title() not in [kind.__name__ for kind in KINDS]
 
 

@@ -64,15 +64,15 @@ def known_registers() -> st.SearchStrategy[Register | None]:
 @st.composite
 def nodes(draw: st.DrawFn) -> OwnState:
     number = draw(st.integers(1, 3))
-    assignment = Assignment(life="life", round=number, round_id=f"r{number}", rank=0, world=2)
+    assignment = Assignment(life="life", round=number, round_id=f"r{number}", rank=0, member_count=2)
     return OwnState(
         node_id="n",
         addr="h1",
         rules=draw(all_rules()),
-        last_round=draw(st.integers(0, 4)),
-        last_round_id=draw(st.sampled_from(["", *ROUND_IDS])),
+        last_left_round=draw(st.integers(0, 4)),
+        last_left_round_id=draw(st.sampled_from(["", *ROUND_IDS])),
         assignment=draw(st.none() | st.just(assignment)),
-        joining=draw(st.booleans()),
+        is_joining=draw(st.booleans()),
     )
 
 
@@ -82,7 +82,7 @@ def lookups(draw: st.DrawFn) -> PageLookup:
     return PageLookup(
         state=state,
         rank=draw(st.none() | st.integers(0, 3)) if state is PageState.READ else None,
-        since=-draw(st.sampled_from([0.0, 2.9, 3.0, 59.0, 60.0])),
+        round_seen_at=-draw(st.sampled_from([0.0, 2.9, 3.0, 59.0, 60.0])),
     )
 
 

@@ -49,15 +49,15 @@ def me(text: str) -> OwnState:
     assignment = None
     if "in" in said:
         number, _, round_id = said["in"].partition("/")
-        assignment = Assignment(life="life", round=int(number), round_id=round_id, rank=0, world=2)
+        assignment = Assignment(life="life", round=int(number), round_id=round_id, rank=0, member_count=2)
     return OwnState(
         node_id="n",
         addr="host-n",
         rules=RULES,
-        last_round=int(said.get("left", 0)),
-        last_round_id=said.get("last", ""),
+        last_left_round=int(said.get("left", 0)),
+        last_left_round_id=said.get("last", ""),
         assignment=assignment,
-        joining="joining" in said,
+        is_joining="joining" in said,
         recorded_end=Closed(by="c", outcome=said["history"], reason="enough", at="one") if "history" in said else None,
     )
 
@@ -93,9 +93,9 @@ def page(text: str) -> PageLookup:
     if text == "unread":
         return PageLookup()
     if text.startswith("missing"):
-        return PageLookup(state=PageState.MISSING, since=-float(text.split()[1]))
+        return PageLookup(state=PageState.MISSING, round_seen_at=-float(text.split()[1]))
     rank = int(said["rank"]) if "rank" in said else None
-    return PageLookup(state=PageState.READ, rank=rank, since=-float(said.get("waited", 0)))
+    return PageLookup(state=PageState.READ, rank=rank, round_seen_at=-float(said.get("waited", 0)))
 
 
 def told(answer: Any) -> str:
@@ -103,12 +103,12 @@ def told(answer: Any) -> str:
     for field in msgspec.structs.fields(answer):
         value = getattr(answer, field.name)
         if isinstance(value, Assignment):
-            said.append(f"in={value.round}/{value.round_id} rank={value.rank} of {value.world}")
+            said.append(f"in={value.round}/{value.round_id} rank={value.rank} of {value.member_count}")
         elif value is True:
             said.append(field.name)
-        elif field.name == "waiting":
+        elif field.name == "num_nodes_waiting":
             said.append(f"waiting={value}")
-        elif field.name in ("round", "round_id", "life"):
+        elif field.name in ("round", "round_id", "ended_life"):
             said.append(str(value))
     return f"{' '.join(said)}: {answer.why}"
 
@@ -141,10 +141,10 @@ def test_join_completes_only_in_an_intact_round_with_a_rank_and_a_store():
         if isinstance(answer, Completed):
             completed += 1
             assert (stored.closed, stored.lost_count, stored.rules) == (None, 0, node.rules)
-            assert answer.bootstrap is stored.rank_0_address is not None
-            assert stored.round > node.last_round
+            assert answer.rank_0_address is stored.rank_0_address is not None
+            assert stored.round > node.last_left_round
             assignment = answer.assignment
-            assert (assignment.round, assignment.round_id, assignment.world) == (
+            assert (assignment.round, assignment.round_id, assignment.member_count) == (
                 stored.round,
                 stored.round_id,
                 stored.member_count,
@@ -163,7 +163,7 @@ def test_closed_register_ends_a_node_unless_it_is_new_or_knows_a_newer_register(
     answer = follow(node, stored, known, looked, now=0.0)
     if stored is not None and stored.closed is not None:
         assert isinstance(answer, Ended | Republish | BeginAnew)
-        assert isinstance(answer, BeginAnew) == (known is None and node.joining)
+        assert isinstance(answer, BeginAnew) == (known is None and node.is_joining)
         # A higher revision need not be newer: within a round, a closed register wins over an open one.
         knows_newer = known is not None and stored.is_older_than(known)
         assert isinstance(answer, Republish) == knows_newer

@@ -143,7 +143,7 @@ def test_unreadable_or_mislabelled_records_are_ignored(cluster: SessionCluster):
     cluster.back_door.keep_alive("x", 1, 60.0, lead=False)  # whoever announced first holds the lease
     cluster.advance(3.0)
 
-    assert {promise.result(0).assignment.world for promise in joins} == {2}
+    assert {promise.result(0).assignment.member_count for promise in joins} == {2}
     told = {event.ignored: event.reason for event in (*a.events, *b.events) if isinstance(event, RecordIgnored)}
     assert "cannot be read" in told["x"]
     assert told["y"] == "It says that it is node 'z'."

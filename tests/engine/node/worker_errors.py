@@ -12,7 +12,7 @@ class UncaughtException(WorkerFailure):
 
 def raised(line: str) -> WorkerFailure:
     """The failure of a worker with this exception."""
-    evidence, _ = judge_exception([Raised(name=line.partition(":")[0], lines=(line,))])
+    evidence, _ = judge_exception([Raised(type_name=line.partition(":")[0], lines=(line,))])
     return UncaughtException(text=line, evidence=evidence, symptom=line)
 
 

@@ -12,7 +12,7 @@ HERE = "127.0.0.1"
 
 
 def assignment(number: int, rank: int = 0, round_id: str = "") -> Assignment:
-    return Assignment(life="life", round=number, round_id=round_id or f"id-{number}", rank=rank, world=2)
+    return Assignment(life="life", round=number, round_id=round_id or f"id-{number}", rank=rank, member_count=2)
 
 
 def tcp(run_id: str = RUN, local_addr: str = HERE, store: Any = None, ports: range | None = None) -> TCPBootstrap:

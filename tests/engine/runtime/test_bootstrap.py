@@ -59,7 +59,7 @@ def test_members_of_a_round_share_what_they_write(rank0: TCPBootstrap):
 
 @pytest.mark.needs_torch
 def test_single_node_store_listens_only_on_its_address_and_localhost():
-    stores, alone = tcp(local_addr="127.0.0.2"), Assignment(life="life", round=1, round_id="id", rank=0, world=1)
+    stores, alone = tcp(local_addr="127.0.0.2"), Assignment(life="life", round=1, round_id="id", rank=0, member_count=1)
     address = stores.host(alone)
     stores.connect(alone, address).set("key", value := "x" * 1_000_000)
     assert tcp().connect(alone, Bootstrap(addr="localhost", port=address.port)).get("key") == value.encode()
@@ -160,7 +160,7 @@ def test_shared_store_isolates_keys_by_run_and_round():
     shared = HashStore()
     first = tcp(store=shared).connect(assignment(1), Bootstrap(addr=HERE, port=1))
     first.set("key", "value")
-    again = Assignment(life="life", round=1, round_id="another", rank=0, world=2)
+    again = Assignment(life="life", round=1, round_id="another", rank=0, member_count=2)
     for stores, place in (
         (tcp(store=shared), assignment(2)),
         (tcp("job-8", store=shared), assignment(1)),

@@ -48,7 +48,7 @@ class Launcher:
         return hints
 
     def joins(self, port: int, rank: int = 1, round: int = 1) -> None:
-        assignment = Assignment(life="l", round=round, round_id=f"r{round}", rank=rank, world=9)
+        assignment = Assignment(life="l", round=round, round_id=f"r{round}", rank=rank, member_count=9)
         self.peers.connect(assignment, Bootstrap(addr="127.0.0.1", port=1, peer_port=port))
 
     def meets(self, *names: str) -> None:

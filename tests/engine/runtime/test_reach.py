@@ -99,5 +99,5 @@ def test_a_node_raises_its_soft_limit_on_open_files():
 def test_hosting_fails_if_the_open_file_limit_is_below_the_node_count(monkeypatch):
     monkeypatch.setattr(bootstrap, "raise_file_limit", lambda: 1024)
     with pytest.raises(RendezvousConnectionError, match=r"limited to 1024 open files.* 2000 nodes.*ulimit") as told:
-        tcp().host(replace(assignment(1), world=2000))
+        tcp().host(replace(assignment(1), member_count=2000))
     assert told.value.permanent

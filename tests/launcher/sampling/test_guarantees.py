@@ -151,7 +151,7 @@ class RandomJob:
             records = members(report for *_, report in self._nodes)
             if stall_cause(records, 1):
                 return "restart"
-        return "delay" if (delay := find_delay(records, 1)) and delay.is_complete else "nothing"
+        return "delay" if (delay := find_delay(records, 1)) and delay.is_job_still else "nothing"
 
 
 @pytest.mark.parametrize(

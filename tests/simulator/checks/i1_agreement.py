@@ -41,9 +41,9 @@ class Agreement(Invariant):
 
     def check_rank_is_that_of_pages(self, node: Node, assignment: Assignment) -> None:
         ranks = self.truth.ranks[assignment.round_id]
-        if assignment.rank != ranks.get(node.node_id) or assignment.world != len(ranks):
+        if assignment.rank != ranks.get(node.node_id) or assignment.member_count != len(ranks):
             raise Broken(
-                self.name, f"{node} returned as {assignment.rank} of {assignment.world}; the pages say {ranks}"
+                self.name, f"{node} returned as {assignment.rank} of {assignment.member_count}; the pages say {ranks}"
             )
 
     def check_members_return_the_same(self, node: Node, joined: Joined) -> None:
@@ -58,4 +58,4 @@ class Agreement(Invariant):
 
 
 def _shared_values(joined: Joined) -> tuple[object, ...]:
-    return joined.assignment.world, joined.assignment.round, joined.address
+    return joined.assignment.member_count, joined.assignment.round, joined.address

@@ -46,7 +46,7 @@ Seconds: TypeAlias = Annotated[float, Meta(ge=0, le=LARGEST_NUMBER)]
 OPEN_ROUNDS = 4
 """An event counts if it is about one of the last so many rounds."""
 
-TOGETHER = 5.0
+TOGETHER_SECONDS = 5.0
 """Nodes have gone together unless one has waited this many seconds for the others."""
 
 MOST_NODES = 100_000
@@ -74,47 +74,47 @@ class Notes(Struct, kw_only=True, omit_defaults=True):
 
     # From the leader's decision to form the round.
     is_decided: bool = False
-    idle: Seconds = 0.0
+    seconds_between_rounds: Seconds = field(default=0.0, name="idle")
     """The time since the end of the round before."""
-    short: Seconds = 0.0
-    """The part of ``idle`` in which there were too few nodes."""
+    too_few_nodes_seconds: Seconds = field(default=0.0, name="short")
+    """The part of ``seconds_between_rounds`` in which there were too few nodes."""
 
     # From the first training step of the round.
-    outage: Seconds | None = None
+    outage_seconds: Seconds | None = field(default=None, name="outage")
     """The time since the last step before the restart; None if no node has seen both steps."""
-    last_round: Count = 0
+    last_step_round: Count = field(default=0, name="last_round")
     """The round of that last step; 0 if the node did not say."""
-    repeated: Count | None = None
+    repeated_steps: Count | None = field(default=None, name="repeated")
     """How many steps are done twice."""
     repeated_seconds: Seconds = 0.0
 
     # Times of day, in seconds since 1970.
-    replaced_at: Seconds = 0.0
+    all_replaced_at: Seconds = field(default=0.0, name="replaced_at")
     """When the round was decided, if all its members are new."""
-    joined_at: Seconds = 0.0
+    rank_0_joined_at: Seconds = field(default=0.0, name="joined_at")
     """When its rank 0 began to wait for it."""
 
     # The faults that ended the round.
-    lost: dict[str, str] = {}
+    lost_host_by_id: dict[str, str] = field(default={}, name="lost")
     """The host of each lost member, by node id."""
-    leavers: dict[str, str] = {}
+    leaver_host_by_id: dict[str, str] = field(default={}, name="leavers")
     """The host of each member that gave notice, by node id. See :data:`_UNNAMED_LEAVER`."""
-    most_lost: Annotated[int, Meta(ge=0, le=MOST_NODES)] = 0
+    highest_lost_count: Annotated[int, Meta(ge=0, le=MOST_NODES)] = field(default=0, name="most_lost")
     """The highest number of lost members that a leader has counted. It may not have known their ids."""
-    failed: str | None = None
+    failed_host: str | None = field(default=None, name="failed")
     """The host whose workers failed; empty if no host is to blame."""
-    hung: str | None = None
+    hung_host: str | None = field(default=None, name="hung")
     """The host whose workers hung; empty if no host is to blame."""
-    standstill: Seconds = 0.0
+    hang_seconds: Seconds = field(default=0.0, name="standstill")
     """For how long they had hung."""
 
     # From the last provisional stop: a ``JobStopped`` that a member has written in advance, while the job ran.
     alive_at: Seconds = 0.0
-    waited: Seconds = 0.0
+    waited_seconds: Seconds = field(default=0.0, name="waited")
     """For how long its writer had been waiting for the next round."""
-    lost_before: Count = 0
-    """How many of ``lost`` came before it."""
-    interrupted: set[str] = set()
+    lost_count_at_stop: Count = field(default=0, name="lost_before")
+    """How many of ``lost_host_by_id`` came before it."""
+    interrupted_ids: set[str] = field(default=set(), name="interrupted")
     """The ids of members that have left at Ctrl-C. If the job has stopped in this round, its user has stopped it."""
 
     @classmethod
@@ -133,7 +133,7 @@ class Notes(Struct, kw_only=True, omit_defaults=True):
                 self._add_decision(event, at)
             case RoundCompleted():  # rank 0 has joined the round, and its workers can start
                 self.is_decided = True  # the leader's own entry may be missing
-                self.joined_at = _clamp_seconds(round(at - event.waited, 3))  # when rank 0 began to wait
+                self.rank_0_joined_at = _clamp_seconds(round(at - event.waited, 3))  # when rank 0 began to wait
             case JobStopped():
                 self._add_provisional_stop(event, at)
             case ProgressResumed():
@@ -142,20 +142,20 @@ class Notes(Struct, kw_only=True, omit_defaults=True):
                 self._add_losses(event)
             case NoticeGiven() if not event.by_hand:  # a drain by hand is no fault
                 leavers = dict(zip(event.node_ids, event.hosts, strict=False))
-                self.leavers |= leavers or _UNNAMED_LEAVER
+                self.leaver_host_by_id |= leavers or _UNNAMED_LEAVER
             case NodeFailed():
-                self.failed = self.failed or event.host  # the first host that is blamed stays
+                self.failed_host = self.failed_host or event.host  # the first host that is blamed stays
             case RoundStalled():
-                self.hung = self.hung or event.host
-                self.standstill = _clamp_seconds(event.seconds)
+                self.hung_host = self.hung_host or event.host
+                self.hang_seconds = _clamp_seconds(event.seconds)
 
     def _add_decision(self, event: RoundDecided, at: float) -> None:
         self.is_decided = True
-        self.idle = _clamp_seconds(event.idle)
-        self.short = _clamp_seconds(event.short)
+        self.seconds_between_rounds = _clamp_seconds(event.idle)
+        self.too_few_nodes_seconds = _clamp_seconds(event.short)
 
         are_all_new = len(event.joined) == event.world
-        self.replaced_at = at if are_all_new else 0.0
+        self.all_replaced_at = at if are_all_new else 0.0
 
     def _add_provisional_stop(self, event: JobStopped, at: float) -> None:
         """Note when the job was last known to be alive, and how many members had been reported as lost by then.
@@ -163,42 +163,42 @@ class Notes(Struct, kw_only=True, omit_defaults=True):
         A killed job cannot report its stop, so members write ``JobStopped`` in advance, while the job still runs.
         """
         if event.interrupted:
-            self.interrupted.add(event.node_id)
+            self.interrupted_ids.add(event.node_id)
 
         if at > self.alive_at:  # several members write them, and the latest one counts
             self.alive_at = at
-            self.waited = _clamp_seconds(event.waited)
-            self.lost_before = len(self.lost)
+            self.waited_seconds = _clamp_seconds(event.waited)
+            self.lost_count_at_stop = len(self.lost_host_by_id)
 
     def _add_first_step(self, event: ProgressResumed) -> None:
         # Several nodes report their first step. A node that has missed some rounds measures its outage from an earlier
         # step than the job's last one. So the report with the latest ``last_round`` counts.
-        is_better = self.outage is None or event.last_round > self.last_round
+        is_better = self.outage_seconds is None or event.last_round > self.last_step_round
         if not is_better:
             return
 
-        self.outage = _clamp_seconds(event.outage)
-        self.last_round = _clamp_count(event.last_round)
-        self.repeated = None if event.repeated is None else _clamp_count(event.repeated)
+        self.outage_seconds = _clamp_seconds(event.outage)
+        self.last_step_round = _clamp_count(event.last_round)
+        self.repeated_steps = None if event.repeated is None else _clamp_count(event.repeated)
         self.repeated_seconds = _clamp_seconds(event.repeated_seconds)
 
     def _add_losses(self, event: MembersLost) -> None:
         # A new leader may report a node again, with its id in place of a host that it does not know.
-        known_hosts = {node_id: host for node_id, host in self.lost.items() if host != node_id}
+        known_hosts = {node_id: host for node_id, host in self.lost_host_by_id.items() if host != node_id}
         reported_hosts = dict(zip(event.node_ids, event.hosts, strict=False))
-        self.lost |= reported_hosts | known_hosts
-        self.most_lost = max(self.most_lost, min(event.lost, MOST_NODES))
+        self.lost_host_by_id |= reported_hosts | known_hosts
+        self.highest_lost_count = max(self.highest_lost_count, min(event.lost, MOST_NODES))
 
     def has_gap_before(self, following: Notes) -> bool:
         """Whether the job had no nodes between the two rounds: no member has stayed, and no spare took over."""
-        if following.outage is not None:
+        if following.outage_seconds is not None:
             return False  # a node has seen steps of both rounds
 
         # The new nodes had arrived when their round was decided, or earlier, when their rank 0 joined. If a member has
-        # stayed, ``replaced_at`` is 0, and no gap is found.
-        arrived_at = following.replaced_at
-        if following.joined_at:
-            arrived_at = min(arrived_at, following.joined_at)
+        # stayed, ``all_replaced_at`` is 0, and no gap is found.
+        arrived_at = following.all_replaced_at
+        if following.rank_0_joined_at:
+            arrived_at = min(arrived_at, following.rank_0_joined_at)
 
         # A gap needs a time at which the job was last known alive, and an arrival after it. A spare that took over had
         # joined before that time.
@@ -210,47 +210,49 @@ class Notes(Struct, kw_only=True, omit_defaults=True):
 
         When a whole job is killed, its last leader may still report the other nodes as lost.
         """
-        self.most_lost = 0
-        if self.waited < TOGETHER:  # all nodes have gone at about the same time
-            self.lost = {}
-            self.leavers = {}
+        self.highest_lost_count = 0
+        if self.waited_seconds < TOGETHER_SECONDS:  # all nodes have gone at about the same time
+            self.lost_host_by_id = {}
+            self.leaver_host_by_id = {}
             return
 
         # A member was still waiting for the next round when the job was last known alive. The members that were lost
         # before then are real faults, unless they have left at Ctrl-C.
-        losses_in_order = list(self.lost.items())
-        lost_earlier = losses_in_order[: self.lost_before]
-        self.lost = {node_id: host for node_id, host in lost_earlier if node_id not in self.interrupted}
+        losses_in_order = list(self.lost_host_by_id.items())
+        lost_earlier = losses_in_order[: self.lost_count_at_stop]
+        self.lost_host_by_id = {node_id: host for node_id, host in lost_earlier if node_id not in self.interrupted_ids}
 
     @property
     def faults(self) -> list[tuple[Cause, str]]:
         """Each fault with its host, which is empty if unknown."""
         # A notice without a node id counts only if no notice has one. Otherwise it is likely from one of those nodes.
-        leavers = [host for node_id, host in self.leavers.items() if node_id]
+        leavers = [host for node_id, host in self.leaver_host_by_id.items() if node_id]
         if not leavers:
-            leavers = list(self.leavers.values())
+            leavers = list(self.leaver_host_by_id.values())
 
         # A node that gave notice is reported as lost too, once it has gone.
-        lost = [host for node_id, host in self.lost.items() if node_id not in self.leavers]
-        unnamed_losses = self.most_lost - len(self.lost)  # a leader has counted them, but did not know their ids
+        lost = [host for node_id, host in self.lost_host_by_id.items() if node_id not in self.leaver_host_by_id]
+        unnamed_losses = self.highest_lost_count - len(
+            self.lost_host_by_id
+        )  # a leader has counted them, but did not know their ids
         lost += [""] * unnamed_losses
 
         faults: list[tuple[Cause, str]] = [("notice", host) for host in leavers]
-        if self.hung is not None:
-            faults.append(("hang", self.hung))
+        if self.hung_host is not None:
+            faults.append(("hang", self.hung_host))
         faults += [("loss", host) for host in lost]
-        if self.failed is not None:
-            faults.append(("failure", self.failed))
+        if self.failed_host is not None:
+            faults.append(("failure", self.failed_host))
         return faults
 
 
 class Streak(Struct, kw_only=True, omit_defaults=True):
     """The restarts since the last progress that a node has seen."""
 
-    last_round: Count = 0
+    first_ended_round: Count = field(default=0, name="last_round")
     """The round that the first of them ended."""
-    restarts: dict[Cause, Count] = {}
-    seconds: dict[Cause, Seconds] = {}
+    restarts_by_cause: dict[Cause, Count] = field(default={}, name="restarts")
+    seconds_by_cause: dict[Cause, Seconds] = field(default={}, name="seconds")
     """What leaders have measured. That leaves out how long the workers needed to start."""
 
 
@@ -258,21 +260,21 @@ class Sums(Struct, kw_only=True, omit_defaults=True):
     """The rounds up to ``last_round``."""
 
     last_round: Count = 0
-    faults: dict[Cause, Count] = {}
-    restarts: dict[Cause, Count] = {}
-    seconds: dict[Cause, Seconds] = {}
-    measured: Count = 0
+    faults_by_cause: dict[Cause, Count] = field(default={}, name="faults")
+    restarts_by_cause: dict[Cause, Count] = field(default={}, name="restarts")
+    seconds_by_cause: dict[Cause, Seconds] = field(default={}, name="seconds")
+    restarts_with_known_time: Count = field(default=0, name="measured")
     """The restarts whose whole time is known."""
-    repeated: Count = 0
+    repeated_steps: Count = field(default=0, name="repeated")
     repeated_seconds: Seconds = 0.0
-    repeats_known: Count = 0
+    restarts_with_known_steps: Count = field(default=0, name="repeats_known")
     """The restarts for which it is known how many steps were done twice."""
-    hosts: dict[str, dict[Cause, Count]] = {}
+    faults_by_host: dict[str, dict[Cause, Count]] = field(default={}, name="hosts")
     streak: Streak = field(default_factory=Streak, name="spell")
-    gaps: Count = 0
+    gap_count: Count = field(default=0, name="gaps")
     gap_seconds: Seconds = 0.0
     """The restarts after a time without nodes. They are no ``Cause``, because older releases refuse a new one."""
-    pauses: Count = 0
+    pause_count: Count = field(default=0, name="pauses")
     pause_seconds: Seconds = 0.0
     """The times without nodes that followed Ctrl-C. They are neither restarts nor part of the job."""
 
@@ -300,30 +302,32 @@ class Sums(Struct, kw_only=True, omit_defaults=True):
             cause = cause_of_round([fault for fault, _host in faults])
         else:
             cause = "unknown"  # the events of this round are missing
-        self._add_restart(number, cause, notes.standstill, following)
+        self._add_restart(number, cause, notes.hang_seconds, following)
 
     def _add_faults(self, faults: list[tuple[Cause, str]]) -> None:
         for cause, host in faults:
-            _add(self.faults, cause, 1)
+            _add(self.faults_by_cause, cause, 1)
             if host:
-                _add(self.hosts.setdefault(host, {}), cause, 1)
+                _add(self.faults_by_host.setdefault(host, {}), cause, 1)
 
-        worst_first = sorted(self.hosts.items(), key=lambda item: -sum(item[1].values()))
-        self.hosts = dict(worst_first[:MOST_HOSTS])
+        worst_first = sorted(self.faults_by_host.items(), key=lambda item: -sum(item[1].values()))
+        self.faults_by_host = dict(worst_first[:MOST_HOSTS])
 
     def _add_gap(self, notes: Notes, following: Notes) -> None:
         """Add the time in which the job had no nodes: from when it was last known alive until the next round formed."""
         # No node is left that has seen the steps before and after the open streak, so its outage stays unknown.
         self.end_streak()
 
-        seconds = following.replaced_at - notes.alive_at
-        if notes.interrupted:  # the user has stopped the job with Ctrl-C, so none of this time counts as lost
-            self.pauses += 1
+        seconds = following.all_replaced_at - notes.alive_at
+        if notes.interrupted_ids:  # the user has stopped the job with Ctrl-C, so none of this time counts as lost
+            self.pause_count += 1
             self.pause_seconds = round(self.pause_seconds + seconds, 3)
         else:
-            self.gaps += 1
+            self.gap_count += 1
             self.gap_seconds = round(self.gap_seconds + seconds, 3)
-            _add(self.seconds, "waiting", notes.waited)  # before the gap, the last member had waited for more nodes
+            _add(
+                self.seconds_by_cause, "waiting", notes.waited_seconds
+            )  # before the gap, the last member had waited for more nodes
 
     def _add_restart(self, number: int, cause: Cause, standstill: float, following: Notes) -> None:
         """Count the restart that ends the round ``number``, and its time, including a hang of ``standstill`` seconds.
@@ -331,37 +335,37 @@ class Sums(Struct, kw_only=True, omit_defaults=True):
         Restarts without a training step between them are collected in a streak. Its true length, the outage, is known
         only when a node reports the first step after it.
         """
-        _add(self.restarts, cause, 1)
+        _add(self.restarts_by_cause, cause, 1)
 
         # This restart begins a new streak if the round that it ends has made steps, or if no streak is open.
-        has_made_steps = following.last_round == number
-        if has_made_steps or not self.streak.restarts:
+        has_made_steps = following.last_step_round == number
+        if has_made_steps or not self.streak.restarts_by_cause:
             self.end_streak()
-            self.streak.last_round = number
+            self.streak.first_ended_round = number
 
         # The part of the time between the rounds in which nodes were lacking counts as waiting, and not for the cause.
-        waiting = min(following.short, following.idle)
-        _add(self.streak.restarts, cause, 1)
-        _add(self.streak.seconds, cause, standstill + following.idle - waiting)
-        _add(self.streak.seconds, "waiting", waiting)
+        waiting = min(following.too_few_nodes_seconds, following.seconds_between_rounds)
+        _add(self.streak.restarts_by_cause, cause, 1)
+        _add(self.streak.seconds_by_cause, cause, standstill + following.seconds_between_rounds - waiting)
+        _add(self.streak.seconds_by_cause, "waiting", waiting)
 
-        if following.outage is None:
+        if following.outage_seconds is None:
             return  # no node has reported a first step in the following round, so the streak goes on
 
         # The outage is usable only if it begins in the same round as this streak. A node that has missed a round with
         # steps measures from an earlier one. If the node has not named the round, its outage is accepted.
-        is_round_unnamed = following.last_round == 0
-        is_about_streak = is_round_unnamed or following.last_round == self.streak.last_round
+        is_round_unnamed = following.last_step_round == 0
+        is_about_streak = is_round_unnamed or following.last_step_round == self.streak.first_ended_round
         if not is_about_streak:
             self.end_streak()
             return
 
         # The steps that are done twice are known for the streak as a whole, and so for each of its restarts.
-        if following.repeated is not None:
-            self.repeated += following.repeated
+        if following.repeated_steps is not None:
+            self.repeated_steps += following.repeated_steps
             self.repeated_seconds = round(self.repeated_seconds + following.repeated_seconds, 3)
-            self.repeats_known += sum(self.streak.restarts.values())
-        self.end_streak(following.outage)
+            self.restarts_with_known_steps += sum(self.streak.restarts_by_cause.values())
+        self.end_streak(following.outage_seconds)
 
     def end_streak(self, outage: float | None = None) -> None:
         """Add the time of the latest series of restarts to the sums, by cause, and begin an empty series.
@@ -371,13 +375,13 @@ class Sums(Struct, kw_only=True, omit_defaults=True):
         """
         streak = self.streak
         self.streak = Streak()
-        leaders_seconds = sum(streak.seconds.values())
-        restarts = sum(streak.restarts.values())
+        leaders_seconds = sum(streak.seconds_by_cause.values())
+        restarts = sum(streak.restarts_by_cause.values())
 
         factor = 1.0
         extra_per_restart = 0.0
         if outage is not None:
-            self.measured += restarts
+            self.restarts_with_known_time += restarts
             if outage < leaders_seconds:
                 # Workers may make steps for a while after their round has ended. Scale all causes down alike.
                 factor = outage / leaders_seconds
@@ -385,49 +389,49 @@ class Sums(Struct, kw_only=True, omit_defaults=True):
                 # The rest is the time that the workers needed to start. Each restart gets an equal share.
                 extra_per_restart = (outage - leaders_seconds) / max(1, restarts)
 
-        causes = dict.fromkeys([*streak.restarts, *streak.seconds])  # each once, in a fixed order
+        causes = dict.fromkeys([*streak.restarts_by_cause, *streak.seconds_by_cause])  # each once, in a fixed order
         for cause in causes:
-            measured = streak.seconds.get(cause, 0.0) * factor
-            extra = streak.restarts.get(cause, 0) * extra_per_restart
-            _add(self.seconds, cause, measured + extra)
+            measured = streak.seconds_by_cause.get(cause, 0.0) * factor
+            extra = streak.restarts_by_cause.get(cause, 0) * extra_per_restart
+            _add(self.seconds_by_cause, cause, measured + extra)
 
 
 class JobTotals(Struct, kw_only=True, omit_defaults=True):
     """All that is remembered of a job."""
 
-    first_id: str = ""
+    first_round_id: str = field(default="", name="first_id")
     """The id of its latest round 1; empty if that was dropped before anybody added it up."""
-    began: str = ""
-    ended: str = ""
+    began_at: str = field(default="", name="began")
+    ended_at: str = field(default="", name="ended")
     outcome: str = ""
-    rounds: Count = 0
+    round_count: Count = field(default=0, name="rounds")
     earlier_rounds: Count = 0
     """The rounds before the latest round 1. If a job has no nodes for so long that the backend forgets its round
     number, it counts from 1 again."""
-    nodes: Count = 0
-    notes: dict[Count, Notes] = {}
+    member_count: Count = field(default=0, name="nodes")
+    notes_by_round: dict[Count, Notes] = field(default={}, name="notes")
     sums: Sums = field(default_factory=Sums)
 
-    def after(self, event: Event) -> JobTotals:
+    def add_event(self, event: Event) -> JobTotals:
         """Add an event to these totals in place, and return them. If the event begins another job, return new ones.
 
         A second round 1 need not be another job: after a long time without nodes, the same job counts from 1 again.
         """
         if isinstance(event, RoundDecided | RoundCompleted) and self._is_new_first_round(event):
             if self._is_other_job(event.round_id):
-                new_totals = JobTotals(first_id=event.round_id, began=event.at)
-                return new_totals.after(event)
+                new_totals = JobTotals(first_round_id=event.round_id, began_at=event.at)
+                return new_totals.add_event(event)
 
             # The same job goes on after a long pause, and counts from 1 again.
-            self.first_id = event.round_id
-            self.earlier_rounds = self.rounds
+            self.first_round_id = event.round_id
+            self.earlier_rounds = self.round_count
 
         self._add(event)
         return self
 
     def _is_new_first_round(self, event: RoundDecided | RoundCompleted) -> bool:
         """Whether the event announces a round 1 that was not seen before. Each round is announced by both events."""
-        return event.round == 1 and event.round_id != self.first_id
+        return event.round == 1 and event.round_id != self.first_round_id
 
     def _is_other_job(self, first_id: str) -> bool:
         """Whether the new round 1 with the id ``first_id`` begins another job, instead of continuing this one.
@@ -436,91 +440,91 @@ class JobTotals(Struct, kw_only=True, omit_defaults=True):
         """
         if self.outcome:
             return True  # this one has ended
-        if not self.first_id:
+        if not self.first_round_id:
             return True  # this job's command is unknown, so nothing shows that the new round continues it
 
         # The id of a round includes a checksum of the command.
-        return facts_of(self.first_id).first_command_checksum != facts_of(first_id).first_command_checksum
+        return facts_of(self.first_round_id).first_command_checksum != facts_of(first_id).first_command_checksum
 
     def _add(self, event: Event) -> None:
         """Add an event of this job to the notes of its round. Move the rounds that become old into the sums."""
         if isinstance(event, RunClosed):
-            self.ended = event.at
+            self.ended_at = event.at
             self.outcome = event.outcome
             return
         if isinstance(event, RoundDecided):
-            self.nodes = _clamp_count(event.world)
+            self.member_count = _clamp_count(event.world)
 
         # Events count rounds from the latest round 1, and the totals from the job's very first round.
         number = self.earlier_rounds + getattr(event, "round", 0)  # not every kind of event has a round
         if isinstance(event, ProgressResumed) and event.last_round:
             event = replace(event, last_round=self.earlier_rounds + event.last_round)
 
-        if isinstance(event, JobStopped) and number != self.rounds:
+        if isinstance(event, JobStopped) and number != self.round_count:
             return  # a provisional stop counts only for the latest round; its writer has missed a round
         if number <= self.sums.last_round:
             return  # the event is late, and its round is in the sums already
         if number > LARGEST_NUMBER:
             return  # the entry is damaged
-        self.notes.setdefault(number, Notes()).add(event)
+        self.notes_by_round.setdefault(number, Notes()).add(event)
 
-        if number > self.rounds:
-            self.rounds = number
-            self.ended = self.outcome = ""  # a job that has a new round has not ended
+        if number > self.round_count:
+            self.round_count = number
+            self.ended_at = self.outcome = ""  # a job that has a new round has not ended
             self._sum_up(number - OPEN_ROUNDS)
 
     @property
     def alive_at(self) -> float:
         """When the job was last known alive in its last round, in seconds since 1970; 0 if that is unknown."""
-        return self.notes.get(self.rounds, Notes()).alive_at
+        return self.notes_by_round.get(self.round_count, Notes()).alive_at
 
     def last_wait(self, until: float | None) -> float:
         """Return the seconds for which the job has waited for a next round that has not formed, up to ``until``.
 
         ``until`` is a time of day, or None if the job's nodes have gone. The wait then ends when the job was last
-        known to be alive, and counts as 0 if it is shorter than ``TOGETHER``.
+        known to be alive, and counts as 0 if it is shorter than ``TOGETHER_SECONDS``.
         """
-        notes = self.notes.get(self.rounds, Notes())
-        if not notes.waited:
+        notes = self.notes_by_round.get(self.round_count, Notes())
+        if not notes.waited_seconds:
             return 0.0
         if until is None:
             # A short wait does not count: when a job is cancelled, its last node waits a moment for the others.
-            return notes.waited if notes.waited >= TOGETHER else 0.0
-        return round(notes.waited + max(0.0, until - notes.alive_at), 3)
+            return notes.waited_seconds if notes.waited_seconds >= TOGETHER_SECONDS else 0.0
+        return round(notes.waited_seconds + max(0.0, until - notes.alive_at), 3)
 
     @property
     def was_interrupted(self) -> bool:
         """Ctrl-C has ended the job. The run was closed as failed only so that no node goes on."""
-        return self.outcome == "failed" and bool(self.notes.get(self.rounds, Notes()).interrupted)
+        return self.outcome == "failed" and bool(self.notes_by_round.get(self.round_count, Notes()).interrupted_ids)
 
-    def total(self, *, has_stopped: bool) -> Sums:
+    def sum_all_rounds(self, *, has_stopped: bool) -> Sums:
         """Return the sums of all rounds. A job ``has_stopped`` if all its nodes have gone before its end."""
         # Summing up removes the notes of the last rounds. Work on a copy, because more events may come for them.
         totals = deepcopy(self)
         if has_stopped:
-            totals.notes[self.rounds].drop_faults_of_stop()
-        totals._sum_up(self.rounds)
+            totals.notes_by_round[self.round_count].drop_faults_of_stop()
+        totals._sum_up(self.round_count)
 
         sums = totals.sums
         sums.end_streak()
 
         # Each round but the first follows a restart, a gap or a pause. If fewer were counted, the backend has dropped
         # events before anybody added them up, and the cause of those restarts is unknown.
-        expected = self.rounds - 1
-        counted = sums.gaps + sums.pauses + sum(sums.restarts.values())
-        _add(sums.restarts, "unknown", max(0, expected - counted))
+        expected = self.round_count - 1
+        counted = sums.gap_count + sums.pause_count + sum(sums.restarts_by_cause.values())
+        _add(sums.restarts_by_cause, "unknown", max(0, expected - counted))
         return sums
 
     def _sum_up(self, last: int) -> None:
         """Add the rounds up to the number ``last`` to the job's sums, and drop the separate notes on each of them."""
-        for number in sorted(self.notes):
+        for number in sorted(self.notes_by_round):
             if number > last:
                 break
 
-            following = self.notes.get(number + 1)
-            if following is None and number < self.rounds:
+            following = self.notes_by_round.get(number + 1)
+            if following is None and number < self.round_count:
                 following = Notes()  # there was such a round, but its events are missing
-            self.sums.add_round(number, self.notes.pop(number), following)
+            self.sums.add_round(number, self.notes_by_round.pop(number), following)
 
 
 def _add(sums: dict[Cause, int] | dict[Cause, float], cause: Cause, amount: float) -> None:

@@ -23,7 +23,7 @@ def describe_job(verb: str, rounds: int, seconds: float | None, loss: str) -> st
     return f"{verb} {counted(rounds, 'round')}{length}{ending}."
 
 
-def describe_loss(seconds: float, restarts: int, steps: int, step_seconds: float, *, is_complete: bool) -> str:
+def describe_lost_time(seconds: float, restarts: int, steps: int, step_seconds: float, *, is_complete: bool) -> str:
     """Say that the ``restarts`` have cost ``seconds``, and that ``steps`` were done twice, which took ``step_seconds``.
 
     ``is_complete`` is false if some restart was not fully measured. The cost is then only a lower bound.

@@ -35,7 +35,7 @@ class Timekeeper:
         """The pauses between two writes grow with the time since this moment."""
         self._waits_since = math.inf
         """Since when this node waits for the next round; infinite if it does not."""
-        self.due = math.inf
+        self.next_write_at = math.inf
         """The monotonic time of the next provisional stop; infinite if this node is no timekeeper."""
 
     def hear(self, event: Event, now: float) -> None:
@@ -45,19 +45,19 @@ class Timekeeper:
             self._round = event
             self._began = now
             self._waits_since = math.inf
-            self.due = now + SHORTEST_PAUSE if event.rank == 0 else math.inf
+            self.next_write_at = now + SHORTEST_PAUSE if event.rank == 0 else math.inf
         elif self._round is None or getattr(event, "round", 0) > self._round.round:
             # This node is in no round, or the event is about a later one: the job goes on without this node.
             self._round = None
-            self.due = math.inf
+            self.next_write_at = math.inf
         elif isinstance(event, RunClosed):
             # The history now says when the job has ended, so it needs no more provisional stops.
-            self.due = math.inf
+            self.next_write_at = math.inf
         elif isinstance(event, MembersLost | NoticeGiven):
             # This node leads, and sees members go. It becomes a timekeeper, because rank 0 may be among them. It
             # begins with short pauses, because the whole job may stop soon.
             self._began = now
-            self.due = now + SHORTEST_PAUSE
+            self.next_write_at = now + SHORTEST_PAUSE
         elif isinstance(event, NodeJoining):
             # This node has left its round, and waits for the next. If it joins several times, the first time counts.
             self._waits_since = min(self._waits_since, now)
@@ -75,13 +75,13 @@ class Timekeeper:
         # history would show its leaving as a fault.
         is_interrupted = leaves == "interrupted"
         reports_interrupt = is_interrupted and own_round.rank < FIRST_RANKS
-        is_timekeeper = self.due != math.inf
+        is_timekeeper = self.next_write_at != math.inf
         if not is_timekeeper and not reports_interrupt:
             return None
 
         age = now - self._began
         pause = min(SHORTEST_PAUSE + age / AGE_PER_SECOND_OF_PAUSE, LONGEST_PAUSE)
-        self.due = math.inf if leaves else now + pause
+        self.next_write_at = math.inf if leaves else now + pause
 
         waited = max(0.0, now - self._waits_since)  # 0 while this node does not wait for a round
         return JobStopped(

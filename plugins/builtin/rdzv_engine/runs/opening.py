@@ -14,9 +14,9 @@ from rdzv_core.registry import rendezvous_handler_registry as registry
 from rdzv_core.text import clean
 from rdzv_engine.runtime.handler import DynamicRendezvousHandler
 
-PATH = re.compile(r"[/~]|\.\.?(/|$)")
+START_OF_PATH = re.compile(r"[/~]|\.\.?(/|$)")
 """Matches the start of ``/data``, ``~/runs``, ``./runs``, ``../runs``, ``.`` and ``..``."""
-FILE = "file"
+FILE_SCHEME = "file"
 """The backend that declares this scheme also gets the endpoints that are paths."""
 EXTRA_FOR_PATHS = "folder"
 """What we advise to install if no backend does."""
@@ -70,25 +70,25 @@ def find_backend(endpoint: str) -> str:
     """
     scheme, separator, _ = endpoint.partition("://")
     if not separator:  # no URL: a path, or an address such as HOST:PORT, which fits any backend
-        return _backend_for_paths() if PATH.match(endpoint) else ""
+        return _backend_for_paths() if START_OF_PATH.match(endpoint) else ""
 
-    if scheme.lower() != FILE:
+    if scheme.lower() != FILE_SCHEME:
         backend_of_scheme = registry.backend_of(scheme.lower())
         return name_in_registry(backend_of_scheme)
 
     # A file:// URL goes to a backend that is itself named "file", and otherwise to the backend for paths.
-    if FILE in registry.names():
-        return FILE
+    if FILE_SCHEME in registry.names():
+        return FILE_SCHEME
     if backend := _backend_for_paths():
         return backend
 
     # No backend takes the URL. Return a name all the same, so that the registry raises its usual error for it.
-    return registry.backend_of(FILE)
+    return registry.backend_of(FILE_SCHEME)
 
 
 def _backend_for_paths() -> str:
     """Return the installed backend that takes paths; empty if there is none, and we know of none to install."""
-    backend = registry.backend_of(FILE)
+    backend = registry.backend_of(FILE_SCHEME)
     if backend in registry.names():
         return backend
     if hint := Installation.read().hint(EXTRA_FOR_PATHS):

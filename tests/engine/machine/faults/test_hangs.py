@@ -58,7 +58,7 @@ def standing(*positions):
     ],
 )
 def test_hang_is_blamed_on_the_rank_that_is_behind_and_not_waiting(positions, host):
-    assert stall_cause(standing(*positions), 1).host == host
+    assert stall_cause(standing(*positions), 1).blamed_host == host
 
 
 @pytest.mark.parametrize(
@@ -99,7 +99,7 @@ def test_missing_report_prevents_a_hang_verdict_unless_other_nodes_show_a_cause(
 )
 def test_rank_without_samples_counts_as_a_delay_and_not_as_a_hang(positions):
     assert stall_cause(standing(*positions), 1) is None
-    assert find_delay(standing(*positions), 1).is_complete
+    assert find_delay(standing(*positions), 1).is_job_still
 
 
 def with_standstill(records, **changes):
@@ -110,7 +110,10 @@ def with_standstill(records, **changes):
 def test_hard_limit_ends_a_round_only_if_all_nodes_are_overdue_and_a_worker_lives(has_all_reports):
     first, second = standing(rests(a=7), works(a=7))
     assert stall_cause([first, *with_standstill([second], overdue=True)], 1, has_all_reports=has_all_reports) is None
-    assert stall_cause(with_standstill([first, second], overdue=True), 1, has_all_reports=has_all_reports).host == ""
+    assert (
+        stall_cause(with_standstill([first, second], overdue=True), 1, has_all_reports=has_all_reports).blamed_host
+        == ""
+    )
     assert (
         stall_cause(with_standstill(standing({"exited": True}), overdue=True), 1, has_all_reports=has_all_reports)
         is None
@@ -119,7 +122,7 @@ def test_hard_limit_ends_a_round_only_if_all_nodes_are_overdue_and_a_worker_live
 
 def test_a_rank_that_has_exited_is_named_and_its_host_is_not_blamed():
     cause = stall_cause(standing(waits(a=8), {"exited": True, "begun": {"a": 7}}), 1)
-    assert (cause.host, cause.reason) == ("", "rank 1 on h1 has exited; rank 0 on h0 waits in backward")
+    assert (cause.blamed_host, cause.reason) == ("", "rank 1 on h1 has exited; rank 0 on h0 waits in backward")
 
 
 def test_stall_blame_prefers_collective_counts_to_stack_traces():
@@ -127,7 +130,7 @@ def test_stall_blame_prefers_collective_counts_to_stack_traces():
         stall = Stall(rank=0, step=1, seconds=9, places=(Place(rank=0, where="x", waits=guess),))
         return replace(record, report=replace(record.report, stall=stall))
 
-    assert stall_cause([*map(stalled, standing(waits(a=8), works(a=7)), [False, True])], 1).host == "h1"
+    assert stall_cause([*map(stalled, standing(waits(a=8), works(a=7)), [False, True])], 1).blamed_host == "h1"
 
 
 def test_a_delay_names_who_keeps_whom_waiting_for_how_long_and_where():
@@ -138,14 +141,14 @@ def test_a_delay_names_who_keeps_whom_waiting_for_how_long_and_where():
     )
 
     assert find_delay(with_standstill(standing(works(a=7), rests(a=7)), moves=True), 1) is None
-    assert delay.is_complete
-    assert not find_delay(with_standstill(standing(works(a=7), waits(a=8)), moves=True), 1).is_complete
+    assert delay.is_job_still
+    assert not find_delay(with_standstill(standing(works(a=7), waits(a=8)), moves=True), 1).is_job_still
 
     assert find_delay(standing({**works(a=7), "sign": "process 9 (wandb) reads"}, rests(a=7)), 1).reason == (
         "the job has not moved for 60 s: rank 0 on h0 is in save; rank 1 on h1 is in load. "
         "No restart, because rank 0 may be at work: process 9 (wandb) reads"
     )
-    assert find_delay(standing({**waits(a=8), "works": True}, waits(a=8)), 1).node is None
+    assert find_delay(standing({**waits(a=8), "works": True}, waits(a=8)), 1).awaited_member is None
 
 
 @pytest.mark.parametrize("last", [{"works": True}, {"waits": True}, {}])

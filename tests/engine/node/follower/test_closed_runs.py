@@ -34,7 +34,7 @@ def one_closes_and_another_starts_the_job_again(
     newcomer = cluster.node("c", 1, 2, **SLOW_LEAVERS)
     joining = newcomer.join()
     cluster.advance(60.0)
-    assert joining.result(0).assignment.world == 1
+    assert joining.result(0).assignment.member_count == 1
     stays.cut = False
     cluster.advance(6.0)
     return stays, newcomer
@@ -57,7 +57,7 @@ def test_a_member_that_still_finishes_a_job_that_succeeded_is_left_alone(cluster
     newcomer.leave()
     next_one = cluster.node("d", 1, 2, **SLOW_LEAVERS).join()
     cluster.advance(60.0)
-    assert next_one.result(0).assignment.world == 1, "the next leader does not take it for a newcomer"
+    assert next_one.result(0).assignment.member_count == 1, "the next leader does not take it for a newcomer"
 
 
 def test_dropped_member_is_told_to_stop_even_after_the_others_succeed(

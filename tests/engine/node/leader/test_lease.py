@@ -46,7 +46,7 @@ def test_leader_with_minority_settings_steps_down_and_gets_an_error(cluster: Ses
     nodes = [cluster.node(name, 2, 2) for name in "ab"]
     joins = [node.join() for node in nodes]
     cluster.advance(6.0)
-    assert {promise.result(0).assignment.world for promise in joins} == {2}
+    assert {promise.result(0).assignment.member_count for promise in joins} == {2}
     with pytest.raises(RendezvousStateError, match=r"nodes 2:2.*nodes 3:3"):
         refused.result(0)
     assert any("does not lead for 15 s: most nodes use other settings" in line for line in odd.session.reporter.story)

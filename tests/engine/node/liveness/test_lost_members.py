@@ -50,7 +50,7 @@ def test_survivors_of_a_dead_member_are_told_and_go_on(cluster: SessionCluster, 
     assert [node.session.follower.waiting for node in nodes] == [1, 1]
     joins = [node.join() for node in nodes]
     cluster.advance(2.0)
-    assert [promise.result(0).assignment.world for promise in joins] == [2, 2]
+    assert [promise.result(0).assignment.member_count for promise in joins] == [2, 2]
 
 
 @pytest.mark.parametrize(("dead", "reporter"), [(0, 1), (2, 0)], ids=["the leader", "a follower"])

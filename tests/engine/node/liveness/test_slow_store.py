@@ -37,7 +37,7 @@ def test_a_decision_that_took_too_long_is_made_anew(cluster: SessionCluster):
     ]
     cluster.node("c", 2, 4).join()
     cluster.advance(1.1)
-    assert joined.result(0).assignment.world == 2
+    assert joined.result(0).assignment.member_count == 2
 
 
 @pytest.mark.parametrize("only", ["", "publish"], ids=["all calls", "publish"])

@@ -29,12 +29,12 @@ def counts_towards_limit(cause: Cause) -> bool:
     return cause.suspect is not None and not cause.is_gpu_fault
 
 
-def is_over_limit(cause: Cause, ledger: Ledger, rules: Rules) -> bool:
+def is_over_drain_limit(cause: Cause, ledger: Ledger, rules: Rules) -> bool:
     """Whether the limit forbids a drain for this cause."""
     return counts_towards_limit(cause) and ledger.unproven_drain_count >= most_drains(rules)
 
 
-def explain_limit(reason: str, ledger: Ledger) -> str:
+def explain_drain_limit(reason: str, ledger: Ledger) -> str:
     """Return the reason of a failure. If the ledger shows that the drains were in vain, say that first."""
     if not ledger.were_drains_in_vain:
         return reason

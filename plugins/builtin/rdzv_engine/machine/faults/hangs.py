@@ -21,7 +21,7 @@ class Standstills:
     """The reports of members that a worker has stopped moving. Each has *positions*, which say where its ranks are."""
 
     reports: tuple[tuple[Record, Standstill], ...]
-    is_complete: bool
+    have_all_live_reported: bool
     """Each live member that has not finished has reported one."""
     has_all_reports: bool = True
     """No other member lives that cannot report."""
@@ -41,7 +41,7 @@ class Standstills:
         return min((standstill.seconds for standstill in standstills), default=0.0)
 
     @property
-    def blocked_ranks(self) -> int:
+    def blocked_rank_count(self) -> int:
         """The number of ranks that do no work, and wait or may be waiting for their peers or their DataLoader.
 
         An idle rank in which a call holds the GIL may be waiting. It counts if the GIL of another live rank is free.
@@ -69,7 +69,7 @@ class Standstills:
     @property
     def is_job_still(self) -> bool:
         """Whether all members have reported that none of their workers moves."""
-        return self.is_complete and not any(standstill.moves for _, standstill in self.reports)
+        return self.have_all_live_reported and not any(standstill.moves for _, standstill in self.reports)
 
     @property
     def is_hang(self) -> bool:
@@ -77,7 +77,7 @@ class Standstills:
 
         Some waits do not show in the counts of collectives. So any rank that works may be the one that all wait for.
         """
-        if not self.is_complete or not self.blocked_ranks or self.shows_work:
+        if not self.have_all_live_reported or not self.blocked_rank_count or self.shows_work:
             return False
         if self.has_all_reports:
             return True
@@ -90,7 +90,7 @@ class Standstills:
     def is_overdue(self) -> bool:
         """Whether programs that report no steps have not moved for ``stall_timeout``, whatever they do."""
         has_program = any(not position.exited for _, position in self.positions)
-        return self.is_complete and has_program and all(standstill.overdue for _, standstill in self.reports)
+        return self.have_all_live_reported and has_program and all(standstill.overdue for _, standstill in self.reports)
 
     @property
     def behind(self) -> list[tuple[Record, Position]]:
@@ -103,7 +103,7 @@ class Standstills:
         return [(record, position) for record, position in self.positions if not position.waits and is_behind(position)]
 
     @property
-    def fingerprint(self) -> str:
+    def checksum(self) -> str:
         """A checksum that is equal for two rounds that hang in the same code, after the same number of collectives.
 
         Empty if no collective was counted: the code alone cannot tell a hang in one batch from a hang in a later one.
@@ -132,7 +132,7 @@ def collect_standstills(members: Sequence[Record], round_number: int, *, has_all
 
     unfinished = [record for record in members if not record.has_finished(round_number)]
     is_complete = bool(unfinished) and all(record.report_on(round_number).standstill for record in unfinished)
-    return Standstills(reports=tuple(reports), is_complete=is_complete, has_all_reports=has_all_reports)
+    return Standstills(reports=tuple(reports), have_all_live_reported=is_complete, has_all_reports=has_all_reports)
 
 
 def _has_waiting_rank(standstill: Standstill) -> bool:
@@ -152,10 +152,10 @@ def _highest_counts(positions: Sequence[Position]) -> dict[str, int]:
 class Delay:
     """The job does not move, or some of its ranks wait; but that is no reason to restart it."""
 
-    node: Record | None
+    awaited_member: Record | None
     """The member that they wait for; None if its report does not show that."""
     seconds: float
-    is_complete: bool
+    is_job_still: bool
     """All members have reported that none of their workers moves, so the number of ranks and the reason are final."""
     is_idle: bool
     """The delay is complete, and no rank shows a sign of work."""
@@ -163,7 +163,7 @@ class Delay:
     """Where the ranks are, and for how long."""
     reason: str
     """The situation, and why no restart follows."""
-    is_announced: bool = False
+    has_announced_pause: bool = False
     """A rank is in a pause that its program has announced."""
 
 
@@ -175,7 +175,7 @@ def find_delay(members: Sequence[Record], round_number: int, *, has_all_reports:
     """
     standstills = collect_standstills(members, round_number, has_all_reports=has_all_reports)
     is_job_still = standstills.is_job_still
-    is_delayed = standstills.blocked_ranks > 0 or is_job_still
+    is_delayed = standstills.blocked_rank_count > 0 or is_job_still
     if not is_delayed:
         return None
     if standstills.is_hang or standstills.is_overdue:  # the round restarts, so this is more than a delay
@@ -189,13 +189,13 @@ def find_delay(members: Sequence[Record], round_number: int, *, has_all_reports:
         situation = _describe_standstill(standstills)
 
     return Delay(
-        node=node,
+        awaited_member=node,
         seconds=standstills.seconds,
-        is_complete=is_job_still,  # all members have reported, so no further report will add to this delay
+        is_job_still=is_job_still,  # all members have reported, so no further report will add to this delay
         is_idle=is_job_still and not standstills.shows_work,
         situation=situation,
         reason=f"{situation}. No restart, because {_explain_no_restart(standstills)}",
-        is_announced=any(position.sign == Position.PAUSE for _, position in standstills.positions),
+        has_announced_pause=any(position.sign == Position.PAUSE for _, position in standstills.positions),
     )
 
 
@@ -267,12 +267,12 @@ def _explain_no_restart(standstills: Standstills) -> str:
         sign = f": {named.sign}" if named.sign else ""  # the sign of work, in words
         return f"rank {named.rank} may be at work{sign}"
 
-    if not standstills.is_complete:  # a live member has reported no standstill
+    if not standstills.have_all_live_reported:  # a live member has reported no standstill
         return "other nodes have not reported a hang"
 
     # Ranks are blocked, none works, and all live members have reported. is_hang is then false for only one reason: a
     # further member cannot report.
-    if standstills.blocked_ranks:
+    if standstills.blocked_rank_count:
         return "a node that is cut off from the backend may still be working"
 
     # No rank counts as blocked. If one holds the GIL, that means that all live ranks do: see blocked_ranks.

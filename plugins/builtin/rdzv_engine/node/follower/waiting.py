@@ -9,7 +9,7 @@ from rdzv_core.backend import CoordinationBackend
 from rdzv_core.errors import RendezvousError, visible
 from rdzv_core.events import FinishAwaited, RoundAwaited
 from rdzv_core.text import some
-from rdzv_engine.machine.rounds.missing_nodes import NAMED, describe_missing_nodes
+from rdzv_engine.machine.rounds.missing_nodes import MOST_NAMED_NODES, describe_missing_nodes
 from rdzv_engine.machine.state.record import split_by_nnodes
 from rdzv_engine.machine.state.register import Restart
 from rdzv_engine.machine.state.view import View
@@ -213,7 +213,7 @@ class WaitReports:
                     else:
                         names[rank] = f"{record.addr} (rank {rank})"
 
-        awaited = some(list(names.values()), NAMED)
+        awaited = some(list(names.values()), MOST_NAMED_NODES)
         if awaited:
             self._reporter.emit(FinishAwaited, round=register.round, reason=f"not finished: {awaited}")
 
