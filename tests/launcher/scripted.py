@@ -108,7 +108,7 @@ class ScriptedProcess:
     def own(self, pid: int) -> int:
         """Let a descendant end with the test."""
         if found := processes.stat(pid):
-            self._stack.callback(self._remove, pid, found.started)
+            self._stack.callback(self._remove, pid, found.start_ticks)
         return pid
 
     def _remove(self, pid: int, started: int) -> None:

@@ -79,7 +79,7 @@ def ask(
 def test_entry_point_pauses_gc_and_freezes_it_only_under_torchrun(monkeypatch: pytest.MonkeyPatch, is_torchrun: bool):
     seen = []
     monkeypatch.setattr(building, "build_handler", lambda *_: seen.append(gc.isenabled()))
-    monkeypatch.setattr("rdzv_launcher.private_torch.agent.under_the_launcher", lambda: is_torchrun)
+    monkeypatch.setattr("rdzv_launcher.private_torch.agent.is_under_torchrun", lambda: is_torchrun)
     monkeypatch.setattr(gc, "freeze", lambda: seen.append("frozen"))
     entry.create_handler_for_torchrun(None, "redis")
     assert seen == [False, *["frozen"] * is_torchrun]

@@ -47,7 +47,7 @@ def failed_workers() -> Exception:
     ],
 )
 def test_the_exception_in_flight_is_the_reason_of_a_shutdown(make, outcome: str | None, words: str):
-    found, reason = leaving.ending(make())
+    found, reason = leaving.infer_outcome(make())
     assert found == outcome
     assert words in reason
 
@@ -137,7 +137,7 @@ def test_after_a_signal_the_last_line_comes_before_torchs_traceback(cluster: Han
     rounds = Mock(agent=None)
 
     leaving.leave_at_signal(launcher._handler, rounds, "its launcher got SIGTERM", "preempted")
-    (when_workers_have_ended,) = rounds.current.workers.call_when_closed.call_args.args
+    (when_workers_have_ended,) = rounds.supervision.workers.call_when_closed.call_args.args
     when_workers_have_ended()
     assert "This node leaves the run: its launcher got SIGTERM." in caplog.text
 

@@ -328,13 +328,13 @@ class Agent:
             work=self._work,
             has_workers=self._has_processes,
             has_processes=self._has_processes,
-            wrote_at=now if is_slow else -math.inf,
+            workers_saving_at=now if is_slow else -math.inf,
             restarts_left=self._restarts_left,
             has_notice=self._notice_ends_at < math.inf,
             notice_ends_at=self._notice_ends_at,
-            sigterm_at=self._sigterm_at,
+            got_sigterm_at=self._sigterm_at,
             store_error=session.failure,
-            hosts_store=self.joined is not None and self.joined.assignment.rank == 0,
+            hosts_tcp_store=self.joined is not None and self.joined.assignment.rank == 0,
         )
 
     def _carry_out(self, order: supervisor.Order) -> None:
@@ -343,7 +343,7 @@ class Agent:
                 self._finish()
             case supervisor.ReportEnd(work=Work.GAVE_UP):
                 self._saved(self.crew)
-            case supervisor.ReportEnd(is_final=True) if self.world.plan.closes_at_once:
+            case supervisor.ReportEnd(is_out_of_restarts=True) if self.world.plan.closes_at_once:
                 self._shutdown("failed", "workers failed")
             case supervisor.ReportEnd():
                 self._report()
@@ -403,7 +403,7 @@ class Agent:
         elif self._work is Work.FAILED:
             failure = LOST_PEER
 
-        final = self._memory.is_final
+        final = self._memory.is_out_of_restarts
         allowed = self.world.plan.max_restarts
         self.node.post(WorkersEnded(None, failure, final=final, stopped=stopped, allowed=allowed))
 

@@ -95,11 +95,11 @@ def _without_garbage_collection() -> Iterator[None]:
     gc.disable()
     try:
         # This import is inside the pause too.
-        from rdzv_launcher.private_torch.agent import under_the_launcher
+        from rdzv_launcher.private_torch.agent import is_under_torchrun
 
         yield
         # Frozen objects in a cycle are never freed. That is harmless in torchrun, but not in a user's own program.
-        if under_the_launcher():
+        if is_under_torchrun():
             gc.freeze()
     finally:
         if was_enabled:

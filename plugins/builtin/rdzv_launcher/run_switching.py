@@ -39,13 +39,15 @@ class RunSwitchingHandler(torch_api.RendezvousHandler):  # type: ignore[misc] # 
     Args:
         search: Finds the run that this job should use now.
         build: Returns the handler for a run id.
-        same_runs: The ids that the job has with each alias of its master.
+        alias_run_ids: The ids that the job has with each alias of its master.
     """
 
-    def __init__(self, search: RunSearch, build: Callable[[str], TorchrunHandler], same_runs: Collection[str]) -> None:
+    def __init__(
+        self, search: RunSearch, build: Callable[[str], TorchrunHandler], alias_run_ids: Collection[str]
+    ) -> None:
         self._search = search
         self._build = build
-        self._same_runs = same_runs
+        self._alias_run_ids = alias_run_ids
         self._tried_runs: list[str] = []
         self._has_had_round = False
         self._enter_run(self._find_run())
@@ -99,18 +101,18 @@ class RunSwitchingHandler(torch_api.RendezvousHandler):  # type: ignore[misc] # 
     def _enter_run(self, run_id: str) -> None:
         """Build the handler for this run, and a watcher that looks for the job in other runs while the node waits.
 
-        Nodes of one job that spell the master's address differently may wait in different ones of ``_same_runs``.
+        Nodes of one job that spell the master's address differently may wait in different ones of ``_alias_run_ids``.
         """
         self._tried_runs.append(run_id)
         self._handler = self._build(run_id)
 
         # The node does not return to a run that it has left, unless that run is only another alias of its master.
         # It may have to return to such a run, because a node of an older release, which never moves, has come there.
-        abandoned_runs = {tried for tried in self._tried_runs if tried not in self._same_runs}
+        abandoned_runs = {tried for tried in self._tried_runs if tried not in self._alias_run_ids}
         self._watcher = _RunWatcher(
             partial(self._search.find, run_id),
             ignored_runs={run_id, *abandoned_runs},
-            has_other_aliases=run_id in self._same_runs,
+            has_other_aliases=run_id in self._alias_run_ids,
             handler=self._handler,
         )
         self._handler.observe(self._watcher.observe)

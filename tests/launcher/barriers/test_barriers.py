@@ -57,9 +57,9 @@ class Rendezvous:
         self.finished += 1
 
 
-def agent_store(below: Any = None, rank: int = 1, world: int = 2) -> tuple[AgentStore, Rendezvous]:
+def agent_store(below: Any = None, rank: int = 1, member_count: int = 2) -> tuple[AgentStore, Rendezvous]:
     rendezvous, below = Rendezvous(), below if below is not None else dist.HashStore()
-    return AgentStore(below, rendezvous, rank, world, rendezvous.await_outcome), rendezvous
+    return AgentStore(below, rendezvous, rank, member_count, rendezvous.await_outcome), rendezvous
 
 
 def test_agent_store_forwards_operations_to_the_wrapped_store():
@@ -159,14 +159,14 @@ def test_agents_do_not_wait_for_the_role_of_a_member_that_is_lost(rank):
     rendezvous.round_is_current = False
     first = 2 * rank
     assert waiting.result(within=SOON) == [(first, 4, first, 4), (first + 1, 4, first + 1, 4)]
-    assert not store.has_ranks
+    assert not store.are_ranks_known
 
 
 def test_workers_without_exchanged_ranks_trigger_a_restart(cluster: HandlerCluster):
     handler = torchrun_handler(cluster, 1, 1, stores=hash_stores())
     store = handler.next_rendezvous().store
     assert handler.num_nodes_waiting() == 0
-    store.has_ranks = False
+    store.are_ranks_known = False
     assert handler.num_nodes_waiting() == 1
 
 
@@ -191,9 +191,9 @@ def test_role_exchange_times_out_with_the_store_timeout():
         exchange_roles(store, 1)
 
 
-def exit_barrier(store: Any, world: int, timeout: float = 60.0) -> None:
+def exit_barrier(store: Any, member_count: int, timeout: float = 60.0) -> None:
     """As torch's agent does it at the end of a job."""
-    torch_store.barrier(store=store, world_size=world, key_prefix=BARRIER, barrier_timeout=timeout)
+    torch_store.barrier(store=store, world_size=member_count, key_prefix=BARRIER, barrier_timeout=timeout)
 
 
 def test_the_exit_barrier_of_torch_waits_for_the_outcome_and_not_for_the_store():

@@ -15,8 +15,8 @@ from tests.launcher.parts import called_from
 
 if importlib.util.find_spec("torch") is not None:
     from rdzv_launcher.private_torch.exits import create_exit, record_exit
-    from rdzv_launcher.private_torch.torch_errors import ending_with, torch_errors
-    from rdzv_launcher.supervisor.preemption import terminated
+    from rdzv_launcher.private_torch.torch_errors import create_final_exception, torch_errors
+    from rdzv_launcher.supervisor.preemption import create_sigterm_exception
 
 pytestmark = pytest.mark.needs_torch
 
@@ -40,10 +40,13 @@ def read(error_file) -> tuple[int, str]:
 @pytest.mark.parametrize(
     ("create", "expected"),
     [
-        (lambda: ending_with(70, errors.RendezvousClosedError("Closed."), "Failed: a bug."), (70, "Failed: a bug.")),
-        (lambda: ending_with(71, errors.RendezvousClosedError("Closed.")), (71, "Closed.")),
-        (lambda: ending_with(75, errors.RendezvousConnectionError("No answer.")), (75, "No answer.")),
-        (lambda: terminated(), (128 + signal.SIGTERM, "The launcher has received SIGTERM.")),
+        (
+            lambda: create_final_exception(70, errors.RendezvousClosedError("Closed."), "Failed: a bug."),
+            (70, "Failed: a bug."),
+        ),
+        (lambda: create_final_exception(71, errors.RendezvousClosedError("Closed.")), (71, "Closed.")),
+        (lambda: create_final_exception(75, errors.RendezvousConnectionError("No answer.")), (75, "No answer.")),
+        (lambda: create_sigterm_exception(), (128 + signal.SIGTERM, "The launcher has received SIGTERM.")),
     ],
     ids=["70", "71", "75", "143"],
 )
@@ -70,7 +73,7 @@ def test_error_file_is_written_if_no_shutdown_follows(error_file):
 
 def test_no_error_file_is_written_for_a_spare(error_file):
     spare = errors.RendezvousGracefulExitError("This node was a spare.")
-    in_torchrun(lambda: record_exit(ending_with(0, spare)))
+    in_torchrun(lambda: record_exit(create_final_exception(0, spare)))
     assert not error_file.exists()
 
 

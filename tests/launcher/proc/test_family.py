@@ -43,17 +43,17 @@ def test_family_contains_all_descendants_and_no_unrelated_process(start_process)
     worker, _stranger = start_process(*SHELL), start_process()
     child, daemon = worker.fork(), worker.fork("first=os.setsid")
     family = found(worker.process.pid)
-    assert set(family.living) == {worker.process.pid, worker.pid, child, daemon}
-    assert set(family.living) - set(family.attached) == {daemon}
+    assert set(family.living_pids) == {worker.process.pid, worker.pid, child, daemon}
+    assert set(family.living_pids) - set(family.attached_pids) == {daemon}
     assert list(family.ancestors(child)) == [worker.pid, worker.process.pid]
-    assert family.pythons() == [worker.pid]
+    assert family.topmost_python_pids() == [worker.pid]
 
 
 def test_a_child_of_another_thread_is_found(start_process):
     worker = start_process()
     worker.do("import _thread, _queue; pids = _queue.SimpleQueue()")
     worker.do("_thread.start_new_thread(lambda: (pids.put(fork()), wait()), ())")
-    assert worker.own(worker.get("pids.get()")) in found(worker.pid).living
+    assert worker.own(worker.get("pids.get()")) in found(worker.pid).living_pids
 
 
 @pytest.mark.usefixtures("either_kernel")
@@ -64,13 +64,13 @@ def test_orphan_is_found_although_no_earlier_scan_saw_it(start_process):
         parent.process.kill()
         parent.process.wait()
     family.look()
-    assert family.attached == [child]
+    assert family.attached_pids == [child]
 
 
 def test_worker_in_the_launchers_session_does_not_claim_sibling_processes(start_process):
     worker, _sibling = start_process(new_session=False), start_process(new_session=False)
     child = worker.fork()
-    assert set(found(worker.pid).attached) == {worker.pid, child}
+    assert set(found(worker.pid).attached_pids) == {worker.pid, child}
 
 
 def test_scan_reads_no_proc_files_of_unrelated_processes(start_process, monkeypatch):
@@ -87,7 +87,7 @@ def test_scan_reads_no_proc_files_of_unrelated_processes(start_process, monkeypa
 def test_process_with_a_reused_pid_is_neither_killed_nor_a_member(start_process):
     stranger = start_process()
     family = Family(stranger.pid)
-    family.members[stranger.pid] = family.members[stranger.pid]._replace(started=1)
+    family.members[stranger.pid] = family.members[stranger.pid]._replace(start_ticks=1)
     family.kill()
     assert family.adopted_pid(stranger.pid) is None
     family.look()
@@ -106,11 +106,11 @@ def test_a_kill_reaches_a_program_in_a_group_of_its_own(start_process, wrapper):
 def test_a_program_in_a_session_of_its_own_is_attached_once_it_is_included(start_process):
     worker = start_process(*SHELL, "setsid")
     family, loader = found(worker.process.pid), worker.fork()
-    assert family.attached == [worker.process.pid]
+    assert family.attached_pids == [worker.process.pid]
     family.include(worker.pid)
     family.include(os.getppid())  # no descendant of the launcher
     family.look()
-    assert set(family.attached) == {worker.process.pid, worker.pid, loader}
+    assert set(family.attached_pids) == {worker.process.pid, worker.pid, loader}
 
 
 def test_the_adopted_pid_is_the_child_of_the_launcher_above_the_program(start_process):
@@ -128,14 +128,14 @@ def test_a_zombie_is_a_member_that_does_not_live(start_process):
     worker = start_process()
     end(child := worker.fork())
     family = found(worker.pid)
-    assert (set(family.members), family.living) == ({worker.pid, child}, [worker.pid])
+    assert (set(family.members), family.living_pids) == ({worker.pid, child}, [worker.pid])
 
 
 def test_a_process_lives_while_one_of_its_threads_does(start_process):
     worker = start_process()
     worker.tell("import _thread, ctypes; _thread.start_new_thread(wait, ()); ctypes.CDLL(None).pthread_exit(0)")
     await_state(worker.pid, "Z")
-    assert found(worker.pid).living == [worker.pid]
+    assert found(worker.pid).living_pids == [worker.pid]
 
 
 def test_any_name_of_a_process_can_be_read(start_process):
@@ -173,12 +173,12 @@ def test_processes_that_cannot_be_read_for_a_moment_stay_in_their_family(start_p
 
     with unreadable_proc():
         family.look()
-        assert set(family.attached) == {worker.pid, child}
+        assert set(family.attached_pids) == {worker.pid, child}
         assert processes.is_alive(child)
         assert processes.is_unreadable(child)
 
     family.look()
-    assert set(family.attached) == {worker.pid, child}
+    assert set(family.attached_pids) == {worker.pid, child}
     assert not processes.is_unreadable(child)
 
 
@@ -190,7 +190,7 @@ def test_process_that_ends_while_nothing_can_be_read_leaves_its_family(start_pro
 
     with unreadable_proc():
         family.look()
-        assert not family.living
+        assert not family.living_pids
         assert not processes.is_alive(worker.pid)
         assert not processes.is_unreadable(worker.pid)
 
@@ -202,7 +202,7 @@ def test_worker_that_cannot_be_read_at_its_start_is_found_later(start_process):
         family = found(worker.pid)
 
     family.look()
-    assert set(family.attached) == {worker.pid, child}
+    assert set(family.attached_pids) == {worker.pid, child}
     assert family.has_session
 
 

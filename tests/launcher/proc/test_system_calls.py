@@ -113,5 +113,5 @@ def test_a_refusal_for_the_parent_does_not_hide_a_worker(waiting, kernel):
 
 
 def test_a_refusal_does_not_hide_a_later_process_with_the_same_id(waiting):
-    system_calls._started_by_refused_pid[waiting] = processes.stat(waiting).started - 1
+    system_calls._started_by_refused_pid[waiting] = processes.stat(waiting).start_ticks - 1
     assert waits_for_child(waiting)

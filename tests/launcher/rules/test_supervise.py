@@ -55,8 +55,8 @@ def describe(order: orders.Order) -> str:
     match order:
         case orders.Wait(until=until):
             return "Wait" if until == math.inf else f"Wait until {until:g}"
-        case orders.ReportEnd(work=work, is_final=is_final):
-            return f"Report {work.name}{', final' * is_final}"
+        case orders.ReportEnd(work=work, is_out_of_restarts=is_out_of_restarts):
+            return f"Report {work.name}{', final' * is_out_of_restarts}"
         case orders.Exit(ending=ending, status=status):
             return f"Exit with {status} ({ending.name})"
     return type(order).__name__
@@ -97,8 +97,8 @@ def test_supervisor_decisions_match_the_table(stanza: Stanza):
 
 @pytest.mark.parametrize(("now", "is_explained"), [(0.01, False), (2.0, True)])
 def test_the_longer_time_of_a_saving_worker_is_logged_only_if_the_worker_needs_it(now, is_explained):
-    state = State(terminated_at=0.0, kill_timeout=2.0)
-    _, wait = supervise(state, Facts(now=now, wrote_at=-1.0), Limits())
+    state = State(sigterm_sent_at=0.0, kill_timeout=2.0)
+    _, wait = supervise(state, Facts(now=now, workers_saving_at=-1.0), Limits())
     assert (wait.until, bool(wait.why)) == (30, is_explained)
 
 
@@ -110,15 +110,15 @@ CHANGES = st.fixed_dictionaries(
         "outlook": st.sampled_from(Outlook),
         "outcome": st.sampled_from(["success", "failed", "closed", "ended"]),
         "restarts_left": st.integers(0, 1),
-        "sigterm_at": st.just(0.0),
+        "got_sigterm_at": st.just(0.0),
         "notice_ends_at": st.floats(0, 100),
         "is_peer_stopping": st.booleans(),
-        "wrote_at": st.floats(0, 100),
-        "saved_at": st.floats(0, 100),
+        "workers_saving_at": st.floats(0, 100),
+        "main_thread_saved_at": st.floats(0, 100),
         "any_wrote_at": st.floats(0, 100),
         "may_be_saving": st.booleans(),
         "store_error": st.just(NAMED["away"]),
-        **dict.fromkeys(("gone", "is_planned", "has_notice", "has_ranks", "hosts_store"), st.booleans()),
+        **dict.fromkeys(("gone", "is_planned", "has_notice", "are_ranks_known", "hosts_tcp_store"), st.booleans()),
     },
 )
 
@@ -135,7 +135,11 @@ def test_supervisor_exits_with_0_only_on_success_and_rejoins_only_without_proces
         assert not isinstance(last, orders.Wait) or last.until > facts.now
         assert not isinstance(last, orders.Exit) or last.status or facts.news.outcome == "success"
         assert not isinstance(last, orders.Rejoin) or (orders.Terminate in said and not facts.has_processes)
-        if facts.has_notice and facts.now >= facts.notice_ends_at + orders.LEADER_SECONDS and not facts.news.outcome:
+        if (
+            facts.has_notice
+            and facts.now >= facts.notice_ends_at + orders.LEADER_WAIT_SECONDS
+            and not facts.news.outcome
+        ):
             assert not isinstance(last, orders.GoOn)
 
         if isinstance(last, orders.Rejoin | orders.Exit):

@@ -125,7 +125,7 @@ class RandomJob:
         patch.setattr(processes, "list_numbers", lambda _: [])
         patch.setattr(processes, "find_children", lambda: lambda pid: [n for n in stats if stats[n].parent == pid])
         patch.setattr(processes, "is_python", lambda pid: "python" in stats[pid].name)
-        patch.setattr(processes, "trains", lambda pid: "trains" in stats[pid].name)
+        patch.setattr(processes, "has_training_threads", lambda pid: "trains" in stats[pid].name)
         patch.setattr(sampler, "read_threads", lambda pids: {pid: self._thread(pid) for pid in pids})
 
     def start(self, parent: int, name: str, *, is_fork: bool = False) -> int:

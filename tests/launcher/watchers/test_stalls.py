@@ -78,7 +78,7 @@ def test_a_node_stalls_when_the_time_of_its_last_worker_is_over(timeout, workers
         pytest.param(10, WorkerSigns(), id="silent"),
         pytest.param(10, stepped(1, 1), id="first step"),
         pytest.param(10, stepped(1, 0, pause=math.inf), id="endless pause"),
-        pytest.param(10, stepped(1, program_ended_at=2), id="program_ended_at"),
+        pytest.param(10, stepped(1, program_ended_at=2), id="ended"),
     ],
 )
 def test_no_stall_without_the_option_or_for_a_starting_paused_or_ended_worker(timeout, signs):

@@ -43,13 +43,13 @@ class Shared(Protocol):
 
 
 def all_arrive(
-    store: Any, world: int, is_current: Callable[[], bool], timeout: float, shared: Sequence[Shared] = ()
+    store: Any, member_count: int, is_current: Callable[[], bool], timeout: float, shared: Sequence[Shared] = ()
 ) -> bool:
     """Wait until all members have reached the store.
 
     Args:
         store: The store of the round, which rank 0 hosts.
-        world: The number of members.
+        member_count: That of the round.
         is_current: Returns whether the round is still valid. It is not after the loss of a member, for example.
         timeout: In seconds.
         shared: What the members tell each other meanwhile.
@@ -66,14 +66,14 @@ def all_arrive(
     # When should_wait() says no, the thread gives the round up, and gets VERDICT_SECONDS to learn the verdict.
     try:
         have_all_arrived = call_store(
-            partial(_share_and_arrive, store, world, shared), should_wait, grace=VERDICT_SECONDS
+            partial(_share_and_arrive, store, member_count, shared), should_wait, grace=VERDICT_SECONDS
         )
     except dist.DistError:
         return False  # rank 0 has ended, and its store with it
     return bool(have_all_arrived)  # None if the store has not answered
 
 
-def _share_and_arrive(store: Any, world: int, shared: Sequence[Shared], stop: threading.Event) -> bool:
+def _share_and_arrive(store: Any, member_count: int, shared: Sequence[Shared], stop: threading.Event) -> bool:
     """Write this member's ``shared`` values to the store, wait for all members, and then read their values.
 
     Return whether all have arrived. If not, the values are not read.
@@ -81,7 +81,7 @@ def _share_and_arrive(store: Any, world: int, shared: Sequence[Shared], stop: th
     for part in shared:
         part.offer(store)
 
-    if not _arrive(store, world, stop):
+    if not _arrive(store, member_count, stop):
         return False
 
     with suppress(dist.DistError):  # the verdict holds for all members, even if this one cannot read any more
@@ -90,9 +90,9 @@ def _share_and_arrive(store: Any, world: int, shared: Sequence[Shared], stop: th
     return True
 
 
-def _arrive(store: Any, world: int, stop: threading.Event) -> bool:
+def _arrive(store: Any, member_count: int, stop: threading.Event) -> bool:
     """Count this member, and wait for the verdict until ``stop`` is set. Return whether all have arrived."""
-    is_last = store.add(COUNT, 1) == world
+    is_last = store.add(COUNT, 1) == member_count
     if is_last:
         return _propose_verdict(store, ALL_CAME)
 

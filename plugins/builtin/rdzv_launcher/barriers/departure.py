@@ -18,9 +18,9 @@ LONGEST_WAIT = 5.0
 """Seconds to wait for the other agents: many times the usual pause between two checks of the workers."""
 
 
-def await_all_notified(store: Any, world: int, planned: Callable[[], bool]) -> None:
-    """Wait until all ``world`` members of the round know of the restart.
+def await_all_notified(store: Any, member_count: int, planned: Callable[[], bool]) -> None:
+    """Wait until all ``member_count`` members of the round know of the restart.
 
     ``planned`` returns whether all of them were at work when the restart was decided. Otherwise nobody waits.
     """
-    await_count(store, COUNT, world, planned, LONGEST_WAIT)
+    await_count(store, COUNT, member_count, planned, LONGEST_WAIT)

@@ -12,7 +12,7 @@ import time
 from collections.abc import Iterator
 from contextlib import contextmanager
 
-from rdzv_launcher.private_torch.agent import under_the_launcher
+from rdzv_launcher.private_torch.agent import is_under_torchrun
 
 logger = logging.getLogger("rdzv_core.torchrun")
 
@@ -51,7 +51,7 @@ def record_exit(ending: BaseException | None) -> None:
 
     reason = vars(ending).pop(_REASON, "")  # it is removed, so that the file is written once
     path = os.environ.get("TORCHELASTIC_ERROR_FILE")
-    if not reason or not path or not under_the_launcher():
+    if not reason or not path or not is_under_torchrun():
         return
 
     # These are the keys of the file that torchrun writes for a failed worker. TorchX fails without "errorCode".

@@ -25,7 +25,7 @@ class Daemons:
                 self._saves[session].look(pids, now, connections)
 
     @property
-    def saving(self) -> list[int]:
+    def saving_pids(self) -> list[int]:
         """The processes of the daemons that were ever seen to save or upload."""
         saving = []
         for session, pids in self._by_session().items():
@@ -34,7 +34,7 @@ class Daemons:
         return saving
 
     def _by_session(self) -> dict[int, list[int]]:
-        daemons = set(self._family.living) - set(self._family.attached)
+        daemons = set(self._family.living_pids) - set(self._family.attached_pids)
         sessions = defaultdict(list)
         for pid in sorted(daemons):
             sessions[self._family.members[pid].session].append(pid)

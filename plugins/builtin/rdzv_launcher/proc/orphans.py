@@ -64,7 +64,7 @@ class Orphans:
             if found is None or found.is_alive:
                 continue  # only a zombie can be reaped
 
-            identity = pid, found.started
+            identity = pid, found.start_ticks
             zombie_since = earlier_zombies.get(identity, now)
             self._zombies[identity] = zombie_since
 
@@ -88,7 +88,12 @@ class Orphans:
 
 def _descendants(families: Iterable[Family]) -> Collection[tuple[int, int]]:
     """Return the id and the start of each process that a worker has started."""
-    return {(pid, stat.started) for family in families for pid, stat in family.members.items() if pid != family.first}
+    return {
+        (pid, stat.start_ticks)
+        for family in families
+        for pid, stat in family.members.items()
+        if pid != family.first_pid
+    }
 
 
 def may_have_zombie() -> bool:

@@ -96,7 +96,7 @@ def read_call(pid: int, thread: int) -> Call | None:
             return parse_call(file.readall(), _MACHINE)
     except PermissionError:
         if found := processes.stat(pid):
-            _started_by_refused_pid[pid] = found.started
+            _started_by_refused_pid[pid] = found.start_ticks
         return None
     except OSError:  # the thread has gone, or the launcher has no free file descriptor for a moment
         return None
@@ -106,7 +106,7 @@ def _was_refused(pid: int) -> bool:
     if pid not in _started_by_refused_pid:
         return False
     found = processes.stat(pid)
-    return found is None or found.started == _started_by_refused_pid[pid]
+    return found is None or found.start_ticks == _started_by_refused_pid[pid]
 
 
 def waits_for_child(pid: int) -> bool:

@@ -26,7 +26,7 @@ class LauncherResult(Enum):
     FAILED = "has failed"
 
 
-BY_RESULT = {
+STATUS_BY_RESULT = {
     LauncherResult.RELEASED: 0,
     LauncherResult.UNFIT: 69,
     LauncherResult.TERMINATED: 143,
@@ -35,15 +35,15 @@ BY_RESULT = {
 }
 """For launchers that leave while the job may go on. ``docs/troubleshooting.md`` has the cases."""
 
-BY_OUTCOME = {"success": 0, "failed": 1, "no progress": 70, "closed": 71, None: 75}
+STATUS_BY_OUTCOME = {"success": 0, "failed": 1, "no progress": 70, "closed": 71, None: 75}
 """For those that stayed. 69, 70 and 75 are ``EX_UNAVAILABLE``, ``EX_SOFTWARE`` and ``EX_TEMPFAIL`` of sysexits.h."""
 
 
 def exit_status(outcome: str | None, result: LauncherResult) -> int:
     """Return the status of a launcher. ``outcome`` is that of its handler."""
-    if result in BY_RESULT:
-        return BY_RESULT[result]
-    return BY_OUTCOME.get(outcome, BY_OUTCOME[None])
+    if result in STATUS_BY_RESULT:
+        return STATUS_BY_RESULT[result]
+    return STATUS_BY_OUTCOME.get(outcome, STATUS_BY_OUTCOME[None])
 
 
 def result_after(error: RendezvousError, outcome: str | None, *, is_replaced: bool) -> LauncherResult:

@@ -34,11 +34,11 @@ def schedule_second_sigterm(memory: SharedMemory, samplers: Iterable[WorkerSampl
     """
     programs = []
     for sampler in samplers:
-        is_running = sampler.program in sampler.family.attached
+        is_running = sampler.program_pid in sampler.family.attached_pids
         # Ask before the first signal too: a handler may remove itself, and then save.
         if is_running and _lacks_python_handler(memory, sampler.rank):
-            started = sampler.family.members[sampler.program].started
-            programs.append(_Program(sampler.rank, sampler.program, started))
+            started = sampler.family.members[sampler.program_pid].start_ticks
+            programs.append(_Program(sampler.rank, sampler.program_pid, started))
 
     if programs:
         _call_later(lambda: _repeat(memory, programs))

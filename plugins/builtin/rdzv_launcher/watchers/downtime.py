@@ -49,7 +49,7 @@ class Downtime(Watcher):
 
     def look(self, snapshot: NodeSnapshot, /) -> Iterable[Action]:
         if self._signs_after_warm_up is None and (progressing := _progressing(snapshot)):
-            busiest = _with_most_progress(progressing)
+            busiest = _with_most_calls(progressing)
             is_past_first_step = busiest.progress_count > 1
             if is_past_first_step:
                 self._signs_after_warm_up = busiest
@@ -66,7 +66,7 @@ class Downtime(Watcher):
         if not progressing:
             return  # this round has made no progress, so the outage still counts from the stop of an earlier round
 
-        self._measure_call_seconds(_with_most_progress(progressing))
+        self._measure_call_seconds(_with_most_calls(progressing))
         last_progress_at = max(signs.progress_called_at for signs in progressing)
         self._last_progress = _LastProgress(
             at=last_progress_at, round=snapshot.round.number, step=furthest_step(progressing)
@@ -105,7 +105,7 @@ class Downtime(Watcher):
         if self._resumed_at is None:
             self._resumed_at = min(signs.progress_called_at for signs in progressing)
 
-        signs = _with_most_progress(progressing)
+        signs = _with_most_calls(progressing)
         stride = self._stride or 1
         repeated = None  # unknown
         # The repeated steps can be counted only if both rounds have reported steps, and these never start anew.
@@ -153,5 +153,5 @@ def _progressing(snapshot: NodeSnapshot) -> list[WorkerSigns]:
     return [signs for signs in snapshot.signs_by_rank.values() if signs.progress_count]
 
 
-def _with_most_progress(workers: list[WorkerSigns]) -> WorkerSigns:
+def _with_most_calls(workers: list[WorkerSigns]) -> WorkerSigns:
     return max(workers, key=lambda signs: signs.progress_count)
