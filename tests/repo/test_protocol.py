@@ -35,7 +35,7 @@ def arrows() -> list[tuple[str, str, list[str]]]:
 
 def tried() -> set[tuple[str, str]]:
     """State and answer of each case of the truth table, which is held against the code."""
-    cases = re.findall(r"^(\w+)[^|\n]*(?:\|[^|\n]*){3}\| -> (\w+(?: spare)?)", FOLLOW_TABLE, flags=re.MULTILINE)
+    cases = re.findall(r"^(\w+)[^|\n]*(?:\|[^|\n]*){3}\| -> (\w+(?: \w+_spare)?)", FOLLOW_TABLE, flags=re.MULTILINE)
     return {(state, answer if answer.split()[0] in ("Wait", "Ended") else answer.split()[0]) for state, answer in cases}
 
 
@@ -50,7 +50,7 @@ def test_the_diagram_has_no_dead_end_and_no_unknown_word():
     places = {place for before, after, _ in arrows() for place in (before, after)}
     leads_on = {before for before, after, _ in arrows() if after != before}
     assert places == leads_on
-    labels = {label.removesuffix(" spare") for _, _, labels in arrows() for label in labels}
+    labels = {label.partition(" ")[0] for _, _, labels in arrows() for label in labels}
     assert labels == ANSWERS | CALLS
 
 

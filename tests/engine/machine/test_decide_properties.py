@@ -19,7 +19,9 @@ from tests.engine.machine.draw import FRESH, IDS, TIMES, all_rules, policies, ti
 pytestmark = pytest.mark.slow
 
 
-def asked(view: View, rules: Rules, policy: Policy, memory: Timers, now: float, fresh: WriteStamp = FRESH) -> Decision:
+def decision_for(
+    view: View, rules: Rules, policy: Policy, memory: Timers, now: float, fresh: WriteStamp = FRESH
+) -> Decision:
     return decide(view, rules, policy, memory, now, fresh)
 
 
@@ -36,7 +38,7 @@ def is_inside(record: Record, register: Register, members: dict[str, int] | None
 @given(scenes)
 def test_new_round_has_between_min_and_max_distinct_waiting_nodes(scene):
     view, rules, *_ = scene
-    decision = asked(*scene)
+    decision = decision_for(*scene)
     if not decision.member_ids:
         return
 
@@ -53,7 +55,7 @@ def test_new_round_has_between_min_and_max_distinct_waiting_nodes(scene):
 
 @given(scenes)
 def test_new_round_number_exceeds_every_round_seen_so_far(scene):
-    view, decision = scene[0], asked(*scene)
+    view, decision = scene[0], decision_for(*scene)
     if decision.member_ids:
         seen = [r.last_left_round for r in view.records] + [view.register.round if view.register else 0]
         assert decision.register.round == 1 + max(seen)
@@ -74,7 +76,7 @@ def test_new_round_number_exceeds_every_round_seen_so_far(scene):
 @given(scenes)
 def test_new_round_waits_for_live_members_until_leave_timeout(scene):
     view, _, policy, memory, now = scene
-    decision = asked(*scene)
+    decision = decision_for(*scene)
     if not decision.member_ids or view.register is None:
         return
 
@@ -89,13 +91,13 @@ def test_new_round_waits_for_live_members_until_leave_timeout(scene):
 
 @given(scenes)
 def test_member_is_replaced_only_after_it_has_withdrawn_or_is_known_lost(scene):
-    view, decision = scene[0], asked(*scene)
+    view, decision = scene[0], decision_for(*scene)
     if not decision.member_ids or view.register is None or view.is_leader_informed or view.rank_by_member is None:
         return
     live = {r.node_id for r in view.records}
     silent = [n for n in view.rank_by_member if n not in live and n not in view.withdrawn_ids]
-    gone = [n for n in view.rank_by_member if n not in live]
-    assert not silent or view.register.lost_count >= len(gone)
+    absent_ids = [n for n in view.rank_by_member if n not in live]
+    assert not silent or view.register.lost_count >= len(absent_ids)
 
 
 @given(scenes)
@@ -104,12 +106,12 @@ def test_the_nodes_of_a_closed_run_write_nothing_more(scene):
     if view.register is not None:
         closed = Closed(by="b", outcome="success", reason="all is done", at="noon")
         view = replace(view, register=replace(view.register, closed=closed))
-        assert asked(view, *rest).register is None
+        assert decision_for(view, *rest).register is None
 
 
 @given(scenes)
 def test_each_write_increments_the_revision_and_keeps_job_identity_and_rules(scene):
-    view, decision = scene[0], asked(*scene)
+    view, decision = scene[0], decision_for(*scene)
     if decision.register is None:
         return
     assert decision.register.write_id == FRESH.write_id
@@ -123,12 +125,12 @@ def test_each_write_increments_the_revision_and_keeps_job_identity_and_rules(sce
 
 @given(scenes)
 def test_decide_is_deterministic(scene):
-    assert asked(*scene) == asked(*scene)
+    assert decision_for(*scene) == decision_for(*scene)
 
 
 @given(scenes)
 def test_a_leader_that_waits_is_never_woken_in_the_past(scene):
-    decision = asked(*scene)
+    decision = decision_for(*scene)
     if decision.register is None and decision.wake_at is not None:
         assert decision.wake_at > scene[4]
     assert decision.why
@@ -141,7 +143,7 @@ def test_leader_stops_writing_when_nothing_changes(scene):
 
     for step in range(4):
         fresh = replace(FRESH, round_id=f"fresh-{step}", write_id=f"fresh-{step}")
-        decision = asked(view, rules, policy, memory, now, fresh)
+        decision = decision_for(view, rules, policy, memory, now, fresh)
         if decision.register is None:
             return
         memory = decision.timers
@@ -173,7 +175,7 @@ def test_last_call_deadline_is_not_extended_by_later_arrivals(gaps, numbers, las
             live.append(_node(IDS[i], rules))
         else:
             now = wake_at
-        decision = asked(View(register=None, records=tuple(live)), rules, policy, memory, now)
+        decision = decision_for(View(register=None, records=tuple(live)), rules, policy, memory, now)
         memory, wake_at = decision.timers, decision.wake_at
         if decision.member_ids:
             formed = now
@@ -195,7 +197,7 @@ def test_leader_waits_exactly_two_intervals_after_the_register_is_lost(looks):
         now += gap
         begun = now if begun is None else begun
         view = View(register=None, records=records, is_leader_informed=not unfit)
-        decision = asked(view, rules, Policy(), memory, now)
+        decision = decision_for(view, rules, Policy(), memory, now)
         memory = decision.timers
 
         assert bool(decision.member_ids) == (now >= begun + 10.0)
@@ -226,7 +228,7 @@ def test_leave_timeout_counts_from_when_the_leader_first_sees_the_restart(times)
     policy, memory = Policy(leave_timeout=300.0), Timers()
 
     for now, _ in pairwise([*times, 0.0]):
-        decision = asked(view, rules, policy, memory, now)
+        decision = decision_for(view, rules, policy, memory, now)
         memory = decision.timers
 
         assert bool(decision.member_ids) == (now >= times[0] + 300.0)

@@ -81,9 +81,9 @@ def register(text: str) -> Register | None:
         waiting_count=int(said.get("waiting", 0)),
         lost_count=int(said.get("lost", 0)),
         drained={said["drained"]: Exclusion(reason="it is faulty")} if "drained" in said else {},
-        asks_for_claims="rollcall" in said,
+        asks_for_claims="asks_for_claims" in said,
         reason="as was said",
-        previous_life=said.get("after", ""),
+        previous_life=said.get("previous_life", ""),
         closed=closed,
     )
 

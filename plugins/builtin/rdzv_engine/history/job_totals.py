@@ -7,7 +7,7 @@ to which an event adds the same however often it comes. Older rounds are only in
 * A *streak* is a series of restarts without a training step between them. Its *outage* is the time from the last step
   before it to the first step after it.
 
-The structs of this module are stored in the history, so the names of their fields cannot change.
+These structs are stored in the history, so a field's ``name``, or else its attribute, must never change.
 """
 
 from __future__ import annotations
@@ -75,7 +75,7 @@ class Notes(Struct, kw_only=True, omit_defaults=True):
     # From the leader's decision to form the round.
     is_decided: bool = False
     seconds_between_rounds: Seconds = field(default=0.0, name="idle")
-    """The time since the end of the round before."""
+    """Since the end of the round before."""
     too_few_nodes_seconds: Seconds = field(default=0.0, name="short")
     """The part of ``seconds_between_rounds`` in which there were too few nodes."""
 
@@ -85,7 +85,6 @@ class Notes(Struct, kw_only=True, omit_defaults=True):
     last_step_round: Count = field(default=0, name="last_round")
     """The round of that last step; 0 if the node did not say."""
     repeated_steps: Count | None = field(default=None, name="repeated")
-    """How many steps are done twice."""
     repeated_seconds: Seconds = 0.0
 
     # Times of day, in seconds since 1970.
@@ -96,17 +95,15 @@ class Notes(Struct, kw_only=True, omit_defaults=True):
 
     # The faults that ended the round.
     lost_host_by_id: dict[str, str] = field(default={}, name="lost")
-    """The host of each lost member, by node id."""
     leaver_host_by_id: dict[str, str] = field(default={}, name="leavers")
-    """The host of each member that gave notice, by node id. See :data:`_UNNAMED_LEAVER`."""
+    """The members that gave notice. See :data:`_UNNAMED_LEAVER`."""
     highest_lost_count: Annotated[int, Meta(ge=0, le=MOST_NODES)] = field(default=0, name="most_lost")
     """The highest number of lost members that a leader has counted. It may not have known their ids."""
     failed_host: str | None = field(default=None, name="failed")
-    """The host whose workers failed; empty if no host is to blame."""
+    """Empty if no host is to blame."""
     hung_host: str | None = field(default=None, name="hung")
-    """The host whose workers hung; empty if no host is to blame."""
+    """Empty if no host is to blame."""
     hang_seconds: Seconds = field(default=0.0, name="standstill")
-    """For how long they had hung."""
 
     # From the last provisional stop: a ``JobStopped`` that a member has written in advance, while the job ran.
     alive_at: Seconds = 0.0
@@ -115,7 +112,7 @@ class Notes(Struct, kw_only=True, omit_defaults=True):
     lost_count_at_stop: Count = field(default=0, name="lost_before")
     """How many of ``lost_host_by_id`` came before it."""
     interrupted_ids: set[str] = field(default=set(), name="interrupted")
-    """The ids of members that have left at Ctrl-C. If the job has stopped in this round, its user has stopped it."""
+    """The members that have left at Ctrl-C. If the job has stopped in this round, its user has stopped it."""
 
     @classmethod
     def of(cls, events: Iterable[Event]) -> Notes:
@@ -232,10 +229,8 @@ class Notes(Struct, kw_only=True, omit_defaults=True):
 
         # A node that gave notice is reported as lost too, once it has gone.
         lost = [host for node_id, host in self.lost_host_by_id.items() if node_id not in self.leaver_host_by_id]
-        unnamed_losses = self.highest_lost_count - len(
-            self.lost_host_by_id
-        )  # a leader has counted them, but did not know their ids
-        lost += [""] * unnamed_losses
+        unnamed_losses = self.highest_lost_count - len(self.lost_host_by_id)
+        lost += [""] * unnamed_losses  # a leader has counted them, but did not know their ids
 
         faults: list[tuple[Cause, str]] = [("notice", host) for host in leavers]
         if self.hung_host is not None:
@@ -264,11 +259,10 @@ class Sums(Struct, kw_only=True, omit_defaults=True):
     restarts_by_cause: dict[Cause, Count] = field(default={}, name="restarts")
     seconds_by_cause: dict[Cause, Seconds] = field(default={}, name="seconds")
     restarts_with_known_time: Count = field(default=0, name="measured")
-    """The restarts whose whole time is known."""
     repeated_steps: Count = field(default=0, name="repeated")
     repeated_seconds: Seconds = 0.0
     restarts_with_known_steps: Count = field(default=0, name="repeats_known")
-    """The restarts for which it is known how many steps were done twice."""
+    """For these, it is known how many steps were done twice."""
     faults_by_host: dict[str, dict[Cause, Count]] = field(default={}, name="hosts")
     streak: Streak = field(default_factory=Streak, name="spell")
     gap_count: Count = field(default=0, name="gaps")
@@ -325,12 +319,10 @@ class Sums(Struct, kw_only=True, omit_defaults=True):
         else:
             self.gap_count += 1
             self.gap_seconds = round(self.gap_seconds + seconds, 3)
-            _add(
-                self.seconds_by_cause, "waiting", notes.waited_seconds
-            )  # before the gap, the last member had waited for more nodes
+            _add(self.seconds_by_cause, "waiting", notes.waited_seconds)  # the last member's wait before the gap
 
-    def _add_restart(self, number: int, cause: Cause, standstill: float, following: Notes) -> None:
-        """Count the restart that ends the round ``number``, and its time, including a hang of ``standstill`` seconds.
+    def _add_restart(self, number: int, cause: Cause, hang_seconds: float, following: Notes) -> None:
+        """Count the restart that ends the round ``number``, and its time, including a hang of ``hang_seconds``.
 
         Restarts without a training step between them are collected in a streak. Its true length, the outage, is known
         only when a node reports the first step after it.
@@ -346,7 +338,7 @@ class Sums(Struct, kw_only=True, omit_defaults=True):
         # The part of the time between the rounds in which nodes were lacking counts as waiting, and not for the cause.
         waiting = min(following.too_few_nodes_seconds, following.seconds_between_rounds)
         _add(self.streak.restarts_by_cause, cause, 1)
-        _add(self.streak.seconds_by_cause, cause, standstill + following.seconds_between_rounds - waiting)
+        _add(self.streak.seconds_by_cause, cause, hang_seconds + following.seconds_between_rounds - waiting)
         _add(self.streak.seconds_by_cause, "waiting", waiting)
 
         if following.outage_seconds is None:
@@ -367,10 +359,10 @@ class Sums(Struct, kw_only=True, omit_defaults=True):
             self.restarts_with_known_steps += sum(self.streak.restarts_by_cause.values())
         self.end_streak(following.outage_seconds)
 
-    def end_streak(self, outage: float | None = None) -> None:
+    def end_streak(self, outage_seconds: float | None = None) -> None:
         """Add the time of the latest series of restarts to the sums, by cause, and begin an empty series.
 
-        Leaders measure the time between rounds by cause. The true total is ``outage``: the seconds from the last
+        Leaders measure the time between rounds by cause. The true total is ``outage_seconds``, from the last
         training step before the series to the first after it. If that is known, the times are adjusted to add up to it.
         """
         streak = self.streak
@@ -380,14 +372,14 @@ class Sums(Struct, kw_only=True, omit_defaults=True):
 
         factor = 1.0
         extra_per_restart = 0.0
-        if outage is not None:
+        if outage_seconds is not None:
             self.restarts_with_known_time += restarts
-            if outage < leaders_seconds:
+            if outage_seconds < leaders_seconds:
                 # Workers may make steps for a while after their round has ended. Scale all causes down alike.
-                factor = outage / leaders_seconds
+                factor = outage_seconds / leaders_seconds
             else:
                 # The rest is the time that the workers needed to start. Each restart gets an equal share.
-                extra_per_restart = (outage - leaders_seconds) / max(1, restarts)
+                extra_per_restart = (outage_seconds - leaders_seconds) / max(1, restarts)
 
         causes = dict.fromkeys([*streak.restarts_by_cause, *streak.seconds_by_cause])  # each once, in a fixed order
         for cause in causes:
@@ -409,6 +401,7 @@ class JobTotals(Struct, kw_only=True, omit_defaults=True):
     """The rounds before the latest round 1. If a job has no nodes for so long that the backend forgets its round
     number, it counts from 1 again."""
     member_count: Count = field(default=0, name="nodes")
+    """Of its last round."""
     notes_by_round: dict[Count, Notes] = field(default={}, name="notes")
     sums: Sums = field(default_factory=Sums)
 
@@ -433,8 +426,8 @@ class JobTotals(Struct, kw_only=True, omit_defaults=True):
         """Whether the event announces a round 1 that was not seen before. Each round is announced by both events."""
         return event.round == 1 and event.round_id != self.first_round_id
 
-    def _is_other_job(self, first_id: str) -> bool:
-        """Whether the new round 1 with the id ``first_id`` begins another job, instead of continuing this one.
+    def _is_other_job(self, round_id: str) -> bool:
+        """Whether the new round 1 with the id ``round_id`` begins another job, instead of continuing this one.
 
         It continues a job that has not ended, if both ids of round 1 have the same checksum of the command, or none.
         """
@@ -444,7 +437,7 @@ class JobTotals(Struct, kw_only=True, omit_defaults=True):
             return True  # this job's command is unknown, so nothing shows that the new round continues it
 
         # The id of a round includes a checksum of the command.
-        return facts_of(self.first_round_id).first_command_checksum != facts_of(first_id).first_command_checksum
+        return facts_of(self.first_round_id).first_command_checksum != facts_of(round_id).first_command_checksum
 
     def _add(self, event: Event) -> None:
         """Add an event of this job to the notes of its round. Move the rounds that become old into the sums."""

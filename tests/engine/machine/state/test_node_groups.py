@@ -84,7 +84,7 @@ def test_leader_counts_unproven_losses_only_after_unbroken_store_contact(view: V
 def test_missing_count_is_not_negative_if_too_many_nodes_claim_a_round():
     """The list is lost and two nodes claim a round of one: somebody is wrong, and nobody is missing."""
     scene = Scene()
-    for line in ("round 4: a rollcall", "unreadable", "live: a claim=4/r4, b claim=4/r4"):
+    for line in ("round 4: a asks_for_claims", "unreadable", "live: a claim=4/r4, b claim=4/r4"):
         scene.play(line)
     groups = group_nodes(scene.view(), overstayed=False)
     assert (groups.absent_count, groups.lost_count) == (0, 0)

@@ -12,8 +12,8 @@ from rdzv_engine.machine.state.rules import PLACEMENTS, RESTARTS, Policy, Rules
 RULES = Rules(min_nodes=2, max_nodes=4, keep_alive_interval=5.0, ttl=15.0)
 
 
-def node_ids(world: int) -> list[str]:
-    return [f"{i * 2654435761 % 2**48:012x}" for i in range(world)]
+def node_ids(member_count: int) -> list[str]:
+    return [f"{i * 2654435761 % 2**48:012x}" for i in range(member_count)]
 
 
 def members(seats: list[str]) -> Page:
@@ -21,12 +21,12 @@ def members(seats: list[str]) -> Page:
 
 
 @given(st.integers(1, 5000))
-def test_each_member_finds_its_rank_on_the_one_page_that_it_reads(world: int):
-    seats = node_ids(world)
+def test_each_member_finds_its_rank_on_the_one_page_that_it_reads(member_count: int):
+    seats = node_ids(member_count)
     pages = paginate(members(seats))
-    assert len(pages) == page_count(world)
-    for rank in {0, world // 2, world - 1}:
-        page = pages[page_index(seats[rank], page_count(world))]
+    assert len(pages) == page_count(member_count)
+    for rank in {0, member_count // 2, member_count - 1}:
+        page = pages[page_index(seats[rank], page_count(member_count))]
         assert page.rank_by_id[seats[rank]] == rank
         assert page.round_id == "r1"
 
@@ -41,10 +41,11 @@ def test_pages_hold_every_member_once_whatever_its_id(seats: list[str]):
 
 
 @pytest.mark.parametrize(
-    ("world", "pages"), [(0, 1), (1, 1), (PAGE_SIZE, 1), (PAGE_SIZE + 1, 2), (2 * PAGE_SIZE, 2), (2 * PAGE_SIZE + 1, 3)]
+    ("member_count", "pages"),
+    [(0, 1), (1, 1), (PAGE_SIZE, 1), (PAGE_SIZE + 1, 2), (2 * PAGE_SIZE, 2), (2 * PAGE_SIZE + 1, 3)],
 )
-def test_page_count_follows_from_the_world_size(world: int, pages: int):
-    assert page_count(world) == pages
+def test_page_count_follows_from_the_member_count(member_count: int, pages: int):
+    assert page_count(member_count) == pages
 
 
 def test_pages_stay_below_three_times_the_page_size():

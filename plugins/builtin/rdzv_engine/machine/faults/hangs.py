@@ -121,8 +121,7 @@ class Standstills:
 def collect_standstills(members: Sequence[Record], round_number: int, *, has_all_reports: bool = True) -> Standstills:
     """Collect the reports of these live members that a worker has stopped moving in this round.
 
-    The result is complete if each of them that has not finished has sent one. ``has_all_reports`` is false if a
-    further member may be at work but cannot report.
+    ``has_all_reports`` is false if a further member may be at work but cannot report.
     """
     reports = []
     for record in members:
@@ -131,8 +130,10 @@ def collect_standstills(members: Sequence[Record], round_number: int, *, has_all
             reports.append((record, standstill))
 
     unfinished = [record for record in members if not record.has_finished(round_number)]
-    is_complete = bool(unfinished) and all(record.report_on(round_number).standstill for record in unfinished)
-    return Standstills(reports=tuple(reports), have_all_live_reported=is_complete, has_all_reports=has_all_reports)
+    have_all_reported = bool(unfinished) and all(record.report_on(round_number).standstill for record in unfinished)
+    return Standstills(
+        reports=tuple(reports), have_all_live_reported=have_all_reported, has_all_reports=has_all_reports
+    )
 
 
 def _has_waiting_rank(standstill: Standstill) -> bool:
@@ -158,13 +159,12 @@ class Delay:
     is_job_still: bool
     """All members have reported that none of their workers moves, so the number of ranks and the reason are final."""
     is_idle: bool
-    """The delay is complete, and no rank shows a sign of work."""
+    """The job is still, and no rank shows a sign of work."""
     situation: str
     """Where the ranks are, and for how long."""
     reason: str
     """The situation, and why no restart follows."""
     has_announced_pause: bool = False
-    """A rank is in a pause that its program has announced."""
 
 
 def find_delay(members: Sequence[Record], round_number: int, *, has_all_reports: bool = True) -> Delay | None:
@@ -182,16 +182,16 @@ def find_delay(members: Sequence[Record], round_number: int, *, has_all_reports:
         return None
 
     if awaited := _find_awaited_rank(standstills):
-        node, position = awaited
-        situation = _describe_wait(node, position, standstills)
+        awaited_member, position = awaited
+        situation = _describe_wait(awaited_member, position, standstills)
     else:
-        node = None
+        awaited_member = None
         situation = _describe_standstill(standstills)
 
     return Delay(
-        awaited_member=node,
+        awaited_member=awaited_member,
         seconds=standstills.seconds,
-        is_job_still=is_job_still,  # all members have reported, so no further report will add to this delay
+        is_job_still=is_job_still,
         is_idle=is_job_still and not standstills.shows_work,
         situation=situation,
         reason=f"{situation}. No restart, because {_explain_no_restart(standstills)}",
@@ -275,7 +275,7 @@ def _explain_no_restart(standstills: Standstills) -> str:
     if standstills.blocked_rank_count:
         return "a node that is cut off from the backend may still be working"
 
-    # No rank counts as blocked. If one holds the GIL, that means that all live ranks do: see blocked_ranks.
+    # No rank counts as blocked. If one holds the GIL, that means that all live ranks do: see blocked_rank_count.
     if any(position.mute for _, position in standstills.positions):
         return "all ranks hold the GIL, and may be computing"
     return "no rank is blocked on another part of the job, such as a collective or a DataLoader"

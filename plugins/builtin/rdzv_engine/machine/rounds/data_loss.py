@@ -24,9 +24,7 @@ def find_data_loss(view: View) -> str | None:
         has_any_left_a_round = any(record.last_left_round > 0 for record in view.records)
         if has_any_left_a_round or any(record.claim is not None for record in view.records):
             return "the register is empty, yet nodes have been in rounds"
-        if (
-            view.seen_job_rules
-        ):  # the leader has seen a job here that has not ended, or may have missed one in an outage
+        if view.seen_job_rules:  # the leader has seen an unended job here, or may have missed one in an outage
             return "the register is empty, and may have had a job"
         return None
 
@@ -54,15 +52,15 @@ def hold_after_data_loss(
     why = f"holding: {cause}"
     claim_request = _ask_for_claims(view, stamp)
 
-    # Each loss starts one hold. A new request for claims starts one too, even for the same cause: the store may have
+    # Each loss starts one wait. A new request for claims starts one too, even for the same cause: the store may have
     # lost the previous request, and the members need time to answer this one.
     is_new_loss = timers.data_loss_wait is None or timers.data_loss_wait.cause != cause
     if is_new_loss or claim_request is not None:
         # The awaited nodes may belong to a job with another keep-alive interval.
         awaited_rules = view.seen_job_rules or rules
-        hold = TimedWait(cause=cause, until=now + HOLD_INTERVALS * awaited_rules.keep_alive_interval)
+        wait = TimedWait(cause=cause, until=now + HOLD_INTERVALS * awaited_rules.keep_alive_interval)
         return Decision(
-            register=claim_request, wake_at=hold.until, timers=replace(timers, data_loss_wait=hold), why=why
+            register=claim_request, wake_at=wait.until, timers=replace(timers, data_loss_wait=wait), why=why
         )
 
     assert timers.data_loss_wait is not None  # or the loss would be new
@@ -74,7 +72,7 @@ def hold_after_data_loss(
 def _ask_for_claims(view: View, stamp: WriteStamp) -> Register | None:
     """If the list of members is lost, return a register that asks each member to say which round it is in.
 
-    The flag ``asks_for_claims`` is that request. Return None if the list is not lost, or the flag is set already.
+    Return None if the list is not lost, or the register asks already.
     """
     register = view.register
     if register is None or not register.round_id:
