@@ -14,12 +14,12 @@ import sys
 from random import Random
 from unittest.mock import patch
 
-from rdzv_engine.runtime.peers import ALONE_SECONDS, RECONNECT_SECONDS
+from rdzv_engine.runtime.peers import LONE_RECONNECT_SECONDS, RECONNECT_SECONDS
 from tests.simulator.plan import Crash, NodePlan, Plan
 from tests.simulator.world import World
 
 NODES, AT = 8, 2.0
-WAITS = {"fixed": (RECONNECT_SECONDS, 0.5), "default": (ALONE_SECONDS, None)}
+WAITS = {"fixed": (RECONNECT_SECONDS, 0.5), "default": (LONE_RECONNECT_SECONDS, None)}
 
 
 def restarts(deaths: int, waits: str, seed: int) -> tuple[int, int, int]:

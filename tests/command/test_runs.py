@@ -29,7 +29,7 @@ from rdzv_core.runs import JobStopped, look, note_namesake, read_history, read_n
 from rdzv_engine.machine.state.record import Record
 from rdzv_engine.machine.state.register import Page, Register
 from rdzv_engine.machine.state.rules import Rules
-from rdzv_engine.node.base.node_lists import publish
+from rdzv_engine.node.base.node_lists import publish_pages
 from rdzv_engine.runtime.signed import SignedBackend
 from rdzv_engine.wire import encode_record, encode_register
 
@@ -67,7 +67,7 @@ def test_member_pages_of_a_large_run_are_read_concurrently():
             return super().page(group, index)
 
     backend, members = Far(MemoryStore(), "a"), [f"n{number}" for number in range(16 * 8)]
-    (call,) = publish(Page(round_id="r1", rank_by_id={node: rank for rank, node in enumerate(members)}), 60.0)
+    (call,) = publish_pages(Page(round_id="r1", rank_by_id={node: rank for rank, node in enumerate(members)}), 60.0)
     backend.publish(*call.args)
     rules = Rules(min_nodes=1, max_nodes=len(members), keep_alive_interval=5, ttl=15)
     register = Register(
@@ -220,7 +220,7 @@ def test_history_lists_the_latest_other_runs_with_the_same_id():
 def stopped(monkeypatch: pytest.MonkeyPatch) -> MemoryBackend:
     """The run that the commands open. Its two nodes have left at Ctrl-C."""
     backend = remembering(FIRST, JobStopped(**ABOUT, round=1, reason="", interrupted=True))
-    (call,) = publish(Page(round_id="r1", rank_by_id={"n1": 0, "n2": 1}), 600.0)
+    (call,) = publish_pages(Page(round_id="r1", rank_by_id={"n1": 0, "n2": 1}), 600.0)
     backend.publish(*call.args)
     rules = Rules(min_nodes=1, max_nodes=2, keep_alive_interval=5, ttl=15)
     register = Register(life="l", revision=1, write_id="w", rules=rules, round=1, round_id="r1", member_count=2)

@@ -11,7 +11,7 @@ import time
 from typing import ClassVar
 
 from rdzv_engine.machine.state.register import Bootstrap
-from rdzv_engine.runtime.peers import ALONE_SECONDS, REPORTERS
+from rdzv_engine.runtime.peers import LAST_REPORTING_RANK, LONE_RECONNECT_SECONDS
 from tests.level_1 import fake_time
 
 
@@ -72,7 +72,7 @@ class ModelPeers:
         for other in filter(None, [self._rank_0, *self._members]):
             if news := other._own_news():
                 self._on_news(news)
-            if other._rank <= REPORTERS:
+            if other._rank <= LAST_REPORTING_RANK:
                 other._on_heartbeat(self._node_id, heartbeat)
 
     def send_hint(self, hint: bytes) -> None:
@@ -98,14 +98,14 @@ class ModelPeers:
 
     def close(self, *, left: bool = True) -> None:
         self._is_closed = True
-        witnesses = [member for member in self._members if member._rank <= REPORTERS]
+        witnesses = [member for member in self._members if member._rank <= LAST_REPORTING_RANK]
         witnesses += filter(None, [self._rank_0])
         self._leave_rank_0()
         for member in list(self._members):
             member._leave_rank_0()
 
         def report() -> None:
-            time.sleep(ALONE_SECONDS)
+            time.sleep(LONE_RECONNECT_SECONDS)
             for witness in witnesses:
                 witness._on_died(self._node_id)
 

@@ -65,7 +65,7 @@ def test_a_new_handler_leaves_other_nodes_of_its_process_alone(run: Run, kept_be
     start_joins([new_handler])
     eventually("the new node is in the store", lambda: new_handler._session.presence.is_announced, within=SOON)
 
-    assert runner.session.leaving is None
+    assert runner.session.leave_request is None
 
 
 @pytest.mark.parametrize("backend", ["c10d"])

@@ -100,7 +100,7 @@ class Agent:
         """What the supervisor knew when it last said to wait."""
         self._wake_at = math.inf
         if plan.min_nodes == plan.max_nodes and not plan.max_restarts:
-            node.session.presence.describe({FAILS_AT_LOSS_ATTRIBUTE: "1"})
+            node.session.presence.add_attributes({FAILS_AT_LOSS_ATTRIBUTE: "1"})
 
     def _enter(self, state: str) -> None:
         self.state = state
@@ -153,7 +153,9 @@ class Agent:
         if asked_at is None or news.unfit is not None or session.contact.outage_since is not None:
             asked_at = now
 
-        if session.failure is not None or machine_news.must_leave_unfit(news, now - asked_at, self.world.plan.ttl):
+        if session.error_for_user is not None or machine_news.must_leave_unfit(
+            news, now - asked_at, self.world.plan.ttl
+        ):
             self.world.checker[FairFailures].check_shared_fault_costs_no_host(self.node)
             self.outcome = "was not fit"
             self.is_final = True
@@ -275,7 +277,7 @@ class Agent:
         session = self.node.session
         crew = self.crew
         workers = self._work, self._has_processes, crew, crew is not None and crew.is_exit_barrier_open
-        return workers, session.follower.news, self._notice_ends_at, session.failure, self._sigterm_at
+        return workers, session.follower.news, self._notice_ends_at, session.error_for_user, self._sigterm_at
 
     @property
     def _notice_ends_at(self) -> float:
@@ -333,7 +335,7 @@ class Agent:
             has_notice=self._notice_ends_at < math.inf,
             notice_ends_at=self._notice_ends_at,
             got_sigterm_at=self._sigterm_at,
-            store_error=session.failure,
+            store_error=session.error_for_user,
             hosts_tcp_store=self.joined is not None and self.joined.assignment.rank == 0,
         )
 
@@ -454,7 +456,7 @@ class Agent:
 
     def _depart(self, deadline: float) -> None:
         """Leave when the leader has noted the report, as :meth:`rdzv_core.DynamicRendezvousHandler.end` does."""
-        if self.node.session.follower.may_depart or self.world.agenda.now >= deadline:
+        if self.node.session.follower.may_leave_without_loss or self.world.agenda.now >= deadline:
             self._leave("workers succeeded", "finish_timeout")
         else:
             self.world.agenda.after(MONITOR_INTERVAL, self.node.happen, self._depart, deadline)

@@ -217,7 +217,7 @@ def _a_round_forms_after_an_end_that_the_store_has_lost() -> None:
     world = running_job()
     while_open = world.store.snapshot()
     write(world, closed=BY_HAND)
-    world.nodes[1].session.replica.known = stored(world)
+    world.nodes[1].session.replica.own_job_register = stored(world)
 
     world.fall_back(while_open)
     form_round(world)
@@ -254,7 +254,7 @@ def _both_nodes_return_as_rank_0() -> None:
 
 @fires("check_rank_is_that_of_pages")
 def _a_node_returns_with_another_size() -> None:
-    return_again(running_job().nodes[0], world=3)
+    return_again(running_job().nodes[0], member_count=3)
 
 
 @fires("check_members_return_the_same")
@@ -284,7 +284,7 @@ def _a_node_returns_from_round_1_after_round_2() -> None:
 @fires("check_no_return_after_end")
 def _a_node_returns_after_it_has_read_the_end() -> None:
     world = running_job()
-    world.nodes[0].session.replica.stored = replace(stored(world), closed=BY_HAND)
+    world.nodes[0].session.replica.last_seen = replace(stored(world), closed=BY_HAND)
     return_again(world.nodes[0])
 
 
@@ -292,7 +292,7 @@ def _a_node_returns_after_it_has_read_the_end() -> None:
 def _a_member_is_still_connecting() -> None:
     world = running_job()
     follower = world.nodes[0].session.follower
-    follower.stage = structs.replace(follower.stage, address=stored(world).rank_0_address)
+    follower.stage = structs.replace(follower.stage, connecting_to=stored(world).rank_0_address)
     world.play_until(30.0)
 
 

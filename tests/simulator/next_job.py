@@ -62,7 +62,7 @@ class SecondJob:
 
         command = FIRST_COMMAND if self.is_awaited or self._plan.has_same_command else SECOND_COMMAND
         origin = Job(master_port=1, arguments_checksum=command).origin_json if self._plan.is_overridden else ""
-        node.session.presence.describe({COMMAND_ATTRIBUTE: command, ORIGIN_ATTRIBUTE: origin})
+        node.session.presence.add_attributes({COMMAND_ATTRIBUTE: command, ORIGIN_ATTRIBUTE: origin})
 
     def is_of_other_job(self, node: Node) -> bool:
         """Whether nodes of both jobs live, they may not share a round, and the run is not this node's."""

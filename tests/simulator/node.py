@@ -37,7 +37,7 @@ from rdzv_engine.node.base.orders import (
 from rdzv_engine.node.base.stage import Stage
 from rdzv_engine.node.leader.leading import LeaderTerm
 from rdzv_engine.node.session import Session
-from rdzv_engine.runtime.peers import RECONNECT_SECONDS, REPORTERS
+from rdzv_engine.runtime.peers import LAST_REPORTING_RANK, RECONNECT_SECONDS
 from tests.simulator.agenda import NodeClock
 from tests.simulator.checks.sound import Sound
 from tests.simulator.watchers import RosterWatcher, StateWatcher
@@ -138,12 +138,12 @@ class Node:
     @property
     def assignment(self) -> Assignment | None:
         """The round and rank of a member."""
-        return self.stage.member_of
+        return self.stage.member_assignment
 
     @property
     def has_other_key(self) -> bool:
         """It cannot read the register, or still waits for a job that it could not read."""
-        return self.world.key not in (None, self.key) or self.session._other_key is not None
+        return self.world.key not in (None, self.key) or self.session._other_key_wait is not None
 
     def has_been_fine_for(self, seconds: float) -> bool:
         """Whether this node has reached the store at full speed for so long."""
@@ -169,7 +169,7 @@ class Node:
         heartbeat = self.session.cut_off_members.own_heartbeat(self.stage, self.clock.monotonic())
         if heartbeat is not None:
             self.world.peers.send(self, PeerCutOff(self.node_id, heartbeat))
-        self.world.agenda.after(self.session.cut_off_members.pause, self.happen, self._send_heartbeat)
+        self.world.agenda.after(self.session.cut_off_members.heartbeat_interval, self.happen, self._send_heartbeat)
 
     def happen(self, do: Callable[..., None], *args: Any) -> None:
         """Let something happen to this node, now, or when it goes on; never if it is dead."""
@@ -414,7 +414,7 @@ class PeerNetwork:
         if node is None or not self.world.plan.peer_connections:
             return
         for member_id, (rank, rank_0) in self._rank_0_of.items():
-            if rank_0 is node and 0 < rank <= REPORTERS:
+            if rank_0 is node and 0 < rank <= LAST_REPORTING_RANK:
                 self._report(self.world.by_id[member_id], node)
             elif member_id == node.node_id and rank_0 is not node:
                 self._report(rank_0, node)
@@ -428,7 +428,7 @@ class PeerNetwork:
             member = self.world.by_id[member_id]
             if rank == 0 or node not in (member, rank_0):
                 continue
-            for end, other, reports in ((rank_0, member, True), (member, rank_0, rank <= REPORTERS)):
+            for end, other, reports in ((rank_0, member, True), (member, rank_0, rank <= LAST_REPORTING_RANK)):
                 noticed = self.world.rng.uniform(3.0, 4.0)
                 if noticed < seconds:
                     self.world.agenda.after(noticed, end.happen, end.post, PeerSilent(other.node_id, reports))
@@ -451,12 +451,12 @@ class PeerNetwork:
         """Carry a heartbeat to the node's peers. Each answers with its news; only the first ranks note it."""
         for other in self.peers_of(node):
             self.world.agenda.after(0.001, other.happen, self.tell, other, node)
-            if self._rank_0_of.get(other.node_id, (0,))[0] <= REPORTERS:
+            if self._rank_0_of.get(other.node_id, (0,))[0] <= LAST_REPORTING_RANK:
                 self.world.agenda.after(0.001, other.happen, other.post, heartbeat)
 
     def tell(self, node: Node, other: Node) -> None:
         """Carry the register that a node knows to another, once."""
-        known = node.session.replica.known
+        known = node.session.replica.own_job_register
         way = (node.node_id, other.node_id)
         if known is not None and self._told.get(way) is not known:
             self._told[way] = known

@@ -101,10 +101,14 @@ def _describe_register(register: Register | None) -> str:
     if register.round_id:
         parts.append(f"({register.round_id[:6]}, {register.member_count} members)")
     parts.append("bootstrap" if register.rank_0_address is not None else "no bootstrap")
-    counts = {name: getattr(register, name) for name in ("waiting", "lost", "finished")}
+    counts = {
+        "waiting": register.waiting_count,
+        "lost": register.lost_count,
+        "finished": register.legacy_finished_count,
+    }
     parts.extend(f"{name} {count}" for name, count in counts.items() if count)
     if register.asks_for_claims:
-        parts.append("rollcall")
+        parts.append("asks for claims")
     if register.closed is not None:
         parts.append(f"CLOSED by {register.closed.by} ({register.closed.outcome})")
     return f"life {register.life[:4]} " + " ".join(parts)
@@ -117,7 +121,7 @@ def _describe_arguments(call: Call) -> str:
     if call.name == "announce":
         record = decode_record(args[2])
         claim = f", claim {record.claim.round} ({record.claim.round_id[:6]})" if record.claim is not None else ""
-        flags = "".join(f", {name}" for name in ("steady", "done") if getattr(record, name))
+        flags = (", scale-up due" if record.is_scale_up_due else "") + (", done" if record.is_done else "")
         return f": seq {record.seq}, left {record.last_left_round}{claim}{flags}"
     if call.name == "publish":
         return f" of {args[0][:6]}"

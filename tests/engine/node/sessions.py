@@ -233,8 +233,8 @@ class SessionNode:
     def join(self, timeout: float = 60.0) -> Future:
         return self.tell(Join(timeout, Future())).promise
 
-    def close(self, only_own: bool = True) -> Future:
-        return self.tell(Close("success", "all is done", only_own, 5.0, Future())).promise
+    def close(self, only_own_round: bool = True) -> Future:
+        return self.tell(Close("success", "all is done", only_own_round, 5.0, Future())).promise
 
     def leave(self) -> None:
         self.tell(Leave("it is time", 2.0))

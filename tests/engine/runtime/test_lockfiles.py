@@ -140,14 +140,14 @@ def test_find_dead_returns_nothing_without_a_writable_folder(monkeypatch: pytest
 def test_many_launchers_on_one_host_share_their_lock_checks(folder: Path, monkeypatch: pytest.MonkeyPatch):
     checked, is_dead = [], LockFiles._delete_if_dead
     monkeypatch.setattr(LockFiles, "_delete_if_dead", lambda self, path: checked.append(path) or is_dead(self, path))
-    monkeypatch.setattr(lockfiles, "SHARED_SECONDS", 1000)
+    monkeypatch.setattr(lockfiles, "SKIP_CHECK_SECONDS", 1000)
     crowd = [LockFiles("run", f"node{number}", folder) for number in range(200)]
 
     assert not any(files.find_dead() for files in crowd)
     assert len(checked) < len(crowd)
 
     crowd[7].close(left=False)
-    monkeypatch.setattr(lockfiles, "SHARED_SECONDS", 0)
+    monkeypatch.setattr(lockfiles, "SKIP_CHECK_SECONDS", 0)
     assert crowd[0].find_dead() == {"node7"}
 
     for files in crowd:

@@ -59,7 +59,7 @@ def test_rank_0_reports_a_member_alive_that_is_cut_off_only_from_the_store(clust
     first, second = (nodes[ranks.index(rank)] for rank in range(2))
 
     second.backend.cut = True
-    cluster.until("it vouches", lambda: cluster.seen(first).report.cut_off_ranks == (1,))
+    cluster.until("it reports the cut-off member", lambda: cluster.seen(first).report.cut_off_ranks == (1,))
 
 
 def test_job_survives_a_wiped_store_without_a_restart(cluster: HandlerCluster):
@@ -251,7 +251,7 @@ def test_leader_with_an_internal_error_lets_another_node_lead(cluster: HandlerCl
 
 def test_internal_error_that_lasts_a_ttl_ends_the_node(cluster: HandlerCluster, alone: HandlerNode, monkeypatch):
     cluster.meet(alone)
-    monkeypatch.setattr(alone.handler._session.follower, "react", lambda *_: 1 / 0)
+    monkeypatch.setattr(alone.handler._session.follower, "follow_register", lambda *_: 1 / 0)
     cluster.until("its session has ended", lambda: alone.handler._runner.ended)
     cluster.until("its record is gone", lambda: not cluster.records)
     for call in (alone.handler.num_nodes_waiting, alone.handler.next_rendezvous):

@@ -52,7 +52,7 @@ class Launcher:
         self.peers.connect(assignment, Bootstrap(addr="127.0.0.1", port=1, peer_port=port))
 
     def meets(self, *names: str) -> None:
-        eventually(f"{self.name} is connected to {names}", lambda: {*self.peers._connected} == {*names})
+        eventually(f"{self.name} is connected to {names}", lambda: {*self.peers._connection_by_id} == {*names})
 
     def reports(self, *names: str) -> None:
         eventually(f"{self.name} reports {names}", lambda: self.reported)
@@ -102,7 +102,7 @@ def test_the_members_report_rank_0_when_nobody_listens_there_any_more(launcher, 
         member.meets("rank 0")
     way.die()
     first.reports("rank 0")
-    eventually("rank 4 has given up", lambda: fourth.peers._to_rank_0.done())
+    eventually("rank 4 has given up", lambda: fourth.peers._rank_0_task.done())
     assert fourth.reported == []
 
 
@@ -110,9 +110,9 @@ def test_a_member_keeps_its_connection_to_the_same_rank_0_and_reports_by_its_new
     member = launcher("a")
     member.joins(way.port, rank=4)
     member.meets("rank 0")
-    task = member.peers._to_rank_0
+    task = member.peers._rank_0_task
     member.joins(way.port, rank=1, round=2)
-    assert member.peers._to_rank_0 is task
+    assert member.peers._rank_0_task is task
     way.die()
     member.reports("rank 0")
     assert way.connections == 1
@@ -130,7 +130,7 @@ def test_a_member_connects_to_a_new_rank_0_at_the_address_of_the_last(launcher, 
 
 
 def test_a_connection_that_was_only_cut_is_made_again(launcher, rank_0, way, monkeypatch):
-    monkeypatch.setattr("rdzv_engine.runtime.peers.ALONE_SECONDS", 3.0)  # for busy machines
+    monkeypatch.setattr("rdzv_engine.runtime.peers.LONE_RECONNECT_SECONDS", 3.0)  # for busy machines
     one, other = launcher("a"), launcher("b")
     one.joins(way.port)
     rank_0.meets("a")
@@ -151,7 +151,7 @@ def test_a_connection_that_was_only_cut_is_made_again(launcher, rank_0, way, mon
 
 def test_members_have_more_time_to_come_back_if_several_connections_end(rank_0, monkeypatch):
     monkeypatch.setattr("rdzv_engine.runtime.peers.RECONNECT_SECONDS", 3600.0)
-    monkeypatch.setattr("rdzv_engine.runtime.peers.ALONE_SECONDS", 0.0)
+    monkeypatch.setattr("rdzv_engine.runtime.peers.LONE_RECONNECT_SECONDS", 0.0)
     pauses, sleep = [], asyncio.sleep
     monkeypatch.setattr(asyncio, "sleep", lambda seconds: sleep(pauses.append(seconds) or seconds))
 
@@ -226,7 +226,7 @@ def test_a_member_lets_go_of_rank_0_although_asyncio_has_swallowed_the_cancel(la
     member = launcher("a")
     member.joins(rank_0.peers.listen("127.0.0.1"))
     eventually("it is connected", is_connected.is_set)
-    task = member.peers._to_rank_0
+    task = member.peers._rank_0_task
 
     if then == "leaves":
         member.peers.close()
@@ -253,12 +253,12 @@ def test_the_end_of_an_old_connection_is_no_death_if_there_is_a_new_one(rank_0):
     with ExitStack() as stack:
 
         def connect(name: str) -> tuple[socket.socket, asyncio.StreamWriter]:
-            before = rank_0.peers._connected.get(name)
+            before = rank_0.peers._connection_by_id.get(name)
             connection = stack.enter_context(socket.create_connection(address, timeout=10))
             connection.sendall(f"{name}\n".encode())
             assert connection.recv(100) == b"rank 0  \n"
-            eventually(f"{name} is connected", lambda: rank_0.peers._connected.get(name) not in (None, before))
-            return connection, rank_0.peers._connected[name]
+            eventually(f"{name} is connected", lambda: rank_0.peers._connection_by_id.get(name) not in (None, before))
+            return connection, rank_0.peers._connection_by_id[name]
 
         old, writer = connect("a")
         connect("a")
@@ -293,7 +293,7 @@ def test_a_rank_0_that_says_goodbye_has_not_died(launcher, rank_0, way):
     member.joins(way.port)
     member.meets("rank 0")
     rank_0.peers.close()
-    eventually("it does not connect again", lambda: member.peers._to_rank_0.done())
+    eventually("it does not connect again", lambda: member.peers._rank_0_task.done())
     assert member.reported == []
 
 
@@ -398,7 +398,7 @@ def test_rank_0_sends_updates_in_reply_to_heartbeats_and_otherwise_at_its_goodby
         eventually("it has heard", lambda: rank_0.news in cut_off.told)
     rank_0.peers.close()
     for member in (cut_off, other):
-        eventually("it has read the goodbye", member.peers._to_rank_0.done)
+        eventually("it has read the goodbye", member.peers._rank_0_task.done)
 
     assert (cut_off.told, other.told, other.reported) == ([b"quiet", b"restart"], [b"restart"], [])
 
@@ -483,7 +483,7 @@ def test_a_member_does_not_rely_on_a_rank_0_without_hints(launcher, rank_0):
 
 
 def test_a_member_that_takes_hints_is_not_asked_before_it_can_have_noticed_a_reset(launcher, rank_0, monkeypatch):
-    """A firewall has reset only rank 0's end. The member does not poll yet, so it would miss the question."""
+    """A firewall has reset only rank 0's end. The member does not poll yet, so it would miss the probe."""
     waits = []
     real_sleep = asyncio.sleep
     monkeypatch.setattr(asyncio, "sleep", lambda seconds: waits.append(seconds) or real_sleep(0))
@@ -491,7 +491,7 @@ def test_a_member_that_takes_hints_is_not_asked_before_it_can_have_noticed_a_res
     with socket.create_connection(("127.0.0.1", rank_0.peers.listen("127.0.0.1")), timeout=30) as member:
         member.sendall(b"a   \n")
         rank_0.meets("a")
-        at_rank_0 = rank_0.peers._connected["a"].get_extra_info("socket")
+        at_rank_0 = rank_0.peers._connection_by_id["a"].get_extra_info("socket")
         eventually("it limits", lambda: at_rank_0.getsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT) == 4000)
         member.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
 

@@ -20,7 +20,7 @@ REGISTER = Register(life="life", revision=3, write_id="w", rules=rules("1:2"), i
 
 def sharing(run: str, key: str, known: Register | None = None) -> tuple[RegisterSharing, list[Message]]:
     replica, posted = Replica(Clock()), list[Message]()
-    replica.known = known
+    replica.own_job_register = known
     signer = SignedBackend(MemoryBackend(MemoryStore(), run), run, key) if key else None
     return RegisterSharing(replica, signer, posted.append), posted
 

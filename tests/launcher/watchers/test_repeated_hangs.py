@@ -32,7 +32,7 @@ def hang(run: FailingRun, workers: list[WorkerSigns]) -> float:
     for news in unsaid([*hangs.look(seen), *stalls.explain(seen, places), *hangs.explain(seen, places)]):
         node.tell(news)
         run.do("wait 0")
-    lost = node.session.follower.stage.own_report.still_seconds
+    lost = node.session.follower.stage.current_report.still_seconds
     run.do("a: join")
     return lost
 

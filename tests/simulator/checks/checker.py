@@ -103,14 +103,14 @@ class Checker:
             return None
 
         shutdown_in = None
-        pending = next(iter(node.session.requests.pending), None)
-        if isinstance(pending, Close) and pending.only_own:
+        pending = next(iter(node.session.requests.deadline_by_request), None)
+        if isinstance(pending, Close) and pending.only_own_round:
             shutdown_in = node.assignment.round_id if node.assignment is not None else ""
 
         # Decoding a large roster takes time, and only a new round needs it.
         register = decode_register(cast("bytes", call.args[0]))
         live = node.believed_live if self._is_new_round(register) else ()
-        known = node.session.replica.known
+        known = node.session.replica.own_job_register
         return Request(at=self._world.agenda.now, shutdown_in=shutdown_in, believed_live=frozenset(live), known=known)
 
     def on_call(self, node: Node, call: Call, request: Request | None, answer: Any) -> None:

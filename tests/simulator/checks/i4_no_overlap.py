@@ -89,7 +89,7 @@ class NoOverlap(Invariant):
 def _is_still_in(member: Node, last: Register, stored: Register | None) -> bool:
     """Whether the member takes itself to be in the last round, or may still learn that from its page."""
     stage = member.stage
-    if stage.done or stage.last_round >= last.round:
+    if stage.is_done or stage.last_left_round >= last.round:
         return False
     if stage.assignment is not None:
         return stage.assignment.round_id == last.round_id

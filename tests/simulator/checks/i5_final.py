@@ -117,11 +117,11 @@ class Final(Invariant):
 
     def check_no_node_knows_of_end(self, write: Write) -> None:
         for node in self.world.nodes:
-            if _is_end_of(node.session.replica.known, write.after.life) and self.truth.is_up_to_date(node):
+            if _is_end_of(node.session.replica.own_job_register, write.after.life) and self.truth.is_up_to_date(node):
                 raise Broken(self.name, f"round {write.after.round} formed, though {node} knew that the run was closed")
 
     def check_no_return_after_end(self, node: Node, assignment: Assignment) -> None:
-        if _is_end_of(node.session.replica.stored, assignment.life):
+        if _is_end_of(node.session.replica.last_seen, assignment.life):
             raise Broken(self.name, f"{node} returned from round {assignment.round} and knew that the run was closed")
 
     def check_member_is_of_this_life(self, member: Node, register: Register) -> None:

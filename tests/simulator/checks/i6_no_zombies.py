@@ -1,7 +1,7 @@
 """I6 No zombies: a node that was declared dead or superseded learns it within one interval after it is connected again.
 
-Without its store, it learns that from a node that it is connected to. Nobody vouches for long for a node that has died
-or is frozen. A slow store adds the time of some calls.
+Without its store, it learns that from a node that it is connected to. A node that has died or is frozen does not
+count as only cut off for long. A slow store adds the time of some calls.
 """
 
 from __future__ import annotations
@@ -31,8 +31,8 @@ class NoZombies(Invariant):
         """The same for a member that cannot reach the store, but has a peer that knows."""
         self._without_record = Stopwatch()
         """For how long each node has needed a record, and the store has had none."""
-        self._vouching_wrongly = Stopwatch()
-        """For how long each node has vouched for a dead or frozen member."""
+        self._reporting_wrongly = Stopwatch()
+        """For how long each node has reported a dead or frozen member as only cut off."""
         self._zombies: set[Node] = set()
         """The nodes that have at some time run on after their round, or after their record had gone."""
 
@@ -41,7 +41,7 @@ class NoZombies(Invariant):
             self.check_member_learns_from_store(node)
             self.check_member_learns_from_peers(node)
             self.check_node_announces_again(node)
-            self.check_only_live_members_are_vouched_for(node)
+            self.check_only_live_members_are_reported_as_cut_off(node)
             if node in self._zombies and node.served_since is not None:
                 self.has_judged = True
 
@@ -67,21 +67,21 @@ class NoZombies(Invariant):
             return
 
         self.has_judged = True
-        first_heartbeat = node.session.contact.at_risk_after + node.session.cut_off_members.pause
+        first_heartbeat = node.session.contact.record_safe_seconds + node.session.cut_off_members.heartbeat_interval
         if untold_for > first_heartbeat + CALL_SECONDS + SLACK + self.truth.delay:
             raise Broken(self.name, f"{node} runs its workers, and its peer knows that their round is over")
 
     def _only_peer_knows_end_of_round(self, node: Node) -> bool:
         if self.world.network.reaches(node) or node.paused:
             return False
-        if node.session.failure or node.stage.own_report.failure_text:
+        if node.session.error_for_user or node.stage.current_report.failure_text:
             return False  # its workers end anyway
         assignment = _undisturbed_round(node)
         if assignment is None:
             return False
 
         peers = [peer for peer in self.world.peers.peers_of(node) if not peer.paused]
-        return any(_ends_round(peer.session.replica.known, assignment) for peer in peers)
+        return any(_ends_round(peer.session.replica.own_job_register, assignment) for peer in peers)
 
     def check_node_announces_again(self, node: Node) -> None:
         needs_record = node.agent.state in ("joining", "running", "barrier")
@@ -94,27 +94,27 @@ class NoZombies(Invariant):
         if self._without_record.seconds_with_store(node, holds=is_missing) > self.truth.time_to_learn:
             raise Broken(self.name, f"{node} is {node.agent.state}, and the store has no record of it")
 
-    def check_only_live_members_are_vouched_for(self, node: Node) -> None:
-        is_wrong = any(member.paused or not member.alive for member in self._vouched_for_by(node))
+    def check_only_live_members_are_reported_as_cut_off(self, node: Node) -> None:
+        is_wrong = any(member.paused or not member.alive for member in self._reported_as_cut_off_by(node))
 
         # One interval for the last heartbeat, and another if rank 0 has passed it on.
         if (
-            self._vouching_wrongly.seconds_with_store(node, holds=is_wrong)
+            self._reporting_wrongly.seconds_with_store(node, holds=is_wrong)
             > self.plan.interval + self.truth.time_to_learn
         ):
-            raise Broken(self.name, f"{node} vouches for a member that has died or is frozen")
+            raise Broken(self.name, f"{node} reports a dead or frozen member as only cut off")
 
-    def _vouched_for_by(self, node: Node) -> list[Node]:
-        vouches = node.stage.own_report.cut_off_ranks
-        if not vouches or node.assignment is None:
+    def _reported_as_cut_off_by(self, node: Node) -> list[Node]:
+        cut_off_ranks = node.stage.current_report.cut_off_ranks
+        if not cut_off_ranks or node.assignment is None:
             return []
         ranks = self.truth.ranks[node.assignment.round_id]
-        return [self.world.by_id[node_id] for node_id, rank in ranks.items() if rank in vouches]
+        return [self.world.by_id[node_id] for node_id, rank in ranks.items() if rank in cut_off_ranks]
 
 
 def _undisturbed_round(node: Node) -> Assignment | None:
     """Return the assignment of a node whose workers run, and that sees no reason to stop them."""
-    if node.agent.state != "running" or node.session.follower.waiting:
+    if node.agent.state != "running" or node.session.follower.waiting_count:
         return None
     return node.assignment
 

@@ -77,7 +77,7 @@ class Deadlines(Invariant):
         if node.fine_since is None or latest.at >= self.truth.withdrawn_at.get(node.node_id, 0.0):
             return  # its last read could not show the round
 
-        if node.node_id in self.truth.ranks[register.round_id] and register.round > node.stage.last_round:
+        if node.node_id in self.truth.ranks[register.round_id] and register.round > node.stage.last_left_round:
             raise Broken(self.name, f"{node} timed out with a rank in round {register.round}")
 
     # --- not too late ------------------------------------------------------------------------------------
@@ -107,12 +107,12 @@ class Deadlines(Invariant):
         session = node.session
         deadlines = {}
         if node.stage.join is not None:
-            due = max(node.stage.join.due(node.clock.monotonic()), node.resumed_at)
+            due = max(node.stage.join.times_out_at(node.clock.monotonic()), node.resumed_at)
             deadlines["waits for a round"] = due + self.plan.bootstrap_timeout + self.plan.close_timeout
-        if session.leaving is not None:
+        if session.leave_request is not None:
             deadlines["tries to leave"] = session.leave_by + SLACK
-        if session.requests.pending:
-            deadlines["tries to close"] = min(session.requests.pending.values()) + 4 * SLACK
+        if session.requests.deadline_by_request:
+            deadlines["tries to close"] = min(session.requests.deadline_by_request.values()) + 4 * SLACK
         return deadlines
 
     def check_slow_leader_gives_way(self, node: Node) -> None:

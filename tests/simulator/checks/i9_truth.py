@@ -25,7 +25,7 @@ class TrueSuccess(Invariant):
 
     def on_success(self, node: Node) -> None:
         """A launcher is about to exit with 0. The round that closed the run must have finished, or else its own."""
-        known = node.session.replica.known
+        known = node.session.replica.own_job_register
         assert known is not None
         if known.closed is None and node.session.follower.news.closed is not None:
             known = self.truth.closed.get(known.life, known)  # it has read the end in the history

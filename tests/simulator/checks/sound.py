@@ -35,16 +35,17 @@ class Sound(Invariant):
         session = node.session
         stage = node.stage
         replica = session.replica
-        is_readable = replica.is_read and not replica.has_other_key
+        is_readable = replica.is_from_store and not replica.has_other_key
 
         contradictions = {
-            "an address without a rank": stage.address is not None and stage.assignment is None,
-            "an address of a member": stage.address is not None and stage.join is None,
-            "a claim without a rank": stage.claims and stage.assignment is None,
-            "done, and waits for a round": stage.done and stage.join is not None,
+            "an address without a rank": stage.connecting_to is not None and stage.assignment is None,
+            "an address of a member": stage.connecting_to is not None and stage.join is None,
+            "a claim without a rank": stage.has_claim and stage.assignment is None,
+            "done, and waits for a round": stage.is_done and stage.join is not None,
             "leads, and is not in the store": session.lease.term is not None and not session.presence.is_announced,
-            "a register without a token": is_readable and (replica.stored is None) != (replica.token is None),
-            "waits for others, and is no member": session.follower.waiting > 0 and stage.member_of is None,
+            "a register without a token": is_readable and (replica.last_seen is None) != (replica.token is None),
+            "waits for others, and is no member": session.follower.waiting_count > 0
+            and stage.member_assignment is None,
         }
         if any(contradictions.values()):
             found = ", ".join(text for text, is_so in contradictions.items() if is_so)

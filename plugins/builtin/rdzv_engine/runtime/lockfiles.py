@@ -25,7 +25,7 @@ SWEEP_SECONDS = 3600.0
 
 CROWD = 16
 """From this many other launchers of a run on one host, a check by one launcher spares the others theirs."""
-SHARED_SECONDS = 1.0
+SKIP_CHECK_SECONDS = 1.0
 """For how long the others skip their check. A launcher that replaces a dead one needs longer than this to start."""
 
 
@@ -60,7 +60,7 @@ class LockFiles:
             self._lock_own_file()
 
             # Another launcher has just checked. Otherwise N launchers that start together would make N * N checks.
-            if _age(self._last_check) < SHARED_SECONDS:
+            if _age(self._last_check) < SKIP_CHECK_SECONDS:
                 return frozenset()
             files = self._files_to_check()
         except OSError:

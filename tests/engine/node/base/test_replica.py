@@ -39,7 +39,7 @@ def test_replica_detects_that_the_store_has_lost_data(seen: list[Register], foun
     replica = Replica(Clock())
     for token, register in enumerate(seen):
         replica.adopt(encode_register(register), token)
-        replica.remember()
-    assert replica.lost_at == -math.inf
+        replica.remember_if_own_job()
+    assert replica.data_lost_at == -math.inf
     replica.adopt(encode_register(found), "another")
-    assert (replica.lost_at > -math.inf) is has_lost
+    assert (replica.data_lost_at > -math.inf) is has_lost

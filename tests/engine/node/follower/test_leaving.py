@@ -81,7 +81,7 @@ def test_leaving_leader_records_its_own_loss_and_hands_over_the_lease(cluster: S
     assert a.over
     assert [call.name for call in a.calls][-3:] == ["set_state", "withdraw", "count"]
     assert cluster.register.lost_count == 1
-    assert b.session.follower.waiting == 1
+    assert b.session.follower.waiting_count == 1
     assert cluster.now == began, "nobody has waited for anything"
 
     cluster.advance(0.2)

@@ -88,7 +88,7 @@ def test_a_job_goes_on_while_the_store_refuses_the_lost_pages(monkeypatch):
         patch.setattr(leader.backend, "publish", refuse)
         restart_store_empty(cluster, leader, other)
         cluster.advance(600)
-        assert leader.session.failure is None
+        assert leader.session.error_for_user is None
         assert not cluster.register.must_restart
 
     cluster.advance(60)

@@ -29,7 +29,10 @@ def cut(nodes: list[SessionNode], *, off: bool = True) -> None:
 
 
 def work(nodes: list[SessionNode]) -> set[bool]:
-    return {node.session.follower.stage.member_of is not None and not node.session.follower.waiting for node in nodes}
+    return {
+        node.session.follower.stage.member_assignment is not None and not node.session.follower.waiting_count
+        for node in nodes
+    }
 
 
 @with_two_keys

@@ -42,7 +42,7 @@ def test_a_leader_keeps_the_newer_of_two_records_of_one_round(cluster):
         rosters.append(cluster.back_door.roster())
 
     term = leader.session.lease.term
-    term.saw_roster(rosters[0], cluster.now + 1)
+    term.take_pushed_roster(rosters[0], cluster.now + 1)
     assert term.records[1].report.work_seconds_per_step == 2.0
 
 
@@ -53,7 +53,7 @@ def test_a_leader_ignores_a_roster_from_before_its_last_one(cluster):
     cluster.settle()
 
     term = leader.session.lease.term
-    term.saw_roster(old, cluster.now - 1)
+    term.take_pushed_roster(old, cluster.now - 1)
     assert [record.node_id for record in term.records] == ["a"]
 
 
@@ -87,15 +87,15 @@ def test_a_late_push_does_not_take_a_restart_back(cluster):
     _, member = in_a_round(cluster, "a", "b")
     replica, old = member.session.replica, cluster.back_door.get_state()
     replica.adopt(encode_register(next_revision(cluster.register, "w", is_restart_ordered=True)), "newer")
-    replica.saw(StateSeen(*old))
-    assert (replica.stored.is_restart_ordered, replica.is_due) == (True, True)
+    replica.take_push(StateSeen(*old))
+    assert (replica.last_seen.is_restart_ordered, replica.is_read_due) == (True, True)
 
 
 def test_a_peer_confirms_a_restart_that_came_just_before_the_store_went(cluster):
     _, member = in_a_round(cluster, "a", "b")
     replica, restart = member.session.replica, next_revision(cluster.register, "w", is_restart_ordered=True)
-    replica.saw(StateSeen(encode_register(restart), "newer"))
-    replica.hear(restart)
+    replica.take_push(StateSeen(encode_register(restart), "newer"))
+    replica.take_from_peer(restart)
     assert replica.believe_peers()
 
 
@@ -103,9 +103,9 @@ def test_the_newest_register_of_the_peers_counts_in_any_order(cluster):
     _, member = in_a_round(cluster, "a", "b")
     older = next_revision(cluster.register, "w1")
     replica = member.session.replica
-    replica.hear(next_revision(older, "w2", is_restart_ordered=True))
-    replica.hear(older)
-    assert (replica.believe_peers(), replica.stored.is_restart_ordered) == (True, True)
+    replica.take_from_peer(next_revision(older, "w2", is_restart_ordered=True))
+    replica.take_from_peer(older)
+    assert (replica.believe_peers(), replica.last_seen.is_restart_ordered) == (True, True)
 
 
 def test_a_close_by_hand_outlasts_a_failover_to_another_round(cluster):
@@ -113,6 +113,6 @@ def test_a_close_by_hand_outlasts_a_failover_to_another_round(cluster):
     replica = node.session.replica
     closed = next_revision(cluster.register, "w", closed=Closed(by="ann", outcome="closed", reason="enough", at="noon"))
     replica.adopt(encode_register(closed), "old primary")
-    replica.remember()
+    replica.remember_if_own_job()
     replica.adopt(encode_register(replace(cluster.register, round_id="another")), "new primary")
-    assert replica.known == closed
+    assert replica.own_job_register == closed

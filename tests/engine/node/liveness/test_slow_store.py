@@ -68,7 +68,7 @@ def test_a_record_outlasts_calls_that_are_several_slow_requests(cluster: Session
     joined = a.join(timeout=600)
     run_until(cluster, a, joined.done)
     calls = a.count()
-    assert (calls["announce"], calls["publish"], calls["set_state_for"]) == (2, 1, 1), "it says once that it lags"
+    assert (calls["announce"], calls["publish"], calls["set_state_for"]) == (2, 1, 1), "it says once that it is slow"
     assert not any("does not lead" in line for line in map(str, a.session.reporter.story))
 
 
@@ -77,13 +77,15 @@ def test_slow_keep_alives_are_rarer_and_last_longer_until_one_is_fast(cluster: S
     sent: list[tuple[float, float]] = []
 
     def wait(call: Call) -> None:
-        if call.name in ("keep_alive", "announce"):  # the second one says that it lags
+        if call.name in ("keep_alive", "announce"):  # the second one says that it is slow
             assert (
                 len(sent) < 2 or a.session.cut_off_members.own_heartbeat(a.session.follower.stage, cluster.now) is None
             )
             sent.append((cluster.now, call.args[-1]))
             assert len(sent) < 10, "it has time for nothing else"
-            assert len(sent) != 5 or a.session.contact.at_risk_after < 15, "this one may shorten the TTL unanswered"
+            assert len(sent) != 5 or a.session.contact.record_safe_seconds < 15, (
+                "this one may shorten the TTL unanswered"
+            )
             cluster.now += 8.0 * (len(sent) <= 3)
 
     a.before = wait

@@ -111,7 +111,7 @@ def test_a_node_outlasts_an_outage_of_thousands_of_tries(cluster: SessionCluster
     assert all(event.at_work for event in told[:-1])
     assert told[0].patience == 3600.0
     assert 3600.0 - 2000.0 <= told[33].patience <= 3600.0 - 33 * 60.0
-    assert node.session.failure is None
+    assert node.session.error_for_user is None
 
 
 def test_store_lost_event_reports_the_remaining_retry_time(cluster: SessionCluster):

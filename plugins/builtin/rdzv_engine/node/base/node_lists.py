@@ -24,7 +24,7 @@ _LONGEST_TEXT = 1000
 """Characters that are taken from a host, and from another text, of the history."""
 
 
-def publish(members: Page, keep: float) -> Steps[tuple[Page, ...]]:
+def publish_pages(members: Page, keep: float) -> Steps[tuple[Page, ...]]:
     """Store the pages of a round, and return them."""
     pages = paginate(members)
     yield from ask(CoordinationBackend.publish, members.round_id, [encode_page(page) for page in pages], keep)

@@ -45,7 +45,7 @@ class Reporter:
         at = self._clock.wall()
         self._sink(kind(run_id=self.run_id, node_id=self.node_id, backend=self.backend, at=at, **facts))
 
-    def record(self, kind: type[Event], /, **facts: object) -> None:
+    def add_to_history(self, kind: type[Event], /, **facts: object) -> None:
         """Add an event of an earlier job to the history. Listeners would take it for one of their own job."""
         at = self._clock.wall()
         self._history_sink(kind(run_id=self.run_id, node_id=self.node_id, backend=self.backend, at=at, **facts))

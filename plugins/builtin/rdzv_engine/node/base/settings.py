@@ -27,10 +27,10 @@ class SessionSettings:
     has_run_key: bool = False
 
     @property
-    def keep(self) -> float:
+    def keep_seconds(self) -> float:
         """How long register and pages outlive the leader's last keep-alive: longer than any outage that we survive."""
         return self.store_outage_timeout + 2 * self.rules.ttl
 
-    def keep_after(self, end: Closed) -> float:
+    def keep_seconds_after(self, end: Closed) -> float:
         """How long a closed register outlives the last node (rule 10). A close by hand refuses newcomers meanwhile."""
-        return self.closed_ttl if end.by_hand else max(self.closed_ttl, self.keep)
+        return self.closed_ttl if end.by_hand else max(self.closed_ttl, self.keep_seconds)

@@ -15,7 +15,7 @@ from rdzv_engine.machine.state.register import Bootstrap, Restart, next_revision
 from rdzv_engine.node.base.node_lists import read_roster, readable_records
 from rdzv_engine.node.base.orders import Host, Hosted, Steps
 from rdzv_engine.node.base.random_ids import random_id
-from rdzv_engine.node.base.replica import GRACE, Replica
+from rdzv_engine.node.base.replica import PUSH_GRACE_SECONDS, Replica
 from rdzv_engine.node.base.reporter import Reporter
 
 
@@ -62,8 +62,8 @@ class Hosting:
         It should if a member could not connect in the last round, and both versions are in use. After any other
         restart, it must keep the one that has worked.
         """
-        assert self._replica.stored is not None
-        if self._replica.stored.reason_kind is not Restart.UNREACHABLE:
+        assert self._replica.last_seen is not None
+        if self._replica.last_seen.reason_kind is not Restart.UNREACHABLE:
             return frozenset()
 
         roster = yield from read_roster()
@@ -73,11 +73,11 @@ class Hosting:
         return versions if len(versions) > 1 else frozenset()
 
     def _publish_address(self, address: Bootstrap) -> Steps[bool]:
-        assert self._replica.stored is not None
-        register = next_revision(self._replica.stored, random_id(self._rng), rank_0_address=address)
+        assert self._replica.last_seen is not None
+        register = next_revision(self._replica.last_seen, random_id(self._rng), rank_0_address=address)
         is_written = yield from self._replica.write(register)
         if not is_written:  # another node has written first
-            self._replica.read_soon(GRACE)
+            self._replica.read_soon(PUSH_GRACE_SECONDS)
             return False
 
         self._published_addr = address.addr

@@ -20,7 +20,7 @@ from rdzv_engine.node.follower.waiting import WaitReports
 from rdzv_engine.node.liveness.contact import Contact
 from rdzv_engine.node.liveness.presence import Presence
 
-NAMED_WORLD = 256
+MOST_NAMED_MEMBERS = 256
 """The largest round whose members a node reads for its error message. All nodes may time out at the same moment."""
 
 
@@ -52,7 +52,8 @@ class JoinTimeout:
 
     def give_up(self) -> Steps[None]:
         """Look for a rank, withdraw, look once more, and only then give up."""
-        if self._follower.newcomer.is_kept_out:  # another job has the run, which is a better error than a timeout
+        # If another job has the run, that is a better error than a timeout.
+        if self._follower.newcomer.conflicts_with_announced_nodes:
             raise self._follower.newcomer.refusal()
 
         view = yield from self._read_view_for_error()
@@ -71,33 +72,30 @@ class JoinTimeout:
             return
 
         text = yield from self._waiting.explain_timeout(view)
-        text += self._contact.last_refusal + self._contact.slowness  # each is empty unless the store had that problem
+        # Each is empty unless the store had that problem.
+        text += self._contact.trouble_sentence + self._contact.slowness_sentence
         pointer_to_docs = see("It waits")
-        self._follower.fail(RendezvousTimeoutError(f"{text} {pointer_to_docs}"))
+        self._follower.fail_join(RendezvousTimeoutError(f"{text} {pointer_to_docs}"))
 
     def _read_view_for_error(self) -> Steps[View]:
         """Read which nodes are there. Skip the last round's members if their pages would delay a keep-alive."""
-        register = self._replica.stored
-        calls = (
-            2 + page_count(register.member_count) if register is not None else 0
-        )  # 2: the lists of live and earlier nodes
-        has_time = calls * self._contact.delay < self._presence.interval
-        return (yield from read_view(register, largest=NAMED_WORLD if has_time else 0))
+        register = self._replica.last_seen
+        calls = 2 + page_count(register.member_count) if register is not None else 0  # 2: the roster and the history
+        has_time = calls * self._contact.median_call_seconds < self._presence.interval
+        return (yield from read_view(register, largest=MOST_NAMED_MEMBERS if has_time else 0))
 
     def _find_assignment(self) -> Steps[bool]:
         """Return whether a round lists this node by now. If so, extend the join, and begin to enter that round."""
         yield from self._replica.read()
-        register = self._replica.stored
+        register = self._replica.last_seen
         stage = self._follower.stage
         if register is None or register.closed is not None:
             return False  # there is no round
         if register.lost_count:
             return False  # the round has lost a member, so it cannot start
-        if register.round <= stage.last_round:
+        if register.round <= stage.last_left_round:
             return False  # this node has left that round
-        if (
-            stage.report.failed_connect_rounds
-        ):  # this node has failed to connect to rank 0 in the last round, or in several
+        if stage.report.failed_connect_rounds:
             return False  # if each new rank extended the join, it would never end (rule 6)
 
         page = yield from read_page(register, self._reporter.node_id)
@@ -105,9 +103,9 @@ class JoinTimeout:
             return False
 
         self._reporter.note("got a rank just before the timeout; continuing")
-        self._follower.extend(self._settings.bootstrap_timeout)
+        self._follower.extend_join(self._settings.bootstrap_timeout)
         yield from self._renew_record()
-        yield from self._follower.react()
+        yield from self._follower.follow_register()
         return True
 
     def _renew_record(self) -> Steps[None]:

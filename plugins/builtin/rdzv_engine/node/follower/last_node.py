@@ -19,7 +19,7 @@ from rdzv_engine.node.base.random_ids import random_id
 from rdzv_engine.node.base.replica import Replica
 from rdzv_engine.node.liveness.presence import Presence
 
-LAST = "last-"
+LAST_NODE_PREFIX = "last-"
 """Begins the ``write_id`` of the node that checks whether all members have left."""
 
 
@@ -33,7 +33,7 @@ def note_if_last(replica: Replica, presence: Presence, rng: Random, keep: float)
         return  # this node is not the last
 
     yield from replica.read()
-    register = replica.stored
+    register = replica.last_seen
     if register is None or register.closed is not None:
         return  # the register already shows that no job runs
 
@@ -49,8 +49,8 @@ def note_if_last(replica: Replica, presence: Presence, rng: Random, keep: float)
     # If many nodes leave together, each of them gets here, and would read all pages. So in a round with several pages,
     # they first compete for one write, and only the winner goes on.
     if page_count(register.member_count) > 1:
-        marked = next_revision(register, LAST + random_id(rng))
-        if register.write_id.startswith(LAST):
+        marked = next_revision(register, LAST_NODE_PREFIX + random_id(rng))
+        if register.write_id.startswith(LAST_NODE_PREFIX):
             return  # another node has won already
         has_won = yield from _write(marked, replica, presence, keep)
         if not has_won:

@@ -1,6 +1,6 @@
 """What users wait for, besides a round: to close the run, and to know whether it is closed.
 
-A close with ``only_own`` comes from ``shutdown()``, and applies only to the round that this node is in.
+A close with ``only_own_round`` comes from ``shutdown()``, and applies only to the round that this node is in.
 """
 
 from __future__ import annotations
@@ -44,68 +44,67 @@ class Requests:
         self._clock = clock
         self._rng = rng
         self._reporter = reporter
-        self.pending: dict[Close | Look, float] = {}
-        """Each request with its deadline."""
-        self.has_closed = False
+        self.deadline_by_request: dict[Close | Look, float] = {}
+        self.has_closed_run = False
         """This node has closed the run, and has yet to set how long the closed register is kept."""
 
     def answer_all(self) -> Steps[None]:
         """Answer each request. One whose call fails stays pending."""
-        for request in [*self.pending]:
+        for request in [*self.deadline_by_request]:
             yield from self._answer(request)
-            del self.pending[request]
+            del self.deadline_by_request[request]
 
     def fail(self, error: RendezvousError, due_by: float = math.inf) -> None:
         """End the requests with an error; with ``due_by``, only those whose deadline has come by then."""
-        due = [request for request, deadline in self.pending.items() if deadline <= due_by]
+        due = [request for request, deadline in self.deadline_by_request.items() if deadline <= due_by]
         for request in due:
-            del self.pending[request]
+            del self.deadline_by_request[request]
             reject(request.promise, self._reporter.add_context(error))
 
     def _answer(self, message: Close | Look) -> Steps[None]:
         if isinstance(message, Look):
             yield from self._replica.read()
-            stored = self._replica.stored
-            resolve(message.promise, stored is not None and stored.closed is not None)
+            last_seen = self._replica.last_seen
+            resolve(message.promise, last_seen is not None and last_seen.closed is not None)
         else:
             yield from self._close(message)
 
     def _close(self, close: Close) -> Steps[None]:
         """Mark the run as closed in the register, and answer the caller. Retry if another node writes first (rule 9).
 
-        For ``shutdown()`` (``only_own``), the run stays open unless the register names this node's own round.
+        For ``shutdown()`` (``only_own_round``), the run stays open unless the register names this node's own round.
         """
         while True:
-            if not self._replica.is_read:
+            if not self._replica.is_from_store:
                 yield from self._replica.read()
-            register = self._replica.stored
+            register = self._replica.last_seen
 
             # A late shutdown() must not close a run that has continued.
-            if close.only_own and not self._owns(register):
+            if close.only_own_round and not self._names_own_round(register):
                 self._reporter.note("does not close the run: a later round or a new job has started")
                 resolve(close.promise, False)
                 return
 
             # Any end satisfies shutdown(). set_closed() replaces another end, because only it keeps new nodes out.
             closed = register.closed if register is not None else None
-            if closed is not None and (close.only_own or closed.by_hand):
-                yield from self._follower.react()  # so that this node emits the end before the caller goes on
+            if closed is not None and (close.only_own_round or closed.by_hand):
+                yield from self._follower.follow_register()  # so that this node emits the end before the caller goes on
                 resolve(close.promise, True)
                 return
 
             # The next pass finds the run closed, or tries again.
             is_written = yield from self._replica.write(self._closed_register(register, close))
             if is_written:
-                self._replica.remember(own=True)  # this end counts as that of this node's own job
-                self.has_closed = True
+                self._replica.remember_if_own_job(own=True)  # this end counts as that of this node's own job
+                self.has_closed_run = True
 
                 # A withdrawal sets when the closed register expires. A node with a record does that when it leaves.
                 if not self._presence.is_announced:
                     yield from self._presence.withdraw(self._settings.closed_ttl)
 
-    def _owns(self, register: Register | None) -> bool:
+    def _names_own_round(self, register: Register | None) -> bool:
         """Whether the register names the round that this node is a member of."""
-        assignment = self._follower.stage.member_of
+        assignment = self._follower.stage.member_assignment
         return assignment is not None and register is not None and register.round_id == assignment.round_id
 
     def _closed_register(self, register: Register | None, close: Close) -> Register:
@@ -116,5 +115,5 @@ class Requests:
 
         if register is None:  # the store has lost it, or the run has never had one
             first = Register(life=random_id(self._rng), revision=0, write_id="", rules=self._settings.rules)
-            register = self._replica.known or first
+            register = self._replica.own_job_register or first
         return closed_revision(register, random_id(self._rng), closed)

@@ -21,9 +21,9 @@ from rdzv_engine.node.base.reporter import Reporter
 from rdzv_engine.node.base.settings import SessionSettings
 from rdzv_engine.node.follower.following import Follower
 from rdzv_engine.node.leader.lease import Lease
-from rdzv_engine.node.liveness.contact import REMINDER
+from rdzv_engine.node.liveness.contact import REMINDER_SECONDS
 
-COUNTED_WORLD = 100
+MOST_COUNTED_NODES = 100
 """The largest run in which each waiting node asks how many are here. In larger ones, only the leader's log says it."""
 
 FIRST_REPORT = 1.0
@@ -73,15 +73,15 @@ class WaitReports:
 
         # After failed rounds, the leader makes a pause that the log has explained already. Say nothing until it is
         # over, unless a member is lost.
-        if now < self._follower.paused_until and not self._has_loss:
-            self.report_at = self._follower.paused_until + FIRST_REPORT
+        if now < self._follower.backoff_until and not self._has_loss:
+            self.report_at = self._follower.backoff_until + FIRST_REPORT
             return
 
-        self.report_at = now + REMINDER
+        self.report_at = now + REMINDER_SECONDS
         if stage.join is None:  # its workers have finished, and it waits for those of the others
             yield from self._report_finish()
         else:
-            yield from self._report_round(time_left=stage.join.due(now) - now)
+            yield from self._report_round(time_left=stage.join.times_out_at(now) - now)
 
     def _note_changes(self, now: float) -> bool:
         """Note whether the reason for the wait has changed. Return whether to log it ``FIRST_REPORT`` seconds from now.
@@ -114,20 +114,22 @@ class WaitReports:
         """This node waits for a round, and is no spare; or its workers have finished, and it waits for the others."""
         stage = self._follower.stage
         awaits_round = stage.join is not None and stage.assignment is None and not stage.join.is_spare
-        awaits_outcome = stage.done and self._follower.news.outcome is None
+        awaits_outcome = stage.is_done and self._follower.news.outcome is None
         return awaits_round or awaits_outcome
 
     @property
     def _has_loss(self) -> bool:
         """The last round that this node was in has lost a member."""
-        register = self._replica.stored
+        register = self._replica.last_seen
         return (
-            register is not None and register.lost_count > 0 and register.round_id == self._follower.stage.last_round_id
+            register is not None
+            and register.lost_count > 0
+            and register.round_id == self._follower.stage.last_left_round_id
         )
 
     @property
     def _is_peer_stopping(self) -> bool:
-        register = self._replica.stored
+        register = self._replica.last_seen
         return register is not None and register.is_leaver_stopping
 
     @property
@@ -144,7 +146,7 @@ class WaitReports:
         if self._lease.term is not None:
             return False
 
-        register = self._replica.stored
+        register = self._replica.last_seen
         if register is not None and register.round > 0 and register.closed is None:
             return False  # a job runs, so the next round may be waiting for its old members instead
 
@@ -174,7 +176,7 @@ class WaitReports:
 
         # Only the leader has the records. In a small run, the other nodes ask the store for their number.
         node_count = len(present)
-        if not records and rules.max_nodes <= COUNTED_WORLD:
+        if not records and rules.max_nodes <= MOST_COUNTED_NODES:
             with suppress(RendezvousError):  # the number is only for the log; the session's next call shows an outage
                 node_count = yield from ask(CoordinationBackend.count)
 
@@ -193,16 +195,16 @@ class WaitReports:
     def _report_finish(self) -> Steps[None]:
         """Log the members whose workers have not finished yet.
 
-        In a round of more than ``COUNTED_WORLD`` members, name only their ranks, and not their hosts.
+        In a round of more than ``MOST_COUNTED_NODES`` members, name only their ranks, and not their hosts.
         """
-        register = self._replica.stored
+        register = self._replica.last_seen
         if register is None:
             return  # the store has lost it, so the members are unknown
         finished = register.finished_ranks
         names = {rank: f"rank {rank}" for rank in range(register.member_count) if rank not in finished}
 
         # In a small round, read the records too. They have the hosts, and show a finish before the register does.
-        if register.member_count <= COUNTED_WORLD:
+        if register.member_count <= MOST_COUNTED_NODES:
             with suppress(RendezvousError):  # the ranks alone will do
                 view = yield from read_view(register)
                 ranks = view.rank_by_member or {}
@@ -244,11 +246,11 @@ class WaitReports:
         stage = self._follower.stage
         assert stage.join is not None
         stored_round = view.register.round if view.register is not None else 0
-        number = max(stage.last_round, stored_round) + 1  # the round after the last one that this node knows of
-        waited = self._clock.monotonic() - stage.join.since
+        number = max(stage.last_left_round, stored_round) + 1  # the round after the last one that this node knows of
+        waited = self._clock.monotonic() - stage.join.began_at
 
         trouble = self._follower.last_trouble  # why its last round could not start, or had to restart
-        if stage.report.failed_connect_rounds:  # this node has tried to connect to rank 0, and failed
+        if stage.report.failed_connect_rounds:
             cause = stage.report.connect_error
         elif trouble.kind is Restart.UNREACHABLE:  # another member could not connect to rank 0
             cause = f"{trouble.text}."

@@ -33,8 +33,8 @@ class Lease:
         """What this node does as leader; None while it does not lead."""
         self._members: Page | None = None
         """What the last term knew of a round's members."""
-        self.hosts: dict[str, str] = {}
-        """By id, the hosts of the dead nodes that this node has just withdrawn. If it becomes leader, it names them."""
+        self.dead_host_by_id: dict[str, str] = {}
+        """The nodes that this node has just withdrawn. If it becomes leader, it names their hosts."""
         self._declines_until = 0.0
         """Until then, this node does not want the lease."""
         self._faster_since: dict[str, float] = {}
@@ -43,8 +43,8 @@ class Lease:
         """Most nodes had other settings when this node last led, and there was no register yet."""
         self._has_news = False
         """Something other than the register has changed since the last decision."""
-        self._decided_on = -1
-        """``Replica.changes`` at the last decision; -1 before the first."""
+        self._decided_change_count = -1
+        """``Replica.change_count`` at the last decision; -1 before the first."""
         self._pause_until = 0.0
         """Until then, a change of the register or the roster does not wake the leader."""
 
@@ -75,19 +75,19 @@ class Lease:
         """
         rules = self._settings.rules
         now = self._clock.monotonic()
-        if self.term is None or not contact.lags:
+        if self.term is None or not contact.has_slow_keep_alives:
             self._faster_since = {}
             return
 
-        faster = ids_able_to_lead(self.term.records, rules) - {self._reporter.node_id}  # the nodes that do not lag
+        faster = ids_able_to_lead(self.term.records, rules) - {self._reporter.node_id}  # those with fast keep-alives
         # A node that was faster at the last call keeps its time. The time of any other begins now.
         self._faster_since = {node_id: self._faster_since.get(node_id, now) for node_id in faster}
 
         # If the store has become slow for all nodes, the others need a TTL and an interval to notice and report that.
-        # A node that dies first reports nothing, but its record expires by then. So only a node that has not lagged for
+        # A node that dies first reports nothing, but its record expires by then. So only a node that has been fast for
         # so long is really faster. The roster shows that one call later.
         earliest = min(self._faster_since.values(), default=now)
-        has_faster_node = now >= earliest + rules.ttl + rules.keep_alive_interval + contact.last_delay
+        has_faster_node = now >= earliest + rules.ttl + rules.keep_alive_interval + contact.latest_call_seconds
         should_give_way = has_faster_node and not contact.is_informed(now)
         if should_give_way and self.is_wanted:  # if the lease is not wanted, it has given way already
             self.decline("it cannot stay informed, and other nodes reach the backend faster")
@@ -107,7 +107,7 @@ class Lease:
         self.term = LeaderTerm(
             self._settings, clock=self._clock, rng=self._rng, reporter=self._reporter, members=self._members
         )
-        self.term.hosts |= self.hosts
+        self.term.host_by_id |= self.dead_host_by_id
 
     def end(self, why: str) -> Steps[None]:
         """Stop leading, if this node leads."""
@@ -130,24 +130,24 @@ class Lease:
         That is at the timer of its last decision or, if something has changed, after the short pause that follows each
         decision, whichever comes first.
         """
-        if self.term is None or not replica.is_read:
+        if self.term is None or not replica.is_from_store:
             return None
 
         timer = self.term.wake_at
-        if not self._is_news(replica):
+        if not self._has_anything_changed(replica):
             return timer
         return self._pause_until if timer is None else min(timer, self._pause_until)
 
-    def is_due(self, replica: Replica) -> bool:
+    def is_decision_due(self, replica: Replica) -> bool:
         """Whether this node leads and is to decide now."""
-        if self.term is None or not replica.is_read:
+        if self.term is None or not replica.is_from_store:
             return False
-        if self._is_news(replica):
+        if self._has_anything_changed(replica):
             return True
         return self.term.wake_at is not None and self._clock.monotonic() >= self.term.wake_at
 
-    def _is_news(self, replica: Replica) -> bool:
-        return self._has_news or replica.changes != self._decided_on
+    def _has_anything_changed(self, replica: Replica) -> bool:
+        return self._has_news or replica.change_count != self._decided_change_count
 
     def decide(self, replica: Replica, *, is_informed: bool) -> Steps[tuple[str, ...]]:
         """Decide as leader; returns the members of a new round in order of rank, empty if there is none.
@@ -157,7 +157,7 @@ class Lease:
         """
         assert self.term is not None
         self._has_news = False
-        self._decided_on = replica.changes
+        self._decided_change_count = replica.change_count
 
         began = self._clock.monotonic()
         try:
@@ -167,7 +167,7 @@ class Lease:
             raise
         if member_ids:
             # The leader's own new round needs no further decision. That would only delay this node's own join.
-            self._decided_on = replica.changes
+            self._decided_change_count = replica.change_count
 
         # Pause for as long as this decision took. When many nodes join at once, the next one then sees more of them.
         ended = self._clock.monotonic()

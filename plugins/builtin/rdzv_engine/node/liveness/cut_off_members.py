@@ -2,7 +2,7 @@
 
 Such a member sends a peer heartbeat on its direct connection to rank 0. Rank 0 then lists the member's rank in
 ``cut_off_ranks`` of its own record, so that the leader does not count the member as lost. If rank 0 itself is cut off,
-the next ranks vouch for it. An open connection alone proves nothing: the kernel keeps it open for a frozen launcher.
+the next ranks list it. An open connection alone proves nothing: the kernel keeps it open for a frozen launcher.
 """
 
 from __future__ import annotations
@@ -23,11 +23,11 @@ class CutOffMembers:
     def __init__(self, settings: SessionSettings, contact: Contact) -> None:
         self._settings = settings
         self._contact = contact
-        self._heard: dict[str, tuple[PeerHeartbeat, float]] = {}
-        """By the id of the sender: its last heartbeat, and until when that holds."""
+        self._heartbeat_by_id: dict[str, tuple[PeerHeartbeat, float]] = {}
+        """Each sender's last heartbeat, and until when that holds."""
 
     @property
-    def pause(self) -> float:
+    def heartbeat_interval(self) -> float:
         """Seconds between two calls of :meth:`own_heartbeat`."""
         return self._settings.rules.keep_alive_interval / HEARTBEATS_PER_INTERVAL
 
@@ -37,55 +37,55 @@ class CutOffMembers:
         A member sends it when it has not renewed its record in the store for so long that the record may expire.
         Another thread calls this, because the session may be waiting for the store.
         """
-        assignment = stage.member_of
+        assignment = stage.member_assignment
         if assignment is None:
             return None
-        if stage.own_report.failure_text:
+        if stage.current_report.failure_text:
             return None  # its workers have failed, so the round restarts; without the store it cannot join the next
 
         # Send heartbeats from shortly before the record expires, until this node has given up on the store.
         since_keep_alive = now - self._contact.kept_alive_at
         gives_up_after = self._settings.store_outage_timeout + self._settings.rules.ttl
-        is_record_at_risk = since_keep_alive > self._contact.at_risk_after
+        is_record_at_risk = since_keep_alive > self._contact.record_safe_seconds
         has_given_up = since_keep_alive >= gives_up_after
         if not is_record_at_risk or has_given_up:
             return None
 
-        # Rank 0 cannot write its record now, so its heartbeat also names the members that it vouches for.
-        others = stage.own_report.cut_off_ranks if assignment.rank == 0 else ()
+        # Rank 0 cannot write its record now, so its heartbeat also names the cut-off members that it knows of.
+        others = stage.current_report.cut_off_ranks if assignment.rank == 0 else ()
         return PeerHeartbeat(assignment.round_id, (assignment.rank, *others))
 
     def take(self, message: PeerCutOff, now: float) -> None:
         """Another member has said that it lives."""
-        has_room = len(self._heard) < MOST_CUT_OFF_RANKS
-        if message.node_id in self._heard or has_room:
-            self._heard[message.node_id] = message.heartbeat, now + self._settings.rules.keep_alive_interval
+        has_room = len(self._heartbeat_by_id) < MOST_CUT_OFF_RANKS
+        if message.node_id in self._heartbeat_by_id or has_room:
+            self._heartbeat_by_id[message.node_id] = message.heartbeat, now + self._settings.rules.keep_alive_interval
 
     def forget(self, node_id: str) -> None:
         """The connection to that member has ended, or is silent."""
-        self._heard.pop(node_id, None)
+        self._heartbeat_by_id.pop(node_id, None)
 
-    def ranks(self, stage: Stage, now: float) -> tuple[int, ...]:
+    def live_ranks(self, stage: Stage, now: float) -> tuple[int, ...]:
         """Return the ranks of the members that live, according to their heartbeats, but cannot reach the store.
 
-        This node vouches for them, so that the leader does not count them as lost. Expired heartbeats are dropped.
+        This node reports them, so that the leader does not count them as lost. Expired heartbeats are dropped.
         """
-        if not self._heard:  # the usual case
+        if not self._heartbeat_by_id:  # the usual case
             return ()
-        self._heard = {
-            node_id: (heartbeat, until) for node_id, (heartbeat, until) in self._heard.items() if now < until
+        self._heartbeat_by_id = {
+            node_id: (heartbeat, until) for node_id, (heartbeat, until) in self._heartbeat_by_id.items() if now < until
         }
 
-        assignment = stage.member_of
+        assignment = stage.member_assignment
         if assignment is None:
-            return ()  # only a member can vouch
+            return ()  # only a member can report them
 
         ranks: set[int] = set()
-        for heartbeat, _ in self._heard.values():
+        for heartbeat, _ in self._heartbeat_by_id.values():
             if heartbeat.round_id == assignment.round_id:  # in another round, the same rank is another node
                 ranks.update(heartbeat.ranks)
         return tuple(sorted(ranks)[:MOST_CUT_OFF_RANKS])  # a record has no room for more
 
     def wake_at(self) -> float | None:
         """When the next heartbeat expires."""
-        return min((until for _, until in self._heard.values()), default=None)
+        return min((until for _, until in self._heartbeat_by_id.values()), default=None)
