@@ -70,7 +70,7 @@ def nodes(draw: st.DrawFn) -> OwnState:
         addr="h1",
         rules=draw(all_rules()),
         last_left_round=draw(st.integers(0, 4)),
-        last_left_round_id=draw(st.sampled_from(["", *ROUND_IDS])),
+        last_member_round_id=draw(st.sampled_from(["", *ROUND_IDS])),
         assignment=draw(st.none() | st.just(assignment)),
         is_joining=draw(st.booleans()),
     )

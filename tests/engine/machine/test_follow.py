@@ -55,7 +55,7 @@ def me(text: str) -> OwnState:
         addr="host-n",
         rules=RULES,
         last_left_round=int(said.get("left", 0)),
-        last_left_round_id=said.get("last", ""),
+        last_member_round_id=said.get("last", ""),
         assignment=assignment,
         is_joining="joining" in said,
         recorded_end=Closed(by="c", outcome=said["history"], reason="enough", at="one") if "history" in said else None,

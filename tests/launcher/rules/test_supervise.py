@@ -114,7 +114,7 @@ CHANGES = st.fixed_dictionaries(
         "notice_ends_at": st.floats(0, 100),
         "is_peer_stopping": st.booleans(),
         "workers_saving_at": st.floats(0, 100),
-        "main_thread_saved_at": st.floats(0, 100),
+        "main_thread_saving_at": st.floats(0, 100),
         "any_wrote_at": st.floats(0, 100),
         "may_be_saving": st.booleans(),
         "store_error": st.just(NAMED["away"]),

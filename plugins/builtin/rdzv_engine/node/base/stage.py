@@ -51,7 +51,7 @@ class Stage(Struct, frozen=True, kw_only=True):
     """The store of the round, while this node connects to it."""
     last_left_round: int = 0
     """The highest round that this node has left, or given up."""
-    last_left_round_id: str = ""
+    last_member_round_id: str = ""
     has_claim: bool = False
     """The record names this node's round. Otherwise the leader infers it from the list of the round's members."""
     is_scale_up_due: bool = False
@@ -120,7 +120,7 @@ class Stage(Struct, frozen=True, kw_only=True):
 
     def comes_after_life(self, life: str) -> Stage:
         """This node found that life of the run ended, and waits for the next one, whose rounds count from 1 again."""
-        has_had_rank = bool(self.last_left_round_id)
+        has_had_rank = bool(self.last_member_round_id)
         # Forget a round that it gave up without being in it.
         last_left_round = self.last_left_round if has_had_rank else 0
         return replace(self, previous_life=life, last_left_round=last_left_round)
@@ -150,9 +150,9 @@ class Stage(Struct, frozen=True, kw_only=True):
 
     def gives_up_round(self, number: int) -> Stage:
         """Back at the barrier. This node will not enter the round with this number again."""
-        round_id = self.assignment.round_id if self.assignment is not None else self.last_left_round_id
+        round_id = self.assignment.round_id if self.assignment is not None else self.last_member_round_id
         return replace(
-            self.loses_assignment(), last_left_round=max(self.last_left_round, number), last_left_round_id=round_id
+            self.loses_assignment(), last_left_round=max(self.last_left_round, number), last_member_round_id=round_id
         )
 
     def cannot_connect(self, why: str) -> Stage:

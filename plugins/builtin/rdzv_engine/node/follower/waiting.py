@@ -124,7 +124,7 @@ class WaitReports:
         return (
             register is not None
             and register.lost_count > 0
-            and register.round_id == self._follower.stage.last_left_round_id
+            and register.round_id == self._follower.stage.last_member_round_id
         )
 
     @property
