@@ -391,7 +391,7 @@ class Sums(Struct, kw_only=True, omit_defaults=True):
 class JobTotals(Struct, kw_only=True, omit_defaults=True):
     """All that is remembered of a job."""
 
-    first_round_id: str = field(default="", name="first_id")
+    latest_round_1_id: str = field(default="", name="first_id")
     """The id of its latest round 1; empty if that was dropped before anybody added it up."""
     began_at: str = field(default="", name="began")
     ended_at: str = field(default="", name="ended")
@@ -412,11 +412,11 @@ class JobTotals(Struct, kw_only=True, omit_defaults=True):
         """
         if isinstance(event, RoundDecided | RoundCompleted) and self._is_new_first_round(event):
             if self._is_other_job(event.round_id):
-                new_totals = JobTotals(first_round_id=event.round_id, began_at=event.at)
+                new_totals = JobTotals(latest_round_1_id=event.round_id, began_at=event.at)
                 return new_totals.add_event(event)
 
             # The same job goes on after a long pause, and counts from 1 again.
-            self.first_round_id = event.round_id
+            self.latest_round_1_id = event.round_id
             self.earlier_rounds = self.round_count
 
         self._add(event)
@@ -424,7 +424,7 @@ class JobTotals(Struct, kw_only=True, omit_defaults=True):
 
     def _is_new_first_round(self, event: RoundDecided | RoundCompleted) -> bool:
         """Whether the event announces a round 1 that was not seen before. Each round is announced by both events."""
-        return event.round == 1 and event.round_id != self.first_round_id
+        return event.round == 1 and event.round_id != self.latest_round_1_id
 
     def _is_other_job(self, round_id: str) -> bool:
         """Whether the new round 1 with the id ``round_id`` begins another job, instead of continuing this one.
@@ -433,11 +433,11 @@ class JobTotals(Struct, kw_only=True, omit_defaults=True):
         """
         if self.outcome:
             return True  # this one has ended
-        if not self.first_round_id:
+        if not self.latest_round_1_id:
             return True  # this job's command is unknown, so nothing shows that the new round continues it
 
         # The id of a round includes a checksum of the command.
-        return facts_of(self.first_round_id).first_command_checksum != facts_of(round_id).first_command_checksum
+        return facts_of(self.latest_round_1_id).first_command_checksum != facts_of(round_id).first_command_checksum
 
     def _add(self, event: Event) -> None:
         """Add an event of this job to the notes of its round. Move the rounds that become old into the sums."""

@@ -80,17 +80,17 @@ class Resumes(Watcher):
 
         # The leader compares the last steps of the rounds. But even without a higher step, the job has advanced if it
         # has begun a new epoch, or if this round has resumed from another checkpoint than the previous round.
-        has_advanced = any(signs.has_step_gone_down for signs in workers)
+        has_step_base_changed = any(signs.has_step_gone_down for signs in workers)
         first_steps = [signs.first_step for signs in workers if signs.first_step is not None]
         if first_steps:
             first_step = min(first_steps)
             has_other_checkpoint = self._last_first_step is not None and first_step != self._last_first_step
             if has_other_checkpoint:
-                has_advanced = True
+                has_step_base_changed = True
             self._last_first_step = first_step
 
         resumed = any(self._has_counted_on_from_checkpoint(signs) for signs in workers)
-        yield WorkersEnded(furthest_step(workers), advanced=has_advanced, resumed=resumed)
+        yield WorkersEnded(furthest_step(workers), advanced=has_step_base_changed, resumed=resumed)
 
     def close(self) -> Iterator[Action]:
         samples = self._left_out_samples

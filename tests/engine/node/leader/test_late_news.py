@@ -43,7 +43,7 @@ def test_a_leader_keeps_the_newer_of_two_records_of_one_round(cluster):
 
     term = leader.session.lease.term
     term.take_pushed_roster(rosters[0], cluster.now + 1)
-    assert term.records[1].report.work_seconds_per_step == 2.0
+    assert term.records[1].report.pace_seconds == 2.0
 
 
 def test_a_leader_ignores_a_roster_from_before_its_last_one(cluster):

@@ -24,7 +24,7 @@ def find_data_loss(view: View) -> str | None:
         has_any_left_a_round = any(record.last_left_round > 0 for record in view.records)
         if has_any_left_a_round or any(record.claim is not None for record in view.records):
             return "the register is empty, yet nodes have been in rounds"
-        if view.seen_job_rules:  # the leader has seen an unended job here, or may have missed one in an outage
+        if view.presumed_job_rules:  # the leader has seen an unended job here, or may have missed one in an outage
             return "the register is empty, and may have had a job"
         return None
 
@@ -57,7 +57,7 @@ def hold_after_data_loss(
     is_new_loss = timers.data_loss_wait is None or timers.data_loss_wait.cause != cause
     if is_new_loss or claim_request is not None:
         # The awaited nodes may belong to a job with another keep-alive interval.
-        awaited_rules = view.seen_job_rules or rules
+        awaited_rules = view.presumed_job_rules or rules
         wait = TimedWait(cause=cause, until=now + HOLD_INTERVALS * awaited_rules.keep_alive_interval)
         return Decision(
             register=claim_request, wake_at=wait.until, timers=replace(timers, data_loss_wait=wait), why=why

@@ -20,7 +20,7 @@ from rdzv_engine.node.follower.waiting import WaitReports
 from rdzv_engine.node.liveness.contact import Contact
 from rdzv_engine.node.liveness.presence import Presence
 
-MOST_NAMED_MEMBERS = 256
+LARGEST_ROUND_TO_READ = 256
 """The largest round whose members a node reads for its error message. All nodes may time out at the same moment."""
 
 
@@ -82,7 +82,7 @@ class JoinTimeout:
         register = self._replica.last_seen
         calls = 2 + page_count(register.member_count) if register is not None else 0  # 2: the roster and the history
         has_time = calls * self._contact.median_call_seconds < self._presence.interval
-        return (yield from read_view(register, largest=MOST_NAMED_MEMBERS if has_time else 0))
+        return (yield from read_view(register, largest=LARGEST_ROUND_TO_READ if has_time else 0))
 
     def _find_assignment(self) -> Steps[bool]:
         """Return whether a round lists this node by now. If so, extend the join, and begin to enter that round."""

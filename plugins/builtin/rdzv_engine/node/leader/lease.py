@@ -10,7 +10,7 @@ from random import Random
 from rdzv_core.errors import RendezvousConnectionError, RendezvousError, RendezvousStateError
 from rdzv_core.events import LeaderChanged, LeaderGaveWay
 from rdzv_engine.machine.rounds.missing_nodes import describe_nnodes
-from rdzv_engine.machine.state.record import ids_able_to_lead
+from rdzv_engine.machine.state.record import fast_node_ids
 from rdzv_engine.machine.state.register import Page
 from rdzv_engine.node.base.clock import Clock
 from rdzv_engine.node.base.orders import Steps, WatchRoster
@@ -33,7 +33,7 @@ class Lease:
         """What this node does as leader; None while it does not lead."""
         self._members: Page | None = None
         """What the last term knew of a round's members."""
-        self.dead_host_by_id: dict[str, str] = {}
+        self.host_by_dead_id: dict[str, str] = {}
         """The nodes that this node has just withdrawn. If it becomes leader, it names their hosts."""
         self._declines_until = 0.0
         """Until then, this node does not want the lease."""
@@ -79,7 +79,7 @@ class Lease:
             self._faster_since = {}
             return
 
-        faster = ids_able_to_lead(self.term.records, rules) - {self._reporter.node_id}  # those with fast keep-alives
+        faster = fast_node_ids(self.term.records, rules) - {self._reporter.node_id}
         # A node that was faster at the last call keeps its time. The time of any other begins now.
         self._faster_since = {node_id: self._faster_since.get(node_id, now) for node_id in faster}
 
@@ -107,7 +107,7 @@ class Lease:
         self.term = LeaderTerm(
             self._settings, clock=self._clock, rng=self._rng, reporter=self._reporter, members=self._members
         )
-        self.term.host_by_id |= self.dead_host_by_id
+        self.term.host_by_id |= self.host_by_dead_id
 
     def end(self, why: str) -> Steps[None]:
         """Stop leading, if this node leads."""
