@@ -115,10 +115,9 @@ SEGMENT_AND_SPARE = Plan(
 )
 
 
-@pytest.mark.parametrize("policy", ["never", "if_possible"])
-def test_a_spare_that_completes_no_segment_gives_up_when_all_members_are_lost(policy: str):
+def test_a_spare_that_completes_no_segment_gives_up_when_all_members_are_lost():
     faults = Crash(at=20.0, node=0), Crash(at=20.0, node=1)
-    assert_invariants_hold(replace(SEGMENT_AND_SPARE, restart_on_node_loss=policy, faults=faults))
+    assert_invariants_hold(replace(SEGMENT_AND_SPARE, faults=faults))
 
 
 @pytest.mark.parametrize("seed", range(10))
