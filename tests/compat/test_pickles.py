@@ -43,4 +43,5 @@ def test_the_notice_and_the_news_of_a_handler_of_0_1_21_load(release, tmp_path):
     )
     written = run(release("43817b82").python, "-c", write, cwd=tmp_path)
     loaded = run(sys.executable, "-c", "import pickle; print(pickle.load(open('values', 'rb')))", cwd=tmp_path)
-    assert set(loaded.split(", ")) >= set(written.split(", "))  # later releases have added fields
+    written_fields, loaded_fields = ({part.rstrip(")\n") for part in text.split(", ")} for text in (written, loaded))
+    assert loaded_fields >= written_fields  # later releases have added fields
