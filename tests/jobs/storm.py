@@ -323,7 +323,8 @@ class Storm:
         self._count("loss", *nodes)
         self._restarts("loss")
         self._wait(
-            lambda: len((view := read_view(self._backend)).records) < MEMBERS and view.register.lost_count, "the loss"
+            lambda: len((view := read_view(self._backend)).records) < MEMBERS and view.register.announced_lost_count,
+            "the loss",
         )
         since = time.monotonic()  # until now, more spares would not have helped
         self.job.let_pass(4.0)

@@ -336,7 +336,7 @@ class Agent:
             notice_ends_at=self._notice_ends_at,
             got_sigterm_at=self._sigterm_at,
             store_error=session.error_for_user,
-            hosts_tcp_store=self.joined is not None and self.joined.assignment.rank == 0,
+            hosts_round_store=self.joined is not None and self.joined.assignment.rank == 0,
         )
 
     def _carry_out(self, order: supervisor.Order) -> None:
@@ -345,7 +345,7 @@ class Agent:
                 self._finish()
             case supervisor.ReportEnd(work=Work.GAVE_UP):
                 self._saved(self.crew)
-            case supervisor.ReportEnd(is_out_of_restarts=True) if self.world.plan.closes_at_once:
+            case supervisor.ReportEnd(lacks_needed_restart=True) if self.world.plan.closes_at_once:
                 self._shutdown("failed", "workers failed")
             case supervisor.ReportEnd():
                 self._report()
@@ -405,7 +405,7 @@ class Agent:
         elif self._work is Work.FAILED:
             failure = LOST_PEER
 
-        final = self._memory.is_out_of_restarts
+        final = self._memory.lacks_needed_restart
         allowed = self.world.plan.max_restarts
         self.node.post(WorkersEnded(None, failure, final=final, stopped=stopped, allowed=allowed))
 

@@ -41,9 +41,9 @@ def test_a_spare_restores_a_loss_from_the_old_primary_and_costs_at_most_one_rest
     )
     world = World(Plan(seed=5012, nodes=nodes, min_nodes=1, max_nodes=2, work=90.0, faults=faults))
     world.play_until(66.0)
-    assert not world.register.lost_count
+    assert not world.register.announced_lost_count
 
-    while not world.register.lost_count:
+    while not world.register.announced_lost_count:
         assert world.nodes, "the job has ended without that loss"
         world.agenda.step()
     outcome = world.play()
@@ -58,7 +58,7 @@ def test_a_late_push_after_a_rollback_loses_a_member_whose_record_is_back():
     world = World(Plan(seed=2417, nodes=nodes, min_nodes=2, max_nodes=2, work=50.0, push_delay=3.0, faults=faults))
     world.play_until(35.0)
 
-    while not world.register.lost_count:
+    while not world.register.announced_lost_count:
         assert world.nodes, "the job has ended without that loss"
         world.agenda.step()
     assert len(world.live_ids) == 2

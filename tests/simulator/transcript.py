@@ -102,8 +102,8 @@ def _describe_register(register: Register | None) -> str:
         parts.append(f"({register.round_id[:6]}, {register.member_count} members)")
     parts.append("bootstrap" if register.rank_0_address is not None else "no bootstrap")
     counts = {
-        "waiting": register.waiting_count,
-        "lost": register.lost_count,
+        "waiting": register.announced_waiting_count,
+        "lost": register.announced_lost_count,
         "finished": register.legacy_finished_count,
     }
     parts.extend(f"{name} {count}" for name, count in counts.items() if count)
@@ -121,7 +121,7 @@ def _describe_arguments(call: Call) -> str:
     if call.name == "announce":
         record = decode_record(args[2])
         claim = f", claim {record.claim.round} ({record.claim.round_id[:6]})" if record.claim is not None else ""
-        flags = (", scale-up due" if record.is_scale_up_due else "") + (", done" if record.is_done else "")
+        flags = (", scale-up due" if record.is_past_scale_up_delay else "") + (", done" if record.is_done else "")
         return f": seq {record.seq}, left {record.last_left_round}{claim}{flags}"
     if call.name == "publish":
         return f" of {args[0][:6]}"

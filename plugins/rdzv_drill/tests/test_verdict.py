@@ -196,13 +196,13 @@ STARTS = {
     "it was still saving": (start(FIRST, is_saving=True), start([], **EXITED, status=1), UNKNOWN, "no end of a"),
     "with new weights": (start(FIRST), start([7, 8, 9]), WRONG, "not those from before the kill"),
     "nothing was saved": (
-        start(FIRST, save_steps=(), has_written_tensors=True),
+        start(FIRST, save_steps=(), may_have_written_tensors=True),
         start([1, 2, 3]),
         UNKNOWN,
         "saw no checkpoint before the kill",
     ),
     "a save was not seen": (
-        start(FIRST, save_steps=(), has_written_tensors=True),
+        start(FIRST, save_steps=(), may_have_written_tensors=True),
         start(REPEATED),
         RIGHT,
         "resumed after step 2",
@@ -220,7 +220,7 @@ STARTS = {
     "it fails": (start(FIRST), start([], **EXITED, status=1, output=("KeyError",)), WRONG, "job: KeyError"),
     "it fails later": (start(FIRST), start([3], **EXITED, status=1), WRONG, "fails with status 1 after 1 of"),
     "it fails without a save": (
-        start(FIRST, save_steps=(), has_written_tensors=True),
+        start(FIRST, save_steps=(), may_have_written_tensors=True),
         start([], **EXITED, status=1),
         UNKNOWN,
         "saw no checkpoint",

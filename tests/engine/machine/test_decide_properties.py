@@ -97,7 +97,7 @@ def test_member_is_replaced_only_after_it_has_withdrawn_or_is_known_lost(scene):
     live = {r.node_id for r in view.records}
     silent = [n for n in view.rank_by_member if n not in live and n not in view.withdrawn_ids]
     absent_ids = [n for n in view.rank_by_member if n not in live]
-    assert not silent or view.register.lost_count >= len(absent_ids)
+    assert not silent or view.register.announced_lost_count >= len(absent_ids)
 
 
 @given(scenes)
@@ -216,7 +216,7 @@ def test_leave_timeout_counts_from_when_the_leader_first_sees_the_restart(times)
         round=1,
         round_id="r1",
         member_count=2,
-        waiting_count=1,
+        announced_waiting_count=1,
         reason="x",
     )
     view = View(

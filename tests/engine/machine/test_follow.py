@@ -78,8 +78,8 @@ def register(text: str) -> Register | None:
         round_id=said.get("id", f"r{number}") if number else "",
         member_count=2 if number else 0,
         rank_0_address=Bootstrap(addr="h", port=1) if "boot" in said else None,
-        waiting_count=int(said.get("waiting", 0)),
-        lost_count=int(said.get("lost", 0)),
+        announced_waiting_count=int(said.get("waiting", 0)),
+        announced_lost_count=int(said.get("lost", 0)),
         drained={said["drained"]: Exclusion(reason="it is faulty")} if "drained" in said else {},
         asks_for_claims="asks_for_claims" in said,
         reason="as was said",
@@ -140,7 +140,7 @@ def test_join_completes_only_in_an_intact_round_with_a_rank_and_a_store():
         answer = follow(node, stored, known, looked, now=0.0)
         if isinstance(answer, Completed):
             completed += 1
-            assert (stored.closed, stored.lost_count, stored.rules) == (None, 0, node.rules)
+            assert (stored.closed, stored.announced_lost_count, stored.rules) == (None, 0, node.rules)
             assert answer.rank_0_address is stored.rank_0_address is not None
             assert stored.round > node.last_left_round
             assignment = answer.assignment

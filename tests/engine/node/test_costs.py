@@ -66,15 +66,21 @@ def test_lost_push_delays_an_update_by_one_keep_alive_interval(cluster: SessionC
     cluster.back_door.set_state(
         encode_register(
             Register(
-                **{**fields_of(cluster.register), "revision": 99, "write_id": "x", "waiting_count": 1, "reason": "come"}
+                **{
+                    **fields_of(cluster.register),
+                    "revision": 99,
+                    "write_id": "x",
+                    "announced_waiting_count": 1,
+                    "reason": "come",
+                }
             )
         ),
         cluster.back_door.get_state()[1],
     )
-    assert nodes[0].session.follower.waiting_count == 0
+    assert nodes[0].session.follower.num_nodes_waiting == 0
 
     cluster.advance(5.3)
-    assert nodes[0].session.follower.waiting_count == 1
+    assert nodes[0].session.follower.num_nodes_waiting == 1
 
 
 def test_reporting_the_last_step_costs_no_extra_store_call(cluster: SessionCluster):

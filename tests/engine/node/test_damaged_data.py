@@ -40,7 +40,7 @@ def test_an_emptied_store_is_restored_without_a_restart(cluster: SessionCluster)
     assert {record.claim.round_id for record in records} == {before.round_id}
 
     cluster.advance(60.0)
-    assert [node.session.follower.waiting_count for node in nodes] == [0, 0, 0]
+    assert [node.session.follower.num_nodes_waiting for node in nodes] == [0, 0, 0]
     assert cluster.back_door.page(before.round_id, 0) is not None, "who once led has kept the pages"
 
 
@@ -62,7 +62,7 @@ def test_a_former_leader_restores_lost_pages(cluster: SessionCluster):
 
     cluster.advance(30.0)
     assert a.count()["publish"] == 0
-    assert [node.session.follower.waiting_count for node in (a, b)] == [0, 0]
+    assert [node.session.follower.num_nodes_waiting for node in (a, b)] == [0, 0]
 
 
 def test_members_reconfirm_their_round_if_the_pages_are_lost_for_good(cluster: SessionCluster):
@@ -74,7 +74,7 @@ def test_members_reconfirm_their_round_if_the_pages_are_lost_for_good(cluster: S
     records = [decode_record(entry.record) for entry in cluster.back_door.roster().records]
     claims = {(record.node_id, record.claim.round_id) for record in records}
     assert claims == {(name, cluster.register.round_id) for name in "bc"}
-    assert [node.session.follower.waiting_count for node in nodes[1:]] == [1, 1], "and a is missing"
+    assert [node.session.follower.num_nodes_waiting for node in nodes[1:]] == [1, 1], "and a is missing"
 
 
 def test_node_from_before_a_store_wipe_learns_that_a_new_job_replaced_it(cluster: SessionCluster):
@@ -87,7 +87,7 @@ def test_node_from_before_a_store_wipe_learns_that_a_new_job_replaced_it(cluster
 
     old.cut = False
     cluster.advance(6.0)
-    assert old.session.follower.waiting_count == 1
+    assert old.session.follower.num_nodes_waiting == 1
     assert any(isinstance(e, NodeSuperseded) for e in old.events)
     assert cluster.register.life == life
 
@@ -115,7 +115,7 @@ def test_node_with_a_missing_page_gives_up_the_round_and_joins_the_next(cluster:
     assert joined.result(0).assignment.round == 1
     (given_up,) = [e for e in b.events if isinstance(e, RoundGivenUp)]
     assert "page of round 1 was missing for 3.0 s" in given_up.reason
-    assert a.session.follower.waiting_count == 1
+    assert a.session.follower.num_nodes_waiting == 1
     b.before = lambda call: None
     again = a.join()
     cluster.advance(1.0)
@@ -128,7 +128,7 @@ def test_node_waits_out_a_tombstone_with_a_higher_seq_without_flooding_the_store
     cluster.back_door.withdraw("a", 99, 15.0)
     cluster.advance(30.0)
     assert [entry.node_id for entry in cluster.back_door.roster().records] == ["a"]
-    assert a.session.follower.waiting_count == 0
+    assert a.session.follower.num_nodes_waiting == 0
     assert a.count()["announce"] <= 90
 
 
@@ -170,7 +170,7 @@ def test_an_unreadable_register_fails_each_call(cluster: SessionCluster):
     for promise in (look, close):
         with pytest.raises(RendezvousStateError, match="register in the backend cannot be read"):
             promise.result(0)
-    assert a.session.follower.waiting_count == 0, "its workers go on"
+    assert a.session.follower.num_nodes_waiting == 0, "its workers go on"
 
     a.leave()
     cluster.advance(3.0)
@@ -191,7 +191,7 @@ def test_each_member_warns_of_an_unreadable_register_once_in_a_round(cluster: Se
             warnings = [event for event in node.events if isinstance(event, StoreUnreadable)]
             assert len(warnings) == number
             assert "register in the backend cannot be read" in warnings[-1].log_line
-            assert node.session.follower.waiting_count == 0, "its workers go on"
+            assert node.session.follower.num_nodes_waiting == 0, "its workers go on"
 
         cluster.store.poke(RUN, readable)
         cluster.advance(10.0)

@@ -139,4 +139,4 @@ def test_members_that_return_one_by_one_after_an_outage_are_not_lost(cluster: Se
         cluster.advance(8.0)
     assert not times_of(cluster, MembersLost)
     cluster.advance(8.0)
-    assert cluster.register.lost_count == 1
+    assert cluster.register.announced_lost_count == 1

@@ -37,8 +37,8 @@ def test_a_newcomer_waits_for_the_scale_up_delay(cluster: HandlerCluster):
     joining = late.joins()
     cluster.seen(late)
     cluster.until("it knows that it was passed over", lambda: "runs with 1 members" in "".join(late.handler.story[-1:]))
-    assert not cluster.seen(late).is_scale_up_due
-    assert cluster.register.waiting_count == 0
+    assert not cluster.seen(late).is_past_scale_up_delay
+    assert cluster.register.announced_waiting_count == 0
 
     late.handler.leave("crashed")
     with pytest.raises(Exception, match="has left"):

@@ -51,7 +51,7 @@ def hanging_watcher(cluster: HandlerCluster, monkeypatch):
     for _ in range(100):
         goes_on, hanging = hang_once(second)
         joining = second.joins()
-        cluster.until("it is back", lambda: cluster.register.waiting_count)
+        cluster.until("it is back", lambda: cluster.register.announced_waiting_count)
         first.joins().result(within=SOON)
         (thread,) = cluster.until("it connects", hanging.copy)
         if thread.name == "rdzv-register":

@@ -26,7 +26,7 @@ SIGN_SETS = {
 COUNTS_FOR = {
     "progress_called_at": "move stall hang limit",
     "program_ended_at": "move stall hang limit",
-    "last_collective_at": "move hang limit",
+    "last_collective_sign_at": "move hang limit",
     "unwatchable_at": "hang limit",
     "in_debugger_at": "hang limit",
     "maybe_worked_at": "hang",
@@ -37,8 +37,8 @@ COUNTS_FOR = {
     "sent_at": "hang",
     "seen_saving_at": "save",
     "own_pause_ends_at": "stall hang limit save",
-    "any_pause_ends_at": "stall save",  # so a callback's pause hides no hang
-    "raised_at": "",
+    "last_pause_ends_at": "stall save",  # so a callback's pause hides no hang
+    "lingers_after_raise_since": "",
     "error_file_seen_at": "",
     "woke": "",
     "reported_save_at": "",
@@ -57,7 +57,7 @@ def test_each_kind_of_activity_resets_the_expected_timers(sign: str):
 
 def test_quiet_time_starts_at_the_latest_activity_or_the_end_of_a_pause():
     signs = WorkerSigns(
-        progress_called_at=1, read_at=3, last_collective_at=2, own_pause_ends_at=9, any_pause_ends_at=20
+        progress_called_at=1, read_at=3, last_collective_sign_at=2, own_pause_ends_at=9, last_pause_ends_at=20
     )
     assert (signs.last_shown_at(AGAINST_HANG), signs.pause_end(AGAINST_HANG), signs.quiet_since(AGAINST_HANG)) == (
         3,

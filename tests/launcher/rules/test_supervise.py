@@ -55,8 +55,8 @@ def describe(order: orders.Order) -> str:
     match order:
         case orders.Wait(until=until):
             return "Wait" if until == math.inf else f"Wait until {until:g}"
-        case orders.ReportEnd(work=work, is_out_of_restarts=is_out_of_restarts):
-            return f"Report {work.name}{', final' * is_out_of_restarts}"
+        case orders.ReportEnd(work=work, lacks_needed_restart=lacks_needed_restart):
+            return f"Report {work.name}{', final' * lacks_needed_restart}"
         case orders.Exit(ending=ending, status=status):
             return f"Exit with {status} ({ending.name})"
     return type(order).__name__
@@ -97,7 +97,7 @@ def test_supervisor_decisions_match_the_table(stanza: Stanza):
 
 @pytest.mark.parametrize(("now", "is_explained"), [(0.01, False), (2.0, True)])
 def test_the_longer_time_of_a_saving_worker_is_logged_only_if_the_worker_needs_it(now, is_explained):
-    state = State(sigterm_sent_at=0.0, kill_timeout=2.0)
+    state = State(stop_ordered_at=0.0, kill_timeout=2.0)
     _, wait = supervise(state, Facts(now=now, workers_saving_at=-1.0), Limits())
     assert (wait.until, bool(wait.why)) == (30, is_explained)
 
@@ -118,7 +118,7 @@ CHANGES = st.fixed_dictionaries(
         "any_wrote_at": st.floats(0, 100),
         "may_be_saving": st.booleans(),
         "store_error": st.just(NAMED["away"]),
-        **dict.fromkeys(("gone", "is_planned", "has_notice", "are_ranks_known", "hosts_tcp_store"), st.booleans()),
+        **dict.fromkeys(("gone", "is_planned", "has_notice", "are_ranks_known", "hosts_round_store"), st.booleans()),
     },
 )
 

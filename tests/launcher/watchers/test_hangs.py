@@ -23,7 +23,7 @@ STACK = '  File "/work/train.py", line 7 in main\n'
 def still(**changes: Any) -> WorkerSigns:
     """A worker whose counts last changed at the time 1."""
     return replace(
-        WorkerSigns(last_collective_at=1.0, has_joined_group=True, collective_count_by_group=COUNTS), **changes
+        WorkerSigns(last_collective_sign_at=1.0, has_joined_group=True, collective_count_by_group=COUNTS), **changes
     )
 
 
@@ -49,7 +49,7 @@ def test_a_worker_is_reported_after_the_timeout_and_then_once_a_minute():
     assert list(watch(lambda _: still())) == [101, 161, 221, 281, 341]
 
 
-@pytest.mark.parametrize("move", ["last_collective_at", "progress_called_at"])
+@pytest.mark.parametrize("move", ["last_collective_sign_at", "progress_called_at"])
 def test_worker_that_makes_progress_is_not_reported(move):
     assert watch(lambda now: still(**{move: now})) == {}
 
@@ -59,7 +59,7 @@ def test_nothing_is_reported_without_hang_timeout():
 
 
 def test_hang_report_is_withdrawn_when_the_worker_resumes():
-    assert list(watch(lambda now: still(last_collective_at=now if now > 110 else 1)).items())[1:] == [(111, None)]
+    assert list(watch(lambda now: still(last_collective_sign_at=now if now > 110 else 1)).items())[1:] == [(111, None)]
 
 
 def test_idle_time_counts_from_the_round_start_if_the_worker_never_progressed():
@@ -113,7 +113,7 @@ def test_busy_worker_counts_as_idle_one_timeout_after_its_last_activity(sign, te
 
 
 def test_pause_requested_by_a_trainer_callback_does_not_delay_hang_detection():
-    assert idle_from(watch(lambda _: still(progress_called_at=1, any_pause_ends_at=1800))) == 101
+    assert idle_from(watch(lambda _: still(progress_called_at=1, last_pause_ends_at=1800))) == 101
 
 
 def test_hang_timer_restarts_after_a_suspension_or_a_notice():
@@ -127,10 +127,10 @@ def test_one_worker_alone_is_not_reported_while_it_works():
 
 
 def test_a_report_says_for_how_long_ranks_wait_and_whether_others_move():
-    waits = still(last_collective_at=50, awaited=Awaited.PEERS)
+    waits = still(last_collective_sign_at=50, awaited=Awaited.PEERS)
     assert [
         (one.seconds, one.moves)
-        for one in (report(200, still(), waits), report(200, still(), still(last_collective_at=199)))
+        for one in (report(200, still(), waits), report(200, still(), still(last_collective_sign_at=199)))
     ] == [(150, False), (199, True)]
 
 
@@ -154,7 +154,7 @@ def test_the_end_of_the_last_worker_is_reported_at_once_and_not_repeated():
             301,
             id="whatever it does",
         ),
-        pytest.param([still(), still(last_collective_at=50)], 350, id="the last move of any worker"),
+        pytest.param([still(), still(last_collective_sign_at=50)], 350, id="the last move of any worker"),
         pytest.param([still(), still(program_ended_at=50)], 350, id="the end of another worker"),
         pytest.param([still(in_debugger_at=50)], 350, id="it begins anew after a debugger"),
         pytest.param([WorkerSigns()], 300, id="before its first collective"),
@@ -201,7 +201,7 @@ def test_hard_limit_skips_the_startup_of_a_program_that_reported_steps_before():
     [
         (still(), Restart.STALL, True),
         (still(), Restart.LOSS, False),
-        (still(last_collective_at=199), Restart.STALL, False),
+        (still(last_collective_sign_at=199), Restart.STALL, False),
     ],
 )
 def test_the_stacks_are_needed_when_a_reported_hang_ends_the_round(signs, restart, needs_stacks):

@@ -27,7 +27,7 @@ NOTICE = Notice("gpu-07 leaves", 130.0)
             id="the other has exited",
         ),
         pytest.param(
-            [WorkerSigns(reported_save_at=101), WorkerSigns(program_ended_at=101, raised_at=101)],
+            [WorkerSigns(reported_save_at=101), WorkerSigns(program_ended_at=101, lingers_after_raise_since=101)],
             True,
             id="the other has raised",
         ),
@@ -56,10 +56,10 @@ def test_the_workers_get_the_notice_and_the_leader_hears_when_they_have_saved(
         pytest.param(
             WorkerSigns(reported_save_at=101, program_ended_at=102, has_exited=True), True, id="has saved and exited"
         ),
-        pytest.param(WorkerSigns(program_ended_at=101, raised_at=101), False, id="has raised"),
+        pytest.param(WorkerSigns(program_ended_at=101, lingers_after_raise_since=101), False, id="has raised"),
         pytest.param(WorkerSigns(program_ended_at=101, has_exited=True), False, id="has exited"),
         pytest.param(
-            WorkerSigns(reported_save_at=50, program_ended_at=101, raised_at=101),
+            WorkerSigns(reported_save_at=50, program_ended_at=101, lingers_after_raise_since=101),
             False,
             id="has saved only before the notice",
         ),
@@ -119,9 +119,11 @@ def out_of_time_reports(workers_by_time: dict[float, list[WorkerSigns]], *, is_s
             {225: True},
             id="a pause, and time to save",
         ),
-        pytest.param({106: [WorkerSigns(any_pause_ends_at=700)]}, {}, id="the pause of a callback"),
+        pytest.param({106: [WorkerSigns(last_pause_ends_at=700)]}, {}, id="the pause of a callback"),
         pytest.param(
-            {105: [WorkerSigns(any_pause_ends_at=700, is_blocked_on_peers=True)]}, {130: True}, id="it only waits in it"
+            {105: [WorkerSigns(last_pause_ends_at=700, is_blocked_on_peers=True)]},
+            {130: True},
+            id="it only waits in it",
         ),
         pytest.param(
             {140: [WorkerSigns(seen_saving_at=140)]}, {130: True, 140: False, 166: True}, id="a save that begins late"

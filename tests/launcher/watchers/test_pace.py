@@ -15,7 +15,7 @@ from tests.launcher.scenes import begun, look
 def walk(pace: Pace, steps: int, *, now: float = 0.0, work: float = 0.0, pause: float = 0.0, **more: Any) -> list:
     """Let one worker make steps of 2 s. All looks are at the same time, which decides only whether a report is due."""
     all_signs = (
-        WorkerSigns(progress_called_at=2 * n, progress_count=n, work_seconds=work, any_pause_ends_at=2 * n + pause)
+        WorkerSigns(progress_called_at=2 * n, progress_count=n, work_seconds=work, last_pause_ends_at=2 * n + pause)
         for n in range(1, steps + 2)
     )
     return [action for signs in all_signs for action in look(pace, now, signs, **more)]

@@ -41,11 +41,11 @@ def hang(run: FailingRun, workers: list[WorkerSigns]) -> float:
     "workers",
     [
         pytest.param(lambda _: [loads(65)], id="one worker"),
-        pytest.param(lambda _: [loads(65, 1, last_collective_at=5)], id="one worker with a barrier at its start"),
+        pytest.param(lambda _: [loads(65, 1, last_collective_sign_at=5)], id="one worker with a barrier at its start"),
         pytest.param(lambda _: [loads(20), loads(65)], id="batch inference"),
-        pytest.param(lambda n: [loads(65, 90 + n, last_collective_at=65)] * 2, id="training"),
+        pytest.param(lambda n: [loads(65, 90 + n, last_collective_sign_at=65)] * 2, id="training"),
         pytest.param(
-            lambda n: [loads(65, 90 + n, last_collective_at=65, progress_called_at=1, own_pause_ends_at=9)] * 2,
+            lambda n: [loads(65, 90 + n, last_collective_sign_at=65, progress_called_at=1, own_pause_ends_at=9)] * 2,
             id="an early pause",
         ),
     ],
@@ -61,8 +61,8 @@ def test_job_that_works_between_repeated_hangs_is_not_ended(workers):
     ("workers", "rounds"),
     [
         pytest.param([loads(55)], 5, id="in the first minute"),
-        pytest.param([loads(65, 90, last_collective_at=65)] * 2, 6, id="at one place after as many collectives"),
-        pytest.param([loads(65, 90, last_collective_at=64)], 6, id="also with one worker"),
+        pytest.param([loads(65, 90, last_collective_sign_at=65)] * 2, 6, id="at one place after as many collectives"),
+        pytest.param([loads(65, 90, last_collective_sign_at=64)], 6, id="also with one worker"),
     ],
 )
 def test_five_hangs_without_progress_end_a_job(workers, rounds):

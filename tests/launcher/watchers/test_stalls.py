@@ -23,7 +23,7 @@ HEALTHY, SILENT, JUST_ENDED = (
 
 
 def stepped(at: float, calls: int = 5, *, pause: float = 0.0, **more: Any) -> WorkerSigns:
-    pauses = dict.fromkeys(("own_pause_ends_at", "any_pause_ends_at"), at + pause) if pause else {}
+    pauses = dict.fromkeys(("own_pause_ends_at", "last_pause_ends_at"), at + pause) if pause else {}
     return WorkerSigns(progress_called_at=at, progress_count=calls, **pauses, **more)
 
 
@@ -50,15 +50,15 @@ def walk(stalls: Stalls, seconds: list[float]) -> WorkerSigns:
         pytest.param(10, [stepped(100)], 110, id="one worker"),
         pytest.param(10, [stepped(100), stepped(107), WorkerSigns()], 117, id="the last of several"),
         pytest.param(10, [stepped(100), stepped(100, pause=600)], 700, id="a pause"),
-        pytest.param(10, [stepped(100, any_pause_ends_at=700)], 700, id="a callback's pause"),
+        pytest.param(10, [stepped(100, last_pause_ends_at=700)], 700, id="a callback's pause"),
         pytest.param(
-            10, [stepped(100, any_pause_ends_at=120, own_pause_ends_at=700)], 700, id="it cuts no pause short"
+            10, [stepped(100, last_pause_ends_at=120, own_pause_ends_at=700)], 700, id="it cuts no pause short"
         ),
         pytest.param(10, [stepped(100, pause=1)], 110, id="a short pause"),
         pytest.param("auto", [stepped(100, 0, pause=600)], 700, id="a pause before the first step"),
         pytest.param(
             10,
-            [stepped(100, last_collective_at=109, ran_python_at=109, wrote_at=109, unwatchable_at=109)],
+            [stepped(100, last_collective_sign_at=109, ran_python_at=109, wrote_at=109, unwatchable_at=109)],
             110,
             id="work is no step",
         ),

@@ -23,7 +23,9 @@ OUTLASTS_A_ROUND = {
     Hangs: "_hang_timeout _has_had_steps _warned",
     Stalls: "_first_steps_timeout _has_checked_effect _has_had_steps",
     Pace: "",
-    Downtime: "_last_progress _resumed_at _round _stride _has_step_gone_down _signs_after_warm_up _seconds_per_call",
+    Downtime: (
+        "_progress_before_restart _resumed_at _round _stride _has_step_gone_down _signs_after_warm_up _seconds_per_call"
+    ),
     Resumes: "furthest _last_first_step _left_out_samples",
 }
 """``begin()`` must reset each other attribute."""
@@ -44,7 +46,9 @@ def test_a_new_round_resets_all_state_that_is_not_meant_to_last(kind):
     assert {name for name in state if getattr(watcher, name) is old} == {*OUTLASTS_A_ROUND[kind].split()}
 
 
-@pytest.mark.parametrize("sign", [{"own_pause_ends_at": 999}, {"last_collective_at": 150}, {"in_debugger_at": 150}])
+@pytest.mark.parametrize(
+    "sign", [{"own_pause_ends_at": 999}, {"last_collective_sign_at": 150}, {"in_debugger_at": 150}]
+)
 def test_one_active_worker_keeps_the_node_within_the_hard_hang_limit(sign):
     def is_overdue(first: WorkerSigns) -> bool:
         hangs = begun(Hangs, hang_timeout=10, stall_timeout=100)
@@ -95,11 +99,11 @@ def standstill_of(*workers: WorkerSigns):
 
 
 def test_hang_report_has_the_longest_wait_and_whether_any_worker_progresses():
-    standstill = standstill_of(WorkerSigns(last_collective_at=150), WorkerSigns(last_collective_at=199))
+    standstill = standstill_of(WorkerSigns(last_collective_sign_at=150), WorkerSigns(last_collective_sign_at=199))
     assert (standstill.seconds, standstill.moves) == (50, True)
     assert (
         standstill_of(
-            WorkerSigns(last_collective_at=150), WorkerSigns(last_collective_at=150, ran_python_at=180)
+            WorkerSigns(last_collective_sign_at=150), WorkerSigns(last_collective_sign_at=150, ran_python_at=180)
         ).seconds
         == 20
     )
@@ -123,7 +127,7 @@ STALLED = WorkerSigns(progress_count=5, step=5, progress_called_at=1)
     ("workers", "rank"),
     [
         ((STALLED, WorkerSigns()), 0),
-        ((WorkerSigns(progress_called_at=1, any_pause_ends_at=50), WorkerSigns()), 0),
+        ((WorkerSigns(progress_called_at=1, last_pause_ends_at=50), WorkerSigns()), 0),
         ((STALLED, WorkerSigns(progress_count=4, step=4, progress_called_at=1)), 1),
         ((STALLED, WorkerSigns(odd_state="stopped by a signal")), 1),
         ((STALLED, WorkerSigns(program_ended_at=195)), None),

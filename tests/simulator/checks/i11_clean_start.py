@@ -107,7 +107,7 @@ class CleanStart(Invariant):
         if found is None:
             return False
 
-        may_have_members = found.closed is None and found.lost_count < found.member_count
+        may_have_members = found.closed is None and found.announced_lost_count < found.member_count
         waited = self.now - node.agent.since
         return may_have_members and self.plan.join_timeout <= waited <= self.plan.closed_ttl
 

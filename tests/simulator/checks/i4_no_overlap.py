@@ -71,7 +71,7 @@ class NoOverlap(Invariant):
         if self.truth.was_withdrawn_within(member, WINDOW):
             return  # another node has taken it for dead
 
-        was_well_at_loss = member.unwell_at < self.truth.data_lost_at - self.plan.ttl
+        was_well_at_loss = member.unwell_at < self.truth.data_loss_seen_at - self.plan.ttl
         if was_well_at_loss and self.truth.is_up_to_date(member):
             raise Broken(self.name, f"{overlap}; the store has lost data, and nothing kept the member away")
 

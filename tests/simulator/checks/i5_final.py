@@ -98,7 +98,7 @@ class Final(Invariant):
 
     def _may_be_lost(self, life: str) -> bool:
         """Whether the store has lost data since the end of this life."""
-        return self.truth.data_lost_at >= self.truth.closed_at[life]
+        return self.truth.data_loss_seen_at >= self.truth.closed_at[life]
 
     def check_shutdown_closes_own_round(self, write: Write) -> None:
         own = write.request.shutdown_in
@@ -157,7 +157,7 @@ class Final(Invariant):
             raise Broken(self.name, f"all members of round {last.register.round} finished, and nobody closed the run")
 
     def _could_report_finish(self, member: Node) -> bool:
-        if self.truth.data_lost_at > member.agent.finished_at - WINDOW:
+        if self.truth.data_loss_seen_at > member.agent.finished_at - WINDOW:
             return False  # the store may have lost its report, or its round
         if member.alive:
             return self.truth.is_healthy(member)

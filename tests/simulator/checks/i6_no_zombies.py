@@ -114,7 +114,7 @@ class NoZombies(Invariant):
 
 def _undisturbed_round(node: Node) -> Assignment | None:
     """Return the assignment of a node whose workers run, and that sees no reason to stop them."""
-    if node.agent.state != "running" or node.session.follower.waiting_count:
+    if node.agent.state != "running" or node.session.follower.num_nodes_waiting:
         return None
     return node.assignment
 

@@ -72,7 +72,7 @@ class Deadlines(Invariant):
             return
         if register.round_id != latest.register.round_id or not self.world.has_pages(register):
             return  # the store has lost the round
-        if register.closed is not None or register.lost_count:
+        if register.closed is not None or register.announced_lost_count:
             return  # the round cannot start
         if node.fine_since is None or latest.at >= self.truth.withdrawn_at.get(node.node_id, 0.0):
             return  # its last read could not show the round

@@ -44,7 +44,7 @@ class Sound(Invariant):
             "done, and waits for a round": stage.is_done and stage.join is not None,
             "leads, and is not in the store": session.lease.term is not None and not session.presence.is_announced,
             "a register without a token": is_readable and (replica.last_seen is None) != (replica.token is None),
-            "waits for others, and is no member": session.follower.waiting_count > 0
+            "waits for others, and is no member": session.follower.num_nodes_waiting > 0
             and stage.member_assignment is None,
         }
         if any(contradictions.values()):

@@ -90,7 +90,7 @@ class Notes(Struct, kw_only=True, omit_defaults=True):
     # Times of day, in seconds since 1970.
     all_replaced_at: Seconds = field(default=0.0, name="replaced_at")
     """When the round was decided, if all its members are new."""
-    rank_0_joined_at: Seconds = field(default=0.0, name="joined_at")
+    rank_0_waiting_since: Seconds = field(default=0.0, name="joined_at")
     """When its rank 0 began to wait for it."""
 
     # The faults that ended the round.
@@ -130,7 +130,7 @@ class Notes(Struct, kw_only=True, omit_defaults=True):
                 self._add_decision(event, at)
             case RoundCompleted():  # rank 0 has joined the round, and its workers can start
                 self.is_decided = True  # the leader's own entry may be missing
-                self.rank_0_joined_at = _clamp_seconds(round(at - event.waited, 3))  # when rank 0 began to wait
+                self.rank_0_waiting_since = _clamp_seconds(round(at - event.waited, 3))
             case JobStopped():
                 self._add_provisional_stop(event, at)
             case ProgressResumed():
@@ -194,8 +194,8 @@ class Notes(Struct, kw_only=True, omit_defaults=True):
         # The new nodes had arrived when their round was decided, or earlier, when their rank 0 joined. If a member has
         # stayed, ``all_replaced_at`` is 0, and no gap is found.
         arrived_at = following.all_replaced_at
-        if following.rank_0_joined_at:
-            arrived_at = min(arrived_at, following.rank_0_joined_at)
+        if following.rank_0_waiting_since:
+            arrived_at = min(arrived_at, following.rank_0_waiting_since)
 
         # A gap needs a time at which the job was last known alive, and an arrival after it. A spare that took over had
         # joined before that time.

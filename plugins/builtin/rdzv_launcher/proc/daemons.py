@@ -25,7 +25,7 @@ class Daemons:
                 self._saves[session].look(pids, now, connections)
 
     @property
-    def pids_seen_saving(self) -> list[int]:
+    def pids_in_saving_sessions(self) -> list[int]:
         """The processes of the daemons that were ever seen to save or upload."""
         saving = []
         for session, pids in self._by_session().items():

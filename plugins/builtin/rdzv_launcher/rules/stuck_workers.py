@@ -14,7 +14,7 @@ IDLE_EXIT_SECONDS = 3.0
 
 def may_hang_at_exit(signs: WorkerSigns) -> bool:
     """Whether a worker has printed an uncaught exception, and still lives."""
-    return signs.raised_at > NEVER
+    return signs.lingers_after_raise_since > NEVER
 
 
 def hangs_at_exit(signs: WorkerSigns, now: float, exit_timeout: float) -> bool:
@@ -24,10 +24,10 @@ def hangs_at_exit(signs: WorkerSigns, now: float, exit_timeout: float) -> bool:
 
     # A worker that uses the CPU may compress a checkpoint, or may only spin in CUDA. So CPU time counts as work only
     # within exit_timeout after the worker's exception or its last save.
-    raised_or_saved_at = max(signs.raised_at, signs.last_shown_at(SAVE_SIGNS))
+    raised_or_saved_at = max(signs.lingers_after_raise_since, signs.last_shown_at(SAVE_SIGNS))
     computed_at = min(signs.computed_at, raised_or_saved_at + exit_timeout)
     worked_at = max(raised_or_saved_at, computed_at)
 
     # Even a worker that keeps saving must not hold the job for ever.
-    latest = signs.raised_at + max(LONGEST_SAVE, exit_timeout)
+    latest = signs.lingers_after_raise_since + max(LONGEST_SAVE, exit_timeout)
     return now >= min(worked_at, latest) + IDLE_EXIT_SECONDS

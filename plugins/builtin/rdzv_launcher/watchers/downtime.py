@@ -25,7 +25,7 @@ class _LastProgress(NamedTuple):
 class Downtime(Watcher):
     """How long was it from the last progress before a restart to the first after it? How many steps are done twice?"""
 
-    _last_progress: _LastProgress | None = None
+    _progress_before_restart: _LastProgress | None = None
     """None unless the cost of a restart is still to be reported."""
     _resumed_at: float | None = None
     """The first progress after that restart."""
@@ -44,7 +44,7 @@ class Downtime(Watcher):
     def hear(self, event: Event, /) -> None:
         if isinstance(event, RankAssigned):
             if event.round > self._round + 1:  # the job may have progressed without this node
-                self._last_progress = None
+                self._progress_before_restart = None
             self._round = event.round
 
     def look(self, snapshot: NodeSnapshot, /) -> Iterable[Action]:
@@ -68,7 +68,7 @@ class Downtime(Watcher):
 
         self._measure_call_seconds(_with_most_calls(progressing))
         last_progress_at = max(signs.progress_called_at for signs in progressing)
-        self._last_progress = _LastProgress(
+        self._progress_before_restart = _LastProgress(
             at=last_progress_at, round=snapshot.round.number, step=furthest_step(progressing)
         )
         self._has_step_gone_down |= any(signs.has_step_gone_down for signs in progressing)
@@ -96,7 +96,7 @@ class Downtime(Watcher):
 
         With ``can_wait``, leave that to a later look if the first step of this round is not known yet.
         """
-        last_progress = self._last_progress  # read once: hear() runs in another thread
+        last_progress = self._progress_before_restart  # read once: hear() runs in another thread
         if last_progress is None:
             return  # there was no restart, or its cost is already reported
         progressing = _progressing(snapshot)
@@ -120,7 +120,7 @@ class Downtime(Watcher):
                 return
 
         facts = {"outage": self._resumed_at - last_progress.at, "last_round": last_progress.round, "repeated": repeated}
-        self._last_progress = None
+        self._progress_before_restart = None
         self._resumed_at = None
         if repeated:
             repeated_calls = repeated / stride

@@ -13,7 +13,7 @@ from statistics import median
 from rdzv_engine.for_launcher import WorkersPaced
 from rdzv_launcher.rules.signs import WorkerSigns
 from rdzv_launcher.watchers.interface import Action, NodeSnapshot, Round, Watcher
-from rdzv_launcher.watchers.steps import NOT_STARTED, SAMPLES, seconds_between_calls
+from rdzv_launcher.watchers.steps import NOT_STARTED, SAMPLES, seconds_of_new_calls
 
 FEWEST_SAMPLES = 10
 """A worker with fewer samples has no pace yet."""
@@ -78,7 +78,7 @@ class Pace(Watcher):
             return
         if before.progress_count <= 1:
             return  # the time up to the second call is that of the first step, which may include a warm-up
-        seconds = seconds_between_calls(before, signs, timers_reset_at)
+        seconds = seconds_of_new_calls(before, signs, timers_reset_at)
         if seconds is None:
             return  # the time includes an announced pause, a notice, or a suspension of the job
         interval = seconds / new_calls

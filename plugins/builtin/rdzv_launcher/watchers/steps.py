@@ -10,7 +10,7 @@ SAMPLES = 50
 NOT_STARTED = WorkerSigns()
 
 
-def seconds_between_calls(before: WorkerSigns, after: WorkerSigns, timers_reset_at: float) -> float | None:
+def seconds_of_new_calls(before: WorkerSigns, after: WorkerSigns, timers_reset_at: float) -> float | None:
     """Return the seconds between the last calls of two looks; None if that is not the time of ordinary steps."""
     has_new_call = after.progress_called_at > before.progress_called_at
     began_after_reset = before.progress_called_at > timers_reset_at  # else the time includes a suspension or a notice

@@ -76,7 +76,7 @@ def test_leader_counts_unproven_losses_only_after_unbroken_store_contact(view: V
         return
     live = {r.node_id for r in view.records}
     proven = {n for n in view.rank_by_member or {} if n not in live and n in view.withdrawn_ids}
-    said = view.register.lost_count if view.register is not None else 0
+    said = view.register.announced_lost_count if view.register is not None else 0
     assert groups.lost_count <= max(len(proven), said)
     assert groups.lost_count >= len(proven)
 

@@ -55,7 +55,9 @@ def test_pages_stay_below_three_times_the_page_size():
 
 @pytest.mark.parametrize(("waiting", "lost", "told"), [(0, 0, False), (1, 0, True), (0, 1, True), (2, 3, True)])
 def test_must_restart_is_true_if_nodes_are_waiting_or_lost(waiting: int, lost: int, told: bool):
-    register = Register(life="l", revision=1, write_id="w", rules=RULES, waiting_count=waiting, lost_count=lost)
+    register = Register(
+        life="l", revision=1, write_id="w", rules=RULES, announced_waiting_count=waiting, announced_lost_count=lost
+    )
     assert register.must_restart is told
 
 

@@ -40,6 +40,6 @@ def test_replica_detects_that_the_store_has_lost_data(seen: list[Register], foun
     for token, register in enumerate(seen):
         replica.adopt(encode_register(register), token)
         replica.remember_if_own_job()
-    assert replica.data_lost_at == -math.inf
+    assert replica.data_loss_seen_at == -math.inf
     replica.adopt(encode_register(found), "another")
-    assert (replica.data_lost_at > -math.inf) is has_lost
+    assert (replica.data_loss_seen_at > -math.inf) is has_lost

@@ -43,17 +43,17 @@ def one_closes_and_another_starts_the_job_again(
 @pytest.mark.parametrize("outcome", ["failed", "cut off"])
 def test_a_member_of_a_failed_job_does_not_join_the_job_that_was_started_again(cluster: SessionCluster, outcome: str):
     stays, newcomer = one_closes_and_another_starts_the_job_again(cluster, outcome)
-    assert stays.session.follower.waiting_count == 1, "it is told to stop its workers"
+    assert stays.session.follower.num_nodes_waiting == 1, "it is told to stop its workers"
     refused = stays.join()
     cluster.advance(60.0)
     with pytest.raises(RendezvousClosedError):
         refused.result(0)
-    assert newcomer.session.follower.waiting_count == 0
+    assert newcomer.session.follower.num_nodes_waiting == 0
 
 
 def test_a_member_that_still_finishes_a_job_that_succeeded_is_left_alone(cluster: SessionCluster):
     stays, newcomer = one_closes_and_another_starts_the_job_again(cluster, "success")
-    assert (stays.session.follower.waiting_count, newcomer.session.follower.waiting_count) == (0, 0)
+    assert (stays.session.follower.num_nodes_waiting, newcomer.session.follower.num_nodes_waiting) == (0, 0)
     newcomer.leave()
     next_one = cluster.node("d", 1, 2, **SLOW_LEAVERS).join()
     cluster.advance(60.0)
@@ -75,7 +75,7 @@ def test_dropped_member_is_told_to_stop_even_after_the_others_succeed(
     cluster.advance(1.0)
 
     assert cluster.register.closed.outcome == "success"
-    assert stays.session.follower.waiting_count == 1
+    assert stays.session.follower.num_nodes_waiting == 1
 
 
 def test_a_run_can_be_closed_by_hand_after_its_job_has_ended(cluster: SessionCluster):

@@ -48,7 +48,7 @@ def test_a_close_that_loses_a_race_for_the_same_round_is_made_again(cluster: Ses
             a.before = lambda call: None
             data, token = cluster.back_door.get_state()
             register = Register(
-                **{**fields_of(decode_register(data)), "revision": 50, "waiting_count": 1, "reason": "x"}
+                **{**fields_of(decode_register(data)), "revision": 50, "announced_waiting_count": 1, "reason": "x"}
             )
             cluster.back_door.set_state(encode_register(register), token)
 
@@ -80,8 +80,8 @@ def test_leaving_leader_records_its_own_loss_and_hands_over_the_lease(cluster: S
     assert a.session.has_withdrawn
     assert a.over
     assert [call.name for call in a.calls][-3:] == ["set_state", "withdraw", "count"]
-    assert cluster.register.lost_count == 1
-    assert b.session.follower.waiting_count == 1
+    assert cluster.register.announced_lost_count == 1
+    assert b.session.follower.num_nodes_waiting == 1
     assert cluster.now == began, "nobody has waited for anything"
 
     cluster.advance(0.2)
@@ -132,7 +132,7 @@ def test_nodes_that_leave_together_need_few_calls_and_one_records_that_all_left(
     first.go()
     assert max(len(node.calls) for node in nodes[1:]) <= 4
     assert all(node.session.has_withdrawn for node in nodes)
-    assert (cluster.register.lost_count, cluster.register.reason) == (40, "all members have left")
+    assert (cluster.register.announced_lost_count, cluster.register.reason) == (40, "all members have left")
 
 
 def test_last_node_leaves_within_its_timeout_on_a_slow_store(cluster: SessionCluster):

@@ -30,7 +30,7 @@ def cut(nodes: list[SessionNode], *, off: bool = True) -> None:
 
 def work(nodes: list[SessionNode]) -> set[bool]:
     return {
-        node.session.follower.stage.member_assignment is not None and not node.session.follower.waiting_count
+        node.session.follower.stage.member_assignment is not None and not node.session.follower.num_nodes_waiting
         for node in nodes
     }
 

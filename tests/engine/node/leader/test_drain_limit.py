@@ -134,7 +134,7 @@ def test_a_long_round_after_the_limit_allows_drains_again():
     job.fail_on_rank_0(1)
 
     assert len(job.drained) == 11
-    assert not job.cluster.register.ledger.were_drains_in_vain
+    assert not job.cluster.register.ledger.has_hit_drain_limit
 
 
 @pytest.mark.parametrize("interrupt", [ReplacedJob.restart_by_hand, ReplacedJob.lose_rank_1])

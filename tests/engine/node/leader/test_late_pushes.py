@@ -44,7 +44,7 @@ def test_a_push_from_before_a_member_came_does_not_lose_it(cluster, has_tombston
 
     push(cluster, leader, without_member)
 
-    assert (cluster.register.round, cluster.register.lost_count) == (1, 0)
+    assert (cluster.register.round, cluster.register.announced_lost_count) == (1, 0)
 
 
 def test_each_late_push_is_checked_until_one_shows_the_member(cluster):
@@ -55,7 +55,7 @@ def test_each_late_push_is_checked_until_one_shows_the_member(cluster):
     push(cluster, leader, without_member)
     push(cluster, leader, without_member)
 
-    assert cluster.register.lost_count == 0
+    assert cluster.register.announced_lost_count == 0
 
 
 def test_a_push_with_the_record_from_before_a_members_return_does_not_count_as_showing_it(cluster):
@@ -70,7 +70,7 @@ def test_a_push_with_the_record_from_before_a_members_return_does_not_count_as_s
     push(cluster, leader, first_arrival)
     push(cluster, leader, between_arrivals)
 
-    assert cluster.register.lost_count == 0
+    assert cluster.register.announced_lost_count == 0
 
 
 def test_a_member_that_leaves_before_any_push_shows_it_is_lost_after_one_read(cluster):
@@ -81,7 +81,7 @@ def test_a_member_that_leaves_before_any_push_shows_it_is_lost_after_one_read(cl
 
     push(cluster, leader, cluster.back_door.roster())
 
-    assert (cluster.register.lost_count, leader.count()["roster"]) == (1, 1)
+    assert (cluster.register.announced_lost_count, leader.count()["roster"]) == (1, 1)
 
 
 def test_a_member_that_a_late_push_has_shown_is_lost_without_a_read(cluster):
@@ -93,7 +93,7 @@ def test_a_member_that_a_late_push_has_shown_is_lost_without_a_read(cluster):
 
     push(cluster, leader, cluster.back_door.roster())
 
-    assert (cluster.register.lost_count, leader.count()["roster"]) == (1, 0)
+    assert (cluster.register.announced_lost_count, leader.count()["roster"]) == (1, 0)
 
 
 def test_slow_reads_delay_neither_a_loss_nor_the_next_round(cluster):
@@ -102,7 +102,7 @@ def test_slow_reads_delay_neither_a_loss_nor_the_next_round(cluster):
 
     leaves.leave()
     cluster.settle()
-    assert cluster.register.lost_count == 1
+    assert cluster.register.announced_lost_count == 1
 
     leader.join()
     stays.join()

@@ -42,7 +42,7 @@ class RunWithLimits(FailingRun):
             self.do(f"{everyone}: " + {"c": "crash OSError", "H": f"fail 0 step={number}"}.get(letter, "fail 0"))
             for _ in range(70):
                 if self.cluster.register.closed is not None:
-                    assert self.cluster.register.ledger.has_given_up
+                    assert self.cluster.register.ledger.is_due_to_give_up
                     return number
                 if self.cluster.register.round == number:
                     self.do("wait 1")

@@ -33,10 +33,10 @@ def test_a_leader_that_shared_the_outage_calls_no_member_lost(cluster: SessionCl
     b.cut = False
     cluster.advance(14.0)
     assert b.watches
-    assert cluster.register.lost_count == 0
+    assert cluster.register.announced_lost_count == 0
 
     cluster.advance(6.0)
-    assert cluster.register.lost_count == 2, "after a whole TTL of unbroken contact silence is death"
+    assert cluster.register.announced_lost_count == 2, "after a whole TTL of unbroken contact silence is death"
 
 
 @pytest.mark.parametrize("dead", [0, 2], ids=["the leader", "a follower"])
@@ -45,9 +45,9 @@ def test_survivors_of_a_dead_member_are_told_and_go_on(cluster: SessionCluster, 
     cluster.advance(20.0)
     nodes.pop(dead).cut = True
     cluster.advance(9.0)
-    assert [node.session.follower.waiting_count for node in nodes] == [0, 0], "it may be slow"
+    assert [node.session.follower.num_nodes_waiting for node in nodes] == [0, 0], "it may be slow"
     cluster.advance(30.0)
-    assert [node.session.follower.waiting_count for node in nodes] == [1, 1]
+    assert [node.session.follower.num_nodes_waiting for node in nodes] == [1, 1]
     joins = [node.join() for node in nodes]
     cluster.advance(2.0)
     assert [promise.result(0).assignment.member_count for promise in joins] == [2, 2]
@@ -63,7 +63,7 @@ def test_survivors_are_told_at_once_if_the_process_of_a_member_has_died(
     nodes[reporter].tell(PeerDied(nodes[dead].session.reporter.node_id))
     cluster.advance(0.5)
 
-    assert [node.session.follower.waiting_count for node in nodes if not node.over] == [1, 1]
+    assert [node.session.follower.num_nodes_waiting for node in nodes if not node.over] == [1, 1]
     (died,) = [event for event in nodes[reporter].events if isinstance(event, LauncherDied)]
     assert died.addr == f"host-{died.dead}"
     (told,) = [event for event in nodes[1].events if isinstance(event, RoundDisturbed)]
@@ -84,7 +84,7 @@ def test_a_leader_that_restored_the_register_calls_no_silent_member_lost(cluster
 
     assert len(cluster.back_door.roster().records) == 2
     assert not any(isinstance(e, MembersLost) for e in a.events)
-    assert [node.session.follower.waiting_count for node in (a, b)] == [0, 0]
+    assert [node.session.follower.num_nodes_waiting for node in (a, b)] == [0, 0]
 
 
 def test_new_leader_names_the_lost_leaders_host_from_the_history(cluster: SessionCluster):

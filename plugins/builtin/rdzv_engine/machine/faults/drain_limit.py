@@ -36,7 +36,7 @@ def is_over_drain_limit(cause: Cause, ledger: Ledger, rules: Rules) -> bool:
 
 def explain_drain_limit(reason: str, ledger: Ledger) -> str:
     """Return the reason of a failure. If the ledger shows that the drains were in vain, say that first."""
-    if not ledger.were_drains_in_vain:
+    if not ledger.has_hit_drain_limit:
         return reason
     limit = f"the limit of {ledger.unproven_drain_count} drains without progress is reached"
     return f"{limit}, so the program is the likely cause: {reason}"

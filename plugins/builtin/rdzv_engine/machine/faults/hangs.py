@@ -21,7 +21,7 @@ class Standstills:
     """The reports of members that a worker has stopped moving. Each has *positions*, which say where its ranks are."""
 
     reports: tuple[tuple[Record, Standstill], ...]
-    have_all_live_reported: bool
+    have_all_running_reported: bool
     """Each live member that has not finished has reported one."""
     has_all_reports: bool = True
     """No other member lives that cannot report."""
@@ -41,7 +41,7 @@ class Standstills:
         return min((standstill.seconds for standstill in standstills), default=0.0)
 
     @property
-    def blocked_rank_count(self) -> int:
+    def maybe_blocked_rank_count(self) -> int:
         """The number of ranks that do no work, and wait or may be waiting for their peers or their DataLoader.
 
         An idle rank in which a call holds the GIL may be waiting. It counts if the GIL of another live rank is free.
@@ -69,7 +69,7 @@ class Standstills:
     @property
     def is_job_still(self) -> bool:
         """Whether all members have reported that none of their workers moves."""
-        return self.have_all_live_reported and not any(standstill.moves for _, standstill in self.reports)
+        return self.have_all_running_reported and not any(standstill.moves for _, standstill in self.reports)
 
     @property
     def is_hang(self) -> bool:
@@ -77,7 +77,7 @@ class Standstills:
 
         Some waits do not show in the counts of collectives. So any rank that works may be the one that all wait for.
         """
-        if not self.have_all_live_reported or not self.blocked_rank_count or self.shows_work:
+        if not self.have_all_running_reported or not self.maybe_blocked_rank_count or self.shows_work:
             return False
         if self.has_all_reports:
             return True
@@ -90,7 +90,9 @@ class Standstills:
     def is_overdue(self) -> bool:
         """Whether programs that report no steps have not moved for ``stall_timeout``, whatever they do."""
         has_program = any(not position.exited for _, position in self.positions)
-        return self.have_all_live_reported and has_program and all(standstill.overdue for _, standstill in self.reports)
+        return (
+            self.have_all_running_reported and has_program and all(standstill.overdue for _, standstill in self.reports)
+        )
 
     @property
     def behind(self) -> list[tuple[Record, Position]]:
@@ -132,7 +134,7 @@ def collect_standstills(members: Sequence[Record], round_number: int, *, has_all
     unfinished = [record for record in members if not record.has_finished(round_number)]
     have_all_reported = bool(unfinished) and all(record.report_on(round_number).standstill for record in unfinished)
     return Standstills(
-        reports=tuple(reports), have_all_live_reported=have_all_reported, has_all_reports=has_all_reports
+        reports=tuple(reports), have_all_running_reported=have_all_reported, has_all_reports=has_all_reports
     )
 
 
@@ -175,7 +177,7 @@ def find_delay(members: Sequence[Record], round_number: int, *, has_all_reports:
     """
     standstills = collect_standstills(members, round_number, has_all_reports=has_all_reports)
     is_job_still = standstills.is_job_still
-    is_delayed = standstills.blocked_rank_count > 0 or is_job_still
+    is_delayed = standstills.maybe_blocked_rank_count > 0 or is_job_still
     if not is_delayed:
         return None
     if standstills.is_hang or standstills.is_overdue:  # the round restarts, so this is more than a delay
@@ -267,15 +269,15 @@ def _explain_no_restart(standstills: Standstills) -> str:
         sign = f": {named.sign}" if named.sign else ""  # the sign of work, in words
         return f"rank {named.rank} may be at work{sign}"
 
-    if not standstills.have_all_live_reported:  # a live member has reported no standstill
+    if not standstills.have_all_running_reported:  # a live member has reported no standstill
         return "other nodes have not reported a hang"
 
     # Ranks are blocked, none works, and all live members have reported. is_hang is then false for only one reason: a
     # further member cannot report.
-    if standstills.blocked_rank_count:
+    if standstills.maybe_blocked_rank_count:
         return "a node that is cut off from the backend may still be working"
 
-    # No rank counts as blocked. If one holds the GIL, that means that all live ranks do: see blocked_rank_count.
+    # No rank counts as blocked. If one holds the GIL, that means that all live ranks do: see maybe_blocked_rank_count.
     if any(position.mute for _, position in standstills.positions):
         return "all ranks hold the GIL, and may be computing"
     return "no rank is blocked on another part of the job, such as a collective or a DataLoader"

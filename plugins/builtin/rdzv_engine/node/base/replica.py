@@ -40,11 +40,11 @@ class Replica:
         """A job with another run key has followed this node's job in the run. That is final."""
         self.next_read_at: float | None = None
         """When to read the register; None if no read is needed, because the store pushes each change."""
-        self.change_count = 0
+        self.update_count = 0
         """Grows whenever ``last_seen`` changes."""
         self.changed_at = 0.0
         """When ``last_seen`` came."""
-        self.data_lost_at = -math.inf
+        self.data_loss_seen_at = -math.inf
         """When the store was last seen to have lost data. For a TTL after that, silent nodes do not count as dead."""
         self._round_ids: dict[tuple[str, int], str] = {}
         """The last rounds that this node has seen, by life and number."""
@@ -113,7 +113,7 @@ class Replica:
         if is_replacement_final and not is_previous_job:
             self.is_run_taken_over = True
             self.token = token
-            self.change_count += 1
+            self.update_count += 1
         else:
             self._note_missing(token)  # so this node writes its own register again
 
@@ -122,7 +122,7 @@ class Replica:
         self.last_seen = None
         self._note_read(token)
         if self.own_job_register is not None:
-            self.data_lost_at = self._clock.monotonic()
+            self.data_loss_seen_at = self._clock.monotonic()
 
     def _set_last_seen(self, register: Register, token: object) -> None:
         """Make ``register`` the present copy, ``last_seen``, and note whether it shows that the store has lost data.
@@ -132,7 +132,7 @@ class Replica:
         own_register = self.own_job_register
         own_differs = own_register is not self.last_seen
         if _shows_data_loss(self.last_seen, register) or (own_differs and _shows_data_loss(own_register, register)):
-            self.data_lost_at = self._clock.monotonic()
+            self.data_loss_seen_at = self._clock.monotonic()
         self._check_for_failover(register)
 
         self.last_seen = register
@@ -143,7 +143,7 @@ class Replica:
         self.token = token
         self.is_from_store = True
         self.next_read_at = None
-        self.change_count += 1
+        self.update_count += 1
 
     def _check_for_failover(self, register: Register) -> None:
         """Notice that the store has changed to a server that missed writes, and then make its register our own.
@@ -160,7 +160,7 @@ class Replica:
         is_failover = has_other_round and is_same_job
         if is_failover and not is_final:
             self.own_job_register = register
-            self.data_lost_at = self._clock.monotonic()
+            self.data_loss_seen_at = self._clock.monotonic()
             self._round_ids = {}
 
         self._round_ids[job_and_round] = register.round_id

@@ -54,7 +54,7 @@ class Stage(Struct, frozen=True, kw_only=True):
     last_member_round_id: str = ""
     has_claim: bool = False
     """The record names this node's round. Otherwise the leader infers it from the list of the round's members."""
-    is_scale_up_due: bool = False
+    is_past_scale_up_delay: bool = False
     """This new node has been at the barrier for ``scale_up_delay``, so a running round may restart to admit it."""
     previous_life: str = ""
     """The life of the run that had ended when this node came."""
@@ -93,7 +93,12 @@ class Stage(Struct, frozen=True, kw_only=True):
     def joins(self, join: Joining) -> Stage:
         """``next_rendezvous()``: from any stage to the barrier."""
         return replace(
-            self.leaves(), join=join, is_scale_up_due=False, previous_life="", is_done=False, report=self.current_report
+            self.leaves(),
+            join=join,
+            is_past_scale_up_delay=False,
+            previous_life="",
+            is_done=False,
+            report=self.current_report,
         )
 
     def becomes_spare(self) -> Stage:
@@ -116,9 +121,9 @@ class Stage(Struct, frozen=True, kw_only=True):
 
     def becomes_due_for_scale_up(self) -> Stage:
         """This new node has waited for ``scale_up_delay``."""
-        return replace(self, is_scale_up_due=True)
+        return replace(self, is_past_scale_up_delay=True)
 
-    def comes_after_life(self, life: str) -> Stage:
+    def awaits_life_after(self, life: str) -> Stage:
         """This node found that life of the run ended, and waits for the next one, whose rounds count from 1 again."""
         has_had_rank = bool(self.last_member_round_id)
         # Forget a round that it gave up without being in it.
@@ -148,7 +153,7 @@ class Stage(Struct, frozen=True, kw_only=True):
         """Back at the barrier: the register does not name the round of the rank any more."""
         return replace(self, assignment=None, connecting_to=None, has_claim=False)
 
-    def gives_up_round(self, number: int) -> Stage:
+    def leaves_round(self, number: int) -> Stage:
         """Back at the barrier. This node will not enter the round with this number again."""
         round_id = self.assignment.round_id if self.assignment is not None else self.last_member_round_id
         return replace(
@@ -172,5 +177,5 @@ class Stage(Struct, frozen=True, kw_only=True):
     def leaves(self) -> Stage:
         """Out of the round and away from the barrier."""
         assignment = self.member_assignment
-        stage = self.loses_assignment() if assignment is None else self.gives_up_round(assignment.round)
+        stage = self.loses_assignment() if assignment is None else self.leaves_round(assignment.round)
         return replace(stage, join=None)

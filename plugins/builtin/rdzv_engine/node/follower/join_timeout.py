@@ -91,7 +91,7 @@ class JoinTimeout:
         stage = self._follower.stage
         if register is None or register.closed is not None:
             return False  # there is no round
-        if register.lost_count:
+        if register.announced_lost_count:
             return False  # the round has lost a member, so it cannot start
         if register.round <= stage.last_left_round:
             return False  # this node has left that round

@@ -43,7 +43,7 @@ def note_if_last(replica: Replica, presence: Presence, rng: Random, keep: float)
         if not is_written:
             return  # another node that leaves was faster, or a new one has come
 
-    if register.lost_count == register.member_count:
+    if register.announced_lost_count == register.member_count:
         return  # the register already counts all members as lost
 
     # If many nodes leave together, each of them gets here, and would read all pages. So in a round with several pages,
@@ -63,7 +63,7 @@ def note_if_last(replica: Replica, presence: Presence, rng: Random, keep: float)
     withdrawn_members = view.withdrawn_ids.intersection(members_without_record)
     if len(withdrawn_members) == register.member_count:
         all_lost = next_revision(
-            register, random_id(rng), lost_count=register.member_count, reason="all members have left"
+            register, random_id(rng), announced_lost_count=register.member_count, reason="all members have left"
         )
         yield from _write(all_lost, replica, presence, keep)
 

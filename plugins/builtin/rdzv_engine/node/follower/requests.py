@@ -45,7 +45,7 @@ class Requests:
         self._rng = rng
         self._reporter = reporter
         self.deadline_by_request: dict[Close | Look, float] = {}
-        self.has_closed_run = False
+        self.must_withdraw_after_close = False
         """This node has closed the run, and has yet to set how long the closed register is kept."""
 
     def answer_all(self) -> Steps[None]:
@@ -96,7 +96,7 @@ class Requests:
             is_written = yield from self._replica.write(self._closed_register(register, close))
             if is_written:
                 self._replica.remember_if_own_job(own=True)  # this end counts as that of this node's own job
-                self.has_closed_run = True
+                self.must_withdraw_after_close = True
 
                 # A withdrawal sets when the closed register expires. A node with a record does that when it leaves.
                 if not self._presence.is_announced:

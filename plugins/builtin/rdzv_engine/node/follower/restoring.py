@@ -35,8 +35,8 @@ class Restorer:
         self._reporter = reporter
         self.recorded_end: Closed | None = None
         """How this node's job has ended, if the stored register does not show that any more."""
-        self._searched_change_count = -1
-        """``Replica.change_count`` at the last search of the history for this job's end; -1 before the first."""
+        self._checked_update_count = -1
+        """``Replica.update_count`` at the last search of the history for this job's end; -1 before the first."""
 
     def look_for_end(self) -> Steps[None]:
         """If the register of this node's job is gone, look in the history whether the job has ended (rule 10).
@@ -47,7 +47,7 @@ class Restorer:
         own_register = replica.own_job_register
         if own_register is None or self.recorded_end is not None:
             return  # this node has no job yet, or knows its end already
-        if self._searched_change_count == replica.change_count:
+        if self._checked_update_count == replica.update_count:
             return  # one read for each change of the register is enough
 
         if replica.is_run_taken_over:  # a job with another run key has the run, so this node's job is over in any case
@@ -57,7 +57,7 @@ class Restorer:
             self.recorded_end = end or END_BY_TAKEOVER
         elif may_have_missed_end(replica.last_seen, own_register):  # the store has no register, or that of another job
             self.recorded_end = yield from read_end(own_register.life)
-            self._searched_change_count = replica.change_count
+            self._checked_update_count = replica.update_count
 
     def publish_pages_again(self) -> Steps[None]:
         """Store the round's list of members (its pages) again, if this node once led and still has that list.

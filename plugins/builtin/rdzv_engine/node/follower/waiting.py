@@ -23,7 +23,7 @@ from rdzv_engine.node.follower.following import Follower
 from rdzv_engine.node.leader.lease import Lease
 from rdzv_engine.node.liveness.contact import REMINDER_SECONDS
 
-MOST_COUNTED_NODES = 100
+SMALL_RUN_NODES = 100
 """The largest run in which each waiting node asks how many are here. In larger ones, only the leader's log says it."""
 
 FIRST_REPORT = 1.0
@@ -123,14 +123,14 @@ class WaitReports:
         register = self._replica.last_seen
         return (
             register is not None
-            and register.lost_count > 0
+            and register.announced_lost_count > 0
             and register.round_id == self._follower.stage.last_member_round_id
         )
 
     @property
     def _is_peer_stopping(self) -> bool:
         register = self._replica.last_seen
-        return register is not None and register.is_leaver_stopping
+        return register is not None and register.is_leaver_awaited
 
     @property
     def _last_call_until(self) -> float | None:
@@ -176,7 +176,7 @@ class WaitReports:
 
         # Only the leader has the records. In a small run, the other nodes ask the store for their number.
         node_count = len(present)
-        if not records and rules.max_nodes <= MOST_COUNTED_NODES:
+        if not records and rules.max_nodes <= SMALL_RUN_NODES:
             with suppress(RendezvousError):  # the number is only for the log; the session's next call shows an outage
                 node_count = yield from ask(CoordinationBackend.count)
 
@@ -195,7 +195,7 @@ class WaitReports:
     def _report_finish(self) -> Steps[None]:
         """Log the members whose workers have not finished yet.
 
-        In a round of more than ``MOST_COUNTED_NODES`` members, name only their ranks, and not their hosts.
+        In a round of more than ``SMALL_RUN_NODES`` members, name only their ranks, and not their hosts.
         """
         register = self._replica.last_seen
         if register is None:
@@ -204,7 +204,7 @@ class WaitReports:
         names = {rank: f"rank {rank}" for rank in range(register.member_count) if rank not in finished}
 
         # In a small round, read the records too. They have the hosts, and show a finish before the register does.
-        if register.member_count <= MOST_COUNTED_NODES:
+        if register.member_count <= SMALL_RUN_NODES:
             with suppress(RendezvousError):  # the ranks alone will do
                 view = yield from read_view(register)
                 ranks = view.rank_by_member or {}

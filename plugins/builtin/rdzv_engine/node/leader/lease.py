@@ -44,7 +44,7 @@ class Lease:
         self._has_news = False
         """Something other than the register has changed since the last decision."""
         self._decided_change_count = -1
-        """``Replica.change_count`` at the last decision; -1 before the first."""
+        """``Replica.update_count`` at the last decision; -1 before the first."""
         self._pause_until = 0.0
         """Until then, a change of the register or the roster does not wake the leader."""
 
@@ -134,7 +134,7 @@ class Lease:
             return None
 
         timer = self.term.wake_at
-        if not self._has_anything_changed(replica):
+        if not self._may_have_changed(replica):
             return timer
         return self._pause_until if timer is None else min(timer, self._pause_until)
 
@@ -142,12 +142,12 @@ class Lease:
         """Whether this node leads and is to decide now."""
         if self.term is None or not replica.is_from_store:
             return False
-        if self._has_anything_changed(replica):
+        if self._may_have_changed(replica):
             return True
         return self.term.wake_at is not None and self._clock.monotonic() >= self.term.wake_at
 
-    def _has_anything_changed(self, replica: Replica) -> bool:
-        return self._has_news or replica.change_count != self._decided_change_count
+    def _may_have_changed(self, replica: Replica) -> bool:
+        return self._has_news or replica.update_count != self._decided_change_count
 
     def decide(self, replica: Replica, *, is_informed: bool) -> Steps[tuple[str, ...]]:
         """Decide as leader; returns the members of a new round in order of rank, empty if there is none.
@@ -157,7 +157,7 @@ class Lease:
         """
         assert self.term is not None
         self._has_news = False
-        self._decided_change_count = replica.change_count
+        self._decided_change_count = replica.update_count
 
         began = self._clock.monotonic()
         try:
@@ -167,7 +167,7 @@ class Lease:
             raise
         if member_ids:
             # The leader's own new round needs no further decision. That would only delay this node's own join.
-            self._decided_change_count = replica.change_count
+            self._decided_change_count = replica.update_count
 
         # Pause for as long as this decision took. When many nodes join at once, the next one then sees more of them.
         ended = self._clock.monotonic()

@@ -50,7 +50,7 @@ _TIMED_CALLS = 9
 """The store's usual delay is the median of so many calls."""
 
 _RATED_KEEP_ALIVES = 6
-_SLOW_POINTS = 2
+_POINTS_TO_BE_SLOW = 2
 """A node has slow keep-alives if its last ``_RATED_KEEP_ALIVES`` have so many points, in total."""
 
 
@@ -235,7 +235,7 @@ class Contact:
         follows_failure = not is_first and self._unanswered_at > self.kept_alive_at  # since the last keep-alive
 
         if seconds > interval:
-            points = _SLOW_POINTS  # a single keep-alive this slow is enough
+            points = _POINTS_TO_BE_SLOW  # a single keep-alive this slow is enough
         elif seconds > SLOW_KEEP_ALIVE_SHARE * interval or follows_failure:
             points = 1  # this counts only if it happens again
         else:
@@ -245,7 +245,7 @@ class Contact:
     @property
     def has_slow_keep_alives(self) -> bool:
         """Whether this node's way to the store is slow or lossy. One short outage does not count."""
-        return sum(self._slow_points) >= _SLOW_POINTS
+        return sum(self._slow_points) >= _POINTS_TO_BE_SLOW
 
     def is_in_long_outage(self, now: float) -> bool:
         """Whether no call has been answered for so long that this node must not renew its record and lease blindly."""

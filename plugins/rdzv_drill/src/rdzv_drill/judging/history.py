@@ -57,7 +57,7 @@ def _steps_before_load(old: Sequence[Update], save_steps: set[int], new: Sequenc
     return load.step - 1
 
 
-def has_loaded_newer_save(history: Start, start: Start) -> bool:
+def may_have_loaded_newer_save(history: Start, start: Start) -> bool:
     """Whether a restarted job has loaded a save that is newer than all recorded steps, so that none can be compared.
 
     Its weights and its optimizer's state (``moments``) are then new, and its first batch does not follow the last known

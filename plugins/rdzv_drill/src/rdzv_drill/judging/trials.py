@@ -14,7 +14,7 @@ from rdzv_drill.judging import findings, results
 from rdzv_drill.judging.epochs import epoch_length, epoch_starts
 from rdzv_drill.judging.findings import Finding, Outcome, Result, Untried, Verdict, worst_of_each_part
 from rdzv_drill.judging.goals import Goal, goal_of_repetition
-from rdzv_drill.judging.history import has_loaded_newer_save, joined, without_warm_up
+from rdzv_drill.judging.history import joined, may_have_loaded_newer_save, without_warm_up
 from rdzv_drill.judging.starts import Ending, Start
 from rdzv_drill.judging.verdict import judge, verdict_if_incomparable
 from rdzv_drill.probe.records import Role
@@ -64,7 +64,7 @@ class _Trials:
         self._run = run
         self._options = options
         self._first_start = first
-        self._last_start = first
+        self._last_counted_start = first
         self._history = first
         """One made-up ``Start`` that joins the steps of all starts so far. At first, those are the first start's."""
         self._most_steps = 2 * first.last_step + EXTRA_STEPS
@@ -85,9 +85,9 @@ class _Trials:
 
         # A job may start over because its first save was only an export. If the last start has written a real
         # checkpoint, begin the drill again with that start as the first.
-        can_begin_again = self._has_started_over() and _is_resumable(self._last_start)
+        can_begin_again = self._has_started_over() and _is_resumable(self._last_counted_start)
         if can_begin_again and not _is_resumable(self._first_start):
-            return _Trials(self._run, self._options, self._last_start).carry_out()
+            return _Trials(self._run, self._options, self._last_counted_start).carry_out()
         return self._sum_up()
 
     def _has_started_over(self) -> bool:
@@ -114,7 +114,8 @@ class _Trials:
     def _plan_restarts(self) -> Iterator[tuple[Goal, str | None]]:
         """Yield the goal of each restart, and the trial that the restart after it will be.
 
-        The caller makes each restart before it asks for the next, which changes ``_history`` and ``_last_start``.
+        The caller makes each restart before it asks for the next.
+        That changes ``_history`` and ``_last_counted_start``.
         """
         goal = goal_of_repetition(self._history) if self._options.is_quick else self._until_save()
         if self._first_start.save_steps and not _is_resumable(self._first_start):
@@ -127,7 +128,7 @@ class _Trials:
             return
 
         yield replace(self._until_save(), interrupts_save=True), KILL_IN_SAVE
-        if not self._last_start.interruption:  # the drill has found no save to interrupt
+        if not self._last_counted_start.interruption:  # the drill has found no save to interrupt
             return
 
         # This trial comes last, because the job may end with the epoch.
@@ -148,7 +149,7 @@ class _Trials:
 
         ``trial`` names what the resume of this start tests.
         """
-        before = self._last_start
+        before = self._last_counted_start
         start = without_warm_up(self._history, self._run(goal))
         # The history may lack the steps of a start that was killed during a save, but they are known to work.
         proven_steps = before.steps_made if before.interruption else 0
@@ -158,12 +159,12 @@ class _Trials:
         # That looks like a fault but is none, so end the trials without this verdict.
         is_wrong_without_crash = verdict.outcome is Outcome.WRONG and not start.status
         may_have_loaded_interrupted_save = before.interruption and is_wrong_without_crash
-        if may_have_loaded_interrupted_save and has_loaded_newer_save(self._history, start):
+        if may_have_loaded_interrupted_save and may_have_loaded_newer_save(self._history, start):
             return False
 
         if trial and verdict.outcome is not Outcome.RIGHT:
             verdict = _name_trial(trial, verdict, before)
-        self._last_start = start
+        self._last_counted_start = start
         self._verdicts.append(verdict)
         self._rows += verdict.findings
         if verdict.outcome is not Outcome.RIGHT or not verdict.cost:  # each pass has a cost, which names its checkpoint
@@ -233,25 +234,25 @@ class _Trials:
         """Say why the drill has not reached a trial, and what the user can change."""
         if self._options.is_quick:
             return "Run the drill without --quick."
-        if trial == KILL_IN_SAVE and self._last_start.interruption:
+        if trial == KILL_IN_SAVE and self._last_counted_start.interruption:
             return (
                 "The job seems to have loaded the interrupted save, so it repeated no step. Compare the loss by hand."
             )
         if trial == NEW_EPOCH and not self._epoch_length:
             return "No DataLoader shows where an epoch ends. Set --kill-at two steps after the end of one."
-        if self._last_start.ending is Ending.EXITED and not self._last_start.status:
+        if self._last_counted_start.ending is Ending.EXITED and not self._last_counted_start.status:
             return "The job finished too soon. Let it train for longer."
         if trial == NEW_EPOCH and self._epoch_length:
             # The end of the epoch was too far away. A kill two steps after it leaves room for a save in the new epoch.
             return f"Use a smaller dataset, or --kill-at={self._epoch_length + 2}."
-        if trial == KILL_IN_SAVE and self._last_start.save_steps:
+        if trial == KILL_IN_SAVE and self._last_counted_start.save_steps:
             return "The drill saw no file that it could interrupt. Save with torch.save() to a local path."
         return "The job did not save and load a further checkpoint in time. Save more often, or raise --timeout."
 
 
 def _is_resumable(start: Start) -> bool:
     """Whether it has left a whole checkpoint with the optimizer. If not, a job that starts over is tried again."""
-    return bool(start.full_save_steps and start.completed_checkpoint_steps) and not verdict_if_incomparable(start)
+    return bool(start.full_save_steps and start.confirmed_checkpoint_steps) and not verdict_if_incomparable(start)
 
 
 def _name_trial(trial: str, verdict: Verdict, before: Start) -> Verdict:

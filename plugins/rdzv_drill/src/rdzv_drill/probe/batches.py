@@ -83,7 +83,7 @@ class Batches:
 
     def deliver(self, epoch: Epoch, batch: object) -> None:
         """Note a batch of a loader."""
-        self._deliveries[epoch.loader_name] = epoch.deliver(batch, self._update_count)
+        self._deliveries[epoch.dataset_label] = epoch.deliver(batch, self._update_count)
 
     def take(self) -> Batch:
         """Return the data since the last update, and begin to collect for the next one.

@@ -43,7 +43,7 @@ class Epoch:
         self._is_stream = isinstance(self._dataset, torch.utils.data.IterableDataset)
 
     @property
-    def loader_name(self) -> str:
+    def dataset_label(self) -> str:
         """A name of the loader that is the same in each start."""
         size = "" if self._is_stream else _length(self._dataset)
         return f"{type(self._dataset).__name__} {size}"

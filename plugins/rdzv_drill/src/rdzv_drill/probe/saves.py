@@ -35,9 +35,9 @@ class Saves:
         self._targets = targets
         self._interruptible_steps: set[int] = set()
         """The steps of the saves that could have been interrupted."""
-        self._unwritten_save: Save | None = None
+        self._pending_save: Save | None = None
         """The save whose ``state_dict()`` was called, until it is written. A thread may write it some steps later."""
-        self._last_written_save: Save | None = None
+        self._last_settled_save: Save | None = None
         """The last save. More files of it may follow in the same step."""
         self._last_file = ""
         """The last file that was written, if no other file has changed since."""
@@ -45,7 +45,7 @@ class Saves:
     def note_state(self, *, of_optimizer: bool = False) -> None:
         """Note that the script has called ``state_dict()``, which may begin a save.
 
-        It is the ``_unwritten_save`` until tensors are written. For an optimizer's state, also have all tensors listed
+        It is the ``_pending_save`` until tensors are written. For an optimizer's state, also have all tensors listed
         in the next steps.
         """
         step = self._updates.step
@@ -54,7 +54,7 @@ class Saves:
 
         # A save stays a full one if the script asks for the model after the optimizer.
         has_optimizer = of_optimizer or self._current_save == Save(step=step, has_optimizer=True)
-        self._unwritten_save = Save(step=step, has_optimizer=has_optimizer)
+        self._pending_save = Save(step=step, has_optimizer=has_optimizer)
         if of_optimizer:
             self._updates.tensor_surveys.note_save(step)
 
@@ -75,7 +75,7 @@ class Saves:
 
         path = path_of(file)
         if path:
-            self._guard.check(path, is_save=bool(self._unwritten_save))
+            self._guard.check(path, is_save=bool(self._pending_save))
         write()
 
         # ``file`` may also be an open file, or a buffer whose bytes are about to go into a file.
@@ -156,7 +156,7 @@ class Saves:
         self._last_file = path
 
         # If this step has already serialized its state, perhaps into a buffer, any file but a log may get those bytes.
-        is_serialized = self._current_save is not None and self._unwritten_save is None
+        is_serialized = self._current_save is not None and self._pending_save is None
         may_get_serialized_state = is_serialized and not is_log(path)
         has_tensors = may_get_serialized_state or is_named_for_tensors(path)
         if self._should_interrupt(path, has_tensors=has_tensors):
@@ -167,14 +167,14 @@ class Saves:
     @property
     def _current_save(self) -> Save | None:
         """The save that is under way."""
-        if asked := self._unwritten_save:
+        if asked := self._pending_save:
             return asked
-        if self._last_written_save and self._last_written_save.step == self._updates.step:
-            return self._last_written_save
+        if self._last_settled_save and self._last_settled_save.step == self._updates.step:
+            return self._last_settled_save
         return None
 
     def _may_be_part_of_checkpoint(self, path: str) -> bool:
-        if self._unwritten_save:  # after state_dict(), any write of tensors may be
+        if self._pending_save:  # after state_dict(), any write of tensors may be
             return True
         if not path:  # a buffer
             return False
@@ -189,15 +189,15 @@ class Saves:
             self._last_file = path or self._last_file
             self._journal.write("write", (path, threading.get_native_id()))
 
-        save = self._unwritten_save
+        save = self._pending_save
         if not save:  # without a call of state_dict(), these tensors are no checkpoint
             return
         if save.has_optimizer and is_named_as_export(path):
             # Report an export as a save without the optimizer, and keep waiting: the real checkpoint may follow.
             save = Save(step=save.step)
         else:
-            self._unwritten_save = None
-            self._last_written_save = save
+            self._pending_save = None
+            self._last_settled_save = save
         self._journal.write("save", save)
         self._updates.tensor_surveys.note_save(save.step)
 

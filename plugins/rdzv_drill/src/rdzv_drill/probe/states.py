@@ -30,7 +30,7 @@ class States:
         """The number of each optimizer, by its class and the id of its first parameter."""
         self._owner_by_parameter: dict[int, int] = {}
         """By the id of a parameter, the first optimizer that has updated it."""
-        self._trained_fingerprints: set[str] = set()
+        self._seen_fingerprints: set[str] = set()
         """All fingerprints that trained parameters have had. A plain copy of one needs no checkpoint."""
         self._weights_by_optimizer: dict[int, list[str]] = {}
         """The latest fingerprints, by the number of the optimizer."""
@@ -44,7 +44,7 @@ class States:
 
     def has_seen(self, fingerprint: str) -> bool:
         """Whether a weight has ever had this value, or the optimizer's state has it now."""
-        return fingerprint in self._trained_fingerprints or fingerprint in self._moments
+        return fingerprint in self._seen_fingerprints or fingerprint in self._moments
 
     def find_schedulers(self) -> None:
         """Search the heap. A scheduler that the script has replaced must not be found."""
@@ -76,7 +76,7 @@ class States:
             owner = self._owner_by_parameter.setdefault(id(parameter), number)  # records it if it is the first
             if owner == number:
                 weights.append(fingerprint_of(parameter))
-        self._trained_fingerprints.update(weights)
+        self._seen_fingerprints.update(weights)
 
         moments = _read_moments(optimizer, parameters)
         previous_weights = self._weights_by_optimizer.get(number, weights)  # before the first update, nothing has moved

@@ -42,7 +42,7 @@ class TensorSurveys:
         """The fingerprints that each buffer has had since the previous update."""
         self._called_module_ids: set[int] = set()
         """Since the previous update."""
-        self._grad_modes: set[bool] = set()
+        self._surveyed_grad_modes: set[bool] = set()
         """The values of ``is_grad_enabled()`` with which the buffers were read since the previous update."""
         self._first_values: Any = WeakIdKeyDictionary()
         """The fingerprint that each tensor had in its first survey, as ``{owner: {name: fingerprint}}``.
@@ -60,7 +60,7 @@ class TensorSurveys:
         may_be_resume = step <= guesses.LATEST_LOAD and not self._last_save_step
         if may_be_resume:
             self._steps_left = SURVEYED_STEPS
-            self._grad_modes.clear()
+            self._surveyed_grad_modes.clear()
 
     def note_save(self, step: int) -> None:
         """Survey the next steps."""
@@ -76,8 +76,8 @@ class TensorSurveys:
     def before_forward_pass(self) -> None:
         """Call this before a forward pass, which may change buffers."""
         # An evaluation may come before the step's own pass. So read the buffers once with gradients and once without.
-        if self.is_first_step_to_survey and torch.is_grad_enabled() not in self._grad_modes:
-            self._grad_modes.add(torch.is_grad_enabled())
+        if self.is_first_step_to_survey and torch.is_grad_enabled() not in self._surveyed_grad_modes:
+            self._surveyed_grad_modes.add(torch.is_grad_enabled())
             self._read_buffers()
 
     def list_tensors_if_due(self, optimizer: Any) -> None:
@@ -118,7 +118,7 @@ class TensorSurveys:
         self._pending_survey = {}
         self._fingerprints_by_buffer = defaultdict(set)
         self._called_module_ids = set()
-        self._grad_modes = set()
+        self._surveyed_grad_modes = set()
         return tuple(survey)
 
     def _read_buffers(self) -> None:
