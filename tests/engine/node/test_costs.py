@@ -90,7 +90,7 @@ def test_reporting_the_last_step_costs_no_extra_store_call(cluster: SessionClust
     node.join()
     cluster.advance(1.0)
     assert node.count()["announce"] == 1
-    assert decode_record(cluster.back_door.roster().records[0].record).report.furthest_step == 7
+    assert decode_record(cluster.back_door.roster().records[0].record).report.highest_last_step == 7
 
 
 def test_a_leader_needs_no_push_to_open_the_store_of_its_own_round(cluster: SessionCluster):

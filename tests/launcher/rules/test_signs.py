@@ -12,7 +12,7 @@ from rdzv_launcher.rules.signs import (
     NEVER,
     SAVE_SIGNS,
     WorkerSigns,
-    furthest_step,
+    highest_last_step,
 )
 
 SIGN_SETS = {
@@ -73,4 +73,4 @@ def test_quiet_time_starts_at_the_latest_activity_or_the_end_of_a_pause():
 
 @pytest.mark.parametrize(("steps", "furthest"), [([], None), ([None], None), ([None, 0], 0), ([3, 0], 3)])
 def test_furthest_step_is_the_highest_step_of_any_worker(steps: list[int | None], furthest: int | None):
-    assert furthest_step(WorkerSigns(step=step) for step in steps) == furthest
+    assert highest_last_step(WorkerSigns(step=step) for step in steps) == furthest

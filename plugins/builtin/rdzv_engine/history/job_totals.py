@@ -94,7 +94,8 @@ class Notes(Struct, kw_only=True, omit_defaults=True):
     """When its rank 0 began to wait for it."""
 
     # The faults that ended the round.
-    lost_host_by_id: dict[str, str] = field(default={}, name="lost")
+    lost_name_by_id: dict[str, str] = field(default={}, name="lost")
+    """A node's host, or its id if the host is unknown."""
     leaver_host_by_id: dict[str, str] = field(default={}, name="leavers")
     """The members that gave notice. See :data:`_UNNAMED_LEAVER`."""
     highest_lost_count: Annotated[int, Meta(ge=0, le=MOST_NODES)] = field(default=0, name="most_lost")
@@ -110,7 +111,7 @@ class Notes(Struct, kw_only=True, omit_defaults=True):
     waited_seconds: Seconds = field(default=0.0, name="waited")
     """For how long its writer had been waiting for the next round."""
     lost_count_at_stop: Count = field(default=0, name="lost_before")
-    """How many of ``lost_host_by_id`` came before it."""
+    """How many of ``lost_name_by_id`` came before it."""
     interrupted_ids: set[str] = field(default=set(), name="interrupted")
     """The members that have left at Ctrl-C. If the job has stopped in this round, its user has stopped it."""
 
@@ -165,7 +166,7 @@ class Notes(Struct, kw_only=True, omit_defaults=True):
         if at > self.alive_at:  # several members write them, and the latest one counts
             self.alive_at = at
             self.waited_seconds = _clamp_seconds(event.waited)
-            self.lost_count_at_stop = len(self.lost_host_by_id)
+            self.lost_count_at_stop = len(self.lost_name_by_id)
 
     def _add_first_step(self, event: ProgressResumed) -> None:
         # Several nodes report their first step. A node that has missed some rounds measures its outage from an earlier
@@ -181,9 +182,9 @@ class Notes(Struct, kw_only=True, omit_defaults=True):
 
     def _add_losses(self, event: MembersLost) -> None:
         # A new leader may report a node again, with its id in place of a host that it does not know.
-        known_hosts = {node_id: host for node_id, host in self.lost_host_by_id.items() if host != node_id}
+        known_hosts = {node_id: host for node_id, host in self.lost_name_by_id.items() if host != node_id}
         reported_hosts = dict(zip(event.node_ids, event.hosts, strict=False))
-        self.lost_host_by_id |= reported_hosts | known_hosts
+        self.lost_name_by_id |= reported_hosts | known_hosts
         self.highest_lost_count = max(self.highest_lost_count, min(event.lost, MOST_NODES))
 
     def has_gap_before(self, following: Notes) -> bool:
@@ -209,15 +210,15 @@ class Notes(Struct, kw_only=True, omit_defaults=True):
         """
         self.highest_lost_count = 0
         if self.waited_seconds < TOGETHER_SECONDS:  # all nodes have gone at about the same time
-            self.lost_host_by_id = {}
+            self.lost_name_by_id = {}
             self.leaver_host_by_id = {}
             return
 
         # A member was still waiting for the next round when the job was last known alive. The members that were lost
         # before then are real faults, unless they have left at Ctrl-C.
-        losses_in_order = list(self.lost_host_by_id.items())
+        losses_in_order = list(self.lost_name_by_id.items())
         lost_earlier = losses_in_order[: self.lost_count_at_stop]
-        self.lost_host_by_id = {node_id: host for node_id, host in lost_earlier if node_id not in self.interrupted_ids}
+        self.lost_name_by_id = {node_id: host for node_id, host in lost_earlier if node_id not in self.interrupted_ids}
 
     @property
     def faults(self) -> list[tuple[Cause, str]]:
@@ -228,8 +229,8 @@ class Notes(Struct, kw_only=True, omit_defaults=True):
             leavers = list(self.leaver_host_by_id.values())
 
         # A node that gave notice is reported as lost too, once it has gone.
-        lost = [host for node_id, host in self.lost_host_by_id.items() if node_id not in self.leaver_host_by_id]
-        unnamed_losses = self.highest_lost_count - len(self.lost_host_by_id)
+        lost = [host for node_id, host in self.lost_name_by_id.items() if node_id not in self.leaver_host_by_id]
+        unnamed_losses = self.highest_lost_count - len(self.lost_name_by_id)
         lost += [""] * unnamed_losses  # a leader has counted them, but did not know their ids
 
         faults: list[tuple[Cause, str]] = [("notice", host) for host in leavers]

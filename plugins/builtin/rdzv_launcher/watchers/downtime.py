@@ -9,7 +9,7 @@ from collections.abc import Iterable, Iterator
 from typing import NamedTuple
 
 from rdzv_core.events import Event, ProgressResumed, RankAssigned
-from rdzv_launcher.rules.signs import WorkerSigns, furthest_step
+from rdzv_launcher.rules.signs import WorkerSigns, highest_last_step
 from rdzv_launcher.watchers.interface import Action, Emit, NodeSnapshot, Watcher
 from rdzv_launcher.watchers.steps import steps_advanced
 
@@ -69,7 +69,7 @@ class Downtime(Watcher):
         self._measure_call_seconds(_with_most_calls(progressing))
         last_progress_at = max(signs.progress_called_at for signs in progressing)
         self._progress_before_restart = _LastProgress(
-            at=last_progress_at, round=snapshot.round.number, step=furthest_step(progressing)
+            at=last_progress_at, round=snapshot.round.number, step=highest_last_step(progressing)
         )
         self._has_step_gone_down |= any(signs.has_step_gone_down for signs in progressing)
         for signs in progressing:

@@ -13,7 +13,7 @@ from typing import Any, NamedTuple
 
 from rdzv_core.events import StartedOver, TrainingChanged
 from rdzv_engine.for_launcher import WorkersEnded
-from rdzv_launcher.rules.signs import WorkerSigns, furthest_step
+from rdzv_launcher.rules.signs import WorkerSigns, highest_last_step
 from rdzv_launcher.watchers.interface import Action, Emit, NodeSnapshot, Round, Say, Watcher
 from rdzv_launcher.watchers.steps import steps_advanced
 from rdzv_launcher.worker.notes import ResumeWarning
@@ -90,7 +90,7 @@ class Resumes(Watcher):
             self._last_first_step = first_step
 
         resumed = any(self._has_counted_on_from_checkpoint(signs) for signs in workers)
-        yield WorkersEnded(furthest_step(workers), advanced=has_step_base_changed, resumed=resumed)
+        yield WorkersEnded(highest_last_step(workers), advanced=has_step_base_changed, resumed=resumed)
 
     def close(self) -> Iterator[Action]:
         samples = self._left_out_samples
