@@ -12,7 +12,7 @@ from contextlib import contextmanager
 
 from rdzv_core.kit.forks import PerProcess
 
-__all__ = ["calling_torch"]
+__all__ = ["calling_torch", "start_unless_exiting"]
 
 EXIT_SECONDS = 2.0
 """Seconds that the exit waits for all threads together. A call to a frozen store may never return."""
@@ -34,6 +34,18 @@ def calling_torch(stop: Callable[[], None] | None = None) -> Iterator[None]:
         yield
     finally:
         blocks.leave(key)
+
+
+def start_unless_exiting(thread: threading.Thread) -> None:
+    """Start a thread, unless the exit has already stopped the blocks of :func:`calling_torch`.
+
+    Use it for a thread that replaces a stopped one. Older Pythons, such as 3.11.2, die of SIGSEGV if a thread starts
+    just as the interpreter ends.
+
+    Raises:
+        RuntimeError: No thread can be started at present.
+    """
+    _blocks.get().start_unless_exiting(thread)
 
 
 class _Blocks:
@@ -58,6 +70,11 @@ class _Blocks:
         with self._changed:
             del self._stop_by_key[key]
             self._changed.notify_all()
+
+    def start_unless_exiting(self, thread: threading.Thread) -> None:
+        with self._changed:  # start() returns when the thread runs, so the exit cannot overtake it
+            if not self._is_exiting:
+                thread.start()
 
     def end_all(self) -> None:
         """Admit no further block, stop those that run, and wait for them."""

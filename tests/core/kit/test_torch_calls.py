@@ -11,7 +11,7 @@ import atexit, os, sys, threading
 atexit.register(lambda: last_function())  # before the import, so it runs after each function of ours
 
 from rdzv_core.kit import torch_calls
-from rdzv_core.kit.torch_calls import calling_torch
+from rdzv_core.kit.torch_calls import calling_torch, start_unless_exiting
 
 torch_calls.EXIT_SECONDS = 600
 
@@ -35,6 +35,11 @@ def start(work, stop=None):
 def start_until_stopped(then=lambda: None):
     stopped = threading.Event()
     start(lambda: (stopped.wait(), then(), say("ended")), lambda: (say("stopped"), stopped.set()))
+
+def try_to_start():
+    thread = threading.Thread(target=list, daemon=True)
+    start_unless_exiting(thread)
+    say("started" if thread.ident else "refused")
 """
 
 LATE_THREAD = """
@@ -65,6 +70,10 @@ SCENES = {
     "a block that has ended is not stopped": ("with calling_torch(lambda: say('stopped')): pass", ""),
     "a frozen call does not hold the exit": ("torch_calls.EXIT_SECONDS = 0.01; start(threading.Event().wait)", ""),
     "a later thread does not call torch": (LATE_THREAD, "stopped ended"),
+    "a later thread does not start": (
+        "try_to_start(); start_until_stopped(try_to_start)",
+        "started stopped refused ended",
+    ),
     "the exit of a fork leaves the parent's calls alone": (
         "start_until_stopped(); os.fork() or sys.exit(); os.wait(); say('parent')",
         "parent stopped ended",
@@ -94,6 +103,7 @@ def test_the_exit(scene: str):
 
 REAL_CALLS = """
 import torch.distributed as dist
+from rdzv_c10d.client_thread import ClientThread
 from rdzv_c10d.coordination import C10dCoordinationBackend
 from rdzv_core.kit.tcp_store import listen, serve_tcp_store
 from rdzv_launcher.barriers.exit_barrier import ExitBarrier
@@ -116,6 +126,9 @@ class Afterwards:
         pass
 
     def __del__(self):
+        reconnecting = ClientThread(lambda: (None, None))
+        say("none" if reconnecting.join(0) else "reconnects")
+
         for thread in threading.enumerate():
             if thread.name.startswith("rdzv-"):
                 thread.join(20)
@@ -129,4 +142,4 @@ atexit.register(Afterwards())  # it is freed after ours
 @pytest.mark.slow
 @pytest.mark.needs_torch
 def test_a_backend_works_in_atexit_and_then_no_thread_stays_in_torch():
-    assert run(REAL_CALLS) == ["written"]
+    assert run(REAL_CALLS) == ["written", "none"]
