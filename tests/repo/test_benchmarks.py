@@ -25,6 +25,7 @@ ROOT = Path(__file__).parents[2]
 IN_SECONDS = {
     "overhead.busy_host": "--runs=2 --processes=1 --workers=1 --seconds=1",  # a second restart of a launcher would fail
     "overhead.checkpoints": "--runs=1 --megabytes=1 --steps=10 --marks=10",
+    "overhead.generators": "--runs=1 --ranks=2",
     "overhead.imports": "--runs=1",
     "overhead.worker_start": "--runs=1",
     "overhead.large_node": "--runs=1 --workers=2 --layers=1 --seconds=1",

@@ -1,0 +1,175 @@
+"""Brings each rank's random generators into a checkpoint that only rank 0 writes. It knows no trainer."""
+
+from __future__ import annotations
+
+import base64
+import json
+import random
+import sys
+import time
+import zlib
+from collections import Counter
+from typing import Any
+
+import torch
+
+from rdzv_launcher.worker.resuming import warn
+
+_WAIT = 10.0
+"""Seconds that rank 0 waits for the other ranks, which save at the same moment."""
+_SHORT_WAIT = 1.0
+"""The same after a save that has lacked a rank. Without any wait, a rank 0 that is always first would never succeed."""
+_POLL_INTERVAL = 0.01
+_KEYS_IN_A_REQUEST = 400
+"""Keeps an answer below 8 MB, which is TCPStore's limit for a payload. A rank's generators take about 15 kB."""
+
+
+def read_generators(device: torch.device) -> str:
+    """Return the states of the global generators of Python, NumPy and torch, for the CPU and a CUDA ``device``.
+
+    It draws no number. The result is text, so a checkpoint with it loads with ``weights_only`` and without rdzv-core.
+    """
+    states = {"python": random.getstate(), "cpu": _to_hex(torch.get_rng_state())}
+    if device.type == "cuda":
+        states["cuda"] = _to_hex(torch.cuda.get_rng_state(device))
+    if numpy := sys.modules.get("numpy"):
+        states["numpy"] = numpy.random.get_state(legacy=False)
+
+    text = json.dumps(states, default=lambda array: array.tolist())
+    return base64.b64encode(zlib.compress(text.encode())).decode()
+
+
+def set_generators(state: str, device: torch.device) -> None:
+    """Restore what :func:`read_generators` has returned. Skip a generator that only one of the two processes has."""
+    states = json.loads(zlib.decompress(base64.b64decode(state)))
+
+    version, numbers, next_gauss = states["python"]
+    random.setstate((version, tuple(numbers), next_gauss))
+    torch.set_rng_state(_from_hex(states["cpu"]))
+    if device.type == "cuda" and "cuda" in states:
+        torch.cuda.set_rng_state(_from_hex(states["cuda"]), device)
+    if "numpy" in states and (numpy := sys.modules.get("numpy")):
+        numpy.random.set_state(states["numpy"])
+
+
+def _to_hex(state: torch.Tensor) -> str:
+    return bytes(state.tolist()).hex()
+
+
+def _from_hex(text: str) -> torch.Tensor:
+    return torch.frombuffer(bytearray.fromhex(text), dtype=torch.uint8)
+
+
+class Exchange:
+    """Passes a text from each rank to rank 0 at a save, through torch's store.
+
+    It makes no collective, so a save on rank 0 alone cannot hang. Each rank has one key for its text, and puts a
+    *label* before the text that names the save. Rank 0 takes only texts with the label of its own save.
+
+    Each rank creates an exchange for each training, and a collective must follow before the first save. Otherwise that
+    save may lack the texts. The new exchanges replace all earlier ones with this ``prefix``, also of earlier rounds.
+    """
+
+    def __init__(self, store: Any, prefix: str, rank: int, world_size: int) -> None:
+        self._store = store
+        self._prefix = prefix
+        self._rank = rank
+        self._other_ranks = range(1, world_size)
+        self._saves: Counter[int] = Counter()
+        """How often each step has been saved. One count for all steps would stay ahead after a save by rank 0 alone."""
+        self._wait = _WAIT
+        self._has_warned = False
+        if not self._other_ranks:
+            return
+
+        if rank == 0:
+            self._clear_texts()  # multi_get() would block on a key that does not exist
+        self._number = self._count_exchanges(rank, add=1)
+        """Tells this exchange from the earlier and later ones of its rank."""
+
+    def gather(self, text: str, step: int) -> list[str] | None:
+        """On rank 0, return the texts of all ranks, by rank; None if one is missing. Other ranks return None at once.
+
+        A barrier must separate two saves. Equal texts are one object, so that a pickle contains them once.
+        """
+        if not self._other_ranks:
+            return [text]
+
+        self._saves[step] += 1
+        try:
+            if self._rank != 0:
+                self._send(text, step)
+                return None
+            received = self._receive(step)
+        except RuntimeError as error:  # without its store, the job needs this checkpoint all the more
+            self._give_up(step, f"torch's store has failed ({error})")
+            return None
+
+        missing = [rank for rank in self._other_ranks if rank not in received]
+        if missing:
+            self._give_up(step, f"rank {missing[0]} has not sent its own in {self._wait:g} s. Save on all ranks")
+            return None
+
+        self._wait = _WAIT
+        texts = [text, *(received[rank] for rank in self._other_ranks)]
+        distinct = {each: each for each in texts}  # sys.intern() would never free them on Python 3.12
+        return [distinct[each] for each in texts]
+
+    def _send(self, text: str, step: int) -> None:
+        # A worker of an earlier round may wake up, and save the very step that the new round saves next.
+        is_replaced = self._count_exchanges(self._rank) != self._number
+        if not is_replaced:
+            label = self._make_label(self._count_exchanges(0), step)
+            self._store.set(self._text_key(self._rank), label + text.encode())
+
+    def _receive(self, step: int) -> dict[int, str]:
+        """Return the texts for this save that arrive in time, by rank."""
+        label = self._make_label(self._number, step)
+        deadline = time.monotonic() + self._wait
+        received: dict[int, str] = {}
+        while True:
+            is_last_try = time.monotonic() >= deadline
+            missing = [rank for rank in self._other_ranks if rank not in received]
+            for rank, value in zip(missing, self._fetch(missing), strict=True):
+                if value.startswith(label):
+                    received[rank] = value.removeprefix(label).decode()
+
+            if len(received) == len(self._other_ranks):
+                self._clear_texts()  # or each poll of the next save would fetch them again
+                return received
+            if is_last_try:
+                return received
+            time.sleep(_POLL_INTERVAL)
+
+    def _fetch(self, ranks: list[int]) -> list[bytes]:
+        keys = [self._text_key(rank) for rank in ranks]
+        values = []
+        for start in range(0, len(keys), _KEYS_IN_A_REQUEST):
+            values += self._store.multi_get(keys[start : start + _KEYS_IN_A_REQUEST])
+        return values
+
+    def _clear_texts(self) -> None:
+        keys = [self._text_key(rank) for rank in self._other_ranks]
+        self._store.multi_set(keys, [""] * len(keys))
+
+        # A write gets no answer. Only after a read is it certain that this one cannot erase a text of the next save.
+        self._store.check(keys[:1])
+
+    def _give_up(self, step: int, reason: str) -> None:
+        self._wait = _SHORT_WAIT
+        if self._rank == 0 and not self._has_warned:
+            self._has_warned = True
+            warn(
+                f"A resume from the checkpoint of step {step:,} will draw other random numbers. The checkpoint lacks "
+                f"the random generators, because {reason}."
+            )
+
+    def _make_label(self, exchange_of_rank_0: int, step: int) -> bytes:
+        return f"{exchange_of_rank_0} {step} {self._saves[step]} ".encode()
+
+    def _count_exchanges(self, rank: int, add: int = 0) -> int:
+        """Return how many exchanges ``rank`` has created. Unlike get(), add() does not block on a missing key."""
+        return int(self._store.add(f"{self._prefix}/exchanges/{rank}", add))
+
+    def _text_key(self, rank: int) -> str:
+        return f"{self._prefix}/texts/{rank}"
