@@ -53,7 +53,8 @@ class Trainer:
         modules = {
             "torch": {"tensor": lambda steps, **_: steps},
             "transformers": {"TrainerCallback": object},
-            "rdzv_launcher.worker.huggingface": {"_calling_trainer": lambda: self},
+            "rdzv_launcher.worker.resumes.huggingface.internals": {"calling_trainer": lambda: self},
+            "rdzv_launcher.worker.resumes.huggingface.weights": {"repair_loads": lambda: None},
         }
         self._callback = load_callback(monkeypatch, "huggingface", modules).AtomicCheckpoints()
         monkeypatch.setattr(os, "fsync", self._fsync)

@@ -8,7 +8,8 @@ from typing import Any
 
 from transformers import TrainerCallback
 
-from rdzv_launcher.worker.huggingface import _calling_trainer
+from rdzv_launcher.worker.resumes.huggingface.internals import calling_trainer
+from rdzv_launcher.worker.resumes.huggingface.weights import repair_loads
 from rdzv_launcher.worker.trainer_checkpoints.huggingface import latest, marks
 from rdzv_launcher.worker.trainer_checkpoints.huggingface.flaws import Choice
 from rdzv_launcher.worker.trainer_checkpoints.shared_folder import (
@@ -26,8 +27,14 @@ class AtomicCheckpoints(TrainerCallback):  # type: ignore[misc] # Transformers h
     When the training starts, it checks that all ranks resume from the same step, and deletes that interrupted save.
     It warns if the training begins at step 0 beside a complete checkpoint.
 
+    It makes a resume and ``load_best_model_at_end`` restore every saved weight, or raise if one has no place.
+
     All ranks need this callback. List it after any callback that adds files to a checkpoint.
     """
+
+    def on_init_end(self, *_: Any, **__: Any) -> None:
+        """Repair the trainer's loads."""
+        repair_loads()
 
     def on_train_begin(self, args: Any, state: Any, *_: Any, **__: Any) -> None:
         """Check that all ranks resume from the same step, and prepare the folder for the next save.
@@ -37,6 +44,8 @@ class AtomicCheckpoints(TrainerCallback):  # type: ignore[misc] # Transformers h
         """
         import torch  # Transformers can be imported without torch
 
+        repair_loads()  # a callback from add_callback() gets no on_init_end
+
         # Read the folder before the collective. If this rank 0 was replaced by now, it may take the live job's running
         # save for an interrupted one, but then fails in the collective before it deletes anything.
         folder = Path(args.output_dir)
@@ -45,7 +54,7 @@ class AtomicCheckpoints(TrainerCallback):  # type: ignore[misc] # Transformers h
             choice = _choose_afresh(folder)
 
         step = torch.tensor([state.global_step], device=args.device)
-        require_same_step(_calling_trainer().accelerator.gather(step).tolist())
+        require_same_step(calling_trainer().accelerator.gather(step).tolist())
 
         if choice.step is None:
             return
@@ -69,7 +78,7 @@ class AtomicCheckpoints(TrainerCallback):  # type: ignore[misc] # Transformers h
     def on_save(self, args: Any, state: Any, *_: Any, **__: Any) -> None:
         """Mark the checkpoint when all ranks have written their parts to the disk."""
         checkpoint = marks.checkpoint_of(Path(args.output_dir), state.global_step)
-        accelerator = _calling_trainer().accelerator
+        accelerator = calling_trainer().accelerator
         accelerator.wait_for_everyone()
 
         # The trainer leaves its files in each host's cache, where a power loss would destroy them.

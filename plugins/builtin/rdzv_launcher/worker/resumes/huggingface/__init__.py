@@ -1,0 +1,6 @@
+"""Makes the ``Trainer`` of Transformers resume exactly.
+
+``weights`` loads the weights that the trainer would skip, with the rules that ``conversions`` applies.
+``stops`` keeps the patience and the end of a training, and ``fetches`` the random numbers that a dataset draws.
+Only ``internals`` knows private names of Transformers and torch.
+"""

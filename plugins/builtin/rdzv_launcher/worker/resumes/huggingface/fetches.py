@@ -1,0 +1,122 @@
+"""Keeps the random numbers that a dataset or a collator draws in the training process, as for masks or augmentations.
+
+After a resume within an epoch, the trainer restores the generators only when it has fetched the batches of its first
+step. Also, Accelerate's loader had fetched the first of them before the save. So each checkpoint also stores the
+generators as they were before that fetch.
+"""
+
+from __future__ import annotations
+
+import random
+from collections.abc import Callable
+from functools import partial
+from importlib import import_module
+from typing import Any
+
+import torch
+
+from rdzv_launcher.worker.resumes.huggingface import internals
+
+_ENTRY = "rdzv_core_before_fetch"
+"""Our entry in the trainer's file of generators. A trainer without our callback ignores it."""
+
+
+def repair_fetches(trainer: Any, loader: Any) -> None:
+    """Watch the fetches of this training, if its loader makes them in this process and can skip to any batch."""
+    is_known = internals.reads_ahead(loader) or type(loader) is torch.utils.data.DataLoader
+    if not is_known or loader.num_workers or isinstance(loader.dataset, torch.utils.data.IterableDataset):
+        return
+    if not hasattr(trainer, internals.LOAD_GENERATORS):
+        return
+
+    fetches = _Fetches(trainer, loader, internals.resumed_checkpoint())
+    internals.wrap(trainer, internals.GET_BATCHES, fetches.get_batches)
+    internals.wrap(trainer, internals.SAVE_GENERATORS, fetches.save_generators)
+    internals.wrap(trainer, internals.LOAD_GENERATORS, fetches.load_generators)
+
+
+def undo(trainer: Any) -> None:
+    """Give the trainer back the methods that :func:`repair_fetches` has replaced."""
+    for name in (internals.GET_BATCHES, internals.SAVE_GENERATORS, internals.LOAD_GENERATORS):
+        internals.unwrap(trainer, name)
+
+
+class _Fetches:
+    """Follows the fetches of one training. ``checkpoint`` is where that resumes, or None."""
+
+    def __init__(self, trainer: Any, loader: Any, checkpoint: str | None) -> None:
+        self._args = trainer.args
+        self._dataset = loader.dataset
+        self._reads_ahead = internals.reads_ahead(loader)
+        self._restore = partial(getattr(trainer, internals.LOAD_GENERATORS), checkpoint)
+        self._unrestored_checkpoint = checkpoint
+        self._has_restored_early = False
+        """We have restored the generators, and the trainer's own call is still to come."""
+        self._before_last_fetch: dict[str, Any] | None = None
+
+    def get_batches(self, method: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+        """Get the batches of a step."""
+        with internals.watch_fetches(self._dataset, self._fetch):
+            return method(*args, **kwargs)
+
+    def save_generators(self, method: Callable[..., Any], output_dir: str) -> None:
+        """Save the generators, and add their state before the batch that the loader has read ahead."""
+        method(output_dir)
+
+        path = internals.generators_file(self._args, output_dir)
+        if self._before_last_fetch is not None and internals.is_trainers_own(method) and path.exists():
+            torch.save(internals.read_generators_file(path) | {_ENTRY: self._before_last_fetch}, path)
+
+    def load_generators(self, method: Callable[..., Any], checkpoint: str | None) -> None:
+        """Restore the generators, unless that has happened during the fetches of this step."""
+        if not self._has_restored_early:
+            method(checkpoint)
+        self._has_restored_early = False
+        self._unrestored_checkpoint = None
+
+    def _fetch(self, fetch: Callable[[], Any]) -> Any:
+        if self._unrestored_checkpoint is not None:
+            return self._fetch_first_after_resume(fetch, self._unrestored_checkpoint)
+        if not self._reads_ahead:
+            return fetch()
+
+        before = _read_generators()
+        batch = fetch()
+        self._before_last_fetch = before if _has_drawn_since(before) else None
+        return batch
+
+    def _fetch_first_after_resume(self, fetch: Callable[[], Any], checkpoint: str) -> Any:
+        self._unrestored_checkpoint = None
+        self._has_restored_early = True
+        if not self._reads_ahead:
+            self._restore()
+            return fetch()
+
+        path = internals.generators_file(self._args, checkpoint)
+        stored = internals.read_generators_file(path) if path.exists() else {}  # a new rank has no file
+        if _ENTRY in stored:
+            _set_generators(stored[_ENTRY])
+        batch = fetch()
+        self._restore()
+        return batch
+
+
+def _read_generators() -> dict[str, Any]:
+    """Read the generators of the CPU, in the trainer's own format. This takes only microseconds."""
+    numpy = import_module("numpy")  # Transformers requires it
+    return {"python": random.getstate(), "numpy": numpy.random.get_state(), "cpu": torch.get_rng_state()}
+
+
+def _set_generators(states: dict[str, Any]) -> None:
+    random.setstate(states["python"])
+    import_module("numpy").random.set_state(states["numpy"])
+    torch.set_rng_state(states["cpu"])
+
+
+def _has_drawn_since(before: dict[str, Any]) -> bool:
+    now = _read_generators()
+    if now["python"] != before["python"] or not torch.equal(now["cpu"], before["cpu"]):
+        return True
+    if not isinstance(now["numpy"], tuple):  # the script has set another bit generator, whose state is a dict
+        return True
+    return not all(map(import_module("numpy").array_equal, now["numpy"], before["numpy"]))

@@ -1,0 +1,185 @@
+"""All that the repairs use of Transformers and torch beyond their documented interfaces."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from functools import partial
+from importlib import import_module
+from pathlib import Path
+from traceback import walk_stack
+from typing import Any
+
+import torch
+import transformers
+
+# Methods of the trainer.
+LOAD_RESUMED_MODEL = "_load_from_checkpoint"
+LOAD_BEST_MODEL = "_load_best_model"
+LOAD_GENERATORS = "_load_rng_state"
+SAVE_GENERATORS = "_save_rng_state"
+EVALUATE = "_evaluate"
+GET_BATCHES = "get_batch_samples"
+
+
+class _Wrapper(partial[Any]):
+    """Stands in for a method of one object. Its first argument is that method."""
+
+
+def wrap(owner: Any, name: str, wrapper: Callable[..., Any]) -> None:
+    """Let ``wrapper(method, ...)`` take the calls of a method of this one object. Do nothing if there is none."""
+    unwrap(owner, name)
+    if hasattr(owner, name):
+        vars(owner)[name] = _Wrapper(wrapper, getattr(owner, name))  # a compiled model would pass setattr() on
+
+
+def unwrap(owner: Any, name: str) -> None:
+    """Undo :func:`wrap`, if it was called."""
+    if not is_wrapped(owner, name):
+        return
+    [method] = vars(owner).pop(name).args
+    if getattr(owner, name, None) != method:  # the script had replaced it before us
+        vars(owner)[name] = method
+
+
+def is_wrapped(owner: Any, name: str) -> bool:
+    """Whether :func:`wrap` is in effect for this method."""
+    return isinstance(vars(owner).get(name), _Wrapper)
+
+
+def is_trainers_own(method: Any) -> bool:
+    """Whether neither a subclass nor the script has replaced this method of the trainer."""
+    return getattr(method, "__module__", None) == transformers.Trainer.__module__
+
+
+def calling_trainer() -> Any:
+    """Find the trainer on the stack, since a callback is not given it. None if there is none."""
+    for frame, _ in walk_stack(sys._getframe(1)):
+        owner = frame.f_locals.get("self")
+        if isinstance(owner, transformers.Trainer):
+            return owner
+    return None
+
+
+def resumed_checkpoint() -> str | None:
+    """Find on the stack from where the calling trainer resumes, which may be outside ``output_dir``."""
+    for frame, _ in walk_stack(sys._getframe(1)):
+        if frame.f_code.co_name == "_inner_training_loop":
+            checkpoint = frame.f_locals.get("resume_from_checkpoint")
+            return str(checkpoint) if checkpoint else None
+    return None
+
+
+def has_other_loader_of_weights(trainer: Any) -> bool:
+    """Whether FSDP, DeepSpeed or SageMaker loads the model. They store it under the names that it has in memory."""
+    return bool(trainer.is_fsdp_enabled or trainer.is_deepspeed_enabled or transformers.utils.is_sagemaker_mp_enabled())
+
+
+def generators_file(args: Any, checkpoint: str) -> Path:
+    """Return the file in which the trainer stores the random generators of this rank."""
+    return Path(checkpoint, f"rng_state_{args.process_index}.pth" if args.world_size > 1 else "rng_state.pth")
+
+
+def read_generators_file(path: Path) -> dict[str, Any]:
+    """Read that file as the trainer does."""
+    with import_module("transformers.trainer").safe_globals():
+        return dict(torch.load(path, weights_only=True))
+
+
+def reads_ahead(loader: Any) -> bool:
+    """Whether this is Accelerate's usual loader, which fetches each batch before it yields the previous one."""
+    return type(loader).__name__ == "DataLoaderShard"
+
+
+@contextmanager
+def watch_fetches(dataset: Any, watcher: Callable[[Callable[[], Any]], Any]) -> Iterator[None]:
+    """Let ``watcher(fetch)`` make each batch that a loader takes from this dataset in this process."""
+    fetcher_class = torch.utils.data._utils.fetch._MapDatasetFetcher
+    fetch = fetcher_class.fetch
+
+    def watched_fetch(fetcher: Any, indexes: Any) -> Any:
+        if fetcher.dataset is not dataset:
+            return fetch(fetcher, indexes)
+        return watcher(partial(fetch, fetcher, indexes))
+
+    fetcher_class.fetch = watched_fetch
+    try:
+        yield
+    finally:
+        fetcher_class.fetch = fetch
+
+
+def ignored_weights(model: Any) -> list[str]:
+    """Return patterns for the saved weights that a model declares to be obsolete."""
+    return list(getattr(model, "_keys_to_ignore_on_load_unexpected", None) or ())
+
+
+def renamings_of_version_4(model: Any) -> dict[str, str]:
+    """Return the patterns of saved names, and their replacements. Transformers 4 has them from 4.52 on."""
+    return dict(getattr(model, "_checkpoint_conversion_mapping", None) or {})
+
+
+def list_rule_sets(model: Any) -> Iterator[list[Any]]:
+    """Yield the sets of rules by which Transformers 5 may have saved this model, the likeliest first.
+
+    Each rule turns saved tensors into tensors in memory. It is a fresh copy, because rules keep a state.
+    """
+    if not isinstance(model, transformers.PreTrainedModel):
+        return
+    try:
+        find_rules = import_module("transformers.conversion_mapping").get_model_conversion_mapping
+    except (ImportError, AttributeError):
+        return
+
+    # Choose as save_pretrained() does: the rules that have loaded the model, or else those of its architecture.
+    rules = getattr(model, "_weight_conversions", None)
+    if rules is None:
+        rules = [rule for rule in find_rules(model, add_legacy=False) if type(rule).__name__ != "PrefixChange"]
+
+    # A save reverses each rule, and leaves out what it cannot reverse, such as a dequantization. So reverse that.
+    try:
+        inverse_of_save = [rule.reverse_transform().reverse_transform() for rule in rules]
+    except (NotImplementedError, ValueError):  # no save can have used them
+        inverse_of_save = []
+    yield inverse_of_save
+
+    # The script may build its model in another way after a restart. These are the rules of from_pretrained().
+    yield find_rules(model)
+
+
+def saved_name(rule: Any, name: str) -> str:
+    """Return what a save makes of a name in memory, by this one reversed rule."""
+    return str(rule.rename_source_key(name)[0])
+
+
+def reverse_rules(rules: list[Any]) -> list[Any]:
+    """Return the rules as a save applies them."""
+    return [rule.reverse_transform() for rule in reversed(rules)]
+
+
+def sort_names(names: list[str]) -> list[str]:
+    """Sort as Transformers 5 does before it converts, so that expert 2 comes before expert 10."""
+    return sorted(names, key=import_module("transformers.core_model_loading").dot_natural_key)
+
+
+def apply_rules(rules: list[Any], name: str) -> tuple[str, Any, str | None]:
+    """Return the name in memory for a saved name. If the tensor needs more than that, add its rule and pattern."""
+    loading = import_module("transformers.core_model_loading")
+    converters = [rule for rule in rules if isinstance(rule, loading.WeightConverter)]
+    renamings = [rule for rule in rules if isinstance(rule, loading.WeightRenaming)]
+    target, pattern = loading.rename_source_key(name, renamings, converters)
+
+    converter = next((rule for rule in reversed(converters) if pattern in rule.source_patterns), None)
+    return target, converter, pattern
+
+
+def run_converter(converter: Any, model: Any, target: str, parts: list[tuple[str, str, Any]]) -> dict[str, Any]:
+    """Make tensors in memory from saved ones. ``parts`` has the name, the pattern and the value of each."""
+    for name, pattern, tensor in parts:
+        converter.add_tensor(target, name, pattern, tensor)
+
+    results = converter.convert(target, model=model, config=model.config)
+    if isinstance(results, tuple):  # Transformers 5.0 also returns errors
+        results = results[0]
+    return {name: value[0] if isinstance(value, list) else value for name, value in results.items()}
