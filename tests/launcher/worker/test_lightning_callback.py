@@ -54,13 +54,18 @@ class Trainer:
 
     def __init__(self, folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
         self.strategy = SimpleNamespace(checkpoint_io=TorchCheckpointIO(), root_device="cpu", all_gather=self._gather)
+        self.lightning_module = self.datamodule = None
         self.is_global_zero = True
         self.checkpoint_callbacks = []
         self.steps_of_others: list[int] = []
         self.during_gather = lambda: None
 
         modules = {
-            "torch": {"tensor": lambda step, **_: step, "save": lambda data, file: file.write(data)},
+            "torch": {"tensor": lambda step, **_: step},
+            "rdzv_launcher.worker.trainer_checkpoints.lightning.hyperparameters": {
+                "allow_classes_in": None,
+                "save_loadably": lambda data, file: file.write(data),
+            },
             "rdzv_launcher.worker.lightning": {"RendezvousCallback": Trainer},  # only its base class is read
             "lightning.pytorch": {"Callback": object},
             "lightning.pytorch.callbacks": {kind.__name__: kind for kind in (ModelCheckpoint, OnExceptionCheckpoint)},

@@ -29,13 +29,13 @@ real_save = torch.save
 
 
 def train(frozen_step, written_share):
-    def save(checkpoint, file):
+    def save(checkpoint, file, **options):
         if checkpoint["global_step"] != frozen_step:
-            real_save(checkpoint, file)
+            real_save(checkpoint, file, **options)
             return
 
         buffer = io.BytesIO()
-        real_save(checkpoint, buffer)
+        real_save(checkpoint, buffer, **options)
         file.write(buffer.getvalue()[: int(buffer.tell() * written_share)])
         file.flush()
         os.kill(os.getpid(), signal.SIGSTOP)

@@ -2,6 +2,7 @@
 
 Begin with ``callback``, which has ``AtomicCheckpoints``, and ``latest``, which has ``latest_checkpoint()``.
 ``drafts`` writes the files, and ``savers`` checks where Lightning will write them.
+``hyperparameters`` lets the trainer load a file whose hyperparameters contain objects.
 """
 
 from __future__ import annotations

@@ -15,6 +15,7 @@ import torch
 from rdzv_launcher.worker.lightning import RendezvousCallback
 from rdzv_launcher.worker.mounts import Mount
 from rdzv_launcher.worker.trainer_checkpoints.lightning.drafts import find_drafts, write_atomically
+from rdzv_launcher.worker.trainer_checkpoints.lightning.hyperparameters import allow_classes_in, save_loadably
 from rdzv_launcher.worker.trainer_checkpoints.lightning.latest import Kind, read_kind
 from rdzv_launcher.worker.trainer_checkpoints.lightning.savers import (
     SUFFIX,
@@ -50,6 +51,9 @@ class AtomicCheckpoints(Callback):  # type: ignore[misc] # Lightning has no type
     workers. An evaluation deletes nothing. It warns if a restart would not find the files of ``ModelCheckpoint``, and
     if the training begins at step 0 beside a complete checkpoint.
 
+    While the trainer loads a checkpoint, it allows the classes that the hyperparameters of the script's module and
+    datamodules contain, such as ``Path``. ``weights_only`` stays on.
+
     All ranks need this callback. It does not cover the sharded checkpoints of FSDP or DeepSpeed.
 
     Args:
@@ -60,10 +64,15 @@ class AtomicCheckpoints(Callback):  # type: ignore[misc] # Lightning has no type
         self._folder = local_folder(folder)
         self._resumed_step = 0
         self._old_drafts: list[Path] = []
+        self._data_hyperparameters: list[object] = []
+        """Of each datamodule so far. ``test()`` may get another datamodule than the one that ``fit()`` has saved."""
 
     def setup(self, trainer: Any, *_: Any, **__: Any) -> None:
-        """Take over the writing of checkpoints, and find the drafts of earlier workers."""
-        trainer.strategy.checkpoint_io = _make_atomic(trainer.strategy.checkpoint_io)
+        """Take over the writing and loading of checkpoints, and find the drafts of earlier workers."""
+        if trainer.datamodule is not None:
+            self._note_data_hyperparameters(trainer.datamodule.hparams)
+        atomic_io = _AtomicIO(trainer.lightning_module, self._data_hyperparameters)
+        trainer.strategy.checkpoint_io = _make_atomic(trainer.strategy.checkpoint_io, atomic_io)
         self._resumed_step = 0
 
         # Only list the drafts, and delete them after a collective. If the job has gone on without this rank 0, it finds
@@ -115,6 +124,10 @@ class AtomicCheckpoints(Callback):  # type: ignore[misc] # Lightning has no type
         for saver in trainer.checkpoint_callbacks:
             if type(saver) is OnExceptionCheckpoint:  # a subclass may do more than save
                 _skip_next_exception(saver)
+
+    def _note_data_hyperparameters(self, hyperparameters: object) -> None:
+        if not any(known is hyperparameters for known in self._data_hyperparameters):
+            self._data_hyperparameters.append(hyperparameters)
 
 
 def _skip_next_exception(saver: Any) -> None:
@@ -177,6 +190,15 @@ def _find_complete(patterns: list[str]) -> Path | None:
 
 
 class _AtomicIO(TorchCheckpointIO):  # type: ignore[misc] # Lightning has no types here
+    def __init__(self, module: Any, data_hyperparameters: list[object]) -> None:
+        super().__init__()
+        self._module = module  # its own setup() comes after ours, and may still save hyperparameters
+        self._data_hyperparameters = data_hyperparameters
+
+    def load_checkpoint(self, *args: Any, **kwargs: Any) -> Any:
+        with allow_classes_in([self._module.hparams, *self._data_hyperparameters]):
+            return super().load_checkpoint(*args, **kwargs)
+
     def save_checkpoint(
         self, checkpoint: dict[str, Any], path: str | os.PathLike[str], storage_options: Any = None
     ) -> None:
@@ -184,17 +206,18 @@ class _AtomicIO(TorchCheckpointIO):  # type: ignore[misc] # Lightning has no typ
             super().save_checkpoint(checkpoint, path, storage_options)
         else:
             file = Path(path)
-            write_atomically(local_folder(file.parent) / file.name, partial(torch.save, checkpoint))
+            write_atomically(local_folder(file.parent) / file.name, partial(save_loadably, checkpoint))
 
 
-def _make_atomic(plugin: Any) -> Any:
+def _make_atomic(plugin: Any, atomic_io: _AtomicIO) -> Any:
     """Return the replacement for one of Lightning's own checkpoint plugins. A subclass would lose its behaviour."""
     if type(plugin) in (TorchCheckpointIO, _AtomicIO):
-        return _AtomicIO()
+        return atomic_io
 
     if type(plugin) is AsyncCheckpointIO:
         plugin.teardown()  # waits for a save that is still running, and raises its error
-        return AsyncCheckpointIO(_make_atomic(plugin.checkpoint_io))  # the old wrapper would ignore a new inner plugin
+        inner_plugin = _make_atomic(plugin.checkpoint_io, atomic_io)
+        return AsyncCheckpointIO(inner_plugin)  # the old wrapper would ignore a new inner plugin
 
     raise TypeError(
         f"AtomicCheckpoints and the plugin {type(plugin).__name__} would both write the checkpoints. "

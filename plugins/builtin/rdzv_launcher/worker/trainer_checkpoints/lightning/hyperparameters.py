@@ -1,0 +1,84 @@
+"""Lets ``torch.load`` read the objects among a script's hyperparameters, while ``weights_only`` stays on.
+
+Since 2.6, Lightning loads only plain values, so a ``Path`` or an OmegaConf configuration would fail each resume.
+"""
+
+from __future__ import annotations
+
+import inspect
+import io
+import pickle
+import pickletools
+import sys
+from collections import defaultdict
+from collections.abc import Iterable
+from contextlib import AbstractContextManager
+from types import SimpleNamespace
+from typing import IO, Any
+
+import torch
+
+
+def save_loadably(checkpoint: object, file: IO[bytes]) -> None:
+    """Call ``torch.save``, in a way that lets ``weights_only`` load the kinds of dict that hyperparameters contain."""
+    pickle_module: Any = SimpleNamespace(__name__=pickle.__name__, Pickler=_Pickler)
+    torch.save(checkpoint, file, pickle_module=pickle_module)
+
+
+def allow_classes_in(values: Iterable[object]) -> AbstractContextManager[None]:
+    """Return a context in which ``torch.load`` also accepts the classes and functions that rebuild these values.
+
+    The script has built the values itself, so a file cannot bring in a class that the script does not use.
+    """
+    needed = set()
+    for value in values:
+        needed |= _find_globals(value)
+
+    # At its end, the context removes all that it was given, even if the script had allowed it before.
+    return torch.serialization.safe_globals(list(needed.difference(torch.serialization.get_safe_globals())))
+
+
+def _find_globals(value: object) -> set[Any]:
+    """Return the entries for ``safe_globals()`` that ``value`` needs: classes, and pairs of a global and its name."""
+    file = io.BytesIO()
+    finder = _Finder(file)
+    try:
+        finder.dump(value)
+    except Exception:  # then no checkpoint contains this value
+        return set()
+
+    found: set[Any] = set(finder.classes)
+    for opcode, argument, _ in pickletools.genops(file.getvalue()):
+        if opcode.name == "GLOBAL":
+            module, name = str(argument).split(" ")
+            found.add((getattr(sys.modules[module], name), f"{module}.{name}"))
+    return found
+
+
+class _Pickler(pickle.Pickler):
+    """Passes the items of two subclasses of dict to their constructors, because ``weights_only`` cannot set them."""
+
+    def reducer_override(self, part: Any) -> Any:
+        kind = type(part)
+        if kind is defaultdict:  # each configuration from Hydra has one, with the time of the start
+            return kind, (part.default_factory, dict(part))
+        if kind.__name__ == "AttributeDict" and kind.__module__.startswith("lightning"):  # another object's hparams
+            return kind, (dict(part),)
+        return NotImplemented
+
+
+class _Finder(_Pickler):
+    """Pickles as :func:`save_loadably` does, but leaves out the data of tensors."""
+
+    def __init__(self, file: io.BytesIO) -> None:
+        super().__init__(file, protocol=2, fix_imports=False)  # torch looks a global up by its name in Python 3
+        self.classes: set[type] = set()
+        """The classes of the objects. torch checks them even if the pickle names another, as for NumPy's dtypes."""
+
+    def persistent_id(self, part: object) -> str | None:
+        return "storage" if torch.is_storage(part) else None
+
+    def reducer_override(self, part: object) -> Any:
+        if not inspect.isclass(part) and not inspect.isroutine(part):  # their classes would let a file define code
+            self.classes.add(type(part))
+        return super().reducer_override(part)

@@ -1,0 +1,111 @@
+"""A checkpoint loads with the classes of the script's own hyperparameters, and with no others."""
+
+from __future__ import annotations
+
+import io
+import json
+import os
+import pickle
+import subprocess
+import sys
+from argparse import Namespace
+from collections import defaultdict
+from datetime import timedelta
+from fractions import Fraction
+from pathlib import Path
+
+import numpy as np
+import pytest
+import torch
+from torch.serialization import get_safe_globals, safe_globals
+
+from rdzv_launcher.worker.trainer_checkpoints.lightning.hyperparameters import allow_classes_in, save_loadably
+from tests.jobs.launcher import TRAINERS, python_path
+
+
+class Outer:
+    class Inner:
+        pass
+
+
+def load_saved(value):
+    file = io.BytesIO()
+    save_loadably(value, file)
+    file.seek(0)
+    return torch.load(file, weights_only=True)
+
+
+@pytest.mark.parametrize(
+    "value",
+    [
+        Path("data"),
+        Namespace(waits=[timedelta(1)]),
+        frozenset({1}),
+        range(3),
+        Outer.Inner,
+        np.float32(0.5),
+        np.tanh,
+        torch.relu,
+        torch.nn.functional.gelu,
+        defaultdict(list, sizes=[1]),
+    ],
+    ids=lambda value: type(value).__name__,
+)
+def test_a_value_loads_only_within_the_context(value):
+    with allow_classes_in([{"value": value}]):
+        loaded = load_saved(value)
+
+    assert (type(loaded), loaded) == (type(value), value)
+    with pytest.raises(pickle.UnpicklingError):
+        load_saved(value)
+
+
+def test_a_defaultdict_keeps_its_default_and_its_identity():
+    counts = defaultdict(int, seen=1)
+    with allow_classes_in([counts]):
+        first, second = load_saved([counts, counts])
+
+    assert first is second
+    assert (first["seen"], first["unseen"]) == (1, 0)
+
+
+@pytest.mark.parametrize("foreign", [Fraction(1, 3), print, type], ids=repr)
+def test_another_class_is_refused_and_nothing_stays_allowed(foreign):
+    before = set(get_safe_globals())
+
+    with pytest.raises(pickle.UnpicklingError), allow_classes_in([Path("data"), Namespace, load_saved]):
+        load_saved([Path("data"), foreign])
+
+    assert set(get_safe_globals()) == before
+
+
+@pytest.mark.parametrize("entry", [Namespace, (Namespace, "argparse.Namespace")])
+def test_what_the_script_has_allowed_stays_allowed(entry):
+    with safe_globals([entry]):
+        with allow_classes_in([Namespace()]):
+            pass
+
+        assert load_saved(Namespace(rate=1)) == Namespace(rate=1)
+
+
+def test_a_value_that_cannot_be_pickled_does_not_hide_the_others():
+    with allow_classes_in([lambda: None, Path("data")]):
+        assert load_saved(Path("data")) == Path("data")
+
+
+@pytest.mark.needs_trainers
+@pytest.mark.needs_programs
+@pytest.mark.slow
+@pytest.mark.timeout(300)
+def test_lightning_resumes_and_tests_the_best_model_with_objects_among_the_hyperparameters(tmp_path):
+    folders = os.pathsep.join([python_path(TRAINERS), str(TRAINERS.with_name("programs"))])
+    variables = {**os.environ, "PYTHONPATH": folders, "CUDA_VISIBLE_DEVICES": ""}
+    command = [sys.executable, Path(__file__).with_name("own_hyperparameters.py"), "+model.sizes=[1,2]"]
+
+    ended = subprocess.run(command, env=variables, cwd=tmp_path, capture_output=True, text=True, check=False)
+
+    assert ended.returncode == 0, ended.stderr
+    seen = json.loads((tmp_path / "seen.json").read_text())
+    assert len(seen["own"]) == 17
+    assert seen["own"] == {name: [2, 3] for name in seen["own"]}
+    assert seen["foreign"] == ([2, 3] if seen["trusts_all"] else "UnpicklingError")
