@@ -8,11 +8,8 @@ It writes a line for each restart into ``restarts.jsonl`` in that folder. ``verd
 from __future__ import annotations
 
 import argparse
-import functools
-import gc
 import importlib
 import json
-import logging
 import os
 import shutil
 import subprocess
@@ -24,6 +21,7 @@ from pathlib import Path
 from types import ModuleType, SimpleNamespace
 
 from scripts.project_files import ask_git
+from tests.jobs.trainers.speed import silence_trainers, speed_up
 from tests.jobs.trainers.sweep.kills import Kills, signature
 from tests.jobs.trainers.sweep.setups import SETUPS, Setup
 from tests.jobs.trainers.sweep.starts import Starter, age_folders
@@ -133,14 +131,6 @@ class Sweep:
             )
 
 
-def speed_up() -> None:
-    """Each new trainer would search all installed packages again, and collect all garbage."""
-    for module, name in [("lightning.fabric.utilities.registry", "entry_points"), ("importlib.util", "find_spec")]:
-        if hasattr(sys.modules.get(module), name):
-            setattr(sys.modules[module], name, functools.cache(getattr(sys.modules[module], name)))
-    gc.freeze()
-
-
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("trainer", choices=SETUPS)
@@ -152,8 +142,7 @@ def main() -> None:
     os.environ.update(HOME=str(arguments.folder / "work/home"), GLOO_SOCKET_IFNAME="lo")
     warnings.simplefilter("ignore")
     trainer = importlib.import_module(f"{__package__}.with_{arguments.trainer}")
-    for name in ("lightning.pytorch", "lightning.fabric", "transformers", "accelerate"):
-        logging.getLogger(name).setLevel(logging.ERROR)
+    silence_trainers()
 
     sweep = Sweep(trainer, arguments.folder, arguments.release)
     sweep.first_run(Setup(killed_steps=()))  # so the forks need no further import

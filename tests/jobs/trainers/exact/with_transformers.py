@@ -1,0 +1,198 @@
+"""The sweep's job for Transformers."""
+
+from __future__ import annotations
+
+import math
+import shutil
+import tempfile
+from collections.abc import Callable
+from dataclasses import dataclass, replace
+from functools import cache
+from importlib.util import find_spec
+from pathlib import Path
+
+import safetensors.torch
+import torch
+import transformers
+
+from rdzv_core.worker.huggingface import AtomicCheckpoints, RendezvousCallback, latest_checkpoint
+from rdzv_launcher.worker.resuming import is_before
+from tests.jobs.trainers.exact.architectures import INSTALLED, PLAIN, Samples, build_model
+from tests.jobs.trainers.exact.configurations import BATCH_SIZE, EPOCHS, Configuration, one_of
+from tests.jobs.trainers.exact.results import Ending
+from tests.jobs.trainers.exact.snapshots import FOLDER
+from tests.jobs.trainers.exact.tensors import digest
+from tests.jobs.trainers.sweep.with_transformers import reset as reset
+
+
+@dataclass(frozen=True, kw_only=True)
+class Job(Configuration):
+    architecture: str = one_of(*[PLAIN] * 3, *INSTALLED)
+    pretrained: bool = one_of(False, True)
+    """The model comes from ``from_pretrained()``, which may convert its weights."""
+    lora: bool = one_of(*[False] * 7, True)
+    schedule: str = one_of("linear", "cosine", "reduce_lr_on_plateau")
+    best: bool = one_of(True, True, False)
+    """``load_best_model_at_end``."""
+    eval_epochs: bool = one_of(False, True)
+    """The trainer evaluates after each epoch, even if it saves by steps."""
+    restore: bool = one_of(True, True, False)
+    """``restore_callback_states_from_checkpoint``."""
+
+    saves_at_notice = True
+
+    @property
+    def is_distributed(self) -> bool:
+        return self.ranks > 1
+
+    def adjusted(self) -> Job:
+        job = super().adjusted()
+        if job.best or not job.save_steps:  # the best model needs a save at each evaluation
+            job = replace(job, eval_epochs=False)
+        if job.architecture == PLAIN:
+            job = replace(job, pretrained=False)
+        if job.architecture not in ("vit", "bert", "tied llama") or not find_spec("peft"):
+            job = replace(job, lora=False)
+
+        if is_before(transformers.__version__, 5, 0):  # on CPUs, it cannot load an optimizer on several ranks
+            job = replace(job, ranks=1)
+        if is_before(transformers.__version__, 4, 52) and job.batches % job.accumulate:  # see "Supported versions"
+            job = replace(job, rows=12)
+        return job
+
+    @property
+    def batches(self) -> int:
+        """The batches of one rank in an epoch."""
+        return self.rows // BATCH_SIZE if self.drop_last else math.ceil(self.rows / BATCH_SIZE)
+
+
+class Places(transformers.TrainerCallback):
+    """Reports the places for a kill, and notes the weights of each save."""
+
+    def __init__(self, reach: Callable[[str, int], None]) -> None:
+        self.reach = reach
+        self.weights_by_folder: dict[str, str] = {}
+
+    def on_step_begin(self, _args, state, *_, **__):
+        self.reach("batch", state.global_step)
+
+    def on_prediction_step(self, _args, state, *_, **__):
+        self.reach("validation", state.global_step)
+
+    def on_save(self, _args, state, *_, model, **__):
+        """The trainer has written its files, but ``AtomicCheckpoints`` has not marked them yet."""
+        self.reach("after a save", state.global_step)
+        self.weights_by_folder[f"{FOLDER}/checkpoint-{state.global_step}"] = digest(model.state_dict())
+
+
+class Trainer(transformers.Trainer):
+    last: str | None = None
+    """The weights that the best model has replaced."""
+
+    def _load_best_model(self) -> None:
+        self.last = digest(self.model.state_dict())
+        super()._load_best_model()
+
+
+@cache
+def pretrain(architecture: str, dropout: float) -> tuple[type, str]:
+    """Return the class of a model, and a folder for its ``from_pretrained()``."""
+    transformers.set_seed(1)
+    model = build_model(architecture, dropout)
+    folder = tempfile.mkdtemp()
+    model.save_pretrained(folder)
+    return type(model), folder
+
+
+def make_model(job: Job) -> torch.nn.Module:
+    if job.pretrained:
+        model_class, folder = pretrain(job.architecture, job.dropout)
+        transformers.set_seed(0)
+        model = model_class.from_pretrained(folder)
+    else:
+        transformers.set_seed(0)
+        model = build_model(job.architecture, job.dropout)
+    if not job.lora:
+        return model
+
+    import peft  # the oldest trainers come without it
+
+    return peft.get_peft_model(model, peft.LoraConfig(r=2, target_modules="all-linear"))
+
+
+def make_arguments(job: Job) -> transformers.TrainingArguments:
+    saves = "steps" if job.save_steps else "epoch"
+    return transformers.TrainingArguments(
+        FOLDER,
+        num_train_epochs=EPOCHS,
+        max_steps=job.max_steps or -1,
+        per_device_train_batch_size=BATCH_SIZE,
+        gradient_accumulation_steps=job.accumulate,
+        learning_rate=0.05,
+        lr_scheduler_type=job.schedule,
+        lr_scheduler_kwargs={"patience": 0, "factor": 0.8} if job.schedule == "reduce_lr_on_plateau" else {},
+        dataloader_drop_last=job.drop_last,
+        dataloader_num_workers=job.workers,
+        dataloader_persistent_workers=job.persistent,
+        per_device_eval_batch_size=BATCH_SIZE,
+        eval_strategy="epoch" if job.eval_epochs else saves,
+        eval_steps=job.save_steps,
+        save_strategy=saves,
+        save_steps=job.save_steps or 1,
+        save_total_limit=3,
+        load_best_model_at_end=job.best,
+        metric_for_best_model="eval_loss",
+        restore_callback_states_from_checkpoint=job.restore,
+        label_names=["labels"],
+        remove_unused_columns=False,
+        ddp_backend="gloo" if job.is_distributed else None,
+        use_cpu=True,
+        report_to=[],
+        disable_tqdm=True,
+    )
+
+
+def train(job: Job, reach: Callable[[str, int], None], *, has_callbacks: bool) -> Ending:
+    """Train or resume in the working directory. The trainer alone also resumes from the newest complete checkpoint."""
+    places = Places(reach)
+    callbacks = [places]
+    if job.patience:
+        callbacks.append(transformers.EarlyStoppingCallback(job.patience))
+    if has_callbacks:
+        callbacks += [AtomicCheckpoints(), RendezvousCallback()]
+
+    trainer = Trainer(
+        make_model(job),
+        make_arguments(job),
+        train_dataset=Samples(job.architecture, job.rows * job.ranks, has_noise=job.noise),
+        eval_dataset=Samples(job.architecture, BATCH_SIZE * job.ranks),
+        callbacks=callbacks,
+    )
+    trainer.train(resume_from_checkpoint=latest_checkpoint(FOLDER))
+
+    step = trainer.state.global_step
+    weights = digest(trainer.model.state_dict())
+    best_folder = trainer.state.best_model_checkpoint
+    if trainer.last:
+        return Ending(step, trainer.last, weights, saved_best=places.weights_by_folder.get(best_folder))
+
+    if not best_folder or not trainer.is_world_process_zero():  # only rank 0 knows that it has written the file
+        return Ending(step, weights)
+    [file] = Path(best_folder).glob("*.safetensors")
+    return Ending(step, weights, digest(safetensors.torch.load_file(file)))
+
+
+def warm_up(jobs: list[Job]) -> None:
+    transformers.utils.logging.disable_progress_bar()
+    for architecture, lora in {(job.architecture, job.lora) for job in jobs}:
+        job = Job(architecture=architecture, lora=lora, max_steps=1, save_steps=1)
+        train(job, lambda *_: None, has_callbacks=False)
+        shutil.rmtree(FOLDER)
+        reset()
+
+    for architecture, dropout in {(job.architecture, job.dropout) for job in jobs if job.pretrained}:
+        make_model(Job(architecture=architecture, dropout=dropout, pretrained=True))
+
+
+def enter_rank(_rank: int) -> None:
+    """Transformers reads the variables for each training."""
