@@ -1,0 +1,275 @@
+"""Keeps a rank's *position*: its place and order in the data, and its random generators.
+
+A *count* is the number of an epoch's batches that are done. A *snapshot* has the states of all generators, as text.
+"""
+
+from __future__ import annotations
+
+import base64
+import io
+import json
+import pickle
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, suppress
+from dataclasses import asdict, dataclass, field
+from functools import partial
+from itertools import chain, islice
+from typing import Any
+
+import torch
+
+from rdzv_launcher.worker.resumes.generators import read_generators, set_generators
+from rdzv_launcher.worker.resumes.lightning import loaders
+from rdzv_launcher.worker.resumes.lightning.private import Loop, Wrappers, wrap_draw
+from rdzv_launcher.worker.resuming import length
+
+Snapshot = dict[str, str]
+"""The states of the process's generators and of the loaders' own, by name. An empty one restores nothing."""
+
+_PROCESS = "process"
+_MOST_STATE_BYTES = 2**20
+"""A rank sends its loaders' states only up to this size, because rank 0 must fetch and hold those of all ranks."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Position:
+    """What one rank needs to go on. The defaults are for a rank of which the checkpoint knows nothing."""
+
+    at_save: Snapshot = field(default_factory=dict)
+    within_step: dict[str, Snapshot] = field(default_factory=dict)
+    """By count: at the start of a step that a resume repeats, and after each validation within that step."""
+    before_start: Snapshot = field(default_factory=dict)
+    """Right before the loaders were started for this epoch. Loaders with processes draw their order then."""
+    after_start: Snapshot = field(default_factory=dict)
+    """Right before the epoch's first batch was fetched. The other loaders draw their order then."""
+    before_draws: dict[str, Snapshot] = field(default_factory=dict)
+    """By the number of a loader with a state: right before Lightning drew the epoch's order for it."""
+    before_prefetch: Snapshot = field(default_factory=dict)
+    """Before Lightning fetched a batch ahead, which a resume fetches again."""
+    loader_states: str = ""
+    has_validation_loaders: bool = False
+    has_validated: bool = False
+    """A sanity check counts too."""
+
+    def as_text(self) -> str:
+        """Return the value for a checkpoint."""
+        return json.dumps(asdict(self))
+
+    @classmethod
+    def from_text(cls, text: str) -> Position:
+        """Read what :meth:`as_text` has returned. Fields of a later release are ignored."""
+        return cls(**{name: value for name, value in json.loads(text).items() if name in cls.__slots__})
+
+    def read_loader_states(self) -> list[Any] | None:
+        """Return this rank's states; None if it has sent none, or if they contain classes that nobody has allowed."""
+        if self.loader_states:
+            with suppress(pickle.UnpicklingError):
+                return list(torch.load(io.BytesIO(base64.b64decode(self.loader_states)), weights_only=True))
+        return None
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class _Bookmark:
+    """The loaders right before they gave a batch, for a save that comes when they have moved on."""
+
+    pickled_states: bytes
+    before_prefetch: Snapshot
+
+
+class Positions:
+    """Follows this rank's position while it trains, and takes it back to a stored one."""
+
+    def __init__(self, loop: Loop) -> None:
+        self._loop = loop
+        self._before_start: Snapshot = {}
+        self._after_start: Snapshot = {}
+        self._before_draws: dict[str, Snapshot] = {}
+        self._repeats_draws = False
+        self._within_step: dict[str, Snapshot] = {}
+        self._bookmarks: dict[int, _Bookmark] = {}
+        """By count."""
+        self.has_validated = False
+
+    # --- following
+
+    def watch_draws(self, wrappers: Wrappers) -> None:
+        """Follow new loaders. One with a state may ask for an order more often when it resumes than when it begins."""
+        for number, loader in enumerate(self._loop.loaders):
+            if loaders.has_state(loader):
+                wrap_draw(wrappers, getattr(loader, "sampler", None), partial(self._draw, str(number)))
+
+    def _draw(self, number: str, draw: Callable[[], None]) -> None:
+        if self._repeats_draws:
+            self.restore_generators(self._before_draws.get(number, {}))
+        else:
+            self._before_draws[number] = self._take_snapshot()
+        draw()
+
+    def note_before_start(self) -> None:
+        """The loaders are about to start an epoch."""
+        self._before_start = self._take_snapshot()
+        self._bookmarks = {}
+
+    def note_after_start(self) -> None:
+        """The loaders have started an epoch."""
+        self._after_start = self._take_snapshot()
+
+    def begin_step(self, *, may_be_repeated: bool) -> None:
+        """A step comes next. ``may_be_repeated`` says that a save may come between two of its batches."""
+        count = self._loop.batch_count
+        self._within_step = {str(count): self._take_snapshot()} if may_be_repeated else {}
+        self._bookmarks = {at: bookmark for at, bookmark in self._bookmarks.items() if at >= count}
+        if may_be_repeated or self._loop.prefetched_count:
+            self._add_bookmark()
+
+    def continue_step(self, *, has_validated: bool) -> None:
+        """Another batch of the same step comes next."""
+        if self._within_step and has_validated:
+            self._within_step[str(self._loop.batch_count)] = self._take_snapshot()
+        if self._loop.prefetched_count:
+            self._add_bookmark()
+
+    def read(self, *, is_within_step: bool) -> tuple[Position, int]:
+        """Return the position for a save, and how many batches a resume must repeat."""
+        loop = self._loop
+        within_step = self._within_step if is_within_step else {}
+        count = min(map(int, within_step), default=loop.batch_count)
+
+        bookmark = None if loop.is_last_batch else self._bookmarks.get(count)
+        states = loop.read_loader_states() if bookmark is None else pickle.loads(bookmark.pickled_states)  # noqa: S301
+        is_order_drawn = not all(map(loaders.has_fixed_order, loop.loaders))
+
+        position = Position(
+            at_save=self._take_snapshot(),
+            within_step=within_step,
+            before_start=self._before_start if is_order_drawn else {},
+            after_start=self._after_start if is_order_drawn else {},
+            before_draws=self._before_draws,
+            before_prefetch={} if bookmark is None else bookmark.before_prefetch,
+            loader_states=self._encode(states),
+            has_validation_loaders=bool(loop.validation_loaders),
+            has_validated=self.has_validated,
+        )
+        return position, loop.batch_count - count
+
+    def _add_bookmark(self) -> None:
+        loop = self._loop
+        if any(map(loaders.has_state, loop.loaders)):
+            before_prefetch = self._take_snapshot() if loop.prefetched_count else {}
+            bookmark = _Bookmark(
+                pickled_states=pickle.dumps(loop.read_loader_states()), before_prefetch=before_prefetch
+            )
+            self._bookmarks[loop.batch_count + loop.prefetched_count] = bookmark
+
+    def _encode(self, states: list[Any]) -> str:
+        if not states:
+            return ""
+        file = io.BytesIO()
+        torch.save(states, file)
+        is_too_large = file.tell() > _MOST_STATE_BYTES and not self._loop.trainer.is_global_zero
+        return "" if is_too_large else base64.b64encode(file.getvalue()).decode()
+
+    # --- going back
+
+    def restore_validation(self, position: Position) -> None:
+        """Bring the validation loaders as far as they were, so that the next validation draws as many numbers."""
+        self.has_validated = position.has_validated
+        if position.has_validated:
+            for loader in filter(loaders.keeps_processes, self._loop.validation_loaders):
+                iter(loader)
+
+    def continue_epoch(self, position: Position, states: list[Any], skipping: list[Any]) -> list[Iterator[Any]]:
+        """Start each loader at the loop's count, in the order that it had. Return the passes.
+
+        ``skipping`` has the loaders that we advance ourselves. The others restore their place, or begin anew.
+        """
+        loop = self._loop
+        self._before_start = position.before_start
+        self._after_start = position.after_start
+        self._before_draws = dict(position.before_draws)
+        if position.before_prefetch:
+            bookmark = _Bookmark(pickled_states=pickle.dumps(states), before_prefetch=position.before_prefetch)
+            self._bookmarks = {loop.batch_count: bookmark}
+
+        for loader in loop.loaders:
+            loaders.set_epoch(loader, loop.trainer.current_epoch)
+        loop.load_loader_states(states)
+        rests = [loaders.RestOfEpoch(loader, self._count_skipped(loader)) for loader in skipping]
+
+        self.restore_generators(position.before_start)
+        for loader, rest in zip(skipping, rests, strict=True):
+            if loaders.keeps_processes(loader) and loop.trainer.current_epoch > 0:
+                rest.draw_order()  # that pass drew no seed for its processes first, as this one will
+        with ExitStack() as stack:
+            for rest in rests:
+                stack.enter_context(rest.installed())
+            self._repeats_draws = bool(position.before_draws)
+            passes = [iter(loader) for loader in loop.loaders]
+            self._repeats_draws = False
+
+        self.restore_generators(position.after_start)
+        for rest in rests:
+            rest.draw_order()
+        self.restore_generators(position.before_prefetch)
+        return passes
+
+    def begin_epoch(self, states: list[Any], batches_before: int) -> list[Iterator[Any]]:
+        """Start the loaders as if they had given ``batches_before`` batches in the last epoch. Return the passes."""
+        self.note_before_start()
+        self._loop.load_loader_states(states)
+        for loader in self._loop.loaders:
+            if states and loaders.has_state(loader):
+                _abandon_old_pass(loader, batches_before)
+            elif loaders.keeps_processes(loader):
+                iter(loader)
+
+        self.restore_generators(self._before_start)
+        return [self._start(loader, has_old_state=bool(states)) for loader in self._loop.loaders]
+
+    def _start(self, loader: Any, *, has_old_state: bool) -> Iterator[Any]:
+        """At the end of an epoch, some loaders take their state for the next epoch, and others for an empty rest."""
+        if not (has_old_state and loaders.has_state(loader)):
+            return iter(loader)
+
+        snapshot = self._take_snapshot()
+        batches = iter(loader)
+        if first := list(islice(batches, 1)):
+            return chain(first, batches)
+        self.restore_generators(snapshot)
+        return iter(loader)
+
+    def _count_skipped(self, loader: Any) -> int:
+        count = self._loop.batch_count
+        is_cycled = self._loop.cycles_short_loaders and count > len(loader) > 0
+        return (count - 1) % len(loader) + 1 if is_cycled else count
+
+    # --- the generators
+
+    def restore_generators(self, snapshot: Snapshot) -> None:
+        """Set each generator that the snapshot has."""
+        if _PROCESS in snapshot:
+            set_generators(snapshot[_PROCESS], self._loop.trainer.strategy.root_device)
+        for name, generator in self._find_generators().items():
+            if name in snapshot:
+                generator.set_state(torch.frombuffer(bytearray(base64.b64decode(snapshot[name])), dtype=torch.uint8))
+
+    def _take_snapshot(self) -> Snapshot:
+        snapshot = {_PROCESS: read_generators(self._loop.trainer.strategy.root_device)}
+        for name, generator in self._find_generators().items():
+            snapshot[name] = base64.b64encode(bytes(generator.get_state().tolist())).decode()
+        return snapshot
+
+    def _find_generators(self) -> dict[str, torch.Generator]:
+        generators = {}
+        for kind, of_kind in (("training", self._loop.loaders), ("validation", self._loop.validation_loaders)):
+            for number, generator in enumerate(chain.from_iterable(map(loaders.list_generators, of_kind))):
+                generators[f"{kind} {number}"] = generator
+        return generators
+
+
+def _abandon_old_pass(loader: Any, batches_before: int) -> None:
+    """Use up the state of a loader whose last epoch may have ended before its last batch, as a limit makes it."""
+    if not length(loader):
+        iter(loader)  # no batch is taken, because a stream may go on where it was
+    elif batches_before < len(loader):
+        next(iter(loader), None)
