@@ -11,8 +11,8 @@ import pickle
 import pickletools
 import sys
 from collections import defaultdict
-from collections.abc import Iterable
-from contextlib import AbstractContextManager
+from collections.abc import Iterable, Iterator
+from contextlib import contextmanager
 from types import SimpleNamespace
 from typing import IO, Any
 
@@ -25,8 +25,9 @@ def save_loadably(checkpoint: object, file: IO[bytes]) -> None:
     torch.save(checkpoint, file, pickle_module=pickle_module)
 
 
-def allow_classes_in(values: Iterable[object]) -> AbstractContextManager[None]:
-    """Return a context in which ``torch.load`` also accepts the classes and functions that rebuild these values.
+@contextmanager
+def allow_classes_in(values: Iterable[object]) -> Iterator[None]:
+    """Within this context, ``torch.load`` also accepts the classes and functions that rebuild these values.
 
     The script has built the values itself, so a file cannot bring in a class that the script does not use.
     """
@@ -34,8 +35,10 @@ def allow_classes_in(values: Iterable[object]) -> AbstractContextManager[None]:
     for value in values:
         needed |= _find_globals(value)
 
-    # At its end, the context removes all that it was given, even if the script had allowed it before.
-    return torch.serialization.safe_globals(list(needed.difference(torch.serialization.get_safe_globals())))
+    # At its end, torch's context removes all that it was given, even if the script had allowed it before.
+    new = needed.difference(torch.serialization.get_safe_globals())
+    with torch.serialization.safe_globals(list(new)):
+        yield
 
 
 def _find_globals(value: object) -> set[Any]:
