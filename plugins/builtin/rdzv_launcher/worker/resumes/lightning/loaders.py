@@ -30,12 +30,12 @@ def is_ordinary(loader: Any) -> bool:
     if type(loader).__iter__ is not data.DataLoader.__iter__ or has_state(loader):
         return False
     has_own_batches = loader.batch_sampler is not None and type(loader.batch_sampler) is not data.BatchSampler
-    return not has_own_batches and type(_find_sampler(loader)) in _FIXED_ORDERS + _DRAWN_ORDERS
+    return not has_own_batches and type(_find_own_sampler(loader)) in _FIXED_ORDERS + _DRAWN_ORDERS
 
 
 def has_fixed_order(loader: Any) -> bool:
     """Whether the loader is known to draw no random number for its order."""
-    return type(_find_sampler(loader)) in _FIXED_ORDERS
+    return type(_find_own_sampler(loader)) in _FIXED_ORDERS
 
 
 def keeps_processes(loader: Any) -> bool:
@@ -45,7 +45,7 @@ def keeps_processes(loader: Any) -> bool:
 
 def list_generators(loader: Any) -> list[torch.Generator]:
     """Return the generators that the script has given to the loader or its sampler."""
-    candidates = (getattr(owner, "generator", None) for owner in (loader, _find_sampler(loader)))
+    candidates = (getattr(owner, "generator", None) for owner in (loader, _find_own_sampler(loader)))
     return [candidate for candidate in candidates if isinstance(candidate, torch.Generator)]
 
 
@@ -62,9 +62,14 @@ def set_epoch(loader: Any, epoch: int) -> None:
             sampler.set_epoch(epoch)
 
 
-def _find_sampler(loader: Any) -> Any:
+def find_sampler(loader: Any) -> Any:
+    """Return the sampler that the loader uses; None if it has none."""
     owner = loader if getattr(loader, "batch_sampler", None) is None else loader.batch_sampler
-    return unwrap_sampler(getattr(owner, "sampler", None))
+    return getattr(owner, "sampler", None)
+
+
+def _find_own_sampler(loader: Any) -> Any:
+    return unwrap_sampler(find_sampler(loader))
 
 
 class RestOfEpoch:

@@ -96,7 +96,7 @@ class Positions:
         """Follow new loaders. One with a state may ask for an order more often when it resumes than when it begins."""
         for number, loader in enumerate(self._loop.loaders):
             if loaders.has_state(loader):
-                wrap_draw(wrappers, getattr(loader, "sampler", None), partial(self._draw, str(number)))
+                wrap_draw(wrappers, loaders.find_sampler(loader), partial(self._draw, str(number)))
 
     def _draw(self, number: str, draw: Callable[[], None]) -> None:
         if self._repeats_draws:
