@@ -1,0 +1,208 @@
+"""Plays trainings of Lightning that the sweep does not draw, in one process, and writes down how each has ended.
+
+An exception stands for a kill. An epoch has six batches, and a training has three epochs.
+"""
+
+import json
+import logging
+import os
+import sys
+import tempfile
+import warnings
+from contextlib import nullcontext, suppress
+from pathlib import Path
+from unittest import mock
+
+import lightning
+import torch
+from lightning.pytorch.callbacks import BackboneFinetuning, EarlyStopping, ModelCheckpoint
+from lightning.pytorch.loggers import CSVLogger
+from lightning.pytorch.utilities import CombinedLoader
+from torch.utils import data
+from torchdata.stateful_dataloader import StatefulDataLoader
+
+from rdzv_core.worker.lightning import AtomicCheckpoints, RendezvousCallback, latest_checkpoint
+from rdzv_launcher.worker.resumes.lightning import private
+from tests.jobs.trainers.exact.tensors import digest, seeded
+from tests.jobs.trainers.speed import silence_trainers, speed_up
+
+ROWS = torch.randn(12, 3, generator=seeded(0))
+said = []
+
+
+class Listener(logging.Handler):
+    def emit(self, record):
+        said.append(record.getMessage())
+
+
+class Kill(BaseException):
+    pass
+
+
+class NoisyStream(data.IterableDataset):
+    def __init__(self):
+        self.done = self.resumed = 0
+
+    def __iter__(self):
+        self.done, self.resumed = self.resumed, 0
+        while self.done < len(ROWS):
+            self.done += 1
+            yield ROWS[self.done - 1] + torch.rand(())
+
+    def state_dict(self):
+        return {"done": self.done}
+
+    def load_state_dict(self, state):
+        self.resumed = state["done"]
+
+
+class LazyLoader:
+    """It reads its state only when its first batch is fetched."""
+
+    done = resumed = 0
+
+    def __len__(self):
+        return 6
+
+    def __iter__(self):
+        self.done, self.resumed = self.resumed, 0
+        for batch in ROWS.split(2)[self.done :]:
+            self.done += 1
+            yield batch
+
+    def state_dict(self):
+        return {"done": self.done}
+
+    def load_state_dict(self, state):
+        self.resumed = state["done"]
+
+
+class CountingLoader(LazyLoader):
+    """It counts its own epochs, so a needless start would change its order."""
+
+    epoch = 0
+
+    def __iter__(self):
+        if self.resumed in (0, len(self)):
+            self.epoch, self.resumed = self.epoch + 1, 0
+        return (batch + self.epoch / 10 for batch in super().__iter__())
+
+    def state_dict(self):
+        return {"done": self.done, "epoch": self.epoch}
+
+    def load_state_dict(self, state):
+        self.resumed, self.epoch = state["done"], state["epoch"]
+
+
+def shuffled(rows=ROWS, **options):
+    return data.DataLoader(rows, 2, shuffle=True, **options)
+
+
+LOADERS = {
+    "shuffled": shuffled,
+    "weighted": lambda: data.DataLoader(ROWS, 2, sampler=data.WeightedRandomSampler(range(1, 13), 12)),
+    "subset": lambda: data.DataLoader(ROWS, 2, sampler=data.SubsetRandomSampler(range(12))),
+    "ready batches": lambda: data.DataLoader(ROWS.split(2), None, shuffle=True),
+    "two": lambda: CombinedLoader([shuffled(), data.DataLoader(ROWS[:8], 2)], "max_size_cycle"),
+    "with a process": lambda: shuffled(num_workers=1),
+    "stateful stream": lambda: StatefulDataLoader(NoisyStream(), 2),
+    "lazy": LazyLoader,
+    "counting": CountingLoader,
+}
+
+
+class Module(lightning.LightningModule):
+    """Its hooks use a list that its steps fill, and it keeps an average of its weights."""
+
+    def __init__(self, scene, kill):
+        super().__init__()
+        self.scene, self.kill, self.losses = scene, kill, []
+        self.backbone = torch.nn.Sequential(torch.nn.Linear(3, 4), torch.nn.BatchNorm1d(4), torch.nn.Dropout(0.3))
+        self.head = torch.nn.Linear(4, 1)
+        self.register_buffer("average", torch.zeros(1, 4))
+        self.generator = seeded(1) if scene.get("shares_generator") else None
+
+    def train_dataloader(self):
+        if self.generator:
+            return shuffled(generator=self.generator)
+        return LOADERS[self.scene.get("loader", "shuffled")]()
+
+    def val_dataloader(self):
+        processes = {"num_workers": 1, "persistent_workers": True} if self.scene.get("validates_in_process") else {}
+        return data.DataLoader(ROWS, 12, generator=self.generator, **processes)
+
+    def loss(self, batch):
+        batch = torch.cat(batch) if isinstance(batch, list) else batch
+        return (self.head(self.backbone(batch)) - batch.prod(1, keepdim=True)).square().mean()
+
+    def training_step(self, batch):
+        if self.trainer.fit_loop.total_batch_idx == self.kill:
+            raise Kill
+        self.losses.append(self.loss(batch))
+        return self.losses[-1]
+
+    def on_train_batch_end(self, *_):
+        self.average.lerp_(self.head.weight.detach(), 0.1)
+
+    def validation_step(self, batch):
+        self.log("val_loss", self.loss(batch) - self.global_step * self.scene.get("improves_by", 1))
+
+    def on_train_epoch_end(self):
+        if self.trainer.val_check_interval == 1.0:  # otherwise, the best model is saved before this hook
+            max(self.losses)
+        self.losses.clear()
+
+    def configure_optimizers(self):
+        if self.scene.get("counts_steps"):
+            self.trainer.estimated_stepping_batches  # noqa: B018
+        return torch.optim.SGD([each for each in self.parameters() if each.requires_grad], lr=0.005, momentum=0.9)
+
+
+def train(folder, scene, kill=None, *, has_callback=True):
+    lightning.seed_everything(scene.get("seed", 0), verbose=False)
+    module = Module(scene, kill)
+    best = ModelCheckpoint(folder, "best", monitor="val_loss")
+    callbacks = [best, ModelCheckpoint(folder, every_n_train_steps=scene.get("save_steps", 2))]
+    callbacks += [BackboneFinetuning(1)] if scene.get("unfreezes") else []
+    callbacks += [EarlyStopping("val_loss", **scene["stop"])] if "stop" in scene else []
+    callbacks += [AtomicCheckpoints(folder), *[RendezvousCallback()] * has_callback]
+    if scene.get("pickles_callbacks"):
+        module.hparams["callbacks"] = callbacks
+
+    options = {"accelerator": "cpu", "max_epochs": 3, "enable_progress_bar": False, "enable_model_summary": False}
+    logger = CSVLogger(folder, version=0)
+    trainer = lightning.Trainer(callbacks=callbacks, logger=logger, **options | scene.get("trainer", {}))
+    with suppress(Kill):
+        trainer.fit(module, ckpt_path=latest_checkpoint(folder))
+        if scene.get("saves_after_fit"):
+            trainer.save_checkpoint(Path(folder, "final.ckpt"))
+
+    loop = trainer.fit_loop
+    owners = [loop, loop.epoch_loop, loop.epoch_progress, *callbacks]
+    assert not [name for owner in owners for name in vars(owner) if callable(getattr(type(owner), name, None))]
+    return {
+        "step": trainer.global_step,
+        "logged_step": loop.epoch_loop._batches_that_stepped,
+        "last": digest(module.state_dict()),
+        "best": best.best_model_path and digest(torch.load(best.best_model_path, weights_only=False)["state_dict"]),
+    }
+
+
+def play(starts):
+    """Each start has a scene, the batch of its kill, and whether it has our callback. Return the last one's end."""
+    said.clear()
+    with tempfile.TemporaryDirectory() as folder:
+        for scene, kill, has_callback in starts:
+            hidden = mock.patch.object(private, "LOOP_NAMES", (*private.LOOP_NAMES, "_renamed"))
+            with hidden if scene.get("lacks_name") else nullcontext():
+                end = train(folder, scene, kill, has_callback=has_callback)
+    return {"end": end, "said": list(said)}
+
+
+warnings.simplefilter("ignore")
+os.fsync = lambda _: None
+silence_trainers()
+speed_up()
+logging.getLogger("rdzv_core").addHandler(Listener())
+plays = json.loads(Path(sys.argv[1]).read_text())
+Path(sys.argv[2]).write_text(json.dumps({name: play(starts) for name, starts in plays.items()}))
