@@ -7,6 +7,13 @@ import gc
 import logging
 import sys
 
+SEARCHES = [
+    ("lightning.fabric.utilities.registry", "entry_points"),
+    ("importlib.util", "find_spec"),
+    ("importlib.metadata", "metadata"),
+    ("importlib.metadata", "version"),
+]
+
 
 def silence_trainers() -> None:
     for name in ("lightning.pytorch", "lightning.fabric", "transformers", "accelerate"):
@@ -15,7 +22,7 @@ def silence_trainers() -> None:
 
 def speed_up() -> None:
     """Each new trainer would search all installed packages again, and collect all garbage."""
-    for module, name in [("lightning.fabric.utilities.registry", "entry_points"), ("importlib.util", "find_spec")]:
+    for module, name in SEARCHES:
         if hasattr(sys.modules.get(module), name):
             setattr(sys.modules[module], name, functools.cache(getattr(sys.modules[module], name)))
     gc.freeze()

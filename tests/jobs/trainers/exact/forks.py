@@ -18,7 +18,7 @@ from tests.jobs.trainers.exact.configurations import Configuration
 from tests.jobs.trainers.exact.results import Trial
 from tests.jobs.trainers.exact.starts import Rank
 
-MOST_SECONDS = 120
+MOST_SECONDS = 180
 """For one seed. It only shows that the ranks do not hang."""
 
 Play = Callable[[Rank], list[Trial]]

@@ -13,8 +13,8 @@ class Ending:
     last: str | None = None
     best: str | None = None
     error: str | None = None
-    saved_best: str | None = field(default=None, compare=False)
-    """If the trainer has loaded its best model: the weights at the time of their save, which it should have loaded."""
+    right_best: str | None = field(default=None, compare=False)
+    """What ``best`` should be after an undisturbed job, by the job's own notes. None if the trainer is trusted."""
 
     def __str__(self) -> str:
         if self.error:
@@ -54,8 +54,8 @@ class Trial:
 
 
 def corrected(endings: Endings) -> Endings:
-    """Return how a job of the trainer alone would have ended if it had loaded its best model correctly."""
-    return tuple(replace(ending, best=ending.saved_best or ending.best) for ending in endings)
+    """Return how a job of the trainer alone would have ended with the right best model."""
+    return tuple(replace(ending, best=ending.right_best or ending.best) for ending in endings)
 
 
 @dataclass

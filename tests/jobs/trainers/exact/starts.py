@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import itertools
+import multiprocessing
 import os
 import traceback
 from contextlib import suppress
@@ -138,10 +139,18 @@ class Rank:
             start.reach("end", start.step)
 
         self.barrier.wait()
+        _end_loader_processes()
         self.trainer.reset()
         if dist.is_initialized():
             dist.destroy_process_group()
         return start
+
+
+def _end_loader_processes() -> None:
+    """Otherwise persistent workers stay until the garbage collector finds their loader, which then waits for 5 s."""
+    for process in multiprocessing.active_children():
+        process.terminate()
+        process.join()
 
 
 def _choose_place(start: Start, chance: Random) -> Place:

@@ -67,11 +67,12 @@ class Job(Configuration):
 
 
 class Places(transformers.TrainerCallback):
-    """Reports the places for a kill, and notes the weights of each save."""
+    """Reports the places for a kill, and notes each evaluation and the weights of each save."""
 
     def __init__(self, reach: Callable[[str, int], None]) -> None:
         self.reach = reach
-        self.weights_by_folder: dict[str, str] = {}
+        self.losses_by_step: dict[int, float] = {}
+        self.weights_by_step: dict[int, str | None] = {}
 
     def on_step_begin(self, _args, state, *_, **__):
         self.reach("batch", state.global_step)
@@ -79,10 +80,35 @@ class Places(transformers.TrainerCallback):
     def on_prediction_step(self, _args, state, *_, **__):
         self.reach("validation", state.global_step)
 
-    def on_save(self, _args, state, *_, model, **__):
+    def on_evaluate(self, _args, state, *_, metrics, **__):
+        self.losses_by_step[state.global_step] = metrics["eval_loss"]
+
+    def on_save(self, args, state, *_, model, **__):
         """The trainer has written its files, but ``AtomicCheckpoints`` has not marked them yet."""
         self.reach("after a save", state.global_step)
-        self.weights_by_folder[f"{FOLDER}/checkpoint-{state.global_step}"] = digest(model.state_dict())
+        if args.load_best_model_at_end:
+            weights = digest(model.state_dict())
+        else:
+            weights = digest_file(f"{FOLDER}/checkpoint-{state.global_step}", state)
+        self.weights_by_step[state.global_step] = weights
+
+    def right_best(self) -> str | None:
+        """Return the weights of the last save whose evaluation was the best so far."""
+        best = None
+        lowest_loss = math.inf
+        for step, loss in self.losses_by_step.items():
+            if loss < lowest_loss:
+                lowest_loss = loss
+                best = self.weights_by_step.get(step, best)
+        return best
+
+
+def digest_file(folder: str | None, state: transformers.TrainerState) -> str | None:
+    """Hash the weights of a checkpoint, if it exists. Only rank 0 knows that it has finished the file."""
+    if not folder or not state.is_world_process_zero or not Path(folder).exists():
+        return None
+    [file] = Path(folder).glob("*.safetensors")
+    return digest(safetensors.torch.load_file(file))
 
 
 class Trainer(transformers.Trainer):
@@ -170,16 +196,14 @@ def train(job: Job, reach: Callable[[str, int], None], *, has_callbacks: bool) -
     )
     trainer.train(resume_from_checkpoint=latest_checkpoint(FOLDER))
 
-    step = trainer.state.global_step
+    state = trainer.state
     weights = digest(trainer.model.state_dict())
-    best_folder = trainer.state.best_model_checkpoint
-    if trainer.last:
-        return Ending(step, trainer.last, weights, saved_best=places.weights_by_folder.get(best_folder))
+    if job.best:
+        return Ending(state.global_step, trainer.last or weights, weights, right_best=places.right_best())
 
-    if not best_folder or not trainer.is_world_process_zero():  # only rank 0 knows that it has written the file
-        return Ending(step, weights)
-    [file] = Path(best_folder).glob("*.safetensors")
-    return Ending(step, weights, digest(safetensors.torch.load_file(file)))
+    # Transformers 4.49 names a folder for each best evaluation, even if it has saved none. We do not change that.
+    right_best = places.right_best() if hasattr(state, "best_global_step") else None
+    return Ending(state.global_step, weights, digest_file(state.best_model_checkpoint, state), right_best=right_best)
 
 
 def warm_up(jobs: list[Job]) -> None:
