@@ -25,6 +25,9 @@ class Entry:
     """Those of rank 0."""
     savers: dict[str, SaverMemory] = field(default_factory=dict)
 
+    gradient_order: list[str] = field(default_factory=list)
+    """The names of the parameters, in the order by which DDP has filled its buckets."""
+
     seed: str | None = None
     """That of ``seed_everything()``."""
     data_lengths: list[int] | None = None

@@ -100,7 +100,7 @@ class RestOfEpoch:
 
     @cached_property
     def _rest(self) -> Iterator[Any]:
-        batches = iter(self._sampler)
+        batches: Iterator[Any] = iter(self._sampler)
         deque(islice(batches, self._skipped_count), maxlen=0)
         return batches
 

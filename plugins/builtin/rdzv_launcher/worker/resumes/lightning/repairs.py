@@ -14,6 +14,7 @@ from typing import Any
 
 import torch
 
+from rdzv_launcher.worker.resumes.buckets import BucketOrder
 from rdzv_launcher.worker.resumes.generators import Exchange
 from rdzv_launcher.worker.resumes.lightning import finetuning, loaders, private
 from rdzv_launcher.worker.resumes.lightning.entry import Entry
@@ -62,6 +63,7 @@ class Repairs:
         self._positions = Positions(self._loop)
         self._saves = LateSaves(self._loop)
         self._stops = EarlyStops(trainer)
+        self._buckets = BucketOrder()
 
         self._entry: Entry | None = None
         """That of the checkpoint, from its load until the training starts."""
@@ -112,6 +114,7 @@ class Repairs:
     def end(self) -> None:
         """Leave the trainer as it was. A save that still waits is dropped: an exception has cut its step short."""
         self._is_training = False
+        self._buckets.end_step()
         self._wrappers.remove()
         self._loader_wrappers.remove()
 
@@ -153,6 +156,7 @@ class Repairs:
             is_epoch_cut=loop.is_epoch_over and not loop.is_last_batch,
             metrics={name: value.detach().to("cpu", copy=True) for name, value in scalars.items()},
             savers=self._saves.read_memories(),
+            gradient_order=self._buckets.names,
             seed=os.getenv("PL_GLOBAL_SEED"),
             data_lengths=[loaders.count_samples(loader) for loader in loop.loaders],
             repeated_batch_count=repeated_batch_count,
@@ -190,6 +194,7 @@ class Repairs:
 
         entry, progress = self._entry, self._progress
         self._entry = self._progress = None
+        self._buckets.begin(self._trainer.model, [] if entry is None else entry.gradient_order)
         if entry is None:
             _refuse_diverging_backbones(self._trainer)
         else:
@@ -245,6 +250,8 @@ class Repairs:
             self._end_repeated_batch(self._repetition)
             return
 
+        if self._trainer.global_step != self._step:
+            self._buckets.end_step()
         end(fetcher)
         if self._trainer.global_step == self._step:
             self._positions.continue_step(has_validated=self._has_just_validated)
