@@ -54,7 +54,7 @@ class Trainer:
             "torch": {"tensor": lambda steps, **_: steps},
             "transformers": {"TrainerCallback": object},
             "rdzv_launcher.worker.resumes.huggingface.internals": {"calling_trainer": lambda: self},
-            "rdzv_launcher.worker.resumes.huggingface.weights": {"repair_loads": lambda: None},
+            "rdzv_launcher.worker.resumes.huggingface.weights": {"repair_loads": Mock(), "restore_loads": Mock()},
         }
         self._callback = load_callback(monkeypatch, "huggingface", modules).AtomicCheckpoints()
         monkeypatch.setattr(os, "fsync", self._fsync)

@@ -88,23 +88,23 @@ def _list_plans(model: Any, names: Collection[str], saved_names: list[str]) -> I
     # conversion would have left other names, the checkpoint has the format of the memory.
     are_all_known = all(name in names for name in saved_names)
     for rules in internals.list_rule_sets(model):
-        if are_all_known and _would_save_other_names(rules, names):
+        if are_all_known and internals.would_save_other_names(rules, names):
             yield _Plan()
-        yield _plan_by_rules(rules, names, saved_names)
+        yield _plan_by_rules(rules, names, saved_names, f"{model.base_model_prefix}.")
 
     yield _plan_by_patterns(internals.renamings_of_version_4(model), names, saved_names)
 
 
-def _would_save_other_names(rules: list[Any], names: Collection[str]) -> bool:
-    saving_rules = internals.reverse_rules(rules)
-    return any(internals.saved_name(rule, name) not in names for name in names for rule in saving_rules)
-
-
-def _plan_by_rules(rules: list[Any], names: Collection[str], saved_names: list[str]) -> _Plan:
+def _plan_by_rules(rules: list[Any], names: Collection[str], saved_names: list[str], prefix: str) -> _Plan:
     plan = _Plan()
     for name in internals.sort_names(saved_names):
         target, converter, pattern = internals.apply_rules(rules, name)
-        if target not in names:  # as in from_pretrained(), the tensor may still fit under its own name
+
+        # As in from_pretrained(), a rule may add or omit the prefix of the base model. If that does not explain an
+        # unknown result, the tensor may still fit under its own name.
+        if target not in names and name not in names:
+            target = prefix + target if prefix + target in names else target.removeprefix(prefix)
+        if target not in names:
             continue
 
         if converter is not None and pattern is not None:

@@ -1,4 +1,4 @@
-"""Keeps the random numbers that a dataset or a collator draws in the training process, as for masks or augmentations.
+"""Keeps the random numbers that loading draws in the training process, as for masks or augmentations.
 
 After a resume within an epoch, the trainer restores the generators only when it has fetched the batches of its first
 step. Also, Accelerate's loader had fetched the first of them before the save. So each checkpoint also stores the
@@ -22,7 +22,13 @@ _ENTRY = "rdzv_core_before_fetch"
 
 
 def repair_fetches(trainer: Any, loader: Any) -> None:
-    """Watch the fetches of this training, if its loader makes them in this process and can skip to any batch."""
+    """Make the loaders of this training draw from the global generators as they would without any restart."""
+    if trainer.state.global_step:
+        _seed_persistent_workers(trainer, loader)
+    if any(name.startswith("eval_") for entry in trainer.state.log_history for name in entry):
+        internals.wrap(trainer, internals.GET_EVALUATION_LOADER, partial(_get_evaluation_loader, trainer))
+
+    # Only a loader that fetches in this process, and can skip to any batch, can repeat its draws.
     is_known = internals.reads_ahead(loader) or type(loader) is torch.utils.data.DataLoader
     if not is_known or loader.num_workers or isinstance(loader.dataset, torch.utils.data.IterableDataset):
         return
@@ -37,8 +43,27 @@ def repair_fetches(trainer: Any, loader: Any) -> None:
 
 def undo(trainer: Any) -> None:
     """Give the trainer back the methods that :func:`repair_fetches` has replaced."""
+    internals.unwrap(trainer, internals.GET_EVALUATION_LOADER)
     for name in (internals.GET_BATCHES, internals.SAVE_GENERATORS, internals.LOAD_GENERATORS):
         internals.unwrap(trainer, name)
+
+
+def _get_evaluation_loader(trainer: Any, method: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+    loader = method(*args, **kwargs)
+    if internals.keeps_evaluation_loader(trainer, loader):
+        _seed_persistent_workers(trainer, loader)
+    return loader
+
+
+def _seed_persistent_workers(trainer: Any, loader: Any) -> None:
+    """Give a loader with persistent workers a generator of its own, because it has already run before the restart.
+
+    It draws their seed only at its first use. A second draw from torch's generator would shift all later numbers.
+    """
+    base = internals.base_of(loader)
+    if isinstance(base, torch.utils.data.DataLoader) and base.persistent_workers and base.generator is None:
+        seed = hash((trainer.args.seed, trainer.state.global_step, trainer.args.process_index))
+        base.generator = torch.Generator().manual_seed(seed)
 
 
 class _Fetches:

@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Collection, Iterator
 from contextlib import contextmanager
+from copy import deepcopy
+from dataclasses import dataclass
 from functools import partial
 from importlib import import_module
 from pathlib import Path
@@ -21,24 +23,33 @@ LOAD_GENERATORS = "_load_rng_state"
 SAVE_GENERATORS = "_save_rng_state"
 EVALUATE = "_evaluate"
 GET_BATCHES = "get_batch_samples"
+GET_EVALUATION_LOADER = "get_eval_dataloader"
 
 
-class _Wrapper(partial[Any]):
-    """Stands in for a method of one object. Its first argument is that method."""
+@dataclass(frozen=True, slots=True, kw_only=True)
+class _Wrapper:
+    """Stands in for a method of one object. Unlike a closure, it survives a copy or a pickle of that object."""
+
+    function: Callable[..., Any]
+    method: Callable[..., Any]
+
+    def __call__(self, *args: Any, **kwargs: Any) -> Any:
+        return self.function(self.method, *args, **kwargs)
 
 
 def wrap(owner: Any, name: str, wrapper: Callable[..., Any]) -> None:
     """Let ``wrapper(method, ...)`` take the calls of a method of this one object. Do nothing if there is none."""
     unwrap(owner, name)
     if hasattr(owner, name):
-        vars(owner)[name] = _Wrapper(wrapper, getattr(owner, name))  # a compiled model would pass setattr() on
+        # A compiled model would pass setattr() on to the model inside it.
+        vars(owner)[name] = _Wrapper(function=wrapper, method=getattr(owner, name))
 
 
 def unwrap(owner: Any, name: str) -> None:
     """Undo :func:`wrap`, if it was called."""
     if not is_wrapped(owner, name):
         return
-    [method] = vars(owner).pop(name).args
+    method = vars(owner).pop(name).method
     if getattr(owner, name, None) != method:  # the script had replaced it before us
         vars(owner)[name] = method
 
@@ -92,6 +103,16 @@ def reads_ahead(loader: Any) -> bool:
     return type(loader).__name__ == "DataLoaderShard"
 
 
+def base_of(loader: Any) -> Any:
+    """Return torch's loader inside a loader of Accelerate, or else the loader itself."""
+    return getattr(loader, "base_dataloader", loader)
+
+
+def keeps_evaluation_loader(trainer: Any, loader: Any) -> bool:
+    """Whether the trainer uses this very loader for its later evaluations too."""
+    return any(loader is kept for kept in getattr(trainer, "_eval_dataloaders", {}).values())
+
+
 @contextmanager
 def watch_fetches(dataset: Any, watcher: Callable[[Callable[[], Any]], Any]) -> Iterator[None]:
     """Let ``watcher(fetch)`` make each batch that a loader takes from this dataset in this process."""
@@ -136,26 +157,19 @@ def list_rule_sets(model: Any) -> Iterator[list[Any]]:
     rules = getattr(model, "_weight_conversions", None)
     if rules is None:
         rules = [rule for rule in find_rules(model, add_legacy=False) if type(rule).__name__ != "PrefixChange"]
-
-    # A save reverses each rule, and leaves out what it cannot reverse, such as a dequantization. So reverse that.
-    try:
-        inverse_of_save = [rule.reverse_transform().reverse_transform() for rule in rules]
-    except (NotImplementedError, ValueError):  # no save can have used them
-        inverse_of_save = []
-    yield inverse_of_save
+    yield deepcopy(rules)
 
     # The script may build its model in another way after a restart. These are the rules of from_pretrained().
     yield find_rules(model)
 
 
-def saved_name(rule: Any, name: str) -> str:
-    """Return what a save makes of a name in memory, by this one reversed rule."""
-    return str(rule.rename_source_key(name)[0])
-
-
-def reverse_rules(rules: list[Any]) -> list[Any]:
-    """Return the rules as a save applies them."""
-    return [rule.reverse_transform() for rule in reversed(rules)]
+def would_save_other_names(rules: list[Any], names: Collection[str]) -> bool:
+    """Whether a save by these rules cannot leave just the names that the model has in memory."""
+    try:
+        saving_rules = [rule.reverse_transform() for rule in rules]
+    except (NotImplementedError, ValueError):  # no save can use them, as with some quantizations
+        return True
+    return any(rule.rename_source_key(name)[0] not in names for name in names for rule in saving_rules)
 
 
 def sort_names(names: list[str]) -> list[str]:

@@ -117,7 +117,7 @@ def _agree_on_repairs(training: Training, step: int) -> bool:
         training.count_callbacks()
 
     proposal = "yes" if training.can_all_repair else "no"
-    if store.compare_set(f"rdzv/callbacks/repairs after step {step}", "", proposal) == b"yes":
+    if store.compare_set(f"{training._key}/repairs after step {step}", "", proposal) == b"yes":
         return True
     warn(
         f"Not all ranks have a RendezvousCallback of this release, or one is over {_WAIT:g} s late. So this resume may "

@@ -27,9 +27,9 @@ _NAMES_IN_AN_ERROR = 3
 
 
 def repair_loads() -> None:
-    """Repair the loads of the calling trainer from now on. Both callbacks call it, and the first call counts.
+    """Repair the loads of the calling trainer until its training ends. Both callbacks call it, and the first call counts.
 
-    A callback from ``add_callback()`` is first called after the trainer has resumed. Then load again, if need be.
+    After ``add_callback()``, and in a second training, that call follows the resume. Then load again, if need be.
     """
     trainer = internals.calling_trainer()
     if trainer is None or internals.is_wrapped(trainer, internals.LOAD_RESUMED_MODEL):
@@ -40,6 +40,13 @@ def repair_loads() -> None:
     checkpoint = internals.resumed_checkpoint()
     if checkpoint is not None and _is_repairable(trainer, checkpoint) and _may_have_lost_weights(trainer, checkpoint):
         getattr(trainer, internals.LOAD_RESUMED_MODEL)(checkpoint)
+
+
+def restore_loads() -> None:
+    """Undo :func:`repair_loads`. Its wrappers would keep the trainer alive until a collection of garbage."""
+    if (trainer := internals.calling_trainer()) is not None:
+        internals.unwrap(trainer, internals.LOAD_RESUMED_MODEL)
+        internals.unwrap(trainer, internals.LOAD_BEST_MODEL)
 
 
 def _load_resumed_model(

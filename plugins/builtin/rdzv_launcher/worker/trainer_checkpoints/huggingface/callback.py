@@ -9,7 +9,7 @@ from typing import Any
 from transformers import TrainerCallback
 
 from rdzv_launcher.worker.resumes.huggingface.internals import calling_trainer
-from rdzv_launcher.worker.resumes.huggingface.weights import repair_loads
+from rdzv_launcher.worker.resumes.huggingface.weights import repair_loads, restore_loads
 from rdzv_launcher.worker.trainer_checkpoints.huggingface import latest, marks
 from rdzv_launcher.worker.trainer_checkpoints.huggingface.flaws import Choice
 from rdzv_launcher.worker.trainer_checkpoints.shared_folder import (
@@ -88,6 +88,10 @@ class AtomicCheckpoints(TrainerCallback):  # type: ignore[misc] # Transformers h
 
         if args.should_save:
             marks.mark(checkpoint)
+
+    def on_train_end(self, *_: Any, **__: Any) -> None:
+        """Take the repair off the trainer, which has loaded its best model by now."""
+        restore_loads()
 
     def _mark_save_at_sigterm(self, args: Any, state: Any, control: Any, *_: Any, **__: Any) -> None:
         """If the trainer has just saved at SIGTERM, by ``enable_jit_checkpoint``, mark that checkpoint as complete.

@@ -1,0 +1,199 @@
+"""A restart under Transformers keeps every weight, the patience, each evaluation, and the end of the training."""
+
+from __future__ import annotations
+
+import json
+import os
+import subprocess
+import sys
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from tests.jobs.launcher import TRAINERS, python_path
+
+pytestmark = [
+    pytest.mark.needs_torch,
+    pytest.mark.needs_trainers,
+    pytest.mark.slow,
+    pytest.mark.timeout(600),
+    pytest.mark.xdist_group("transformers-resumes"),
+]
+
+IS_OLDEST = TRAINERS.name == "trainers-oldest"
+
+BEST = {"load_best_model_at_end": True, "max_steps": 8}
+KILLED = [{"kill": 7}, {}]
+AFTER_THE_END = [{}, {}]
+PATIENT = {"patience": [3], "load_best_model_at_end": True}
+"""It stops after step 10, just before the best score of all."""
+RESTORES = {"restore_callback_states_from_checkpoint": True}
+BY_EPOCHS = {
+    "eval_strategy": "epoch",
+    "lr_scheduler_type": "reduce_lr_on_plateau",
+    "lr_scheduler_kwargs": {"patience": 0},
+}
+
+# Each scene has the settings of transformers_resumes.py, and what differs in each start of the script.
+WEIGHTS = {
+    "renamed layers": (BEST | {"model": "vit", "built": "pretrained"}, KILLED),
+    "a subclass": (BEST | {"model": "subclass"}, KILLED),
+    "experts": (BEST | {"model": "experts"}, KILLED),
+    "experts in shards": (
+        BEST | {"model": "experts", "built": "pretrained", "saves": {"max_shard_size": 2000}},
+        KILLED,
+    ),
+    "renamed parts": (BEST | {"model": "llava"}, KILLED),
+    "only AtomicCheckpoints": (BEST | {"model": "vit", "ours": "atomic"}, KILLED),
+    "only RendezvousCallback": (BEST | {"model": "vit", "ours": "rendezvous"}, KILLED),
+    "callbacks that are added late": (BEST | {"model": "experts", "ours": "added late"}, KILLED),
+    "a restart that needs no download": (BEST | {"model": "vit"}, [{"kill": 7, "built": "pretrained"}, {}]),
+    # The trainer alone is right in these.
+    "tied weights": (BEST | {"model": "tied"}, KILLED),
+    "a script that loads the checkpoint": (BEST | {"model": "subclass", "built": "from the checkpoint"}, KILLED),
+    "a trainer that loads a tensor of its own": (BEST | {"trainer": "OwnLoader"}, KILLED),
+}
+if not IS_OLDEST:
+    WEIGHTS["adapters"] = (BEST | {"model": "vit", "built": "lora"}, KILLED)
+    WEIGHTS["the format of the memory"] = (
+        BEST | {"model": "experts", "saves": {"save_original_format": False}},
+        KILLED,
+    )
+
+LOOPS = {
+    "a script that loads names of its own": ({"trainer": "OwnNames", "built": "from own names"}, KILLED),
+    "a buffer that is no longer saved": ({"extra": "computed"}, [{"kill": 7, "extra": "saved"}, {}]),
+    "patience": (PATIENT, [{"kill": 7}, {"kill": 9}, {}]),
+    "restored patience": (PATIENT | RESTORES, [{"kill": 7}, {"kill": 9}, {}]),
+    "two kinds of patience": (PATIENT | {"patience": [9, 3]}, [{"kill": 9}, {}]),
+    "two restored kinds of patience": (PATIENT | RESTORES | {"patience": [9, 3]}, [{"kill": 9}, {}]),
+    "a time limit": (PATIENT, [{"stop": 8}, {}]),
+    "eval_on_start": (PATIENT | {"eval_on_start": True}, [{"kill": 5}, {"kill": 7}, {}]),
+    "evaluations by epochs": (BY_EPOCHS, [{"kill": 4}, {"kill": 9}, {}]),
+    "patience by epochs": (BY_EPOCHS | {"patience": [1]}, [{"kill": 5}, {}]),
+    "random samples": ({"noise": True}, [{"kill": 3}, {"kill": 5}, {"kill": 7}, {}]),
+    "random samples after each step": ({"noise": True, "save_steps": 1}, [{"kill": 1}, {"kill": 2}, {"kill": 3}, {}]),
+    "random samples in parts": ({"noise": True, "save_steps": 1, "gradient_accumulation_steps": 2}, KILLED),
+    "random samples of torch's loader": ({"noise": True, "trainer": "OwnDataLoader"}, KILLED),
+    "persistent workers": (
+        {"dataloader_num_workers": 1, "dataloader_persistent_workers": True, "max_steps": 10, "eval_steps": 4},
+        [{"kill": 5}, {"kill": 7}, {}],
+    ),
+}
+ENDS = {
+    "an early stop within an epoch": (PATIENT, AFTER_THE_END),
+    "an early stop after an epoch": (PATIENT | RESTORES | {"patience": [2], "eval_on_start": True}, AFTER_THE_END),
+    "an end within an epoch": ({"max_steps": 6, "save_strategy": "epoch"} | RESTORES, AFTER_THE_END),
+    "an end before the evaluation of its epoch": (BY_EPOCHS | {"max_steps": 7}, AFTER_THE_END),
+}
+REFUSALS = {
+    "a part is gone": ({"model": "vit"}, [{"kill": 7, "extra": "saved"}, {}]),
+    "unknown names": ({"trainer": "OwnNames"}, KILLED),
+    "unknown names, and late callbacks": ({"trainer": "OwnNames", "ours": "added late"}, KILLED),
+}
+OTHERS = {
+    "no more patience": (PATIENT, [{}, {"patience": []}]),
+    "more steps": ({"max_steps": 6}, [{}, {"max_steps": 8}]),
+    "an urgent save": (BY_EPOCHS, [{"stop": 4}]),
+}
+
+# On CPUs, Transformers 4 cannot load an optimizer on several ranks.
+TWO_RANKS = (
+    {}
+    if IS_OLDEST
+    else {
+        "two ranks": (PATIENT | {"model": "experts", "noise": True, "ours": "rendezvous"}, [{"kill": 7}, {}, {}]),
+        "two ranks by epochs": (BY_EPOCHS, [{"kill": 4}, {}]),
+    }
+)
+MIXED = {} if IS_OLDEST else {"mixed": (BY_EPOCHS | {"max_steps": 6, "ours by rank": ["quiet", "none"]}, AFTER_THE_END)}
+EXACT = WEIGHTS | LOOPS | ENDS | TWO_RANKS
+
+
+@pytest.fixture(scope="module")
+def results(tmp_path_factory: pytest.TempPathFactory) -> dict[str, Any]:
+    folder = tmp_path_factory.mktemp("resumes")
+    question = json.dumps([WEIGHTS | LOOPS | ENDS | REFUSALS | OTHERS, TWO_RANKS | MIXED])
+    command = [sys.executable, Path(__file__).with_name("transformers_resumes.py"), question]
+    variables = {**os.environ, "PYTHONPATH": python_path(TRAINERS), "OMP_NUM_THREADS": "1", "GLOO_SOCKET_IFNAME": "lo"}
+    ended = subprocess.run(command, env=variables, cwd=folder, capture_output=True, text=True, check=False)
+    assert ended.returncode == 0, ended.stderr[-3000:]
+    return json.loads((folder / "answer.json").read_text())
+
+
+@pytest.mark.parametrize("scene", EXACT)
+def test_a_restarted_job_ends_as_an_undisturbed_job(results: dict[str, Any], scene: str):
+    calm, starts = results[scene]["calm"], results[scene]["starts"]
+
+    assert [start["error"] for start in starts] == [None] * len(starts)
+    assert 1 not in starts[-1]["steps"]
+    for fact in ("weights", "best", "evaluations"):
+        assert starts[-1][fact] == calm[fact], fact
+
+    saved = {step: weights for start in starts for step, weights in start["saved"].items()}
+    assert saved == calm["saved"]
+
+
+@pytest.mark.parametrize("scene", EXACT)
+def test_our_callbacks_do_not_change_an_undisturbed_training(results: dict[str, Any], scene: str):
+    for fact in ("steps", "saved", "evaluations"):
+        assert results[scene]["calm"][fact] == results[scene]["alone"][fact], fact
+
+
+@pytest.mark.parametrize("scene", WEIGHTS)
+def test_the_best_model_has_all_weights_of_its_step(results: dict[str, Any], scene: str):
+    calm = results[scene]["calm"]
+    assert calm["weights"] == calm["saved"]["4"] != calm["saved"]["8"]
+
+
+@pytest.mark.parametrize("scene", ENDS)
+def test_a_training_that_was_over_neither_steps_nor_evaluates_nor_saves(results: dict[str, Any], scene: str):
+    first, second = results[scene]["starts"]
+
+    assert second["steps"] == second["events"] == []
+    assert second["files"] == first["files"]
+    assert any("remove EarlyStoppingCallback" in warning for warning in second["warnings"]) == ("early" in scene)
+
+
+@pytest.mark.parametrize("scene", REFUSALS)
+def test_a_weight_without_a_place_stops_the_job_and_keeps_its_checkpoints(results: dict[str, Any], scene: str):
+    first, second = results[scene]["starts"]
+
+    assert "has no place for" in second["error"]
+    assert "checkpoint-6" in second["error"]
+    assert second["steps"] == []
+    assert second["files"] == first["files"]
+
+
+@pytest.mark.parametrize(("scene", "steps"), [("no more patience", [*range(11, 17)]), ("more steps", [7, 8])])
+def test_a_user_can_train_on_after_the_end(results: dict[str, Any], scene: str, steps: list[int]):
+    assert results[scene]["starts"][1]["steps"] == steps
+
+
+def test_only_a_save_that_is_not_urgent_waits_for_the_evaluation_of_its_epoch(results: dict[str, Any]):
+    scene = results["an urgent save"]
+    assert scene["calm"]["events"][:4] == ["save 2", "epoch end", "evaluation 4", "save 4"]
+    assert scene["starts"][0]["events"] == ["save 2", "save 4", "epoch end", "evaluation 4"]
+
+
+@pytest.mark.parametrize("scene", MIXED)
+def test_beside_a_rank_without_the_callback_all_ranks_do_as_the_trainer_alone(results: dict[str, Any], scene: str):
+    first, second = results[scene]["starts"]
+
+    assert first["events"] == results[scene]["alone"]["events"]
+    assert (second["steps"], second["error"]) == ([7], None)
+    assert "Not all ranks have" in second["warnings"][-1]
+
+
+@pytest.mark.skipif(IS_OLDEST, reason="Transformers 4 converts no tensor")
+def test_a_load_holds_one_converted_tensor_at_a_time(results: dict[str, Any]):
+    assert results["converted"] == [1, 8]
+
+
+def test_a_copy_of_a_trainer_loads_into_its_own_model(results: dict[str, Any]):
+    assert results["copies"] == [True, True]
+
+
+def test_the_private_names_of_the_trainer_exist(results: dict[str, Any]):
+    assert results["moved"] == []
