@@ -12,6 +12,7 @@ from typing import Any
 class Method(Enum):
     """The methods of the fit loop that we wrap, in the order in which Lightning calls them."""
 
+    CHECK_SANITY = "trainer._run_sanity_check"
     SET_UP_LOADERS = "setup_data"
     LOAD_LOADERS = "_load_combined_loader_states"
     """A part of ``SET_UP_LOADERS``. Right after it, Lightning starts the loaders."""

@@ -103,6 +103,7 @@ class Repairs:
         """Wrap the loop."""
         self._has_begun = True
         self._stops.watch(self._wrappers)
+        self._wrap(Method.CHECK_SANITY, self._check_sanity)
         self._wrap(Method.SET_UP_LOADERS, self._set_up_loaders)
         self._wrap(Method.START_TRAINING, self._start_training)
         self._wrap(Method.START_EPOCH, self._start_epoch)
@@ -167,6 +168,11 @@ class Repairs:
         self._loop.wrap(self._wrappers, method, wrapper)
 
     # --- the wrappers, in the order of the loop
+
+    def _check_sanity(self, check: Call) -> None:
+        # Lightning itself omits it at most resumes. The module's hooks would see one validation too many.
+        if self._progress is None:
+            check()
 
     def _set_up_loaders(self, set_up: Call) -> None:
         try:
