@@ -24,6 +24,9 @@ from tests.jobs.trainers.exact.snapshots import Snapshot, Snapshots, restore
 WEIGHTS = {"batch": 2, "validation": 3, "before a save": 1, "after a save": 2, "end": 12}
 """How likely a kill is at each place of a kind. A job has many batches, but only one end."""
 
+SECONDS_AFTER_A_FAILURE = 30
+"""How long a failed rank waits for the other, which may be stuck in a collective."""
+
 
 class Preempted(BaseException):
     """Ends a job where its launcher would end it."""
@@ -138,7 +141,8 @@ class Rank:
             start.ending = Ending(start.step, error=f"{type(error).__name__}: {error}"[:300])
             start.reach("end", start.step)
 
-        self.barrier.wait()
+        has_failed = start.ending and start.ending.error
+        self.barrier.wait(SECONDS_AFTER_A_FAILURE if has_failed else None)
         _end_loader_processes()
         self.trainer.reset()
         if dist.is_initialized():
