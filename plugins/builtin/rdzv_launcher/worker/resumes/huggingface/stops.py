@@ -127,7 +127,7 @@ def _agree_on_repairs(training: Training, step: int) -> bool:
 
 
 def _skip_loop(trainer: Any) -> None:
-    """The trainer looks at ``should_training_stop`` only after a step. So give it an epoch without batches or events."""
+    """Give the trainer an epoch without batches or events. It reads ``should_training_stop`` only after a step."""
 
     def skip_event(_method: Callable[..., Any], _args: Any, _state: Any, control: Any, **_: Any) -> Any:
         control.should_training_stop = True

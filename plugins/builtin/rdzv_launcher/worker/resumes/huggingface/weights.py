@@ -27,7 +27,7 @@ _NAMES_IN_AN_ERROR = 3
 
 
 def repair_loads() -> None:
-    """Repair the loads of the calling trainer until its training ends. Both callbacks call it, and the first call counts.
+    """Repair the loads of the calling trainer until its training ends. Only the first of several calls counts.
 
     After ``add_callback()``, and in a second training, that call follows the resume. Then load again, if need be.
     """
