@@ -70,6 +70,19 @@ def test_the_sweep_finds_that_lightning_alone_draws_other_dropout(tmp_path):
     assert "INEXACT after a kill" in output
 
 
+@pytest.mark.needs_torch
+@pytest.mark.needs_trainers
+@pytest.mark.before_release
+@pytest.mark.timeout(600)
+@pytest.mark.parametrize(("epoch", "refused"), [(1, 1), (4, 0)])
+def test_backbone_finetuning_on_two_ranks_is_refused_only_if_it_will_unfreeze(tmp_path, epoch, refused):
+    fields = ["ranks=2", "ddp=true", f"unfreeze_at={epoch}", "max_steps=null", "manual=false"]
+    totals, output = run_sweep(tmp_path, "lightning", "--seeds=0", "--set", *fields)
+
+    assert totals["ours"].refused == refused, output
+    assert ("Each rank would train its own" in output) == bool(refused)
+
+
 @pytest.fixture(scope="module")
 def forks() -> Iterator[ForkServer]:
     with ForkServer(["lightning", "transformers.trainer"], [TRAINERS]) as server:

@@ -17,7 +17,8 @@ def one_of(*values: object) -> Any:
 
 @dataclass(frozen=True, kw_only=True)
 class Configuration:
-    ranks: int = one_of(1, 1, 1, 1, 2)
+    ranks: int = one_of(*[1] * 12, 2, 2, 3)
+    """From three ranks on, the order of DDP's sums matters."""
     rows: int = one_of(12, 12, 13, 16)
     """The samples of one rank in an epoch."""
     max_steps: int | None = one_of(None, None, 12, 17)

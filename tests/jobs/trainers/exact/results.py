@@ -92,7 +92,7 @@ class Totals:
 
         if all(ending.error and ending.step == 0 for ending in ours):
             self.refused += 1
-            return ["REFUSED"]
+            return [f"REFUSED: {ours[0].error}"]
         self.changed += 1
         return [f"CHANGED: without our callbacks, it {describe(corrected(alone))}"]
 

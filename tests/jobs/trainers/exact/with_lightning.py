@@ -13,7 +13,7 @@ import torch
 from lightning.pytorch.callbacks import BackboneFinetuning, EarlyStopping, ModelCheckpoint, model_checkpoint
 from lightning.pytorch.utilities import rank_zero_only
 from torch.optim.lr_scheduler import ReduceLROnPlateau, StepLR
-from torch.utils.data import DataLoader, Dataset, DistributedSampler
+from torch.utils.data import DataLoader, Dataset, DistributedSampler, IterableDataset
 from torchdata.stateful_dataloader import StatefulDataLoader
 
 from rdzv_core.worker.lightning import AtomicCheckpoints, RendezvousCallback, latest_checkpoint
@@ -26,7 +26,7 @@ from tests.jobs.trainers.exact.tensors import digest, draw_noise, seeded, small_
 @dataclass(frozen=True, kw_only=True)
 class Job(Configuration):
     ddp: bool = one_of(True, True, False)
-    loader: str = one_of(*["plain"] * 7, "recipe", "stateful", "stateful with a sampler")
+    loader: str = one_of(*["plain"] * 7, "recipe", "stateful", "stateful with a sampler", "stream")
     shuffle: bool = one_of(True, True, True, False)
     own_generator: bool = one_of(False, False, True)
     limit: int | None = one_of(None, None, None, 4)
@@ -56,8 +56,7 @@ class Job(Configuration):
     def adjusted(self) -> Job:
         job = super().adjusted()
         if job.ranks > 1:
-            # DDP never averages the gradients of a layer that was frozen at its start. After the unfreezing, each rank
-            # would have its own weights, which is state outside the checkpoint.
+            # We refuse BackboneFinetuning here, because DDP would not average the gradients of the backbone.
             job = replace(job, ddp=True, unfreeze_at=None)
         if job.loader == "recipe":  # it computes its position from the step
             job = replace(job, accumulate=1, limit=None, manual=False)
@@ -68,6 +67,8 @@ class Job(Configuration):
         if not job.best_steps:
             job = replace(job, best_metric="val_loss")
 
+        if job.loader == "stream" and job.val_interval == 0.5:  # it has no length
+            job = replace(job, val_interval=3)
         if job.val_epochs is None and isinstance(job.val_interval, float):  # Lightning wants a number of batches
             job = replace(job, val_interval=4)
         if job.val_epochs == 2 and job.schedule == "plateau by step":
@@ -87,6 +88,28 @@ class Rows(Dataset):
         if self.has_noise:
             return self.rows[index] + 0.1 * draw_noise()
         return self.rows[index]
+
+
+class Stream(IterableDataset):
+    """One rank's share of the rows. Its state differs between the ranks."""
+
+    def __init__(self, rows: Rows, rank: int, ranks: int) -> None:
+        self.rows = rows
+        self.rank = rank
+        self.ranks = ranks
+        self.next_index = rank
+
+    def __iter__(self) -> Iterator[torch.Tensor]:
+        while self.next_index < len(self.rows):
+            self.next_index += self.ranks
+            yield self.rows[self.next_index - self.ranks]
+        self.next_index = self.rank
+
+    def state_dict(self) -> dict:
+        return {"next_index": self.next_index}
+
+    def load_state_dict(self, state: dict) -> None:
+        self.next_index = state["next_index"]
 
 
 class RecipeBatches:
@@ -216,6 +239,8 @@ def make_loader(job: Job, trainer: Trainer) -> DataLoader:
         return RecipeLoader(rows, batch_sampler=RecipeBatches(len(rows), trainer), **options)
 
     options |= {"drop_last": job.drop_last, "generator": seeded(1) if job.own_generator else None}
+    if job.loader == "stream":
+        return StatefulDataLoader(Stream(rows, trainer.global_rank, job.ranks), BATCH_SIZE, **options)
     if job.loader == "stateful with a sampler":
         sampler = DistributedSampler(rows, job.ranks, trainer.global_rank, job.shuffle)
         return StatefulDataLoader(rows, BATCH_SIZE, sampler=sampler, **options)

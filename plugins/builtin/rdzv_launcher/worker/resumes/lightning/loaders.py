@@ -43,6 +43,24 @@ def keeps_processes(loader: Any) -> bool:
     return bool(getattr(loader, "persistent_workers", False))
 
 
+def is_torchs_stream(loader: Any) -> bool:
+    """Whether it is a ``DataLoader`` of an iterable dataset. A start of such a loader draws no order."""
+    return isinstance(loader, data.DataLoader) and isinstance(loader.dataset, data.IterableDataset)
+
+
+def draw_seed_of_pass(loader: Any) -> None:
+    """Advance the generator as a ``DataLoader`` does when it starts a later pass."""
+    if not keeps_processes(loader):
+        torch.empty((), dtype=torch.int64).random_(generator=loader.generator)
+
+
+def abandon_pass(loader: Any) -> None:
+    """Let a loader use up the state that it has loaded, so that its next pass is a new one."""
+    batches = iter(loader)
+    if length(loader):  # take no batch from a stream, which may go on where it was
+        next(batches, None)
+
+
 def list_generators(loader: Any) -> list[torch.Generator]:
     """Return the generators that the script has given to the loader or its sampler."""
     candidates = (getattr(owner, "generator", None) for owner in (loader, _find_own_sampler(loader)))

@@ -8,6 +8,7 @@ from __future__ import annotations
 import base64
 import io
 import json
+import math
 import pickle
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, suppress
@@ -217,22 +218,34 @@ class Positions:
         """Start the loaders as if they had given ``batches_before`` batches in the last epoch. Return the passes."""
         self.note_before_start()
         self._loop.load_loader_states(states)
+
+        at_their_end = []
         for loader in self._loop.loaders:
-            if states and loaders.has_state(loader):
-                _abandon_old_pass(loader, batches_before)
+            has_old_state = bool(states) and loaders.has_state(loader)
+            if has_old_state and self._was_used_up(loader, batches_before):
+                at_their_end.append(loader)
+            elif has_old_state:
+                loaders.abandon_pass(loader)
             elif loaders.keeps_processes(loader):
                 iter(loader)
 
         self.restore_generators(self._before_start)
-        return [self._start(loader, has_old_state=bool(states)) for loader in self._loop.loaders]
+        return [self._start_at_end(loader) if loader in at_their_end else iter(loader) for loader in self._loop.loaders]
 
-    def _start(self, loader: Any, *, has_old_state: bool) -> Iterator[Any]:
+    def _was_used_up(self, loader: Any, batch_count: int) -> bool:
+        """With a limit, an epoch ends before the loader's last batch."""
+        if length(loader):
+            return batch_count >= len(loader)
+        return bool(self._loop.trainer.num_training_batches == math.inf)
+
+    def _start_at_end(self, loader: Any) -> Iterator[Any]:
         """At the end of an epoch, some loaders take their state for the next epoch, and others for an empty rest."""
-        if not (has_old_state and loaders.has_state(loader)):
-            return iter(loader)
-
         snapshot = self._take_snapshot()
         batches = iter(loader)
+        if loaders.is_torchs_stream(loader):  # it may have started twice, to get past its end
+            self.restore_generators(snapshot)
+            loaders.draw_seed_of_pass(loader)
+
         if first := list(islice(batches, 1)):
             return chain(first, batches)
         self.restore_generators(snapshot)
@@ -265,11 +278,3 @@ class Positions:
             for number, generator in enumerate(chain.from_iterable(map(loaders.list_generators, of_kind))):
                 generators[f"{kind} {number}"] = generator
         return generators
-
-
-def _abandon_old_pass(loader: Any, batches_before: int) -> None:
-    """Use up the state of a loader whose last epoch may have ended before its last batch, as a limit makes it."""
-    if not length(loader):
-        iter(loader)  # no batch is taken, because a stream may go on where it was
-    elif batches_before < len(loader):
-        next(iter(loader), None)

@@ -94,7 +94,8 @@ class LateSaves:
         # A best model must have the very weights that were judged: a validation may have swapped in their average, and
         # the rest of a step changes them. So it waits only from the end of a whole step.
         is_at_end_of_step = self._loop.is_in_batch and not self._loop.is_accumulating
-        if request.is_for_best_model and not is_at_end_of_step:
+        may_wait = is_at_end_of_step and saver.monitor in metrics  # later, a missing metric would be an error
+        if request.is_for_best_model and not may_wait:
             self._run(request)
             return
 
