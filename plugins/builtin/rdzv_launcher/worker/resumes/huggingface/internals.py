@@ -61,7 +61,7 @@ def is_wrapped(owner: Any, name: str) -> bool:
 
 def is_trainers_own(method: Any) -> bool:
     """Whether neither a subclass nor the script has replaced this method of the trainer."""
-    return getattr(method, "__module__", None) == transformers.Trainer.__module__
+    return bool(getattr(method, "__module__", None) == transformers.Trainer.__module__)
 
 
 def calling_trainer() -> Any:
