@@ -28,7 +28,8 @@ import torch.distributed as dist
 import transformers
 
 from rdzv_core.worker.huggingface import AtomicCheckpoints, RendezvousCallback, latest_checkpoint
-from rdzv_launcher.worker.resumes.huggingface import internals, stops
+from rdzv_launcher.worker import training
+from rdzv_launcher.worker.resumes.huggingface import internals
 
 SIZE = {"hidden_size": 8, "intermediate_size": 8, "num_attention_heads": 2, "num_hidden_layers": 2}
 VISION = SIZE | {"image_size": 8, "patch_size": 4}
@@ -285,7 +286,7 @@ def play_as_rank(rank, scenes):
     for name, (settings, starts) in scenes.items():
         if "ours by rank" in settings:
             settings["ours"] = settings.pop("ours by rank")[rank]
-            stops._WAIT = 0.5
+            training._WAIT_FOR_CALLBACKS = 0.5
         results[name] = play(name, settings | {"ddp_backend": "gloo"}, starts)
     Path(f"rank-{rank}.json").write_text(json.dumps(results))
 

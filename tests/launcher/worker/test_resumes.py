@@ -25,6 +25,10 @@ pytestmark = [
 # The trainer, the step of the checkpoint, the first job, and what differs in the second. An epoch has 12 steps of 4.
 RIGHT = {
     "lightning after an epoch": ("lightning", 12, {"saves": "epochs"}, {}),
+    "lightning within an epoch": ("lightning", 4, {}, {}),
+    "lightning late in the second epoch": ("lightning", 21, {}, {}),
+    "lightning after a validation within an epoch": ("lightning", 6, {"saves": "validations"}, {}),
+    "lightning with an old checkpoint": ("lightning", 4, {"callback": False}, {"callback": True}),
     "lightning after the last batch": ("lightning", 12, {}, {}),
     "lightning after a short last batch": ("lightning", 12, {"samples": 46}, {}),
     "lightning after the last validation": ("lightning", 12, {"saves": "validations"}, {}),
@@ -47,16 +51,12 @@ RIGHT = {
     ),
 }
 SPOILT = {
-    "lightning within an epoch": ("lightning", 4, {}, {}),
-    "lightning late in the second epoch": ("lightning", 21, {}, {}),
-    "lightning after a validation within an epoch": ("lightning", 6, {"saves": "validations"}, {}),
     "lightning shrinks": ("lightning", 6, {}, {"batch": 3}),
     "lightning shrinks after the last batch": ("lightning", 12, {}, {"batch": 3}),
     "lightning grows": ("lightning", 4, {}, {"batch": 6}),
     "lightning grows beyond its count": ("lightning", 8, {}, {"batch": 8}),
     "lightning grows to its count": ("lightning", 18, {"saves": "validations"}, {"batch": 8}),
     "lightning grows after an epoch": ("lightning", 12, {"saves": "epochs"}, {"batch": 8}),
-    "lightning with an old checkpoint": ("lightning", 4, {"callback": False}, {"callback": True}),
     "transformers shrinks": ("transformers", 6, {}, {"batch": 3}),
     "transformers shrinks after the end": ("transformers", 24, {}, {"batch": 3}),
     "transformers grows": ("transformers", 4, {"restore_callback_states_from_checkpoint": True}, {"batch": 6}),

@@ -48,7 +48,7 @@ __all__ = [
     "create_v2_handler",
 ]
 
-__version__ = "0.1.26"
+__version__ = "0.1.27"
 
 
 _HOMES = {

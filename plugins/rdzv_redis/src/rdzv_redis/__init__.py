@@ -46,7 +46,7 @@ __all__ = [
     "runs",
 ]
 
-__version__ = "0.1.26"
+__version__ = "0.1.27"
 
 
 _HOMES = {

@@ -38,6 +38,8 @@ class Job(Configuration):
     """The trainer evaluates after each epoch, even if it saves by steps."""
     restore: bool = one_of(True, True, False)
     """``restore_callback_states_from_checkpoint``."""
+    finds_unused: bool | None = one_of(None, False)
+    """``ddp_find_unused_parameters``. Without that search, DDP sorts its buckets after the first step."""
 
     saves_at_notice = True
 
@@ -53,6 +55,9 @@ class Job(Configuration):
             job = replace(job, pretrained=False)
         if job.architecture not in ("vit", "bert", "tied llama") or not find_spec("peft"):
             job = replace(job, lora=False)
+
+        if job.architecture not in (PLAIN, "vit", "tied llama"):  # another may have unused parameters
+            job = replace(job, finds_unused=None)
 
         if is_before(transformers.__version__, 5, 0):  # on CPUs, it cannot load an optimizer on several ranks
             job = replace(job, ranks=1)
@@ -172,6 +177,7 @@ def make_arguments(job: Job) -> transformers.TrainingArguments:
         label_names=["labels"],
         remove_unused_columns=False,
         ddp_backend="gloo" if job.is_distributed else None,
+        ddp_find_unused_parameters=job.finds_unused,
         use_cpu=True,
         report_to=[],
         disable_tqdm=True,

@@ -24,6 +24,7 @@ class BucketOrder:
 
     def begin(self, model: Any, stored_names: list[str]) -> None:
         """Call it on all ranks before the first step. If ``stored_names`` fit the model, it makes collectives."""
+        model = getattr(model, "_orig_mod", model)  # torch.compile() may have wrapped DDP
         if not _depends_on_buckets(model):
             return
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import time
 from collections import Counter
 from collections.abc import Callable
 from typing import Any
@@ -12,11 +11,8 @@ from transformers import EarlyStoppingCallback
 
 from rdzv_launcher.worker.resumes.huggingface import internals
 from rdzv_launcher.worker.resuming import warn
-from rdzv_launcher.worker.training import Training, _store
+from rdzv_launcher.worker.training import Training
 
-_WAIT = 60.0
-"""Seconds that a resumed rank waits for the callbacks of the others. All ranks have just loaded the same checkpoint."""
-_POLL_INTERVAL = 0.2
 _EPOCH_EVENTS = ("on_epoch_begin", "on_epoch_end")
 
 
@@ -26,7 +22,13 @@ def repair_start(trainer: Any, training: Training) -> None:
     counts = _read_patience(trainer)
     is_finished = state.global_step >= state.max_steps
     needs_repair = is_finished or trainer.args.eval_on_start or any(count for _, count in counts)
-    if not needs_repair or not _agree_on_repairs(training, state.global_step):
+    if not needs_repair:
+        return
+    if not training.agree_on_repairs(state.global_step):
+        warn(
+            "Not all ranks have a RendezvousCallback of this release, or one is very late. So this resume may reset "
+            "the patience, evaluate once more, or train on after the end."
+        )
         return
 
     for stopper, count in counts:
@@ -97,32 +99,6 @@ def _was_stopping(state: Any) -> bool:
     match state.stateful_callbacks:
         case {"TrainerControl": {"args": {"should_training_stop": True}}}:
             return True
-    return False
-
-
-def _agree_on_repairs(training: Training, step: int) -> bool:
-    """Whether all ranks have a callback that repairs resumes. All of those get the same answer.
-
-    The trainer makes no collective before its first step, and ours would hang beside a rank without this callback.
-    So wait until all are counted, or the time is up. The first rank to get there decides for all.
-    """
-    store = _store()
-    if store is None:
-        return True
-
-    deadline = time.monotonic() + _WAIT
-    training.count_callbacks()
-    while not training.can_all_repair and time.monotonic() < deadline:
-        time.sleep(_POLL_INTERVAL)
-        training.count_callbacks()
-
-    proposal = "yes" if training.can_all_repair else "no"
-    if store.compare_set(f"{training._key}/repairs after step {step}", "", proposal) == b"yes":
-        return True
-    warn(
-        f"Not all ranks have a RendezvousCallback of this release, or one is over {_WAIT:g} s late. So this resume may "
-        "reset the patience, evaluate once more, or train on after the end."
-    )
     return False
 
 
