@@ -117,8 +117,6 @@ def _choose_afresh(folder: Path) -> Choice:
     On FUSE, look again at an interrupted save with a fresh listing, because the caller may delete it.
     """
     mount = refresh_listing(folder)
-    mount.warn_of_late_uploads()
-
     choice = latest.choose_in(folder, mount)
     if choice.interrupted_step is not None and mount.refresh(marks.checkpoint_of(folder, choice.interrupted_step)):
         return latest.choose_in(folder, mount)

@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Any
 
 from rdzv_launcher.worker.home_folder import choose_folder
-from rdzv_launcher.worker.mounts import Mount, warn_of_url_as_path
+from rdzv_launcher.worker.mounts import Mount, refuse_url_as_path
 from rdzv_launcher.worker.trainer_checkpoints.file_formats import is_cut_short
 from rdzv_launcher.worker.trainer_checkpoints.huggingface.flaws import STATE, WHOLE_FILE, Choice, Contents, choose
 from rdzv_launcher.worker.trainer_checkpoints.huggingface.marks import checkpoint_of, list_names
@@ -35,7 +35,7 @@ def latest_checkpoint(folder: str | os.PathLike[str]) -> str | None:
         folder: The trainer's ``output_dir``.
     """
     mount = refresh_listing(local_folder(folder))
-    warn_of_url_as_path(folder)
+    refuse_url_as_path(folder)
     path = choose_folder(folder, lambda candidate: choose_in(candidate, mount).step)
 
     choice = choose_in(path, mount)

@@ -13,7 +13,6 @@ from typing import Any
 import torch
 
 from rdzv_launcher.worker.lightning import RendezvousCallback
-from rdzv_launcher.worker.mounts import Mount
 from rdzv_launcher.worker.trainer_checkpoints.lightning.drafts import find_drafts, write_atomically
 from rdzv_launcher.worker.trainer_checkpoints.lightning.hyperparameters import allow_classes_in, save_loadably
 from rdzv_launcher.worker.trainer_checkpoints.lightning.latest import Kind, read_kind
@@ -97,7 +96,6 @@ class AtomicCheckpoints(Callback):  # type: ignore[misc] # Lightning has no type
             draft.unlink(missing_ok=True)
 
         if trainer.is_global_zero:
-            Mount(self._folder).warn_of_late_uploads()
             _warn_of_missed_series(_list_all_series(trainer), self._folder)
             _warn_of_only_weights(trainer)
 

@@ -11,7 +11,7 @@ from enum import IntEnum, auto
 from pathlib import Path
 
 from rdzv_launcher.worker.home_folder import find_unexpanded
-from rdzv_launcher.worker.mounts import warn_of_url_as_path
+from rdzv_launcher.worker.mounts import refuse_url_as_path
 from rdzv_launcher.worker.trainer_checkpoints.file_formats import has_only_weights, is_cut_short
 from rdzv_launcher.worker.trainer_checkpoints.lightning.savers import SUFFIX
 from rdzv_launcher.worker.trainer_checkpoints.shared_folder import list_folder, local_folder, refresh_listing
@@ -39,7 +39,7 @@ def latest_checkpoint(folder: str | os.PathLike[str]) -> Path | None:
     it briefly creates an empty folder, to check that the listing is fresh.
     """
     refresh_listing(local_folder(folder))
-    warn_of_url_as_path(folder)
+    refuse_url_as_path(folder)
     while True:
         checkpoints = _find_checkpoints(folder)
         try:
