@@ -64,7 +64,8 @@ def test_warm_workers_get_and_give_what_cold_ones_do(make: MakeJob, tmp_path: Pa
         assert ours["variables"].keys() ^ theirs["variables"].keys() == {*WARM}
         assert {name for name, _ in theirs["variables"].items() - ours["variables"].items()} == {
             *("RANK", "GROUP_RANK", "ROLE_RANK", "TORCHELASTIC_ERROR_FILE"),
-            *("RDZV_WORKER_BOARD", "RDZV_WORKER_REMARK", "PET_LOG_DIR", "RDZV_TEST_NODE", "RDZV_TEST_PROGRESS"),
+            *("RDZV_WORKER_BOARD", "RDZV_WORKER_REMARK", "RDZV_WORKER_SAVES"),
+            *("PET_LOG_DIR", "RDZV_TEST_NODE", "RDZV_TEST_PROGRESS"),
         }
     for node in (warm, cold):
         logs = {(*path.parts[-2:], path.read_text()) for path in (tmp_path / node.name).rglob("std*.log")}

@@ -7,6 +7,7 @@ Begin with ``handler``, which programs call, and ``runner``, which says what eac
 - ``peers`` connects the launchers, so that they notice a kill or a power loss. ``register_sharing`` sends the register
   over these connections, and ``hint_lines`` tells members when to read it.
 - ``watchers`` waits at the store, ``history`` writes the history, and ``signed`` signs values with the run key.
+- ``witness`` reads the history for a spare, which must know what its job has saved.
 
 The shared words are in ``docs/internals/glossary.md``.
 """

@@ -1,6 +1,6 @@
 """The launcher's side of all the memory that it shares with the workers of one round.
 
-It has three parts: the board, the notes and the samples. Each has a module in ``worker/``.
+It has four parts: the board, the notes, the saves and the samples. Each has a module in ``worker/``.
 """
 
 from __future__ import annotations
@@ -14,7 +14,9 @@ from typing import Any
 from rdzv_launcher.proc import processes
 from rdzv_launcher.worker.board import LauncherBoard, Notice, Sigterm, Slot
 from rdzv_launcher.worker.notes import LauncherNotes, Note, ResumeWarning
+from rdzv_launcher.worker.refusal import LauncherRefusals, Refusal
 from rdzv_launcher.worker.samples import LauncherSamples, Request, Sample
+from rdzv_launcher.worker.saves_memory import LauncherSaves
 
 logger = logging.getLogger("rdzv_core.torchrun")
 
@@ -39,18 +41,20 @@ def _request_of(options: Mapping[str, Any]) -> Request:
 
 
 class SharedMemory:
-    """Creates the three parts, which the workers that this process starts next will find.
+    """Creates the four parts, which the workers that this process starts next will find.
 
     If the system has no shared memory to give, the workers run without it, and seem to report nothing.
     """
 
     def __init__(self, run_id: str, workers: int, options: Mapping[str, Any]) -> None:
-        """Create the board for notices and steps, the notes for what does not fit there, and the samples.
+        """Create the board for notices and steps, the notes for what does not fit there, the saves, and the samples.
 
         A worker's sample has its counts of collectives. That part is created only if a timeout needs it.
         """
         self._board: LauncherBoard | None = None
         self._notes: LauncherNotes | None = None
+        self.saves: LauncherSaves | None = None
+        self._refusals: LauncherRefusals | None = None
         self._samples: LauncherSamples | None = None
         self._open = ExitStack()
 
@@ -59,6 +63,8 @@ class SharedMemory:
             # With leave_notice, a worker outlives SIGTERM if its launcher gets the signal too, so that it can save.
             self._board.sigterm = Sigterm.MAY_BE_NOTICE if options["leave_notice"] else Sigterm.ENDS
             self._notes = self._open.enter_context(closing(LauncherNotes(run_id, workers)))
+            self.saves = self._open.enter_context(closing(LauncherSaves(run_id)))
+            self._refusals = self._open.enter_context(closing(LauncherRefusals(run_id, workers)))
             if options["hang_timeout"] or options["stall_timeout"]:  # only these two timeouts need samples
                 request = _request_of(options)
                 self._samples = self._open.enter_context(closing(LauncherSamples(run_id, workers, request)))
@@ -81,6 +87,10 @@ class SharedMemory:
     def read_sample(self, rank: int) -> Sample | None:
         """See :meth:`Samples.read`."""
         return self._samples.read(rank) if self._samples else None
+
+    def read_refusal(self, rank: int) -> Refusal | None:
+        """See :meth:`LauncherRefusals.read`."""
+        return self._refusals.read(rank) if self._refusals else None
 
     def was_dropped_by(self, pid: int) -> bool:
         """Whether a process has open files, and this memory is not among them. ``exec`` closes it."""

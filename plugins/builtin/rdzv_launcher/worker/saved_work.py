@@ -1,8 +1,26 @@
-"""What a job has saved, so that a restart which finds none of it is refused."""
+"""What a job has saved, so that a restart which finds none of it is refused.
+
+Rank 0 reports its saves to its launcher. The launcher carries them into the next round, and the history carries them to
+a spare. A new job knows nothing, so it may begin at any step.
+"""
 
 from __future__ import annotations
 
+import os
+import socket
+import time
+import zlib
+from dataclasses import replace
 from pathlib import Path
+
+from rdzv_core.api import SavedWork
+from rdzv_launcher.worker.refusal import TrainingRefused
+from rdzv_launcher.worker.saves_memory import SavesMemory, find_saves
+
+_POLL_SECONDS = 0.005
+
+_checksum_by_real_path: dict[str, int] = {}
+"""The folders in which this process has begun a training. A trainer may save under another name of its folder."""
 
 
 def begin(folder: Path, step: int) -> None:
@@ -11,7 +29,84 @@ def begin(folder: Path, step: int) -> None:
     Raises:
         TrainingRefused: That would throw away all saves of this job.
     """
+    memory = find_saves()
+    if memory is None:
+        return
+
+    # Links are not resolved, because one path may lead to another disk on each host.
+    path = os.path.abspath(folder)
+    checksum = zlib.crc32(os.fsencode(path))
+    host = _name_host(memory.address)
+    start = SavedWork(folder_checksum=checksum, first_step=int(step), step=int(step), host=host)
+
+    # Only the first training of a round is a restart. A later one is the script's own choice, such as a second phase.
+    known = memory.read_current()
+    if known is None:
+        known = _await_earlier(memory) if start.step == 0 else memory.read_earlier()
+        if known is not None and loses_all_saves(known, start):
+            raise TrainingRefused(
+                f"This job has saved step {known.step} in {path} on {known.host}, but would begin after step "
+                f"{start.step} on {host}. All nodes and spares must share that folder, and the script must resume "
+                "from it. To go back on purpose, start the job again."
+            )
+
+    _checksum_by_real_path[os.path.realpath(path)] = checksum
+    memory.write_current(_continue_from(known, start))
 
 
 def note(folder: Path, step: int) -> None:
-    """On rank 0: the save of this step is complete. Any thread may call this."""
+    """On rank 0: the save of this step is complete. Any thread may call this.
+
+    A save counts only in the folder of the last :func:`begin`, because a restart resumes from there.
+    """
+    memory = find_saves()
+    if memory is None:
+        return
+    known = memory.read_current()
+    if known is None or known.folder_checksum != _checksum_by_real_path.get(os.path.realpath(folder)):
+        return
+
+    # A trainer may write several files for one step.
+    count = known.save_count if step == known.step else known.save_count + 1
+    host = _name_host(memory.address)
+    memory.write_current(replace(known, step=int(step), save_count=count, saved_at=time.time(), host=host))
+
+
+def loses_all_saves(known: SavedWork, start: SavedWork) -> bool:
+    """Whether a restart at ``start`` has none of the progress that its job is ``known`` to have saved."""
+    if start.folder_checksum != known.folder_checksum:
+        return False  # another phase of the script has its own steps
+
+    has_saved_progress = known.step > known.first_step
+    if not has_saved_progress:
+        return False
+
+    # It may go back to any save of its own, as when the last one is damaged, or was renamed after a bad training loss.
+    if start.step > known.first_step:
+        return False
+
+    # The same may befall the first save of a requeued job, which then resumes from the checkpoint of the job before.
+    falls_back_by_one_save = start.step > 0 and start.step == known.first_step and known.save_count == 1
+    return not falls_back_by_one_save
+
+
+def _continue_from(known: SavedWork | None, start: SavedWork) -> SavedWork:
+    """Return what the job has saved once the training has begun at ``start``."""
+    if known is None or known.folder_checksum != start.folder_checksum:
+        return start
+    if start.step == known.step:  # keep when and where that step was saved
+        return known
+    return replace(start, first_step=min(start.step, known.first_step), save_count=known.save_count)
+
+
+def _await_earlier(memory: SavesMemory) -> SavedWork | None:
+    """Wait a moment if the launcher still reads the history. A warm worker can be faster than the backend."""
+    while time.monotonic() < memory.awaited_until:
+        time.sleep(_POLL_SECONDS)
+    return memory.read_earlier()
+
+
+def _name_host(address: str) -> str:
+    """Return this host's name, and the address by which the launchers' logs name it."""
+    name = socket.gethostname()
+    return name if address in ("", name) else f"{name} ({address})"

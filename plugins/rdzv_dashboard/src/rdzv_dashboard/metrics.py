@@ -40,6 +40,8 @@ METRICS = {
     "rdzv_waiting_nodes": ("gauge", "Nodes that wait while no round runs, also for the next job with this id."),
     "rdzv_step": ("gauge", "The last reported step."),
     "rdzv_step_timestamp_seconds": ("gauge", "When that step was reported."),
+    "rdzv_saved_step": ("gauge", "The step of the last checkpoint; 0 before the first save."),
+    "rdzv_saved_timestamp_seconds": ("gauge", "When that checkpoint was saved."),
     "rdzv_runs_complete": (
         "gauge",
         "0 if runs may be missing or outdated: the dashboard still reads the backend, or that cannot list its runs.",
@@ -136,6 +138,10 @@ def _samples(run: Run) -> Iterator[_Sample]:
     if overview.step is not None:
         yield "rdzv_step", {}, overview.step
         yield "rdzv_step_timestamp_seconds", {}, read_time(overview.step_at) or 0.0
+    if overview.saved_step is not None:
+        yield "rdzv_saved_step", {}, overview.saved_step
+    if saved_at := read_time(overview.saved_at):
+        yield "rdzv_saved_timestamp_seconds", {}, saved_at
 
     yield from _bad_node_samples(overview)
     if account is not None:

@@ -122,6 +122,7 @@ function showRun(content) {
   element("state").replaceChildren(badge(content.state, content.attention));
   setText("sentence", content.sentence);
   setText("step", content.step && `Last reported step: ${content.step}`);
+  setText("saved-step", content.saved_step && `Last checkpoint: step ${content.saved_step}`);
   setText("advice", content.attention?.advice ?? "");
   showNodes(content.nodes);
 
