@@ -217,6 +217,8 @@ class Positions:
     def begin_epoch(self, states: list[Any], batches_before: int) -> list[Iterator[Any]]:
         """Start the loaders as if they had given ``batches_before`` batches in the last epoch. Return the passes."""
         self.note_before_start()
+        for loader in filter(loaders.keeps_processes, self._loop.loaders):
+            iter(loader)  # its processes were running, and their start draws a seed
         self._loop.load_loader_states(states)
 
         at_their_end = []
@@ -226,8 +228,6 @@ class Positions:
                 at_their_end.append(loader)
             elif has_old_state:
                 loaders.abandon_pass(loader)
-            elif loaders.keeps_processes(loader):
-                iter(loader)
 
         self.restore_generators(self._before_start)
         return [self._start_at_end(loader) if loader in at_their_end else iter(loader) for loader in self._loop.loaders]
