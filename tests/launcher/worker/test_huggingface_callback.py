@@ -8,11 +8,12 @@ import os
 from itertools import count
 from pathlib import Path
 from types import SimpleNamespace
-from unittest.mock import Mock
+from unittest.mock import Mock, call
 
 import pytest
 
-from rdzv_launcher.worker import mounts
+from rdzv_launcher.worker import mounts, saved_work
+from rdzv_launcher.worker.refusal import TrainingRefused
 from rdzv_launcher.worker.trainer_checkpoints.huggingface.flaws import SENTINEL, STATE, WHOLE_FILE
 from tests.launcher.worker.saved_files import safetensors
 from tests.launcher.worker.stale_mount import StaleMount
@@ -23,6 +24,9 @@ FILES = {
     "weights": ("model.safetensors", safetensors()),
     "adapter": ("adapter/model.safetensors", safetensors()),
     "cut-extra": ("ema.pt", b""),
+    "cut-optimizer": ("optimizer.pt", b""),
+    "draft": (".tmpAbC123", b""),
+    "one-of-two": ("model-00001-of-00002.safetensors", safetensors()),
     "state": (STATE, json.dumps({"best_model_checkpoint": "checkpoint-10"}).encode()),
     "sentinel": (SENTINEL, b""),
     "mark": (WHOLE_FILE, b""),
@@ -31,9 +35,17 @@ BEGUN = "weights"
 SAVED = "weights state"
 MARKED = "weights state mark"
 
-RANK_0 = {"should_save": True, "local_process_index": 0}
+RANK_0 = {"should_save": True, "local_process_index": 0, "process_index": 0}
 NEIGHBOUR = {"should_save": False, "local_process_index": 1}
 OTHER_HOST = {"should_save": False, "local_process_index": 0}
+DEFAULTS = {
+    "process_index": 1,
+    "world_size": 1,
+    "save_only_model": False,
+    "save_on_each_node": False,
+    "save_strategy": "steps",
+    "save_total_limit": None,
+}
 JIT = {"enable_jit_checkpoint": True}
 STEP_EVENTS = ["on_step_begin", "on_pre_optimizer_step", "on_step_end", "on_epoch_end"]
 
@@ -49,8 +61,10 @@ class Trainer:
         self.actions: list[str] = []
         self._steps: set[int] = set()
         self._marks = 0
+        self.is_search = False
 
         modules = {
+            "rdzv_launcher.worker.claim": {"claim": Mock(), "release": Mock()},
             "torch": {"tensor": lambda steps, **_: steps},
             "transformers": {"TrainerCallback": object},
             "rdzv_launcher.worker.resumes.huggingface.internals": {"calling_trainer": lambda: self},
@@ -58,6 +72,7 @@ class Trainer:
         }
         self._callback = load_callback(monkeypatch, "huggingface", modules).AtomicCheckpoints()
         monkeypatch.setattr(os, "fsync", self._fsync)
+        monkeypatch.setattr("rdzv_launcher.worker.trainer_checkpoints.starts.make_log_visible", lambda: None)
 
     def create(self, folders: dict[int, str]) -> None:
         """Create the checkpoints of these steps. Each file is newer than the file before it."""
@@ -82,9 +97,10 @@ class Trainer:
         return described
 
     def send(self, event: str, step: int, arguments: dict = RANK_0, *, is_stopping: bool = False) -> None:
-        args = SimpleNamespace(output_dir=str(self.folder), device="cpu", **arguments)
+        args = SimpleNamespace(output_dir=str(self.folder), device="cpu", **DEFAULTS | arguments)
         control = SimpleNamespace(should_training_stop=is_stopping)
-        getattr(self._callback, event)(args, SimpleNamespace(global_step=step), control, model=None)
+        state = SimpleNamespace(global_step=step, is_hyper_param_search=self.is_search)
+        getattr(self._callback, event)(args, state, control, model=None)
         self._note_marks()
 
     def gather(self, steps: list[int]) -> Tensor:
@@ -122,7 +138,7 @@ UNCHANGED = None
 STARTS = {
     "an empty folder": ({}, 0, UNCHANGED),
     "a healthy resume": ({10: MARKED, 20: MARKED}, 20, UNCHANGED),
-    # An interrupted save is deleted.
+    # An interrupted save is cleared away.
     "a kill before the first file": ({10: MARKED, 20: ""}, 10, {10: MARKED}),
     "a kill before the state": ({10: MARKED, 20: BEGUN}, 10, {10: MARKED}),
     "a kill before the mark": ({20: MARKED, 30: SAVED}, 20, {20: MARKED}),
@@ -132,7 +148,6 @@ STARTS = {
     "an export from before the mark": ({20: BEGUN, 10: MARKED}, 10, UNCHANGED),
     "two flawed folders": ({10: MARKED, 20: BEGUN, 30: BEGUN}, 10, UNCHANGED),
     "a killed first save": ({10: BEGUN}, 0, UNCHANGED),
-    "the script starts over": ({10: MARKED, 20: BEGUN}, 0, UNCHANGED),
     "the script goes back": ({5: MARKED, 10: MARKED, 20: BEGUN}, 5, UNCHANGED),
     "the script takes the flawed folder": ({20: MARKED, 30: SAVED}, 30, UNCHANGED),
     # A checkpoint without a mark is adopted.
@@ -141,13 +156,12 @@ STARTS = {
     "adopted because the previous save is gone": ({10: MARKED, 40: SAVED}, 40, {10: MARKED, 40: MARKED}),
     "not adopted with a cut file": ({20: "weights cut-extra state"}, 20, UNCHANGED),
     "not adopted if the script goes back": ({10: SAVED, 20: SAVED}, 10, UNCHANGED),
-    "not adopted if the script starts over": ({10: SAVED}, 0, UNCHANGED),
 }
 
 
 @pytest.mark.parametrize(("before", "step", "after"), STARTS.values(), ids=STARTS)
 @pytest.mark.usefixtures("any_mount")
-def test_a_start_deletes_only_an_interrupted_save_and_marks_only_its_own_checkpoint(trainer, before, step, after):
+def test_a_start_clears_away_only_an_interrupted_save_and_marks_only_its_own_checkpoint(trainer, before, step, after):
     trainer.create(before)
     trainer.send("on_train_begin", step)
     assert trainer.folders() == (before if after is UNCHANGED else after)
@@ -204,29 +218,70 @@ def test_an_old_listing_does_not_decide_what_is_deleted(trainer, monkeypatch, be
 
 
 @pytest.mark.parametrize(
-    ("before", "step", "warning"),
+    ("words", "is_kept"),
     [
-        ({10: MARKED}, 0, "begins at step 0 beside the checkpoint {}/checkpoint-10,"),
-        ({10: MARKED, 20: BEGUN}, 10, "Deleting the interrupted save {}/checkpoint-20."),
-        ({10: BEGUN}, 0, None),
-        ({10: MARKED}, 10, None),
-        ({10: MARKED, 20: MARKED}, 10, None),
+        (BEGUN, True),  # this may be an export
+        (SAVED, True),
+        ("", False),
+        ("weights cut-optimizer", False),
+        ("weights cut-optimizer state", False),
+        ("draft", False),
+        ("one-of-two", False),
+        (f"{SAVED} sentinel", False),
     ],
 )
-def test_a_start_warns_if_it_starts_over_or_deletes(trainer, caplog, before, step, warning):
+def test_a_skipped_checkpoint_is_deleted_only_if_it_is_visibly_damaged(trainer, caplog, words, is_kept):
+    trainer.create({20: MARKED, 30: words})
+
+    trainer.send("on_train_begin", 20)
+
+    kept = [len(list(folder.iterdir())) for folder in trainer.folder.glob("_skipped-30-*")]
+    assert (trainer.folders(), kept) == ({20: MARKED}, [len(words.split())] * is_kept)
+    assert [message.split()[0] for message in caplog.messages] == ["Moved" if is_kept else "Deleting"]
+
+
+@pytest.mark.parametrize("before", [{10: MARKED}, {10: SAVED}, {10: MARKED, 20: BEGUN}])
+def test_a_training_that_starts_over_is_refused_and_changes_nothing(trainer, before):
     trainer.create(before)
 
-    trainer.send("on_train_begin", step)
+    with pytest.raises(TrainingRefused, match=f"step 0 beside the checkpoint {trainer.folder}/checkpoint-10,"):
+        trainer.send("on_train_begin", 0)
 
-    assert len(caplog.messages) == (1 if warning else 0)
-    assert (warning or "").format(trainer.folder) in caplog.text
+    assert trainer.folders() == before
 
 
-def test_a_start_on_rclone_warns(trainer, monkeypatch, caplog):
-    monkeypatch.setattr(mounts, "read_type", lambda _: "fuse.rclone")
-    trainer.create({})
-    trainer.send("on_train_begin", 0)
-    assert "--vfs-cache-mode" in caplog.text
+@pytest.mark.parametrize("rank", [RANK_0, OTHER_HOST])
+def test_save_only_model_is_refused(trainer, rank):
+    with pytest.raises(TrainingRefused, match="each restart would reset the optimizer"):
+        trainer.send("on_train_begin", 0, rank | {"save_only_model": True})
+
+
+def test_a_trial_of_a_search_is_left_alone(trainer):
+    trainer.create({10: SAVED})
+    trainer.is_search = True
+
+    trainer.send("on_train_begin", 0, RANK_0 | {"save_only_model": True})
+    trainer.send("on_save", 20)
+
+    assert (trainer.folders(), trainer.actions) == ({10: SAVED}, [])
+
+
+@pytest.mark.parametrize(("limit", "is_asked"), [(3, True), (None, False)])
+def test_late_uploads_are_refused_only_if_the_trainer_deletes(trainer, monkeypatch, limit, is_asked):
+    monkeypatch.setattr(mounts.Mount, "refuse_late_uploads", refuse := Mock())
+    trainer.send("on_train_begin", 0, RANK_0 | {"save_total_limit": limit})
+    assert refuse.called == is_asked
+
+
+@pytest.mark.parametrize(("rank", "is_reported"), [(RANK_0, True), (RANK_0 | {"process_index": 1}, False)])
+@pytest.mark.parametrize("event", ["on_save", "on_step_end"])
+def test_only_rank_0_tells_the_launcher_of_a_marked_save(trainer, monkeypatch, event, rank, is_reported):
+    monkeypatch.setattr(saved_work, "note", note := Mock())
+    trainer.create({20: SAVED})
+
+    trainer.send(event, 20, rank | JIT, is_stopping=True)
+
+    assert note.call_args_list == [call(trainer.folder, 20)] * is_reported
 
 
 # The folder of the current step, the trainer's arguments, whether it stops, and whether the folder gets the mark.

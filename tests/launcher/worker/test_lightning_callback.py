@@ -2,30 +2,45 @@
 
 from __future__ import annotations
 
+import logging
 import os
+import re
+from collections.abc import Iterator
+from contextlib import nullcontext
 from pathlib import Path
 from types import SimpleNamespace
-from unittest.mock import Mock
+from unittest.mock import Mock, call
 
 import pytest
 
-from rdzv_launcher.worker import mounts
-from tests.launcher.worker.saved_files import COMPLETE, ONLY_WEIGHTS, archive
+from rdzv_launcher.worker import claim, mounts, saved_work
+from rdzv_launcher.worker.refusal import TrainingRefused
+from tests.launcher.worker.saved_files import COMPLETE, ONLY_WEIGHTS, archive, archive_of_step
 from tests.launcher.worker.stand_ins import Tensor, load_callback
 
 DRAFT = f"checkpoint.{'0f' * 16}.draft"
 OTHER_DRAFT = f"checkpoint.{'1e' * 16}.draft"
 WHOLE = archive(COMPLETE)
+NEW = {"data": b"new"}
 
 
 class ModelCheckpoint(SimpleNamespace):
     dirpath = filename = monitor = save_last = None
+    mode = "min"
     save_top_k = 1
     save_weights_only = False
     auto_insert_metric_name = True
     CHECKPOINT_JOIN_CHAR = "-"
     CHECKPOINT_NAME_LAST = "last"
     FILE_EXTENSION = ".ckpt"
+
+    @property
+    def state_key(self):
+        return str(self.monitor)
+
+
+class LearningRateFinder(SimpleNamespace):
+    _early_exit = False
 
 
 class OnExceptionCheckpoint:
@@ -56,7 +71,10 @@ class Trainer:
         self.strategy = SimpleNamespace(checkpoint_io=TorchCheckpointIO(), root_device="cpu", all_gather=self._gather)
         self.lightning_module = self.datamodule = None
         self.is_global_zero = True
-        self.checkpoint_callbacks = []
+        self.world_size = 1
+        self.fast_dev_run = False
+        self.ckpt_path = None
+        self.callbacks = []
         self.steps_of_others: list[int] = []
         self.during_gather = lambda: None
 
@@ -64,26 +82,31 @@ class Trainer:
             "torch": {"tensor": lambda step, **_: step},
             "rdzv_launcher.worker.trainer_checkpoints.lightning.hyperparameters": {
                 "allow_classes_in": None,
-                "save_loadably": lambda data, file: file.write(data),
+                "save_loadably": lambda checkpoint, file: file.write(checkpoint["data"]),
             },
             "rdzv_launcher.worker.lightning": {"RendezvousCallback": Trainer},  # only its base class is read
             "lightning.pytorch": {"Callback": object},
-            "lightning.pytorch.callbacks": {kind.__name__: kind for kind in (ModelCheckpoint, OnExceptionCheckpoint)},
+            "lightning.pytorch.callbacks": {kind.__name__: kind for kind in (LearningRateFinder, OnExceptionCheckpoint)},
             "lightning.pytorch.plugins": {kind.__name__: kind for kind in (TorchCheckpointIO, AsyncCheckpointIO)},
         }
         self.callback = load_callback(monkeypatch, "lightning", modules).AtomicCheckpoints(folder)
 
-    def start(self, function: str = "fit", *, step: int = 0) -> None:
+    @property
+    def checkpoint_callbacks(self) -> list:
+        return [callback for callback in self.callbacks if not isinstance(callback, LearningRateFinder)]
+
+    def start(self, function: str = "fit", *, step: int = 0, states: dict | None = None) -> None:
         self.state = SimpleNamespace(fn=function)
         self.global_step = 0
         self.callback.setup(self, None, stage=function)
         if step:
-            self.callback.on_load_checkpoint(self, None, {"global_step": step})
+            self.callback.on_load_checkpoint(self, None, {"global_step": step, "callbacks": states or {}})
 
         if function == "fit":
             self.callback.on_fit_start(self, None)
             self.global_step = step
             self.callback.on_train_start(self, None)
+        self.callback.teardown(self, None, stage=function)
 
     def fail(self) -> None:
         for callback in (self.callback, *self.checkpoint_callbacks):
@@ -95,8 +118,10 @@ class Trainer:
 
 
 @pytest.fixture
-def trainer(tmp_path, monkeypatch) -> Trainer:
-    return Trainer(tmp_path, monkeypatch)
+def trainer(tmp_path, monkeypatch) -> Iterator[Trainer]:
+    monkeypatch.setattr("rdzv_launcher.worker.trainer_checkpoints.starts.make_log_visible", lambda: None)
+    yield Trainer(tmp_path, monkeypatch)
+    claim.release(tmp_path)
 
 
 def create(folder: Path, files: dict[str, bytes]) -> None:
@@ -174,7 +199,7 @@ def test_a_file_is_whole_and_synced_before_it_gets_its_name(trainer, tmp_path, m
     trainer.start()
 
     for data in (b"old", b"new"):
-        trainer.strategy.checkpoint_io.save_checkpoint(data, str(tmp_path / name))
+        trainer.strategy.checkpoint_io.save_checkpoint({"data": data}, str(tmp_path / name))
 
     assert at_sync == [(".draft", b"old", None), (".draft", b"new", b"old")]
     assert files_in(tmp_path) == {name: b"new"}
@@ -186,18 +211,18 @@ def test_a_save_below_a_tilde_goes_to_the_home_folder(trainer, tmp_path, monkeyp
     monkeypatch.setenv("HOME", str(tmp_path / "home"))
     trainer.start()
 
-    trainer.strategy.checkpoint_io.save_checkpoint(b"new", "~/last.ckpt")
+    trainer.strategy.checkpoint_io.save_checkpoint(NEW, "~/last.ckpt")
 
     assert files_in(tmp_path) == {"home/last.ckpt": b"new"}
 
 
 def test_a_save_fails_and_keeps_the_old_file_if_another_start_deletes_its_draft(trainer, tmp_path, monkeypatch):
     create(tmp_path, {"last.ckpt": b"old"})
-    trainer.start()
-    monkeypatch.setattr(os, "fsync", lambda _: trainer.start())
+    trainer.start(step=10)
+    monkeypatch.setattr(os, "fsync", lambda _: trainer.start(step=10))
 
     with pytest.raises(RuntimeError, match="its draft was deleted"):
-        trainer.strategy.checkpoint_io.save_checkpoint(b"new", tmp_path / "last.ckpt")
+        trainer.strategy.checkpoint_io.save_checkpoint(NEW, tmp_path / "last.ckpt")
 
     assert files_in(tmp_path) == {"last.ckpt": b"old"}
 
@@ -207,9 +232,9 @@ def test_a_save_to_a_url_or_with_options_is_left_to_lightning(trainer, tmp_path,
     monkeypatch.chdir(tmp_path)
     trainer.start()
 
-    trainer.strategy.checkpoint_io.save_checkpoint(b"new", path, options)
+    trainer.strategy.checkpoint_io.save_checkpoint(NEW, path, options)
 
-    assert trainer.strategy.checkpoint_io.left_to_lightning == [(b"new", path, options)]
+    assert trainer.strategy.checkpoint_io.left_to_lightning == [(NEW, path, options)]
     assert files_in(tmp_path) == {}
 
 
@@ -217,7 +242,7 @@ def test_a_background_saver_ends_its_running_save_and_then_saves_atomically(trai
     old = trainer.strategy.checkpoint_io = AsyncCheckpointIO(TorchCheckpointIO())
 
     trainer.start()
-    trainer.strategy.checkpoint_io.checkpoint_io.save_checkpoint(b"new", tmp_path / "last.ckpt")
+    trainer.strategy.checkpoint_io.checkpoint_io.save_checkpoint(NEW, tmp_path / "last.ckpt")
 
     old.teardown.assert_called_once()
     assert files_in(tmp_path) == {"last.ckpt": b"new"}
@@ -255,7 +280,7 @@ class OwnSaver(OnExceptionCheckpoint):
 )
 def test_an_exception_is_followed_by_a_save_only_after_a_new_step(trainer, kind, resumed, reached, saves):
     saver = kind()
-    trainer.checkpoint_callbacks = [saver]
+    trainer.callbacks = [saver]
 
     trainer.start(step=resumed)
     trainer.global_step = reached
@@ -268,6 +293,10 @@ def test_an_exception_is_followed_by_a_save_only_after_a_new_step(trainer, kind,
     assert saver.saves == saves + 1
 
 
+def refusal(words: str | None):
+    return pytest.raises(TrainingRefused, match=re.escape(words)) if words else nullcontext()
+
+
 @pytest.mark.parametrize(
     ("files", "step", "named"),
     [
@@ -277,50 +306,118 @@ def test_an_exception_is_followed_by_a_save_only_after_a_new_step(trainer, kind,
         ({"b.ckpt": WHOLE, "a.ckpt": WHOLE}, 0, "a.ckpt"),
         ({"a.ckpt": WHOLE, "b.ckpt": WHOLE[:-1], "c.ckpt": archive(ONLY_WEIGHTS)}, 0, "a.ckpt"),
         ({"a.ckpt": WHOLE[:-1], DRAFT: WHOLE, "other/a.ckpt": WHOLE}, 0, None),
-        ({"best/model-v1.ckpt": WHOLE}, 0, "best/model-v1.ckpt"),
+        ({"a.ckpt": archive_of_step(0)}, 0, None),
+        ({"best/model.ckpt": WHOLE}, 0, None),
     ],
 )
-def test_a_training_that_starts_over_names_the_newest_complete_file(trainer, tmp_path, caplog, files, step, named):
+def test_a_training_is_refused_only_if_it_starts_over_beside_saved_work(trainer, tmp_path, files, step, named):
     create(tmp_path, files)
     best = ModelCheckpoint(dirpath=tmp_path / "best", filename="model", monitor="loss")
-    trainer.checkpoint_callbacks = [ModelCheckpoint(dirpath=tmp_path), best]
+    trainer.callbacks = [best, ModelCheckpoint(dirpath=tmp_path)]
 
-    trainer.start(step=step)
+    with refusal(named and f"step 0 beside the checkpoint {tmp_path}/{named},"):
+        trainer.start(step=step)
 
-    expected = [f"This training begins at step 0 beside the checkpoint {tmp_path}/{named}"] if named else []
-    assert [message.partition(", which")[0] for message in caplog.messages] == expected
+    assert files_in(tmp_path).items() >= {name: data for name, data in files.items() if name != DRAFT}.items()
+
+
+def test_a_first_start_logs_the_absolute_folder(trainer, tmp_path, caplog):
+    with caplog.at_level(logging.INFO, "rdzv_core.worker"):
+        trainer.start()
+    assert caplog.messages == [f"There is no checkpoint in {tmp_path}, so the training begins at step 0."]
 
 
 @pytest.mark.parametrize(
-    ("savers", "warning"),
+    ("savers", "words"),
     [
         ([], None),
         ([{"dirpath": "."}], None),
         ([{"dirpath": None}], None),
-        ([{"dirpath": "other"}], "other/epoch=*-step=*.ckpt, but a restart looks only for"),
+        ([{"dirpath": "other"}], "other/epoch=*-step=*.ckpt, where a restart does not look"),
         ([{"dirpath": "memory://run"}], "saves to memory://run/epoch="),
         ([{"dirpath": ".", "save_weights_only": True}], "has save_weights_only=True"),
-        ([{"dirpath": ".", "save_weights_only": True}, {"dirpath": ".", "monitor": "loss"}], "has save_weights_only"),
+        ([{"dirpath": ".", "save_weights_only": True}, {"dirpath": ".", "monitor": "loss"}], None),
         ([{"dirpath": ".", "save_weights_only": True}, {"dirpath": "."}], None),
     ],
 )
-def test_a_start_warns_if_a_restart_could_not_resume(trainer, tmp_path, monkeypatch, caplog, savers, warning):
+def test_a_training_is_refused_if_a_restart_could_not_resume(trainer, tmp_path, monkeypatch, savers, words):
     monkeypatch.chdir(tmp_path)
-    trainer.checkpoint_callbacks = [OnExceptionCheckpoint(), *(ModelCheckpoint(**options) for options in savers)]
+    trainer.callbacks = [OnExceptionCheckpoint(), *(ModelCheckpoint(**options) for options in savers)]
 
-    trainer.start()
-
-    assert len(caplog.messages) == (1 if warning else 0)
-    assert (warning or "") in caplog.text
+    with refusal(words):
+        trainer.start()
 
 
-@pytest.mark.parametrize(("is_rank_0", "warnings"), [(True, 3), (False, 0)])
-def test_only_rank_0_warns(trainer, tmp_path, monkeypatch, caplog, is_rank_0, warnings):
-    monkeypatch.setattr(mounts, "read_type", lambda _: "fuse.rclone")
+@pytest.mark.parametrize(("path", "words"), [("other/epoch=1-step=10.ckpt", None), ("notice.ckpt", "does not look")])
+def test_a_saver_elsewhere_is_accepted_if_the_script_has_resumed_from_it(trainer, tmp_path, path, words):
+    trainer.callbacks = [ModelCheckpoint(dirpath=tmp_path / "other")]
+    trainer.ckpt_path = str(tmp_path / path)
+
+    with refusal(words):
+        trainer.start(step=10)
+
+
+@pytest.mark.parametrize("setting", [{"is_global_zero": False}, {"fast_dev_run": True}], ids=str)
+def test_neither_another_rank_nor_a_trial_run_refuses(trainer, tmp_path, setting):
     create(tmp_path, {"last.ckpt": WHOLE})
-    trainer.checkpoint_callbacks = [ModelCheckpoint(dirpath=tmp_path / "other")]
-    trainer.is_global_zero = is_rank_0
+    trainer.callbacks = [ModelCheckpoint(dirpath=tmp_path / "other")]
+    vars(trainer).update(setting)
 
     trainer.start()
 
-    assert len(caplog.messages) == warnings
+    assert files_in(tmp_path) == {"last.ckpt": WHOLE}
+
+
+@pytest.mark.parametrize(("limits", "is_asked"), [([1], True), ([3, 1], True), ([1, -1], False), ([], False)])
+def test_late_uploads_are_refused_only_if_no_saver_keeps_all_files(trainer, tmp_path, monkeypatch, limits, is_asked):
+    monkeypatch.setattr(mounts.Mount, "refuse_late_uploads", refuse := Mock())
+    trainer.callbacks = [ModelCheckpoint(dirpath=tmp_path, save_top_k=limit) for limit in limits]
+
+    trainer.start()
+
+    assert refuse.called == is_asked
+
+
+def test_savers_with_a_metric_come_first_and_savers_without_a_folder_get_ours(trainer, tmp_path):
+    regular = ModelCheckpoint()
+    by_step = ModelCheckpoint(dirpath="steps", monitor="step", mode="max")
+    best = ModelCheckpoint(monitor="loss", save_weights_only=True)
+    other = OnExceptionCheckpoint()
+    trainer.callbacks = [regular, other, by_step, best]
+
+    trainer.start()
+
+    assert trainer.callbacks == [best, other, regular, by_step]
+    assert [saver.dirpath for saver in (regular, by_step, best)] == [str(tmp_path), "steps", str(tmp_path / "weights")]
+
+
+@pytest.mark.parametrize(("resumed", "keeps_score"), [("last.ckpt", True), ("../another run/last.ckpt", False)])
+def test_a_saver_that_gets_our_folder_keeps_the_best_score_of_its_own_run(trainer, tmp_path, resumed, keeps_score):
+    trainer.callbacks = [ModelCheckpoint(monitor="loss"), ModelCheckpoint(dirpath=tmp_path)]
+    trainer.ckpt_path = str(tmp_path / resumed)
+    states = {"loss": {"dirpath": "lightning_logs"}, "None": {"dirpath": "moved"}}
+
+    trainer.start(step=10, states=states)
+
+    folder_of_best = str(tmp_path) if keeps_score else "lightning_logs"
+    assert states == {"loss": {"dirpath": folder_of_best}, "None": {"dirpath": "moved"}}
+
+
+@pytest.mark.parametrize(("step", "is_tuners", "stays"), [(0, False, True), (10, False, False), (10, True, True)])
+def test_only_a_resume_skips_the_search_for_the_learning_rate(trainer, step, is_tuners, stays):
+    trainer.callbacks = [LearningRateFinder(_early_exit=is_tuners)]
+    trainer.start(step=step)
+    assert bool(trainer.callbacks) == stays
+
+
+@pytest.mark.parametrize(
+    ("name", "key", "is_reported"),
+    [("a.ckpt", "optimizer_states", True), ("a.ckpt", "state_dict", False), ("a.pt", "optimizer_states", False)],
+)
+def test_the_launcher_hears_only_of_saves_that_can_resume(trainer, tmp_path, monkeypatch, name, key, is_reported):
+    monkeypatch.setattr(saved_work, "note", note := Mock())
+    trainer.start()
+
+    trainer.strategy.checkpoint_io.save_checkpoint(NEW | {"global_step": 7, key: []}, tmp_path / name)
+
+    assert note.call_args_list == [call(tmp_path, 7)] * is_reported

@@ -43,7 +43,7 @@ def begin_second_step(store, workers: int, notice_every: int = 1):
     from rdzv_launcher.worker import training
 
     with (
-        mock.patch.multiple(training, _store=lambda: store, _has_peers=lambda: True, _trainings=itertools.count()),
+        mock.patch.multiple(training, find_store=lambda: store, _has_peers=lambda: True, _trainings=itertools.count()),
         mock.patch.multiple(torch.distributed, get_world_size=lambda: workers, get_rank=lambda: 1),
     ):
         loop = training.Training(pause=60, notice_every=notice_every)

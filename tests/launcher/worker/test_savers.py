@@ -6,12 +6,13 @@ from types import SimpleNamespace
 
 import pytest
 
-from rdzv_launcher.worker.trainer_checkpoints.lightning.savers import find_missed, has_regular_series, list_series
+from rdzv_launcher.worker.trainer_checkpoints.lightning.savers import find_missed, list_series
 
 DEFAULTS = {
     "dirpath": "/run",
     "filename": None,
     "monitor": None,
+    "mode": "min",
     "save_last": None,
     "save_top_k": 1,
     "save_weights_only": False,
@@ -49,11 +50,13 @@ SLASH = {"filename": "{step}-{val/loss:.2f}"}
         ([LAST, LAST | ELSEWHERE], None),
         ([BEST, ELSEWHERE | {"save_weights_only": True}], None),
         ([BEST | {"save_top_k": -1}, ELSEWHERE], None),
+        ([{"monitor": "step", "mode": "max"}, ELSEWHERE], None),
+        ([BEST, BEST | ELSEWHERE], None),
+        ([{}, LAST | ELSEWHERE], None),
         # The saver in our folder is not enough.
+        ([{"monitor": "step"}, ELSEWHERE], "/other/epoch=*-step=*.ckpt"),
         ([BEST, ELSEWHERE], "/other/epoch=*-step=*.ckpt"),
-        ([BEST, BEST | ELSEWHERE], "/other/best.ckpt"),
         ([BEST | LAST, ELSEWHERE], "/other/epoch=*-step=*.ckpt"),
-        ([{}, LAST | ELSEWHERE], "/other/last.ckpt"),
         ([LAST | {"save_weights_only": True}, BEST | ELSEWHERE], "/other/best.ckpt"),
         ([{"save_top_k": 0}, BEST | ELSEWHERE], "/other/best.ckpt"),
     ],
@@ -64,14 +67,6 @@ def test_a_series_is_missed_only_if_a_restart_needs_it(savers, missed):
     found = find_missed([series for saver in savers for series in list_series(saver, saver.dirpath)], "/run")
 
     assert (found and str(found)) == missed
-
-
-@pytest.mark.parametrize(
-    ("settings", "is_regular"),
-    [({}, True), (BEST, False), (BEST | LAST, False), (LAST | {"save_weights_only": True}, False)],
-)
-def test_weights_and_best_models_are_no_regular_series(settings, is_regular):
-    assert has_regular_series(list_series(SimpleNamespace(**DEFAULTS | settings), "/run")) == is_regular
 
 
 def test_a_saver_of_lightning_2_0_has_a_series():

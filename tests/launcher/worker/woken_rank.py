@@ -24,6 +24,7 @@ from lightning.pytorch.demos.boring_classes import BoringModel
 from lightning.pytorch.plugins import AsyncCheckpointIO, TorchCheckpointIO
 
 from rdzv_core.worker.lightning import AtomicCheckpoints, latest_checkpoint
+from rdzv_launcher.worker.claim import PREFIX
 
 real_save = torch.save
 
@@ -132,7 +133,7 @@ def describe(path):
 
 
 def files():
-    return sorted(describe(path) for path in Path("checkpoints").iterdir())
+    return sorted(describe(path) for path in Path("checkpoints").iterdir() if not path.name.startswith(PREFIX))
 
 
 assert run(check_plugins).exitcode == 0

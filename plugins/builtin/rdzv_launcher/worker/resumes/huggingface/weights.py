@@ -17,6 +17,7 @@ from typing import Any, NamedTuple
 
 import torch
 
+from rdzv_launcher.worker.refusal import TrainingRefused
 from rdzv_launcher.worker.resumes.huggingface import internals
 from rdzv_launcher.worker.resumes.huggingface.conversions import Conversion
 
@@ -83,7 +84,7 @@ def _converting(trainer: Any, checkpoint: str | None, *, allows_extras: bool) ->
 
     lost = load.find_lost_weights(allows_extras=allows_extras)
     if lost:
-        raise RuntimeError(
+        raise TrainingRefused(
             f"The model has no place for {len(lost):,} of the weights in {checkpoint}, such as "
             f"{', '.join(lost[:_NAMES_IN_AN_ERROR])}. Going on would lose them. The checkpoints are unchanged. Build "
             "the model as the job that saved them did, with the same version of Transformers. To train another model, "

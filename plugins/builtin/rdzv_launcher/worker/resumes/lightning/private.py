@@ -341,6 +341,11 @@ def count_batches_of_epoch(trainer: Any) -> int:
     return int(trainer.fit_loop.batch_idx + 1)
 
 
+def is_tuners_finder(finder: Any) -> bool:
+    """Whether ``Tuner`` has added this ``LearningRateFinder``, which ends ``fit()`` after its search."""
+    return bool(getattr(finder, "_early_exit", True))
+
+
 def unwrap_sampler(sampler: Any) -> Any:
     """Return the script's own sampler, if Lightning has wrapped it to divide its samples among the ranks."""
     if _is_lightnings(type(sampler)):

@@ -14,6 +14,7 @@ from typing import Any
 
 import torch
 
+from rdzv_launcher.worker.refusal import TrainingRefused
 from rdzv_launcher.worker.resumes.buckets import BucketOrder
 from rdzv_launcher.worker.resumes.generators import Exchange
 from rdzv_launcher.worker.resumes.lightning import finetuning, loaders, private
@@ -418,7 +419,7 @@ class Repairs:
 
 def _refuse_diverging_backbones(trainer: Any) -> None:
     if private.list_savers(trainer) and finetuning.will_backbones_diverge(trainer):
-        raise ValueError(
+        raise TrainingRefused(
             "With BackboneFinetuning, DDP does not average the gradients of the backbone. Each rank would train its "
             "own, and a restart would keep only that of rank 0. Remove the callback, and give the backbone a "
             "parameter group whose learning rate is 0 in the first epochs."

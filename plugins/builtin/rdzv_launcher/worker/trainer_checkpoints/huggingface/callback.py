@@ -8,15 +8,16 @@ from typing import Any
 
 from transformers import TrainerCallback
 
+from rdzv_launcher.worker import saved_work
+from rdzv_launcher.worker.claim import claim, release
+from rdzv_launcher.worker.mounts import Mount, refuse_url_as_path
+from rdzv_launcher.worker.refusal import TrainingRefused
 from rdzv_launcher.worker.resumes.huggingface.internals import calling_trainer
 from rdzv_launcher.worker.resumes.huggingface.weights import repair_loads, restore_loads
+from rdzv_launcher.worker.trainer_checkpoints import starts
 from rdzv_launcher.worker.trainer_checkpoints.huggingface import latest, marks
 from rdzv_launcher.worker.trainer_checkpoints.huggingface.flaws import Choice
-from rdzv_launcher.worker.trainer_checkpoints.shared_folder import (
-    refresh_listing,
-    require_same_step,
-    warn_of_starting_over,
-)
+from rdzv_launcher.worker.trainer_checkpoints.shared_folder import refresh_listing
 
 logger = logging.getLogger("rdzv_core.worker")
 
@@ -24,8 +25,9 @@ logger = logging.getLogger("rdzv_core.worker")
 class AtomicCheckpoints(TrainerCallback):  # type: ignore[misc] # Transformers has no types here
     """Marks each checkpoint when all of it is on the disk, so that ``latest_checkpoint()`` skips an interrupted save.
 
-    When the training starts, it checks that all ranks resume from the same step, and deletes that interrupted save.
-    It warns if the training begins at step 0 beside a complete checkpoint.
+    When the training starts, it checks that all ranks resume from the same step, and clears that save away. It refuses
+    a training that would lose saved work, such as one that begins at step 0 beside a checkpoint. It leaves the trials
+    of ``hyperparameter_search()`` alone.
 
     It makes a resume and ``load_best_model_at_end`` restore every saved weight, or raise if one has no place.
 
@@ -37,14 +39,13 @@ class AtomicCheckpoints(TrainerCallback):  # type: ignore[misc] # Transformers h
         repair_loads()
 
     def on_train_begin(self, args: Any, state: Any, *_: Any, **__: Any) -> None:
-        """Check that all ranks resume from the same step, and prepare the folder for the next save.
-
-        If they resume from the latest complete checkpoint, delete an interrupted save after it, and mark the
-        checkpoint as complete if it is unmarked and no file is cut short.
-        """
+        """Check that all ranks resume from the same step, and that no saved work gets lost. Prepare the folder."""
         import torch  # Transformers can be imported without torch
 
         repair_loads()  # a callback from add_callback() gets no on_init_end
+        if state.is_hyper_param_search:  # each trial saves in a subfolder, and none resumes
+            return
+        _require_resumable(args)
 
         # Read the folder before the collective. If this rank 0 was replaced by now, it may take the live job's running
         # save for an interrupted one, but then fails in the collective before it deletes anything.
@@ -52,31 +53,27 @@ class AtomicCheckpoints(TrainerCallback):  # type: ignore[misc] # Transformers h
         choice = Choice()
         if args.should_save:  # rank 0; with save_on_each_node, the first rank of each node
             choice = _choose_afresh(folder)
+            if args.save_total_limit:
+                Mount(folder).refuse_late_uploads("set save_total_limit=None")
 
         step = torch.tensor([state.global_step], device=args.device)
-        require_same_step(calling_trainer().accelerator.gather(step).tolist())
+        starts.require_same_step(lambda: calling_trainer().accelerator.gather(step).tolist())
 
-        if choice.step is None:
-            return
-        checkpoint = marks.checkpoint_of(folder, choice.step)
+        if state.global_step == 0:  # so no job that resumes is stranded
+            _require_new_start(args, choice)
+        if args.process_index == 0:
+            saved_work.begin(folder, state.global_step)
+            if args.save_strategy != "no":
+                claim(folder)
 
         # If the script has chosen another start, the later checkpoints are its own business.
-        if choice.step != state.global_step:
-            if state.global_step == 0:
-                warn_of_starting_over(checkpoint, "resume_from_checkpoint")
-            return
-
-        if choice.interrupted_step is not None:  # save_total_limit would count it, and might keep it as the newest
-            interrupted = marks.checkpoint_of(folder, choice.interrupted_step)
-            if not marks.is_older_than_mark(interrupted, checkpoint):  # otherwise it predates AtomicCheckpoints
-                marks.delete(interrupted)
-
-        # An interrupted save can be recognized only after a marked checkpoint.
-        if not choice.is_marked and not choice.cut_files:
-            _mark_alone(checkpoint)
+        if choice.step == state.global_step:
+            _prepare_folder(folder, choice, state.global_step)
 
     def on_save(self, args: Any, state: Any, *_: Any, **__: Any) -> None:
         """Mark the checkpoint when all ranks have written their parts to the disk."""
+        if state.is_hyper_param_search:
+            return
         checkpoint = marks.checkpoint_of(Path(args.output_dir), state.global_step)
         accelerator = calling_trainer().accelerator
         accelerator.wait_for_everyone()
@@ -88,10 +85,12 @@ class AtomicCheckpoints(TrainerCallback):  # type: ignore[misc] # Transformers h
 
         if args.should_save:
             marks.mark(checkpoint)
+            _note_save(args, state)
 
-    def on_train_end(self, *_: Any, **__: Any) -> None:
-        """Take the repair off the trainer, which has loaded its best model by now."""
+    def on_train_end(self, args: Any, *_: Any, **__: Any) -> None:
+        """Take the repair off the trainer, which has loaded its best model by now. Leave the folder to other jobs."""
         restore_loads()
+        release(Path(args.output_dir))
 
     def _mark_save_at_sigterm(self, args: Any, state: Any, control: Any, *_: Any, **__: Any) -> None:
         """If the trainer has just saved at SIGTERM, by ``enable_jit_checkpoint``, mark that checkpoint as complete.
@@ -105,10 +104,57 @@ class AtomicCheckpoints(TrainerCallback):  # type: ignore[misc] # Transformers h
         checkpoint = marks.checkpoint_of(Path(args.output_dir), state.global_step)
         if marks.lacks_only_mark(checkpoint):
             _mark_alone(checkpoint)
+            _note_save(args, state)
 
     # With enable_jit_checkpoint, the trainer saves in one of these four events, and does not call on_save. Its
     # callback comes before ours. Mark at once, because SIGKILL may follow before the step has ended.
     on_step_begin = on_pre_optimizer_step = on_step_end = on_epoch_end = _mark_save_at_sigterm
+
+
+def _require_resumable(args: Any) -> None:
+    refuse_url_as_path(args.output_dir)
+    if args.save_only_model:
+        raise TrainingRefused(
+            "With save_only_model=True, each restart would reset the optimizer and the schedule. Remove that "
+            "argument. To get only the model, call trainer.save_model() after the training."
+        )
+
+
+def _require_new_start(args: Any, choice: Choice) -> None:
+    """Raise unless the folder is shared, and has no checkpoint. All ranks call it."""
+    folder = Path(args.output_dir)
+    if not args.save_on_each_node:
+        starts.require_shared(folder, args.world_size)
+    if args.should_save:
+        checkpoint = marks.checkpoint_of(folder, choice.step) if choice.step else None
+        starts.require_no_checkpoint(folder, checkpoint, "resume_from_checkpoint")
+
+
+def _prepare_folder(folder: Path, choice: Choice, step: int) -> None:
+    """Clear away an interrupted save after the checkpoint of this step, and mark that checkpoint."""
+    checkpoint = marks.checkpoint_of(folder, step)
+    if choice.interrupted_step is not None:  # save_total_limit would count it, and might keep it as the newest
+        _clear_away(folder, choice.interrupted_step, checkpoint)
+
+    # An interrupted save can be recognized only after a marked checkpoint.
+    if not choice.is_marked and not choice.cut_files:
+        _mark_alone(checkpoint)
+
+
+def _clear_away(folder: Path, step: int, marked: Path) -> None:
+    interrupted = marks.checkpoint_of(folder, step)
+    if marks.is_older_than_mark(interrupted, marked):  # it predates AtomicCheckpoints
+        return
+
+    if latest.is_damaged(interrupted):
+        marks.delete(interrupted)
+    else:
+        marks.set_aside(interrupted, step)
+
+
+def _note_save(args: Any, state: Any) -> None:
+    if args.process_index == 0:
+        saved_work.note(Path(args.output_dir), state.global_step)
 
 
 def _choose_afresh(folder: Path) -> Choice:

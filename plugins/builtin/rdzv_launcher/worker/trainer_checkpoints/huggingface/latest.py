@@ -13,7 +13,15 @@ from typing import Any
 from rdzv_launcher.worker.home_folder import choose_folder
 from rdzv_launcher.worker.mounts import Mount, refuse_url_as_path
 from rdzv_launcher.worker.trainer_checkpoints.file_formats import is_cut_short
-from rdzv_launcher.worker.trainer_checkpoints.huggingface.flaws import STATE, WHOLE_FILE, Choice, Contents, choose
+from rdzv_launcher.worker.trainer_checkpoints.huggingface.flaws import (
+    SENTINEL,
+    STATE,
+    WHOLE_FILE,
+    Choice,
+    Contents,
+    choose,
+    find_missing_shard,
+)
 from rdzv_launcher.worker.trainer_checkpoints.huggingface.marks import checkpoint_of, list_names
 from rdzv_launcher.worker.trainer_checkpoints.shared_folder import list_folder, local_folder, refresh_listing
 
@@ -68,6 +76,17 @@ def choose_in(folder: Path, mount: Mount) -> Choice:
         steps_before, steps = steps, _find_steps(folder)
         if steps == steps_before and choice == _choose_among(steps, folder, mount):
             return choice
+
+
+def is_damaged(checkpoint: Path) -> bool:
+    """Whether this folder is visibly neither an export nor a whole save. Most killed saves are, so few pile up."""
+    names = list_names(checkpoint)
+    has_draft = any(name.startswith(".tmp") for name in names)  # safetensors renames it when it is whole
+    if not names or has_draft or SENTINEL in names or find_missing_shard(names):
+        return True
+    if STATE in names:
+        return bool(_read_contents(checkpoint, names).cut_files)
+    return any(_is_cut_or_gone(checkpoint / name) for name in names if _TENSOR_FILE.fullmatch(name))
 
 
 def _find_steps(folder: Path) -> list[int]:

@@ -1,10 +1,11 @@
-"""Marks and deletes the folders of Transformers. An empty file, the *mark*, shows that a checkpoint is complete."""
+"""Marks, renames and deletes the folders of Transformers. An empty file, the *mark*, shows that one is complete."""
 
 from __future__ import annotations
 
 import logging
 import os
 import shutil
+import time
 from pathlib import Path
 
 from rdzv_launcher.worker.trainer_checkpoints.huggingface.flaws import SENTINEL, STATE, WHOLE_FILE
@@ -53,9 +54,29 @@ def mark(checkpoint: Path) -> None:
     (checkpoint / WHOLE_FILE).touch()
 
 
+def _is_trainers_folder(checkpoint: Path) -> bool:
+    """Whether the trainer may have written it. It makes no link, and no file of that name."""
+    return checkpoint.is_dir() and not checkpoint.is_symlink()
+
+
+def set_aside(checkpoint: Path, step: int) -> None:
+    """Give a skipped checkpoint a name that the trainer ignores. It may be an export, or a whole save without mark."""
+    if not _is_trainers_folder(checkpoint):
+        return
+    target = checkpoint.with_name(f"_skipped-{step}-{int(time.time())}")
+    try:
+        checkpoint.rename(target)
+    except FileNotFoundError:  # with save_on_each_node, another node was faster
+        return
+    except OSError as error:
+        logger.warning("Cannot move %s out of the trainer's way: %s", checkpoint, error)
+    else:
+        logger.warning("Moved %s to %s. If it is an interrupted save, you can delete it.", checkpoint, target)
+
+
 def delete(checkpoint: Path) -> None:
-    """Delete a flawed checkpoint. Other nodes may do so at the same time, as with ``save_on_each_node``."""
-    if checkpoint.is_symlink() or not checkpoint.is_dir():  # the trainer has not written it
+    """Delete a damaged checkpoint. Other nodes may do so at the same time, as with ``save_on_each_node``."""
+    if not _is_trainers_folder(checkpoint):
         return
     logger.warning("Deleting the interrupted save %s.", checkpoint)
 

@@ -1,7 +1,7 @@
 """Lets Lightning resume only from complete checkpoints.
 
 Begin with ``callback``, which has ``AtomicCheckpoints``, and ``latest``, which has ``latest_checkpoint()``.
-``drafts`` writes the files, and ``savers`` checks where Lightning will write them.
+``drafts`` writes the files. ``arranging`` puts Lightning's savers in order, and ``savers`` says where they will write.
 ``hyperparameters`` lets the trainer load a file whose hyperparameters contain objects.
 """
 

@@ -2,53 +2,42 @@
 
 from __future__ import annotations
 
-import glob
-import logging
 import os
-from contextlib import suppress
 from functools import partial
 from pathlib import Path
 from typing import Any
 
 import torch
 
+from rdzv_launcher.worker import saved_work
+from rdzv_launcher.worker.claim import claim, release
 from rdzv_launcher.worker.lightning import RendezvousCallback
+from rdzv_launcher.worker.mounts import refuse_url_as_path
+from rdzv_launcher.worker.trainer_checkpoints import starts
+from rdzv_launcher.worker.trainer_checkpoints.lightning import arranging
 from rdzv_launcher.worker.trainer_checkpoints.lightning.drafts import find_drafts, write_atomically
 from rdzv_launcher.worker.trainer_checkpoints.lightning.hyperparameters import allow_classes_in, save_loadably
-from rdzv_launcher.worker.trainer_checkpoints.lightning.latest import Kind, read_kind
-from rdzv_launcher.worker.trainer_checkpoints.lightning.savers import (
-    SUFFIX,
-    Series,
-    find_missed,
-    has_regular_series,
-    list_series,
-)
-from rdzv_launcher.worker.trainer_checkpoints.shared_folder import (
-    is_url,
-    local_folder,
-    require_same_step,
-    warn_of_starting_over,
-)
+from rdzv_launcher.worker.trainer_checkpoints.lightning.latest import find_complete, step_of
+from rdzv_launcher.worker.trainer_checkpoints.lightning.savers import SUFFIX
+from rdzv_launcher.worker.trainer_checkpoints.shared_folder import is_url, local_folder
 
 # Lightning comes under two names. AtomicCheckpoints must use the same package as RendezvousCallback.
 if RendezvousCallback.__bases__[0].__module__.startswith("pytorch_lightning."):
     from pytorch_lightning import Callback
-    from pytorch_lightning.callbacks import ModelCheckpoint, OnExceptionCheckpoint
+    from pytorch_lightning.callbacks import LearningRateFinder, OnExceptionCheckpoint
     from pytorch_lightning.plugins import AsyncCheckpointIO, TorchCheckpointIO
 else:
     from lightning.pytorch import Callback
-    from lightning.pytorch.callbacks import ModelCheckpoint, OnExceptionCheckpoint
+    from lightning.pytorch.callbacks import LearningRateFinder, OnExceptionCheckpoint
     from lightning.pytorch.plugins import AsyncCheckpointIO, TorchCheckpointIO
-
-logger = logging.getLogger("rdzv_core.worker")
 
 
 class AtomicCheckpoints(Callback):  # type: ignore[misc] # Lightning has no types here
     """Makes the trainer write each checkpoint file as a draft, and rename it when all of it is on the disk.
 
     When ``fit()`` starts, it checks that all ranks resume from the same step, and deletes the drafts of earlier
-    workers. An evaluation deletes nothing. It warns if a restart would not find the files of ``ModelCheckpoint``, and
-    if the training begins at step 0 beside a complete checkpoint.
+    workers. An evaluation deletes nothing. A ``ModelCheckpoint`` without ``dirpath`` gets this folder. It refuses a
+    training that would lose saved work, such as one that begins at step 0 beside a checkpoint.
 
     While the trainer loads a checkpoint, it allows the classes that the hyperparameters of the script's module and
     datamodules contain, such as ``Path``. ``weights_only`` stays on.
@@ -61,60 +50,96 @@ class AtomicCheckpoints(Callback):  # type: ignore[misc] # Lightning has no type
 
     def __init__(self, folder: str | os.PathLike[str]) -> None:
         self._folder = local_folder(folder)
+        refuse_url_as_path(folder)
         self._resumed_step = 0
+        self._folders_of_savers: dict[str, str] = {}
+        """Those that we have set, by each saver's key in a checkpoint."""
+        self._has_saved = False
+        """The trainer has begun a save since the last batch began."""
         self._old_drafts: list[Path] = []
         self._data_hyperparameters: list[object] = []
         """Of each datamodule so far. ``test()`` may get another datamodule than the one that ``fit()`` has saved."""
 
     def setup(self, trainer: Any, *_: Any, **__: Any) -> None:
-        """Take over the writing and loading of checkpoints, and find the drafts of earlier workers."""
+        """Take over the writing and loading of checkpoints, arrange the savers, and find earlier workers' drafts."""
         if trainer.datamodule is not None:
             self._note_data_hyperparameters(trainer.datamodule.hparams)
         atomic_io = _AtomicIO(trainer.lightning_module, self._data_hyperparameters)
         trainer.strategy.checkpoint_io = _make_atomic(trainer.strategy.checkpoint_io, atomic_io)
         self._resumed_step = 0
 
+        arranging.order_savers(trainer)
+        self._folders_of_savers |= arranging.place_savers(trainer, self._folder)
+
         # Only list the drafts, and delete them after a collective. If the job has gone on without this rank 0, it finds
         # the live job's draft here. It then fails in that collective, before it can delete the draft.
         if trainer.state.fn == "fit" and trainer.is_global_zero:
             self._old_drafts = find_drafts(self._folder)
 
-    def on_load_checkpoint(self, _trainer: Any, _module: Any, checkpoint: dict[str, Any]) -> None:
-        """Note the step, which the trainer restores only after ``on_fit_start``."""
+    def on_load_checkpoint(self, trainer: Any, _module: Any, checkpoint: dict[str, Any]) -> None:
+        """Note the step, which the trainer restores only after ``on_fit_start``, and keep the resume from harm."""
         self._resumed_step = checkpoint.get("global_step", 0)
+        if not self._resumed_step or trainer.state.fn != "fit":
+            return
+
+        arranging.remove_finder(trainer, LearningRateFinder)
+        is_own_run = os.path.realpath(os.path.dirname(trainer.ckpt_path or "")) == os.path.realpath(self._folder)
+        if is_own_run:
+            arranging.keep_best_scores(checkpoint, self._folders_of_savers)
 
     def on_fit_start(self, trainer: Any, *_: Any) -> None:
-        """Check that all ranks resume from the same step, and delete the unfinished files (drafts) of earlier workers.
+        """Check that all ranks resume from the same step, and that a restart could resume. Take the folder.
 
-        Warn if a restart would not find what ``ModelCheckpoint`` saves, or could not resume from it.
+        Then delete the unfinished files (drafts) of earlier workers.
         """
         step = torch.tensor(self._resumed_step, device=trainer.strategy.root_device)
-        require_same_step(trainer.strategy.all_gather(step).flatten().tolist())
+        starts.require_same_step(lambda: trainer.strategy.all_gather(step).flatten().tolist())
+        if not trainer.is_global_zero or trainer.fast_dev_run:  # the savers have the paths of rank 0
+            return
+
+        arranging.require_resumable(trainer, self._folder)
+        claim(self._folder)
 
         # An earlier rank 0 may have frozen during a save. If it wakes up, it has no draft to rename to a checkpoint.
         for draft in self._old_drafts:
             draft.unlink(missing_ok=True)
 
-        if trainer.is_global_zero:
-            _warn_of_missed_series(_list_all_series(trainer), self._folder)
-            _warn_of_only_weights(trainer)
-
     def on_train_start(self, trainer: Any, *_: Any) -> None:
-        """Warn if the training starts over. A sharded checkpoint is loaded only after ``on_fit_start``."""
-        if trainer.global_step != 0 or not trainer.is_global_zero:
+        """Refuse to start over, or to begin in an unshared folder. Shards are loaded only after ``on_fit_start``."""
+        if trainer.fast_dev_run:
             return
 
-        patterns = [os.path.join(glob.escape(str(self._folder)), f"*{SUFFIX}")]
-        patterns += [series.pattern for series in _list_all_series(trainer)]
-        checkpoint = _find_complete(patterns)
-        if checkpoint is not None:
-            warn_of_starting_over(checkpoint, "ckpt_path")
+        if trainer.global_step == 0:  # so no job that resumes is stranded
+            starts.require_shared(self._folder, trainer.world_size)
+        if trainer.global_step == 0 and trainer.is_global_zero:
+            checkpoint = find_complete(self._folder)
+            has_work = checkpoint is not None and step_of(checkpoint) != 0
+            starts.require_no_checkpoint(self._folder, checkpoint if has_work else None, "ckpt_path")
+        if trainer.is_global_zero:
+            saved_work.begin(self._folder, trainer.global_step)
+
+    def on_save_checkpoint(self, trainer: Any, *_: Any) -> None:
+        """Remember that a save has begun."""
+        self._has_saved = trainer.is_global_zero
+
+    def on_train_batch_start(self, trainer: Any, *_: Any) -> None:
+        """Tell the launcher of a sharded save, which does not pass through our plugin."""
+        has_saved, self._has_saved = self._has_saved, False
+        if has_saved and _may_save_shards(trainer):
+            checkpoint = find_complete(self._folder)
+            if checkpoint is not None and (step := step_of(checkpoint)):
+                saved_work.note(self._folder, step)
+
+    def teardown(self, *_: Any, **__: Any) -> None:
+        """Leave the folder to other jobs."""
+        release(self._folder)
 
     def on_exception(self, trainer: Any, *_: Any) -> None:
-        """Keep ``OnExceptionCheckpoint`` from saving if this start has taken no step.
+        """Leave the folder to other jobs. Keep ``OnExceptionCheckpoint`` from saving if this start has taken no step.
 
         Lightning may not have restored the training yet, and the next restart would resume from that empty state.
         """
+        release(self._folder)
         if trainer.global_step > self._resumed_step:
             return
 
@@ -137,54 +162,9 @@ def _skip_next_exception(saver: Any) -> None:
     saver.on_exception = restore_method
 
 
-def _list_all_series(trainer: Any) -> list[Series]:
-    all_series = []
-    for saver in trainer.checkpoint_callbacks:
-        if isinstance(saver, ModelCheckpoint) and saver.dirpath is not None:
-            folder = saver.dirpath if is_url(saver.dirpath) else os.path.realpath(saver.dirpath)
-            all_series += list_series(saver, folder)
-    return all_series
-
-
-def _warn_of_missed_series(all_series: list[Series], folder: Path) -> None:
-    missed = find_missed(all_series, os.path.realpath(folder))
-    if missed is None:
-        return
-
-    logger.warning(
-        "ModelCheckpoint saves to %s, but a restart looks only for %s. It would begin at an earlier step or at step 0, "
-        "and could overwrite later checkpoints. Use a ModelCheckpoint with dirpath=%r, save_last=True and no monitor, "
-        "and keep the extension %s.",
-        missed,
-        folder.absolute() / f"*{SUFFIX}",
-        str(folder),
-        SUFFIX,
-    )
-
-
-def _warn_of_only_weights(trainer: Any) -> None:
-    savers = [saver for saver in trainer.checkpoint_callbacks if isinstance(saver, ModelCheckpoint)]
-    if any(saver.save_weights_only for saver in savers) and not has_regular_series(_list_all_series(trainer)):
-        logger.warning(
-            "A ModelCheckpoint has save_weights_only=True, and none saves the whole training regularly. "
-            "A restart would fail, or begin at an earlier step and overwrite later weights. "
-            "Remove save_weights_only, or add a ModelCheckpoint with another interval and without monitor."
-        )
-
-
-def _find_complete(patterns: list[str]) -> Path | None:
-    """Return the newest complete checkpoint that matches. It is only for a warning, so no file may fail the job."""
-    times = {}
-    for pattern in patterns:
-        for name in glob.glob(pattern):
-            with suppress(OSError):
-                times[Path(name)] = os.path.getmtime(name)
-
-    for path in sorted(times, key=times.__getitem__, reverse=True):
-        with suppress(OSError):
-            if read_kind(path) is Kind.COMPLETE:
-                return path
-    return None
+def _may_save_shards(trainer: Any) -> bool:
+    """The strategies that shard a checkpoint load it only after they have set up the model."""
+    return bool(trainer.strategy.restore_checkpoint_after_setup)
 
 
 class _AtomicIO(TorchCheckpointIO):  # type: ignore[misc] # Lightning has no types here
@@ -202,9 +182,13 @@ class _AtomicIO(TorchCheckpointIO):  # type: ignore[misc] # Lightning has no typ
     ) -> None:
         if is_url(path) or storage_options is not None:  # Lightning uploads the file, or rejects the options
             super().save_checkpoint(checkpoint, path, storage_options)
-        else:
-            file = Path(path)
-            write_atomically(local_folder(file.parent) / file.name, partial(save_loadably, checkpoint))
+            return
+
+        file = Path(path)
+        folder = local_folder(file.parent)
+        write_atomically(folder / file.name, partial(save_loadably, checkpoint))
+        if file.suffix == SUFFIX and "optimizer_states" in checkpoint:
+            saved_work.note(folder, checkpoint["global_step"])
 
 
 def _make_atomic(plugin: Any, atomic_io: _AtomicIO) -> Any:

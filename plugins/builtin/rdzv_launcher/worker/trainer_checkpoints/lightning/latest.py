@@ -12,7 +12,7 @@ from pathlib import Path
 
 from rdzv_launcher.worker.home_folder import find_unexpanded
 from rdzv_launcher.worker.mounts import refuse_url_as_path
-from rdzv_launcher.worker.trainer_checkpoints.file_formats import has_only_weights, is_cut_short
+from rdzv_launcher.worker.trainer_checkpoints.file_formats import has_only_weights, is_cut_short, read_step
 from rdzv_launcher.worker.trainer_checkpoints.lightning.savers import SUFFIX
 from rdzv_launcher.worker.trainer_checkpoints.shared_folder import list_folder, local_folder, refresh_listing
 
@@ -30,7 +30,7 @@ class Kind(IntEnum):
 
 
 def latest_checkpoint(folder: str | os.PathLike[str]) -> Path | None:
-    """Return the complete ``*.ckpt`` in the folder that was written last, for ``ckpt_path``; None if there is no file.
+    """Return the complete ``*.ckpt`` with the highest step, for ``ckpt_path``; None if there is no file.
 
     It skips a file that has only weights or is cut short, and a link without a target. If that leaves nothing, it
     returns the newest such file: an evaluation can load weights, and ``fit()`` fails instead of starting over.
@@ -40,23 +40,43 @@ def latest_checkpoint(folder: str | os.PathLike[str]) -> Path | None:
     """
     refresh_listing(local_folder(folder))
     refuse_url_as_path(folder)
-    while True:
-        checkpoints = _find_checkpoints(folder)
-        try:
-            latest, cut = choose((path, read_kind(path)) for path in _newest_first(checkpoints))
-            break
-        except FileNotFoundError:
-            # A live job deletes a checkpoint when it has saved the next. Only then does a second look help.
-            # See "Reading beside a live job" in docs/internals/checkpoints.md.
-            if _find_checkpoints(folder) == checkpoints:
-                raise
-
+    latest, cut = find_latest(folder)
     for path in cut:
         if path == latest:
             logger.warning("%s is cut short, and there is no complete checkpoint. To start over, delete it.", path)
         else:
             logger.warning("Not resuming from %s, because it is cut short.", path)
     return latest
+
+
+def find_latest(folder: str | os.PathLike[str]) -> tuple[Path | None, list[Path]]:
+    """Return what :func:`choose` makes of the folder."""
+    while True:
+        checkpoints = _find_checkpoints(folder)
+        try:
+            return choose((path, read_kind(path)) for path in _newest_first(checkpoints))
+        except FileNotFoundError:
+            # A live job deletes a checkpoint when it has saved the next. Only then does a second look help.
+            # See "Reading beside a live job" in docs/internals/checkpoints.md.
+            if _find_checkpoints(folder) == checkpoints:
+                raise
+
+
+def find_complete(folder: Path) -> Path | None:
+    """Return the latest checkpoint if a training can resume from it. What cannot be read is no evidence of one."""
+    with suppress(OSError):
+        latest, _ = find_latest(folder)
+        if latest is not None and read_kind(latest) is Kind.COMPLETE:
+            return latest
+    return None
+
+
+def step_of(checkpoint: Path) -> int | None:
+    """Return the step of a checkpoint; None if it does not show one, or cannot be read."""
+    try:
+        return read_step(checkpoint / _LAST_FILE_OF_SHARDS if checkpoint.is_dir() else checkpoint)
+    except OSError:  # read_kind() raises the error if this file is needed
+        return None
 
 
 def choose(newest_first: Iterable[tuple[Path, Kind]]) -> tuple[Path | None, list[Path]]:
@@ -107,7 +127,10 @@ def _find_checkpoints(folder: str | os.PathLike[str]) -> list[Path]:
 
 
 def _newest_first(checkpoints: list[Path]) -> list[Path]:
-    """Sort by the time of the save. A link without a target is an error only if there is nothing else."""
+    """Sort by the step, and then by the time, which a copy may have changed.
+
+    A link without a target is an error only if there is nothing else.
+    """
     times = {}
     broken_link = None
     for path in checkpoints:
@@ -121,7 +144,12 @@ def _newest_first(checkpoints: list[Path]) -> list[Path]:
 
     if broken_link is not None and not times:
         raise broken_link
-    return sorted(times, key=times.__getitem__, reverse=True)
+
+    # Files without a step, such as damaged ones, keep their places in the order of the times.
+    by_time = sorted(times, key=times.__getitem__, reverse=True)
+    steps = {path: step for path in by_time if (step := step_of(path)) is not None}
+    by_step = iter(sorted(steps, key=steps.__getitem__, reverse=True))
+    return [next(by_step) if path in steps else path for path in by_time]
 
 
 def _written_at(checkpoint: Path) -> float:

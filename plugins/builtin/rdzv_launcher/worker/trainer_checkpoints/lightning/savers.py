@@ -11,6 +11,7 @@ import re
 from collections.abc import Iterable
 from dataclasses import dataclass
 from enum import IntEnum
+from fnmatch import fnmatchcase
 from typing import Any
 
 SUFFIX = ".ckpt"
@@ -44,14 +45,19 @@ class Series:
     def __str__(self) -> str:
         return os.path.join(self.folder, self.name + self.extension)
 
-    @property
-    def pattern(self) -> str:
-        """A pattern for ``glob``. It also matches the versions that Lightning adds to a name, such as ``-v1``."""
-        return os.path.join(glob.escape(self.folder), f"{self.name}*{self.extension}")
+    def has_file(self, path: str) -> bool:
+        """Whether this resolved path is one of the files, also with a version that Lightning adds, such as ``-v1``."""
+        return fnmatchcase(path, os.path.join(glob.escape(self.folder), f"{self.name}*{self.extension}"))
 
     def is_found_in(self, folder: str) -> bool:
         """Whether ``latest_checkpoint(folder)`` sees these files. Both folders must be resolved."""
         return os.path.dirname(os.path.normpath(str(self))) == folder and self.extension.endswith(SUFFIX)
+
+
+def has_metric(saver: Any) -> bool:
+    """Whether the saver looks for a best model. One that keeps the highest steps or epochs saves regularly."""
+    keeps_latest = saver.monitor in ("step", "global_step", "epoch") and saver.mode == "max"
+    return saver.monitor is not None and not keeps_latest
 
 
 def list_series(saver: Any, folder: str) -> list[Series]:
@@ -64,7 +70,7 @@ def list_series(saver: Any, folder: str) -> list[Series]:
         return []
 
     # A monitor has no effect if the saver keeps none of its own files (0), or all of them (-1).
-    if saver.monitor is None or saver.save_top_k in (0, -1):
+    if not has_metric(saver) or saver.save_top_k in (0, -1):
         own_role = Role.REGULAR
         last_role = Role.LAST
     else:
@@ -88,23 +94,17 @@ def list_series(saver: Any, folder: str) -> list[Series]:
     return all_series
 
 
-def has_regular_series(all_series: Iterable[Series]) -> bool:
-    """Whether a restart may have more to resume from than a best model, which can be of any age."""
-    return any(series.role >= Role.REGULAR for series in all_series)
-
-
 def find_missed(all_series: Iterable[Series], folder: str) -> Series | None:
     """Return a series of checkpoint files that a restart needs, but would not find in this folder; None if all is well.
 
-    A series elsewhere is not needed if the folder gets one that is at least as useful for a restart (its ``role``), and
-    is more than the best model.
+    Many jobs keep their best model or their milestones elsewhere. So no series is needed if the folder gets regular
+    saves. Without those, it must get the series that is the most useful for a restart (its ``role``).
     """
     by_role = sorted(all_series, key=lambda series: series.role, reverse=True)
     missed = next((series for series in by_role if not series.is_found_in(folder)), None)
     if missed is None:
         return None
 
-    # Many jobs keep their best model or their milestones elsewhere. But a best model can be of any age.
-    least_role = max(missed.role, Role.LAST_OF_BEST)
+    least_role = min(missed.role, Role.REGULAR)
     has_substitute = any(series.role >= least_role and series.is_found_in(folder) for series in by_role)
     return None if has_substitute else missed
