@@ -92,7 +92,8 @@ class Launcher:
 
         for worker in self.agent.started:
             worker.proc.wait()
-            worker._stderr.close()
+            if worker._stderr is not None:  # a job may have no log files
+                worker._stderr.close()
 
 
 class Agents:

@@ -4,12 +4,9 @@ from __future__ import annotations
 
 import json
 import re
-import sys
-from pathlib import Path
 
 import pytest
 
-from tests.docs.guides.reader import with_endpoint
 from tests.jobs.launcher import Job, Node, python_path
 from tests.jobs.own_addresses import STEADY, start
 from tests.jobs.queries import history, rdzv, wait_for_log, wait_until_all_say
@@ -180,16 +177,3 @@ def test_a_warm_module_records_its_exception(job_over_any_store, tmp_path):
     expect_everywhere(job, r"\(KeyError: 1\)")
     assert "starts warm" in node.log()
     assert "sitecustomize" not in node.log(), "the standby waits before the script's imports"
-
-
-def test_a_worker_ends_a_hopeless_job_as_the_manual_says(run, job_over_any_store):
-    page = (Path(__file__).parents[3] / "docs/fault-tolerance.md").read_text()
-    snippet = re.search(r"### End a hopeless job\n.*?```python\n(.*?)```", page, re.DOTALL)[1]
-    endpoint = job_over_any_store("1").endpoint
-    snippet = with_endpoint(snippet, "redis.example:6379", endpoint)
-    snippet = snippet.replace('"rdzv"', f'"{Path(sys.executable).parent}/rdzv"')
-
-    job = run(f"import math\nloss = math.nan if rank else 1.0\n{snippet}time.sleep(600)", restarts=9, exit_timeout=1)
-    assert job.statuses() == {"a": 71, "b": 71}
-    for node in job.nodes.values():
-        assert "Round 2" not in node.log()

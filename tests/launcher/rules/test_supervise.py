@@ -117,6 +117,7 @@ CHANGES = st.fixed_dictionaries(
         "main_thread_saving_at": st.floats(0, 100),
         "any_wrote_at": st.floats(0, 100),
         "may_be_saving": st.booleans(),
+        "has_refusal": st.booleans(),
         "store_error": st.just(NAMED["away"]),
         **dict.fromkeys(("gone", "is_planned", "has_notice", "are_ranks_known", "hosts_round_store"), st.booleans()),
     },
@@ -145,4 +146,4 @@ def test_supervisor_exits_with_0_only_on_success_and_rejoins_only_without_proces
         if isinstance(last, orders.Rejoin | orders.Exit):
             break
 
-    assert all(said.count(kind) <= 1 for kind in (orders.Terminate, orders.Kill, orders.ReportEnd))
+    assert all(said.count(kind) <= 1 for kind in (orders.Terminate, orders.Kill, orders.ReportEnd, orders.FailJob))

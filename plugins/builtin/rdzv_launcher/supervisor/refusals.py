@@ -1,0 +1,58 @@
+"""Finds the worker that has refused to train, and says so in words."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable, Iterable
+from typing import NamedTuple
+
+from rdzv_core.masking import without_arguments, without_colours
+from rdzv_core.text import mask_values
+from rdzv_launcher.proc import processes
+from rdzv_launcher.worker.refusal import Refusal
+
+STALE_SECONDS = 30.0
+"""A refusal counts for so long after its process has ended. A wrapper that runs on longer has taken another way."""
+
+
+class RefusingWorker(NamedTuple):
+    """A worker that has raised ``TrainingRefused``."""
+
+    rank: int
+    message: str
+
+    @property
+    def reason(self) -> str:
+        """Why the job ends, for all nodes. The backend stores this, so it lacks the message, which may name a path."""
+        return f"the training was refused by rank {self.rank}; the cause is in the log of its node"
+
+    def quote(self) -> str:
+        """Return the whole message as a sentence in one line, with secrets masked."""
+        text = mask_values(without_arguments(without_colours(self.message)), os.environ, limit=None)
+        one_line = " ".join(text.split()).removesuffix(".")
+        return f"Rank {self.rank} says: {one_line}." if one_line else f"Rank {self.rank} gives no reason."
+
+
+class Refusals:
+    """The refusals of one round's workers. ``read`` returns the last refusal of a rank, if it has one."""
+
+    def __init__(self, read: Callable[[int], Refusal | None]) -> None:
+        self._read = read
+        self._alive_at_by_refusal: dict[Refusal, float] = {}
+
+    def find(self, ranks: Iterable[int], now: float) -> RefusingWorker | None:
+        """Return the lowest of these ranks whose refusal is not stale. Call this at each look at the workers."""
+        for rank in sorted(ranks):
+            refusal = self._read(rank)
+            if refusal is not None and not self._is_stale(refusal, now):
+                return RefusingWorker(rank, refusal.message)
+        return None
+
+    def _is_stale(self, refusal: Refusal, now: float) -> bool:
+        alive_at = self._alive_at_by_refusal.get(refusal, refusal.at)
+        if now > alive_at + STALE_SECONDS:
+            return True
+
+        if processes.is_alive(refusal.pid):  # it may take minutes to exit, as while it uploads its logs
+            self._alive_at_by_refusal[refusal] = now
+        return False
