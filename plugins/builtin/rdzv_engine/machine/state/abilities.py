@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from enum import IntEnum
 
-MINOR = 14
+MINOR = 15
 """The minor version that this code knows."""
 
 
