@@ -13,6 +13,7 @@ import pytest
 from rdzv_core.worker.checkpoints import find_latest
 from rdzv_launcher.worker import mounts
 from rdzv_launcher.worker.checkpoints.layout import Name
+from rdzv_launcher.worker.refusal import TrainingRefused
 from rdzv_launcher.worker.trainer_checkpoints.huggingface import latest as huggingface_latest
 from rdzv_launcher.worker.trainer_checkpoints.lightning import latest as lightning_latest
 from tests.launcher.worker.checkpoints.jobs import Job, create, steps_in
@@ -48,13 +49,15 @@ def test_a_disk_gets_no_probe(tmp_path, read):
     assert (read(tmp_path), tmp_path.stat().st_mtime) == (None, 0)
 
 
-def test_a_job_on_a_disk_looks_at_its_mount_once_and_leaves_only_checkpoints(tmp_path, monkeypatch):
+def test_a_job_on_a_disk_looks_at_its_mount_only_at_its_start_and_leaves_only_checkpoints(tmp_path, monkeypatch):
     create(tmp_path, f"{NAME}/ranks-done/")
     monkeypatch.setattr(mounts, "read_type", read_type := Mock(return_value="ext4"))
 
-    latest = Job(tmp_path, keep=1).train(30).finish()
+    job = Job(tmp_path, keep=1).train(1)
+    read_type.reset_mock()
+    latest = job.train(30).finish()
 
-    assert (read_type.call_count, list(tmp_path.iterdir())) == (1, [latest])
+    assert (read_type.call_count, list(tmp_path.iterdir())) == (0, [latest])
 
 
 @pytest.mark.parametrize("read", READERS)
@@ -216,11 +219,25 @@ def test_forbidden_deletions_warn_once_and_are_made_up_for(tmp_path, monkeypatch
     assert steps_in(tmp_path) == [150]
 
 
-@pytest.mark.parametrize(("kind", "warnings"), [("fuse.rclone", 1), ("fuse.s3fs", 0)])
-def test_only_rclone_gets_a_warning(tmp_path, monkeypatch, caplog, kind, warnings):
-    monkeypatch.setattr(mounts, "read_type", lambda _: kind)
+@pytest.mark.parametrize(
+    ("kind", "keep", "steps", "is_refused"),
+    [
+        ("fuse.rclone", 1, 30, True),
+        ("fuse.rclone", None, 30, False),
+        ("fuse.rclone", 1, 20, False),  # an evaluation
+        ("fuse.s3fs", 1, 30, False),
+    ],
+)
+def test_only_a_job_that_deletes_on_rclones_cache_is_refused(tmp_path, monkeypatch, kind, keep, steps, is_refused):
+    """A disk can shorten a file, as that cache can. test_rclone.py has the real mount."""
     Job(tmp_path).train(20).finish()
-    assert caplog.text.count("--vfs-cache-mode") == warnings
+    monkeypatch.setattr(mounts, "read_type", lambda _: kind)
+
+    with pytest.raises(TrainingRefused, match="cache-mode=off, or pass keep=None") if is_refused else nullcontext():
+        Job(tmp_path, keep=keep).train(steps).finish()
+
+    assert steps_in(tmp_path)[-1] == (20 if is_refused else steps)
+    assert not list(tmp_path.glob(".probe-*"))
 
 
 @pytest.mark.parametrize("read", READERS[1:])

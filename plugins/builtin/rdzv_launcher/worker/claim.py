@@ -1,24 +1,28 @@
 """Keeps a second job from training in the folder of a live one. Each would resume from the other's model.
 
-While it trains, rank 0 has a *claim*: it locks an empty file, and a thread keeps changing that file's time. Only both
-together count, because a frozen job keeps its lock, and so does a host without power on NFS. In any doubt, the new job
-goes on.
+While it trains, rank 0 has a *claim*: it locks an empty file, and a thread keeps changing that file's time, its *beat*.
+Only both together count, because a frozen job keeps its lock, and so does a host without power on NFS. In any doubt,
+the new job goes on. See "One job in a folder" in ``docs/internals/checkpoints.md``.
 """
 
 from __future__ import annotations
 
 import errno
 import logging
+import math
 import os
 import secrets
 import socket
+import stat
 import threading
 from contextlib import suppress
+from enum import Enum, auto
 from pathlib import Path
 from time import monotonic, sleep
 from urllib.parse import quote, unquote
 
-from rdzv_launcher.worker import _public
+from rdzv_launcher.worker import _note, _pause_steps, _public, _slot, notes
+from rdzv_launcher.worker.board import AT, PAUSE
 from rdzv_launcher.worker.mounts import Mount
 from rdzv_launcher.worker.refusal import TrainingRefused
 
@@ -26,97 +30,213 @@ logger = logging.getLogger("rdzv_core.worker")
 
 PREFIX = "_trains-"
 """How the name of a claim begins. Transformers uploads no name with a leading underscore to the hub."""
+SUFFIX = ".lock"
+"""By this, ``rdzv drill`` knows that the file is no part of a checkpoint."""
 
 BEAT_SECONDS = 2.0
 SILENT_SECONDS = 10.0
-"""A job whose claim does not change for so long counts as dead."""
+"""A job whose beat stands still for so long counts as dead."""
 PATIENCE_SECONDS = 60.0
 """How long a new job waits for a live one. A requeue may start while the old job still has its grace period."""
 
-_held: dict[str, _Claim] = {}
+_IS_LOCKED = (errno.EAGAIN, errno.EACCES)
+
+_held: dict[Path, _Claim] = {}
 """The claims of this process, by the real path of their folder."""
 
 
+class Verdict(Enum):
+    """What a new job concludes from the locked claim of another job."""
+
+    UNDECIDED = auto()
+    DEAD = auto()
+    ALIVE = auto()
+
+
+def judge(*, seconds_watched: float, last_beat_after: float) -> Verdict:
+    """Both times count from the first look, so no clocks of two hosts are compared. Without a beat, pass 0."""
+    if last_beat_after >= PATIENCE_SECONDS:  # an earlier beat may have been the job's last
+        return Verdict.ALIVE
+    if seconds_watched - last_beat_after >= SILENT_SECONDS:
+        return Verdict.DEAD
+    return Verdict.UNDECIDED
+
+
 def claim(folder: Path) -> None:
-    """On rank 0: a training begins in this folder. Wait while another job trains there, and announce that pause.
+    """On rank 0: a training begins in this folder, which must exist. A further call does nothing.
+
+    While another job trains there, wait, and announce that pause. Workers of one run never wait for each other.
 
     Raises:
         TrainingRefused: The other job has shown life for a whole minute.
     """
-    key = os.path.realpath(folder)
-    if key in _held or Mount(folder).is_fuse:  # a bucket has no locks between hosts
+    real_folder = Path(os.path.realpath(folder))
+    if real_folder in _held or Mount(real_folder).is_fuse:  # a bucket has no locks between hosts
         return
 
-    refuse_at = monotonic() + PATIENCE_SECONDS
-    with suppress(OSError, ImportError):
-        # Claim first, and look then, so that of two jobs that start together, at least one sees the other.
-        _held[key] = _Claim(Path(key))
-        for rival in sorted(Path(key).glob(f"{PREFIX}*")):
-            if _job_of(rival) != _own_job() and _outlives(rival, refuse_at):
-                release(folder)
-                raise TrainingRefused(
-                    f"Another job ({unquote(_job_of(rival))}) trains in {folder}, and each job would resume from the "
-                    "other's model. Give this job its own folder."
-                )
+    dead: set[Path] = set()  # we may not be allowed to delete them
+    with suppress(OSError, ImportError):  # the folder is read-only or full, or the system has no locks
+        while True:
+            # Claim first, and look then, so that of two jobs that start together, at least one sees the other.
+            _held[real_folder] = own = _Claim(real_folder)
+            rival = _find_rival(real_folder, ignored={own.path, *dead})
+            if rival is None:
+                return
+
+            release(real_folder)  # or two such jobs would refuse each other
+            _await_end(rival)
+            dead.add(rival)
 
 
 def release(folder: Path) -> None:
     """The training has ended, so another job may go on from its result. Without a claim, this does nothing."""
-    if own := _held.pop(os.path.realpath(folder), None):
+    if own := _held.pop(Path(os.path.realpath(folder)), None):
         own.end()
 
 
-class _Claim:
-    def __init__(self, folder: Path) -> None:
-        import fcntl
+# --- the claim of this job
 
-        self.path = folder / f"{PREFIX}{_own_job()}-{secrets.token_hex(8)}"
-        self._descriptor = os.open(self.path, os.O_RDONLY | os.O_CREAT, 0o666)
-        with suppress(OSError):
-            fcntl.lockf(self._descriptor, fcntl.LOCK_SH | fcntl.LOCK_NB)
+
+class _Claim:
+    """The lock is a POSIX lock, which a fork does not inherit. So a DataLoader's process cannot outlast it."""
+
+    def __init__(self, folder: Path) -> None:
+        self.path = folder / f"{PREFIX}{_own_job()}-{secrets.token_hex(8)}{SUFFIX}"
         self._has_ended = threading.Event()
+        self._descriptor_in_use = threading.RLock()  # the garbage collector may call end() within a beat
+
+        # Only for reading, because the launcher takes a file that is open for writing for a possible save.
+        self.descriptor = os.open(self.path, os.O_RDONLY | os.O_CREAT, 0o666)
+        try:
+            _return_delegation(self.descriptor)
+            self._lock()
+        except (OSError, ImportError):
+            self.end()
+            raise
         threading.Thread(target=self._beat, name="rdzv-claim", daemon=True).start()
 
     def end(self) -> None:
-        self._has_ended.set()
-        with suppress(OSError):
-            self.path.unlink()
+        """Close the file first. NFS would otherwise keep it under another name."""
+        with self._descriptor_in_use, suppress(OSError):
+            self._has_ended.set()
+            os.close(self.descriptor)
+        _delete(self.path)
+
+    def _lock(self) -> None:
+        import fcntl  # Windows lacks it
+
+        try:
+            fcntl.lockf(self.descriptor, fcntl.LOCK_SH | fcntl.LOCK_NB)
+        except OSError as error:
+            if error.errno not in _IS_LOCKED:  # else another job is just testing the lock
+                raise
 
     def _beat(self) -> None:
         while not self._has_ended.wait(BEAT_SECONDS):
-            with suppress(OSError):
-                os.utime(self._descriptor)
-        os.close(self._descriptor)
+            with self._descriptor_in_use, suppress(OSError):
+                if not self._has_ended.is_set():
+                    os.utime(self.descriptor)
+                    self._lock()  # a process loses its lock whenever it closes the file, as when it copies the folder
+
+
+def _return_delegation(descriptor: int) -> None:
+    """NFS 4 may delegate an open file to this host. If the host then lost power, a requeue could not open it for 90 s.
+
+    Linux returns a delegation when the file's mode is set, even to the same value.
+    """
+    with suppress(OSError, AttributeError):  # not every system has modes
+        os.fchmod(descriptor, stat.S_IMODE(os.fstat(descriptor).st_mode))
 
 
 def _own_job() -> str:
-    job = os.environ.get("TORCHELASTIC_RUN_ID") or f"process {os.getpid()} on {socket.gethostname()}"
+    """Return this job's name, as it stands in the name of a file."""
+    job = os.environ.get("TORCHELASTIC_RUN_ID") or f"process-{os.getpid()}-on-{socket.gethostname()}"
     return quote(job, safe="")[:150]
+
+
+def _forget_claims() -> None:
+    """In a fork, which must neither release the claims of its parent nor keep their files open."""
+    while _held:
+        with suppress(OSError):
+            os.close(_held.popitem()[1].descriptor)
+
+
+if hasattr(os, "register_at_fork"):
+    os.register_at_fork(after_in_child=_forget_claims)
+
+
+# --- the claims of other jobs
+
+
+def _find_rival(folder: Path, ignored: set[Path]) -> Path | None:
+    """Return a locked claim of another job, if there is one."""
+    for path in sorted(set(folder.glob(f"{PREFIX}*{SUFFIX}")) - ignored):
+        if _read_beat_or_delete(path) is not None and _job_of(path) != _own_job():
+            return path
+    return None
 
 
 def _job_of(path: Path) -> str:
     return path.name.removeprefix(PREFIX).rpartition("-")[0]
 
 
-def _read_beat(path: Path) -> int | None:
-    with suppress(OSError), path.open("r+b") as file:
-        try:
-            os.lockf(file.fileno(), os.F_TLOCK, 0)
-        except OSError as error:
-            return os.fstat(file.fileno()).st_mtime_ns if error.errno in (errno.EAGAIN, errno.EACCES) else None
+def _read_beat_or_delete(path: Path) -> int | None:
+    """Return the file's time if it is known to be locked. Delete it if it is known to be free: its job was killed."""
+    try:
+        with path.open("r+b") as file:  # opening it makes NFS ask its server for the time
+            beat = os.fstat(file.fileno()).st_mtime_ns
+            try:
+                os.lockf(file.fileno(), os.F_TLOCK, 0)
+            except OSError as error:
+                return beat if error.errno in _IS_LOCKED else None
+    except OSError:  # it is gone, or belongs to another user
+        return None
+
+    _delete(path)
     return None
 
 
-def _outlives(rival: Path, refuse_at: float) -> bool:
-    last_beat, changed_at = _read_beat(rival), monotonic()
-    if last_beat is not None:
-        _public().progress(pause=2 * PATIENCE_SECONDS)
-    while last_beat is not None and monotonic() < changed_at + SILENT_SECONDS:
-        if monotonic() > refuse_at:
-            return True
-        sleep(0.5)
-        if (beat := _read_beat(rival)) != last_beat:
-            last_beat, changed_at = beat, monotonic()
+def _await_end(rival: Path) -> None:
+    """Wait until the job of this claim has ended or is dead, and raise if it lives on."""
+    folder, job = rival.parent, unquote(_job_of(rival))
+    _announce_pause(PATIENCE_SECONDS + 2 * SILENT_SECONDS)
+    logger.info("Another job (%s) may still train in %s. Waiting up to %.0f s for it.", job, folder, PATIENCE_SECONDS)
+
+    began_at = last_beat_at = monotonic()
+    last_beat = _read_beat_or_delete(rival)
+    while True:
+        # By chance, one of two jobs that have both stepped back comes first.
+        sleep(BEAT_SECONDS * (1 + secrets.randbelow(100)) / 400)
+        looked_at = monotonic()  # before the look, so that a slow look makes no live job seem silent
+        beat = _read_beat_or_delete(rival)
+        if beat is None:
+            return
+        if beat != last_beat:
+            last_beat, last_beat_at = beat, monotonic()
+
+        verdict = judge(seconds_watched=looked_at - began_at, last_beat_after=last_beat_at - began_at)
+        if verdict is Verdict.DEAD:
+            _delete(rival)  # or each restart of this job would wait for it again
+            return
+        if verdict is Verdict.ALIVE:
+            raise TrainingRefused(
+                f"Another job ({job}) trains in {folder}, and each job would resume from the other's model. "
+                "Give this job its own folder."
+            )
+
+
+def _announce_pause(seconds: float) -> None:
+    """Add these seconds to the time that the worker has. A plain ``progress()`` would cut a longer pause short."""
+    slot = _slot()
+    if slot is None:
+        return
+
+    rest_of_own_pause = max(_note()[notes.PAUSED_UNTIL] - monotonic(), 0.0)
+    seconds_for_step = max(slot[PAUSE], 0.0) if slot[AT] else math.inf  # before the first call, there is no limit
+    _public().progress(pause=seconds + rest_of_own_pause)
+    _pause_steps(seconds + seconds_for_step)
+
+
+def _delete(path: Path) -> None:
     with suppress(OSError):
-        rival.unlink()
-    return False
+        path.unlink()

@@ -1,0 +1,250 @@
+"""Which of two jobs may train in a folder. The jobs are real processes, with shorter times."""
+
+from __future__ import annotations
+
+import math
+import os
+import signal
+import subprocess
+import sys
+from contextlib import ExitStack, suppress
+from pathlib import Path
+from unittest.mock import Mock
+
+import pytest
+from rdzv_testing.suite import eventually
+
+from rdzv_core.worker.checkpoints import find_latest
+from rdzv_launcher import worker
+from rdzv_launcher.worker import claim, mounts, notes
+from rdzv_launcher.worker.board import AT, PAUSE
+from rdzv_launcher.worker.claim import Verdict
+from tests.launcher.worker.checkpoints.jobs import Job
+
+WAITING = "may still train"
+ENDLESS = 600
+"""The patience of a job that must not be refused, however busy the machine is."""
+
+
+@pytest.mark.parametrize(
+    ("seconds_watched", "last_beat_after", "verdict"),
+    [
+        (9.9, 0, Verdict.UNDECIDED),
+        (10, 0, Verdict.DEAD),  # frozen, or without power
+        (30, 21, Verdict.UNDECIDED),  # a slow server
+        (30, 20, Verdict.DEAD),
+        (59, 59, Verdict.UNDECIDED),  # a long grace period
+        (68, 59, Verdict.UNDECIDED),  # it may have frozen in the last second
+        (69, 59, Verdict.DEAD),
+        (60, 60, Verdict.ALIVE),
+        (68, 68, Verdict.ALIVE),
+    ],
+)
+def test_only_a_beat_after_a_whole_minute_shows_a_live_job(seconds_watched, last_beat_after, verdict):
+    assert claim.judge(seconds_watched=seconds_watched, last_beat_after=last_beat_after) is verdict
+
+
+@pytest.mark.parametrize(
+    ("announce", "own_pause", "seconds_for_step"),
+    [
+        (lambda: None, 80, math.inf),  # a trainer may skip batches for an hour before its first one
+        (lambda: worker.progress(1), 80, 80),
+        (lambda: worker.progress(pause=7200), 7280, 7280),
+        (lambda: worker._pause_steps(1800), 80, 1880),
+    ],
+    ids=["no call", "a step", "the script's pause", "a callback's pause"],
+)
+def test_the_pause_of_a_wait_shortens_no_other(monkeypatch, announce, own_pause, seconds_for_step):
+    slot, note = [0.0] * 8, [0.0] * 8
+    for module in (worker, claim):
+        monkeypatch.setattr(module, "_slot", lambda: slot)
+        monkeypatch.setattr(module, "_note", lambda: note)
+        monkeypatch.setattr(module, "monotonic", lambda: 1000.0)
+
+    announce()
+    claim._announce_pause(80)
+
+    assert (note[notes.PAUSED_UNTIL] - 1000, slot[AT], slot[PAUSE]) == (own_pause, 1000, seconds_for_step)
+
+
+def claims_in(folder):
+    return sorted(folder.glob(f"{claim.PREFIX}*"))
+
+
+@pytest.mark.parametrize("run_id", ["job", "team/a-b c", "ä" * 300])
+def test_each_name_of_a_folder_has_the_same_claim(tmp_path, monkeypatch, run_id):
+    monkeypatch.setenv("TORCHELASTIC_RUN_ID", run_id)
+    (tmp_path / "link").symlink_to(tmp_path)
+
+    claim.claim(tmp_path)
+    claim.claim(tmp_path / "link")
+    assert len(claims_in(tmp_path)) == 1
+
+    claim.release(tmp_path / "link")
+    assert claims_in(tmp_path) == []
+    claim.release(tmp_path)
+
+
+def test_a_job_has_its_claim_only_while_it_trains(tmp_path):
+    job = Job(tmp_path)
+    counts = [len(claims_in(tmp_path))]
+    for go_on in (lambda: job.train(1), job.finish, lambda: job.checkpoints.save(1), job.finish):
+        go_on()
+        counts.append(len(claims_in(tmp_path)))
+    assert counts == [0, 1, 0, 1, 0]
+
+
+def test_a_bucket_gets_no_claim(tmp_path, monkeypatch):
+    monkeypatch.setattr(mounts, "read_type", lambda _: "fuse.s3fs")
+    claim.claim(tmp_path)
+    assert claims_in(tmp_path) == []
+
+
+def test_the_claim_of_another_user_is_neither_awaited_nor_deleted(tmp_path, monkeypatch):
+    foreign = tmp_path / f"{claim.PREFIX}other-1{claim.SUFFIX}"
+    foreign.touch()
+    monkeypatch.setattr(Path, "open", Mock(side_effect=PermissionError))
+
+    claim.claim(tmp_path)
+    claim.release(tmp_path)
+
+    assert claims_in(tmp_path) == [foreign]
+
+
+class Process:
+    """Drives claiming_job.py."""
+
+    def __init__(self, folder: Path, log: Path, run_id: str | None, patience: float) -> None:
+        self.log = log
+        command = [sys.executable, Path(__file__).with_name("claiming_job.py"), folder, str(patience)]
+        environment = {**os.environ, "TORCHELASTIC_RUN_ID": run_id} if run_id else None
+        with log.open("w") as errors:
+            pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "stderr": errors}
+            self.popen = subprocess.Popen(command, env=environment, text=True, start_new_session=True, **pipes)
+        assert self.answer() == "ready", log.read_text()
+
+    def send(self, command: str) -> None:
+        print(command, file=self.popen.stdin, flush=True)
+
+    def answer(self) -> str:
+        return self.popen.stdout.readline().strip()
+
+    def do(self, command: str) -> str:
+        self.send(command)
+        return self.answer()
+
+    def has_waited(self) -> bool:
+        return WAITING in self.log.read_text()
+
+    def kill(self) -> None:
+        """Its forks live on."""
+        self.popen.kill()
+        self.popen.wait()
+
+    def freeze(self) -> None:
+        self.popen.send_signal(signal.SIGSTOP)
+
+    def clean_up(self) -> None:
+        with self.popen, suppress(ProcessLookupError):
+            os.killpg(self.popen.pid, signal.SIGKILL)
+
+
+@pytest.fixture
+def folder(tmp_path):
+    return tmp_path / "checkpoints"
+
+
+@pytest.fixture
+def start(tmp_path, folder):
+    with ExitStack() as stack:
+
+        def start(run_id, patience=ENDLESS):
+            process = Process(folder, tmp_path / f"log-{len(list(tmp_path.iterdir()))}", run_id, patience)
+            stack.callback(process.clean_up)
+            return process
+
+        yield start
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("first_id", "second_id", "deed"),
+    [("first", "second", "train"), (None, None, "train"), ("first", "second", "fork_and_exit")],
+)
+def test_a_second_job_is_refused_before_it_saves_or_deletes(start, folder, first_id, second_id, deed):
+    first = start(first_id)
+    first.do("train")
+    first.do(deed)
+    latest, claims = find_latest(folder), claims_in(folder)
+
+    answer = start(second_id, patience=0.3).do("train")
+
+    assert answer.startswith(f"refused: Another job ({first_id or f'process-{first.popen.pid}-on-'}")
+    assert f"trains in {folder}" in answer
+    assert sorted(folder.iterdir()) == [*claims, latest]
+    assert first.do("train") == "trained"
+
+
+@pytest.mark.slow
+def test_a_job_that_has_read_its_own_folder_is_protected_again_after_a_beat(start, folder):
+    first = start("first")
+    first.do("train")
+    first.do("read_the_folder")
+    [file] = claims_in(folder)
+    beats = set()
+    eventually("two beats", lambda: beats.add(file.stat().st_mtime_ns) or len(beats) > 2)
+
+    assert start("second", patience=0.3).do("train").startswith("refused")
+
+
+@pytest.mark.slow
+def test_of_jobs_that_start_together_exactly_one_trains(start):
+    jobs = [start(f"job-{number}", patience=0.5) for number in range(3)]
+    for job in jobs:
+        job.send("train")
+    assert sorted(job.answer().partition(":")[0] for job in jobs) == ["refused", "refused", "trained"]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "end", [Process.kill, Process.freeze, lambda job: job.do("finish")], ids=["kill", "freeze", "finish"]
+)
+def test_a_requeue_trains_as_soon_as_the_old_job_ends_or_freezes(start, folder, end):
+    old, requeued = start("old"), start("requeued")
+    old.do("train")
+    requeued.send("train")
+    eventually("the wait", requeued.has_waited)
+
+    end(old)
+
+    assert requeued.answer() == "trained"
+    assert [claim._job_of(path) for path in claims_in(folder)] == ["requeued"], "its restarts need not wait again"
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("next_id", "end"),
+    [
+        ("old", lambda job: None),
+        ("old", Process.freeze),
+        ("new", Process.kill),
+        ("new", lambda job: job.do("fork_a_loader") and job.kill()),
+        ("new", lambda job: job.do("finish")),
+    ],
+    ids=["replaced", "replaced and frozen", "killed", "its loader lives on", "exports its model"],
+)
+def test_a_successor_does_not_wait(start, next_id, end):
+    old = start("old")
+    old.do("train")
+    end(old)
+
+    successor = start(next_id)
+
+    assert (successor.do("train"), successor.has_waited()) == ("trained", False)
+
+
+@pytest.mark.slow
+def test_without_locks_a_job_trains_and_leaves_no_file(start, folder):
+    job = start("job")
+    job.do("lose_locks")
+    assert (job.do("train"), claims_in(folder)) == ("trained", [])
