@@ -11,7 +11,7 @@ import json
 import math
 import pickle
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack
 from dataclasses import asdict, dataclass, field
 from functools import partial
 from itertools import chain, islice
@@ -47,7 +47,9 @@ class Position:
     """By the number of a loader with a state: right before Lightning drew the epoch's order for it."""
     before_prefetch: Snapshot = field(default_factory=dict)
     """Before Lightning fetched a batch ahead, which a resume fetches again."""
-    loader_states: str = ""
+    loader_states: str | None = None
+    are_states_of_last_epoch: bool = False
+    """A resume repeats the epoch's first batch, which Lightning fetches from a stream while it starts the loader."""
     has_validation_loaders: bool = False
     has_validated: bool = False
     """A sanity check counts too."""
@@ -63,10 +65,12 @@ class Position:
 
     def read_loader_states(self) -> list[Any] | None:
         """Return this rank's states; None if it has sent none, or if they contain classes that nobody has allowed."""
-        if self.loader_states:
-            with suppress(pickle.UnpicklingError):
-                return list(torch.load(io.BytesIO(base64.b64decode(self.loader_states)), weights_only=True))
-        return None
+        if self.loader_states is None:
+            return None
+        try:
+            return list(torch.load(io.BytesIO(base64.b64decode(self.loader_states)), weights_only=True))
+        except pickle.UnpicklingError:
+            return None
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -89,7 +93,12 @@ class Positions:
         self._within_step: dict[str, Snapshot] = {}
         self._bookmarks: dict[int, _Bookmark] = {}
         """By count."""
+        self._states_before_start = pickle.dumps([])
         self.has_validated = False
+
+    @property
+    def _is_stream(self) -> bool:
+        return bool(self._loop.trainer.num_training_batches == math.inf)
 
     # --- following
 
@@ -106,8 +115,10 @@ class Positions:
             self._before_draws[number] = self._take_snapshot()
         draw()
 
-    def note_before_start(self) -> None:
+    def note_before_start(self, *, have_loaders_run: bool) -> None:
         """The loaders are about to start an epoch."""
+        needs_states = have_loaders_run and self._is_stream and self._loop.trainer.accumulate_grad_batches > 1
+        self._states_before_start = pickle.dumps(self._loop.read_loader_states() if needs_states else [])
         self._before_start = self._take_snapshot()
         self._bookmarks = {}
 
@@ -137,6 +148,9 @@ class Positions:
         count = min(map(int, within_step), default=loop.batch_count)
 
         bookmark = None if loop.is_last_batch else self._bookmarks.get(count)
+        is_before_start = count == 0 and self._is_stream
+        if is_before_start:
+            bookmark = _Bookmark(pickled_states=self._states_before_start, before_prefetch={})
         states = loop.read_loader_states() if bookmark is None else pickle.loads(bookmark.pickled_states)  # noqa: S301
         is_order_drawn = not all(map(loaders.has_fixed_order, loop.loaders))
 
@@ -148,6 +162,7 @@ class Positions:
             before_draws=self._before_draws,
             before_prefetch={} if bookmark is None else bookmark.before_prefetch,
             loader_states=self._encode(states),
+            are_states_of_last_epoch=is_before_start,
             has_validation_loaders=bool(loop.validation_loaders),
             has_validated=self.has_validated,
         )
@@ -162,13 +177,13 @@ class Positions:
             )
             self._bookmarks[loop.batch_count + loop.prefetched_count] = bookmark
 
-    def _encode(self, states: list[Any]) -> str:
-        if not states:
-            return ""
+    def _encode(self, states: list[Any]) -> str | None:
+        if not any(map(loaders.has_state, self._loop.loaders)):
+            return None
         file = io.BytesIO()
-        torch.save(states, file)
+        torch.serialization.save(states, file)  # a script may have replaced torch.save, to follow its checkpoints
         is_too_large = file.tell() > _MOST_STATE_BYTES and not self._loop.trainer.is_global_zero
-        return "" if is_too_large else base64.b64encode(file.getvalue()).decode()
+        return None if is_too_large else base64.b64encode(file.getvalue()).decode()
 
     # --- going back
 
@@ -194,6 +209,10 @@ class Positions:
 
         for loader in loop.loaders:
             loaders.set_epoch(loader, loop.trainer.current_epoch)
+        if position.are_states_of_last_epoch:
+            self.restore_generators(position.before_start)
+            return self.begin_epoch(states, 0)
+
         loop.load_loader_states(states)
         rests = [loaders.RestOfEpoch(loader, self._count_skipped(loader)) for loader in skipping]
 
@@ -216,9 +235,11 @@ class Positions:
 
     def begin_epoch(self, states: list[Any], batches_before: int) -> list[Iterator[Any]]:
         """Start the loaders as if they had given ``batches_before`` batches in the last epoch. Return the passes."""
-        self.note_before_start()
-        for loader in filter(loaders.keeps_processes, self._loop.loaders):
-            iter(loader)  # its processes were running, and their start draws a seed
+        self.note_before_start(have_loaders_run=False)
+        self._states_before_start = pickle.dumps(states)
+        for loader in self._loop.loaders:
+            if loaders.keeps_processes(loader) and self._loop.trainer.current_epoch > 0:
+                iter(loader)  # its processes were running, and their start draws a seed
         self._loop.load_loader_states(states)
 
         at_their_end = []
@@ -234,9 +255,9 @@ class Positions:
 
     def _was_used_up(self, loader: Any, batch_count: int) -> bool:
         """With a limit, an epoch ends before the loader's last batch."""
-        if length(loader):
-            return batch_count >= len(loader)
-        return bool(self._loop.trainer.num_training_batches == math.inf)
+        if self._is_stream:
+            return True
+        return 0 < length(loader) <= batch_count
 
     def _start_at_end(self, loader: Any) -> Iterator[Any]:
         """At the end of an epoch, some loaders take their state for the next epoch, and others for an empty rest."""

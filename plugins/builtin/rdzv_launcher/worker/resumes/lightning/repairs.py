@@ -194,7 +194,7 @@ class Repairs:
 
         self._return = None  # the script reloads its loaders for this epoch, and the new ones have no past
         load()
-        self._positions.note_before_start()
+        self._positions.note_before_start(have_loaders_run=False)
 
     def _start_training(self, start: Call) -> None:
         start()  # its hooks see what they would see without us, and may draw random numbers
@@ -235,7 +235,7 @@ class Repairs:
             self._positions.note_after_start()
         else:
             if self._trainer.current_epoch > 0:
-                self._positions.note_before_start()
+                self._positions.note_before_start(have_loaders_run=True)
             start(fetcher)
             self._positions.note_after_start()
 
@@ -315,10 +315,10 @@ class Repairs:
         """Put the loop where the checkpoint was saved, and do what Lightning does there without a hook."""
         loop = self._loop
         position = self._find_position(entry)
-        own_states = None if position is None else position.read_loader_states()
         is_continued = self._is_epoch_continued(entry, progress)
-        loads_states = is_continued or own_states is not None or loop.is_restarting
-        states = (own_states or progress.loader_states) if loads_states else []
+        states = None if position is None else position.read_loader_states()
+        if states is None:
+            states = progress.loader_states if is_continued or loop.is_restarting else []
 
         # With more ranks, an epoch has fewer batches. At least one must come, or the epoch would lack its validation.
         saved_count = progress.batch_count
