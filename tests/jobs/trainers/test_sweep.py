@@ -37,27 +37,27 @@ class Known(NamedTuple):
 KNOWN = {
     "lightning": [
         Known(
-            {Verdict.GOES_BACK, Verdict.DESTROYS},
-            r".*(default folder|another folder|another extension|logger's folder|subfolder in the name).*"
-            r"|(moved, )?a slash in a metric(, link)?",
-            "We look only for *.ckpt directly in one folder. Each fit() warns.",
+            {Verdict.IS_REFUSED},
+            r".*(another folder|another extension|subfolder in the name).*|(moved, )?a slash in a metric(, link)?",
+            "We look only for *.ckpt directly in one folder.",
         ),
-        Known({Verdict.GOES_BACK}, "never resumes", "The script has chosen step 0."),
+        Known({Verdict.IS_REFUSED}, "only weights.*", "No restart could resume."),
+        Known({Verdict.IS_REFUSED}, "never resumes", "The script would start over."),
         Known(
             {Verdict.FAILS},
-            "only weights|best weights, then last|a slash in a metric, link",
-            "The folder has only weights, or only a broken link. Lightning alone starts over.",
+            "best weights, then last",
+            "The folder has only weights. Lightning alone starts over.",
         ),
         Known(
             {Verdict.GOES_BACK_SILENTLY},
             "a save at an exception elsewhere",
             "We miss the one save that the fault itself has caused. It may contain half an update.",
         ),
-        Known({Verdict.GOES_BACK_SILENTLY}, ".*copied without times", "The times are how a user goes back."),
     ],
     "transformers": [
         Known({Verdict.SKIPS_A_SAVE}, ".*", "Without its mark, nothing shows that our save has reached the disk."),
-        Known({Verdict.GOES_BACK}, "never resumes", "The script has chosen step 0."),
+        Known({Verdict.IS_REFUSED}, "never resumes", "The script would start over."),
+        Known({Verdict.IS_REFUSED}, "limit 2, only the model", "A restart would reset the optimizer."),
         Known(
             {Verdict.TAKES_INCOMPLETE},
             "limit [12], (a callback's file|two ranks)|a callback's file in the first save",
@@ -75,12 +75,6 @@ KNOWN = {
         ),
     ],
 }
-
-ALWAYS_WARNED = ("only weights", "saves in another folder, the best and its last here")
-"""Set-ups whose names begin like this get a warning even if the restart loses nothing.
-
-The warning for the second does not depend on Lightning's version, although 2.5.0 loses no step there.
-"""
 
 IN_CI = {
     "lightning": ["last, then best weights", "defaults, link", "a slash in a metric", "home", "never resumes"],
@@ -145,7 +139,7 @@ def test_a_restart_loses_at_most_the_interrupted_save(tmp_path, trainer, names):
         is_troubled = any(is_known(trainer, restart, verdict) for verdict in judge(restart) - {Verdict.SKIPS_A_SAVE})
         if restart.kill == "the end" and not is_troubled and restart.setup not in ("a cut file", "power loss"):
             assert not judge(restart), restart
-            assert bool(restart.warnings) == restart.setup.startswith(ALWAYS_WARNED), restart
+            assert not restart.warnings, restart
 
 
 SOUND = Restart(
@@ -172,6 +166,8 @@ SOUND = Restart(
         ({"began": 0, "last_finished_save": 0, "began_alone": 0, "after": [4, 6, 8]}, ["STARTS_OVER_SILENTLY"]),
         ({"before": [4, 6]}, ["TAKES_INCOMPLETE"]),
         ({"began": None}, ["FAILS"]),
+        ({"began": None, "error": "TrainingRefused: text", "after": [4, 6, 8]}, ["IS_REFUSED"]),
+        ({"began": None, "error": "TrainingRefused: text"}, ["DESTROYS"]),
         ({"began": None, "began_alone": None}, []),
         ({"rollback_to": 4}, ["WRONG_ROLLBACK"]),
     ],

@@ -86,7 +86,9 @@ class Trainer:
             },
             "rdzv_launcher.worker.lightning": {"RendezvousCallback": Trainer},  # only its base class is read
             "lightning.pytorch": {"Callback": object},
-            "lightning.pytorch.callbacks": {kind.__name__: kind for kind in (LearningRateFinder, OnExceptionCheckpoint)},
+            "lightning.pytorch.callbacks": {
+                kind.__name__: kind for kind in (LearningRateFinder, OnExceptionCheckpoint)
+            },
             "lightning.pytorch.plugins": {kind.__name__: kind for kind in (TorchCheckpointIO, AsyncCheckpointIO)},
         }
         self.callback = load_callback(monkeypatch, "lightning", modules).AtomicCheckpoints(folder)

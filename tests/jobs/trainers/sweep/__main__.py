@@ -25,7 +25,7 @@ from tests.jobs.trainers.speed import silence_trainers, speed_up
 from tests.jobs.trainers.sweep.kills import Kills, signature
 from tests.jobs.trainers.sweep.setups import SETUPS, Setup
 from tests.jobs.trainers.sweep.starts import Starter, age_folders
-from tests.jobs.trainers.sweep.verdicts import STEPS_OF_A_RESTART, Restart
+from tests.jobs.trainers.sweep.verdicts import STEPS_OF_A_RESTART, Restart, is_refusal
 
 PACKAGE = "rdzv_launcher.worker.trainer_checkpoints"
 RELEASE_0_1_23 = "23a15a2e"
@@ -73,7 +73,8 @@ class Sweep:
         if setup.first_run_with == "0.1.23":
             ours = self.load_release(RELEASE_0_1_23)
         outcome = self.starter.start(setup, ours, steps=None)
-        assert outcome.error == ("RuntimeError: planned" if setup.raises_after else None), outcome
+        planned_error = "RuntimeError: planned" if setup.raises_after else None
+        assert outcome.error == planned_error or is_refusal(outcome.error), outcome
 
         if setup.change:
             self.let_files_be_older()

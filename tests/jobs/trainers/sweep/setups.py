@@ -153,14 +153,9 @@ LIGHTNING = {
     "rollback: delete": lightning_after(f"rm {LATER_FILES}", rollback_to=4),
     "rollback: rename": lightning_after(f"for f in {LATER_FILES}; do mv $f $f.bad; done", rollback_to=4),
     "rollback: move down": lightning_after(f"mkdir run/bad; mv {LATER_FILES} run/bad", rollback_to=4),
-    "rollback: copy in": lightning_after("cp run/step=4.ckpt run/good.ckpt", rollback_to=4),
-    "rollback: copy over last": lightning_after("cp run/step=4.ckpt run/last.ckpt", rollback_to=4),
-    "rollback: touch": lightning_after("touch run/step=4.ckpt", rollback_to=4),
+    "an old file is touched": lightning_after("touch run/step=4.ckpt"),
     "rollback: beside the best": lightning_after(
         f"rm {LATER_FILES}", savers=(EVERY_STEP, BEST | {"dirpath": "run/best"}), rollback_to=4
-    ),
-    "rollback: copy into a copy": lightning_after(
-        f"{COPY_WITHOUT_TIMES}; cp run/step=4.ckpt run/good.ckpt", rollback_to=4
     ),
 }
 

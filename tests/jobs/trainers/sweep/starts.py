@@ -66,7 +66,11 @@ class Starter:
         self.trainer = trainer
         self.kills = kills
         self.journal = journal
-        logging.getLogger("rdzv_core.worker").addFilter(lambda record: self.report(warning=record.getMessage()))
+        logging.getLogger("rdzv_core.worker").addFilter(self._report_warning)
+
+    def _report_warning(self, record: logging.LogRecord) -> None:
+        if record.levelno >= logging.WARNING:
+            self.report(warning=record.getMessage())
 
     def report(self, **values: object) -> None:
         with self.journal.open("a") as file:

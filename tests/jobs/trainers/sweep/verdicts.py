@@ -34,7 +34,12 @@ class Verdict(Enum):
     DESTROYS = "loses a complete checkpoint whose step it has not reached"
     TAKES_INCOMPLETE = "resumes from an incomplete checkpoint"
     FAILS = "fails, although the trainer alone starts"
+    IS_REFUSED = "is refused, and keeps its checkpoints"
     SKIPS_A_SAVE = "skips the interrupted save, which the trainer alone finds complete"
+
+
+def is_refusal(error: str | None) -> bool:
+    return (error or "").startswith("TrainingRefused")
 
 
 def judge(restart: Restart) -> set[Verdict]:
@@ -42,6 +47,9 @@ def judge(restart: Restart) -> set[Verdict]:
     began = restart.began
     if restart.rollback_to is not None:
         return set() if began == restart.rollback_to else {Verdict.WRONG_ROLLBACK}
+
+    if is_refusal(restart.error):
+        return {Verdict.IS_REFUSED if restart.after == restart.before else Verdict.DESTROYS}
 
     is_alone_sound = restart.began_alone == 0 or restart.began_alone in restart.before
     if began is None:
