@@ -54,7 +54,7 @@ spec:
                         - name: JOB_UID
                           valueFrom: {fieldRef: {fieldPath: "metadata.labels['batch.kubernetes.io/controller-uid']"}}
                         - {name: RDZV_BOOTSTRAP_PORTS, value: 29500-29509}
-                        - {name: RDZV_LEAVE_NOTICE, value: 25s}  # remove it unless you use Checkpoints, RendezvousCallback or worker.notice()
+                        - {name: RDZV_LEAVE_NOTICE, value: 25s}
                         # These timeouts end a hang, instead of a liveness probe.
                         # hang_timeout is refused if TORCH_FR_BUFFER_SIZE or TORCH_NCCL_TRACE_BUFFER_SIZE is 0.
                         - {name: RDZV_HANG_TIMEOUT, value: 5m}

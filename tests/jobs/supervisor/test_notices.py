@@ -125,6 +125,51 @@ def test_a_script_whose_flag_a_notice_sets_too_saves_before_any_sigterm(make_job
     assert "all workers have saved or ended" in job.nodes["a"].log()
 
 
+def test_a_script_that_only_handles_sigterm_gets_it_at_once_despite_leave_notice(make_job, tmp_path):
+    job = make_job("2", backend="folder", endpoint=f"{tmp_path}/rdzv", worker="saves_at_sigterm")
+    job.arguments = [str(tmp_path), "0"]
+    start_preemptible(job, by_command=False)  # the notice would outlast this test
+    job.wait(lambda: len(list(tmp_path.glob("trains-*"))) == 2, "the training")
+
+    job.nodes["b"].signal(signal.SIGTERM)
+
+    assert job.statuses("b") == {"b": 143}
+    assert [shard.read_text() for shard in tmp_path.glob("shard-*")] == ["signals: 1"] * 2
+    assert "no worker asks for notices" in job.nodes["a"].log()
+
+
+ONE_WORKER_ASKS = """
+import os, pathlib, signal, sys, time
+from rdzv_core import worker
+
+signal.signal(signal.SIGTERM, lambda *_: sys.exit(0))
+saving = pathlib.Path(os.environ["FOLDER"], "saving")
+is_asking = os.environ["ASKS"] == "yes"
+while not saving.exists():
+    if is_asking and worker.notice():
+        saving.touch()
+    pathlib.Path(os.environ["FOLDER"], f"trains-{is_asking}").touch()
+    time.sleep(0.02)
+time.sleep(0 if is_asking else 3)  # the save
+print("has saved its shard", flush=True)
+worker.saved(wait=True)
+"""
+
+
+def test_one_worker_that_asks_keeps_the_notice_for_all_even_on_a_node_without_leave_notice(make_job, tmp_path):
+    job = make_job("2", backend="folder", endpoint=f"{tmp_path}/rdzv", worker="snippet")
+    job.arguments = [ONE_WORKER_ASKS]
+    job.environment["FOLDER"] = str(tmp_path)
+    job.start("asks", ASKS="yes")
+    leaving = job.start("leaves", ASKS="no", RDZV_LEAVE_NOTICE="600")
+    job.wait(lambda: len(list(tmp_path.glob("trains-*"))) == 2, "the training")
+
+    leaving.signal(signal.SIGTERM)
+
+    assert job.statuses("leaves") == {"leaves": 143}
+    assert all("has saved its shard" in node.log() for node in job.nodes.values()), job.story()
+
+
 WATCHES_THE_ANNOUNCEMENT = """
 import os, pathlib, signal, sys, time
 import rdzv_core.worker
@@ -139,16 +184,15 @@ print("has saved its shard", flush=True)
 """
 
 
-@each_preemption
-def test_a_notice_does_not_run_a_handler_that_would_end_a_save(make_job, tmp_path, by_command):
+def test_a_notice_by_command_does_not_run_a_handler_that_would_end_a_save(make_job, tmp_path):
     job = make_job("2", backend="folder", endpoint=f"{tmp_path}/rdzv", worker="snippet")
     job.arguments = [WATCHES_THE_ANNOUNCEMENT]
     job.environment["ANNOUNCEMENT"] = str(tmp_path / "announcement")
-    start_preemptible(job, by_command=by_command)
+    start_preemptible(job, by_command=True)
     job.wait(lambda: all("has set its handler" in node.log() for node in job.nodes.values()), "the handlers")
 
     leaving = with_rank(job, 1)
-    preempt(job, leaving, by_command=by_command)
+    preempt(job, leaving, by_command=True)
     job.wait(lambda: "restarts when all workers have saved" in leaving.log(), "the notice")
     (tmp_path / "announcement").touch()
 

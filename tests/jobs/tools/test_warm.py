@@ -64,7 +64,7 @@ def test_warm_workers_get_and_give_what_cold_ones_do(make: MakeJob, tmp_path: Pa
         assert ours["variables"].keys() ^ theirs["variables"].keys() == {*WARM}
         assert {name for name, _ in theirs["variables"].items() - ours["variables"].items()} == {
             *("RANK", "GROUP_RANK", "ROLE_RANK", "TORCHELASTIC_ERROR_FILE"),
-            *("RDZV_WORKER_BOARD", "RDZV_WORKER_REMARK", "RDZV_WORKER_SAVES"),
+            *("RDZV_WORKER_BOARD", "RDZV_WORKER_REMARK", "RDZV_WORKER_SAVES", "RDZV_WORKER_REFUSAL"),
             *("PET_LOG_DIR", "RDZV_TEST_NODE", "RDZV_TEST_PROGRESS"),
         }
     for node in (warm, cold):

@@ -37,7 +37,9 @@ NOTICE = Notice("gpu-07 leaves", 130.0)
             id="the shell of the other goes on",
         ),
         pytest.param(
-            [WorkerSigns(program_ended_at=101, has_exited=True)], False, id="none is left, so they may have finished"
+            [WorkerSigns(program_ended_at=101, has_exited=True, asks_for_notices=True)],
+            False,
+            id="none is left, so they may have finished",
         ),
     ],
 )
@@ -144,3 +146,30 @@ def test_a_soft_notice_is_over_on_a_node_when_no_worker_saves(workers_by_time, r
 
 def test_node_never_reports_a_hard_notice_as_expired():
     assert out_of_time_reports({}, is_soft=False) == {}
+
+
+@pytest.mark.parametrize(
+    ("worker", "is_soft", "is_ignored"),
+    [
+        pytest.param(WorkerSigns(), False, True, id="knows no notices"),
+        pytest.param(WorkerSigns(), True, False, id="the notice is soft"),
+        pytest.param(WorkerSigns(asks_for_notices=True), False, False, id="asks"),
+        pytest.param(WorkerSigns(reported_save_at=104), False, False, id="has saved at another rank's word"),
+        pytest.param(WorkerSigns(got_sigterm=True), False, False, id="has the scheduler's SIGTERM"),
+    ],
+)
+def test_the_leader_hears_once_per_round_that_no_worker_uses_a_hard_notice(worker, is_soft, is_ignored):
+    notices = begun(Notices)
+    for _ in range(2):
+        first, second = (
+            look(notices, now, WorkerSigns(), worker, notice=NOTICE, has_soft_notice=is_soft) for now in (105, 106)
+        )
+        assert (first, second) == ([NOTICE, *[WorkersSaved(ignores_notice=True)] * is_ignored], [NOTICE])
+        list(notices.begin(Round()))
+
+
+def test_a_node_no_longer_ignores_a_notice_once_a_worker_asks():
+    notices = begun(Notices)
+    look(notices, 105, WorkerSigns(), notice=NOTICE)
+    actions = look(notices, 106, WorkerSigns(asks_for_notices=True), notice=NOTICE)
+    assert actions == [NOTICE, WorkersSaved(ignores_notice=False)]

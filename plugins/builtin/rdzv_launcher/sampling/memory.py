@@ -1,6 +1,6 @@
 """The launcher's side of all the memory that it shares with the workers of one round.
 
-It has four parts: the board, the notes, the saves and the samples. Each has a module in ``worker/``.
+Its parts are the board, the notes, the saves, the refusals and the samples. Each has a module in ``worker/``.
 """
 
 from __future__ import annotations
@@ -41,7 +41,7 @@ def _request_of(options: Mapping[str, Any]) -> Request:
 
 
 class SharedMemory:
-    """Creates the four parts, which the workers that this process starts next will find.
+    """Creates the parts, which the workers that this process starts next will find.
 
     If the system has no shared memory to give, the workers run without it, and seem to report nothing.
     """
