@@ -1,5 +1,5 @@
 #!/bin/sh
-# Installs Debian's servers, and ip, for the tests, where that takes no question: sh scripts/servers.sh
+# Installs Debian's servers, and ip, for the tests, where that takes no question: sh scripts/servers.sh [rclone]
 # Never fails: without them the tests run against the servers from Python's wheels alone, and say so.
 set -u
 
@@ -7,6 +7,10 @@ missing=
 command -v redis-server >/dev/null 2>&1 || missing="redis-server redis-tools"
 [ -x /usr/bin/etcd ] || [ -x /usr/local/bin/etcd ] || missing="$missing etcd-server etcd-client"
 command -v ip >/dev/null 2>&1 || missing="$missing iproute2"
+if [ "${1:-}" = rclone ]; then # only the tests before a release mount with it
+    command -v rclone >/dev/null 2>&1 || missing="$missing rclone"
+    command -v fusermount3 >/dev/null 2>&1 || missing="$missing fuse3"
+fi
 [ -n "$missing" ] || exit 0
 
 without="The tests that need them (TLS, another version or vendor, several hosts) will be left out, and counted."
