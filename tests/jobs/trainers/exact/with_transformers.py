@@ -14,6 +14,7 @@ from pathlib import Path
 import safetensors.torch
 import torch
 import transformers
+from transformers.trainer_pt_utils import LengthGroupedSampler
 
 from rdzv_core.worker.huggingface import AtomicCheckpoints, RendezvousCallback, latest_checkpoint
 from rdzv_launcher.worker.resuming import is_before
@@ -40,6 +41,7 @@ class Job(Configuration):
     """``restore_callback_states_from_checkpoint``."""
     finds_unused: bool | None = one_of(None, False)
     """``ddp_find_unused_parameters``. Without that search, DDP sorts its buckets after the first step."""
+    sampler: str | None = one_of(*[None] * 6, "by length", "weighted")
 
     saves_at_notice = True
 
@@ -119,6 +121,16 @@ def digest_file(folder: str | None, state: transformers.TrainerState) -> str | N
 class Trainer(transformers.Trainer):
     last: str | None = None
     """The weights that the best model has replaced."""
+
+    sampler: str | None = None
+
+    def _get_train_sampler(self, *args):
+        numbers = list(range(1, len(self.train_dataset) + 1))
+        if self.sampler == "by length":  # as the trainer's own option does, which needs samples of text
+            return LengthGroupedSampler(BATCH_SIZE, lengths=[number % 3 for number in numbers])
+        if self.sampler == "weighted":
+            return torch.utils.data.WeightedRandomSampler(numbers, len(numbers))
+        return super()._get_train_sampler(*args)
 
     def _load_best_model(self) -> None:
         self.last = digest(self.model.state_dict())
@@ -200,6 +212,7 @@ def train(job: Job, reach: Callable[[str, int], None], *, has_callbacks: bool) -
         eval_dataset=Samples(job.architecture, BATCH_SIZE * job.ranks),
         callbacks=callbacks,
     )
+    trainer.sampler = job.sampler
     trainer.train(resume_from_checkpoint=latest_checkpoint(FOLDER))
 
     state = trainer.state

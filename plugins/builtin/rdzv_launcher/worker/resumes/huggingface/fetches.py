@@ -15,10 +15,11 @@ from typing import Any
 
 import torch
 
-from rdzv_launcher.worker.resumes.huggingface import internals
+from rdzv_launcher.worker.resumes.huggingface import internals, orders
 
-_ENTRY = "rdzv_core_before_fetch"
-"""Our entry in the trainer's file of generators. A trainer without our callback ignores it."""
+# Our entries in the trainer's file of generators. A trainer without our callback ignores them.
+_BEFORE_FETCH = "rdzv_core_before_fetch"
+_BEFORE_DRAW = "rdzv_core_before_draw"
 
 
 def repair_fetches(trainer: Any, loader: Any) -> None:
@@ -28,17 +29,53 @@ def repair_fetches(trainer: Any, loader: Any) -> None:
     if any(name.startswith("eval_") for entry in trainer.state.log_history for name in entry):
         internals.wrap(trainer, internals.GET_EVALUATION_LOADER, partial(_get_evaluation_loader, trainer))
 
+    checkpoint = internals.resumed_checkpoint()
+    order = orders.keep_order(loader)
+    resumes_within_epoch = checkpoint is not None and trainer.state.epoch % 1 != 0
+    if order is not None and resumes_within_epoch:
+        before_draw = _read_entries(trainer.args, checkpoint).get(_BEFORE_DRAW)
+        if before_draw is not None:
+            order.repeat(before_draw)
+
+    fetches = _follow_fetches(trainer, loader, checkpoint)
+    if order is not None or fetches is not None:
+        internals.wrap(trainer, internals.SAVE_GENERATORS, partial(_save_generators, trainer.args, order, fetches))
+
+
+def _follow_fetches(trainer: Any, loader: Any, checkpoint: str | None) -> _Fetches | None:
     # Only a loader that fetches in this process, and can skip to any batch, can repeat its draws.
     is_known = internals.reads_ahead(loader) or type(loader) is torch.utils.data.DataLoader
     if not is_known or loader.num_workers or isinstance(loader.dataset, torch.utils.data.IterableDataset):
-        return
+        return None
     if not hasattr(trainer, internals.LOAD_GENERATORS):
-        return
+        return None
 
-    fetches = _Fetches(trainer, loader, internals.resumed_checkpoint())
+    fetches = _Fetches(trainer, loader, checkpoint)
     internals.wrap(trainer, internals.GET_BATCHES, fetches.get_batches)
-    internals.wrap(trainer, internals.SAVE_GENERATORS, fetches.save_generators)
     internals.wrap(trainer, internals.LOAD_GENERATORS, fetches.load_generators)
+    return fetches
+
+
+def _save_generators(
+    args: Any, order: orders.KeptOrder | None, fetches: _Fetches | None, method: Callable[..., Any], output_dir: str
+) -> None:
+    """Save the generators. Add their states before the epoch's order, and before the batch that was read ahead."""
+    method(output_dir)
+
+    entries: dict[str, Any] = {}
+    if order is not None and order.before_draw is not None:
+        entries[_BEFORE_DRAW] = order.before_draw
+    if fetches is not None and fetches.before_last_fetch is not None:
+        entries[_BEFORE_FETCH] = fetches.before_last_fetch
+
+    path = internals.generators_file(args, output_dir)
+    if entries and internals.is_trainers_own(method) and path.exists():
+        torch.save(internals.read_generators_file(path) | entries, path)
+
+
+def _read_entries(args: Any, checkpoint: Any) -> dict[str, Any]:
+    path = internals.generators_file(args, checkpoint)
+    return internals.read_generators_file(path) if path.exists() else {}  # a new rank has no file
 
 
 def undo(trainer: Any) -> None:
@@ -77,20 +114,12 @@ class _Fetches:
         self._unrestored_checkpoint = checkpoint
         self._has_restored_early = False
         """We have restored the generators, and the trainer's own call is still to come."""
-        self._before_last_fetch: dict[str, Any] | None = None
+        self.before_last_fetch: dict[str, Any] | None = None
 
     def get_batches(self, method: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
         """Get the batches of a step."""
         with internals.watch_fetches(self._dataset, self._fetch):
             return method(*args, **kwargs)
-
-    def save_generators(self, method: Callable[..., Any], output_dir: str) -> None:
-        """Save the generators, and add their state before the batch that the loader has read ahead."""
-        method(output_dir)
-
-        path = internals.generators_file(self._args, output_dir)
-        if self._before_last_fetch is not None and internals.is_trainers_own(method) and path.exists():
-            torch.save(internals.read_generators_file(path) | {_ENTRY: self._before_last_fetch}, path)
 
     def load_generators(self, method: Callable[..., Any], checkpoint: str | None) -> None:
         """Restore the generators, unless that has happened during the fetches of this step."""
@@ -107,7 +136,7 @@ class _Fetches:
 
         before = _read_generators()
         batch = fetch()
-        self._before_last_fetch = before if _has_drawn_since(before) else None
+        self.before_last_fetch = before if _has_drawn_since(before) else None
         return batch
 
     def _fetch_first_after_resume(self, fetch: Callable[[], Any], checkpoint: str) -> Any:
@@ -117,10 +146,9 @@ class _Fetches:
             self._restore()
             return fetch()
 
-        path = internals.generators_file(self._args, checkpoint)
-        stored = internals.read_generators_file(path) if path.exists() else {}  # a new rank has no file
-        if _ENTRY in stored:
-            _set_generators(stored[_ENTRY])
+        stored = _read_entries(self._args, checkpoint)
+        if _BEFORE_FETCH in stored:
+            _set_generators(stored[_BEFORE_FETCH])
         batch = fetch()
         self._restore()
         return batch

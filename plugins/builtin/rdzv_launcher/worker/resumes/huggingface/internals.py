@@ -108,6 +108,12 @@ def base_of(loader: Any) -> Any:
     return getattr(loader, "base_dataloader", loader)
 
 
+def find_batch_sampler(loader: Any) -> Any:
+    """Return the loader's batch sampler, without the wrapper by which Accelerate divides the batches among workers."""
+    sampler = getattr(loader, "batch_sampler", None)
+    return getattr(sampler, "batch_sampler", sampler)
+
+
 def keeps_evaluation_loader(trainer: Any, loader: Any) -> bool:
     """Whether the trainer uses this very loader for its later evaluations too."""
     return any(loader is kept for kept in getattr(trainer, "_eval_dataloaders", {}).values())
