@@ -41,12 +41,18 @@ KNOWN = {
             r".*(another folder|another extension|subfolder in the name).*|(moved, )?a slash in a metric(, link)?",
             "We look only for *.ckpt directly in one folder.",
         ),
+        Known({Verdict.IS_REFUSED}, "adopted, the default folder.*", "The run has saved where we do not look."),
+        Known(
+            {Verdict.STARTS_OVER_SILENTLY},
+            "a slash in a metric, last",
+            "The first save was interrupted between its file in a subfolder and its last.ckpt.",
+        ),
         Known({Verdict.IS_REFUSED}, "only weights.*", "No restart could resume."),
         Known({Verdict.IS_REFUSED}, "never resumes", "The script would start over."),
         Known(
             {Verdict.FAILS},
-            "best weights, then last",
-            "The folder has only weights. Lightning alone starts over.",
+            "best weights, then last|a slash in a metric, link",
+            "The folder has only weights, or only a broken link. Lightning alone starts over.",
         ),
         Known(
             {Verdict.GOES_BACK_SILENTLY},

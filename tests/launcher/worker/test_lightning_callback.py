@@ -323,6 +323,26 @@ def test_a_training_is_refused_only_if_it_starts_over_beside_saved_work(trainer,
     assert files_in(tmp_path).items() >= {name: data for name, data in files.items() if name != DRAFT}.items()
 
 
+@pytest.mark.parametrize(
+    ("saver", "file", "is_refused"),
+    [
+        ({}, "default/a.ckpt", True),
+        ({"dirpath": "."}, "default/a.ckpt", False),
+        ({"dirpath": ".", "filename": "sub/{step}", "save_last": "link"}, "sub/step=4.ckpt", True),
+        ({"dirpath": ".", "filename": "sub/{step}", "save_last": True}, "sub/step=4.ckpt", False),
+    ],
+)
+def test_a_start_at_step_0_is_refused_if_it_misses_a_savers_own_file(
+    trainer, tmp_path, monkeypatch, saver, file, is_refused
+):
+    monkeypatch.chdir(tmp_path)
+    create(tmp_path, {file: WHOLE})
+    trainer.callbacks = [ModelCheckpoint(**saver, _ModelCheckpoint__resolve_ckpt_dir=lambda _: "default")]
+
+    with refusal(f"{file}. To resume, move that file" if is_refused else None):
+        trainer.start()
+
+
 def test_a_first_start_logs_the_absolute_folder(trainer, tmp_path, caplog):
     with caplog.at_level(logging.INFO, "rdzv_core.worker"):
         trainer.start()

@@ -367,6 +367,12 @@ def list_savers(trainer: Any) -> list[Any]:
     return [saver for saver in trainer.checkpoint_callbacks if hasattr(saver, "save_top_k")]
 
 
+def find_default_folder(saver: Any, trainer: Any) -> str | None:
+    """Return where a saver without ``dirpath`` would save; None if that is unknown."""
+    resolve = getattr(saver, "_ModelCheckpoint__resolve_ckpt_dir", None)
+    return None if resolve is None else str(resolve(trainer))
+
+
 def has_own_hooks(saver: Any) -> bool:
     """Whether a subclass saves in a way of its own. It may then need the file as soon as it has asked for it."""
     return not all(_is_lightnings(getattr(saver, hook)) for hook in _HOOKS_THAT_SAVE)

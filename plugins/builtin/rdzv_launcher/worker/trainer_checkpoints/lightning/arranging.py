@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 import os
+from dataclasses import dataclass
+from fnmatch import fnmatchcase
 from pathlib import Path
 from typing import Any
 
 from rdzv_launcher.worker.mounts import Mount
 from rdzv_launcher.worker.refusal import TrainingRefused
-from rdzv_launcher.worker.resumes.lightning.private import is_tuners_finder, list_savers
+from rdzv_launcher.worker.resumes.lightning.private import find_default_folder, is_tuners_finder, list_savers
+from rdzv_launcher.worker.trainer_checkpoints.lightning.latest import find_complete, pattern_of, step_of
 from rdzv_launcher.worker.trainer_checkpoints.lightning.savers import (
     SUFFIX,
     Series,
@@ -21,6 +24,15 @@ from rdzv_launcher.worker.trainer_checkpoints.shared_folder import is_url
 _WEIGHTS_FOLDER = "weights"
 
 
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Move:
+    """A saver has got our folder."""
+
+    folder: str
+    default_folder: str | None
+    """Where Lightning would have saved."""
+
+
 def order_savers(trainer: Any) -> None:
     """Move the savers with a metric before the others.
 
@@ -31,28 +43,30 @@ def order_savers(trainer: Any) -> None:
     trainer.callbacks = [next(in_order) if callback in savers else callback for callback in trainer.callbacks]
 
 
-def place_savers(trainer: Any, folder: Path) -> dict[str, str]:
-    """Give our folder to each saver without one. Return their new folders, by their keys in a checkpoint.
+def place_savers(trainer: Any, folder: Path) -> dict[str, Move]:
+    """Give our folder to each saver without one. Return the moves, by the savers' keys in a checkpoint.
 
     Lightning's default folder changes at each restart, with the logger's version.
     """
-    folders = {}
+    moves = {}
     for saver in list_savers(trainer):
         if saver.dirpath is None:
+            default_folder = find_default_folder(saver, trainer)
+
             # A start fails if it finds only weights, as after a kill before the first regular save.
             saver.dirpath = os.path.realpath(folder / _WEIGHTS_FOLDER if saver.save_weights_only else folder)
-            folders[saver.state_key] = saver.dirpath
-    return folders
+            moves[saver.state_key] = Move(folder=saver.dirpath, default_folder=default_folder)
+    return moves
 
 
-def keep_best_scores(checkpoint: dict[str, Any], folders: dict[str, str]) -> None:
+def keep_best_scores(checkpoint: dict[str, Any], moves: dict[str, Move]) -> None:
     """Let the savers that we have placed restore their scores, which Lightning drops if their folder was another.
 
     The old files stay where they are. Lightning deletes none outside a saver's folder.
     """
     for key, state in checkpoint.get("callbacks", {}).items():
-        if key in folders:
-            state["dirpath"] = folders[key]
+        if key in moves:
+            state["dirpath"] = moves[key].folder
 
 
 def remove_finder(trainer: Any, finder_class: type) -> None:
@@ -86,6 +100,24 @@ def require_resumable(trainer: Any, folder: Path) -> None:
         Mount(folder).refuse_late_uploads("give ModelCheckpoint save_top_k=-1")
 
 
+def require_nothing_left_behind(trainer: Any, folder: Path, moves: dict[str, Move]) -> None:
+    """On rank 0: refuse to begin at step 0 if a saver has a checkpoint where ``latest_checkpoint()`` does not look."""
+    patterns = []
+    for saver in list_savers(trainer):
+        move = moves.get(saver.state_key)
+        if move is not None and move.default_folder is not None:
+            patterns.append(pattern_of(move.default_folder))
+        if saver.save_last == "link":  # Lightning deletes the old link before it makes the new one
+            patterns += [series.pattern for series in _list_series(saver)]
+
+    checkpoint = next(filter(None, map(find_complete, patterns)), None)
+    if checkpoint is not None and step_of(checkpoint) != 0:
+        raise TrainingRefused(
+            f"This training would begin at step 0, although its ModelCheckpoint may have saved {checkpoint}. To "
+            f"resume, move that file into {folder}. If it is from another run, give ModelCheckpoint a dirpath."
+        )
+
+
 def _list_series(saver: Any) -> list[Series]:
     return list_series(saver, saver.dirpath if is_url(saver.dirpath) else os.path.realpath(saver.dirpath))
 
@@ -95,4 +127,4 @@ def _has_resumed_from(trainer: Any, series: Series) -> bool:
     path = trainer.ckpt_path
     if path is None:
         return False
-    return series.has_file(str(path) if is_url(path) else os.path.realpath(path))
+    return fnmatchcase(str(path) if is_url(path) else os.path.realpath(path), series.pattern)

@@ -17,7 +17,7 @@ from rdzv_launcher.worker.trainer_checkpoints import starts
 from rdzv_launcher.worker.trainer_checkpoints.lightning import arranging
 from rdzv_launcher.worker.trainer_checkpoints.lightning.drafts import find_drafts, write_atomically
 from rdzv_launcher.worker.trainer_checkpoints.lightning.hyperparameters import allow_classes_in, save_loadably
-from rdzv_launcher.worker.trainer_checkpoints.lightning.latest import find_complete, step_of
+from rdzv_launcher.worker.trainer_checkpoints.lightning.latest import find_complete, pattern_of, step_of
 from rdzv_launcher.worker.trainer_checkpoints.lightning.savers import SUFFIX
 from rdzv_launcher.worker.trainer_checkpoints.shared_folder import is_url, local_folder
 
@@ -52,8 +52,8 @@ class AtomicCheckpoints(Callback):  # type: ignore[misc] # Lightning has no type
         self._folder = local_folder(folder)
         refuse_url_as_path(folder)
         self._resumed_step = 0
-        self._folders_of_savers: dict[str, str] = {}
-        """Those that we have set, by each saver's key in a checkpoint."""
+        self._moves: dict[str, arranging.Move] = {}
+        """Of the savers that have got our folder, by each saver's key in a checkpoint."""
         self._has_saved = False
         """The trainer has begun a save since the last batch began."""
         self._old_drafts: list[Path] = []
@@ -69,7 +69,7 @@ class AtomicCheckpoints(Callback):  # type: ignore[misc] # Lightning has no type
         self._resumed_step = 0
 
         arranging.order_savers(trainer)
-        self._folders_of_savers |= arranging.place_savers(trainer, self._folder)
+        self._moves |= arranging.place_savers(trainer, self._folder)
 
         # Only list the drafts, and delete them after a collective. If the job has gone on without this rank 0, it finds
         # the live job's draft here. It then fails in that collective, before it can delete the draft.
@@ -85,7 +85,7 @@ class AtomicCheckpoints(Callback):  # type: ignore[misc] # Lightning has no type
         arranging.remove_finder(trainer, LearningRateFinder)
         is_own_run = os.path.realpath(os.path.dirname(trainer.ckpt_path or "")) == os.path.realpath(self._folder)
         if is_own_run:
-            arranging.keep_best_scores(checkpoint, self._folders_of_savers)
+            arranging.keep_best_scores(checkpoint, self._moves)
 
     def on_fit_start(self, trainer: Any, *_: Any) -> None:
         """Check that all ranks resume from the same step, and that a restart could resume. Take the folder.
@@ -112,9 +112,7 @@ class AtomicCheckpoints(Callback):  # type: ignore[misc] # Lightning has no type
         if trainer.global_step == 0:  # so no job that resumes is stranded
             starts.require_shared(self._folder, trainer.world_size)
         if trainer.global_step == 0 and trainer.is_global_zero:
-            checkpoint = find_complete(self._folder)
-            has_work = checkpoint is not None and step_of(checkpoint) != 0
-            starts.require_no_checkpoint(self._folder, checkpoint if has_work else None, "ckpt_path")
+            self._require_no_saved_work(trainer)
         if trainer.is_global_zero:
             saved_work.begin(self._folder, trainer.global_step)
 
@@ -126,7 +124,7 @@ class AtomicCheckpoints(Callback):  # type: ignore[misc] # Lightning has no type
         """Tell the launcher of a sharded save, which does not pass through our plugin."""
         has_saved, self._has_saved = self._has_saved, False
         if has_saved and _may_save_shards(trainer):
-            checkpoint = find_complete(self._folder)
+            checkpoint = find_complete(pattern_of(self._folder))
             if checkpoint is not None and (step := step_of(checkpoint)):
                 saved_work.note(self._folder, step)
 
@@ -147,6 +145,13 @@ class AtomicCheckpoints(Callback):  # type: ignore[misc] # Lightning has no type
         for saver in trainer.checkpoint_callbacks:
             if type(saver) is OnExceptionCheckpoint:  # a subclass may do more than save
                 _skip_next_exception(saver)
+
+    def _require_no_saved_work(self, trainer: Any) -> None:
+        checkpoint = find_complete(pattern_of(self._folder))
+        if checkpoint is None or step_of(checkpoint) == 0:
+            checkpoint = None
+            arranging.require_nothing_left_behind(trainer, self._folder, self._moves)
+        starts.require_no_checkpoint(self._folder, checkpoint, "ckpt_path")
 
     def _note_data_hyperparameters(self, hyperparameters: object) -> None:
         if not any(known is hyperparameters for known in self._data_hyperparameters):

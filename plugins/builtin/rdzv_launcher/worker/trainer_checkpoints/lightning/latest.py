@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import glob
 import logging
 import os
 import stat
@@ -40,7 +41,17 @@ def latest_checkpoint(folder: str | os.PathLike[str]) -> Path | None:
     """
     refresh_listing(local_folder(folder))
     refuse_url_as_path(folder)
-    latest, cut = find_latest(folder)
+    while True:
+        checkpoints = _find_checkpoints(folder)
+        try:
+            latest, cut = choose((path, read_kind(path)) for path in _newest_first(checkpoints))
+            break
+        except FileNotFoundError:
+            # A live job deletes a checkpoint when it has saved the next. Only then does a second look help.
+            # See "Reading beside a live job" in docs/internals/checkpoints.md.
+            if _find_checkpoints(folder) == checkpoints:
+                raise
+
     for path in cut:
         if path == latest:
             logger.warning("%s is cut short, and there is no complete checkpoint. To start over, delete it.", path)
@@ -49,26 +60,18 @@ def latest_checkpoint(folder: str | os.PathLike[str]) -> Path | None:
     return latest
 
 
-def find_latest(folder: str | os.PathLike[str]) -> tuple[Path | None, list[Path]]:
-    """Return what :func:`choose` makes of the folder."""
-    while True:
-        checkpoints = _find_checkpoints(folder)
-        try:
-            return choose((path, read_kind(path)) for path in _newest_first(checkpoints))
-        except FileNotFoundError:
-            # A live job deletes a checkpoint when it has saved the next. Only then does a second look help.
-            # See "Reading beside a live job" in docs/internals/checkpoints.md.
-            if _find_checkpoints(folder) == checkpoints:
-                raise
-
-
-def find_complete(folder: Path) -> Path | None:
-    """Return the latest checkpoint if a training can resume from it. What cannot be read is no evidence of one."""
+def find_complete(pattern: str) -> Path | None:
+    """Return the latest complete checkpoint that matches a pattern of ``glob``. An unreadable file is no evidence."""
     with suppress(OSError):
-        latest, _ = find_latest(folder)
-        if latest is not None and read_kind(latest) is Kind.COMPLETE:
-            return latest
+        for path in _newest_first([Path(name) for name in glob.glob(pattern)]):
+            if read_kind(path) is Kind.COMPLETE:
+                return path
     return None
+
+
+def pattern_of(folder: str | Path) -> str:
+    """Return the pattern for all checkpoints in a folder."""
+    return os.path.join(glob.escape(str(folder)), f"*{SUFFIX}")
 
 
 def step_of(checkpoint: Path) -> int | None:

@@ -11,7 +11,6 @@ import re
 from collections.abc import Iterable
 from dataclasses import dataclass
 from enum import IntEnum
-from fnmatch import fnmatchcase
 from typing import Any
 
 SUFFIX = ".ckpt"
@@ -45,9 +44,10 @@ class Series:
     def __str__(self) -> str:
         return os.path.join(self.folder, self.name + self.extension)
 
-    def has_file(self, path: str) -> bool:
-        """Whether this resolved path is one of the files, also with a version that Lightning adds, such as ``-v1``."""
-        return fnmatchcase(path, os.path.join(glob.escape(self.folder), f"{self.name}*{self.extension}"))
+    @property
+    def pattern(self) -> str:
+        """A pattern for ``glob``. It also matches the versions that Lightning adds to a name, such as ``-v1``."""
+        return os.path.join(glob.escape(self.folder), f"{self.name}*{self.extension}")
 
     def is_found_in(self, folder: str) -> bool:
         """Whether ``latest_checkpoint(folder)`` sees these files. Both folders must be resolved."""
