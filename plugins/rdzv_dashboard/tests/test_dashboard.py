@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 import threading
 import time
 from collections.abc import Callable, Iterator
@@ -26,9 +27,9 @@ from rdzv_testing.suite import Waiting, eventually
 from rdzv_core.api import RendezvousParameters
 from rdzv_core.command import main
 from rdzv_core.errors import RendezvousConnectionError
-from rdzv_core.events import JoinVetoed, NodeFailed, RunClosed
+from rdzv_core.events import JoinVetoed, NodeFailed, RoundDecided, RunClosed
 from rdzv_core.registry import get_rendezvous_handler
-from rdzv_core.runs import open_run
+from rdzv_core.runs import JobStopped, open_run
 from rdzv_engine.machine.state.record import Record
 from rdzv_engine.wire import encode_record
 from tests.leftover_threads import await_threads
@@ -191,6 +192,23 @@ def test_a_run_that_has_ended_stays_with_its_bad_hosts(dashboard: Dashboard, red
 
 
 @pytest.mark.needs_torch
+def store_a_save(redis: RedisServer, run: str) -> None:
+    """Write the history of a job that was killed after it had saved step 1,200."""
+    about = {"run_id": run, "node_id": "n1", "backend": "redis", "round": 1, "reason": ""}
+    with open_run(f"redis://{redis.endpoint}", run) as handler:
+        for event in (
+            RoundDecided(**about, round_id="r", world=1, joined=("gpu-1",)),
+            JobStopped(**about, saved_step=1200, saved_at="1970-01-01 00:01:00 UTC"),
+        ):
+            handler.backend.remember(json.dumps(event.to_dict()).encode(), 600.0)
+
+
+def test_the_page_and_the_metrics_give_the_last_checkpoint(dashboard: Dashboard, redis: RedisServer):
+    store_a_save(redis, "saves")
+    assert re.fullmatch(r"1,200 \(\d+d ago\)", next(watch(dashboard, "saves"))["saved_step"])
+    assert 'rdzv_saved_timestamp_seconds{run="saves"} 60.0' in get(dashboard, "/metrics")[1].splitlines()
+
+
 def test_a_third_node_of_a_run_of_two_is_a_spare(dashboard, join):
     for member in [join("job"), join("job")]:
         member.result()

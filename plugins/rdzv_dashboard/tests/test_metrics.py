@@ -1,4 +1,4 @@
-"""Where the metrics differ from the summary."""
+"""Where the metrics differ from the summary, or are left out."""
 
 from __future__ import annotations
 
@@ -39,3 +39,18 @@ def test_a_backoff_is_no_wait_for_nodes(state: str, nodes: str, usable: int, sec
 
     text = metrics(RunList({"job": Run(overview, (), account)}, is_complete=True, can_list=True))
     assert f'rdzv_lost_seconds{{run="job",cause="waiting"}} {seconds}' in text.splitlines()
+
+
+@pytest.mark.parametrize(
+    ("step", "at", "lines"),
+    [
+        (30, ABOUT["at"], ['rdzv_saved_step{run="job"} 30', 'rdzv_saved_timestamp_seconds{run="job"} 60.0']),
+        pytest.param(30, "", ['rdzv_saved_step{run="job"} 30'], id="an earlier job has saved it"),
+        pytest.param(0, "", ['rdzv_saved_step{run="job"} 0'], id="nothing is saved yet"),
+        pytest.param(None, "", [], id="the script has its own saves"),
+    ],
+)
+def test_the_last_checkpoint_has_metrics_as_far_as_it_is_known(step: int | None, at: str, lines: list[str]):
+    overview = Overview(state="running", sentence="", nodes=(), saved_step=step, saved_at=at)
+    text = metrics(RunList({"job": Run(overview, (), None)}, is_complete=True, can_list=True))
+    assert [line for line in text.splitlines() if line.startswith("rdzv_saved")] == lines

@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import sys
-import time
 from collections.abc import Collection, Iterable
 from dataclasses import replace
+from datetime import datetime, timezone
 
 from rdzv_core.api import SavedWork
 from rdzv_core.errors import visible
@@ -19,7 +19,10 @@ LONGEST_HOST = 400
 
 def add_saved_work(stop: JobStopped, work: SavedWork) -> JobStopped:
     """Return the provisional stop with the fields of ``work``."""
-    saved_at = "" if work.saved_at is None else time.strftime("%Y-%m-%d %H:%M:%S UTC", time.gmtime(work.saved_at))
+    saved_at = ""
+    if work.saved_at is not None:
+        saved_at = f"{datetime.fromtimestamp(work.saved_at, timezone.utc):%Y-%m-%d %H:%M:%S} UTC"
+
     return replace(
         stop,
         saved_step=work.step,
