@@ -68,7 +68,7 @@ def launcher(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Iterator[Launch
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("TORCHELASTIC_RUN_ID", "job")
     monkeypatch.setenv("RANK", "0")
-    monkeypatch.setattr(saved_work, "_checksum_by_real_path", {})
+    monkeypatch.setattr(saved_work, "_trainings", {})
     launcher = Launcher()
     yield launcher
     launcher.close()

@@ -19,8 +19,8 @@ from rdzv_launcher.worker.saves_memory import SavesMemory, find_saves
 
 _POLL_SECONDS = 0.005
 
-_checksum_by_real_path: dict[str, int] = {}
-"""The folders in which this process has begun a training. A trainer may save under another name of its folder."""
+_trainings: dict[str, tuple[SavesMemory, int]] = {}
+"""The memory and the checksum for each folder in which this process has begun a training, by absolute and real path."""
 
 
 def begin(folder: Path, step: int) -> None:
@@ -50,7 +50,8 @@ def begin(folder: Path, step: int) -> None:
                 "from it. To go back on purpose, start the job again."
             )
 
-    _checksum_by_real_path[os.path.realpath(path)] = checksum
+    for name in (path, os.path.realpath(path)):  # a trainer may save under another name of its folder
+        _trainings[name] = memory, checksum
     memory.write_current(_continue_from(known, start))
 
 
@@ -59,11 +60,15 @@ def note(folder: Path, step: int) -> None:
 
     A save counts only in the folder of the last :func:`begin`, because a restart resumes from there.
     """
-    memory = find_saves()
-    if memory is None:
+    if not _trainings:  # as without our launcher
         return
+    training = _trainings.get(os.path.abspath(folder)) or _trainings.get(os.path.realpath(folder))
+    if training is None:
+        return
+
+    memory, checksum = training
     known = memory.read_current()
-    if known is None or known.folder_checksum != _checksum_by_real_path.get(os.path.realpath(folder)):
+    if known is None or known.folder_checksum != checksum:
         return
 
     # A trainer may write several files for one step.

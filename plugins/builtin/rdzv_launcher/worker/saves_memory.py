@@ -11,7 +11,7 @@ import mmap
 import os
 import struct
 from contextlib import suppress
-from dataclasses import asdict, fields
+from dataclasses import fields
 
 from rdzv_core.api import SavedWork
 from rdzv_launcher.worker.board import find_memory, share_memory
@@ -25,6 +25,8 @@ _DEADLINE = struct.Struct("d")
 _SLOT_SIZE = 1024
 _EARLIER = slice(_SLOT_SIZE, 2 * _SLOT_SIZE)
 _CURRENT = slice(2 * _SLOT_SIZE, 3 * _SLOT_SIZE)
+
+_FIELDS = [field.name for field in fields(SavedWork)]
 
 
 class SavesMemory:
@@ -65,11 +67,11 @@ class SavesMemory:
     def _read(self, slot: slice) -> SavedWork | None:
         with suppress(ValueError, TypeError, KeyError):  # the slot is empty, or its writer is at work
             values = json.loads(self._memory[slot].rstrip(b"\0"))
-            return SavedWork(**{field.name: values[field.name] for field in fields(SavedWork)})
+            return SavedWork(**{name: values[name] for name in _FIELDS})
         return None
 
     def _write(self, slot: slice, work: SavedWork) -> None:
-        data = json.dumps(asdict(work)).encode()
+        data = json.dumps({name: getattr(work, name) for name in _FIELDS}).encode()
         self._memory[slot] = data[:_SLOT_SIZE].ljust(_SLOT_SIZE, b"\0")
 
 
