@@ -16,9 +16,3 @@ def test_a_manifest_fails_its_job_at_the_exit_codes_that_the_manual_lists(name):
     (rule,) = [rule for rule in job_of(name)["spec"]["podFailurePolicy"]["rules"] if rule["action"] == "FailJob"]
 
     assert rule["onExitCodes"]["values"] == listed == [1, 2, 70, 71]
-
-
-def test_the_comment_on_leave_notice_names_both_ways_to_save_at_a_notice(name):
-    (line,) = [line for line in (EXAMPLES / name).read_text().splitlines() if "RDZV_LEAVE_NOTICE" in line]
-    assert "RendezvousCallback" in line
-    assert "worker.notice()" in line

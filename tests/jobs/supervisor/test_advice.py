@@ -176,9 +176,10 @@ def loop_with_both() -> str:
     [
         (loop_with_notices, 300),
         (loop_with_handler, 0),
+        pytest.param(loop_with_handler, 300, marks=pytest.mark.before_release),
         pytest.param(loop_with_both, 300, marks=pytest.mark.before_release),
     ],
-    ids=["notice", "handler", "both"],
+    ids=["notice", "handler", "handler with leave_notice", "both"],
 )
 def test_a_preemption_repeats_no_step(job, make_loop, leave_notice, signals_the_worker):
     job.conf["leave_notice"] = leave_notice
