@@ -194,7 +194,8 @@ def play(starts):
     with tempfile.TemporaryDirectory() as folder:
         for scene, kill, has_callback in starts:
             hidden = mock.patch.object(private, "LOOP_NAMES", (*private.LOOP_NAMES, "_renamed"))
-            with hidden if scene.get("lacks_name") else nullcontext():
+            world = mock.patch.object(lightning.Trainer, "world_size", scene.get("world_size", 1))
+            with world, hidden if scene.get("lacks_name") else nullcontext():
                 end = train(folder, scene, kill, has_callback=has_callback)
     return {"end": end, "said": list(said)}
 

@@ -70,6 +70,7 @@ PLAYS = {
     "another seed": [start({}, 9), start({"seed": 1})],
     "missing name": [start({"lacks_name": True}, 9), start({"lacks_name": True})],
     "missing name alone": [start({}, kill, has_callback=False) for kill in (9, None)],
+    "no store": [start({"world_size": 8}, 9), start({"world_size": 8})],
     "pickled callbacks": [start({"pickles_callbacks": True})],
 }
 
@@ -126,6 +127,10 @@ def test_another_seed_gives_other_random_numbers_after_a_resume(results):
 def test_job_goes_on_as_under_lightning_alone_if_a_private_name_is_missing(results):
     assert results["missing name"]["end"] == results["missing name alone"]["end"]
     assert sum("has no _FitLoop._renamed" in line for line in results["missing name"]["said"]) == 2  # once in a start
+
+
+def test_ranks_without_a_store_save_and_resume_as_on_tpus(results):
+    assert results["no store"]["end"]["step"] == 18
 
 
 def test_callbacks_among_the_hyperparameters_can_be_saved(results):

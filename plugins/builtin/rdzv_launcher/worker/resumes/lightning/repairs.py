@@ -60,7 +60,8 @@ class Repairs:
         self._wrappers = Wrappers()
         self._loader_wrappers = Wrappers()
         """They end with their loaders, which a script may reload in each epoch."""
-        self._exchange = Exchange(store, "rdzv/positions", trainer.global_rank, trainer.world_size)
+        world_size = 1 if store is None else trainer.world_size  # on TPUs, the ranks have no store
+        self._exchange = Exchange(store, "rdzv/positions", trainer.global_rank, world_size)
         self._positions = Positions(self._loop)
         self._saves = LateSaves(self._loop)
         self._stops = EarlyStops(trainer)
