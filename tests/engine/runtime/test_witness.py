@@ -81,7 +81,8 @@ def test_recall_returns_while_the_history_hangs(backend: MemoryBackend):
 def test_a_spare_learns_of_a_save_at_a_notice_before_the_next_regular_entry(cluster, monkeypatch):
     monkeypatch.setattr("rdzv_engine.history.timekeeper.SHORTEST_PAUSE", 600.0)
     member = cluster.node(1, 1, observers=Observers(saved_work=lambda: WORK))
-    spare = cluster.node(1, 1, observers=Observers(saved_work=lambda: None))
+    recalls = []
+    spare = cluster.node(1, 1, observers=Observers(saved_work=lambda: None, take_recall=recalls.append))
     cluster.meet(member)
     joining = spare.joins()
     spare.event(NodeSpare)
@@ -93,5 +94,6 @@ def test_a_spare_learns_of_a_save_at_a_notice_before_the_next_regular_entry(clus
     joining.result(within=SOON)
 
     answers = Queue()
-    spare.handler.recall_saved_work(0, answers.put)
+    [recall] = recalls
+    recall(range(1, spare.handler.round), answers.put)
     assert answers.get(timeout=SOON) == WORK

@@ -27,6 +27,7 @@ class Launcher:
 
     def __init__(self) -> None:
         self.saves = KnownSaves()
+        self.saves.take_recall(self._recall)
         self.asked_after: list[int] = []
         self.answer: Callable[[SavedWork | None], None] = lambda _: None
         self._memory: LauncherSaves | None = None
@@ -37,13 +38,13 @@ class Launcher:
         self.close()
         self._memory = LauncherSaves("job")
         self._round += 1
-        handler = SimpleNamespace(round=self._round, local_addr="10.0.0.3", recall_saved_work=self._recall)
+        handler = SimpleNamespace(round=self._round, local_addr="10.0.0.3")
         self.saves.begin(handler, node_rank, self._memory)
         if is_answered and node_rank == 0:
             self.answer(None)
 
-    def _recall(self, after_round: int, answer: Callable[[SavedWork | None], None]) -> None:
-        self.asked_after.append(after_round)
+    def _recall(self, rounds: range, answer: Callable[[SavedWork | None], None]) -> None:
+        self.asked_after.append(rounds.start - 1)
         self.answer = answer
 
     def play(self, story: str) -> None:

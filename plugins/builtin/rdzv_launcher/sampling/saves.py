@@ -3,10 +3,13 @@
 from __future__ import annotations
 
 import time
+from collections.abc import Callable
 
 from rdzv_core.api import SavedWork
 from rdzv_engine.for_launcher import DynamicRendezvousHandler
 from rdzv_launcher.worker.saves_memory import LauncherSaves
+
+Answer = Callable[[SavedWork | None], None]
 
 RECALL_SECONDS = 3.0
 """For so long after its round has formed, a training at step 0 waits until its launcher has read the history."""
@@ -25,6 +28,11 @@ class KnownSaves:
         self._last_round = 0
         """These two are from the last round in which rank 0 has begun a training on this node."""
         self._round = 0
+        self._recall: Callable[[range, Answer], None] = lambda _rounds, answer: answer(None)
+
+    def take_recall(self, recall: Callable[[range, Answer], None]) -> None:
+        """See :attr:`rdzv_core.api.Observers.take_recall`."""
+        self._recall = recall
 
     def begin(self, handler: DynamicRendezvousHandler, node_rank: int, memory: LauncherSaves | None) -> None:
         """A round has formed, whose workers will find ``memory``. Call this before they start; it does not wait."""
@@ -40,7 +48,8 @@ class KnownSaves:
         # If another node has had rank 0 meanwhile, its reports are newer than ours.
         own_work = self._last_work
         memory.write_header(handler.local_addr, awaited_until=time.monotonic() + RECALL_SECONDS)
-        handler.recall_saved_work(self._last_round, lambda witnessed: memory.write_earlier(witnessed or own_work))
+        other_rounds = range(self._last_round + 1, self._round)
+        self._recall(other_rounds, lambda witnessed: memory.write_earlier(witnessed or own_work))
         self._memory = memory
 
     def read(self) -> SavedWork | None:
