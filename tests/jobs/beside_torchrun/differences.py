@@ -85,6 +85,6 @@ DIFFERENCES = (
         subject="the workers' variables",
         reason="they number the round, and connect a worker to its launcher",
         endings=ENDINGS,
-        ours=r"variable: RDZV_(ROUND|WORKER_BOARD|WORKER_REMARK|WORKER_STORE)=.*",
+        ours=r"variable: RDZV_(ROUND|WORKER_(BOARD|REFUSAL|REMARK|SAVES|STORE))=.*",
     ),
 )
