@@ -147,10 +147,7 @@ class Positions:
         within_step = self._within_step if is_within_step else {}
         count = min(map(int, within_step), default=loop.batch_count)
 
-        bookmark = None if loop.is_last_batch else self._bookmarks.get(count)
-        is_before_start = count == 0 and self._is_stream
-        if is_before_start:
-            bookmark = _Bookmark(pickled_states=self._states_before_start, before_prefetch={})
+        bookmark = self._find_bookmark(count)
         states = loop.read_loader_states() if bookmark is None else pickle.loads(bookmark.pickled_states)  # noqa: S301
         is_order_drawn = not all(map(loaders.has_fixed_order, loop.loaders))
 
@@ -162,11 +159,22 @@ class Positions:
             before_draws=self._before_draws,
             before_prefetch={} if bookmark is None else bookmark.before_prefetch,
             loader_states=self._encode(states),
-            are_states_of_last_epoch=is_before_start,
+            are_states_of_last_epoch=self._is_before_start(count),
             has_validation_loaders=bool(loop.validation_loaders),
             has_validated=self.has_validated,
         )
         return position, loop.batch_count - count
+
+    def _is_before_start(self, count: int) -> bool:
+        return count == 0 and self._is_stream
+
+    def _find_bookmark(self, count: int) -> _Bookmark | None:
+        """Return the loaders' states after ``count`` batches, or ``None`` if a save takes their present states."""
+        if self._is_before_start(count):
+            return _Bookmark(pickled_states=self._states_before_start, before_prefetch={})
+        if self._loop.is_last_batch:
+            return None
+        return self._bookmarks.get(count)
 
     def _add_bookmark(self) -> None:
         loop = self._loop
