@@ -15,6 +15,8 @@ class RunKeys:
         register: The register alone, in a store that is not a TCPStore.
         state: The :class:`RunState`.
         host: A random word, if a node of the run hosts this store and would give way to another store.
+        last_round: The :class:`LastRound`, if the endpoint lists several hosts.
+        left: With such a list, a line for each member that has left: the id of its round, and its own id.
         log: A counter: the number of entries in the membership log.
         log_snapshot: Replaces the first entries of the log.
         first_log_entry: A number; the entries below it are deleted.
@@ -32,6 +34,8 @@ class RunKeys:
         self.register = f"{self.prefix}/register"
         self.state = f"{self.prefix}/state"
         self.host = f"{self.prefix}/host"
+        self.last_round = f"{self.prefix}/last-round"
+        self.left = f"{self.prefix}/left"
         self.log = f"{self.prefix}/log"
         self.log_snapshot = f"{self.prefix}/log-snapshot"
         self.first_log_entry = f"{self.prefix}/log-first"

@@ -31,6 +31,9 @@ from .reader import MembershipReader
 CENSUS_TIMEOUT = 8.0
 """Seconds to connect to a store and read its nodes. Slow reverse DNS takes five."""
 
+_UNREADABLE = (RendezvousError, RuntimeError, ValueError, futures.TimeoutError)
+"""What a census raises if the store cannot be read."""
+
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Census:
@@ -45,12 +48,15 @@ class Census:
 
     def beats(self, other: Census) -> bool:
         """Whether the nodes of the other store must move to this one."""
-        own_nodes = self._count_own(other)
-        if not own_nodes:  # nobody is here whom the other nodes could join
+        if not self.has_other_nodes_than(other):  # nobody is here whom the other nodes could join
             return False
+        return self._strength(self._count_own(other)) > other._strength(other._count_own(self))
+
+    def has_other_nodes_than(self, other: Census) -> bool:
+        """Whether this is a second store, with nodes of its own."""
         if self.host and self.host == other.host:  # one store may have two addresses
             return False
-        return self._strength(own_nodes) > other._strength(other._count_own(self))
+        return self._count_own(other) > 0
 
     def _strength(self, own_nodes: int) -> tuple[bool, int, int]:
         """A fixed store wins, then the one with more nodes, and then the earlier address."""
@@ -92,8 +98,22 @@ class OtherStores:
                 return False
             ours = self._take_census(own)
             return theirs.beats(ours)
-        except (RendezvousError, RuntimeError, ValueError, futures.TimeoutError):
+        except _UNREADABLE:
             return False
+
+    def may_have_other_nodes(self, other_store: Address, own: Address) -> bool:
+        """Whether nodes of the run may use a store at ``other_store``, instead of the one at ``own``.
+
+        Silence proves nothing. Only a refused connection does, or the list of a store's nodes.
+        """
+        error = probe_store(other_store)
+        if error is not None:
+            return not isinstance(error, ConnectionRefusedError)
+
+        try:
+            return self._take_census(other_store).has_other_nodes_than(self._take_census(own))
+        except _UNREADABLE:
+            return True
 
     def _take_census(self, address: Address) -> Census:
         """Read what is needed to compare the store at ``address`` with another one.

@@ -158,6 +158,19 @@ class RunState(StoredValue, frozen=True):
         return replace(self, token=None, register=b"", keep=None, keep_stamp="", groups=())
 
 
+class LastRound(StoredValue, frozen=True):
+    """The last round that a node has seen begin."""
+
+    number: int
+    round_id: str
+    """Empty if the node was not a member. Its ``size`` is then only an estimate, and the value is not stored."""
+    size: int
+    place: int
+    """The index of the round's store in the endpoint's list."""
+    witness: str
+    """The id of the node."""
+
+
 class NodeState(StoredValue, frozen=True):
     """What is known of one node. It writes this itself; others only mark it as dead."""
 
