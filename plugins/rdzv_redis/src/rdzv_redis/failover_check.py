@@ -95,7 +95,7 @@ def _compare_sentinels(target: Target) -> Finding:
     """Ask each listed Sentinel for the primary, and check that they agree."""
     time_limits = Patience(target.read_timeout)
     with closing(Dialler(time_limits)) as dialler:
-        answers = Sentinels(dialler).ask(target, monotonic() + target.read_timeout, everybody=True)
+        answers = Sentinels(dialler, time_limits).ask(target, monotonic() + target.read_timeout, everybody=True)
     views = [answer for answer in answers.values() if isinstance(answer, View)]
 
     named_primaries = {view.primary for view in views}
