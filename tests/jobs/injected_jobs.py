@@ -36,9 +36,11 @@ class InjectedJob:
         make_job: Makes a job on a store.
         role: The victim's role, one of :data:`ROLES`.
         place: Where the victim raises the exception. If it is empty, the victim only lists the places that it calls.
+        is_lasting: That place raises the exception at each later call too.
     """
 
-    def __init__(self, make_job: MakeJob, role: str, place: str = "") -> None:
+    def __init__(self, make_job: MakeJob, role: str, place: str = "", *, is_lasting: bool = False) -> None:
+        self._is_lasting = is_lasting
         self._role = role
         self._place = place
         self._job: Job = make_job("2", worker="advancing", max_restarts=100, conf=OPTIONS)
@@ -149,6 +151,7 @@ class InjectedJob:
         order = {
             "place": self._place,
             "arm_after": READS_THE_RUN if is_newcomer else "",
+            "is_lasting": self._is_lasting,
             "skips_trial": is_first_member,  # a node that comes to a running job needs no such help
         }
         return self._job.start(name, PYTHONPATH=python_path(self._site), **{injector.ORDER: json.dumps(order)})

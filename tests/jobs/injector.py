@@ -1,4 +1,4 @@
-"""Runs in a launcher as its ``sitecustomize``, and lets one function of the product raise an exception, once.
+"""Runs in a launcher as its ``sitecustomize``, and lets one function of the product raise an exception: once, or lastingly.
 
 A *place* is ``module:function``. The name has no class, because the frames of Python 3.10 do not tell it.
 The test and the launcher talk through files in the node's folder.
@@ -6,6 +6,7 @@ The test and the launcher talk through files in the node's folder.
 
 from __future__ import annotations
 
+import gc
 import inspect
 import json
 import os
@@ -13,7 +14,7 @@ import sys
 import threading
 import traceback
 from pathlib import Path
-from types import FrameType
+from types import CodeType, FrameType, FunctionType
 
 ORDER = "RDZV_TEST_INJECTION"
 """An environment variable with the arguments of :func:`install`, as JSON."""
@@ -38,9 +39,11 @@ class Injector:
     Args:
         place: Where to raise the exception. If it is empty, the injector lists the places in :data:`CALLED` instead.
         arm_after: The injector arms itself when this place first returns. If it is empty, the test arms it.
+        is_lasting: After the first exception, each later call of that function raises one too.
     """
 
-    def __init__(self, place: str, arm_after: str) -> None:
+    def __init__(self, place: str, arm_after: str, is_lasting: bool) -> None:
+        self._is_lasting = is_lasting
         self._place = place
         self._arm_after = arm_after
         self._folder = Path(os.environ["RDZV_TEST_PROGRESS"])
@@ -70,7 +73,22 @@ class Injector:
                 file.write(place + "\n")
         elif self._only_once.acquire(blocking=False):
             (self._folder / HIT).write_text(_describe_stack(frame))
+            if self._is_lasting:
+                _break_for_good(frame.f_code)
             raise InjectedError(place)  # Python passes it on to the function
+
+
+def _break_for_good(code: CodeType) -> None:
+    """Replace the code of each function that has it. Python removes a profile function that has raised an exception."""
+
+    def fail(*_args: object, **_kwargs: object) -> None:
+        import sitecustomize  # the function keeps the global names of its own module
+
+        raise sitecustomize.InjectedError("again")
+
+    for function in gc.get_referrers(code):
+        if isinstance(function, FunctionType):
+            function.__code__ = fail.__code__.replace(co_name=code.co_name, co_freevars=code.co_freevars)
 
 
 def _place_of(frame: FrameType) -> str:
@@ -91,7 +109,7 @@ def _describe_stack(frame: FrameType) -> str:
     return "\n".join([f"in the thread {threading.current_thread().name}, innermost call first:", *places])
 
 
-def install(place: str, arm_after: str, skips_trial: bool) -> None:
+def install(place: str, arm_after: str, is_lasting: bool, skips_trial: bool) -> None:
     """Install an :class:`Injector` in all threads. With ``skips_trial``, a new job counts as one that has run long."""
     if skips_trial:
         from rdzv_launcher.rules import accidents
@@ -99,7 +117,7 @@ def install(place: str, arm_after: str, skips_trial: bool) -> None:
         assert accidents.TRIAL_SECONDS > 0  # fails if the constant has been renamed
         accidents.TRIAL_SECONDS = 0
 
-    injector = Injector(place, arm_after)
+    injector = Injector(place, arm_after, is_lasting)
     threading.setprofile(injector)
     sys.setprofile(injector)
 

@@ -1,6 +1,7 @@
 """An exception in any function of one launcher costs at most that node, and never the job.
 
 A first job lists the functions that a launcher in the role calls. The seed chooses one of them for a second job.
+With an odd seed the error lasts, as a bug or a lack of memory would: each later call raises it too.
 
 Two stretches of a launcher's life are left out, because 75 is not the status for an error there:
 
@@ -44,6 +45,13 @@ SKIPPED = {
 }
 """The places at which an exception costs more than the node, each with the reason why that stays so."""
 
+STOP = (
+    "rdzv_launcher.supervisor.worker_processes:_find_processes",
+    "rdzv_launcher.supervisor.worker_processes:_close",
+    "rdzv_launcher.proc.processes:stat",
+)
+"""Places that the launcher needs to stop its workers."""
+
 FIRST_SEED = int(os.environ.get("RDZV_TEST_SEED", "0"))
 SEEDS = [FIRST_SEED, FIRST_SEED + 1, *(before_release(FIRST_SEED + number) for number in range(2, 15))]
 
@@ -81,12 +89,13 @@ def in_order_of_seed(places: Iterable[str], role: str, seed: int) -> list[str]:
     return sorted(places, key=lambda place: hashlib.sha256(f"{seed} {role} {place}".encode()).digest())
 
 
-def is_hit_without_harm(make_job: MakeJob, role: str, place: str) -> bool:
+def is_hit_without_harm(make_job: MakeJob, role: str, place: str, *, is_lasting: bool) -> bool:
     """Play a job with an exception at this place, and return whether it was raised. Fail if it costs too much."""
-    repeat = f"RDZV_TEST_PLACE={place} pytest 'tests/jobs/faults/{Path(__file__).name}' -m slow -k {role}-0"
+    repeat = f"RDZV_TEST_PLACE={place} pytest 'tests/jobs/faults/{Path(__file__).name}' -m slow"
+    repeat += f" -k {role}-{int(is_lasting)}"
     print(f"Injecting at {place}. To repeat that: {repeat}")  # pytest also shows this after a timeout
 
-    job = InjectedJob(make_job, role, place)
+    job = InjectedJob(make_job, role, place, is_lasting=is_lasting)
     try:
         job.play()
     except AssertionError as error:
@@ -107,10 +116,19 @@ def test_a_launcher_survives_an_exception_or_exits_with_75_and_the_job_finishes(
             places_by_role[role] = survey(redis_job, role)
         places = in_order_of_seed(places_by_role[role] - SKIPPED.keys(), role, seed)[:MOST_TRIES]
 
-    assert any(is_hit_without_harm(redis_job, role, place) for place in places), f"no job has called any of {places}"
+    hits = (is_hit_without_harm(redis_job, role, place, is_lasting=seed % 2 == 1) for place in places)
+    assert any(hits), f"no job has called any of {places}"
 
 
-@pytest.mark.parametrize("place", [READS_THE_RUN, RUNS_A_CHECK, *SKIPPED])
+@pytest.mark.slow
+@pytest.mark.needs_torch
+@pytest.mark.timeout(600)
+@pytest.mark.parametrize("place", [STOP[0], *map(before_release, STOP[1:])])
+def test_no_worker_outlives_a_lasting_error_in_the_stop_of_the_workers(redis_job, place):
+    assert is_hit_without_harm(redis_job, "member", place, is_lasting=True)
+
+
+@pytest.mark.parametrize("place", [READS_THE_RUN, RUNS_A_CHECK, *SKIPPED, *STOP])
 def test_a_place_that_the_injection_names_exists(place):
     module, _, function = place.partition(":")
     source = Path(importlib.util.find_spec(module).origin).read_text()
