@@ -11,6 +11,7 @@ Each folder imports only from those below it:
 ``launch``        the arguments, variables and plugins of a launch, and ``RDZV_OVERRIDE``
 ``barriers``      where launchers wait for each other, in the store of rank 0
 ``private_torch`` what we use of torch beyond its public interface
+``guard``         a process that ends or pauses the workers when the launcher is killed or suspended
 ``rules``         pure: the record of signs, how a launcher goes on, and its exit status
 ``proc``          what Linux tells about the launcher's descendants
 ``worker``        the part that runs in each worker, and the memory that it shares with the launcher
