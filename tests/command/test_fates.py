@@ -13,7 +13,7 @@ from rdzv_testing.suite import Waiting, eventually
 
 from rdzv_core.api import Observers, RendezvousParameters
 from rdzv_core.command import main
-from rdzv_core.errors import RendezvousGracefulExitError, RendezvousVetoError
+from rdzv_core.errors import RendezvousDrainedError, RendezvousVetoError
 from rdzv_core.registry import rendezvous_handler_registry as registry
 
 pytestmark = [pytest.mark.needs_torch, pytest.mark.slow]
@@ -107,7 +107,7 @@ def test_workers_save_before_a_host_is_drained(node, rdzv):
     for handler in handlers:
         handler.report_saved()
     eventually("all restart", lambda: all(handler.restart_is_planned for handler in handlers))
-    with pytest.raises(RendezvousGracefulExitError, match="ran `rdzv drain`"):
+    with pytest.raises(RendezvousDrainedError, match="ran `rdzv drain`"):
         leaving.next_rendezvous()
 
     assert re.search(r"127\.0\.0\.3 +drained .* ran `rdzv drain`", rdzv("show", "job"))

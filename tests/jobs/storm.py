@@ -297,7 +297,7 @@ class Storm:
 
     def owner_drains(self) -> None:
         (node,) = self._members()
-        self._statuses[node.name] = 0
+        self._statuses[node.name] = 69
         self._rdzv("drain", self.hosts[node.name])
         self._restarts("other")
         node.process.wait(60)

@@ -158,14 +158,14 @@ def test_a_slow_node_is_left_out_after_three_minutes_if_the_user_asks_for_it(mak
     for _ in range(4):
         job.let_pass(43)
     assert job.nodes["a"].lives() == 1
-    job.expect_to_end_well("c")
+    assert job.statuses("c") == {"c": 69}
     wait_for_world(job, 2, *"ab")
     end.touch()
-    job.expect_to_end_well()
+    job.expect_to_end_well(*"ab")
 
 
 @pytest.mark.parametrize(
-    ("way", "status"), [("sigterm", 143), ("command", 0), pytest.param("drain", 0, marks=pytest.mark.exhaustive)]
+    ("way", "status"), [("sigterm", 143), ("command", 69), pytest.param("drain", 69, marks=pytest.mark.exhaustive)]
 )
 def test_after_a_notice_no_step_is_lost(make, end, way, status):
     """The notice is longer than the test: the job goes on because all have saved."""

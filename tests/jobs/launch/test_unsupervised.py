@@ -11,7 +11,7 @@ import pytest
 from rdzv_redis import RedisServer
 
 from tests.jobs.launcher import CONF, Job, MakeJob, Node
-from tests.jobs.queries import wait_for_log
+from tests.jobs.queries import rdzv, wait_for_log
 from tests.tiers import before_release
 
 pytestmark = [pytest.mark.needs_torch, pytest.mark.slow, pytest.mark.timeout(240)]
@@ -48,6 +48,16 @@ def ends(node: Node, status: int = 0) -> None:
 def finishes_first(job: Job, node: Node) -> None:
     ends(node)
     wait_for_log(job, node, "has finished, and waits")
+
+
+def test_a_drained_node_exits_with_69(run):
+    job, a, _ = run("1:2", conf={"last_call_timeout": 300})
+
+    rdzv(job.endpoint, job.backend, "drain", job.run_id, "127.0.0.2", "--yes")
+    assert job.statuses("b") == {"b": 69}, job.story()
+
+    ends(a)
+    job.expect_to_end_well("a")
 
 
 LOOK_AT_THE_AGENT = """
@@ -108,7 +118,7 @@ def test_a_finished_node_and_a_spare_exit_with_the_outcome_of_the_job(run, super
 def test_another_job_with_the_same_id_does_not_succeed_without_running(run):
     job, a, b = run("2")
     other = job.start("other", "--another-command")
-    wait_for_log(job, other, "is a spare")
+    wait_for_log(job, other, "has a job with a different command")
     ends(a), ends(b)
     assert job.statuses() == {"a": 0, "b": 0, "other": 1}, job.story()
 

@@ -208,7 +208,7 @@ def test_the_end_of_a_spot_instance_repeats_no_step(job, make_loop, leave_notice
     (preempted.folder / "preempted").touch()
 
     expect_each_step_once(job, preempted)
-    job.expect_to_end_well(preempted.name)
+    assert job.statuses(preempted.name) == {preempted.name: 69}
 
 
 @pytest.mark.before_release
@@ -300,7 +300,8 @@ def test_a_drain_without_a_notice_saves_no_damaged_model(job):
 
     type_command(job, command.replace("gpu-07", "127.0.0.2"))
 
-    expect_the_undisturbed_model_from_step_200(job)
+    expect_the_undisturbed_model_from_step_200(job, "a", "spare")
+    assert job.statuses("b") == {"b": 69}
 
 
 def test_going_back_after_a_nan_skips_the_damaged_checkpoint(job):

@@ -196,5 +196,13 @@ def test_a_notice_by_command_does_not_run_a_handler_that_would_end_a_save(make_j
     job.wait(lambda: "restarts when all workers have saved" in leaving.log(), "the notice")
     (tmp_path / "announcement").touch()
 
-    job.statuses(leaving.name)
+    assert job.statuses(leaving.name) == {leaving.name: 69}
     assert all("has saved its shard" in node.log() for node in job.nodes.values()), job.story()
+
+
+def test_a_notice_command_that_is_true_from_the_start_gives_69(make_job, tmp_path):
+    job = make_job("1", backend="folder", endpoint=f"{tmp_path}/rdzv", worker="snippet")
+    job.arguments = ["import signal; signal.pause()"]
+    job.start("a", RDZV_NOTICE_COMMAND="true", RDZV_LEAVE_NOTICE="1")
+
+    assert job.statuses() == {"a": 69}, job.story()

@@ -19,8 +19,10 @@ class LauncherResult(Enum):
 
     STAYED = "has finished, or was stopped or not needed"
     """It has not left the job early, so it exits with the status of the job's outcome."""
-    RELEASED = "has left without a fault"
+    RELEASED = "was not needed"
+    """A handler with its own protocol says so, and does not tell the job's outcome."""
     UNFIT = "must stay out, and should be replaced"
+    """It was drained, has given notice, or has failed a health check."""
     TERMINATED = "has left after SIGTERM"
     TIMED_OUT = "has waited too long, and should be replaced"
     FAILED = "has failed"
@@ -53,9 +55,9 @@ def result_after(error: RendezvousError, outcome: str | None, *, is_replaced: bo
         error: What the join has raised.
         outcome: How the job has ended; None if it has not.
         is_replaced: The option ``fail_when_drained``. With it, the user says that a scheduler replaces a launcher
-            that exits with an error status.
+            that leaves, and takes the status 1 for a failure of the job.
     """
-    # A health check or a drain keeps this host out of the job.
+    # A health check, a drain or a notice keeps this node out. That is never status 0, which means a finished job.
     if isinstance(error, RendezvousVetoError):
         return LauncherResult.UNFIT
 
@@ -69,7 +71,7 @@ def result_after(error: RendezvousError, outcome: str | None, *, is_replaced: bo
     if is_replaced and is_temporary:
         return LauncherResult.TIMED_OUT
 
-    # The job goes on, and the join has let this node go without a fault.
+    # Only a handler with its own protocol releases a spare without an outcome. torch exits with 0 for that too.
     if isinstance(error, RendezvousGracefulExitError):
         return LauncherResult.RELEASED
     return LauncherResult.FAILED
