@@ -7,6 +7,25 @@ from enum import Enum
 
 
 @dataclass(frozen=True, kw_only=True)
+class Setting:
+    """A word of the workers' command line, or one of their environment variables."""
+
+    name: str
+    checksum: int
+    """The checksum of its value, which may be a secret."""
+    is_about_resume: bool = field(compare=False)
+    """Its name or its value suggests that. The same value may name a checkpoint only in a later start."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class Launch:
+    """What one torchrun passes on to its workers."""
+
+    arguments: tuple[Setting, ...]
+    variables: tuple[Setting, ...]
+
+
+@dataclass(frozen=True, kw_only=True)
 class Input:
     """A tensor that has entered the model."""
 
