@@ -13,7 +13,6 @@ from typing import NamedTuple
 import pytest
 
 from rdzv_core.endpoint import Address
-from tests.docs.guides.shell_variables import variables_after
 from tests.jobs.lan import Host, Lan, ip
 from tests.jobs.launcher import Job, Node
 from tests.jobs.queries import history
@@ -22,9 +21,6 @@ pytestmark = [pytest.mark.needs_torch, pytest.mark.needs_namespaces, pytest.mark
 
 PORT = 29500
 GLOO = "GLOO_SOCKET_IFNAME"
-
-KEEPS_RANK_0 = variables_after("docs/override.md", "RDZV_PLACEMENT", {"RDZV_OVERRIDE": "c10d"})
-"""The variables of a job whose checkpoints are on the local disk of rank 0."""
 
 UNEXPECTED_WARNING = re.compile(r"\[rdzv\] .* WARNING (?!The password|This node (cannot reach|reaches) the c10d)")
 """The server has no TLS, and node 1 may come before the master."""
@@ -206,14 +202,14 @@ def test_what_trains_with_torch_trains_with_the_variable(job, tmp_path, layout, 
 
 
 @pytest.mark.parametrize(
-    ("variables", "ranks", "warnings"),
+    ("variables", "ranks"),
     [
-        pytest.param({}, [0, 1], [0, 0], id="torch", marks=pytest.mark.before_release),
-        pytest.param({"RDZV_OVERRIDE": "c10d"}, [1, 0], [0, 1], id="by address"),
-        pytest.param(KEEPS_RANK_0, [0, 1], [0, 0], id="the page's remedy"),
+        pytest.param({}, [0, 1], id="torch", marks=pytest.mark.before_release),
+        pytest.param({"RDZV_OVERRIDE": "c10d"}, [0, 1], id="as torch"),
+        pytest.param({"RDZV_OVERRIDE": "c10d", "RDZV_PLACEMENT": "natural"}, [1, 0], id="by address"),
     ],
 )
-def test_rank_0_of_a_c10d_command_moves_only_with_a_warning(job, tmp_path, variables, ranks, warnings):
+def test_a_c10d_command_keeps_torchs_ranks_unless_a_placement_is_set(job, tmp_path, variables, ranks):
     program = "import os; print('my rank is', os.environ['RANK'], flush=True)"
     options = "--rdzv-backend=c10d", f"--rdzv-endpoint=gpu-a:{PORT}"
     with build(Layout(names="names sort unlike addresses"), tmp_path) as lan:
@@ -223,7 +219,6 @@ def test_rank_0_of_a_c10d_command_moves_only_with_a_warning(job, tmp_path, varia
 
     logs = [node.log() for node in job.nodes.values()]
     assert [int(re.search(r"my rank is (\d)", log)[1]) for log in logs] == ranks
-    assert [log.count("set RDZV_PLACEMENT=hint") for log in logs] == warnings
 
 
 def test_the_port_of_a_master_opens_before_dns_knows_its_name(job, lan, tmp_path):
