@@ -12,8 +12,10 @@ import signal
 import sys
 import time
 from typing import IO
+from unittest import mock
 
 from rdzv_core import DynamicRendezvousHandler, RendezvousParameters, get_rendezvous_handler
+from rdzv_core.api import Observers
 
 STEP_SECONDS = 0.1
 STOP_SECONDS = (0, 0, 0.5)
@@ -55,7 +57,9 @@ def main(path: str, arguments: str, bug: str) -> None:
     parameters = json.loads(arguments)
     if bug == "ignores the minimum":
         parameters["min_nodes"] = 1
+        mock.patch("rdzv_c10d.split_guard.may_go_on", return_value=True).start()  # it would stop one side
     handler = get_rendezvous_handler(RendezvousParameters(**parameters))
+    handler.observe(Observers(events=lambda event: logging.log(event.level, event.log_line)))
 
     signal.signal(signal.SIGTERM, signal.default_int_handler)
     try:

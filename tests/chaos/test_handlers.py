@@ -25,6 +25,8 @@ on_each_store = pytest.mark.parametrize("store", ["redis", "sentinel", "etcd", "
 FIRST_SEED = int(os.environ.get("RDZV_TEST_SEED", "0"))
 SIZES = ("3:4", "1:5", "2:2", "4:4", "2:4")
 CONF = {**FEWER_AT_FIRST, "bootstrap_timeout": 4 * TTL}
+MAY_TRAIN_TWICE = "so that the job does not train twice"
+SENTINELS_DOUBT = "too few Sentinels confirm"
 
 
 @pytest.fixture
@@ -106,7 +108,7 @@ def test_the_promises_hold_for_each_size(start, seed):
 
 @pytest.mark.before_release
 class TestTwoRanks0:
-    """The limit that docs/guarantees.md begins with. The checker must accept it."""
+    """A limit of "Split brain" in docs/guarantees.md. The checker must accept it."""
 
     @pytest.mark.parametrize("store", ["etcd"], indirect=True)
     def test_a_member_that_is_cut_off_works_beside_its_replacement(self, start):
@@ -119,20 +121,39 @@ class TestTwoRanks0:
         assert any(cluster.observations().complete_rounds_at_once())
         judge(cluster)
 
-    @pytest.mark.parametrize("store", ["sentinel", "c10d"], indirect=True)
-    def test_both_sides_of_a_partition_form_a_round(self, start):
-        cluster = start("2:5")
-        split_in_two(cluster)
+
+@pytest.mark.before_release
+class TestSplitStores:
+    """The store's first host is cut off with some nodes. Each side has a store then, and enough nodes for a round."""
+
+    @pytest.mark.parametrize(
+        ("store", "nnodes", "cut_off", "going_on", "reason"),
+        [
+            pytest.param("sentinel", "2:5", [0, 2, 3], [1, 4], SENTINELS_DOUBT, id="sentinel"),
+            pytest.param("c10d", "2:5", [0, 2], [1, 3, 4], MAY_TRAIN_TWICE, id="c10d, the smaller part has the store"),
+            pytest.param("c10d", "1:5", [0, 2, 3], [0, 2, 3], MAY_TRAIN_TWICE, id="c10d, the larger part has it"),
+        ],
+        indirect=["store"],
+    )
+    def test_one_side_forms_a_round_and_the_other_says_why_not(self, start, nnodes, cut_off, going_on, reason):
+        cluster = start(nnodes)
+        waiting = [node for place, node in cluster.nodes.items() if place not in going_on]
+
+        def has_new_round() -> bool:
+            results = cluster.observations().results
+            members = {result.place for result in results if result.began > began and result.size == len(going_on)}
+            return members == set(going_on)
+
+        began = time.monotonic()
+        with during(cluster, faults.separate(cluster.store, cut_off, server=0)):
+            cluster.job.wait(has_new_round, "a round of one side")
+            cluster.job.wait(lambda: any(reason in node.log() for node in waiting), "the other side's reason")
+            wait_for_rounds(cluster, [len(going_on)])
+        wait_for_store(cluster, faults_since=began)
         cluster.wait_until_whole()
+
+        assert not any(cluster.observations().complete_rounds_at_once())
         judge(cluster)
-
-
-def split_in_two(cluster: ProgramCluster) -> None:
-    """Cut off two nodes with the store's first host, until both sides have a complete round."""
-    began = time.monotonic()
-    with during(cluster, faults.separate(cluster.store, [0, 2], server=0)):
-        cluster.job.wait(lambda: any(cluster.observations().complete_rounds_at_once()), "two complete rounds")
-    wait_for_store(cluster, faults_since=began)
 
 
 @pytest.mark.before_release
@@ -146,7 +167,8 @@ class TestPlantedBugs:
     @pytest.mark.parametrize("store", ["c10d"], indirect=True)
     def test_a_split_although_the_minimum_is_above_half_of_all_nodes(self, start):
         cluster = start("3:5", bug="ignores the minimum")
-        split_in_two(cluster)
+        with during(cluster, faults.separate(cluster.store, [0, 2], server=0)):
+            cluster.job.wait(lambda: any(cluster.observations().complete_rounds_at_once()), "two complete rounds")
         with pytest.raises(AssertionError, match="split: "):
             judge(cluster)
 
