@@ -155,6 +155,18 @@ class TestSplitStores:
         assert not any(cluster.observations().complete_rounds_at_once())
         judge(cluster)
 
+    @pytest.mark.parametrize("store", ["c10d"], indirect=True)
+    def test_the_host_goes_on_alone_if_the_others_leave_while_a_listed_host_is_silent(self, start):
+        cluster = start("1:5")
+        with ExitStack() as repairs:
+            repairs.enter_context(during(cluster, faults.isolate(cluster, 1)))
+            for place in (2, 3, 4):
+                repairs.enter_context(during(cluster, faults.stop_launcher(cluster, place)))
+
+            host = cluster.nodes[0]
+            cluster.job.wait(lambda: host.progress()[-1]["result"]["size"] == 1, "a round of the host alone")
+        judge(cluster)
+
 
 @pytest.mark.before_release
 class TestPlantedBugs:
