@@ -115,7 +115,7 @@ class Node:
         return [pid for pid in pids if not _is_gone(pid)]
 
     def signal(self, number: int) -> None:
-        """Send a signal to the launcher alone; its workers live on."""
+        """Send a signal to the launcher alone."""
         self.process.send_signal(number)
 
     def kill(self) -> None:

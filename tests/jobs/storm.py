@@ -20,6 +20,7 @@ import psutil
 
 from rdzv_core.backend import CoordinationBackend
 from rdzv_engine.runs.present import read_view
+from rdzv_launcher.proc import processes
 from tests.jobs.launcher import Job, Node
 from tests.jobs.queries import rdzv
 
@@ -238,7 +239,7 @@ class Storm:
         self._restarts("loss")
 
     def launcher_dies(self) -> None:
-        """Its workers live on until the next round runs."""
+        """Its guard ends its workers."""
         (node,) = self._members()
         orphans = psutil.Process(node.process.pid).children(recursive=True)
         node.signal(signal.SIGKILL)
@@ -246,9 +247,7 @@ class Storm:
         self._count("loss", node)
         self._restarts("loss")
         self._await_workers(1)
-        for orphan in orphans:
-            with suppress(psutil.NoSuchProcess):
-                orphan.kill()
+        self._wait(lambda: not any(processes.is_alive(orphan.pid) for orphan in orphans), "the end of its workers")
 
     def host_freezes(self) -> None:
         """It wakes when the job has gone on without it, and becomes the spare."""

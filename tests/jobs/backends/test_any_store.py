@@ -59,7 +59,7 @@ def test_survivors_of_a_stopped_launcher_go_on_without_a_restart(make, end, numb
 
 @pytest.mark.parametrize("found_by", ["connection", "ttl"])
 def test_survivors_of_a_killed_launcher_re_form(make, end, found_by):
-    """Its workers live on and notice nothing, nor do the others': only the rendezvous can tell the survivors.
+    """No worker notices anything: only the rendezvous can tell the survivors.
 
     It is the leader that is killed, if it does not host the store. Where connections tell, no TTL ends during the test.
     """
