@@ -123,6 +123,17 @@ def test_an_elastic_job_returns_to_the_queue_if_slurm_and_the_run_have_each_drai
     until("it is requeued", lambda: cluster.jobs("JobState", "Restarts") == ["PENDING 1"])
 
 
+def test_a_spare_replaces_a_node_that_is_drained_by_hand_and_the_job_completes(cluster):
+    cluster.start("spares")
+    shown = json.loads(cluster.rdzv("show", "--json"))
+
+    cluster.rdzv("drain", next(node["node_id"] for node in shown["nodes"] if node["rank"] == 0), "--yes")
+
+    cluster.trains_on(2)
+    cluster.finishes()
+    assert "Exiting with status 69" in cluster.log()
+
+
 def test_a_spare_replaces_a_node_that_is_down(cluster):
     cluster.start("spares")
     node = max(cluster.workers())  # not the first node, which runs the script

@@ -1,4 +1,4 @@
-"""The scripts of examples/slurm save when Slurm stops them.
+"""The scripts of examples/slurm save when Slurm stops them, and go on after it has suspended them.
 
 With ``proctrack/cgroup``, only the process that srun has started gets SIGTERM. With ``proctrack/linuxproc``, all do.
 """
@@ -6,6 +6,7 @@ With ``proctrack/cgroup``, only the process that srun has started gets SIGTERM. 
 from __future__ import annotations
 
 import sys
+import time
 from pathlib import Path
 
 import pytest
@@ -16,6 +17,9 @@ from tests.docs.guides.reader import blocks
 
 mark = pytest.mark
 pytestmark = MARKS
+
+SUSPENSION_SECONDS = 40
+"""Longer than it takes to find that a node is lost."""
 
 SAVES_AT_SIGTERM = """
 import os, signal, time
@@ -153,3 +157,31 @@ def test_sigterm_before_the_time_limit_is_a_notice(cluster):
     cluster.start("fixed", "--time=3", "--signal=TERM@120")
     cluster.ends_with(143)
     assert cluster.scene.count("saved") == 2
+
+
+@each_script
+def test_a_suspended_job_pauses_and_then_finishes_without_a_restart(cluster, script):
+    cluster.environment["RDZV_LAST_CALL_TIMEOUT"] = "200"  # a late node would cause a restart
+    cluster.start(script)
+
+    cluster.run("scontrol", "suspend", 1)
+    time.sleep(SUSPENSION_SECONDS / 2)
+    cluster.scene.end("finish")
+    time.sleep(SUSPENSION_SECONDS / 2)
+    assert cluster.scene.count("model written") == 0
+
+    cluster.run("scontrol", "resume", 1)
+    cluster.ends_with(0)
+    assert "Round 2" not in cluster.log()
+
+
+def test_an_array_goes_on_without_a_suspended_task_and_admits_it_again(cluster):
+    cluster.environment["RDZV_LAST_CALL_TIMEOUT"] = "200"
+    cluster.start("array")
+
+    cluster.run("scontrol", "suspend", "1_1")
+    cluster.trains_on(2)
+
+    cluster.run("scontrol", "resume", "1_1")
+    cluster.trains_on(3)
+    cluster.finishes()
