@@ -21,7 +21,7 @@ def changed_settings(old_launches: Sequence[Launch], new_launches: Sequence[Laun
     names: set[str] = set()
     for new in new_launches:
         differences = [_difference(old, new) for old in old_launches]
-        names.update(min(differences, key=len, default=()))
+        names |= min(differences, key=len, default=set())
     return sorted(names)
 
 
