@@ -25,7 +25,7 @@ from rdzv_core.events import (
     RoundStalled,
     RunClosed,
 )
-from rdzv_core.runs import JobStopped, look, note_namesake, read_history, read_namesakes, sentences
+from rdzv_core.runs import JobStopped, look, note_namesake, open_run, read_history, read_namesakes, sentences
 from rdzv_engine.machine.state.record import Record
 from rdzv_engine.machine.state.register import Page, Register
 from rdzv_engine.machine.state.rules import Rules
@@ -34,6 +34,11 @@ from rdzv_engine.runtime.signed import SignedBackend
 from rdzv_engine.wire import encode_record, encode_register
 
 CLOSED = RunClosed(run_id="a", node_id="b", backend="memory", by="b", outcome="success", reason="done")
+
+
+@pytest.fixture(autouse=True)
+def _no_node_comes_back(monkeypatch: pytest.MonkeyPatch):
+    monkeypatch.setattr("rdzv_engine.runs.empty_roster.REPORT_SECONDS", 0.0)
 
 
 @pytest.mark.parametrize(
@@ -225,8 +230,8 @@ def stopped(monkeypatch: pytest.MonkeyPatch) -> MemoryBackend:
     rules = Rules(min_nodes=1, max_nodes=2, keep_alive_interval=5, ttl=15)
     register = Register(life="l", revision=1, write_id="w", rules=rules, round=1, round_id="r1", member_count=2)
     backend.set_state(encode_register(register))
-    for module in ("read_commands", "change_commands"):
-        monkeypatch.setattr(f"rdzv_command.{module}.open_run", lambda *_: nullcontext(Mock(backend=backend)))
+    for module in ("rdzv_command.read_commands", "rdzv_command.change_commands", "rdzv_engine.runs.opening"):
+        monkeypatch.setattr(f"{module}.open_run", lambda *_: nullcontext(Mock(backend=backend)))
     return backend
 
 
@@ -294,3 +299,20 @@ def test_lost_run_can_be_closed_and_freeing_it_spares_a_live_job_with_its_id(kil
 def test_a_command_reads_a_history_once(stopped: MemoryBackend, command: str):
     stopped.history = Mock(wraps=stopped.history)
     assert (main(command.split()), stopped.history.call_count) == (0, 1)
+
+
+@pytest.mark.parametrize("run_key", ["", "k" * 32])
+def test_a_list_makes_one_handler_for_all_runs(run_key: str, tmp_path, monkeypatch, capsys):
+    monkeypatch.setenv("RDZV_RUN_KEY", run_key)
+    for run in "abc":
+        with open_run(str(tmp_path), run) as handler:
+            handler.backend.remember(json.dumps(CLOSED.to_dict()).encode(), 600.0)
+            handler.backend.after_leaving()
+    counted = Mock(wraps=open_run)
+    monkeypatch.setattr("rdzv_engine.runs.opening.open_run", counted)
+
+    assert main(["list", "--all", "--json", f"--endpoint={tmp_path}"]) == 0
+
+    listed = json.loads(capsys.readouterr().out)
+    assert [(run["run"], run["outcome"]) for run in listed] == [(run, "success") for run in "abc"]
+    assert counted.call_count == 1

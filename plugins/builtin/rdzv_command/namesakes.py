@@ -13,13 +13,13 @@ from functools import cache
 
 from rdzv_core.backend import CoordinationBackend
 from rdzv_core.errors import RendezvousError, visible
-from rdzv_core.runs import Overview, look, open_run, read_namesakes
+from rdzv_core.runs import Overview, StoreContact, look, open_run, read_namesakes
 
 
-def look_with_namesakes(backend: CoordinationBackend) -> tuple[Overview, list[str]]:
+def look_with_namesakes(backend: CoordinationBackend, contact: StoreContact) -> tuple[Overview, list[str]]:
     """Look at a run, and also return the ids of its namesakes. Its sentence names them."""
     history = cache(backend.history)
-    overview = look(backend, history=history)
+    overview = look(backend, history=history, contact=contact)
     namesakes = read_namesakes(if_readable(history))
     if namesakes:
         overview = replace(overview, sentence=f"{overview.sentence} {name_namesakes(namesakes)}")
@@ -31,7 +31,9 @@ def name_namesakes(namesakes: Iterable[str]) -> str:
     return f"Other jobs with this id are these runs: {visible(', '.join(sorted(namesakes)))}."
 
 
-def find_live_namesakes(args: Namespace, overview: Overview, namesakes: Iterable[str]) -> dict[str, Overview]:
+def find_live_namesakes(
+    args: Namespace, overview: Overview, namesakes: Iterable[str], contact: StoreContact
+) -> dict[str, Overview]:
     """If the run is lost, return the live jobs that wanted its id and run as ``ID@...``, by their full id.
 
     A run is lost if its nodes have all vanished without ending it. It may only be suspended, so it keeps its id. A
@@ -43,7 +45,7 @@ def find_live_namesakes(args: Namespace, overview: Overview, namesakes: Iterable
     live_namesakes = {}
     for run in namesakes:
         with open_run(args.endpoint, run, args.backend) as handler:
-            namesake = look(handler.backend)
+            namesake = look(handler.backend, contact=contact)
         if namesake.alive:
             live_namesakes[run] = namesake
     return live_namesakes

@@ -1,13 +1,14 @@
-"""Finds the backend of an endpoint, and opens a run there without joining it."""
+"""Finds the backend of an endpoint, and opens runs there without joining them."""
 
 from __future__ import annotations
 
 import re
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
 from typing import Any
 
 from rdzv_core.api import RendezvousParameters
+from rdzv_core.backend import CoordinationBackend
 from rdzv_core.discovery import PluginError
 from rdzv_core.discovery.extras import Installation
 from rdzv_core.registry import rendezvous_handler_registry as registry
@@ -20,6 +21,8 @@ FILE_SCHEME = "file"
 """The backend that declares this scheme also gets the endpoints that are paths."""
 EXTRA_FOR_PATHS = "folder"
 """What we advise to install if no backend does."""
+ANY_RUN = "rdzv"
+"""A backend is always opened for one run. This id serves for questions about the whole store."""
 
 
 @contextmanager
@@ -55,6 +58,47 @@ def open_run(
         yield handler
     finally:
         handler.backend.close()
+
+
+class StoreReader:
+    """Opens the runs of one store for reading. :func:`open_store` creates it."""
+
+    def __init__(self, backend: CoordinationBackend, endpoint: str | None, backend_name: str | None) -> None:
+        self.backend = backend
+        """For questions about the whole store, such as which runs it has."""
+        self._endpoint = endpoint
+        self._backend_name = backend_name
+
+    @contextmanager
+    def open_run(self, run: str) -> Iterator[CoordinationBackend]:
+        """Open a run for calls that neither write nor block.
+
+        Args:
+            run: Its id, as the backend has listed it.
+        """
+        if backend := self.backend.for_run(run):
+            with closing(backend):
+                yield backend
+        else:
+            with open_run(self._endpoint, run, self._backend_name) as handler:
+                yield handler.backend
+
+
+@contextmanager
+def open_store(endpoint: str | None, backend: str | None = None) -> Iterator[StoreReader]:
+    """Open a store to read many of its runs. That is much faster than a call of :func:`open_run` for each.
+
+    Raises:
+        ValueError: The endpoint or the backend is missing or wrong.
+
+    Examples:
+        >>> from rdzv_core.runs import look, open_store
+        >>> with open_store(".") as store, store.open_run("no-such-job") as backend:
+        ...     look(backend).state
+        'unknown'
+    """
+    with open_run(endpoint, ANY_RUN, backend) as handler:
+        yield StoreReader(handler.backend, endpoint, backend)
 
 
 def name_in_registry(backend: str) -> str:

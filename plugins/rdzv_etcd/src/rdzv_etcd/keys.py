@@ -89,6 +89,14 @@ class RunKeys:
         kind, _, _ = within_run.partition(b"/")
         return kind == b"history"
 
+    def after_kind_of(self, key: bytes) -> bytes:
+        """The first key that follows ``key``, and all keys of the same kind in its run, such as the whole history."""
+        run, _, within_run = key.removeprefix(self.all_runs).partition(b"/")
+        kind, slash, _ = within_run.partition(b"/")
+        if not slash:  # rdzv-etcd has not written this key
+            return key + b"\0"
+        return prefix_end(self.all_runs + run + b"/" + kind + b"/")
+
     def node_id_of(self, key: bytes) -> str:
         """The node that a record or a tombstone is about."""
         _, _, node_id = key.rpartition(b"/")

@@ -56,6 +56,7 @@ class FolderBackend(Unpicklable, KeyValueBackend):
     def __init__(self, folder: str, run_id: str, timeout: float | None = None) -> None:
         super().__init__(run_id)
         self.folder = folder
+        self._timeout = timeout
         self._access = PerProcess(partial(Access, folder, run_id, timeout))
         self._pace = PerProcess(Pace)  # times the polling
         self._mirrors: dict[str, Mirror] = {}  # a cache of the watched keys, for each group
@@ -213,6 +214,12 @@ class FolderBackend(Unpicklable, KeyValueBackend):
         runs = access.call(partial(find_runs, access.cells.files))
         run_ids = access.map(partial(_read_run_id, groups), runs)
         return tuple(sorted(run_id for run_id in run_ids if run_id))
+
+    def for_run(self, run_id: str) -> FolderBackend | None:
+        """Return a backend that reads another run in this folder."""
+        if type(self) is not FolderBackend:
+            return None  # a subclass may read its data in another way
+        return FolderBackend(self.folder, run_id, self._timeout)
 
     def examine(self, nodes: int) -> Iterable[Finding]:
         """Check the file system."""
