@@ -43,6 +43,7 @@ IN_SECONDS = {
     "stores.etcd_v2_calls": "",
     "stores.folder": "--nodes=3 --seconds=1",
     "stores.level_1": "--jobs=2x2 --idle=1",
+    "stores.long_list": "--stores=folder --runs=2 --repeat=1",
     "stores.many_runs": "--stores=folder --sizes=2 --repeat=1",
     "stores.redis_client": "",
     "stores.restart": "--nodes=2 --processes=1 --seconds=1",
