@@ -101,6 +101,8 @@ class MembersLost(Event):
     """Their ids, as far as they are known."""
     hosts: tuple[str, ...] = ()
     """Their addresses; the id of one whose address this leader does not know."""
+    silent: float = 0.0
+    """Seconds for which they had sent no keep-alive; 0 if one of them has left, or was found dead sooner."""
 
     def _text(self) -> str:
         lost = named_nodes(self.lost, self.hosts)

@@ -192,8 +192,9 @@ def test_run_killed_before_its_first_keep_alive_is_dated_by_its_history(monkeypa
 def test_history_orders_round_decided_before_round_completed():
     first = RoundCompleted(**ABOUT, round=1, round_id="r1", rank=0, world=2, waited=0.1)
     second = RoundCompleted(**ABOUT, round=2, round_id="r2", rank=0, world=1, waited=0.1)
-    in_order = [FIRST, first, LOSS, SECOND, second, END]
-    for stored in (in_order, [first, FIRST, LOSS, second, END, SECOND]):
+    loss, decision = replace(LOSS, hosts=("gpu-2",)), replace(SECOND, left=("gpu-2",))
+    in_order = [FIRST, first, loss, decision, second, END]
+    for stored in (in_order, [first, FIRST, loss, second, END, decision]):
         assert list(read_history(remembering(*stored))) == in_order
 
 

@@ -229,6 +229,7 @@ def test_account_is_rendered_as_a_summary_and_a_table_of_causes():
         "lost nodes         1       1         15 s",
         "failures           1       1         35 s",
         "waiting for nodes                    45 s",
+        "total                                >= 95 s",
         "",
         "Hosts with most faults: gpu-7 (1 lost node, 1 failure).",
     ]
@@ -309,7 +310,7 @@ def test_totals_give_the_same_account_as_all_entries_and_do_not_grow(delay: int)
 
 
 numbers = st.one_of(st.integers(-1, 6), st.integers(), st.floats(allow_nan=False, allow_infinity=False))
-FIELDS = ("round", "lost", "idle", "short", "outage", "seconds", "last_round", "repeated")
+FIELDS = ("round", "lost", "idle", "short", "outage", "seconds", "last_round", "repeated", "silent")
 
 
 @pytest.mark.fuzz
@@ -370,6 +371,69 @@ def test_a_wait_that_no_round_follows_is_lost_time(more, now, sentence):
     account = read_account(waiting_job(*more), now)
     assert account.sentence == sentence
     assert account.causes["waiting"].seconds == account.lost_seconds == account.last_wait
+
+
+def test_the_table_does_not_call_a_backoff_a_wait_for_nodes():
+    found = account(begins(1), failed(1), begins(2, idle=2), resumed(2, 3, repeated=0), alive(20, 2, waited=5), now=22)
+    assert found.table == [
+        ("failures", "1", "1", "3.0 s"),
+        ("waiting for the next round", "", "", "7.0 s"),
+        ("total", "", "", "10 s"),
+    ]
+
+
+def test_the_table_ends_with_the_lost_time_of_the_list():
+    found = account(begins(1), failed(1), begins(2), replace(resumed(2, 0.4, repeated=19), repeated_seconds=3.8))
+    assert [(cause, lost_time) for cause, _, _, lost_time in found.table] == [
+        ("failures", "0.4 s"),
+        ("repeated steps", "3.8 s"),
+        ("total", "4.2 s"),
+    ]
+    assert found.row[2] == "4.2 s"
+
+
+def gone(second: int, host: str, silent: float) -> Event:
+    return event(MembersLost, second, round=1, lost=1, hosts=(host,), node_ids=(f"id-{host}",), silent=silent)
+
+
+def spares_take_over(*, startup: float | None = 2.0, idle: float = 0.0) -> list[Event]:
+    """Their round forms at second 100."""
+    decided, completed = all_new(100, 2, waited=99)
+    return [replace(decided, idle=idle), completed, replace(alive(103, 2), startup=startup)]
+
+
+TAKEOVERS = {  # the events, the time lost, and whether that is all of it
+    "from the last keep-alive": ([alive(50, 1), gone(100, "a", 15), *spares_take_over()], 17, True),
+    "from a later provisional stop": ([alive(88, 1), gone(100, "a", 15), *spares_take_over()], 14, True),
+    "from the first loss": ([gone(60, "a", 0), alive(84, 1), gone(100, "b", 15), *spares_take_over()], 42, True),
+    "after a crash": ([failed(1, "a"), *spares_take_over(idle=4)], 6, True),
+    "after a hang": ([hung(1, "a", 600), *spares_take_over(idle=4)], 606, True),
+    "without steps": ([gone(100, "a", 15), *spares_take_over(startup=None)], 15, False),
+    "by an earlier release": ([gone(100, "a", 0), *spares_take_over(startup=None)], None, False),
+    "a survivor knows better": ([gone(100, "a", 15), *spares_take_over(), resumed(2, 13)], 13, True),
+}
+
+
+@pytest.mark.parametrize(("events", "seconds", "is_complete"), TAKEOVERS.values(), ids=TAKEOVERS)
+def test_a_restart_without_survivors_has_its_lost_time(events: list[Event], seconds: float | None, is_complete: bool):
+    found = account(begins(1), *events, now=200)
+    assert (found.lost_seconds, found.is_time_complete, found.repeated_steps) == (seconds, is_complete, None)
+
+
+@pytest.mark.parametrize(
+    "names_host",
+    [
+        pytest.param(replace(begins(1), joined=("gpu-1", "gpu-2"), joined_ids=("id-1", "id-2")), id="decision"),
+        pytest.param(replace(alive(5, 1), node_id="id-2", addr="gpu-2"), id="only a provisional stop is left"),
+    ],
+)
+def test_a_node_that_a_leader_has_named_by_id_counts_for_its_host(names_host: Event):
+    by_id = replace(lost(1, "2"), hosts=("id-2",))
+    events = [names_host, by_id, replace(begins(2), left=("id-2",))]
+    assert account(*events).hosts == {"gpu-2": {"loss": 1}}
+
+    *_, loss, decision = read_events(map(encode_event, events))
+    assert loss.hosts == decision.left == ("gpu-2",)
 
 
 def test_a_node_that_has_given_up_is_not_lost():

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import threading
+import time
 from unittest.mock import Mock
 
 import pytest
@@ -19,6 +20,7 @@ from rdzv_core.events import (
     NodeJoining,
     NodeLeft,
     NodeSpare,
+    RankAssigned,
     RoundAwaited,
     RoundCompleted,
     RoundDecided,
@@ -166,6 +168,41 @@ def test_liveness_entries_are_written_by_rank_0_or_a_survivor_of_a_node_loss(eve
     for second, event in enumerate(events):
         timekeeper.hear(event, second)
     assert getattr(timekeeper.make_stop("", 10, "noon"), "waited", None) == waited
+
+
+@pytest.mark.parametrize(
+    ("ranks_by_round", "first_step_at", "startup"),
+    [
+        pytest.param({2: 0}, 23, 3, id="a spare takes over"),
+        pytest.param({1: 1, 3: 0}, 33, 3, id="it was a member before"),
+        pytest.param({1: 1, 3: 0}, 13, None, id="its last step is from that earlier round"),
+        pytest.param({2: 0}, None, None, id="no step yet"),
+        pytest.param({1: 0}, 13, None, id="the first round"),
+        pytest.param({1: 1, 2: 0}, 23, None, id="a survivor"),
+    ],
+)
+def test_only_a_new_rank_0_reports_its_startup_and_only_once(ranks_by_round, first_step_at, startup):
+    timekeeper = Timekeeper()
+    for number, rank in ranks_by_round.items():
+        place = {"round": number, "rank": rank, "world": 2}
+        timekeeper.hear(RankAssigned(**ABOUT, **place), 10 * number)
+        timekeeper.hear(RoundCompleted(**ABOUT, **place, round_id="r", waited=0.1), 10 * number + 1)
+    assert [timekeeper.measure_startup(first_step_at) for _ in range(2)] == [startup, None]
+
+
+def test_the_provisional_stop_with_the_startup_is_not_replaced(backend: MemoryBackend, monkeypatch):
+    monkeypatch.setattr("rdzv_engine.history.timekeeper.SHORTEST_PAUSE", 0.01)
+    history, seen = History(backend, 600.0), set()
+    history.first_step_at = time.monotonic
+
+    place = {"round": 2, "rank": 0, "world": 1}
+    history(RankAssigned(**ABOUT, **place))
+    history(RoundCompleted(**ABOUT, **place, round_id="r", waited=0.1, addr="gpu-1"))
+    eventually("three stops were written", lambda: seen.update(backend.history()) or len(seen) > 3)
+    history.close()
+
+    stops = [decode_event(entry) for entry in backend.history()[1:]]
+    assert [(stop.startup is not None, stop.addr) for stop in stops] == [(True, "gpu-1"), (False, "gpu-1")]
 
 
 def test_liveness_entry_replaces_the_previous_one(backend: MemoryBackend, monkeypatch: pytest.MonkeyPatch):

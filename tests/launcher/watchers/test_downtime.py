@@ -7,6 +7,7 @@ import json
 import pytest
 
 from rdzv_core.events import ProgressResumed, RankAssigned
+from rdzv_engine.for_launcher import Restart
 from rdzv_engine.runs.past import read_events
 from rdzv_launcher.rules.signs import WorkerSigns
 from rdzv_launcher.watchers.downtime import Downtime
@@ -72,6 +73,28 @@ def test_downtime_counts_the_steps_repeated_after_a_restart(
     downtime = begun(Downtime)
     list(downtime.end(snapshot(10, before)))
     assert [action.facts["repeated"] for action in look(downtime, 21, after)] == [repeated]
+
+
+@pytest.mark.parametrize(
+    ("restarts", "first_step", "outage", "repeated"),
+    [
+        pytest.param([Restart.LOSS, Restart.LOSS], 51, 10, 19, id="its steps after the loss are in vain"),
+        pytest.param([Restart.LOSS, Restart.LOSS], 101, 1, 13, id="it has saved after the loss"),
+        pytest.param([Restart.LOSS, None], 51, 1, 63, id="the silent member has come back"),
+        pytest.param([Restart.ADMISSION, Restart.ADMISSION], 51, 1, 63, id="no node is lost"),
+    ],
+)
+def test_downtime_begins_at_a_node_loss_if_the_survivor_steps_on_in_vain(restarts, first_step, outage, repeated):
+    def at(second: float, first: int, step: int) -> WorkerSigns:
+        return WorkerSigns(progress_called_at=second, first_step=first, step=step, progress_count=step - first + 1)
+
+    downtime = begun(Downtime)
+    look(downtime, 20, at(20, 1, 69), restart=restarts[0])
+    look(downtime, 25, at(25, 1, 94), restart=restarts[1])
+    list(downtime.end(snapshot(29, at(29, 1, 113))))
+
+    (action,) = look(downtime, 30, at(30, first_step, first_step))
+    assert (action.facts["outage"], action.facts["repeated"]) == (outage, repeated)
 
 
 def test_time_for_repeated_steps_is_estimated_without_the_warm_up():

@@ -73,6 +73,19 @@ def test_the_last_step_is_the_furthest_and_outlasts_a_restart():
     assert last_step.read() == (0, 11)
 
 
+def test_the_time_of_the_first_step_stays_until_the_next_round():
+    last_step = begun(LastStep)
+    look(last_step, 1, WorkerSigns(progress_called_at=1))  # it has only announced a pause
+    assert last_step.read_first_time() is None
+
+    for calls, second in ((1, 5), (2, 6)):
+        look(last_step, second, WorkerSigns(progress_called_at=second, progress_count=calls))
+    assert last_step.read_first_time() == 5
+
+    last_step.begin(TWO)
+    assert last_step.read_first_time() is None
+
+
 def test_one_worker_that_asks_gets_a_notice_for_all_and_all_must_save():
     notices, notice = begun(Notices, leave_notice=25.0), Notice("drain", 99)
     assert look(notices, 1, WorkerSigns(), WorkerSigns(asks_for_notices=True)) == [WorkersSaved(would_within=25)]

@@ -17,7 +17,7 @@ from copy import deepcopy
 from dataclasses import replace
 from typing import Annotated, Literal, TypeAlias
 
-from msgspec import Meta, Struct, field
+from msgspec import Meta, Struct, field, structs
 
 from rdzv_core.events import (
     Event,
@@ -86,6 +86,8 @@ class Notes(Struct, kw_only=True, omit_defaults=True):
     """The round of that last step; 0 if the node did not say."""
     repeated_steps: Count | None = field(default=None, name="repeated")
     repeated_seconds: Seconds = 0.0
+    startup_seconds: Seconds | None = field(default=None, name="startup")
+    """From the decision to that first step; None unless rank 0 was new in the round."""
 
     # Times of day, in seconds since 1970.
     all_replaced_at: Seconds = field(default=0.0, name="replaced_at")
@@ -100,6 +102,8 @@ class Notes(Struct, kw_only=True, omit_defaults=True):
     """The members that gave notice. See :data:`_UNNAMED_LEAVER`."""
     highest_lost_count: Annotated[int, Meta(ge=0, le=MOST_NODES)] = field(default=0, name="most_lost")
     """The highest number of lost members that a leader has counted. It may not have known their ids."""
+    first_loss_at: Seconds = field(default=0.0, name="lost_at")
+    """The time of day of the last sign of life of the members that were lost first."""
     failed_host: str | None = field(default=None, name="failed")
     """Empty if no host is to blame."""
     hung_host: str | None = field(default=None, name="hung")
@@ -137,7 +141,7 @@ class Notes(Struct, kw_only=True, omit_defaults=True):
             case ProgressResumed():
                 self._add_first_step(event)
             case MembersLost():
-                self._add_losses(event)
+                self._add_losses(event, at)
             case NoticeGiven() if not event.by_hand:  # a drain by hand is no fault
                 leavers = dict(zip(event.node_ids, event.hosts, strict=False))
                 self.leaver_host_by_id |= leavers or _UNNAMED_LEAVER
@@ -162,6 +166,8 @@ class Notes(Struct, kw_only=True, omit_defaults=True):
         """
         if event.interrupted:
             self.interrupted_ids.add(event.node_id)
+        if event.startup is not None:
+            self.startup_seconds = _clamp_seconds(event.startup)
 
         if at > self.alive_at:  # several members write them, and the latest one counts
             self.alive_at = at
@@ -180,12 +186,33 @@ class Notes(Struct, kw_only=True, omit_defaults=True):
         self.repeated_steps = None if event.repeated is None else _clamp_count(event.repeated)
         self.repeated_seconds = _clamp_seconds(event.repeated_seconds)
 
-    def _add_losses(self, event: MembersLost) -> None:
+    def _add_losses(self, event: MembersLost, at: float) -> None:
         # A new leader may report a node again, with its id in place of a host that it does not know.
         known_hosts = {node_id: host for node_id, host in self.lost_name_by_id.items() if host != node_id}
         reported_hosts = dict(zip(event.node_ids, event.hosts, strict=False))
         self.lost_name_by_id |= reported_hosts | known_hosts
         self.highest_lost_count = max(self.highest_lost_count, min(event.lost, MOST_NODES))
+
+        # A provisional stop may be a later sign of life than the last keep-alive.
+        last_keep_alive_at = _clamp_seconds(round(at - max(0.0, event.silent), 3))
+        last_sign_at = max(last_keep_alive_at, min(self.alive_at, at))
+        self.first_loss_at = min(self.first_loss_at or last_sign_at, last_sign_at)
+
+    def after_takeover(self, number: int, ended: Notes) -> Notes:
+        """Return these notes with the time of a restart in which no member of the round ``number`` has stayed.
+
+        No node has seen steps of both rounds. So the time runs from the end of the ``ended`` round, which a silent
+        member may have caused long before the leader saw it, to the first step that the new rank 0 has reported.
+        """
+        between_rounds = self.seconds_between_rounds
+        if ended.first_loss_at:
+            between_rounds = max(between_rounds, self.all_replaced_at - ended.first_loss_at)
+
+        notes = structs.replace(self, seconds_between_rounds=between_rounds)
+        if self.startup_seconds is not None:
+            notes.outage_seconds = ended.hang_seconds + between_rounds + self.startup_seconds
+            notes.last_step_round = number
+        return notes
 
     def has_gap_before(self, following: Notes) -> bool:
         """Whether the job had no nodes between the two rounds: no member has stayed, and no spare took over."""
@@ -297,6 +324,10 @@ class Sums(Struct, kw_only=True, omit_defaults=True):
             cause = cause_of_round([fault for fault, _host in faults])
         else:
             cause = "unknown"  # the events of this round are missing
+
+        is_takeover = following.all_replaced_at > 0 and following.outage_seconds is None
+        if is_takeover:
+            following = following.after_takeover(number, notes)
         self._add_restart(number, cause, notes.hang_seconds, following)
 
     def _add_faults(self, faults: list[tuple[Cause, str]]) -> None:

@@ -8,7 +8,16 @@ from __future__ import annotations
 
 import math
 
-from rdzv_core.events import Event, LeaveKind, MembersLost, NodeJoining, NoticeGiven, RoundCompleted, RunClosed
+from rdzv_core.events import (
+    Event,
+    LeaveKind,
+    MembersLost,
+    NodeJoining,
+    NoticeGiven,
+    RankAssigned,
+    RoundCompleted,
+    RunClosed,
+)
 from rdzv_engine.history.entries import JobStopped
 
 # Seconds between two provisional stops.
@@ -35,14 +44,23 @@ class Timekeeper:
         """The pauses between two writes grow with the time since this moment."""
         self._waits_since = math.inf
         """Since when this node waits for the next round; infinite if it does not."""
+        self._last_round_number = 0
+        """Of the last round of which this node was a member."""
+        self._took_over_at: float | None = None
+        """When this node became rank 0 of a job that ran without it; None once it has reported the startup."""
         self.next_write_at = math.inf
         """The monotonic time of the next provisional stop; infinite if this node is no timekeeper."""
 
     def hear(self, event: Event, now: float) -> None:
         """Update from an event of this node whether it must keep writing that the job is alive, and when next."""
+        if isinstance(event, RankAssigned):
+            has_missed_last_round = event.round > self._last_round_number + 1
+            self._took_over_at = now if event.rank == 0 and has_missed_last_round else None
+
         if isinstance(event, RoundCompleted):
             # A round begins with this node as a member.
             self._round = event
+            self._last_round_number = event.round
             self._began = now
             self._waits_since = math.inf
             self.next_write_at = now + SHORTEST_PAUSE if event.rank == 0 else math.inf
@@ -61,6 +79,20 @@ class Timekeeper:
         elif isinstance(event, NodeJoining):
             # This node has left its round, and waits for the next. If it joins several times, the first time counts.
             self._waits_since = min(self._waits_since, now)
+
+    def measure_startup(self, first_step_at: float | None) -> float | None:
+        """Return the seconds until the first step, once, if this node has taken over as rank 0; otherwise None.
+
+        If no member of the round before has stayed, no node has seen both ends of the restart.
+        """
+        took_over_at = self._took_over_at
+        if took_over_at is None or first_step_at is None:
+            return None
+        if first_step_at < took_over_at:
+            return None  # that step belongs to an earlier round
+
+        self._took_over_at = None
+        return round(first_step_at - took_over_at, 3)
 
     def make_stop(self, reason: str, now: float, at: str, *, leaves: LeaveKind | None = None) -> JobStopped | None:
         """Return a ``JobStopped`` to store in case the job dies now, and plan the next. None if this node writes none.
@@ -94,4 +126,5 @@ class Timekeeper:
             waited=round(waited, 3),
             interrupted=is_interrupted,
             leave_kind=leaves or "",
+            addr=own_round.addr,
         )

@@ -9,8 +9,9 @@ from collections.abc import Iterable, Iterator
 from typing import NamedTuple
 
 from rdzv_core.events import Event, ProgressResumed, RankAssigned
+from rdzv_engine.for_launcher import Restart
 from rdzv_launcher.rules.signs import WorkerSigns, highest_last_step
-from rdzv_launcher.watchers.interface import Action, Emit, NodeSnapshot, Watcher
+from rdzv_launcher.watchers.interface import Action, Emit, NodeSnapshot, Round, Watcher
 from rdzv_launcher.watchers.steps import steps_advanced
 
 
@@ -20,6 +21,15 @@ class _LastProgress(NamedTuple):
     at: float
     round: int
     step: int | None
+    at_loss: _LastProgress | None = None
+    """Where the workers were when their round lost a node. Workers that need no peer may have gone on alone."""
+
+    def last_useful(self, resumed_from: int) -> _LastProgress:
+        """Return where the job has really stopped. Steps after a node loss count only if a checkpoint has kept some."""
+        at_loss = self.at_loss
+        if at_loss is None or at_loss.step is None or resumed_from > at_loss.step:
+            return self
+        return at_loss
 
 
 class Downtime(Watcher):
@@ -41,6 +51,10 @@ class Downtime(Watcher):
     _seconds_per_call = 0.0
     """The mean time between two calls."""
 
+    def begin(self, _round: Round, /) -> Iterable[Action]:
+        self._progress_at_loss: _LastProgress | None = None
+        return ()
+
     def hear(self, event: Event, /) -> None:
         if isinstance(event, RankAssigned):
             if event.round > self._round + 1:  # the job may have progressed without this node
@@ -53,6 +67,11 @@ class Downtime(Watcher):
             is_past_first_step = busiest.progress_count > 1
             if is_past_first_step:
                 self._signs_after_warm_up = busiest
+
+        if snapshot.restart is None:  # a restart is called off if a silent member comes back
+            self._progress_at_loss = None
+        elif snapshot.restart is Restart.LOSS and self._progress_at_loss is None:
+            self._progress_at_loss = _find_last_progress(snapshot)
         return self._report_cost(snapshot, can_wait=True)
 
     def end(self, snapshot: NodeSnapshot, /) -> Iterator[Action]:
@@ -62,15 +81,13 @@ class Downtime(Watcher):
         """
         yield from self._report_cost(snapshot, can_wait=False)
 
-        progressing = _progressing(snapshot)
-        if not progressing:
+        last_progress = _find_last_progress(snapshot)
+        if last_progress is None:
             return  # this round has made no progress, so the outage still counts from the stop of an earlier round
+        self._progress_before_restart = last_progress._replace(at_loss=self._progress_at_loss)
 
+        progressing = _progressing(snapshot)
         self._measure_call_seconds(_with_most_calls(progressing))
-        last_progress_at = max(signs.progress_called_at for signs in progressing)
-        self._progress_before_restart = _LastProgress(
-            at=last_progress_at, round=snapshot.round.number, step=highest_last_step(progressing)
-        )
         self._has_step_gone_down |= any(signs.has_step_gone_down for signs in progressing)
         for signs in progressing:
             self._measure_stride(signs)
@@ -115,7 +132,8 @@ class Downtime(Watcher):
             first_step = self._find_first_step(signs) if seems_to_repeat else signs.first_step
             if first_step is not None:
                 resumed_from = first_step - stride  # the first call comes one stride after the checkpoint
-                repeated = max(0, last_progress.step - resumed_from)
+                last_progress = last_progress.last_useful(resumed_from)
+                repeated = max(0, (last_progress.step or 0) - resumed_from)
             elif can_wait:
                 return
 
@@ -151,6 +169,14 @@ class Downtime(Watcher):
 
 def _progressing(snapshot: NodeSnapshot) -> list[WorkerSigns]:
     return [signs for signs in snapshot.signs_by_rank.values() if signs.progress_count]
+
+
+def _find_last_progress(snapshot: NodeSnapshot) -> _LastProgress | None:
+    progressing = _progressing(snapshot)
+    if not progressing:
+        return None
+    called_at = max(signs.progress_called_at for signs in progressing)
+    return _LastProgress(at=called_at, round=snapshot.round.number, step=highest_last_step(progressing))
 
 
 def _with_most_calls(workers: list[WorkerSigns]) -> WorkerSigns:

@@ -39,6 +39,32 @@ def test_a_leader_that_shared_the_outage_calls_no_member_lost(cluster: SessionCl
     assert cluster.register.announced_lost_count == 2, "after a whole TTL of unbroken contact silence is death"
 
 
+def test_a_leader_that_leads_again_names_the_host_of_the_lost_leader(cluster: SessionCluster):
+    a, b = in_a_round(cluster, "a", "b")
+    a.cut = b.cut = True
+    cluster.advance(25.0)
+    b.cut = False
+    cluster.advance(2.0)
+    a.cut = False
+    cluster.advance(20.0)
+    assert (a.watches, b.watches) == (False, True)
+
+    b.over = True
+    cluster.advance(30.0)
+    assert [event.hosts for event in a.events if isinstance(event, MembersLost)] == [("host-b",)]
+
+
+@pytest.mark.parametrize(("says_so", "silent"), [(False, 15.0), (True, 0.0)], ids=["it dies", "it leaves"])
+def test_a_loss_says_for_how_long_the_member_was_silent(cluster: SessionCluster, says_so: bool, silent: float):
+    a, b = in_a_round(cluster, "a", "b")
+    if says_so:
+        b.leave()
+    else:
+        b.over = True
+    cluster.advance(30.0)
+    assert [event.silent for event in a.events if isinstance(event, MembersLost)] == [silent]
+
+
 @pytest.mark.parametrize("dead", [0, 2], ids=["the leader", "a follower"])
 def test_survivors_of_a_dead_member_are_told_and_go_on(cluster: SessionCluster, dead: int):
     nodes = in_a_round(cluster, "a", "b", "c", low=2)

@@ -33,6 +33,8 @@ class Lease:
         """What this node does as leader; None while it does not lead."""
         self._members: Page | None = None
         """What the last term knew of a round's members."""
+        self._host_by_id: dict[str, str] = {}
+        """The hosts that the last term knew. One of those members may have gone when the next term begins."""
         self.host_by_dead_id: dict[str, str] = {}
         """The nodes that this node has just withdrawn. If it becomes leader, it names their hosts."""
         self._declines_until = 0.0
@@ -107,7 +109,7 @@ class Lease:
         self.term = LeaderTerm(
             self._settings, clock=self._clock, rng=self._rng, reporter=self._reporter, members=self._members
         )
-        self.term.host_by_id |= self.host_by_dead_id
+        self.term.host_by_id |= self._host_by_id | self.host_by_dead_id
 
     def end(self, why: str) -> Steps[None]:
         """Stop leading, if this node leads."""
@@ -115,6 +117,7 @@ class Lease:
             return
         yield WatchRoster(on=False)
         self._members = self.term.members  # to publish them again if the store loses them
+        self._host_by_id = self.term.host_by_id
         self.term = None
 
         self._reporter.note(f"stops leading: {why}")
