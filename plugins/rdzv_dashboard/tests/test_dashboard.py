@@ -14,6 +14,7 @@ from types import SimpleNamespace
 from typing import Any
 from unittest.mock import MagicMock, Mock
 from urllib.parse import urlencode, urlsplit
+from urllib.request import ProxyHandler, build_opener
 
 import pytest
 import rdzv_dashboard.store
@@ -27,7 +28,7 @@ from rdzv_testing.suite import Waiting, eventually
 from rdzv_core.api import RendezvousParameters
 from rdzv_core.command import main
 from rdzv_core.errors import RendezvousConnectionError
-from rdzv_core.events import JoinVetoed, NodeFailed, RoundDecided, RunClosed
+from rdzv_core.events import HostDrained, JoinVetoed, NodeFailed, RoundDecided, RunClosed
 from rdzv_core.registry import get_rendezvous_handler
 from rdzv_core.runs import JobStopped, open_run
 from rdzv_engine.machine.state.record import Record
@@ -86,6 +87,9 @@ def join(redis: RedisServer) -> Iterator[Callable[[str], Waiting]]:
 
 
 def get(dashboard: Dashboard, path: str, **headers: str) -> tuple[int, str]:
+    """Ask for a path. A relative one is below the printed address."""
+    if not path.startswith("/"):
+        path = f"/{dashboard.key}/{path}"
     connection = HTTPConnection(*dashboard.server_address, timeout=PATIENCE)
     try:
         connection.request("GET", path, headers=headers)
@@ -99,7 +103,7 @@ def watch(dashboard: Dashboard, run: str = "") -> Iterator[dict[str, Any]]:
     """What the server sends to a page, as long as the test asks for more."""
     connection = HTTPConnection(*dashboard.server_address, timeout=PATIENCE)
     try:
-        connection.request("GET", f"/events?{urlencode({'run': run})}")
+        connection.request("GET", f"/{dashboard.key}/events?{urlencode({'run': run})}")
         for line in connection.getresponse():
             if line.startswith(b"data: "):
                 yield json.loads(line.removeprefix(b"data: "))
@@ -137,7 +141,7 @@ def test_a_page_sees_a_run_begin(dashboard, redis: RedisServer, join, run: str, 
     seen = next(seen for seen in page if seen["state"] == "running" and "begins with" in str(seen["history"]))
     assert [node[:3] for node in seen["nodes"]] == [[0, "127.0.0.1", "running"], [1, "127.0.0.1", "running"]]
 
-    status, picture = get(dashboard, f"/timeline.svg?{urlencode({'run': run})}")
+    status, picture = get(dashboard, f"timeline.svg?{urlencode({'run': run})}")
     assert (status, "Round 1" in picture, "<img" in picture) == (200, True, False)
     endpoint = f"redis://{redis.endpoint}"
     assert main(["timeline", run, "--endpoint", endpoint, "-o", str(tmp_path / "run.svg")]) == 0
@@ -191,7 +195,6 @@ def test_a_run_that_has_ended_stays_with_its_bad_hosts(dashboard: Dashboard, red
     } <= {*get(dashboard, "/metrics")[1].splitlines()}
 
 
-@pytest.mark.needs_torch
 def store_a_save(redis: RedisServer, run: str) -> None:
     """Write the history of a job that was killed after it had saved step 1,200."""
     about = {"run_id": run, "node_id": "n1", "backend": "redis", "round": 1, "reason": ""}
@@ -246,8 +249,7 @@ def test_an_unreachable_store_is_reported_until_it_is_back(dashboard: Dashboard,
     monkeypatch.delenv("RDZV_READ_TIMEOUT")  # a read retries for that long
     redis.kill()
     assert next(page)["error"].endswith(".")
-    status, said = get(dashboard, "/metrics")
-    assert (status, said.count("\n")) == (503, 1)
+    assert get(dashboard, "/metrics") == (503, "The backend cannot be read.\n")
     redis.start()
     assert next(seen for seen in page if "runs" in seen) == {"runs": [], "note": ""}
 
@@ -317,7 +319,59 @@ def test_a_website_cannot_read_it_under_its_own_name(dashboard: Dashboard, host:
 
 @pytest.mark.parametrize("host", ["localhost", "LOCALHOST:8000", "127.0.0.1:1", "[::1]:8000"])
 def test_this_machine_can_read_it_also_through_a_tunnel(dashboard: Dashboard, host: str):
-    assert get(dashboard, "/", Host=host)[0] == 200
+    assert get(dashboard, "", Host=host)[0] == 200
+
+
+@pytest.mark.parametrize("page", ["", "page.js", "events", "events?run=job", "timeline.svg?run=job"])
+def test_a_page_needs_the_printed_address(dashboard: Dashboard, page: str):
+    key = dashboard.key
+    for prefix in ("/", "/metrics/", "/metrics/../", f"/{key[:-1]}/", f"/{key}0/", "/%C3%A9/"):
+        status, text = get(dashboard, prefix + page)
+        assert (status, key in text) == (403, False)
+
+
+def test_each_dashboard_has_an_address_of_its_own(dashboard: Dashboard):
+    with Dashboard(dashboard.store, 0) as other:
+        assert urlsplit(other.url).path != urlsplit(dashboard.url).path
+    assert re.fullmatch(r"/[0-9a-f]{32}/", urlsplit(dashboard.url).path)
+
+
+def test_the_address_works_without_its_last_slash(dashboard: Dashboard):
+    with build_opener(ProxyHandler({})).open(f"{dashboard.url.rstrip('/')}?run=a+b", timeout=PATIENCE) as page:
+        assert page.url == f"{dashboard.url}?run=a+b"
+
+
+def test_the_metrics_show_run_ids_and_hosts_but_no_text_of_an_error(dashboard: Dashboard, redis: RedisServer):
+    about = {"run_id": "old", "node_id": "n1", "backend": "redis", "reason": "private"}
+    with open_run(f"redis://{redis.endpoint}", "old") as handler:
+        for event in (
+            RoundDecided(**about, round=1, round_id="r", world=1, joined=("gpu-2",), delay="private"),
+            JoinVetoed(**about, addr="gpu-1"),
+            NodeFailed(**about, round=1, host="gpu-2", delay="private"),
+            HostDrained(**about, round=1, host="gpu-2"),
+            RunClosed(**about, by="n1", outcome="failed"),
+        ):
+            handler.backend.remember(json.dumps(event.to_dict()).encode(), 600.0)
+    assert "private" in str(next(watch(dashboard)))
+
+    metrics = get(dashboard, "/metrics")[1]
+    assert 'rdzv_host_failures{run="old",host="gpu-2",kind="failed"} 1' in metrics
+    assert "private" not in metrics
+    assert dashboard.key not in metrics
+
+
+def test_the_list_counts_as_old_while_the_store_does_not_answer(dashboard: Dashboard, redis: RedisServer, monkeypatch):
+    store = dashboard.store
+    store.run_list()
+    monkeypatch.setattr(rdzv_dashboard.store, "PATIENCE", 0.1)
+    monkeypatch.setattr(rdzv_dashboard.store, "LONGEST_SILENCE", 0.2)
+
+    redis.pause()
+    try:
+        eventually("it is silent", lambda: store.run_list() and store.is_silent, within=PATIENCE)
+    finally:
+        redis.resume()
+    eventually("it answers", lambda: store.run_list() and not store.is_silent, within=PATIENCE)
 
 
 def test_a_closed_dashboard_ends_the_streams_of_its_pages(dashboard: Dashboard):
@@ -346,7 +400,7 @@ def test_a_run_list_stays_complete_while_the_next_reading_is_under_way(dashboard
     read = eventually("it is read", lambda: dashboard.store.run_list().runs)["job"]
 
     may_read = threading.Event()
-    monkeypatch.setattr(rdzv_dashboard.store, "read_run", lambda _: may_read.wait(PATIENCE) and read)
+    monkeypatch.setattr(rdzv_dashboard.store, "read_run", lambda *_: may_read.wait(PATIENCE) and read)
     monkeypatch.setattr(rdzv_dashboard.store, "PATIENCE", 0.1)
     assert dashboard.store.run_list().is_complete
     monkeypatch.setattr(rdzv_dashboard.store, "monotonic", lambda: time.monotonic() + rdzv_dashboard.store.LONGEST_GAP)
@@ -419,5 +473,63 @@ def test_a_troubled_run_comes_first_on_a_phone_and_the_focus_stays(dashboard, re
         assert "It waits for 1999 more" in browser.evaluate("document.body.innerText")
         assert browser.evaluate("document.activeElement.textContent") == "healthy"
         assert browser.evaluate("document.getElementById('runs').scrollWidth") <= 360
+    finally:
+        browser.close()
+
+
+@pytest.mark.slow
+@pytest.mark.needs_chromium
+@pytest.mark.needs_torch
+def test_a_page_is_marked_as_old_during_an_outage_and_recovers(dashboard, redis, join, tmp_path: Path, monkeypatch):
+    run = "two  spaces"
+    for member in [join(run), join(run)]:
+        member.result()
+    browser = Browser(f"{dashboard.url}?{urlencode({'run': run})}", tmp_path)
+
+    def wait_for(condition: str) -> None:
+        eventually(condition, lambda: browser.evaluate(condition), within=PATIENCE)
+
+    is_old = "document.body.className == 'old'"
+    has_picture = "element('timeline').naturalWidth > 0"
+    try:
+        browser.do("Emulation.setDeviceMetricsOverride", width=360, height=400, deviceScaleFactor=1, mobile=True)
+        wait_for(f"{has_picture} && element('summary').innerText && !({is_old})")
+        assert browser.evaluate("element('name').innerText") == run
+        assert browser.evaluate("element('timeline').getBoundingClientRect().left") >= 0, "the host names are in view"
+
+        # The length of the job changes, and the selection in the same sentence stays.
+        summary = browser.evaluate("element('summary').innerText")
+        browser.evaluate(
+            "const text = element('summary').firstChild; getSelection().setBaseAndExtent(text, 0, text, 6)"
+        )
+        wait_for(f"element('summary').innerText != {summary!r}")
+        assert browser.evaluate("getSelection().toString()") == "So far"
+
+        # The server answers nothing, and the reads do not time out.
+        redis.pause()
+        try:
+            wait_for(is_old)
+            browser.evaluate("scrollTo(0, document.body.scrollHeight)")
+            assert browser.evaluate("scrollY > 0 && element('banner').getBoundingClientRect().top == 0")
+            assert "This page is out of date" in browser.evaluate("element('banner').innerText")
+        finally:
+            redis.resume()
+        wait_for(f"!({is_old}) && element('banner').hidden")
+
+        # The server is down, and the picture cannot be drawn again.
+        monkeypatch.setenv("RDZV_READ_TIMEOUT", "1")
+        redis.kill()
+        wait_for(f"{is_old} && error")
+        browser.evaluate("draw()")
+        wait_for("drawnVersion === undefined")
+        assert browser.evaluate(has_picture)
+
+        browser.evaluate("location.reload()")
+        wait_for("shownContent === undefined && error")
+        shown = browser.evaluate("document.body.innerText")
+        assert (run in shown, "All runs" in shown, "`" in shown) == (True, True, False)
+
+        redis.start()
+        wait_for(f"!({is_old}) && element('state').innerText == 'running'")
     finally:
         browser.close()

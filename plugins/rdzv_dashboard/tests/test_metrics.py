@@ -54,3 +54,18 @@ def test_the_last_checkpoint_has_metrics_as_far_as_it_is_known(step: int | None,
     overview = Overview(state="running", sentence="", nodes=(), saved_step=step, saved_at=at)
     text = metrics(RunList({"job": Run(overview, (), None)}, is_complete=True, can_list=True))
     assert [line for line in text.splitlines() if line.startswith("rdzv_saved")] == lines
+
+
+@pytest.mark.parametrize(
+    ("state", "names"),
+    [
+        pytest.param("running", [], id="the history is missing"),
+        pytest.param("waiting", ["rdzv_rounds_total", "rdzv_lost_nodes"], id="no round has formed yet"),
+    ],
+)
+def test_a_figure_from_the_history_is_zero_only_if_that_is_known(state: str, names: list[str]):
+    node = NodeOverview(state=state, rank=None, host="a", node_id="n", pid=1)
+    run = Run(Overview(state=state, sentence="", nodes=(node,)))
+    lines = metrics(RunList({"job": run}, is_complete=True, can_list=True)).splitlines()
+    found = [line for line in lines if line.startswith(("rdzv_round", "rdzv_lost_nodes"))]
+    assert found == [f'{name}{{run="job"}} 0' for name in names]

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import json
 import time
 from collections import Counter
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 from xml.etree.ElementTree import fromstring
@@ -12,6 +14,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 from rdzv_dashboard.phases import phases
+from rdzv_dashboard.store import Run
 from rdzv_dashboard.timeline import draw
 
 from rdzv_core.command import main
@@ -26,7 +29,7 @@ from rdzv_core.events import (
     RoundStalled,
     RunClosed,
 )
-from rdzv_core.runs import JobStopped
+from rdzv_core.runs import JobStopped, NodeOverview, Overview, read_account, read_events
 
 SVG = "{http://www.w3.org/2000/svg}"
 
@@ -136,17 +139,47 @@ def test_a_node_that_restarts_its_workers_is_not_shown_as_lost():
     assert told(events)[1:] == [(110, 120, 1, "a"), (120, 121, None, "a"), (121, 130, 2, "a")]
 
 
-def test_a_leader_that_is_lost_is_known_by_its_address():
-    events = [
-        decided(100, 1, 2, joined=("a", "b"), leader="a"),
+@pytest.mark.parametrize("dead", ["a", "b"], ids=["the leader", "another member"])
+def test_a_lost_node_that_is_named_by_id_is_marked_on_the_row_of_its_host(dead: str):
+    stored = [
+        decided(100, 1, 2, joined=("a", "b"), joined_ids=("id of a", "id of b"), leader="a"),
         completed(110, 1),
-        lost(200, "id of a"),
-        decided(201, 2, 1, left=("id of a",), leader="b"),
+        lost(200, f"id of {dead}"),
+        decided(201, 2, 2, joined=("c",), left=(f"id of {dead}",), leader="c"),
         completed(202, 2),
-        closed(300),
     ]
-    assert told(events)[-1] == (202, 300, 2, "b")
-    assert "id of a" not in draw("job", events)
+    events = [*read_events(json.dumps(event.to_dict()).encode() for event in stored)]
+    assert dict(marks_by_row(events)) == {"a": [], "b": [], "c": [], dead: ["lost"]}
+    assert dead not in told(events)[-1][-1]
+
+
+def test_the_bar_of_a_silent_node_ends_at_its_last_keep_alive():
+    silent = replace(lost(200, "a"), silent=15.0)
+    events = [decided(100, 1, 1, joined=("a",)), completed(110, 1), silent, decided(200, 2, 1, joined=("b",))]
+    assert told(events)[1:3] == [(110, 185, 1, "a"), (185, 200, None, "")]
+
+
+@pytest.mark.parametrize(
+    ("state", "troubles", "last_round"),
+    [
+        ("restarting", ["", "failed"], (140, ("b", "failed"))),
+        ("restarting", ["stalled", ""], (140, ("a", "hung"))),
+        ("restarting", ["failed", "failed"], (140, ("no single host", "failed"))),
+        pytest.param("restarting", ["", ""], (140, ("", "")), id="a request"),
+        pytest.param("running", ["", "slow"], (150, ("", "")), id="the round goes on"),
+    ],
+)
+def test_a_round_ends_with_its_mark_before_the_next_one_forms(state: str, troubles: list[str], last_round: tuple):
+    events = [decided(100, 1, 2, joined=("a", "b")), completed(110, 1)]
+    waits = JobStopped(run_id="job", node_id="a", backend="redis", at=at(148), round=1, reason="", waited=8.0)
+    account = read_account([json.dumps(event.to_dict()).encode() for event in [*events, waits]], now=150.0)
+    nodes = tuple(
+        NodeOverview(state="waiting", rank=0, host=host, node_id=host, pid=1, trouble=trouble)
+        for host, trouble in zip("ab", troubles, strict=True)
+    )
+
+    run = Run(Overview(state=state, sentence="", nodes=nodes), tuple(events), account)
+    assert [(p.end, p.trouble) for p in phases(events, 150.0, run.round_end) if p.round] == [last_round]
 
 
 def test_a_node_that_leaves_was_there_before_the_oldest_entry():
@@ -240,7 +273,7 @@ common["at"] = st.one_of(
 one = st.one_of(
     st.builds(RoundDecided, **common, world=st.integers(), idle=st.floats(allow_nan=False), joined=names, left=names),
     st.builds(RoundCompleted, **common, round=st.integers(), waited=st.floats(allow_nan=False)),
-    st.builds(MembersLost, **common, hosts=names),
+    st.builds(MembersLost, **common, hosts=names, silent=st.floats(allow_nan=False)),
     st.builds(NodeFailed, **common, round=st.integers(0, 2)),
     st.builds(NodesWaiting, **common),
     st.builds(RunClosed, **common),

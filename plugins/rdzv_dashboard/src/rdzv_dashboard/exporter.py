@@ -1,6 +1,6 @@
 """Serves ``/metrics`` to a Prometheus on another host.
 
-Strangers may reach this address. So it shares no handler with the page, and never sends the text of an error.
+Strangers may reach this address. So it shares no handler with the page.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from http.server import BaseHTTPRequestHandler
 from socketserver import ThreadingTCPServer
 from typing import Any
 
-from rdzv_dashboard.metrics import CONTENT_TYPE, metrics
+from rdzv_dashboard.metrics import CONTENT_TYPE, scrape
 from rdzv_dashboard.store import Store
 
 _ADDRESS = re.compile(r"(?P<host>[\w.-]*|\[[\w:.%]+\]):(?P<port>\d{1,5})", re.ASCII)
@@ -77,10 +77,7 @@ class _Scrape(BaseHTTPRequestHandler):
     def _page(self) -> tuple[int, str]:
         if self.path.partition("?")[0] != "/metrics":
             return 404, "This address serves only /metrics.\n"
-        try:
-            return 200, metrics(self.server.store.run_list())
-        except ValueError:
-            return 503, "The backend cannot be read.\n"
+        return scrape(self.server.store)
 
     def log_message(self, *_: Any) -> None:
         """Say nothing: there is a request for each scrape."""

@@ -9,7 +9,7 @@ from dataclasses import replace
 from rdzv_core.events import RoundCompleted
 from rdzv_core.runs import Account, Attention, Cost, Overview
 from rdzv_core.text import read_time
-from rdzv_dashboard.store import Run, RunList
+from rdzv_dashboard.store import Run, RunList, Store
 
 _Sample = tuple[str, dict[str, str], float]
 """The name of a metric, its labels, and its value."""
@@ -61,6 +61,14 @@ CAUSES = {
 """The causes that each of these metrics can have."""
 
 
+def scrape(store: Store) -> tuple[int, str]:
+    """Return the HTTP status and the text for Prometheus. Strangers may read it, so it never quotes an error."""
+    try:
+        return 200, metrics(store.run_list())
+    except ValueError:
+        return 503, "The backend cannot be read.\n"
+
+
 def metrics(run_list: RunList) -> str:
     """Write the metrics of all runs in the text format of Prometheus."""
     # The format requires that all lines of one metric stand together.
@@ -91,7 +99,10 @@ def _zeros(run: Run) -> Iterator[_Sample]:
     for kind in Attention.KINDS:
         yield "rdzv_attention", {"kind": kind}, 0
 
-    if account is None and overview.state != "waiting":
+    if overview.state == "waiting":  # for its first round
+        yield "rdzv_rounds_total", {}, 0
+        yield "rdzv_lost_nodes", {}, 0
+    elif account is None:
         return  # its history is missing, so its faults are unknown
     if account is None or account.rounds == 1:
         yield "rdzv_repeated_steps", {}, 0
@@ -119,11 +130,14 @@ def _samples(run: Run) -> Iterator[_Sample]:
         # metrics would raise a false alarm.
         return
 
-    completed = [event for event in events if isinstance(event, RoundCompleted)]
     yield "rdzv_nodes", {}, overview.alive
-    yield "rdzv_rounds_total", {}, completed[-1].round if completed else 0
-    yield "rdzv_lost_nodes", {}, _count_faults(account, "loss") if account else 0
-    yield "rdzv_round_wait_seconds", {}, completed[-1].waited if completed else 0.0
+    if account is not None:
+        yield "rdzv_lost_nodes", {}, _count_faults(account, "loss")
+
+    completed = [event for event in events if isinstance(event, RoundCompleted)]
+    if completed:
+        yield "rdzv_rounds_total", {}, completed[-1].round
+        yield "rdzv_round_wait_seconds", {}, completed[-1].waited
 
     ended_at = read_time(overview.since)
     if ended_at:  # a run that goes on, or whose end is unknown, has no such time

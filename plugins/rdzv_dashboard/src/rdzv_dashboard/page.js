@@ -6,6 +6,12 @@ const query = "?" + new URLSearchParams({ run });
 const element = (id) => document.getElementById(id);
 
 const MOST_NODES = 16; // a larger run has its healthy nodes folded
+const LONGEST_SILENCE_MS = 5000; // the server sends a message each second
+const REDRAW_MS = 60_000;
+const SHORT_REDRAW_MS = 5000; // between two rounds, the history does not show each change
+
+const DOES_NOT_ANSWER = "The dashboard does not answer. Is `rdzv dashboard` still running?";
+const HAS_NEW_ADDRESS = "The dashboard was started again. Open the new address that `rdzv dashboard` has printed.";
 
 function create(tag, properties, ...children) {
   const created = Object.assign(document.createElement(tag), properties);
@@ -13,9 +19,50 @@ function create(tag, properties, ...children) {
   return created;
 }
 
-// Writing the same text again would clear the user's selection.
-function setText(id, text) {
-  if (element(id).textContent !== text) element(id).textContent = text;
+// Change only what differs, so that focus and selection stay.
+function update(shown, wanted) {
+  if (shown.isEqualNode(wanted)) return;
+  if (shown instanceof Text && wanted instanceof Text) updateText(shown, wanted.data);
+  else if (shown.cloneNode().isEqualNode(wanted.cloneNode())) updateChildren(shown, [...wanted.childNodes]);
+  else shown.replaceWith(wanted);
+}
+
+function updateChildren(parent, children) {
+  const oldChildren = [...parent.childNodes];
+  children.forEach((wanted, index) => {
+    if (index < oldChildren.length) update(oldChildren[index], wanted);
+    else parent.append(wanted);
+  });
+  for (const unused of oldChildren.slice(children.length)) unused.remove();
+}
+
+// Replace the text between the common beginning and the common end.
+function updateText(node, text) {
+  const shorter = Math.min(node.length, text.length);
+  let head = 0;
+  while (head < shorter && node.data[head] === text[head]) head++;
+  let tail = 0;
+  while (head + tail < shorter && node.data.at(-1 - tail) === text.at(-1 - tail)) tail++;
+  node.replaceData(head, node.length - head - tail, text.slice(head, text.length - tail));
+}
+
+function set(id, ...parts) {
+  const wanted = create("p", {}, ...parts.filter((part) => part !== ""));
+  updateChildren(element(id), [...wanted.childNodes]);
+}
+
+// Our sentences have commands between backticks. Each second part of the split is such a command.
+function prose(text) {
+  if (!text) return "";
+  const parts = text.split(/`([^`]+)`/);
+  return create("span", {}, ...parts.map((part, index) => (index % 2 ? create("code", {}, part) : part)));
+}
+
+// A step such as "1,200 (4s ago)". An old page hides the age.
+function withAge(step, label = "") {
+  if (!step) return "";
+  const [number, age = ""] = step.split(/(?= \()/);
+  return create("span", {}, label + number, create("span", { className: "ago" }, age));
 }
 
 const row = (cells) => create("tr", {}, ...cells.map((cell) => create("td", {}, cell ?? "")));
@@ -23,34 +70,23 @@ const row = (cells) => create("tr", {}, ...cells.map((cell) => create("td", {}, 
 // A remark gets a row of its own, across all columns.
 function withRemark(cells, remark) {
   if (!remark) return [row(cells)];
-  return [row(cells), create("tr", { className: "remark" }, create("td", { colSpan: cells.length }, remark))];
+  return [row(cells), create("tr", { className: "remark" }, create("td", { colSpan: cells.length }, prose(remark)))];
 }
 
-// Change only the cells that differ, so that focus and selection stay.
 function fill(id, rows) {
   const table = element(id);
   const body = table.tBodies[0];
   const focused = body.contains(document.activeElement) ? document.activeElement : null;
 
-  const oldRows = [...body.rows];
-  rows.forEach((wanted, index) => {
+  for (const wanted of rows) {
     for (const cell of wanted.cells) cell.dataset.label = table.tHead.rows[0].cells[cell.cellIndex].textContent;
-    if (index < oldRows.length) update(oldRows[index], wanted);
-    else body.append(wanted);
-  });
-  for (const unused of oldRows.slice(rows.length)) unused.remove();
+  }
+  updateChildren(body, rows);
 
   // The focused run has moved to another row.
   if (focused && !focused.isConnected) {
     [...body.querySelectorAll("a")].find((link) => link.href === focused.href)?.focus({ preventScroll: true });
   }
-}
-
-function update(shown, wanted) {
-  if (shown.className !== wanted.className) return shown.replaceWith(wanted);
-  [...wanted.cells].forEach((cell, index) => {
-    if (!shown.cells[index].isEqualNode(cell)) shown.cells[index].replaceWith(cell);
-  });
 }
 
 function badge(state, attention) {
@@ -60,8 +96,8 @@ function badge(state, attention) {
 
 function runRows([run, state, nodes, sentence, length, restarts, lost, ended, { attention, remark, step }]) {
   const link = create("a", { href: "?" + new URLSearchParams({ run }) }, run);
-  const shown = Object.assign(badge(state, attention), { title: sentence });
-  return withRemark([link, shown, nodes, step, length, restarts, lost, ended], attention?.reason ?? remark);
+  const shown = Object.assign(badge(state, attention), { title: sentence.replaceAll("`", "") });
+  return withRemark([link, shown, nodes, withAge(step), length, restarts, lost, ended], attention?.reason ?? remark);
 }
 
 function nodeRows([rank, host, state, id, pid, reason, hostname]) {
@@ -83,60 +119,96 @@ function showNodes(nodes) {
   const counts = new Map();
   for (const [, , state] of folded) counts.set(state, (counts.get(state) ?? 0) + 1);
   element("fold").hidden = !folded.length;
-  setText("count", [...counts].map(([state, count]) => `${count} ${state}`).join(", "));
+  set("count", [...counts].map(([state, count]) => `${count} ${state}`).join(", "));
   fill("folded", folded.flatMap(nodeRows));
 }
 
-function draw() {
-  // The time makes the address a new one, so that the browser loads the picture again.
-  element("timeline").src = `timeline.svg${query}&at=${Date.now()}`;
-}
-
-function showAccount(account) {
-  element("account").hidden = !account;
-  element("summary").textContent = account?.sentence ?? "";
-  element("causes").hidden = !account?.causes.length;
-  fill("causes", account?.causes.map(row) ?? []);
-  element("remarks").textContent = account?.remarks.join("\n") ?? "";
-}
-
 let drawnVersion;
+let newestPicture;
+
+// The old picture stays until the new one has loaded, so an outage leaves no broken image.
+function draw() {
+  const picture = create("img", { id: "timeline", alt: element("timeline").alt });
+  picture.onload = () => {
+    if (picture === newestPicture) element("timeline").replaceWith(picture);
+  };
+  picture.onerror = () => (drawnVersion = undefined);
+  picture.src = `timeline.svg${query}&at=${Date.now()}`; // the time makes the browser load it again
+  newestPicture = picture;
+}
 
 function drawIfChanged(content) {
-  const version = JSON.stringify([content.state, content.history.at(-1)]); // the account's time changes each second
+  if (!content.history.length) {
+    element("timeline").hidden = true;
+    drawnVersion = newestPicture = undefined;
+    return;
+  }
+
+  // The picture of a live run ends at the present, so it also changes with time.
+  const period = Math.floor(Date.now() / (content.state === "restarting" ? SHORT_REDRAW_MS : REDRAW_MS));
+  const version = JSON.stringify([content.state, content.history.at(-1), period]);
   if (version !== drawnVersion) draw();
   drawnVersion = version;
 }
 
+function showAccount(account) {
+  element("account").hidden = !account;
+  set("summary", account?.sentence ?? "");
+  element("causes").hidden = !account?.causes.length;
+  fill("causes", account?.causes.map(row) ?? []);
+  set("remarks", account?.remarks.join("\n") ?? "");
+}
+
 function showAllRuns(content) {
-  element("list").hidden = false;
   element("none").hidden = content.runs.length > 0 || content.note !== ""; // with a note, runs may only be missing
-  element("note").textContent = content.note;
+  set("note", prose(content.note));
   fill("runs", content.runs.flatMap(runRows));
 }
 
 function showRun(content) {
-  element("one").hidden = false;
-  document.title = content.run;
-  setText("name", content.run);
-  element("state").replaceChildren(badge(content.state, content.attention));
-  setText("sentence", content.sentence);
-  setText("step", content.step && `Last reported step: ${content.step}`);
-  setText("saved-step", content.saved_step && `Last checkpoint: step ${content.saved_step}`);
-  setText("advice", content.attention?.advice ?? "");
+  set("state", badge(content.state, content.attention));
+  set("sentence", prose(content.sentence));
+  set("step", withAge(content.step, "Last reported step: "));
+  set("saved-step", withAge(content.saved_step, "Last checkpoint: step "));
+  set("advice", prose(content.attention?.advice));
   showNodes(content.nodes);
-
-  element("timeline").hidden = !content.history.length;
-  drawIfChanged(content);
   showAccount(content.account);
-  fill("history", content.history.reverse().map(row));
+
+  element("past").hidden = !content.history.length;
+  fill("history", content.history.map(([at, sentence]) => row([at, prose(sentence)])).reverse());
 }
 
-// After an error, the page keeps what it showed before.
-function show(content) {
-  element("error").textContent = content.error ?? "";
-  if (content.runs) showAllRuns(content);
-  else if (!content.error) showRun(content);
+let shownContent; // after an error, the page keeps what it showed before
+let error = "";
+let confirmedAt = Date.now(); // when that content was last known to be true
+
+function receive(content) {
+  error = content.error ?? "";
+  if (!error) {
+    shownContent = content;
+    if (run) showRun(content);
+    else showAllRuns(content);
+  }
+  confirmContent();
+}
+
+// The server says that its last message is still true.
+function confirmContent() {
+  if (!error) {
+    confirmedAt = Date.now();
+    if (run) drawIfChanged(shownContent);
+  }
+  showBanner();
+}
+
+function showBanner() {
+  const isOld = Boolean(error) || Date.now() - confirmedAt > LONGEST_SILENCE_MS;
+  document.body.classList.toggle("old", isOld);
+  element("banner").hidden = !isOld;
+
+  const time = new Date(confirmedAt).toISOString().slice(0, 19).replace("T", " ");
+  set("age", isOld && shownContent ? `This page is out of date. It shows the state of ${time} UTC.` : "");
+  set("error", prose(isOld ? error || "Waiting for the backend." : ""));
 }
 
 let events;
@@ -145,10 +217,19 @@ function listen() {
   events?.close();
   if (document.hidden) return; // a browser has few connections, and the store has other work
   events = new EventSource("events" + query);
-  events.onmessage = (message) => show(JSON.parse(message.data));
-  events.onerror = () => show({ error: "The dashboard does not answer. Is `rdzv dashboard` still running?" });
+  events.onmessage = (message) => receive(JSON.parse(message.data));
+  events.addEventListener("unchanged", confirmContent);
+  events.onerror = () => {
+    const isRefused = events.readyState === EventSource.CLOSED; // otherwise the browser tries again
+    receive({ error: isRefused ? HAS_NEW_ADDRESS : DOES_NOT_ANSWER });
+  };
 }
 
+// The name and the link to all runs need no backend.
+element(run ? "one" : "list").hidden = false;
+set("name", run);
+if (run) document.title = run;
+
 document.addEventListener("visibilitychange", listen);
-if (run) setInterval(draw, 60_000); // the picture of a live run ends at the present
+setInterval(showBanner, 1000);
 listen();

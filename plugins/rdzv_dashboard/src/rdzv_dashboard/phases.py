@@ -52,17 +52,27 @@ class Phase:
     """The host of the member that became a spare when this phase began."""
 
 
-def phases(events: Iterable[Event], now: float | None = None) -> list[Phase]:
+@dataclass(frozen=True, slots=True, kw_only=True)
+class RoundEnd:
+    """The end of a round that no other has followed yet. A history gets a failure only with the next round."""
+
+    seconds_ago: float
+    trouble: tuple[str, str] | None = None
+    """As in :class:`Phase`."""
+
+
+def phases(events: Iterable[Event], now: float | None = None, round_end: RoundEnd | None = None) -> list[Phase]:
     """Find the phases of a run.
 
     Args:
         events: The history, oldest first.
         now: When the last phase ends, unless the run was closed; None if it ends with the history.
+        round_end: How the last round has ended, if the job waits for the next one.
     """
     replay = _Replay()
     for event in events:
         replay.add(event)
-    return replay.finish(now)
+    return replay.finish(now, round_end)
 
 
 class _Replay:
@@ -72,11 +82,6 @@ class _Replay:
         self._phases: list[Phase] = []
         self._time = -math.inf
         """The time of the latest event."""
-        self._hosts_of_leaders: dict[str, str] = {}
-        """The host of each leader so far, by node id. It serves to turn an id in an event back into a host.
-
-        A new leader may not know the host of the leader that was lost. Its event then names that node by id.
-        """
 
         # The phase that is under way.
         self._begin: float | None = None
@@ -124,10 +129,17 @@ class _Replay:
                 self._hosts = Counter()
                 self._begin = None
 
-    def finish(self, now: float | None) -> list[Phase]:
+    def finish(self, now: float | None, round_end: RoundEnd | None) -> list[Phase]:
         """End the last phase, and return all."""
         if now:
             self._time = max(self._time, now)
+
+        if round_end is not None and self._round is not None:  # no event has ended that round
+            self._end_phase(ago=round_end.seconds_ago)
+            self._round = None
+            if round_end.trouble is not None:
+                self._phases[-1] = replace(self._phases[-1], trouble=round_end.trouble)
+
         self._end_phase()
         self._mark_fault()
         return self._phases
@@ -151,7 +163,6 @@ class _Replay:
         self._lost = Counter()
         self._round = None
         self._swapped_out = event.swapped_out
-        self._hosts_of_leaders[event.node_id] = event.addr or event.node_id  # the leader has written this event
 
     def _end_old_round(self, decision: RoundDecided) -> None:
         """End the old round at the time when it stopped working, and note in it the failure or hang, if there was one.
@@ -179,7 +190,7 @@ class _Replay:
 
     def _lose_members(self, event: MembersLost) -> None:
         gone = self._ensure_members(event.hosts)
-        self._end_phase(lost=gone.elements())
+        self._end_phase(lost=gone.elements(), ago=max(0.0, event.silent))
         self._hosts = self._hosts - gone
         self._lost = self._lost + gone
         self._round = None
@@ -235,9 +246,9 @@ class _Replay:
                 self._phases[index] = replace(phase, trouble=(_host_of(event) or NO_HOST, kind))
                 return
 
-    def _ensure_members(self, names: Iterable[str]) -> Counter[str]:
-        """Return the hosts of the members that an event names by host or by id. Add unknown members to all phases."""
-        members = Counter(self._hosts_of_leaders.get(name, name) for name in names)
+    def _ensure_members(self, hosts: Iterable[str]) -> Counter[str]:
+        """Count the members that an event names, by host. Add unknown members to all phases."""
+        members = Counter(hosts)
 
         # A history drops its oldest entries. An unknown member joined in a dropped entry, so it was there all along.
         unknown = members - self._hosts - self._lost

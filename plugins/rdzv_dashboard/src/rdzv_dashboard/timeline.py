@@ -14,7 +14,7 @@ from rdzv_core.errors import visible
 from rdzv_core.events import (
     Event,
 )
-from rdzv_dashboard.phases import DAY, NO_HOST, Phase, phases
+from rdzv_dashboard.phases import DAY, NO_HOST, Phase, RoundEnd, phases
 
 if TYPE_CHECKING:
     from rdzv_core.runs import Account
@@ -88,13 +88,22 @@ text { fill: var(--ink) } .soft { fill: var(--soft); font-size: 11px } .title { 
 .failed { fill: var(--lost) } .hung { fill: var(--hung) } .failed, .hung { stroke: var(--paper); stroke-width: 1 }
 .preempted { fill: var(--paper); stroke: var(--ink); stroke-width: 2 }
 .swapped { fill: none; stroke: var(--ink); stroke-width: 1.5 }
-.middle { text-anchor: middle }
+.middle { text-anchor: middle } .title { white-space: pre }
 """
 
 
-def draw(run: str, events: Sequence[Event], now: float | None = None, account: Account | None = None) -> str:
-    """Draw the history of a run as SVG. The picture ends at ``now``, or without it at the last event."""
-    all_phases = phases(events, now)
+def draw(
+    run: str,
+    events: Sequence[Event],
+    now: float | None = None,
+    account: Account | None = None,
+    round_end: RoundEnd | None = None,
+) -> str:
+    """Draw the history of a run as SVG. The picture ends at ``now``, or without it at the last event.
+
+    ``round_end`` says how the last round has ended, if the job waits for the next one.
+    """
+    all_phases = phases(events, now, round_end)
     begin = all_phases[0].begin if all_phases else 0.0
     end = all_phases[-1].end if all_phases else 0.0
 
