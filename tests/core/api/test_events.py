@@ -32,6 +32,7 @@ VALUES: dict[str, Any] = {
     "dropped": "round 3 with 4 members",
     "reason": "The last call has ended.",
     "lost": 2,
+    "silent": 15.0,
     "node_ids": ("n2", "n3"),
     "hosts": ("gpu-b", "gpu-c"),
     "waiting": 1,
@@ -137,6 +138,8 @@ class TestEveryEvent:
             elsewhere.add("left_out")  # its reason names it
         if kind in (events.ProgressResumed, events.StartedOver, events.TrainingChanged):
             elsewhere.add("rank")  # it says which nodes write the history
+        if kind is events.MembersLost:
+            elsewhere.add("silent")  # it serves the summary and the timeline
         if kind is events.NoticeGiven:
             elsewhere.add("by_hand")  # its reason says so
         if kind is events.StoreLost:
