@@ -295,13 +295,15 @@ def test_ended_runs_are_read_once_and_nobody_waits_for_that(dashboard: Dashboard
             handler.backend.remember(json.dumps(end.to_dict()).encode(), 600.0)
     opened, may_read = [], threading.Event()
 
-    def held_back(endpoint: str, run: str, backend: None) -> Any:
-        if endpoint.endswith(redis.endpoint) and run != "rdzv":
+    for_run = RedisRendezvousBackend.for_run
+
+    def held_back(backend: RedisRendezvousBackend, run: str) -> Any:
+        if f"{redis.endpoint}>" in repr(backend):
             opened.append(run)
             may_read.wait(PATIENCE)
-        return open_run(endpoint, run, backend)
+        return for_run(backend, run)
 
-    monkeypatch.setattr(rdzv_dashboard.store, "open_run", held_back)
+    monkeypatch.setattr(RedisRendezvousBackend, "for_run", held_back)
     monkeypatch.setattr(rdzv_dashboard.store, "FRESH", 0.0)
     monkeypatch.setattr(rdzv_dashboard.store, "PATIENCE", 0.1)
     assert "\nrdzv_runs_complete 0\n" in get(dashboard, "/metrics")[1]

@@ -48,14 +48,18 @@ T = TypeVar("T")
 
 
 class Access:
-    """Runs the file operations of one process in the folder of a run. A ``timeout`` of None means the default."""
+    """Runs the file operations of one process in the folder of a run. A ``timeout`` of None means the default.
 
-    def __init__(self, root: str, run_id: str, timeout: float | None) -> None:
-        self.cells = Cells(Files(root), run_name(run_id))
+    With a ``lender``, it uses the threads of that other run, and what that run knows of the user's folder.
+    """
+
+    def __init__(self, root: str, run_id: str, timeout: float | None, lender: Access | None = None) -> None:
+        self.cells = Cells(lender.cells.files if lender else Files(root), run_name(run_id))
         self.patience = Patience(READ_TIMEOUT if timeout is None else timeout)
         self._has_default_timeout = timeout is None
         self._run_id = run_id
-        self._threads = Threads(THREADS)
+        self._owns_threads = lender is None
+        self._threads: Threads = lender._threads if lender else Threads(THREADS)
         self._cleaner = Threads(1)  # deletions can take minutes, and must not hold up the other calls
         self._last_cleaning: Future[None] | None = None
         self._is_checked = False
@@ -99,7 +103,8 @@ class Access:
 
     def close(self) -> None:
         """Let the threads end."""
-        self._threads.close()
+        if self._owns_threads:
+            self._threads.close()
         self._cleaner.close()
 
     def _submit(self, call: Callable[[], T]) -> Future[T]:
@@ -118,7 +123,8 @@ class Access:
 
     def _check(self) -> None:
         files = self.cells.files
-        files.check()
+        if not files.is_checked:
+            files.check()
         if self._has_default_timeout and files.mount.is_ceph:
             self.patience.timeout = CEPH_READ_TIMEOUT
         files.check_owner(self.cells.path)

@@ -219,7 +219,12 @@ class FolderBackend(Unpicklable, KeyValueBackend):
         """Return a backend that reads another run in this folder."""
         if type(self) is not FolderBackend:
             return None  # a subclass may read its data in another way
-        return FolderBackend(self.folder, run_id, self._timeout)
+
+        other = FolderBackend(self.folder, run_id, self._timeout)
+        access = self._access.get()
+        if not access.cells.files.is_writer:  # the reads of a writer also delete what has expired
+            other._access = PerProcess(partial(Access, self.folder, run_id, self._timeout, lender=access))
+        return other
 
     def examine(self, nodes: int) -> Iterable[Finding]:
         """Check the file system."""

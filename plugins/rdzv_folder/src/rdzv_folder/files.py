@@ -88,6 +88,7 @@ class Files:
         self.root = root
         self.mount = Mount()
         """The file system of the user's folder: its type and options. Known after :meth:`check`."""
+        self.is_checked = False
         self.is_writer = False
         """The backend sets this before its first write. Until then, reads change nothing in the folder."""
         self._device: int | None = None
@@ -109,6 +110,7 @@ class Files:
             raise UnfitFolderError(self.mount.defect)
         with ignoring(*GONE):  # the first write creates the folder
             self._note_root()
+        self.is_checked = True
 
     def _note_root(self) -> None:
         """Note the device of the user's folder, and the permissions that new folders take from it."""
