@@ -152,6 +152,14 @@ def test_a_second_outage_during_the_wait_is_an_error_and_no_loss(clock: Clock):
         look(backend)
 
 
+def test_nodes_that_are_back_after_a_restart_are_shown_before_their_leader_renews_the_register(monkeypatch):
+    backend = without_records(uptime=2)
+    backend.expires_in = lambda: 300.0  # the last renewal was 30 s ago
+    report_back(backend)
+    monkeypatch.setattr("time.sleep", Mock(side_effect=AssertionError("it waits")))
+    assert look(backend).state == "running"
+
+
 def test_a_run_key_does_not_hide_the_uptime():
     assert SignedBackend(without_records(uptime=2), "job", "key").uptime() == 2
 
