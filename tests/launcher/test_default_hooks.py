@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 import resource
 import shutil
 import signal
@@ -16,14 +17,15 @@ import pytest
 
 from rdzv_engine.machine.state.report import Evidence
 from rdzv_launcher.launch.environment import entering_workers, site_variables
-from rdzv_launcher.supervisor.worker_failures import combine, describe_failure, locate_exception
+from rdzv_launcher.supervisor.error_files import read_error_file
+from rdzv_launcher.supervisor.worker_failures import combine, describe_failure, find_readable_error_file
 
 pytestmark = [pytest.mark.needs_torch, pytest.mark.skipif(sys.platform != "linux", reason="needs /proc")]
 
 ERROR_FILE = "errors/error.json"
 HEAD = "import atexit, os, subprocess, sys\n"
 RAISES = "raise KeyError('loss')"
-KEY_ERROR = "rank 3 exited with status 1 (KeyError: 'loss')"
+KEY_ERROR = "rank 3 exited with status 1 (KeyError at train.py)"
 
 
 @pytest.fixture(autouse=True)
@@ -48,7 +50,7 @@ def run(program: str, *command: str, has_hooks: bool = True) -> tuple[int, str, 
 
 
 def compare(program: str, *command: str) -> str:
-    """Require the same output, status and evidence as without the hooks. Return the text of the failure, if any."""
+    """Require the same output, status and evidence as without the hooks. Return the failure's text, without a line."""
     plain = run(program, *command, has_hooks=False)
     status = plain[0]
     before = describe_failure(3, status, ERROR_FILE)
@@ -56,7 +58,7 @@ def compare(program: str, *command: str) -> str:
     assert run(program, *command) == plain
     failure = describe_failure(3, status, ERROR_FILE)
     assert (failure.evidence, failure.symptom) == (before.evidence, before.symptom)
-    return failure.text if status or failure != before else ""
+    return re.sub(r"\.py:\d+", ".py", failure.text) if status or failure != before else ""
 
 
 LOOKS_AROUND = """
@@ -89,14 +91,7 @@ PROGRAMS = {
     ),
     "other folder": (f"os.chdir('/')\n{RAISES}", KEY_ERROR),
     "our module": (f"import rdzv_core.worker\n{RAISES}", KEY_ERROR),
-    "secret": ("raise OSError('HF_TOKEN=abcdef123456')", "rank 3 exited with status 1 (OSError: HF_TOKEN=***)"),
-    "long text": (
-        "raise OSError('no ' * 9999)",
-        f"rank 3 exited with status 1 ({('OSError: ' + 'no ' * 99)[:197]}...)",
-    ),
-    "no text": ("assert False", "rank 3 exited with status 1 (AssertionError)"),
-    "text below": (r"raise ImportError('\nNo spm.')", "rank 3 exited with status 1 (ImportError: No spm.)"),
-    "list below": (r"raise OSError('Errors:\n\tno bias')", "rank 3 exited with status 1 (OSError: Errors: no bias)"),
+    "no text": ("assert False", "rank 3 exited with status 1 (AssertionError at train.py)"),
     "interrupt": ("raise KeyboardInterrupt", "rank 3 was killed by SIGINT"),
     "pickled hook": ("import pickle; assert pickle.loads(pickle.dumps(sys.excepthook)) is sys.excepthook", ""),
     "exit after NaN": ("print('NaN'); sys.exit(1)", "rank 3 exited with status 1"),
@@ -124,14 +119,15 @@ def test_hooks_do_not_import_a_user_file_that_shadows_a_stdlib_module():
 
 
 @pytest.mark.skipif(sys.version_info < (3, 11), reason="needs ExceptionGroup")
-def test_exception_group_is_reported_by_its_inner_exception():
-    assert compare(f"try: {RAISES}\nexcept KeyError as e: error = e\nraise ExceptionGroup('', [error])") == KEY_ERROR
+def test_exception_group_is_located_by_its_inner_exception():
+    run(f"try: {RAISES}\nexcept KeyError as e: error = e\nraise ExceptionGroup('', [error])")
+    assert describe_failure(3, 1, ERROR_FILE).text.endswith("(ExceptionGroup at train.py:2)")
 
 
 @pytest.mark.before_release
-def test_torch_multiprocessing_failure_is_reported_by_the_childs_exception():
+def test_torch_multiprocessing_failure_is_located_by_the_childs_exception():
     run(f"import torch.multiprocessing as mp\ndef main(_): {RAISES}\nmp.start_processes(main, start_method='fork')")
-    assert describe_failure(3, 1, ERROR_FILE).text == KEY_ERROR
+    assert describe_failure(3, 1, ERROR_FILE).text.endswith("(ProcessRaisedException in main at train.py:3)")
 
 
 def test_exception_is_recorded_under_python_dash_m():
@@ -164,14 +160,14 @@ def test_hooks_add_no_second_error_file_beside_torchs_record_decorator():
     program = (
         f"from torch.distributed.elastic.multiprocessing.errors import record\n@record\ndef main(): {RAISES}\nmain()"
     )
-    assert compare(program) == KEY_ERROR
+    assert compare(program) == KEY_ERROR.replace(" at", " in main at")
     assert os.listdir("errors") == ["error.json"]
 
 
 @pytest.mark.parametrize("program", [RAISES, "import json; json.loads('')", "(("])
 def test_exception_location_is_a_line_of_the_users_script(program):
     run(program)
-    assert locate_exception(ERROR_FILE).endswith("/train.py:2")
+    assert read_error_file(find_readable_error_file(ERROR_FILE)).place.endswith("/train.py:2")
 
 
 def test_exception_of_a_still_running_worker_is_shown_but_not_used_for_blame():
@@ -198,8 +194,8 @@ def test_dataloader_failure_shows_the_original_exception():
     run(LOADS.format("open(names[0])"))
     os.rename(ERROR_FILE + ".uncaught", ERROR_FILE)  # as with our module
     failure = describe_failure(3, 1, ERROR_FILE)
-    assert failure.text.endswith("(FileNotFoundError: [Errno 2] No such file or directory: '0007.jpg')")
-    assert failure.symptom == "FileNotFoundError: Caught FileNotFoundError in DataLoader worker process 0."
+    assert failure.text.endswith("(FileNotFoundError: No such file or directory at train.py:4)")
+    assert failure.symptom == "FileNotFoundError: No such file or directory at train.py:4"
 
 
 @pytest.mark.before_release

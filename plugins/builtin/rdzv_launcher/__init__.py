@@ -20,6 +20,7 @@ Each folder imports only from those below it:
 ``log`` chooses which events get a line, and sums the job up in the last one. ``run_switching`` takes a launcher to
 another run if its id is taken. ``comparison`` warns if the members differ. ``custom_handler`` serves a backend with its
 own protocol. ``default_hooks`` runs in each Python worker. ``log_output`` gives the log a handler.
+``log_line`` keeps the message of a worker's exception in that log.
 
 This package is private. It reaches the engine only through ``rdzv_engine.for_launcher``. The leader judges the reports
 of all nodes, in ``rdzv_engine/machine``.

@@ -69,7 +69,7 @@ DIFFERENCES = (
         subject="an exception without `@record`",
         reason="most scripts do not use `@record`",
         endings=("restart", "exception"),
-        ours=r"file: .*/error\.json\.uncaught(\.masked)?|error file: (key \w+|the exception)",
+        ours=r"file: .*/error\.json\.uncaught(\.short)?|error file: key \w+",
     ),
     Difference(
         subject="a job that makes no progress",

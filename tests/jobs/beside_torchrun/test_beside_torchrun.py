@@ -21,7 +21,7 @@ OPTIONS = {"kill": {}, "giving up": {**AS_FAST_AS_TORCH, "max_rounds_without_pro
 
 EXPECTED = {
     "restart": {"status: 0"},
-    "exception": {"status: 1", "root cause: rank 1", "error file: the exception"},
+    "exception": {"status: 1", "root cause: rank 1", "error file: key message"},
     "recorded exception": {"status: 1", "root cause: rank 1", "error file: the exception"},
     "kill": {"status: 1", "root cause: rank 1"},
     "hang": {"status: 1", "root cause: rank 1", "error file: the exception"},

@@ -90,7 +90,7 @@ def test_a_node_that_fails_at_each_start_is_left_out(make, end):
     assert job.statuses("c") == {"c": 69}
     wait_for_world(job, 2, *"ab")
     assert bad.lives() == 3
-    wait_until_all_say(job, "rank 2 exited with status 1 (RuntimeError: uncorrectable ECC error)")
+    wait_until_all_say(job, "rank 2 exited with status 1 (RuntimeError in main at resume.py:")
     end.touch()
     job.expect_to_end_well(*"ab")
 

@@ -57,27 +57,25 @@ def expect_everywhere(job: Job, pattern: str) -> None:
 
 
 @pytest.mark.parametrize(
-    ("crash", "error"),
+    ("crash", "error", "message"),
     [
-        ("open('logs/run.log', 'a')", "FileNotFoundError: .*logs/run.log"),
-        before_release("raise RuntimeError('CUDA error: invalid device ordinal')", "RuntimeError: .*device ordinal"),
-        before_release("Path('/dev/full').write_text('model')", "OSError: .*No space left"),
-        before_release("load(lambda names: open(names[0]))", "FileNotFoundError: .*0007.jpg"),
-        before_release("load(lambda _: os.kill(os.getpid(), 9))", "RuntimeError: DataLoader worker"),
-        before_release("torch.nn.Linear(1, 1, depth=3)", "TypeError: .*depth"),
+        ("open('logs/run.log', 'a')", "FileNotFoundError: No such file or directory", "logs/run.log"),
+        before_release("raise RuntimeError('CUDA error: invalid device ordinal')", "RuntimeError: .*ordinal", "CUDA"),
+        before_release("Path('/dev/full').write_text('model')", "OSError: No space left on device", "Errno 28"),
+        before_release("load(lambda names: open(names[0]))", "FileNotFoundError: No such file", "0007.jpg"),
+        before_release("load(lambda _: os.kill(os.getpid(), 9))", "RuntimeError: ", "DataLoader worker"),
+        before_release("torch.nn.Linear(1, 1, depth=3)", "TypeError", "depth"),
     ],
     ids=["no folder", "too few GPUs", "full disk", "no file", "killed loader", "wrong argument"],
 )
-def test_all_nodes_name_host_rank_and_exception(run, crash, error):
+def test_all_nodes_name_host_rank_and_exception(run, crash, error, message):
     """The clean-up lets the victim fail first."""
     job = run(f"{WITH_GLOO}try:\n    if rank == 1: {crash}\n    dist.barrier()\nfinally: dist.destroy_process_group()")
 
-    expect_everywhere(job, rf"the workers on 127.0.0.2 failed: rank 1 [\w ]+ \({error}")
-    assert re.search(r"Rank 1 raised its exception at \S+/train.py:\d+\.", last_line(job.nodes["b"]))
-    earlier = r"(OSError: .*\s+During handling .*\s+)?"  # a full disk also fails the close
-    wrapper = r"(\n +\w+: Caught .*\n +Original Traceback .*(\n +File .*)*)?"  # from a DataLoader
-    in_torchs_report = rf"traceback : {earlier}Traceback .*(\n +File .*)*{wrapper}\n +{error}"
-    assert re.search(in_torchs_report, job.nodes["b"].log())
+    expect_everywhere(job, rf"the workers on 127.0.0.2 failed: rank 1 [\w ]+ \({error}.* at train.py:\d+\)")
+    own_words = rf"Rank 1 raised its exception at \S+/train.py:\d+\. It says: .*{message}.* The traceback is in /"
+    assert re.search(own_words, last_line(job.nodes["b"]))
+    assert re.search(rf"traceback :( +File .*\n)+ +{error}", job.nodes["b"].log())  # torch's report
     assert "raised its exception" not in last_line(job.nodes["a"])
 
 
@@ -99,7 +97,7 @@ def test_an_exception_is_named_although_its_worker_hangs_at_exit_and_the_waiter_
     """As with NCCL."""
     hangs = "atexit.register(time.sleep, 600); atexit.register(Path('raised').touch); raise KeyError('loss')"
     job = run(f"if rank == 1: {hangs}\nwait_for('raised'); os.abort()", exit_timeout=1)
-    expect_everywhere(job, r"the workers on 127.0.0.2 failed: rank 1 raised an exception \(KeyError: 'loss'\);")
+    expect_everywhere(job, r"the workers on 127.0.0.2 failed: rank 1 raised an exception \(KeyError at train.py:\d+\);")
 
 
 @pytest.mark.parametrize("crash", ["sys.exit(1)", "raise KeyError('loss')"])
@@ -115,20 +113,17 @@ def test_no_host_is_drained_for_what_the_default_hooks_record(run, crash):
     assert failure["host"] == ""
 
 
-def test_a_job_without_progress_quotes_the_whole_exception(run):
+def test_a_job_without_progress_names_the_exception_and_quotes_it_on_its_node(run):
     job = run("raise ValueError('a long text, ' * 12 + 'the end')", restarts=9, max_rounds_without_progress=1)
-    expect_everywhere(job, r"the end\).*without progress")
+    expect_everywhere(job, r"\(ValueError at train.py:\d+\).*without progress")
+    assert any("a long text, the end" in last_line(node) for node in job.nodes.values())
 
 
 @pytest.mark.before_release
-def test_last_line_keeps_the_cause_after_a_quoted_command(run):
-    """Without the supervisor, the launcher itself closes the run. Its handler must not mask that reason again."""
-    error = "CalledProcessError(1, ['cp', 'a']): no space (2)"
+def test_a_launcher_without_the_supervisor_stores_no_message(run):
     imports = "from torch.distributed.elastic.multiprocessing.errors import record"
-
-    job = run(f"{imports}\n@record\ndef main(): raise OSError({error!r})\nmain()", hosts=1, supervise=False)
-
-    expect_everywhere(job, r"cp \.\.\.\): no space \(2\)\); no restart")
+    job = run(f"{imports}\n@record\ndef main(): raise OSError('patient 7')\nmain()", hosts=1, supervise=False)
+    expect_everywhere(job, r"\(OSError in main at train.py:\d+\); no restart")
 
 
 def test_record_exceptions_false_keeps_the_exception_out_of_the_store(run):
@@ -147,20 +142,21 @@ def test_a_script_in_another_folder_with_hidden_output_shows_its_error_and_no_se
     store = ["--rdzv-backend=redis", f"--rdzv-endpoint={job.endpoint}", f"--rdzv-id={job.run_id}"]
     node = job.run("a", ["torchrun", *store, "--log-dir=logs", "--redirects=3", "train.py"])
 
-    expect_everywhere(job, r"\(OSError: the hub refuses \*\*\*\)")
+    expect_everywhere(job, r"\(OSError at train.py:\d+\)")
+    assert "It says: OSError: the hub refuses ***" in last_line(node)
     assert "Zq8xW3vT1rLm" not in node.log()
     assert "no error file defined" not in node.log()
     assert not list((job.folder / "output").iterdir())
 
 
-def test_the_error_file_of_the_launcher_gets_the_masked_line(job_over_any_store, tmp_path):
-    (tmp_path / "train.py").write_text("raise OSError('HF_TOKEN=abcdef123456')")
+def test_the_error_file_of_the_launcher_gets_the_name_and_no_message(job_over_any_store, tmp_path):
+    (tmp_path / "train.py").write_text("raise OSError('abcdef123456')")
     job = job_over_any_store("1", worker=str(tmp_path / "train"))
     job.start("a", TORCHELASTIC_ERROR_FILE=str(tmp_path / "error.json"))
 
     assert job.statuses() == {"a": 1}
     error = json.loads((tmp_path / "error.json").read_text())["message"]
-    assert error["message"] == "OSError: HF_TOKEN=***"
+    assert error["message"] == "OSError at train.py:1"
     assert 'train.py", line 1, in <module>' in error["extraInfo"]["py_callstack"]
     assert "abcdef123456" not in (tmp_path / "error.json").read_text()
 
@@ -174,6 +170,7 @@ def test_a_warm_module_records_its_exception(job_over_any_store, tmp_path):
     job.wait(lambda: "is ready" in node.log().partition("Local rank 0 starts")[2], "the next standby")
     (job.folder / "go").touch()
 
-    expect_everywhere(job, r"\(KeyError: 1\)")
+    expect_everywhere(job, r"\(KeyError at train.py:\d+\)")
+    assert "It says: KeyError: 1." in last_line(node)
     assert "starts warm" in node.log()
     assert "sitecustomize" not in node.log(), "the standby waits before the script's imports"

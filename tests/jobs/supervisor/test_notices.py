@@ -85,7 +85,7 @@ def test_a_save_that_raises_is_named_and_not_claimed(make_job: MakeJob, tmp_path
     node.signal(signal.SIGTERM)
 
     assert job.statuses() == {"a": 143}
-    assert node.log().count("rank 0 raised an exception (OSError: [Errno 28] No space left on device)") == 1
+    assert node.log().count("rank 0 raised an exception (OSError: No space left on device") == 1
     assert "all workers have saved or ended" in node.log()
     assert "have saved their work" not in node.log()
 

@@ -158,8 +158,9 @@ raise ValueError("sample 4711 has no label")
 
     assert job.statuses() == {"a": 1, "b": 1}
     for node in (victim, cause):
-        line = "ERROR Failed: the workers on 127.0.0.2 failed: rank 1 exited with status 1 (ValueError: sample 4711"
+        line = "ERROR Failed: the workers on 127.0.0.2 failed: rank 1 exited with status 1 (ValueError"
         assert line in node.log().splitlines()[-1]
+    assert "sample 4711" in cause.log().splitlines()[-1]
 
 
 def test_workers_wait_until_a_replacement_is_here_and_their_node_says_what_would_end_the_wait(run):
@@ -344,7 +345,8 @@ ready(); life or main()
     job, node = run(program, "1", 1, {"stall_timeout": 1}, max_restarts=1)
     job.expect_to_end_well()
 
-    assert "has failed, and does not end: rank 0 raised an exception (RuntimeError: uncorrectable ECC" in node.log()
+    assert "has failed, and does not end: rank 0 raised an exception (RuntimeError" in node.log()
+    assert "It says: RuntimeError: uncorrectable ECC" in node.log()
     assert node.progress("begun")[-1]["restart_count"] == 1
 
 

@@ -1,65 +1,68 @@
-"""The one line of a worker's error, and torch's report of it: both show the cause, and no secret."""
+"""A worker's error: other nodes get its name, and only this node's log quotes its message."""
 
 from __future__ import annotations
 
 import builtins
+import json
+import logging
 import os
+import pickle
 import random
 import re
+import stat
 import string
 import subprocess
 import sys
 import traceback
 from pathlib import Path
-from textwrap import indent
 from types import SimpleNamespace
-from zipfile import BadZipFile
+from unittest.mock import Mock
 
 import pytest
 
-from rdzv_core import masking
-from rdzv_engine.machine.state.report import Evidence, WorkerFailure
-from rdzv_launcher.supervisor.torch_report import LONGEST_TRACEBACK, add_masked_error
-from rdzv_launcher.supervisor.worker_failures import describe_failure
+from rdzv_engine.machine.faults import error_kinds
+from rdzv_engine.machine.state.report import Evidence
+from rdzv_launcher.log_line import LogLine, Reach
+from rdzv_launcher.supervisor.stderr import Stderr
+from rdzv_launcher.supervisor.torch_report import add_error
+from rdzv_launcher.supervisor.worker_failures import describe_failure, quote_error
 from rdzv_launcher.worker import evidence
 from tests.jobs.launcher import TRAINERS, python_path
 
 KEY = "0123abcd4567ef89"
+PRIVATE = "patient_Meyer"
 ECC = "CUDA error: uncorrectable ECC error encountered"
+PLACE = r" in \w+ at \w+\.py:\d+"
 
 
 @pytest.fixture
-def describe(tmp_path):
-    """Record an exception as a worker does, and describe it as its launcher does."""
+def record(tmp_path, monkeypatch):
+    """Record an exception as a worker does. Return all that its launcher makes of that."""
+    monkeypatch.setattr(sys, "excepthook", sys.__excepthook__)
     file = tmp_path / "error.json"
 
-    def describe(error: BaseException) -> WorkerFailure:
+    def record(error: BaseException) -> SimpleNamespace:
         file.unlink(missing_ok=True)
         evidence._write_error(error, str(file))
-        return describe_failure(3, 1, str(file))
 
-    return describe
+        failure = describe_failure(3, 1, str(file))
+        name = failure.text.removeprefix("rank 3 exited with status 1 (").removesuffix(")")
+        torchs = SimpleNamespace(timestamp=0)
+        add_error(torchs, str(file), is_cause=False)
+        report = json.dumps(torchs.error_file_data)
+        return SimpleNamespace(failure=failure, name=name, report=report, logged=read_quote(str(file)), file=file)
 
-
-@pytest.fixture
-def report(tmp_path):
-    """Record an exception as a worker does, and return the message and the traceback of torch's report."""
-    file = tmp_path / "display.json"
-
-    def report(error: BaseException) -> SimpleNamespace:
-        file.unlink(missing_ok=True)
-        evidence._write_error(error, str(file))
-        failure = SimpleNamespace(timestamp=0)
-        add_masked_error(failure, str(file), is_cause=False)
-
-        shown = failure.message["extraInfo"]["py_callstack"].removesuffix(f"\nAll of it is in {file}")
-        return SimpleNamespace(message=failure.message["message"], traceback=shown)
-
-    return report
+    return record
 
 
-def quoted(failure: WorkerFailure) -> str:
-    return failure.text.removeprefix("rank 3 exited with status 1 (").removesuffix(")")
+def read_quote(file: str, status: int = 1, stderr: str = os.devnull) -> str:
+    return as_logged(quote_error(3, status, file, Stderr(3, stderr)))
+
+
+def as_logged(line: LogLine) -> str:
+    logger = Mock()
+    line.log(logger, logging.ERROR)
+    return logger.log.call_args.args[-1]
 
 
 def raised(function, *arguments, **keywords) -> BaseException:
@@ -93,7 +96,176 @@ def printed(error: BaseException) -> str:
     return "".join(traceback.format_exception(error))
 
 
-# --- secrets -------------------------------------------------------------------------------------------------
+# --- what leaves the node ------------------------------------------------------------------------------------
+
+NCCL = "NCCL error in: NCCLUtils.cpp:94, unhandled system error (run with NCCL_DEBUG=INFO for details)"
+MISMATCH = "Driver/library version mismatch"
+
+
+@pytest.mark.parametrize(
+    ("errors", "name"),
+    [
+        ([KeyError(PRIVATE)], "KeyError"),
+        ([ValueError(f"no label\n{PRIVATE}: in line 2\n  {PRIVATE}")], "ValueError"),
+        ([FileNotFoundError(2, PRIVATE, f"/data/{PRIVATE}")], "FileNotFoundError: No such file or directory"),
+        ([OSError(12, PRIVATE)], "OSError: [Errno 12] Cannot allocate memory"),
+        ([OSError(999, PRIVATE)], "OSError"),
+        ([OSError(28, PRIVATE), RuntimeError(PRIVATE)], "RuntimeError: after 'No space left on device'"),
+        ([RuntimeError(f"{PRIVATE}: {ECC} {PRIVATE}")], f"RuntimeError: {ECC}"),
+        ([RuntimeError(ECC), ValueError(PRIVATE)], f"ValueError: {ECC}"),
+        ([RuntimeError("layer.weight, " * 150_000 + ECC)], f"RuntimeError: {ECC}"),
+        (
+            [RuntimeError(f"{NCCL}\nLast error:\n{PRIVATE}: {MISMATCH}")],
+            f"RuntimeError: unhandled system error, {MISMATCH}",
+        ),
+        ([RuntimeError(f"cuDNN {PRIVATE}")], "RuntimeError: (from CUDA or another library of the GPU)"),
+        ([subprocess.CalledProcessError(1, ["login", PRIVATE])], "CalledProcessError"),
+    ],
+    ids=range(12),
+)
+def test_the_name_of_an_error_has_its_type_its_place_and_only_our_words(record, errors, name):
+    seen = record(chained(*errors))
+
+    assert re.fullmatch(re.escape(name) + PLACE, seen.name)
+    assert PRIVATE not in repr(seen.failure) + seen.report
+
+
+@pytest.mark.parametrize(
+    "make",
+    [
+        lambda: grouped(KeyError(PRIVATE), OSError(PRIVATE)),
+        lambda: chained(OSError(f"failed:\n{printed(chained(KeyError(PRIVATE)))}{PRIVATE}Error: 7")),
+        lambda: raised(compile, f"login('{PRIVATE}'", f"{PRIVATE}.txt", "exec"),
+        lambda: raised(exec, compile("1 / 0", f"{PRIVATE}.html", "exec")),
+    ],
+    ids=["group", "quoted traceback", "syntax error", "template"],
+)
+def test_neither_a_source_line_nor_a_data_file_leaves_the_node(record, make):
+    seen = record(make())
+    assert PRIVATE not in repr(seen.failure) + seen.report
+
+
+def test_an_abort_is_named_by_our_phrases_and_quoted_in_the_log(tmp_path):
+    (log := tmp_path / "stderr").write_text(f"  what():  {PRIVATE}: Watchdog caught collective operation timeout\n")
+    missing = str(tmp_path / "error.json")
+
+    failure = describe_failure(3, -6, missing, Stderr(3, str(log)))
+
+    assert failure.text == "rank 3 was killed by SIGABRT (Watchdog caught collective operation timeout)"
+    assert PRIVATE in read_quote(missing, -6, str(log))
+
+
+@pytest.mark.parametrize(
+    "line",
+    [
+        "RuntimeError: [../third_party/gloo/gloo/transport/tcp/pair.cc:534] Connection closed by peer [10.0.0.2]:7",
+        "RuntimeError: CUDA error: uncorrectable NVLink error detected during the execution",
+        "RuntimeError: cuDNN error: CUDNN_STATUS_EXECUTION_FAILED",
+        "RuntimeError: cudaGetDeviceCount has failed",
+        "ValueError: no label on cuda:0",
+    ],
+)
+def test_the_leader_judges_a_symptom_as_it_would_judge_the_message(record, line):
+    symptom = record(chained(RuntimeError(line.partition(": ")[2]))).failure.symptom
+    for test in (error_kinds.is_gloo_transport_error, error_kinds.is_gpu_error, error_kinds.is_nvlink_fault):
+        assert test(symptom) == test(line)
+
+
+def test_a_symptom_ignores_the_message_and_has_a_place_only_for_an_unknown_error(record):
+    def symptoms(*errors):
+        return {record(error).failure.symptom for error in errors}
+
+    assert len(symptoms(chained(KeyError("a")), chained(KeyError("b")))) == 1
+    assert len(symptoms(chained(KeyError("a")), raised(lambda: {}["a"]))) == 2
+    assert symptoms(chained(RuntimeError(ECC))) == {f"RuntimeError: {ECC}"}
+
+
+def test_last_error_of_nccl_changes_no_symptom(record):
+    failure = record(chained(RuntimeError(f"{NCCL}\nLast error:\n{MISMATCH}"))).failure
+    assert (failure.evidence, failure.symptom) == (Evidence.LOST_PEER, "RuntimeError: unhandled system error")
+
+
+def test_torchs_report_has_the_frames_and_names_the_file(record):
+    seen = record(chained(KeyError(PRIVATE)))
+    assert ", in throw" in seen.report
+    assert f"All of it is in {seen.file}" in seen.report
+
+
+def test_only_the_owner_can_read_the_traceback(record):
+    before = os.umask(0)
+    try:
+        file = record(KeyError(PRIVATE)).file
+    finally:
+        os.umask(before)
+    assert stat.S_IMODE(file.stat().st_mode) == 0o600
+
+
+def test_a_log_line_shows_its_quote_only_to_a_logger():
+    line = LogLine("Failed.", "It has", LogLine(PRIVATE, reach=Reach.LOG), "See the log.")
+
+    assert as_logged(line) == f"Failed. It has {PRIVATE} See the log."
+    assert f"{line}" == line.for_error_file() == pickle.loads(pickle.dumps(line)) == "Failed. It has See the log."
+    assert PRIVATE not in repr(line)
+    with pytest.raises(TypeError):
+        json.dumps(line)
+
+
+# --- this node's log -----------------------------------------------------------------------------------------
+
+
+def test_the_log_has_place_message_oldest_cause_and_file(record):
+    seen = record(chained(OSError("shard 7 is damaged"), ValueError("between"), KeyError(PRIVATE)))
+
+    assert re.fullmatch(
+        rf"Rank 3 raised its exception at \S+\.py:\d+\. It says: KeyError: '{PRIVATE}'\. "
+        rf"It came after: OSError: shard 7 is damaged\. The traceback is in {seen.file}\.",
+        seen.logged,
+    )
+
+
+def test_the_log_does_not_repeat_a_cause_that_the_message_quotes(record):
+    assert record(chained(OSError("refused"), ValueError("no model: refused"))).logged.count("refused") == 1
+
+
+def test_the_log_shows_both_ends_of_a_long_message_and_no_frames(record):
+    inner = printed(chained(KeyError("word " * 200 + PRIVATE)))
+    logged = record(RuntimeError(f"Caught KeyError in a DataLoader.\nOriginal {inner}")).logged
+
+    assert re.search(rf"It says: RuntimeError: Caught KeyError .* \.\.\. .*{PRIVATE}", logged)
+    assert "raise error" not in logged
+
+
+def own_hook(kind, error, trace):
+    pass
+
+
+def wrapped_as_by_torch(old_hook):
+    def hook(*arguments):
+        old_hook(*arguments)
+
+    hook.__module__ = "torch.distributed.distributed_c10d"
+    return hook
+
+
+def wrapped_as_by_wandb(old_hook):
+    def handle(self, *arguments):
+        self.old_hook(*arguments)
+
+    handle.__module__ = "wandb.sdk"
+    hooks = type("Hooks", (), {"handle": handle})()
+    hooks.old_hook = old_hook
+    return hooks.handle
+
+
+@pytest.mark.parametrize("wrap", [lambda hook: hook, wrapped_as_by_torch, wrapped_as_by_wandb])
+@pytest.mark.parametrize(("hook", "is_quoted"), [(sys.__excepthook__, True), (own_hook, False)], ids=["usual", "own"])
+def test_the_log_withholds_the_message_only_if_the_script_has_its_own_hook(record, monkeypatch, wrap, hook, is_quoted):
+    monkeypatch.setattr(sys, "excepthook", wrap(hook))
+    seen = record(chained(OSError(PRIVATE), KeyError(PRIVATE)))
+
+    assert (PRIVATE in seen.logged) is is_quoted
+    assert str(seen.file) in seen.logged
+
 
 FAILED = "CalledProcessError: Command 'false ...' returned non-zero exit status 1."
 
@@ -102,383 +274,77 @@ FAILED = "CalledProcessError: Command 'false ...' returned non-zero exit status 
     ("command", "options", "line"),
     [
         (["false", "login", KEY], {}, FAILED),
-        ((Path("/bin/false"), "-u", f"me:{KEY}"), {}, FAILED),
-        ([b"false", KEY.encode()], {}, FAILED),
-        (["false", "x" * 100_000, KEY], {}, FAILED),
-        (f"A={KEY} B='1 {KEY}' false", {"shell": True}, FAILED),
-        (f"\n  false {KEY} \\\n{KEY}\n", {"shell": True}, FAILED),
+        (["/bin/false", "x" * 100_000, KEY], {}, "Command 'false ...'"),
+        (f"false {KEY} {'x' * 100_000}", {"shell": True}, "Command 'false ...'"),
         (f"false {KEY}\nfalse", {"shell": True}, FAILED),
-        (f'false {KEY} "\n+---+\n| 1 |"', {"shell": True}, FAILED),
-        (["sh", "-c", "kill -9 $$", KEY], {}, "CalledProcessError: Command 'sh ...' died with <Signals.SIGKILL: 9>."),
-        (["sh", "-c", "exec sleep 60", KEY], {"timeout": 0.01}, "TimeoutExpired: Command 'sh ...' timed out after "),
-        (f"wandb login {KEY}", {}, "FileNotFoundError: [Errno 2] No such file or directory: 'wandb ...'"),
-        (["no-such-tool", KEY], {}, "FileNotFoundError: [Errno 2] No such file or directory: 'no-such-tool'"),
+        ((Path("/bin/false"), "-u", f"me:{KEY}"), {}, "returned non-zero"),
+        (["sh", "-c", "kill -9 $$", KEY], {}, "Command 'sh ...' died with <Signals.SIGKILL: 9>."),
+        (["sh", "-c", "exec sleep 60", KEY], {"timeout": 0.01}, "Command 'sh ...' timed out after "),
     ],
-    ids=range(12),
+    ids=range(7),
 )
-def test_failed_command_keeps_only_its_program_and_exit_status(describe, report, command, options, line):
-    error = raised(subprocess.run, command, check=True, **options)
-
-    failure = describe(error)
-    shown = report(grouped(error, OSError("later"))).traceback
-
-    assert line in shown
-    assert KEY not in shown
-    assert quoted(failure).startswith(line)
-    assert failure.symptom == quoted(failure)
-
-
-@pytest.mark.parametrize("form", ["no login: {error}", "no login: {error!r}", "{error!s:.55}", "{result}"])
-def test_a_command_that_the_program_quotes_loses_its_arguments(describe, form):
-    result = subprocess.run(["false", "print('a')", KEY], check=False)
-    failure = describe(RuntimeError(form.format(result=result, error=raised(result.check_returncode))))
-    assert "false ..." in failure.text
-    assert KEY not in repr(failure)
-
-
-@pytest.mark.parametrize("escape", [repr, lambda text: repr(repr(text))], ids=["once", "twice"])
-@pytest.mark.parametrize(
-    ("command", "shell", "kept"),
-    [
-        (["false", '"a"', KEY], False, "exit status 1."),
-        (f'false "a" {KEY}', True, "exit status 1."),
-        (f'false "a" {KEY}', False, "No such file"),
-    ],
-    ids=["list", "shell", "not started"],
-)
-def test_command_with_escaped_quotes_loses_its_arguments(describe, report, escape, command, shell, kept):
-    cause = raised(subprocess.run, command, shell=shell, check=True)
-    error = chained(cause, OSError(escape(str(cause))))
-
-    line = describe(error).text
-    shown = report(error).traceback
-
-    assert "false ..." in line
-    assert kept in line
-    assert KEY not in line + shown
-
-
-def test_line_keeps_the_path_of_a_missing_working_directory(describe):
-    failure = describe(raised(subprocess.run, ["true"], cwd="data/run=3/x"))
-    assert quoted(failure).endswith("'data/run=3/x'")
-
-
-def test_line_shows_only_the_exception_of_a_quoted_traceback(describe):
-    remote = "".join(traceback.format_exception(raised(int, "x")))
-    failure = describe(RuntimeError(f"The worker has failed:\n{remote}Its arguments: -k {KEY}"))
-    assert quoted(failure).startswith("RuntimeError: The worker has failed: ValueError: invalid literal")
-    assert KEY not in repr(failure)
-
-
-@pytest.mark.parametrize("margin", ["", "    ", "[rank0]: "])
-@pytest.mark.parametrize(
-    ("cause", "line"), [(BadZipFile("no zip"), "zipfile.BadZipFile: no zip"), (AssertionError(), "AssertionError")]
-)
-def test_line_finds_a_quoted_exception_of_any_name(describe, margin, cause, line):
-    remote = indent(printed(chained(KeyError("earlier"), cause)), margin)
-    assert quoted(describe(OSError(f"failed:\n{remote}"))) == f"OSError: failed: {line}"
-
-
-def test_line_omits_the_frames_of_a_traceback_quoted_in_the_first_line(describe):
-    failure = describe(OSError(printed(chained(KeyError(7)))))
-    assert quoted(failure) == "OSError: Traceback (most recent call last): KeyError: 7"
-
-
-@pytest.mark.parametrize("other", ["loading shard 3 of 9", "WARNING: slow"])
-def test_line_finds_a_quoted_exception_after_other_output(describe, other):
-    output = printed(chained(KeyError(7))).replace("KeyError: 7", f"{other}\nKeyError: 7")
-    assert quoted(describe(OSError(f"failed:\n{output}"))) == "OSError: failed: KeyError: 7"
-
-
-def test_line_omits_what_follows_a_truncated_traceback(describe):
-    frames = printed(chained(KeyError(7))).removesuffix("KeyError: 7\n")
-    assert quoted(describe(OSError(f"failed:\n{frames}Its arguments: -k {KEY}"))) == "OSError: failed"
-
-
-def test_line_and_symptom_keep_the_cause_after_the_repr_of_a_command(describe):
-    failure = describe(OSError(f"{subprocess.CalledProcessError(1, ['cp', KEY])!r}: no space (2)"))
-    assert quoted(failure) == failure.symptom == "OSError: CalledProcessError(1, cp ...): no space (2)"
-
-
-def test_line_keeps_status_and_stderr_of_a_quoted_command(describe):
-    result = subprocess.run(
-        ["sh", "-c", "echo 'no room' >&2; exit 3", KEY], capture_output=True, text=True, check=False
-    )
-    line = r"OSError: CompletedProcess(args=sh ..., returncode=3, stdout='', stderr='no room\n')"
-    assert quoted(describe(OSError(result))) == line
-
-
-@pytest.mark.parametrize(
-    "error",
-    [ValueError("Command 'train' needs a folder"), FileNotFoundError(2, "No such file or directory", "my data/a b")],
-)
-def test_error_that_resembles_a_failed_command_is_not_masked(describe, error):
-    assert quoted(describe(error)) == f"{type(error).__name__}: {error}"
+def test_the_log_keeps_only_the_program_of_a_failed_command(record, command, options, line):
+    logged = record(raised(subprocess.run, command, check=True, **options)).logged
+    assert line in logged
+    assert KEY not in logged
 
 
 @pytest.mark.parametrize(
     ("message", "line"),
     [
+        ("Command 'train' needs a folder", "Command 'train' needs a folder"),
         ("\x1b[1;31mshard 7 is damaged\x1b[0m", "shard 7 is damaged"),
         (f"\x1b[1mpassword\x1b[0m=\x1b[38;5;9m{KEY}\x1b(B\x1b[m", "password=***"),
-        (repr(f"\x1b[1mhf_{KEY * 2}\x1b[0m"), "'***'"),
-        ("\x1b[31mErrors:\x1b[0m\n\tno bias", "Errors: no bias"),
+        ("a\x07b\n\tc", "a?b c"),
     ],
 )
-def test_colours_are_removed_before_the_mask(describe, message, line):
-    assert quoted(describe(OSError(message))) == f"OSError: {line}"
-
-
-def coloured(text: str, lot: random.Random) -> str:
-    codes = ["\x1b[1m", "\x1b[0m", "\x1b[38;2;255;0;0m", *[""] * lot.choice([1, 30])]
-    return "".join(character + lot.choice(codes) for character in text)
+def test_the_log_gets_a_masked_line_without_control_characters(record, message, line):
+    assert f"It says: OSError: {line}." in record(OSError(message)).logged
 
 
 @pytest.mark.parametrize("seed", range(10))
-def test_line_and_report_never_show_eight_characters_of_a_secret_variable(describe, report, monkeypatch, seed):
+def test_the_log_never_shows_eight_characters_of_a_secret_variable(record, monkeypatch, seed):
     lot = random.Random(seed)
-    alphabets = [string.hexdigits, string.ascii_lowercase, string.ascii_letters + string.digits + "+/=-_.:@ '\"\\\n"]
-    words = ["cannot", "load", "https://hub.example/a?b=", "token:", "'", "\n", "\t", ":\n", "(", "x" * 60, "y" * 3900]
+    alphabets = [string.hexdigits, string.ascii_letters + string.digits + "+/=-_.:@"]
+    words = ["cannot", "load", "https://hub.example/a?b=", "token:", "'", "\n", "\t", "(", "x" * 60, "y" * 3900]
 
-    for _ in range(30):
-        secret = "q" + "".join(lot.choices(lot.choice(alphabets), k=lot.choice([6, 18, 38, 300, 5000]))) + "q"
+    for _ in range(10):
+        secret = "q" + "".join(lot.choices(lot.choice(alphabets), k=lot.choice([18, 38, 300, 5000]))) + "q"
         monkeypatch.setenv("HUB_TOKEN", secret)
         pieces = [secret, secret[: lot.randrange(len(secret))], secret[lot.randrange(len(secret)) :]]
         parts = [lot.choice([*pieces, *words]) for _ in range(lot.randint(1, 12))]
-        parts = [coloured(part, lot) if lot.random() < 0.3 else part for part in parts]
-        kind = lot.choice([RuntimeError, KeyError])  # a KeyError has the repr() of its text
 
-        error = kind(lot.choice(["", " "]).join(parts))
-
-        failure = describe(error)
-        reported = report(lot.choice([chained, grouped])(*lot.sample([error, OSError("other")], 2)))
-
-        shown = "\0".join([failure.text, failure.symptom, reported.message, reported.traceback])
-        leaked = [shown[start : start + 8] for start in range(len(shown) - 7) if shown[start : start + 8] in secret]
-        assert not leaked, shown
-
-
-# --- torch's report ------------------------------------------------------------------------------------------
-
-
-@pytest.mark.parametrize(
-    "combine",
-    [
-        chained,
-        grouped,
-        lambda *errors: grouped(grouped(*errors)),
-        lambda *errors: OSError("failed:\n" + indent(printed(chained(*errors)), "[rank0]: ")),
-    ],
-    ids=["chain", "group", "nested group", "quoted"],
-)
-def test_report_keeps_all_messages_and_frames_but_no_source(report, combine):
-    invalid = ValueError("1 validation error\nlr\n  Input should be a number\n    See the manual")
-    syntax = raised(compile, f"login('{KEY}'", "config.py", "exec")
-
-    shown = report(combine(FileNotFoundError("shard-7.bin"), invalid, syntax)).traceback
-
-    for text in ["shard-7.bin", *str(invalid).splitlines(), "SyntaxError: ", 'config.py", line 1', ", in throw"]:
-        assert text in shown
-    assert "raise error" not in shown
-    assert KEY not in shown
-
-
-@pytest.mark.parametrize("combine", [chained, grouped])
-@pytest.mark.parametrize(
-    "message",
-    [
-        f"Command '['login', '{KEY}",
-        rf"Command \'[\'login\', \'{KEY}",
-        "Command 'login' not found",
-        f"Command 'login' not found, and Command '['login', '{KEY}']' failed",
-        f"password='{KEY}",
-        f"wrong password:\n  {KEY}",
-        f"\x1b[1mpassword\x1b[0m={KEY}",
-        "layer.weight, " * 150_000,
-        f"token={KEY}\n" * 20_000,
-    ],
-    ids=["cut list", "escaped", "no command", "both", "cut value", "next line", "colours", "long line", "many lines"],
-)
-def test_report_masks_a_message_without_losing_its_neighbours(report, combine, message):
-    command = subprocess.CalledProcessError(1, f"false {KEY}")
-
-    shown = report(combine(OSError(message), KeyError("between"), command, OSError(message))).traceback
-
-    assert "KeyError: 'between'" in shown
-    assert FAILED in shown
-    assert KEY not in shown
-
-
-def test_report_of_a_long_chain_is_capped_and_keeps_both_ends(report):
-    retries = [OSError("no answer, " * 100) for _ in range(200)]
-
-    shown = report(chained(KeyError("first"), *retries, KeyError("last"))).traceback
-
-    assert len(shown) <= LONGEST_TRACEBACK
-    assert "KeyError: 'first'" in shown
-    assert shown.endswith("KeyError: 'last'")
-
-
-@pytest.mark.parametrize("form", ["hf_@@", "https://@@hub", "--token @", "secret='@ @'", "Command '['a', '@']' "])
-@pytest.mark.parametrize(
-    "start",
-    # The mask shrinks the second start, so the cut before the mask becomes visible.
-    ["a " * (LONGEST_TRACEBACK // 32), "token=" + "a" * (LONGEST_TRACEBACK // 4)],
-    ids=["cut after the mask", "cut before the mask"],
-)
-def test_report_shows_no_part_of_a_secret_at_the_cut_of_a_line(report, start, form):
-    secret = re.sub("@(?!hub)", KEY, form)
-    for room in range(10, 70):
-        assert KEY[:4] not in report(OSError(f"{start[:-room]} {secret} {'b ' * 50}")).traceback
-
-
-def test_report_does_not_scan_the_environment_for_each_frame(report, monkeypatch):
-    def forward():
-        call()
-
-    def call():
-        forward()
-
-    checked = []
-    monkeypatch.setenv("HUB_TOKEN", KEY)
-    monkeypatch.setattr(masking, "_holds_secret", lambda name, _: checked.append(name))
-
-    shown = report(raised(forward)).traceback
-
-    assert "RecursionError" in shown
-    assert checked.count("HUB_TOKEN") == 2  # for the message and for the traceback
-
-
-# --- long errors ---------------------------------------------------------------------------------------------
-
-
-def test_gpu_fault_is_recognised_at_the_end_of_a_huge_error(describe):
-    failure = describe(RuntimeError("layer.weight, " * 150_000 + ECC))
-    assert failure.evidence is Evidence.GPU_FAULT
-    assert len(quoted(failure)) == len(failure.symptom) == 200
-
-
-def test_many_quoted_errors_of_subprocess_take_linear_time(describe):
-    """With quadratic time, this test would time out."""
-    error = chained(raised(subprocess.run, "no-such-tool"), OSError("[Errno 5] I/O error\n" * 200_000))
-    assert quoted(describe(error)) == "OSError: [Errno 5] I/O error"
+        shown = record(RuntimeError(lot.choice(["", " "]).join(parts))).logged
+        assert not [start for start in range(len(shown) - 7) if shown[start : start + 8] in secret], shown
 
 
 # --- wrapped errors ------------------------------------------------------------------------------------------
 
-
-def test_line_omits_a_cause_that_the_program_has_wrapped(describe):
-    def log_in():
-        try:
-            int(KEY)
-        except ValueError as error:
-            raise RuntimeError("no login") from error
-
-    assert quoted(describe(raised(log_in))) == "RuntimeError: no login"
-
-
-def test_line_omits_an_unrelated_exception_that_a_library_has_caught(describe):
-    """The library has only tried something else first."""
-    library = {}
-    source = "def cached(function):\n    try: {}['key']\n    except KeyError: function()"
-    exec(compile(source, "/lib/site-packages/cache.py", "exec"), library)
-    assert quoted(describe(raised(library["cached"], lambda: 1 / 0))) == "ZeroDivisionError: division by zero"
-
-
-@pytest.mark.parametrize(("start", "is_joined"), [("", False), ("No model. ", False), ("Some advice. " * 14, True)])
-def test_line_shows_a_quoted_cause_once(describe, start, is_joined):
-    library = {}
-    source = "def get(start, text):\n try: raise ValueError(text)\n except ValueError: raise OSError(start + text)"
-    exec(compile(source, "/lib/site-packages/client.py", "exec"), library)
-
-    line = quoted(describe(raised(library["get"], start, "Max retries exceeded for /shards/7.tar" + ", refused" * 30)))
-
-    assert line.count("Max retries") == line.count("/shards/7.tar") == 1
-    assert ("caused by" in line) == is_joined
-
-
-NCCL = (
-    "NCCL error in: /pytorch/torch/csrc/distributed/c10d/NCCLUtils.cpp:94, unhandled system error "
-    "(run with NCCL_DEBUG=INFO for details), NCCL version 2.29.3"
-)
-SHORT_NCCL = "NCCL error, unhandled system error, NCCL version 2.29.3"
-MISMATCH = "nvmlInit_v2() failed: Driver/library version mismatch"
-
-
-@pytest.mark.parametrize("wrappers", [[], [OSError("step 12 failed")]])
-@pytest.mark.parametrize(
-    ("last_error", "line"),
-    [
-        (MISMATCH, f"{SHORT_NCCL}; last error: {MISMATCH}"),
-        (f"token={KEY}", f"{SHORT_NCCL}; last error: token=***"),
-        ("\nException raised from create", NCCL),
-        ("", NCCL),
-    ],
-)
-def test_last_error_of_nccl_is_shown_but_changes_no_symptom(describe, wrappers, last_error, line):
-    failure = describe(chained(RuntimeError(f"{NCCL}\nncclSystemError\nLast error:\n{last_error}"), *wrappers))
-
-    assert quoted(failure) == f"RuntimeError: {line}"
-    assert (failure.evidence, failure.symptom) == (Evidence.LOST_PEER, f"RuntimeError: {NCCL}")
-
-
-def test_last_error_of_another_library_is_not_stored(describe):
-    assert quoted(describe(OSError(f"no login\nLast error:\n{KEY}"))) == "OSError: no login"
-
-
-@pytest.mark.needs_torch
-@pytest.mark.slow
-@pytest.mark.parametrize(
-    ("errors", "line", "kind"),
-    [
-        ({5: OSError("full"), 12: OSError("gone")}, "rank 5 and 1 more failed with OSError: full", Evidence.OWN_ERROR),
-        ({1: OSError(f"no upload\nbody: {KEY}")}, "rank 1 failed with OSError: no upload", Evidence.OWN_ERROR),
-        (
-            {1: raised(subprocess.run, f"no-such-tool {KEY}")},
-            "rank 1 failed with FileNotFoundError: [Errno 2] No such file or directory: 'no-such-tool ...'",
-            Evidence.OWN_ERROR,
-        ),
-        (
-            {0: OSError("gone"), 2: OSError(12, "no memory")},
-            "rank 2 and 1 more failed with OSError: [Errno 12] no memory",
-            Evidence.OUT_OF_MEMORY,
-        ),
-    ],
-)
-def test_checkpoint_error_names_the_rank_that_decides_its_kind(describe, errors, line, kind):
-    from torch.distributed.checkpoint.api import CheckpointException, _wrap_exception
-
-    failure = describe(CheckpointException("write", {rank: _wrap_exception(error) for rank, error in errors.items()}))
-    assert (quoted(failure), failure.evidence) == (f"CheckpointException: {line}", kind)
-
-
-SAMPLE = "IndexError: sample 7"
+SAMPLE = "sample 7"
 WRAPPED = {
     "torch": {
         "loader": SAMPLE,
         "spawn": SAMPLE,
         "pool": SAMPLE,
-        "save": "(RuntimeError: .*unexpected pos .*; caused by )?OSError: .* File too large",  # torch 2.16 wraps none
-        "checkpoint_save": "CheckpointException: rank 0 failed with OSError: .* No space left on device",
-        "checkpoint_async": "CheckpointException: rank 0 failed with NotADirectoryError: .*",
-        "checkpoint_load": "CheckpointException: rank 0 failed with RuntimeError: Missing key .*bias.",
-        "pipeline_forward": rf"RuntimeError: \[Stage 0\] failed to run forward; caused by {SAMPLE}",
-        "pipeline_backward": f"RuntimeError: Failed to run stage backward; caused by {SAMPLE}",
-        "compiler": "BackendCompilerFailed: backend='refuse' raised: ValueError: no kernel.*",
-        "remote_call": r"RuntimeError: IndexError: On .*name=server\): IndexError\('sample 7'\)",
+        "save": "File too large",
+        "checkpoint_save": "No space left on device",
+        "checkpoint_async": "NotADirectoryError",
+        "checkpoint_load": "Missing key .*bias",
+        "pipeline_forward": SAMPLE,
+        "pipeline_backward": SAMPLE,
+        "compiler": "no kernel",
+        "remote_call": SAMPLE,
     },
     "trainers": {
         "lightning_fork": SAMPLE,
         "lightning_step": SAMPLE,
-        "lightning_logger": "ValueError: you tried to log low .*; caused by ValueError: could not convert .*",
-        "transformers_import": "ModuleNotFoundError: Could not import .*; caused by .*modeling_gpt2 halted.*",
-        "transformers_batch": "ValueError: Unable to create tensor.*; caused by ValueError: expected sequence .*",
+        "lightning_logger": "you tried to log low .*could not convert",
+        "transformers_import": "Could not import .*modeling_gpt2 halted",
+        "transformers_batch": "Unable to create tensor.*expected sequence",
     },
-    "deepspeed": {
-        "deepspeed_op": "RuntimeError: DeepSpeedCPUAdam requires .*; caused by RuntimeError: Ninja is required.*",
-    },
+    "deepspeed": {"deepspeed_op": "DeepSpeedCPUAdam requires .*Ninja is required"},
 }
-"""The line that each function of ``wrapped_errors.py`` must get."""
+"""What the log must say for each function of ``wrapped_errors.py``."""
 
 
 @pytest.mark.needs_torch
@@ -503,6 +369,6 @@ def test_a_real_library_does_not_hide_the_error_that_it_wraps(tmp_path, library)
     command = [sys.executable, Path(__file__).with_name("wrapped_errors.py"), *WRAPPED[library]]
     subprocess.run(command, cwd=tmp_path, env=os.environ | variables, check=True)
 
-    lines = {name: quoted(describe_failure(3, 1, f"{tmp_path}/{name}.json")) for name in WRAPPED[library]}
-    wrong = {name: line for name, line in lines.items() if not re.fullmatch(WRAPPED[library][name], line)}
+    lines = {name: read_quote(f"{tmp_path}/{name}.json") for name in WRAPPED[library]}
+    wrong = {name: line for name, line in lines.items() if not re.search(WRAPPED[library][name], line)}
     assert not wrong

@@ -13,8 +13,9 @@ import pytest
 
 from rdzv_engine.machine.state.report import Evidence
 from rdzv_launcher.private_torch.agent import printed_logs
+from rdzv_launcher.supervisor.error_files import read_error_file
 from rdzv_launcher.supervisor.logs import KEPT_BYTES, cut_temporary_logs, describe_full_folder, prune_temporary_logs
-from rdzv_launcher.supervisor.worker_failures import _judge_exceptions, describe_failure, recorded_exceptions
+from rdzv_launcher.supervisor.worker_failures import _judge_exceptions, describe_failure
 
 
 @pytest.mark.parametrize(
@@ -90,5 +91,5 @@ def test_old_logs_are_deleted_in_the_round_after_an_error_of_their_folder(tmp_pa
 def test_exception_is_judged_although_the_file_beside_it_cannot_be_looked_up(tmp_path):
     error_file = tmp_path / ("e" * 255)  # a name with a suffix is too long
     error_file.write_text('{"message": {"message": "ValueError: bad batch"}}')
-    evidence, _ = _judge_exceptions(recorded_exceptions(str(error_file)), str(error_file))
+    evidence, _ = _judge_exceptions(list(read_error_file(str(error_file)).exceptions), str(error_file))
     assert evidence is Evidence.OWN_ERROR

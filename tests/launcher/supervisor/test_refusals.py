@@ -13,7 +13,7 @@ from contextlib import closing
 import pytest
 
 from rdzv_core.events import NodeFailed
-from rdzv_launcher.supervisor.refusals import STALE_SECONDS, Refusals, RefusingWorker
+from rdzv_launcher.supervisor.refusals import STALE_SECONDS, Refusals
 from rdzv_launcher.worker.refusal import LauncherRefusals, Refusal
 from tests.engine.runtime.handlers import HandlerCluster
 
@@ -99,16 +99,28 @@ def test_a_huge_message_is_cut_between_two_characters():
 
 @pytest.mark.parametrize(("pid", "counts"), [(NO_PROCESS, False), (None, True)], ids=["has ended", "still exits"])
 def test_a_refusal_gets_stale_only_after_its_process_has_ended(pid, counts):
-    refusals = Refusals({1: Refusal(pid or os.getpid(), at=0.0, message="why")}.get)
-    assert refusals.find([0, 1], now=STALE_SECONDS) == RefusingWorker(1, "why")
+    refusals = Refusals({1: Refusal(pid or os.getpid(), at=0.0, has_own_hook=False, message="why")}.get)
+    assert refusals.find([0, 1], now=STALE_SECONDS).rank == 1
     assert bool(refusals.find([0, 1], now=STALE_SECONDS + 1)) == counts
 
 
-def test_the_quote_of_a_refusal_is_one_line_without_secrets():
-    quote = RefusingWorker(3, "Cannot use redis://me:hunter22@host.\n  Use another one.").quote()
-    assert "hunter22" not in quote
-    assert quote.startswith("Rank 3 says: Cannot use redis://")
-    assert quote.endswith("@host. Use another one.")
+@pytest.mark.parametrize(
+    ("before", "logged"),
+    [
+        ("", "Rank 5 says: Cannot use redis://me:***@host. Use another one."),
+        ("sys.excepthook = lambda *_: None", "Rank 5 has its own sys.excepthook, so its cause is not quoted here."),
+    ],
+    ids=["usual hook", "own hook"],
+)
+def test_only_this_nodes_log_quotes_a_refusal_in_one_line_without_secrets(caplog, before, logged):
+    refusal = refusal_of(
+        f"{before}\nraise TrainingRefused('Cannot use redis://me:hunter22@host.\\n  Use another one.')"
+    )
+    worker = Refusals({5: refusal}.get).find([5], now=refusal.at)
+
+    worker.quote.log(logging.getLogger("test"), logging.ERROR)
+    assert caplog.messages == [logged]
+    assert worker.reason == "the training was refused by rank 5; the cause is in the log of its node"
 
 
 @pytest.fixture

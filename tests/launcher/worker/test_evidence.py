@@ -9,7 +9,8 @@ import sys
 import pytest
 
 from rdzv_engine.for_launcher import Evidence
-from rdzv_launcher.supervisor.worker_failures import describe_failure, recorded_exceptions
+from rdzv_launcher.supervisor.error_files import read_error_file
+from rdzv_launcher.supervisor.worker_failures import describe_failure
 from rdzv_launcher.worker.board import RAISED, RECOUNTED, Slot
 from rdzv_launcher.worker.notes import Note
 
@@ -39,7 +40,7 @@ def error_file(tmp_path) -> str:
 
 def test_an_uncaught_exception_is_recorded(run, error_file, capfd):
     status, slot, _ = run(IMPORT + "raise ValueError('no step') from OSError('no disk')")
-    chain = recorded_exceptions(error_file)
+    chain = read_error_file(error_file).exceptions
     assert (chain[0].lines, chain[-1].lines) == (("ValueError: no step",), ("OSError: no disk",))
     assert (status, slot.pause) == (1, RAISED)
     assert "ValueError: no step" in capfd.readouterr().err
@@ -47,13 +48,13 @@ def test_an_uncaught_exception_is_recorded(run, error_file, capfd):
 
 def test_exception_is_recorded_if_the_log_folder_is_missing(run, tmp_path):
     run(IMPORT + "os.environ['TORCHELASTIC_ERROR_FILE'] = 'logs/0/error.json'\nraise ValueError('no step')")
-    assert recorded_exceptions(str(tmp_path / "logs/0/error.json"))[0].lines == ("ValueError: no step",)
+    assert read_error_file(str(tmp_path / "logs/0/error.json")).exceptions[0].lines == ("ValueError: no step",)
 
 
 @pytest.mark.parametrize("program", [IMPORT + "{}", "{}\n" + IMPORT], ids=["after the import", "before it"])
 def test_exception_is_recorded_if_the_program_has_its_own_excepthook(run, error_file, capfd, program):
     _, slot, _ = run(program.format("sys.excepthook = lambda *_: print('own hook')") + "\nraise ValueError('no step')")
-    assert recorded_exceptions(error_file)[0].lines == ("ValueError: no step",)
+    assert read_error_file(error_file).exceptions[0].lines == ("ValueError: no step",)
     assert (slot.pause, capfd.readouterr().out) == (RAISED, "own hook\n")
 
 
@@ -76,7 +77,7 @@ def test_exception_is_recorded_if_the_program_has_its_own_excepthook(run, error_
 def test_a_caught_exception_never_counts_as_uncaught(run, error_file, program, status, is_recorded):
     found, slot, _ = run(IMPORT + program)
     assert (found, slot.pause) == (status, 0)
-    assert ("ValueError: no step" in describe_failure(0, status, error_file).text) == is_recorded
+    assert ("(ValueError at " in describe_failure(0, status, error_file).text) == is_recorded
 
 
 def test_an_exit_that_was_caught_leaves_no_error(run, error_file):
@@ -110,7 +111,7 @@ def test_the_exception_of_a_fork_does_not_end_the_worker(run):
 @pytest.mark.parametrize("content", [b"", b"[]", b"\xff", b'{"message": "text"}', b'{"message": {"message": ""}}'])
 def test_malformed_error_file_gives_no_exceptions(tmp_path, content):
     (tmp_path / "error.json").write_bytes(content)
-    assert recorded_exceptions(str(tmp_path / "error.json")) == []
+    assert not read_error_file(str(tmp_path / "error.json")).exceptions
 
 
 HANDLE = "signal.signal(signal.SIGTERM, lambda *_: print('handled', flush=True))\n"

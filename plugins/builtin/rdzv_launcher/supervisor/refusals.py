@@ -2,13 +2,12 @@
 
 from __future__ import annotations
 
-import os
 from collections.abc import Callable, Iterable
 from typing import NamedTuple
 
-from rdzv_core.masking import without_arguments, without_colours
-from rdzv_core.text import mask_values
+from rdzv_launcher.log_line import LogLine
 from rdzv_launcher.proc import processes
+from rdzv_launcher.supervisor.error_texts import quote
 from rdzv_launcher.worker.refusal import Refusal
 
 STALE_SECONDS = 30.0
@@ -19,18 +18,13 @@ class RefusingWorker(NamedTuple):
     """A worker that has raised ``TrainingRefused``."""
 
     rank: int
-    message: str
+    quote: LogLine
+    """Its whole message, as a sentence."""
 
     @property
     def reason(self) -> str:
         """Why the job ends, for all nodes. The backend stores this, so it lacks the message, which may name a path."""
         return f"the training was refused by rank {self.rank}; the cause is in the log of its node"
-
-    def quote(self) -> str:
-        """Return the whole message as a sentence in one line, with secrets masked."""
-        text = mask_values(without_arguments(without_colours(self.message)), os.environ, limit=None)
-        one_line = " ".join(text.split()).removesuffix(".")
-        return f"Rank {self.rank} says: {one_line}." if one_line else f"Rank {self.rank} gives no reason."
 
 
 class Refusals:
@@ -45,7 +39,7 @@ class Refusals:
         for rank in sorted(ranks):
             refusal = self._read(rank)
             if refusal is not None and not self._is_stale(refusal, now):
-                return RefusingWorker(rank, refusal.message)
+                return RefusingWorker(rank, _quote(rank, refusal))
         return None
 
     def _is_stale(self, refusal: Refusal, now: float) -> bool:
@@ -56,3 +50,11 @@ class Refusals:
         if processes.is_alive(refusal.pid):  # it may take minutes to exit, as while it uploads its logs
             self._alive_at_by_refusal[refusal] = now
         return False
+
+
+def _quote(rank: int, refusal: Refusal) -> LogLine:
+    if refusal.has_own_hook:  # it may be there to keep messages out of the log
+        return LogLine(f"Rank {rank} has its own sys.excepthook, so its cause is not quoted here.")
+    if not refusal.message.strip():
+        return LogLine(f"Rank {rank} gives no reason.")
+    return quote(f"Rank {rank} says", refusal.message, longest=len(refusal.message))
