@@ -17,7 +17,7 @@ from rdzv_health.options import read_health_options, size_of
 from rdzv_core.command import main
 from rdzv_core.options import OptionError
 
-WELL = {"ecc": [0], "rows": [3, 1, 0, 0], "links": [1, 1], "pids": [os.getpid()]}
+WELL = {"recovery": 0, "ecc": [0], "rows": [3, 1, 0, 0], "links": [1, 1], "pids": [os.getpid()]}
 
 
 @pytest.fixture
@@ -98,6 +98,12 @@ def test_a_size_needs_a_unit(check):
         ([WELL, {**WELL, "ecc": [2]}], "GPU 1 has uncorrectable memory errors (2)"),
         ([WELL, {**WELL, "rows": [0, 1, 1, 0]}], "GPU 1 needs a reset to remap a row of its memory"),
         ([WELL, {**WELL, "rows": [0, 1, 0, 1]}], "GPU 1 has failed to remap a row of its memory"),
+        ([WELL, {**WELL, "recovery": 1}], "GPU 1 needs a reset according to its driver"),
+        ([WELL, {**WELL, "recovery": 2}], "GPU 1 needs a reboot according to its driver"),
+        ([WELL, {**WELL, "recovery": 6}], "GPU 1 needs a reset of its bus according to its driver"),
+        ([WELL, {**WELL, "recovery": 7}], "GPU 1 needs a reboot according to its driver"),
+        ([{"recovery": action} for action in (3, 4, 5, 99)], None),
+        ([{"old driver": True}, {}], None),
         ([{**WELL, "links": [0, 1]}, WELL], "GPU 0 has 1 of 2 NVLinks"),
         ([WELL, {**WELL, "pids": [2**30]}], None),
         ([WELL, WELL, {}, {"links": [0, 0]}, {"links": [1]}], None),

@@ -67,6 +67,14 @@ def fabric_info(handle, info):
     return SUCCESS
 
 
+def field_values(handle, count, fields):
+    for field in fields._obj:
+        is_known = field.fieldId == pynvml.NVML_FI_DEV_GET_GPU_RECOVERY_ACTION and "recovery" in facts(handle)
+        field.nvmlReturn = SUCCESS if is_known else NOT_SUPPORTED
+        field.value.uiVal = facts(handle)["recovery"] if is_known else 1  # after an error, the value is undefined
+    return SUCCESS
+
+
 def remote_type(handle, link, kind):
     return answer([2 if facts(handle).get("switch") else 0], kind)
 
@@ -85,5 +93,6 @@ pynvml.nvmlLib = SimpleNamespace(
 if GPUS and GPUS[0].get("old driver"):
     pynvml.nvmlLib.nvmlDeviceGetGpuFabricInfo = fabric_info
 else:
+    pynvml.nvmlLib.nvmlDeviceGetFieldValues = field_values
     pynvml.nvmlLib.nvmlDeviceGetGpuFabricInfoV = fabric_info
     del pynvml.nvmlDeviceGetGpuFabricInfo  # as announced for CUDA 14
