@@ -31,6 +31,8 @@ def parse(text: str | None, **how: object) -> Endpoint:
         ("::1", "::1", 6379),
         ("my_host:29400", "my_host", 29400),
         (" h:1 ", "h", 1),
+        ("h:1/", "h", 1),
+        ("[2001:db8::1]:29400/", "2001:db8::1", 29400),
         ("h:65535", "h", 65535),
         ("node-7.cluster.example.:7", "node-7.cluster.example.", 7),
         ("redis://h", "h", 6379),
@@ -85,6 +87,10 @@ def test_parse_splits_host_and_port(text: str, host: str, port: int):
         ("x" * 64 + ":1", "63 between dots"),
         (".".join(["abcdefgh"] * 40), "at most 253"),
         ("h:1/prefix", "needs the URL form, such as redis://HOST/PATH"),
+        ("runs/", "needs the URL form"),
+        ("runs/12:30/", "needs the URL form"),
+        ("h:1//", "needs the URL form"),
+        ("h:/", "needs the URL form"),
         ("http://h:1", "the scheme 'http://' is not one of redis://, rediss://, unix://"),
         ("://h:1", "not a URL scheme"),
         ("redis://h:1/#x", "'#'"),
@@ -120,6 +126,7 @@ def test_parse_rejects_a_url_if_the_backend_has_no_schemes():
 def test_parse_accepts_comma_separated_addresses():
     several = parse("h1:1,[2001:db8::1],h3", allow_list=True)
     assert [str(a) for a in several.addresses] == ["h1:1", "[2001:db8::1]:6379", "h3:6379"]
+    assert str(parse("h1:1/,h2:2/", allow_list=True)) == "h1:1,h2:2"
     assert str(parse("redis://u:p@h1,h2:2/0", allow_list=True)) == "redis://u:***@h1:6379,h2:2/0"
     with pytest.raises(ValueError, match="an extra comma"):
         parse("h1:1,", allow_list=True)
