@@ -310,6 +310,25 @@ def test_a_misspelt_variable_is_reported():
     )
 
 
+@pytest.mark.parametrize("name", ["RDZV_Last_Call_Timeout", "rdzv_last_call_timeout", "Rdzv_Last_Cal_Timeout"])
+def test_a_variable_in_another_letter_case_is_reported(name: str):
+    values = read({}, {name: "7"})
+    assert values["last_call_timeout"] == 30.0
+    assert values.warnings == (f"The environment variable {name} is not read; did you mean RDZV_LAST_CALL_TIMEOUT?",)
+
+
+@pytest.mark.parametrize(
+    ("config", "environ"),
+    [
+        ({}, {f"rdzv_{name}": "1" for name in ("id", "endpoint", "backend", "host", "port", "conf")}),
+        ({"last_call_timeout": "7"}, {"rdzv_last_call_timeout": "7"}),
+        ({}, {"rdzv_last_call_timeout": "7", "RDZV_LAST_CALL_TIMEOUT": "7"}),
+    ],
+)
+def test_own_variables_of_a_shell_script_are_not_reported(config: dict[str, str], environ: dict[str, str]):
+    assert read(config, environ).warnings == ()
+
+
 def test_rank_hint_falls_back_to_pet_node_rank():
     assert read({}, {"PET_NODE_RANK": "4"})["rank_hint"] == 4
     assert read({}, {"PET_NODE_RANK": "4", "RDZV_RANK_HINT": "5"})["rank_hint"] == 5

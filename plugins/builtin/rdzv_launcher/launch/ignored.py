@@ -63,7 +63,7 @@ def _find_our_variables(
     our_names = {environment_name(name) for name in protecting_options(plugin_options)}
     if with_argument_variables:
         our_names.update(ARGUMENT_VARIABLES)
-    return sorted(variables.keys() & our_names)
+    return sorted(name for name in variables if name.startswith("RDZV_") and name.upper() in our_names)
 
 
 def _read_options_of_plugins() -> tuple[Option, ...]:

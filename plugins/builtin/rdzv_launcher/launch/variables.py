@@ -83,9 +83,10 @@ def describe_misspelt(variables: Mapping[str, str]) -> Iterator[str]:
     """Yield a warning for each misspelled variable of the override. The handler checks its own options."""
     known = [OVERRIDE, *ARGUMENT_VARIABLES]
     for name in variables:
+        # The prefix must be in capitals: rdzv_nnodes is more likely a script's own variable for torchrun's argument.
         if not name.startswith("RDZV_") or name in known:
             continue
-        matches = difflib.get_close_matches(name, known, n=1, cutoff=_LEAST_SIMILARITY)
+        matches = difflib.get_close_matches(name.upper(), known, n=1, cutoff=_LEAST_SIMILARITY)
         if matches:
             yield f"The environment variable {name} is not read; did you mean {matches[0]}?"
 
