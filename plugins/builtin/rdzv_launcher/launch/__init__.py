@@ -3,6 +3,7 @@
 Begin with ``preparation``, which runs before the first join.
 
 - ``arguments`` checks the run id and the endpoint, and ``environment`` sets the workers' variables.
+- ``dropped_options`` warns if a second ``--rdzv-conf`` has replaced the first.
 - ``override`` reads ``RDZV_OVERRIDE``, and ``override_ids`` chooses the run id under it.
 - ``job_identity`` gathers the evidence of which job this is, and ``dates`` finds the dates in its arguments.
 - ``ignored`` and ``advice`` speak to a job that stays on torch's own backend.
