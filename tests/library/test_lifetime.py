@@ -32,11 +32,14 @@ def test_a_node_stays_while_its_program_holds_a_part_of_it(run: Run, backend: st
         assert other.num_nodes_waiting() == 0
         del kept
 
-    def has_left() -> bool:
+    def is_let_go() -> bool:
         gc.collect()
-        return other.num_nodes_waiting() > 0
+        return not finalizer.alive
 
-    eventually("the other member sees that it has left", has_left, within=SOON, every=0.1)
+    eventually("nothing holds the node", is_let_go, within=SOON, every=0.1)
+
+    # Collect no more. On a busy machine, each collection holds the GIL for seconds, which starves both nodes.
+    eventually("the other member sees that it has left", other.num_nodes_waiting, within=SOON, every=0.1)
 
 
 def test_a_new_handler_takes_the_place_of_one_that_only_its_result_holds(run: Run):
