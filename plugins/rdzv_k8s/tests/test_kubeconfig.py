@@ -139,6 +139,14 @@ def test_the_certificate_of_the_server_is_checked_as_the_file_says(write, server
             read_register(write(name, cluster, user))
 
 
+def test_the_authority_is_trusted_if_the_scheme_is_in_capitals(write, tmp_path):
+    trustme.CA().cert_pem.write_to_path(tmp_path / "ca.crt")
+    path = write("it", {"server": "HTTPS://127.0.0.1:1", "certificate-authority": "ca.crt"})
+
+    (authority,) = target_of(path).credentials.tls().get_ca_certs()
+    assert "trustme" in str(authority["subject"])
+
+
 def test_the_command_finds_a_run_with_a_client_certificate(write, tmp_path, server, namespace, client):
     client(run="my job").announce("a", 1, b"", 600)
     issued = server.authority.issue_cert("user.invalid", common_name="me", organization_name="system:masters")

@@ -126,6 +126,7 @@ class Kubeconfig(Credentials):
         login = _Login()
         with self._loading() as library:
             files = library.KubeConfigMerger(self._paths)
+            _lower_schemes(files)
             exec_expiry = _replace_exec_by_credentials(files, self._context)
             loader = library.KubeConfigLoader(
                 files.config, self._context, config_base_path=None, config_persister=files.save_changes
@@ -185,6 +186,14 @@ def _entry(files: Any, kind: str, name: object) -> dict[str, Any]:
     if name not in entries:
         raise ValueError(f"it has no {kind} {show(str(name))}. Its {kind}s: {', '.join(entries) or 'none'}")
     return {**(entries[name].get(kind) or {})}
+
+
+def _lower_schemes(files: Any) -> None:
+    """Turn ``HTTPS://`` into ``https://`` in ``files``. Otherwise the loader skips the certificates."""
+    for entry in files.config.value["clusters"]:
+        cluster = entry.value.get("cluster") or {}
+        if server := cluster.get("server"):
+            cluster["server"] = re.sub(r"(?i)^https://", "https://", str(server))
 
 
 def _replace_exec_by_credentials(files: Any, context: str) -> str:
