@@ -65,6 +65,10 @@ NO_RETRY = (
     "Never send a write again, and turn off the retries of your client library. If the connection breaks after a "
     "write was sent, raise RendezvousConnectionError(..., maybe_applied=True)."
 )
+LATE_WRITE = (
+    "The write that failed during the outage may have arrived only now. When a call times out, close its connection or "
+    "its client, so that no thread sends the write later."
+)
 RECONNECT = "Close a connection after an error, and open a new one at the next call."
 CLOSE = "close() must release only the connections of this instance, and do nothing if it is called again."
 PICKLE = "Inherit rdzv_core.backend.Unpicklable, or let a pickled copy open its own connection to the same run."
