@@ -103,7 +103,7 @@ class Node:
         try:
             return self.backend.set_state_for(b"round", token, Audience(first=self.id, group="g", readers=[]))[2]
         except RendezvousConnectionError as error:
-            if "does not train twice" not in str(error):
+            if "does not train twice" not in str(error) or not error.is_partial:
                 raise
             return False
 

@@ -99,12 +99,14 @@ class SplitGuard:
         # A host that refused connections after the store had ended is on this side, even if it is switched off since.
         rival = self._source.find_rival_store(besides=end.refusing if end is not None else ())
         if rival is not None:
-            raise RendezvousConnectionError(
+            error = RendezvousConnectionError(
                 f"No round forms here, so that the job does not train twice. Round {last.number} had "
                 f"{last.size} nodes, and {part.missing_count} of them may train on with a store at {rival}. Repair the "
                 "network to that address. If the missing nodes are gone, start new ones, or start the job again.",
                 backend="c10d",
             )
+            error.is_partial = True  # this side's store answers
+            raise error
 
     def _newest_round(self, live_ids: Collection[str], client: Any) -> LastRound | None:
         """Return the newer one of this node's last round and the stored one. A member's knowledge beats a spare's."""
