@@ -250,8 +250,8 @@ def test_a_replacement_that_begins_with_an_earlier_stage_does_not_join_a_later_o
     early = start(job, "early", STATIC, 1, str(WORKERS / "obedient.py"))
     changed = start(job, "changed", STATIC, 1, *training(job), "--linger=0")
     assert job.statuses("early", "changed") == {"early": 1, "changed": 1}
-    assert "run like_nccl.py, and this node would run obedient.py" in early.log()
-    assert "this node would run it with different arguments" in changed.log()
+    assert "execute like_nccl.py, but this node would execute obedient.py" in early.log()
+    assert "this node would execute it with different arguments" in changed.log()
     assert (early.lives(), changed.lives()) == (0, 0)
 
     start(job, "right", STATIC, 1)

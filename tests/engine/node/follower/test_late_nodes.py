@@ -36,7 +36,7 @@ def lose(cluster: SessionCluster, lost: SessionNode, *survivors: SessionNode) ->
 
 
 REFUSED = {
-    "another command": ("b", 8, RendezvousStateError, "run a.py, and this node would run b.py.* its own --rdzv-id"),
+    "another command": ("b", 8, RendezvousStateError, "a.py, but this node would execute b.py.* own --rdzv-id"),
     "fewer workers": ("a", 7, RendezvousVetoError, "has 7 workers, and each member .* has 8.*--nproc-per-node=8"),
 }
 
