@@ -219,7 +219,7 @@ class TestEveryEvent:
         (
             events.RoundAwaited,
             {"here": 3, "present": ()},
-            "Run 'job-7' has 3 nodes. The leader's log says what it waits for.",
+            "Run 'job-7' has 3 nodes. If its next round does not start soon, `rdzv show job-7` shows why.",
         ),
         (
             events.RoundAwaited,
