@@ -54,7 +54,7 @@ class Access:
     """
 
     def __init__(self, root: str, run_id: str, timeout: float | None, lender: Access | None = None) -> None:
-        self.cells = Cells(lender.cells.files if lender else Files(root), run_name(run_id))
+        self.cells: Cells = Cells(lender.cells.files if lender else Files(root), run_name(run_id))
         self.patience = Patience(READ_TIMEOUT if timeout is None else timeout)
         self._has_default_timeout = timeout is None
         self._run_id = run_id
