@@ -188,7 +188,7 @@ def test_last_error_of_nccl_changes_no_symptom(record):
 def test_torchs_report_has_the_frames_and_names_the_file(record):
     seen = record(chained(KeyError(PRIVATE)))
     assert ", in throw" in seen.report
-    assert f"All of it is in {seen.file}" in seen.report
+    assert f"The whole traceback is in {seen.file}" in seen.report
 
 
 def test_only_the_owner_can_read_the_traceback(record):
