@@ -1,3 +1,0 @@
-"""The earlier name of ``rdzv_testing.memory``."""
-
-from rdzv_testing.memory import *  # noqa: F403
