@@ -1,5 +1,6 @@
-"""An HTTP/1.1 client with one deadline for a whole call, a largest answer, and answers that stay open for watches.
+"""An HTTP/1.1 client that can read on after a timeout, as watches and late answers need. ``http.client`` cannot.
 
+Each call has one deadline, and a largest answer.
 It needs the package ``httptools``, which the core does not install: list it among your plugin's dependencies.
 Deadlines are times of ``time.monotonic()``. Each failure is an ``OSError``. It follows no redirect and uses no proxy.
 """
