@@ -59,7 +59,7 @@ def test_there_are_plugins():
 
 @pytest.mark.parametrize("plugin", PLUGINS)
 def test_core_and_plugins_are_in_step(plugin: str):
-    """One version for all: each asks for the other's present series and not for the next one."""
+    """One version for all: a plugin requires exactly that core, and the core's extras accept its series."""
     core, own = project(ROOT), project(ROOT / "plugins" / plugin)
     version = Version(core["version"])
     following = f"{version.major}.{version.minor + 1}.0"
@@ -78,10 +78,9 @@ def test_core_and_plugins_are_in_step(plugin: str):
     extra = plugin.removeprefix("rdzv_")
     assert set(wanted_by_core) >= {extra} | ({"all"} if extra != "testing" else set())
     wanted_by_plugin = [r for r in map(Requirement, own["dependencies"]) if r.name == core["name"]]
-    assert len(wanted_by_plugin) == 1
-    assert f">={version}" in map(str, wanted_by_plugin[0].specifier), "it is tested with no earlier core"
+    assert [str(r.specifier) for r in wanted_by_plugin] == [f"=={version}"], "it is tested with no other core"
     sources = read_pyproject(ROOT)["tool"]["uv"]["sources"]
     assert sources[own["name"]] == {"path": f"plugins/{plugin}"}
-    for requirement in [*wanted_by_core.values(), *wanted_by_plugin]:
+    for requirement in wanted_by_core.values():
         assert str(version) in requirement.specifier
         assert following not in requirement.specifier
