@@ -1,1 +1,4 @@
-"""What a backend may use besides the top of ``rdzv_core``. All of it is public."""
+"""What backends use besides the top of ``rdzv_core``.
+
+``docs/extending/reference/kit.md`` lists the public parts. The other modules serve our own plugins.
+"""
