@@ -39,8 +39,7 @@ class RoundDisturbed(Event):
         if self.outlook == "short":
             return f"Round {self.round} cannot continue until enough nodes are here ({self.reason})"
         if self.cause == "stall":
-            # The reason of a stall begins with these words, by which nodes of older releases recognize a stall. The
-            # rest says where the workers are stuck.
+            # The reason of a stall begins with these words. The rest says where the workers are stuck.
             places = self.reason.removeprefix("no worker progresses: ")
             # Say "Stopping" and not "Restarting", because the job may end after a stall.
             return f"Round {self.round} has stalled (a hang): {places}. Stopping the workers"

@@ -332,8 +332,8 @@ def test_each_round_has_a_new_etcd_store(legacy, monkeypatch):
         assert (store.get("key"), store.underlying_store) == (b"second", None)
 
 
-def test_a_round_with_an_older_node_shares_the_store_of_that_node(legacy, monkeypatch):
+def test_a_round_keeps_the_tcp_store_if_a_member_does_not_ask_for_an_etcd_store(legacy, monkeypatch):
     monkeypatch.setattr("rdzv_etcd.round_store._LONGEST_COUNT", SHORT)
-    new, old = together([legacy[0].next_rendezvous, partial(DynamicRendezvousHandler.next_rendezvous, legacy[1])])
-    new.store.set("key", "value")
-    assert old.store.get("key") == b"value"
+    asks, other = together([legacy[0].next_rendezvous, partial(DynamicRendezvousHandler.next_rendezvous, legacy[1])])
+    asks.store.set("key", "value")
+    assert other.store.get("key") == b"value"

@@ -4,9 +4,9 @@ A host looks at the other addresses now and then. If another store has more node
 store, and its nodes find the other one. This is no consensus: if both hosts give way, the next node in the list hosts a
 new store.
 
-A store is *fixed* if its host never gives way: ``rdzv serve``, a node of another run, or rdzv-c10d before 0.1.4. A
-fixed store wins against a store that is not fixed. Each of its nodes looks at the other addresses itself, since it may
-have to move to a second fixed store.
+A store is *fixed* if its host never gives way: ``rdzv serve``, or a node of another run. A fixed store wins against a
+store that is not fixed. Each of its nodes looks at the other addresses itself, since it may have to move to a second
+fixed store.
 """
 
 from __future__ import annotations

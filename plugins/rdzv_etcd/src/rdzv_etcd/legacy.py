@@ -36,7 +36,7 @@ class EtcdRendezvousHandler(DynamicRendezvousHandler):
 
         * This handler was made by ``from_backend()``.
         * The run has a ``run_key``, which does not protect an ``EtcdStore``.
-        * A member does not ask for the ``EtcdStore`` within 10 s: it has died, or has version 0.1.2 or older.
+        * A member does not ask for the ``EtcdStore`` within 10 s, for example because it has died.
         """
         backend = self.backend
         # from_backend() takes the caller's own backend, and a run_key wraps ours in another one.
@@ -59,8 +59,7 @@ class EtcdRendezvousHandler(DynamicRendezvousHandler):
 
         if store is None:
             logger.warning(
-                "run '%s': this round uses rank 0's TCPStore, not an EtcdStore: a member has died, or has rdzv-etcd "
-                "0.1.2 or older.",
+                "run '%s': this round uses rank 0's TCPStore, not an EtcdStore: a member has not asked for one.",
                 self.get_run_id(),
             )
             return info

@@ -1,8 +1,7 @@
 """The ``EtcdStore`` of one round of the deprecated backend.
 
-Up to version 0.1.2, that backend's handler returned rank 0's TCPStore, and a job may mix old and new versions. All
-members must use the same store, so the new ones count themselves in etcd. If a member is missing from the count, all
-stay with the TCPStore.
+All members must use the same store, so they count themselves in etcd. If a member is missing from the count, all stay
+with rank 0's TCPStore. A node of 0.1.26 waits for this count.
 """
 
 from __future__ import annotations

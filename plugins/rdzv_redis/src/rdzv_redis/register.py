@@ -35,7 +35,7 @@ _WRITE_ID_BYTES = 9  # random; enough that two writes never get the same id
 _ANNOUNCE_SECONDS = 0.05  # a node begins to wait and announces itself at the same time, in two threads
 
 Announce: TypeAlias = Callable[[bool], tuple[KeepAliveAnswer, bytes | None]]
-"""Announces a node. With True it also returns the register's bytes, unless the server has older functions."""
+"""Announces a node. With True it also returns the register's bytes, if the announce is accepted and there are any."""
 
 
 class Register:
