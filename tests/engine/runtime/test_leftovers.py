@@ -29,7 +29,7 @@ OTHER = replace(OWN, node_id="old", pid=os.getppid())
     ("changes", "is_leftover"),
     [
         pytest.param({}, True, id="the same host and rank"),
-        pytest.param({"attrs": {}, "rank_hint": 0}, True, id="of an older release"),
+        pytest.param({"attrs": {}, "rank_hint": 0}, False, id="a hint is no typed rank"),
         pytest.param({"attrs": {NODE_RANK_ATTRIBUTE: "1"}}, False, id="several launchers with their own ranks"),
         pytest.param({"attrs": {}}, False, id="no typed rank"),
         pytest.param({"addr": "b"}, False, id="all nodes have rank 0"),

@@ -375,18 +375,6 @@ def test_a_heartbeat_reaches_rank_0_and_is_no_goodbye(launcher, rank_0, way):
     rank_0.reports("a")
 
 
-def test_an_older_release_gets_no_heartbeat_because_it_would_take_it_for_a_goodbye(launcher, rank_0):
-    rank_0.peers.send_heartbeats_with(lambda: PeerHeartbeat("r1", (0,)), 0.01)
-    port, member = rank_0.peers.listen("127.0.0.1"), launcher("a")
-    with socket.create_connection(("127.0.0.1", port), timeout=30) as older, older.makefile("rb") as lines:
-        older.sendall(b"old\n")
-        rank_0.meets("old")
-        member.joins(port)
-        eventually("today's node has got heartbeats", lambda: len(member.heartbeats) > 1)
-        rank_0.peers.close()
-        assert [lines.readline(), lines.readline()] == [b"rank 0  \n", GOODBYE]
-
-
 def test_rank_0_sends_updates_in_reply_to_heartbeats_and_otherwise_at_its_goodbye(launcher, rank_0):
     cut_off, other = launcher("a"), launcher("b")
     cut_off.peers.send_heartbeats_with(lambda: PeerHeartbeat("r1", (1,)), 0.01)
@@ -424,15 +412,6 @@ def test_a_member_that_goes_to_another_rank_0_tells_the_last_one(launcher, rank_
     eventually("it has heard", lambda: rank_0.told == [b"next"])
 
 
-def test_a_release_that_knows_only_heartbeats_gets_no_news(rank_0):
-    rank_0.news, port = b"restart", rank_0.peers.listen("127.0.0.1")
-    with socket.create_connection(("127.0.0.1", port), timeout=30) as older, older.makefile("rb") as lines:
-        older.sendall(b"old \nplea r1 1\n")
-        eventually("its heartbeat has come", lambda: rank_0.heartbeats)
-        rank_0.peers.close()
-        assert [lines.readline(), lines.readline()] == [b"rank 0  \n", GOODBYE]
-
-
 def test_a_member_gets_the_hints_of_rank_0_while_it_is_connected(launcher, rank_0):
     member = launcher("a")
     of_rank_0, of_member = rank_0.takes_hints(), member.takes_hints()
@@ -463,13 +442,13 @@ def test_a_former_rank_0_polls_until_its_members_have_left(launcher, rank_0):
     eventually("it relies on the new rank 0", lambda: rank_0.peers.hinting_node() == "next")
 
 
-def test_a_release_without_hints_gets_none(rank_0):
+def test_a_node_that_takes_no_hints_gets_none(rank_0):
     rank_0.takes_hints()
     rank_0.peers.send_hint(b"news")
     port = rank_0.peers.listen("127.0.0.1")
-    with socket.create_connection(("127.0.0.1", port), timeout=30) as older, older.makefile("rb") as lines:
-        older.sendall(b"old  \n")
-        rank_0.meets("old")
+    with socket.create_connection(("127.0.0.1", port), timeout=30) as member, member.makefile("rb") as lines:
+        member.sendall(b"a  \n")
+        rank_0.meets("a")
         rank_0.peers.close()
         assert [lines.readline(), lines.readline()] == [b"rank 0   \n", GOODBYE]
 

@@ -16,7 +16,7 @@ def hosts_of(events: Iterable[Event]) -> dict[str, str]:
         if not hosts.get(event.node_id):
             hosts[event.node_id] = str(getattr(event, "addr", ""))  # only some events have their writer's address
         if isinstance(event, RoundDecided):
-            hosts.update(zip(event.joined_ids, event.joined, strict=False))  # older versions wrote no ids
+            hosts.update(zip(event.joined_ids, event.joined, strict=False))  # old stored entries lack the ids
     return {node_id: visible(host) for node_id, host in hosts.items() if host}
 
 

@@ -56,7 +56,7 @@ MOST_HOSTS = 64
 """So many hosts keep their counts. Those with the fewest faults are forgotten."""
 
 _UNNAMED_LEAVER = {"": ""}
-"""The entry for a notice whose node id and host are unknown, because a leader of an older release has written it."""
+"""The entry for a notice whose node id and host are unknown. Stored histories of early releases lack them."""
 
 _FAULTS_IN_ORDER: tuple[Cause, ...] = ("notice", "hang", "loss", "failure")
 
@@ -295,7 +295,7 @@ class Sums(Struct, kw_only=True, omit_defaults=True):
     streak: Streak = field(default_factory=Streak, name="spell")
     gap_count: Count = field(default=0, name="gaps")
     gap_seconds: Seconds = 0.0
-    """The restarts after a time without nodes. They are no ``Cause``, because older releases refuse a new one."""
+    """The restarts after a time without nodes. They are no ``Cause``, because 0.1.26 refuses a new one."""
     pause_count: Count = field(default=0, name="pauses")
     pause_seconds: Seconds = 0.0
     """The times without nodes that followed Ctrl-C. They are neither restarts nor part of the job."""

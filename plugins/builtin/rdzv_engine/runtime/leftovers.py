@@ -89,9 +89,9 @@ def find_leftover(own: Record, records: Iterable[Record]) -> Record | None:
     return None
 
 
-def _typed_rank(record: Record) -> str:
-    """Return the launcher's ``--node-rank``. An older release stores it only as ``rank_hint``."""
-    return record.attrs.get(NODE_RANK_ATTRIBUTE, str(record.rank_hint))
+def _typed_rank(record: Record) -> str | None:
+    """Return the launcher's ``--node-rank``; None if it has typed none."""
+    return record.attrs.get(NODE_RANK_ATTRIBUTE)
 
 
 def _is_alive(pid: int) -> bool:

@@ -91,7 +91,7 @@ class Restorer:
             yield from publish_pages(members, self._settings.keep_seconds)
         self._reporter.note(f"{answer.why}; writing it again")
 
-        # Nodes of older releases go by the revision alone, so it must be higher than the stored one.
+        # Revisions must grow within a life: a node that sees one again, with another write id, concludes data loss.
         last_seen = self._replica.last_seen
         revision = own_register.revision
         if last_seen is not None and last_seen.life == own_register.life:
