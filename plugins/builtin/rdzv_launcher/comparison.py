@@ -1,6 +1,6 @@
 """Compares the members of a round with each other, and with the last round. It only warns.
 
-Unequal nodes and a mended script can be healthy. Members of an older release are left out.
+Unequal nodes and a mended script can be healthy. Members that give no samples are left out.
 """
 
 from __future__ import annotations
@@ -68,7 +68,7 @@ class Comparison:
 
         # The world size is compared with the last round only if the number of nodes is fixed. With a range of nodes,
         # the script expects it to change. The engine keeps out a node whose number of workers no member has, but the
-        # size can still change if the members differ from each other, or if one is of an older release.
+        # size can still change if the members differ from each other, or if one is of 0.1.26.
         settings = self._handler.settings
         if settings.min_nodes == settings.max_nodes:
             current[WORLD_SIZE] = {str(world): ""}  # this value belongs to the whole job, so it has no host

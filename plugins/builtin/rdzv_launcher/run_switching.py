@@ -107,7 +107,7 @@ class RunSwitchingHandler(torch_api.RendezvousHandler):  # type: ignore[misc] # 
         self._handler = self._build(run_id)
 
         # The node does not return to a run that it has left, unless that run is only another alias of its master.
-        # It may have to return to such a run, because a node of an older release, which never moves, has come there.
+        # It may have to return to such a run, because the job's other nodes may have begun a round there since.
         abandoned_runs = {tried for tried in self._tried_runs if tried not in self._alias_run_ids}
         self._watcher = _RunWatcher(
             partial(self._search.find, run_id),
