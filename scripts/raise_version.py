@@ -4,7 +4,7 @@ import re
 from pathlib import Path
 
 FILES = ("pyproject.toml", "rdzv_core/__init__.py", "plugins/*/pyproject.toml", "plugins/*/src/*/__init__.py")
-VERSION = re.compile(r'(^version = "|^__version__ = "|"rdzv-core==)([\d.]+)', re.MULTILINE)
+VERSION = re.compile(r'(^version = "|^__version__ = "|"rdzv-core==)(\d+\.\d+\.\d+)', re.MULTILINE)
 
 
 def raise_version(root: Path) -> None:

@@ -78,7 +78,7 @@ def test_core_and_plugins_are_in_step(plugin: str):
     extra = plugin.removeprefix("rdzv_")
     assert set(wanted_by_core) >= {extra} | ({"all"} if extra != "testing" else set())
     wanted_by_plugin = [r for r in map(Requirement, own["dependencies"]) if r.name == core["name"]]
-    assert [str(r.specifier) for r in wanted_by_plugin] == [f"=={version}"], "it is tested with no other core"
+    assert [str(r.specifier) for r in wanted_by_plugin] == [f"=={version}.*"], "see docs/internals/releasing.md"
     sources = read_pyproject(ROOT)["tool"]["uv"]["sources"]
     assert sources[own["name"]] == {"path": f"plugins/{plugin}"}
     for requirement in wanted_by_core.values():

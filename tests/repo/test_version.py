@@ -76,3 +76,14 @@ def test_a_forgotten_version_is_noticed_before_and_after_the_commit(tmp_path, na
     commit()
     (tmp_path / name).write_text("changed again")
     assert not needs_a_higher_version(tmp_path, release)
+
+
+def test_a_higher_version_also_raises_what_a_plugin_requires(tmp_path):
+    (plugin := tmp_path / "plugins/rdzv_a/pyproject.toml").parent.mkdir(parents=True)
+    plugin.write_text('version = "0.1.9"\ndependencies = ["rdzv-core==0.1.9.*", "redis>=0.1.9"]')
+    (tmp_path / "pyproject.toml").write_text('version = "0.1.9"')
+    (tmp_path / "CHANGELOG.md").touch()
+
+    raise_version(tmp_path)
+
+    assert plugin.read_text() == 'version = "0.1.10"\ndependencies = ["rdzv-core==0.1.10.*", "redis>=0.1.9"]'
