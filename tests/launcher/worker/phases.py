@@ -21,9 +21,8 @@ from lightning.pytorch import callbacks
 from transformers.trainer_utils import get_last_checkpoint
 
 from rdzv_core import worker
-
-sys.path.append(str(Path(__file__).parents[2] / "jobs" / "workers"))
-from old_callbacks import callback_class
+from rdzv_core.worker import huggingface as for_transformers
+from rdzv_core.worker import lightning as for_lightning
 
 BATCHES, BEST = 6, 6
 
@@ -43,12 +42,12 @@ class Restart(BaseException):
 class Launcher(logging.Handler):
     """Gives a notice when the training first reaches a moment, such as "evaluation 6".
 
-    The workers of the first round have the callback of ``release``. A ``short`` notice ends in the next evaluation.
+    A ``short`` notice ends in the next evaluation.
     """
 
-    def __init__(self, moment, release="today", short=False):
+    def __init__(self, moment, short=False):
         super().__init__()
-        self.moment, self.version, self.is_short = moment, release, short
+        self.moment, self.is_short = moment, short
         self.has_notice, self.restarts, self.seen, self.warnings = None, 0, [], []
         self.last_step = None
         worker.notice, worker.saved = lambda: self.has_notice, self.restart
@@ -66,7 +65,7 @@ class Launcher(logging.Handler):
         self.seen.append(name)
 
     def restart(self, **_):
-        self.has_notice, self.version = None, "today"
+        self.has_notice = None
         self.restarts += 1
         self.last_step = self.all_of("step")[-1]
         raise Restart
@@ -160,7 +159,7 @@ def with_transformers(folder, launcher, *, patience=9, datasets=False, ema=False
     )
     rows = [{"labels": float(number)} for number in range(BATCHES)]
     checks = {"a": rows[:2], "b": rows[2:4]} if datasets else rows[:2]
-    ours = callback_class("huggingface", launcher.version)()
+    ours = for_transformers.RendezvousCallback()
     model = Model(1, 1)
     model.register_buffer("average", torch.zeros(()))
     all_callbacks = [transformers.EarlyStoppingCallback(patience), ours, Later()]
@@ -238,7 +237,7 @@ def with_lightning(folder, launcher, *, patience=9, monitor="score", ema="", ref
 
     module, swapper = Module(), Swapper()
     saver = callbacks.ModelCheckpoint(folder, "checkpoint-{step}", monitor, auto_insert_metric_name=False)
-    ours = callback_class("lightning", launcher.version)(folder / "notice.ckpt")
+    ours = for_lightning.RendezvousCallback(folder / "notice.ckpt")
     trainer = lightning.Trainer(
         accelerator="cpu",
         max_epochs=4,
@@ -269,9 +268,13 @@ def replaced_methods(*owners):
 
 def play(trainer, settings, moment):
     settings = dict(settings)
-    launcher = Launcher(moment, settings.pop("release", "today"), settings.pop("short", False))
+    launcher = Launcher(moment, settings.pop("short", False))
+    stored = settings.pop("stored", None)
     end = None
     with tempfile.TemporaryDirectory() as folder, FLAWS[settings.pop("flaw", "")]():
+        if stored and moment != "never":  # an earlier release has trained until the notice
+            os.chdir(Path(stored, moment))
+            folder, launcher.seen = "checkpoints", json.loads(Path("seen.json").read_text())
         while end is None:
             torch.manual_seed(0)
             try:
@@ -291,13 +294,14 @@ def count_all_reduces(trainer, settings):
     return {"all_reduces": all_reduce.call_count, "steps": len(steps), "epochs": len(end["epochs"])}
 
 
-gc.freeze()  # Transformers collects all garbage before each training
-scenes, counted = json.loads(sys.argv[1])
-results = {
-    name: {moment: play(name.split()[0], settings, moment) for moment in ("never", *moments)}
-    for name, (settings, moments) in scenes.items()
-}
-torch.distributed.init_process_group("gloo", store=torch.distributed.HashStore(), rank=0, world_size=1)
-for name in counted:
-    results[name]["count"] = count_all_reduces(name.split()[0], scenes[name][0])
-Path(sys.argv[2]).write_text(json.dumps(results))
+if __name__ == "__main__":
+    gc.freeze()  # Transformers collects all garbage before each training
+    scenes, counted = json.loads(sys.argv[1])
+    results = {
+        name: {moment: play(name.split()[0], settings, moment) for moment in ("never", *moments)}
+        for name, (settings, moments) in scenes.items()
+    }
+    torch.distributed.init_process_group("gloo", store=torch.distributed.HashStore(), rank=0, world_size=1)
+    for name in counted:
+        results[name]["count"] = count_all_reduces(name.split()[0], scenes[name][0])
+    Path(sys.argv[2]).write_text(json.dumps(results))

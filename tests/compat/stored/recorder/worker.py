@@ -1,0 +1,21 @@
+"""The worker of a recorded job. It fails at the file ``fail-HOST``, and succeeds at the file ``end``."""
+
+import os
+import sys
+import time
+from contextlib import suppress
+from pathlib import Path
+
+folder, host = Path(sys.argv[1]), os.environ["RECORDED_HOST"]
+life = len(list(folder.glob(f"began-{host}-*")))
+
+with suppress(ImportError):  # the first releases take no steps
+    from rdzv_core.worker import progress
+
+    progress(10 * len(list(folder.glob("began-*"))) + 1)
+
+(folder / f"began-{host}-{life}").touch()
+while not (folder / "end").exists():
+    if life == 0 and (folder / f"fail-{host}").exists():
+        raise KeyError("loss")
+    time.sleep(0.2)
