@@ -128,12 +128,14 @@ LAW_OF = {
     "count": "test_the_live_nodes_are_counted",
     "examine": "test_a_store_that_works_can_be_examined",
     "expires_in": "test_an_empty_register_has_no_expiry",
+    "for_run": "test_another_run_is_read_through_this_one",
     "history": "test_the_history_is_kept_in_order_or_not_at_all",
     "remember": "test_the_history_is_kept_in_order_or_not_at_all",
     "remembered_runs": "test_the_runs_with_a_history_are_listed_or_none",
     "replace_entry": "test_an_entry_of_the_history_is_replaced",
     "runs": "test_the_runs_of_a_store_are_listed_or_none",
     "set_state_for": "test_a_new_round_wakes_rank_0_and_its_write_wakes_all",
+    "uptime": "test_the_uptime_is_unknown_or_not_negative",
 }
 OPTIONAL = {name for name in vars(CoordinationBackend) if name[0] != "_"} - CoordinationBackend.__abstractmethods__
 

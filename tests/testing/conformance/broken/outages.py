@@ -83,6 +83,18 @@ class RemembersNoRun(MemoryBackend):
         return ()
 
 
+@breaks("test_the_uptime_is_unknown_or_not_negative")
+class StartsInTheFuture(MemoryBackend):
+    def uptime(self):
+        return -1.0
+
+
+@breaks("test_another_run_is_read_through_this_one")
+class ReadsItsOwnRunForAnother(MemoryBackend):
+    def for_run(self, run_id):
+        return self
+
+
 @breaks("test_an_empty_register_has_no_expiry")
 class EmptyExpiresNow(MemoryBackend):
     def expires_in(self):

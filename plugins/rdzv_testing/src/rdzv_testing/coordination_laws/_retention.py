@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable
+from contextlib import closing
 
 import pytest
 
@@ -243,6 +244,27 @@ class RetentionLaws(CoordinationSuite):
         seconds = backend.expires_in()
         assert seconds is None or seconds > 0
         skip_if_inherited(backend, "expires_in")
+
+    def test_the_uptime_is_unknown_or_not_negative(self, backend: CoordinationBackend) -> None:
+        """``uptime()`` returns None or a number of seconds, and raises no error."""
+        skip_if_inherited(backend, "uptime")
+        seconds = backend.uptime()
+        assert seconds is None or seconds >= 0
+
+    def test_another_run_is_read_through_this_one(self, open_backend: MakeBackend, run_id: str) -> None:
+        """The result of ``for_run()`` reads that run. When it is closed, the first backend still works."""
+        backend = open_backend(run_id)
+        skip_if_inherited(backend, "for_run")
+        other_run_id = f"{run_id}-other"
+        written(backend.set_state(b"own"))
+        written(open_backend(other_run_id).set_state(b"other"))
+
+        other = backend.for_run(other_run_id)
+        if other is None:
+            pytest.skip(f"{type(backend).__name__} has no for_run()")
+        with closing(other):
+            assert (other.get_state() or [None])[0] == b"other"
+        assert (backend.get_state() or [None])[0] == b"own"
 
     def test_a_store_that_works_can_be_examined(self, backend: CoordinationBackend) -> None:
         """``examine()`` returns findings, and raises no error."""
