@@ -9,7 +9,6 @@ import subprocess
 import sys
 from pathlib import Path
 
-import psutil
 import pytest
 from rdzv_testing.suite import eventually
 
@@ -17,7 +16,7 @@ from rdzv_launcher.guard import handle
 from rdzv_launcher.guard.handle import Guard
 from rdzv_launcher.guard.program import INTERVAL, LOOKS_TO_PAUSE
 from rdzv_launcher.proc import processes
-from tests.launcher.scripted import await_end, await_state
+from tests.launcher.scripted import await_end, await_state, end
 from tests.tiers import before_release
 
 HEAD = """
@@ -164,19 +163,22 @@ def test_a_debugger_on_the_launcher_pauses_nothing(begin, start_process):
     assert not processes.odd_state(scene.program)
 
 
-def test_a_dismissed_guard_is_gone_and_a_guard_of_a_living_worker_stays(start_process):
+@pytest.mark.parametrize("does_worker_run", [False, True])
+def test_a_dismissed_guard_is_gone_or_ends_with_its_worker(start_process, does_worker_run):
     worker = start_process()
     guard = Guard()
     guard.start([worker.pid])
-    (process,) = (child for child in psutil.Process().children() if "guard.program" in " ".join(child.cmdline()))
+    pid = guard._process.pid
+    if not does_worker_run:
+        end(worker.pid)
 
     guard.dismiss()
-    assert processes.is_alive(process.pid)
+    assert processes.exists(pid) is does_worker_run
 
     worker.process.kill()
-    worker.process.wait()
+    await_end(pid)
     guard.dismiss()
-    assert not processes.exists(process.pid)
+    assert not processes.exists(pid)
 
 
 def test_an_id_that_is_no_process_below_the_launcher_gets_no_guard(monkeypatch):

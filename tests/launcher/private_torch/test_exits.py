@@ -14,6 +14,7 @@ from rdzv_core import errors
 from tests.launcher.parts import called_from
 
 if importlib.util.find_spec("torch") is not None:
+    from rdzv_launcher.log_line import LogLine
     from rdzv_launcher.private_torch.exits import create_exit, record_exit
     from rdzv_launcher.private_torch.torch_errors import create_final_exception, torch_errors
     from rdzv_launcher.supervisor.preemption import create_sigterm_exception
@@ -41,7 +42,7 @@ def read(error_file) -> tuple[int, str]:
     ("create", "expected"),
     [
         (
-            lambda: create_final_exception(70, errors.RendezvousClosedError("Closed."), "Failed: a bug."),
+            lambda: create_final_exception(70, errors.RendezvousClosedError("Closed."), LogLine("Failed: a bug.")),
             (70, "Failed: a bug."),
         ),
         (lambda: create_final_exception(71, errors.RendezvousClosedError("Closed.")), (71, "Closed.")),

@@ -217,7 +217,7 @@ def test_the_log_has_place_message_oldest_cause_and_file(record):
     seen = record(chained(OSError("shard 7 is damaged"), ValueError("between"), KeyError(PRIVATE)))
 
     assert re.fullmatch(
-        rf"Rank 3 raised its exception at \S+\.py:\d+\. It says: KeyError: '{PRIVATE}'\. "
+        rf"Rank 3 raised its exception at .+\.py:\d+\. It says: KeyError: '{PRIVATE}'\. "
         rf"It came after: OSError: shard 7 is damaged\. The traceback is in {seen.file}\.",
         seen.logged,
     )

@@ -23,6 +23,9 @@ _PROGRAM = (
     "from rdzv_launcher.guard.program import main; main(*sys.argv[2:])"
 )
 
+_staying: list[subprocess.Popen[bytes]] = []
+"""The guards that may have outlived their rounds. Python warns if it drops the handle of a running process."""
+
 
 class Guard:
     """Starts one guard for the workers of each round. A job runs without it if it cannot start."""
@@ -63,14 +66,17 @@ class Guard:
             self._warn_once(f"has failed with status {status}")
 
     def dismiss(self) -> None:
-        """End the guard, unless a worker still runs. That guard stays, and kills the worker when this process ends."""
+        """End the guard, unless a worker still runs. That guard stays until the worker has ended."""
         self.check()
-        if self._process is None or self._has_living_worker():
+        process, self._process = self._process, None
+        _staying[:] = [other for other in _staying if other.poll() is None]
+        if process is None:
             return
 
-        process, self._process = self._process, None
-        process.kill()
-        process.wait()
+        _staying.append(process)  # first, in case the next line fails
+        if not self._has_living_worker():
+            process.kill()
+            process.wait()
 
     def _has_living_worker(self) -> bool:
         stats = ((processes.stat(pid), ticks) for pid, ticks in self._start_ticks_by_pid.items())
