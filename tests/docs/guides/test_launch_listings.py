@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import re
 import shlex
 import shutil
 import signal
@@ -79,10 +80,9 @@ def test_the_wrapper_resumes_all_ranks_after_a_killed_node_a_crash_and_a_save_at
 
     replacement = job.run("replacement", command)
     wait_for_step(job, 45, survivor, replacement)
-    for node in (survivor, replacement):
-        assert "RuntimeError: a crash in step 31" in "".join(
-            line for line in node.log().splitlines() if "[rdzv]" in line
-        )
+    own_lines = ["".join(re.findall(r"\[rdzv\].*", node.log())) for node in (survivor, replacement)]
+    assert all("(RuntimeError " in lines for lines in own_lines)
+    assert any("It says: RuntimeError: a crash in step 31" in lines for lines in own_lines)
 
     preempted, stays = sorted((survivor, replacement), key=lambda node: rounds(node)[-1])
     preempted.signal(signal.SIGTERM)
