@@ -54,7 +54,10 @@ def on_files(files: Files, config: MkDocsConfig) -> Files:
 
     def contents(path: Path) -> str:
         if path.is_file():
-            return f"`````{path.suffix[1:]}\n{path.read_text('utf-8')}\n`````"
+            try:
+                return f"`````{path.suffix[1:]}\n{path.read_text('utf-8')}\n`````"
+            except UnicodeDecodeError:
+                return "This is a binary file."
         names = sorted(child.name for child in tracked if child.parent == path)
         return with_links("".join(f"- [`{name}`]({path.name}/{name})\n" for name in names), path.parent)
 
