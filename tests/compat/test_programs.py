@@ -2,21 +2,25 @@
 
 from __future__ import annotations
 
-import re
 import sys
 
 import pytest
 
 from tests.compat.releases import LATEST, MARKS, run
+from tests.compat.stored.samples import EXAMPLES, run_example
+from tests.jobs.fork_server import ForkServer
 
 pytestmark = [*MARKS, pytest.mark.before_release]
 
 
-def test_the_programs_in_the_readmes_of_the_plugins_run(release, tmp_path):
-    pages = "".join(page.read_text() for page in release(LATEST).sources.glob("plugins/*/README.md"))
-    programs = re.findall(r"^```python\n(.*?)^```$", pages, flags=re.MULTILINE | re.DOTALL)
-    assert len(programs) >= 3
-    run(sys.executable, "-c", "".join(programs), cwd=tmp_path)
+@pytest.mark.parametrize("example", EXAMPLES)
+def test_an_example_of_the_last_release_trains_and_resumes(release, example, tmp_path):
+    folder = tmp_path / "job"
+    folder.mkdir()
+
+    with ForkServer() as forks:
+        run_example(forks, release(LATEST).sources, example, 10, folder)
+        assert "Resuming after step 10" in run_example(forks, release(LATEST).sources, example, 11, folder)
 
 
 @pytest.mark.parametrize("level", [1, 2])
