@@ -73,7 +73,7 @@ class Guard:
         if process is None:
             return
 
-        _staying.append(process)  # first, in case the next line fails
+        _staying.append(process)  # before the look at the workers, which may raise
         if not self._has_living_worker():
             process.kill()
             process.wait()

@@ -31,9 +31,9 @@ STALL_SECONDS = 30.0
 @dataclass(slots=True, kw_only=True)
 class _OpenFile:
     position: int
-    """When it last grew by ``MANY_BYTES``, or when it was first seen."""
+    """The position in the file when it last grew by ``MANY_BYTES``, or when it was first seen."""
     grew_at: float | None
-    """None if it has not grown since the first look, at which it was open already. It may then be a log."""
+    """That moment. None if the file was open at the first look and has not grown since, because it may be a log."""
 
 
 class RunningSave:
