@@ -1,4 +1,4 @@
-"""Fit a line on as many nodes as there are. Each round starts from the newest checkpoint on a shared disk."""
+"""Fit a line on as many nodes as there are. Each round starts from the newest checkpoint."""
 
 import argparse
 import tempfile
@@ -14,9 +14,8 @@ parser = argparse.ArgumentParser(description=__doc__)
 parser.add_argument("--steps", type=int, default=3000)
 parser.add_argument(
     "--checkpoint",
-    type=Path,
-    default=Path(tempfile.gettempdir(), "checkpoint.pt"),
-    help="the checkpoints go into the folder CHECKPOINT.d, which all nodes must share",
+    default=f"{tempfile.gettempdir()}/checkpoint.pt",
+    help="the checkpoints go into CHECKPOINT.d, which is a folder that all nodes share, or a bucket's URL",
 )
 arguments = parser.parse_args()
 
@@ -34,7 +33,7 @@ checkpoints = Checkpoints(f"{arguments.checkpoint}.d", save, every=10)
 done, weights = 0, torch.zeros(8)
 if checkpoints.latest:
     done, weights = torch.load(checkpoints.latest / "checkpoint.pt")
-elif arguments.checkpoint.exists():  # up to 0.1.22, this example saved one file
+elif Path(arguments.checkpoint).exists():  # up to 0.1.22, this example saved one file
     done, weights = torch.load(arguments.checkpoint)
 
 weights.requires_grad_()

@@ -41,7 +41,7 @@ STEPS_LEFT = 30
 
 
 def start(folder: Path, program: str, *arguments: object) -> None:
-    command = [conda_program("buckets", program), *map(str, arguments)]
+    command = [conda_program("minio" if program == "minio" else "buckets", program), *map(str, arguments)]
     subprocess.Popen(command, env={**VARIABLES, "HOME": str(folder), "PATH": os.defpath})
 
 

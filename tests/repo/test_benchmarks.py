@@ -23,6 +23,7 @@ from tests.jobs.launcher import python_path
 
 ROOT = Path(__file__).parents[2]
 IN_SECONDS = {
+    "overhead.bucket": "--runs=1 --megabytes=1 --files=10",
     "overhead.busy_host": "--runs=2 --processes=1 --workers=1 --seconds=1",  # a second restart of a launcher would fail
     "overhead.checkpoints": "--runs=1 --megabytes=1 --steps=10 --marks=10",
     "overhead.generators": "--runs=1 --ranks=2",
@@ -58,6 +59,7 @@ LONGER = {
 """`make test-release` only asks these for their help. `make test-exhaustive` runs them."""
 SMALLEST = IN_SECONDS | LONGER
 NEEDS = {
+    "overhead.bucket": [pytest.mark.needs_conda("minio"), pytest.mark.needs_namespaces],
     "recovery.new_round": [pytest.mark.needs_namespaces],
     "recovery.power": [pytest.mark.needs_namespaces],
 }

@@ -83,6 +83,7 @@ class Kubelet:
         self.namespace, self.forks, self.folder = namespace, forks, folder
         self.containers: dict[str, Container] = {}
         self.services: dict[str, str] = {}
+        self.bucket_name = "BUCKET"
         self.program: Path | None = None
         self.pending: set[str] = set()
 
@@ -150,6 +151,7 @@ class Kubelet:
             "RDZV_SERVICE_ACCOUNT": str(namespace.account(name, pod["spec"]["serviceAccountName"])),
             "PET_RUN_PATH": "1",  # workers are forks that have imported torch already
             "PET_START_METHOD": "fork",
+            **self._read_secrets(spec),
             **{each["name"]: mounted(self._value(each, pod), spec, folder) for each in spec["env"]},
             **variables,
         }
@@ -160,6 +162,7 @@ class Kubelet:
         assert program == "torchrun"
         (folder / script).write_text(AS_NEW_PROCESS.format(script=str(self.program or EXAMPLES / script)))
         arguments = [] if self.program else [mounted(word, spec, folder) for word in spec["args"]]
+        arguments = [word.replace("BUCKET", self.bucket_name) for word in arguments]
         process = self.forks.start([*options, str(folder / script), *arguments], environment, folder / "log")
         self.containers[name] = Container(pod, process, folder)
         return self.containers[name]
@@ -170,6 +173,13 @@ class Kubelet:
                 part, key = re.fullmatch(r"metadata\.(\w+)\['(.+)'\]", path).groups()
                 return pod["metadata"][part][key]
             case {"valueFrom": {"secretKeyRef": {"name": name, "key": key}}}:
-                secret = self.namespace.ask("GET", f"/api/v1/namespaces/{self.namespace.name}/secrets/{name}")
-                return base64.b64decode(secret["data"][key]).decode()
+                return self._read_secret(name)[key]
         return variable["value"]
+
+    def _read_secrets(self, container: Any) -> dict[str, str]:
+        secrets = [self._read_secret(source["secretRef"]["name"]) for source in container.get("envFrom", [])]
+        return {key: value for secret in secrets for key, value in secret.items()}
+
+    def _read_secret(self, name: str) -> dict[str, str]:
+        secret = self.namespace.ask("GET", f"/api/v1/namespaces/{self.namespace.name}/secrets/{name}")
+        return {key: base64.b64decode(value).decode() for key, value in secret["data"].items()}

@@ -74,6 +74,7 @@ def job(recipe, server, namespace, kubelet):
     with ExitStack() as stack:
         if recipe == "redis.yaml":
             namespace.kubectl("create", "secret", "generic", "redis", "--from-literal=password=sesame")
+            namespace.kubectl("create", "secret", "generic", "bucket", "--from-literal=UNUSED=by this program")
             redis = stack.enter_context(RedisServer(password="sesame"))
             address = kubelet.services["redis:6379"] = f"{redis.host}:{redis.port}"
             store = {"RDZV_ENDPOINT": f"redis://{address}", "RDZV_REDIS_PASSWORD": "sesame"}

@@ -14,6 +14,7 @@ from rdzv_testing.conformance import eventually
 
 from plugins.rdzv_k8s.tests.cluster import job_of, manifest, readme_commands
 from plugins.rdzv_k8s.tests.kubelet import PATIENT
+from tests.s3 import Minio, client_variables
 
 pytestmark = pytest.mark.needs_torch
 
@@ -76,11 +77,16 @@ def test_the_runtime_for_kubeflow_trains(namespace, kubelet):
 
 
 @pytest.mark.before_release
-def test_the_job_with_redis_trains_and_a_drained_pod_fails(namespace, kubelet):
-    namespace.kubectl("create", "secret", "generic", "redis", "--from-literal=password=sesame")
-    namespace.kubectl("apply", "-f", "redis.yaml")
+@pytest.mark.needs_conda("minio")
+def test_the_job_with_redis_saves_in_a_bucket_and_a_drained_pod_fails(namespace, kubelet):
+    with RedisServer(password="sesame") as redis, Minio() as minio:
+        (minio.folder / "data/checkpoints").mkdir()  # to MinIO, this is a bucket
+        kubelet.bucket_name = "checkpoints"
+        variables = [f"--from-literal={name}={value}" for name, value in client_variables(minio.port).items()]
+        namespace.kubectl("create", "secret", "generic", "bucket", *variables)
+        namespace.kubectl("create", "secret", "generic", "redis", "--from-literal=password=sesame")
+        namespace.kubectl("apply", "-f", "redis.yaml")
 
-    with RedisServer(password="sesame") as redis:
         kubelet.services["redis:6379"] = f"{redis.host}:{redis.port}"
         for pod in kubelet.start(3, **PATIENT):
             pod.says("step 10 on 3 workers")
@@ -91,4 +97,5 @@ def test_the_job_with_redis_trains_and_a_drained_pod_fails(namespace, kubelet):
         subprocess.run([*drain, *store, "--yes"], env={"RDZV_REDIS_PASSWORD": "sesame"}, check=True)
 
         assert pod.process.wait(120) == 69
+        assert "Saved step 10 to s3://checkpoints/train.d/" in "".join(each.log for each in kubelet.containers.values())
     assert not namespace.lease_names()

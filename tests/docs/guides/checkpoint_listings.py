@@ -1,6 +1,8 @@
 """Runs the listings of ``docs/checkpoints.md`` on two ranks, and prints their results as JSON.
 
-    python -m tests.docs.guides.checkpoint_listings FOLDER HEADING...
+    python -m tests.docs.guides.checkpoint_listings FOLDER PLACE HEADING...
+
+PLACE is ``checkpoints``, or a URL. With a URL, each start has a new working folder, as on another host.
 
 Each listing runs once for each *moment*: the job is killed at that moment, and is then started again. A moment is one
 of ``KILLED_STEPS``, or a write of the listing itself on rank 0. The last result is from an undisturbed job.
@@ -15,6 +17,7 @@ import math
 import os
 import signal
 import sys
+import tempfile
 import threading
 import traceback
 from collections.abc import Callable
@@ -23,6 +26,7 @@ from pathlib import Path
 import torch
 import torch._dynamo  # an optimizer imports it, and the forks need not repeat that
 import torch.distributed as dist
+from fsspec import url_to_fs
 from torch import save as plain_save
 
 from rdzv_core.worker.checkpoints import find_latest
@@ -33,7 +37,7 @@ STEPS, OLD_STEP, WORLD = 10, 2, 2
 LOSSES = {2: 3.0, 4: 2.0, 6: 1.0, 8: math.nan, 10: 2.0}
 KILLED_STEPS = (3, 4, 7)
 """Before the first save, after it, and after the best evaluation."""
-WRITES = ("os.rename", "os.remove", "shutil.copyfile")
+WRITES = ("os.rename", "os.remove", "shutil.copyfile", "rdzv_core.bucket.begin", "rdzv_core.bucket.end")
 """Python's audit events before these changes. A save has further moments, in ``kill_at``."""
 
 
@@ -147,27 +151,30 @@ def train_plainly() -> dict[int, list[float]]:
     return weights
 
 
-def read_result(expected: dict[int, list[float]], *, was_killed: bool) -> dict:
+def read_result(place: str, expected: dict[int, list[float]], *, was_killed: bool) -> dict:
     """Describe what the job has left. Weights are given as the step after which the plain training had them."""
 
     def step_of(weights: list[float]) -> int | None:
         return next((step for step in expected if expected[step] == weights), None)
 
-    def step_in(path: Path) -> int | None:
-        return step_of(weights_in(torch.load(path)))
+    storage, root = url_to_fs(place)
+
+    def step_in(path: str) -> int | None:
+        return step_of(weights_in(torch.load(io.BytesIO(storage.cat_file(path)))))
 
     result = {"ranks": [step_of(json.loads(Path(f"weights-{rank}").read_text())) for rank in range(WORLD)]}
-    if files := sorted(Path("checkpoints").glob("*.pt")):
+    if files := sorted(storage.glob(f"{root}/*.pt")):
         if was_killed:  # a kill before the last deletion leaves one more file
             files = files[-2:]
-        result["files"] = {path.name: step_in(path) for path in files}
-    if milestones := sorted(Path("milestones").glob("step-*")):
-        result["milestones"] = [step_in(path / "state.pt") for path in milestones]
-        result["milestone to resume from"] = step_in(find_latest("milestones") / "state.pt")
+        result["files"] = {Path(path).name: step_in(path) for path in files}
+    if milestones := sorted(storage.glob(f"{root}/milestones/step-*")):
+        result["milestones"] = [step_in(f"{path}/state.pt") for path in milestones]
+        newest = torch.load(find_latest(f"{place}/milestones") / "state.pt")
+        result["milestone to resume from"] = step_of(weights_in(newest))
     return result
 
 
-def sweep(folder: Path, heading: str) -> list[dict]:
+def sweep(folder: Path, base: str, heading: str) -> list[dict]:
     [block] = blocks(PAGE, heading)
     source = block.text.replace("1000", "2").replace("300", "3")  # the intervals would take too long
 
@@ -177,14 +184,20 @@ def sweep(folder: Path, heading: str) -> list[dict]:
         os.chdir(folder / str(moment))
         expected = train_plainly()
 
-        was_killed = start_job(source, moment)
+        is_url = "://" in base
+        place = f"{base}/{heading}/{moment}" if is_url else base
+        script = source.replace('Checkpoints("checkpoints"', f"Checkpoints({place!r}")
+        was_killed = start_job(script, moment)
         if was_killed:
-            start_job(source, None)
-        results.append(read_result(expected, was_killed=was_killed))
+            if is_url:
+                os.chdir(tempfile.mkdtemp(dir=folder))
+            start_job(script, None)
+        results.append(read_result(place, expected, was_killed=was_killed))
         if not was_killed:
             break
     return results
 
 
 if __name__ == "__main__":
-    print(json.dumps({heading: sweep(Path(sys.argv[1], heading), heading) for heading in sys.argv[2:]}))
+    _, top, base, *headings = sys.argv
+    print(json.dumps({heading: sweep(Path(top, heading), base, heading) for heading in headings}))

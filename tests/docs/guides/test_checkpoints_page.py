@@ -23,12 +23,17 @@ RESULTS = {
 }
 
 
+def run_listings(folder, place, *headings):
+    """By heading, return the result of each job. One process runs them all, because it must import torch."""
+    command = [sys.executable, "-m", "tests.docs.guides.checkpoint_listings", folder, place, *headings]
+    variables = {**os.environ, "OMP_NUM_THREADS": "1", "GLOO_SOCKET_IFNAME": "lo", "CUDA_VISIBLE_DEVICES": ""}
+    variables |= {"TMPDIR": str(folder), "TORCHELASTIC_RUN_ID": "job"}
+    return json.loads(subprocess.check_output(command, cwd=ROOT, env=variables))
+
+
 @pytest.fixture(scope="module")
 def results(tmp_path_factory):
-    """By heading, the result of each job. One process runs them all, because it must import torch."""
-    command = [sys.executable, "-m", "tests.docs.guides.checkpoint_listings", tmp_path_factory.mktemp("jobs"), *RESULTS]
-    variables = {**os.environ, "OMP_NUM_THREADS": "1", "GLOO_SOCKET_IFNAME": "lo", "CUDA_VISIBLE_DEVICES": ""}
-    return json.loads(subprocess.check_output(command, cwd=ROOT, env=variables))
+    return run_listings(tmp_path_factory.mktemp("jobs"), "checkpoints", *RESULTS)
 
 
 @pytest.mark.slow
@@ -41,6 +46,19 @@ def test_a_listing_gives_the_same_result_after_a_kill_at_any_moment(results, hea
 
     assert len(results[heading]) > 3, "three steps are moments, and so is each write"
     assert results[heading] == [expected] * len(results[heading])
+
+
+@pytest.mark.before_release
+@pytest.mark.needs_conda("minio")
+@pytest.mark.needs_namespaces
+@pytest.mark.needs_torch
+@pytest.mark.timeout(1800)
+@pytest.mark.parametrize("heading", ["Keep milestones", "Keep the best model"])
+def test_a_listing_gives_the_same_result_at_a_url_on_another_host(bucket, tmp_path, heading):
+    [results] = run_listings(tmp_path, bucket.url, heading).values()
+
+    assert len(results) > 3
+    assert results == [{"ranks": [10, 10], **RESULTS[heading]}] * len(results)
 
 
 def test_each_listing_of_the_page_is_run():

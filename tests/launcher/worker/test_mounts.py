@@ -233,15 +233,15 @@ def test_only_a_job_that_deletes_on_rclones_cache_is_refused(tmp_path, monkeypat
     Job(tmp_path).train(20).finish()
     monkeypatch.setattr(mounts, "read_type", lambda _: kind)
 
-    with pytest.raises(TrainingRefused, match="cache-mode=off, or pass keep=None") if is_refused else nullcontext():
+    with pytest.raises(TrainingRefused, match="mode=off, or pass the bucket's URL") if is_refused else nullcontext():
         Job(tmp_path, keep=keep).train(steps).finish()
 
     assert steps_in(tmp_path)[-1] == (20 if is_refused else steps)
     assert not list(tmp_path.glob(".probe-*"))
 
 
-@pytest.mark.parametrize("read", READERS[1:])
-def test_the_error_for_a_url_points_to_the_manual(read):
+@pytest.mark.parametrize("read", READERS[2:])
+def test_a_trainers_error_for_a_url_points_to_the_manual(read):
     with pytest.raises(ValueError, match=r'See "Buckets" in docs/checkpoints\.md'):
         read("s3://bucket/run")
     assert "\n## Buckets\n" in (Path(__file__).parents[3] / "docs/checkpoints.md").read_text()

@@ -36,8 +36,11 @@ class Guard:
         """The workers that it guards."""
         self._has_warned = False
 
-    def start(self, worker_ids: Iterable[int]) -> None:
-        """Guard these workers. An agent of a third party may use ids that are no process ids; those are left out."""
+    def start(self, worker_ids: Iterable[int], notes_descriptor: int | None = None) -> None:
+        """Guard these workers. An agent of a third party may use ids that are no process ids; those are left out.
+
+        The guard inherits the workers' notes, in which they announce their uploads.
+        """
         stats = {pid: processes.stat(pid) for pid in worker_ids if is_descendant(pid)}
         self._start_ticks_by_pid = {pid: found.start_ticks for pid, found in stats.items() if found}
         if not self._start_ticks_by_pid:
@@ -46,11 +49,20 @@ class Guard:
         # Without `site` and the job's folder, it starts quickly, and no module of the user replaces one of Python's.
         # In a session of its own, it misses Ctrl-Z and a signal to the launcher's process group.
         workers = [f"{pid}:{ticks}" for pid, ticks in self._start_ticks_by_pid.items()]
-        command = [sys.executable, "-S", "-B", "-c", _PROGRAM, _PACKAGES, str(os.getpid()), *workers]
+        inherited = [] if notes_descriptor is None else [notes_descriptor]
+        notes = "" if notes_descriptor is None else str(notes_descriptor)
+        arguments = [_PACKAGES, str(os.getpid()), notes, *workers]
+        command = [sys.executable, "-S", "-B", "-c", _PROGRAM, *arguments]
         nothing = subprocess.DEVNULL
         try:
             self._process = subprocess.Popen(
-                command, cwd="/", stdin=nothing, stdout=nothing, stderr=nothing, start_new_session=True
+                command,
+                cwd="/",
+                stdin=nothing,
+                stdout=nothing,
+                stderr=nothing,
+                pass_fds=inherited,
+                start_new_session=True,
             )
         except OSError as error:
             self._warn_once(f"cannot start ({error.strerror})")

@@ -63,7 +63,11 @@ class RunningSave:
         )
         self._is_first_look = False
         if any(signs):
-            self._seen_at = now
+            self.note_sign(now)
+
+    def note_sign(self, now: float) -> None:
+        """The save still runs."""
+        self._seen_at = now
 
     def _look_at_files(self, pids: Collection[int], now: float) -> bool:
         """Return whether a file is open that is new or has grown much. Any thread or child may be writing it."""

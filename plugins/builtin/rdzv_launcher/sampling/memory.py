@@ -74,6 +74,11 @@ class SharedMemory:
         parts = [part for part in (self._board, self._notes) if part]  # after an error, some are missing
         self._all_slots = [part.slot(rank) for part in parts for rank in range(workers)]
 
+    @property
+    def notes_descriptor(self) -> int | None:
+        """By this, the guard reads the notes, also after the launcher's death."""
+        return self._notes.descriptor if self._notes else None
+
     def copy_slots(self) -> bytes:
         """Return the slots of all workers, to find out cheaply whether one has written."""
         return b"".join(self._all_slots)

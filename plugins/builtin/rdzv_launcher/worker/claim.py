@@ -2,7 +2,8 @@
 
 While it trains, rank 0 has a *claim*: it locks an empty file, and a thread keeps changing that file's time, its *beat*.
 Only both together count, because a frozen job keeps its lock, and so does a host without power on NFS. In any doubt,
-the new job goes on. See "One job in a folder" in ``docs/internals/checkpoints.md``.
+the new job goes on. ``buckets/claims.py`` has the claims at a URL, for which the same rule holds.
+See "One job in a folder" in ``docs/internals/checkpoints.md``.
 """
 
 from __future__ import annotations
@@ -19,6 +20,7 @@ from contextlib import suppress
 from enum import Enum, auto
 from pathlib import Path
 from time import monotonic, sleep
+from typing import Protocol
 from urllib.parse import quote, unquote
 
 from rdzv_launcher.worker import _note, _pause_steps, _public, _slot, notes
@@ -53,6 +55,29 @@ class Verdict(Enum):
     ALIVE = auto()
 
 
+class Claims(Protocol):
+    """The claims in one folder, or at one URL."""
+
+    @property
+    def place(self) -> object:
+        """The folder or the URL, for the log."""
+
+    def begin(self) -> None:
+        """Create this job's claim, and keep it beating."""
+
+    def end(self) -> None:
+        """Remove this job's claim."""
+
+    def list_live(self) -> list[str]:
+        """Return the names of the claims whose jobs may live."""
+
+    def read_beat(self, name: str) -> object | None:
+        """Return a value that changes with each beat; None if the claim has ended."""
+
+    def delete(self, name: str) -> None:
+        """Remove the claim of a dead job, if that is allowed."""
+
+
 def judge(*, seconds_watched: float, last_beat_after: float) -> Verdict:
     """Both times count from the first look, so no clocks of two hosts are compared. Without a beat, pass 0."""
     if last_beat_after >= PATIENCE_SECONDS:  # an earlier beat may have been the job's last
@@ -74,18 +99,23 @@ def claim(folder: Path) -> None:
     if real_folder in _held or Mount(real_folder).is_fuse:  # a bucket has no locks between hosts
         return
 
-    dead: set[Path] = set()  # we may not be allowed to delete them
+    take(_FolderClaims(real_folder))
+
+
+def take(claims: Claims) -> None:
+    """Like :func:`claim`, for any kind of claims."""
+    dead: set[str] = set()  # we may not be allowed to delete them
     with suppress(OSError, ImportError):  # the folder is read-only or full, or the system has no locks
         while True:
             # Claim first, and look then, so that of two jobs that start together, at least one sees the other.
-            _held[real_folder] = own = _Claim(real_folder)
-            rival = _find_rival(real_folder, ignored={own.path, *dead})
-            if rival is None:
+            claims.begin()
+            rivals = [name for name in claims.list_live() if name not in dead and _job_of(name) != _own_job()]
+            if not rivals:
                 return
 
-            release(real_folder)  # or two such jobs would refuse each other
-            _await_end(rival)
-            dead.add(rival)
+            claims.end()  # or two such jobs would refuse each other
+            _await_end(claims, rivals[0])
+            dead.add(rivals[0])
 
 
 def release(folder: Path) -> None:
@@ -94,14 +124,48 @@ def release(folder: Path) -> None:
         own.end()
 
 
-# --- the claim of this job
+def name_own_claim(ending: str) -> str:
+    """Return a name for a claim of this job. The ``ending`` has no hyphen."""
+    return f"{PREFIX}{_own_job()}-{ending}{SUFFIX}"
+
+
+def is_claim(name: str) -> bool:
+    """Whether an entry has the name of a claim."""
+    return name.startswith(PREFIX) and name.endswith(SUFFIX)
+
+
+# --- the claims in a folder
+
+
+class _FolderClaims:
+    """See :class:`Claims`."""
+
+    def __init__(self, real_folder: Path) -> None:
+        self.place = real_folder
+
+    def begin(self) -> None:
+        _held[self.place] = _Claim(self.place)
+
+    def end(self) -> None:
+        release(self.place)
+
+    def list_live(self) -> list[str]:
+        own_name = _held[self.place].path.name  # a look at that file would free its lock
+        others = [name for name in sorted(os.listdir(self.place)) if is_claim(name) and name != own_name]
+        return [name for name in others if self.read_beat(name) is not None]
+
+    def read_beat(self, name: str) -> int | None:
+        return _read_beat_or_delete(self.place / name)
+
+    def delete(self, name: str) -> None:
+        _delete(self.place / name)
 
 
 class _Claim:
     """The lock is a POSIX lock, which a fork does not inherit. So a DataLoader's process cannot outlast it."""
 
     def __init__(self, folder: Path) -> None:
-        self.path = folder / f"{PREFIX}{_own_job()}-{secrets.token_hex(8)}{SUFFIX}"
+        self.path = folder / name_own_claim(secrets.token_hex(8))
         self._has_ended = threading.Event()
         self._descriptor_in_use = threading.RLock()  # the garbage collector may call end() within a beat
 
@@ -168,16 +232,8 @@ if hasattr(os, "register_at_fork"):
 # --- the claims of other jobs
 
 
-def _find_rival(folder: Path, ignored: set[Path]) -> Path | None:
-    """Return a locked claim of another job, if there is one."""
-    for path in sorted(set(folder.glob(f"{PREFIX}*{SUFFIX}")) - ignored):
-        if _read_beat_or_delete(path) is not None and _job_of(path) != _own_job():
-            return path
-    return None
-
-
-def _job_of(path: Path) -> str:
-    return path.name.removeprefix(PREFIX).rpartition("-")[0]
+def _job_of(name: str) -> str:
+    return name.removeprefix(PREFIX).rpartition("-")[0]
 
 
 def _read_beat_or_delete(path: Path) -> int | None:
@@ -196,19 +252,20 @@ def _read_beat_or_delete(path: Path) -> int | None:
     return None
 
 
-def _await_end(rival: Path) -> None:
+def _await_end(claims: Claims, rival: str) -> None:
     """Wait until the job of this claim has ended or is dead, and raise if it lives on."""
-    folder, job = rival.parent, unquote(_job_of(rival))
+    folder = claims.place
+    job = unquote(_job_of(rival))
     _announce_pause(PATIENCE_SECONDS + 2 * SILENT_SECONDS)
     logger.info("Another job (%s) may still train in %s. Waiting up to %.0f s for it.", job, folder, PATIENCE_SECONDS)
 
     began_at = last_beat_at = monotonic()
-    last_beat = _read_beat_or_delete(rival)
+    last_beat = claims.read_beat(rival)
     while True:
         # By chance, one of two jobs that have both stepped back comes first.
         sleep(BEAT_SECONDS * (1 + secrets.randbelow(100)) / 400)
         looked_at = monotonic()  # before the look, so that a slow look makes no live job seem silent
-        beat = _read_beat_or_delete(rival)
+        beat = claims.read_beat(rival)
         if beat is None:
             return
         if beat != last_beat:
@@ -216,7 +273,7 @@ def _await_end(rival: Path) -> None:
 
         verdict = judge(seconds_watched=looked_at - began_at, last_beat_after=last_beat_at - began_at)
         if verdict is Verdict.DEAD:
-            _delete(rival)  # or each restart of this job would wait for it again
+            claims.delete(rival)  # or each restart of this job would wait for it again
             return
         if verdict is Verdict.ALIVE:
             raise TrainingRefused(

@@ -14,6 +14,7 @@ from dataclasses import replace
 from pathlib import Path
 
 from rdzv_core.api import SavedWork
+from rdzv_launcher.worker.buckets.objects import BucketPath
 from rdzv_launcher.worker.refusal import TrainingRefused
 from rdzv_launcher.worker.saves_memory import SavesMemory, find_saves
 
@@ -23,7 +24,7 @@ _trainings: dict[str, tuple[SavesMemory, int]] = {}
 """The memory and the checksum for each folder in which this process has begun a training, by absolute and real path."""
 
 
-def begin(folder: Path, step: int) -> None:
+def begin(folder: Path | BucketPath, step: int) -> None:
     """On rank 0: a training begins after this step in this folder. Without our launcher, this does nothing.
 
     Raises:
@@ -34,7 +35,7 @@ def begin(folder: Path, step: int) -> None:
         return
 
     # Links are not resolved, because one path may lead to another disk on each host.
-    path = os.path.abspath(folder)
+    path, real_path = _list_names(folder)
     checksum = zlib.crc32(os.fsencode(path))
     host = _name_host(memory.address)
     start = SavedWork(folder_checksum=checksum, first_step=int(step), step=int(step), host=host)
@@ -50,19 +51,20 @@ def begin(folder: Path, step: int) -> None:
                 "from it. To go back on purpose, start the job again."
             )
 
-    for name in (path, os.path.realpath(path)):  # a trainer may save under another name of its folder
+    for name in (path, real_path):  # a trainer may save under another name of its folder
         _trainings[name] = memory, checksum
     memory.write_current(_continue_from(known, start))
 
 
-def note(folder: Path, step: int) -> None:
+def note(folder: Path | BucketPath, step: int) -> None:
     """On rank 0: the save of this step is complete. Any thread may call this.
 
     A save counts only in the folder of the last :func:`begin`, because a restart resumes from there.
     """
     if not _trainings:  # as without our launcher
         return
-    training = _trainings.get(os.path.abspath(folder)) or _trainings.get(os.path.realpath(folder))
+    path, real_path = _list_names(folder)
+    training = _trainings.get(path) or _trainings.get(real_path)
     if training is None:
         return
 
@@ -102,6 +104,13 @@ def _continue_from(known: SavedWork | None, start: SavedWork) -> SavedWork:
     if start.step == known.step:  # keep when and where that step was saved
         return known
     return replace(start, first_step=min(start.step, known.first_step), save_count=known.save_count)
+
+
+def _list_names(folder: Path | BucketPath) -> tuple[str, str]:
+    """Return the absolute and the real path. A URL is the same in each working directory."""
+    if isinstance(folder, BucketPath):
+        return folder.url, folder.url
+    return os.path.abspath(folder), os.path.realpath(folder)
 
 
 def _await_earlier(memory: SavesMemory) -> SavedWork | None:

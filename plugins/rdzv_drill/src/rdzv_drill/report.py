@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import os
 from collections import defaultdict
 from collections.abc import Sequence
 from dataclasses import asdict
@@ -67,8 +68,8 @@ def _files(checkpoints: Sequence[Leftover]) -> list[str]:
     """Return a line for each folder."""
     folders = defaultdict(list)
     for checkpoint in checkpoints:
-        path = Path(checkpoint.path)
-        folders[path.parent].append(f"{path.name} (damaged)" if checkpoint.is_damaged else path.name)
+        folder, name = os.path.split(checkpoint.path)  # Path() would drop a slash of a URL
+        folders[folder].append(f"{name} (damaged)" if checkpoint.is_damaged else name)
     return [f"{folder}: {', '.join(names)}" for folder, names in folders.items()]
 
 

@@ -13,8 +13,8 @@ from tests.tiers import before_release
 pytestmark = pytest.mark.timeout(1800)
 
 
-def play(*arguments):
-    command = [sys.executable, "-m", "tests.launcher.worker.checkpoints.interleavings", *arguments]
+def play(*arguments, module="interleavings"):
+    command = [sys.executable, "-m", f"tests.launcher.worker.checkpoints.{module}", *arguments]
     return subprocess.run(command, cwd=Path(__file__).parents[4], capture_output=True, text=True, check=False)
 
 
@@ -36,3 +36,17 @@ def test_no_seed_breaks_a_promise(seeds):
 )
 def test_a_planted_fault_is_found(plant, broken_promise):
     assert broken_promise in play("--seeds=2000", f"--plant={plant}").stderr
+
+
+@pytest.mark.parametrize("seeds", [20, before_release(1000)])
+def test_no_seed_breaks_a_promise_in_a_bucket(seeds):
+    ended = play(f"--seeds={seeds}", module="bucket_interleavings")
+    assert ended.returncode == 0, ended.stderr
+    assert " saved steps" in ended.stdout
+
+
+@pytest.mark.before_release
+@pytest.mark.parametrize("plant", ["delete_a_killed_save_at_once", "mark_without_waiting"])
+def test_a_planted_fault_is_found_in_a_bucket(plant):
+    ended = play("--seeds=1000", f"--plant={plant}", module="bucket_interleavings")
+    assert ended.stderr.startswith("seed ")

@@ -33,6 +33,11 @@ def sync_checkpoint(folder: Path) -> None:
         _fsync(path, skip_at=(FileNotFoundError,))  # the script may move a checkpoint, or a file of it
 
 
+def sync_file(path: Path) -> None:
+    """Sync one file that has been closed."""
+    _fsync(path, skip_at=())
+
+
 def create_empty_file(path: Path) -> None:
     """Create and sync a file. It is an error if the name is taken."""
     with path.open("xb") as file:

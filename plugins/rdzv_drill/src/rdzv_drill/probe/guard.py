@@ -6,7 +6,7 @@ import os
 from contextlib import suppress
 from typing import Any
 
-from .files import is_checkpoint, is_named_for_tensors, path_of
+from .files import is_checkpoint, is_copy_for_bucket, is_named_for_tensors, path_of
 from .journal import Journal
 
 
@@ -28,10 +28,11 @@ class Guard:
             changed_at = min(os.stat(path).st_mtime_ns, os.lstat(path).st_mtime_ns)  # of a link, or of its target
             if changed_at >= self._protects_before_ns:
                 return
+            if is_copy_for_bucket(path):
+                return
             is_replaced_by_save = is_save and os.path.getsize(path) > 0
             if is_replaced_by_save or is_checkpoint(path, self._protects_before_ns, self._project):
-                self._journal.write("guarded", path)
-                self._journal.await_kill()
+                self._stop_job(path)
 
     def audit(self, event: str, arguments: tuple[Any, ...]) -> None:
         """Check each file that an audit event is about to destroy. The job stops here if that is an old checkpoint."""
@@ -46,6 +47,14 @@ class Guard:
             self.check(path_of(target, target_folder))
         elif event == "shutil.rmtree":
             self._check_tree(path_of(*arguments))
+        elif event == "rdzv_core.bucket.destroy":  # from our Checkpoints, with a URL
+            url, written_at = arguments
+            if written_at * 1e9 < self._protects_before_ns:
+                self._stop_job(url)
+
+    def _stop_job(self, place: str) -> None:
+        self._journal.write("guarded", place)
+        self._journal.await_kill()
 
     def _check_open(self, file: object, flags: int) -> None:
         if not flags & (os.O_WRONLY | os.O_RDWR):

@@ -121,6 +121,8 @@ class Saves:
                     self._before_write(path_of(file), truncates=bool(flags & os.O_TRUNC))
                 elif not flags & os.O_WRONLY:  # the file is opened for reading
                     self.note_read(file)
+        elif event.startswith("rdzv_core.bucket."):  # our Checkpoints begins or ends an upload, or destroys an object
+            self._journal.write(event.removeprefix("rdzv_core."), arguments[0])
 
     def _file_awaiting_data(self) -> str:
         """Return the file that is open and still empty, if any. ``pickle.dump()`` saves tensors into a buffer first."""

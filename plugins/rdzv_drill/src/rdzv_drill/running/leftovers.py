@@ -8,6 +8,7 @@ from contextlib import suppress
 
 from rdzv_drill.judging.findings import Leftover
 from rdzv_drill.probe import guesses
+from rdzv_drill.probe.files import is_copy_for_bucket
 
 
 class Leftovers:
@@ -16,6 +17,8 @@ class Leftovers:
     def __init__(self) -> None:
         self._cut_size_by_path: dict[str, int | None] = {}
         """Each file, with the size that an interruption has left. A later save may repair it unseen."""
+        self.urls: set[str] = set()
+        """What our ``Checkpoints`` has put into a bucket."""
 
     def note_write(self, path: str, *, is_interrupted: bool = False) -> None:
         """The job writes this file."""
@@ -31,12 +34,13 @@ class Leftovers:
             self._cut_size_by_path[new + path.removeprefix(old)] = self._cut_size_by_path.pop(path)
 
     def existing(self) -> tuple[Leftover, ...]:
-        """Return the files that are still there."""
-        return tuple(
+        """Return the files and URLs that are still there."""
+        files = [
             Leftover(path=path, is_damaged=size == os.path.getsize(path) or _is_truncated(path))
             for path, size in sorted(self._cut_size_by_path.items())
-            if os.path.isfile(path)
-        )
+            if os.path.isfile(path) and not is_copy_for_bucket(path)
+        ]
+        return (*files, *(Leftover(path=url, is_damaged=False) for url in sorted(self.urls)))
 
 
 def _is_truncated(path: str) -> bool:

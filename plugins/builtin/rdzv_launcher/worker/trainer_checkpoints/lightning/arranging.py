@@ -8,6 +8,7 @@ from fnmatch import fnmatchcase
 from pathlib import Path
 from typing import Any
 
+from rdzv_launcher.worker.buckets.objects import is_url
 from rdzv_launcher.worker.mounts import Mount
 from rdzv_launcher.worker.refusal import TrainingRefused
 from rdzv_launcher.worker.resumes.lightning.private import find_default_folder, is_tuners_finder, list_savers
@@ -19,7 +20,6 @@ from rdzv_launcher.worker.trainer_checkpoints.lightning.savers import (
     has_metric,
     list_series,
 )
-from rdzv_launcher.worker.trainer_checkpoints.shared_folder import is_url
 
 _WEIGHTS_FOLDER = "weights"
 

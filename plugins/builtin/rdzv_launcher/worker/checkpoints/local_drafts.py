@@ -1,0 +1,58 @@
+"""Refuses a best model or a milestone that would stay on one host's disk, while the checkpoints go to a URL.
+
+Scripts for a folder write those under a random name with the suffix ``.draft``, and rename them. With a URL, that
+still works, and nobody notices the loss until the host is gone. Only an audit hook can see such a write.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+import sys
+import weakref
+from functools import cache
+from pathlib import Path
+from typing import Any
+
+from rdzv_launcher.worker.buckets import scratch
+from rdzv_launcher.worker.mounts import read_type
+from rdzv_launcher.worker.refusal import TrainingRefused
+
+_DRAFT = re.compile(r"[0-9a-f]{32}\.draft")
+_LOCAL_DISKS = frozenset({"btrfs", "ext3", "ext4", "f2fs", "overlay", "tmpfs", "xfs", "zfs"})
+
+_buckets: weakref.WeakSet[object] = weakref.WeakSet()
+
+
+def refuse_beside(bucket: object) -> None:
+    """Refuse such drafts for as long as this bucket is in use."""
+    _buckets.add(bucket)
+    _install_hook()
+
+
+@cache  # a hook cannot be removed
+def _install_hook() -> None:
+    sys.addaudithook(_audit)
+
+
+def _audit(event: str, arguments: tuple[Any, ...]) -> None:
+    if event == "open":
+        file, _, flags = arguments
+        if flags & os.O_CREAT:
+            _refuse_if_local_draft(file, remedy='Write it with checkpoints.open(NAME, "wb").')
+    elif event == "shutil.copytree":
+        _, target = arguments
+        _refuse_if_local_draft(target, remedy='Copy it with checkpoints.copy_latest("milestones").')
+
+
+def _refuse_if_local_draft(file: object, *, remedy: str) -> None:
+    if not _buckets or not isinstance(file, str | Path) or not _DRAFT.fullmatch(os.path.basename(file)):
+        return
+
+    folder = Path(file).absolute().parent
+    is_part_of_save = any(part.startswith(scratch.PREFIX) for part in folder.parts)
+    if not is_part_of_save and read_type(folder) in _LOCAL_DISKS:
+        raise TrainingRefused(
+            f"The checkpoints are in a bucket, but this script writes a model into {folder}, on the disk of one host. "
+            f'{remedy} See "Keep, move or go back" in docs/checkpoints.md.'
+        )
