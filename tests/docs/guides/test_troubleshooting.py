@@ -20,7 +20,7 @@ def reader(reader: Reader) -> Reader:
     """Has typed the command at the top of the page."""
     first = blocks(PAGE)[0]
     reader.play(first.title, first.text)
-    (reader.folder / "bug.py").write_text(BUG)
+    (reader.folder / "train.py").write_text(BUG)
     return reader
 
 
@@ -52,7 +52,7 @@ def test_the_store_does_not_answer(reader):
 
 @pytest.mark.before_release
 def test_it_restarts_again_and_again(reader):
-    command = f"{TORCHRUN} --max-restarts=100 --rdzv-conf=max_rounds_without_progress=5 bug.py"
+    command = f"{TORCHRUN} --max-restarts=100 --rdzv-conf=max_rounds_without_progress=5 train.py"
     reader.play("Log", f"$ {command}")
     reader.follow(PAGE, "It restarts again and again")
     reader.play("Log", "$ echo $?\n70")
@@ -71,6 +71,6 @@ def test_the_backend_is_not_registered(reader):
 
 @pytest.mark.before_release
 def test_it_exited(reader):
-    reader.play("Log", f"$ {TORCHRUN} bug.py")
+    reader.play("Log", f"$ {TORCHRUN} train.py")
     reader.follow(PAGE, "It exited with N")
     reader.play("Log", "$ echo $?\n1")
