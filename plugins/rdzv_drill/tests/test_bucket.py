@@ -39,7 +39,9 @@ def test_the_recipe_passes_and_the_report_lists_its_checkpoints(run_drill, bucke
     verdict = run_drill(RECIPE.read_text().replace('"ddp-checkpoints"', repr(bucket.url)))
 
     assert verdict.outcome is Outcome.RIGHT, verdict
-    assert verdict.cost.resumed_after == 10
+    first, second = ((tmp_path / name).read_text() for name in ("first.log", "second.log"))
+    assert f"to {bucket.url}/step-{verdict.cost.resumed_after:09}" in first
+    assert f"Resuming after step {verdict.cost.resumed_after} " in second
     assert f"{bucket.url}/step-{bucket.list_complete_steps()[-1]:09}" in str(verdict.checkpoints)
     assert all(leftover.path.startswith(bucket.url) for leftover in verdict.checkpoints)
     assert f"  {bucket.url}: step-" in report.as_text(verdict, None)

@@ -23,6 +23,7 @@ import traceback
 from collections.abc import Callable
 from pathlib import Path
 
+import s3fs  # noqa: F401 - the forks need not repeat this import
 import torch
 import torch._dynamo  # an optimizer imports it, and the forks need not repeat that
 import torch.distributed as dist
@@ -37,7 +38,7 @@ STEPS, OLD_STEP, WORLD = 10, 2, 2
 LOSSES = {2: 3.0, 4: 2.0, 6: 1.0, 8: math.nan, 10: 2.0}
 KILLED_STEPS = (3, 4, 7)
 """Before the first save, after it, and after the best evaluation."""
-WRITES = ("os.rename", "os.remove", "shutil.copyfile", "rdzv_core.bucket.begin", "rdzv_core.bucket.end")
+WRITES = ("os.rename", "os.remove", "shutil.copyfile", "rdzv_core.bucket.begin")
 """Python's audit events before these changes. A save has further moments, in ``kill_at``."""
 
 

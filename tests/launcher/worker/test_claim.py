@@ -14,6 +14,7 @@ from unittest.mock import Mock
 import pytest
 from rdzv_testing.suite import eventually
 
+from rdzv_core.worker import TrainingRefused
 from rdzv_core.worker.checkpoints import find_latest
 from rdzv_launcher import worker
 from rdzv_launcher.worker import claim, mounts, notes
@@ -248,3 +249,26 @@ def test_without_locks_a_job_trains_and_leaves_no_file(start, folder):
     job = start("job")
     job.do("lose_locks")
     assert (job.do("train"), claims_in(folder)) == ("trained", [])
+
+
+def test_a_rival_that_steps_back_and_claims_again_under_the_same_name_is_not_ignored(monkeypatch):
+    """At a URL, two jobs that start together do that."""
+    monkeypatch.setattr(claim, "sleep", Mock())
+    monkeypatch.setattr(claim, "PATIENCE_SECONDS", 0.0)
+    claims = Mock(list_live=lambda: ["_trains-rival-all.lock"], read_beat=Mock(side_effect=[None, None, 1, 2]))
+
+    with pytest.raises(TrainingRefused, match="rival"):
+        claim.take(claims)
+
+
+@pytest.mark.parametrize(
+    ("said_at", "pause", "limit_ends_at"), [(0.0, 0.0, 0.0), (990.0, 0.0, 1600.0), (990.0, 1800.0, 2790.0)]
+)
+def test_a_transfer_shortens_no_pause_and_sets_no_first_limit(monkeypatch, said_at, pause, limit_ends_at):
+    slot = {AT: said_at, PAUSE: pause}
+    monkeypatch.setattr(worker, "_slot", lambda: slot)
+    monkeypatch.setattr(worker, "monotonic", lambda: 1000.0)
+
+    worker._allow_transfer(600)
+
+    assert slot[AT] + slot[PAUSE] == limit_ends_at

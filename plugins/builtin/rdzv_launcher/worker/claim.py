@@ -114,8 +114,8 @@ def take(claims: Claims) -> None:
                 return
 
             claims.end()  # or two such jobs would refuse each other
-            _await_end(claims, rivals[0])
-            dead.add(rivals[0])
+            if _await_end(claims, rivals[0]) is Verdict.DEAD:  # a job that has only stepped back may claim again
+                dead.add(rivals[0])
 
 
 def release(folder: Path) -> None:
@@ -252,8 +252,8 @@ def _read_beat_or_delete(path: Path) -> int | None:
     return None
 
 
-def _await_end(claims: Claims, rival: str) -> None:
-    """Wait until the job of this claim has ended or is dead, and raise if it lives on."""
+def _await_end(claims: Claims, rival: str) -> Verdict | None:
+    """Wait until this claim has ended, or its job is found dead. Raise if that job lives on."""
     folder = claims.place
     job = unquote(_job_of(rival))
     _announce_pause(PATIENCE_SECONDS + 2 * SILENT_SECONDS)
@@ -267,14 +267,14 @@ def _await_end(claims: Claims, rival: str) -> None:
         looked_at = monotonic()  # before the look, so that a slow look makes no live job seem silent
         beat = claims.read_beat(rival)
         if beat is None:
-            return
+            return None
         if beat != last_beat:
             last_beat, last_beat_at = beat, monotonic()
 
         verdict = judge(seconds_watched=looked_at - began_at, last_beat_after=last_beat_at - began_at)
         if verdict is Verdict.DEAD:
             claims.delete(rival)  # or each restart of this job would wait for it again
-            return
+            return verdict
         if verdict is Verdict.ALIVE:
             raise TrainingRefused(
                 f"Another job ({job}) trains in {folder}, and each job would resume from the other's model. "

@@ -11,6 +11,7 @@ import subprocess
 import sys
 import tempfile
 from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 from pathlib import Path
 from unittest.mock import Mock
 from uuid import uuid4
@@ -130,7 +131,7 @@ def test_the_training_goes_on_during_an_upload_and_finish_waits_for_it(bucket, l
 
     job.train(19)
     eventually("a line of progress", lambda: f"of 1.0 MB to {bucket.url}/step-000000010" in caplog.text, within=60)
-    assert (job.checkpoints.latest_url, bucket.list_complete_steps()) == (None, [])
+    assert bucket.list_complete_steps() == []
 
     linked.release()
     finish(job)
@@ -148,6 +149,27 @@ def test_the_ranks_of_a_host_download_once_and_latest_url_downloads_nothing(buck
     assert [rank.result() for rank in on_ranks(3, lambda _: Job(bucket.url).step)] == [10] * 3
     assert 10**6 < linked.bytes["down"] < 2 * 10**6
     assert caplog.text.count(f"Download done: 1.0 MB from {job.checkpoints.latest_url} in ") == 1
+
+
+def test_right_after_a_save_the_latest_is_the_same_as_in_a_folder(bucket, tmp_path):
+    def train(place, rank):
+        job = Job(place)
+        seen = []
+        for step in (10, 20):
+            job.train(step)
+            if rank == 0:
+                latest = job.checkpoints.latest
+                assert job.checkpoints.latest_url.endswith(latest.name)
+            job.checkpoints.copy_latest("milestones")
+            job.train(step + 5)
+            if rank == 0:
+                seen += [(folder / "state").read_text() for folder in (latest, find_latest(f"{place}/milestones"))]
+        finish(job)
+        return seen
+
+    for place in (tmp_path, bucket.url):
+        ranks = on_ranks(2, partial(train, place))
+        assert [rank.result() for rank in ranks] == [["10", "10", "20", "20"], []]
 
 
 def test_find_latest_returns_a_copy_and_changes_nothing(bucket):
@@ -223,6 +245,14 @@ def test_a_script_for_a_folder_cannot_keep_its_best_model_on_this_host(bucket, t
     with pytest.raises(TrainingRefused, match="on the disk of one host"):
         (tmp_path / f"{uuid4().hex}.draft").write_bytes(b"")
     finish(job)
+
+
+def test_a_script_that_uses_its_url_as_a_path_may_load_but_not_train(bucket, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    os.makedirs(bucket.url)
+    job = Job(bucket.url)
+    with pytest.raises(TrainingRefused, match=f"has used {bucket.url} as a path"):
+        job.train(1)
 
 
 def test_the_marks_of_a_copy_come_last(bucket, linked):

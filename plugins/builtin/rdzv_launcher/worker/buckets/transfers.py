@@ -49,7 +49,7 @@ class _Transfer:
                 for future in done:
                     future.result()
                 if pending:
-                    self._log(f"{self._verb}: {self._done_bytes / 1e6:.1f} of", "after")
+                    self._log(f"{self._verb}: {_describe_size(self._done_bytes)} of", "after")
         finally:
             threads.shutdown(cancel_futures=True)
 
@@ -57,9 +57,9 @@ class _Transfer:
         self._log(f"{self._verb} done:", "in")
 
     def _log(self, beginning: str, preposition: str) -> None:
-        megabytes = self._total_bytes / 1e6
+        size = _describe_size(self._total_bytes)
         seconds = monotonic() - self._began_at
-        logger.info("%s %.1f MB %s %s %.1f s.", beginning, megabytes, self._where, preposition, seconds)
+        logger.info("%s %s %s %s %.1f s.", beginning, size, self._where, preposition, seconds)
 
 
 def upload(target_by_file: Mapping[Path, BucketPath], place: BucketPath) -> None:
@@ -121,3 +121,7 @@ def copy(stages: Iterable[list[BucketPath]], source: BucketPath, target: BucketP
 def count_bytes(objects: Iterable[BucketPath]) -> int:
     """Return the size of listed objects."""
     return sum(path.size or 0 for path in objects)
+
+
+def _describe_size(size: int) -> str:
+    return f"{size / 1e6:.1f} MB" if size >= 100_000 else f"{size} bytes"

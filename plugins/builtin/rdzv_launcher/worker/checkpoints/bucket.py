@@ -73,10 +73,16 @@ class Bucket:
                 self._download(name, shared).rename(folder)
         return folder
 
+    def drop_other_download(self, name: Name) -> None:
+        download = _downloads.get(self.root.url)
+        if download and not (download.path / str(name)).exists():
+            del _downloads[self.root.url]
+
     def refuse_unsafe_deletions(self) -> None:
         """An upload is durable when it returns."""
 
     def claim(self) -> None:
+        local_drafts.refuse_folder_named_as(self.root.url)
         claim.take(self._claims)
 
     def release(self) -> None:
@@ -136,10 +142,7 @@ class Bucket:
                 transfers.upload(target_by_file, target)
             (target / RANKS_DONE / layout.mark_name(ranks.rank, ranks.world)).write_bytes(b"")
         sys.audit("rdzv_core.bucket.end", target.url)
-
-        # Without a reference, a scratch folder is removed. The download is now of an older checkpoint.
-        self._part = None
-        _downloads.pop(self.root.url, None)
+        self._part = None  # without a reference, a scratch folder is removed
 
     def is_complete(self, name: Name) -> bool:
         return layout.is_complete(self.root, name)

@@ -45,6 +45,9 @@ class Folder:
     def fetch(self, name: Name) -> Path:
         return self.root / str(name)
 
+    def drop_other_download(self, name: Name) -> None:
+        """Nothing is downloaded."""
+
     def refuse_unsafe_deletions(self) -> None:
         self._mount.refuse_late_uploads("pass the bucket's URL, such as s3://bucket/run, or pass keep=None")
 

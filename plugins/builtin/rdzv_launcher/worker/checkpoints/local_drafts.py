@@ -1,6 +1,6 @@
 """Refuses a best model or a milestone that would stay on one host's disk, while the checkpoints go to a URL.
 
-Scripts for a folder write those under a random name with the suffix ``.draft``, and rename them. With a URL, that
+Many scripts for a folder write those under a random name with the suffix ``.draft``, and rename them. With a URL, that
 still works, and nobody notices the loss until the host is gone. Only an audit hook can see such a write.
 """
 
@@ -22,6 +22,16 @@ _DRAFT = re.compile(r"[0-9a-f]{32}\.draft")
 _LOCAL_DISKS = frozenset({"btrfs", "ext3", "ext4", "f2fs", "overlay", "tmpfs", "xfs", "zfs"})
 
 _buckets: weakref.WeakSet[object] = weakref.WeakSet()
+
+
+def refuse_folder_named_as(url: str) -> None:
+    """Raise if the script has passed the URL to ``os.makedirs()``. Its own files would then go into that folder."""
+    folder = Path(url).absolute()
+    if os.path.isdir(folder):
+        raise TrainingRefused(
+            f"The local folder {folder} exists, so a script has used {url} as a path. Files in it do not reach the "
+            "bucket. Write them with checkpoints.open(), and move that folder away."
+        )
 
 
 def refuse_beside(bucket: object) -> None:

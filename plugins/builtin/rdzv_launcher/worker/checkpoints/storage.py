@@ -41,6 +41,9 @@ class Storage(Protocol):
     def fetch(self, name: Name) -> Path:
         """Return a folder from which this rank can read a whole checkpoint. This is no collective."""
 
+    def drop_other_download(self, name: Name) -> None:
+        """This checkpoint is now the latest, so the local copy of an older one may go."""
+
     def refuse_unsafe_deletions(self) -> None:
         """Raise if a clean-up could lose all checkpoints."""
 
@@ -90,7 +93,7 @@ def open_storage(folder: str | os.PathLike[str]) -> Storage:
 def find_latest(folder: str | os.PathLike[str]) -> Path | None:
     """Return the newest complete checkpoint in a folder or at a URL, or None. It needs no process group.
 
-    For a URL, it returns a local copy, which stays until this process downloads or saves another checkpoint there.
+    For a URL, it returns a local copy, which stays until this process ends, or gets a newer checkpoint there.
 
     It changes nothing, with one exception. Before it returns None on a FUSE mount, it briefly creates empty folders, to
     check that the mount's listings are fresh.
