@@ -158,6 +158,7 @@ class Link:
         for end in (source, target):
             with suppress(OSError):
                 end.shutdown(socket.SHUT_RDWR)
+        source.close()  # unread data then resets the connection, as when a server dies
 
     def _take_turn(self, way: str, size: int) -> float:
         """Count these bytes, and return how long they must wait."""

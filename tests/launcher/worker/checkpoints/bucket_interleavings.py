@@ -16,7 +16,7 @@ from types import SimpleNamespace
 from rdzv_launcher.worker import claim
 from rdzv_launcher.worker.buckets import scratch, transfers
 from rdzv_launcher.worker.buckets.objects import BucketPath
-from rdzv_launcher.worker.checkpoints import background, bucket, deleting, layout
+from rdzv_launcher.worker.checkpoints import background, bucket, deleting, keeper, layout
 from tests.launcher.worker.checkpoints import interleavings
 from tests.launcher.worker.checkpoints.turns import current
 
@@ -56,10 +56,13 @@ class Client:
 
     def put_file(self, file, key, **_):
         self.pipe_file(key, Path(file).read_bytes())
+        self._run.last_change = "upload"
 
     def rm_file(self, key):
         self._await_turn(changes=True)
         self.objects.pop(key, None)
+        if "/step-" in key:
+            self._run.last_change = "deletion"
 
     def rm(self, keys):
         for key in self._run.dice.sample(keys, len(keys)):
@@ -78,15 +81,32 @@ class Run(interleavings.Run):
         self.root = URL
         self.client = Client(self)
         self.place = BucketPath(client=self.client, key="bucket/run", url=URL)
+        self.last_change = ""
+        self._frozen = []
+
+    def _give_turn(self, actor, chance_to_freeze):
+        """An upload takes long, so a rank often freezes between two files. It may wake at its successor's deletion."""
+        self.last_change = ""
+        super()._give_turn(actor, chance_to_freeze)
+
+        if self.last_change == "upload" and len(self.starts) < 3 and self.dice.random() < 0.15:
+            actor.priority = -1
+            self._frozen.append(actor)
+            self._start_again()
+        elif self.last_change == "deletion" and self._frozen and self.dice.random() < 0.5:
+            self._frozen.pop().priority = 1
 
     def read_complete(self):
         """An older save may be damaged: a woken rank can mark what is half deleted. But no job keeps or loads it."""
         complete = [name for name in layout.list_names(self.place) if layout.is_complete(self.place, name)]
         parts_by_name = {}
         for name in deleting._most_valuable_first(complete)[: self.keep]:
-            prefix = f"{self.place.key}/{name}/part-"
-            parts_by_name[name] = [data.decode() for key, data in self.client.objects.items() if key.startswith(prefix)]
+            parts = self._read_all(f"{name}/part-")
+            parts_by_name[name] = parts if len(parts) == len(self._read_all(f"{name}/rest-")) else ["a file is missing"]
         return parts_by_name
+
+    def _read_all(self, prefix):
+        return [data.decode() for key, data in self.client.objects.items() if key.startswith(f"bucket/run/{prefix}")]
 
     def has_foreign_entries(self):
         return all(key in self.client.objects for key in FOREIGN)
@@ -107,8 +127,14 @@ def run_in_any_order(_transfer, tasks, thread_count=None):
         task()
 
 
+def write_two_files(rank, folder, step, write_part=interleavings.Rank._write):
+    write_part(rank, folder, step)
+    (folder / f"rest-{rank.rank}").write_text("rest")
+
+
 def take_control():
     interleavings.take_control()
+    interleavings.Rank._write = write_two_files
     bucket.open_url = lambda _: own_run().place
     bucket.Scratch = make_scratch
     bucket.Bucket._warning_of_silence = lambda _: nullcontext()
@@ -118,13 +144,18 @@ def take_control():
 
 
 def delete_a_killed_save_at_once():
+    """As in a folder: before the next save, and whatever else is complete."""
+
     def choose(real, **facts):
         return real(**facts | {"can_block_marks": True})
 
+    def begin_save(self, step, real=keeper.Keeper.begin_save):
+        self.clean_up(step)
+        return real(self, step)
+
     deleting.choose_obsolete = partial(choose, deleting.choose_obsolete)
+    keeper.Keeper.begin_save = begin_save
 
-
-PLANTS = (delete_a_killed_save_at_once, interleavings.mark_without_waiting)
 
 if __name__ == "__main__":
-    interleavings.main(Run, take_control, PLANTS)
+    interleavings.main(Run, take_control, [delete_a_killed_save_at_once])

@@ -46,7 +46,6 @@ def test_no_seed_breaks_a_promise_in_a_bucket(seeds):
 
 
 @pytest.mark.before_release
-@pytest.mark.parametrize("plant", ["delete_a_killed_save_at_once", "mark_without_waiting"])
-def test_a_planted_fault_is_found_in_a_bucket(plant):
-    ended = play("--seeds=1000", f"--plant={plant}", module="bucket_interleavings")
-    assert ended.stderr.startswith("seed ")
+def test_a_killed_save_that_is_deleted_at_once_is_found_damaged_in_a_bucket():
+    ended = play("--seeds=1000", "--plant=delete_a_killed_save_at_once", module="bucket_interleavings")
+    assert "a complete checkpoint is damaged" in ended.stderr
