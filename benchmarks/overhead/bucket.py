@@ -197,7 +197,7 @@ def main() -> None:
     parser.add_argument("--megabytes", type=int, nargs="+", default=[20, 200, 2000])
     parser.add_argument("--files", type=int, default=1000, help="how many small files a further save has")
     parser.add_argument("--rate", type=float, default=50, help="of the link, in MB/s")
-    parser.add_argument("--runs", type=int, default=3)
+    parser.add_argument("--runs", type=int, default=3, help="for each size below 1 GB; a larger one runs once")
     parser.add_argument("--json", action="store_true", help="print one JSON value instead of a table")
     arguments = parser.parse_args()
 
@@ -207,7 +207,8 @@ def main() -> None:
         os.environ.update(link.variables)
         for megabytes in arguments.megabytes:
             link.rate = arguments.rate * 10**6
-            results[f"{megabytes} MB"] = measure_saves(bucket, time_tensors, megabytes, arguments.runs)
+            runs = arguments.runs if megabytes < 1000 else 1
+            results[f"{megabytes} MB"] = measure_saves(bucket, time_tensors, megabytes, runs)
             link.rate = None  # the following figures are no times
             results[f"{megabytes} MB"] |= measure_loads(bucket, link, megabytes)
 
