@@ -41,7 +41,8 @@ def uses_in(source: str, module: str, load_globals: Callable[[], dict[str, Any]]
     """Yield the uses in one module. Its globals are loaded only if it has a pattern."""
     nodes = list(ast.walk(ast.parse(source)))
     for call in filter(_is_call_of_re, nodes):
-        pattern = _compile(call, load_globals())
+        is_local = isinstance(call.args[0], ast.Name) and call.args[0].id.islower()  # its module may need a trainer
+        pattern = None if is_local else _compile(call, load_globals())
         methods = {method if method in ("match", "fullmatch") else "finditer" for method in _methods(call, nodes)}
         for method in sorted(methods):
             yield Use(module, call.lineno, pattern, method)

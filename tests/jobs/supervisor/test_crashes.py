@@ -75,7 +75,8 @@ def test_all_nodes_name_host_rank_and_exception(run, crash, error, message):
     expect_everywhere(job, rf"the workers on 127.0.0.2 failed: rank 1 [\w ]+ \({error}.* at train.py:\d+\)")
     own_words = rf"Rank 1 raised its exception at \S+/train.py:\d+\. It says: .*{message}.* The traceback is in /"
     assert re.search(own_words, last_line(job.nodes["b"]))
-    assert re.search(rf"traceback :( +File .*\n)+ +{error}", job.nodes["b"].log())  # torch's report
+    last_error = error.removesuffix(": ")  # a loader's last exception has no known phrase, but its cause has one
+    assert re.search(rf"traceback :( +File .*\n)+ +{last_error}", job.nodes["b"].log())  # torch's report
     assert "raised its exception" not in last_line(job.nodes["a"])
 
 

@@ -28,7 +28,6 @@ _CLIENT_BY_SCHEME = {"s3": "s3fs", "gs": "gcsfs", "gcs": "gcsfs", "az": "adlfs",
 _OLDEST_CLIENT = "2025.3"
 """Without a lower bound, pip may solve a conflict with a client from 2020."""
 
-_SECRET = re.compile(r":.*@|[?#]")
 _PATTERN = re.compile(r"[*?[]")
 """fsspec's ``rm()`` takes a path with one of these characters for a pattern."""
 
@@ -45,7 +44,8 @@ def open_url(url: str) -> BucketPath:
     if package is None:
         schemes = ", ".join(f"{known}://" for known in _CLIENT_BY_SCHEME)
         raise ValueError(f"'folder' must be a path, or a URL that begins with one of {schemes}.")
-    if _SECRET.search(rest):
+    has_password = "@" in rest.partition(":")[2]
+    if has_password or "?" in rest or "#" in rest:
         raise ValueError(f"The URL must have no password, no ? and no #. {package} finds its credentials by itself.")
 
     rest = rest.rstrip("/")
