@@ -1,6 +1,7 @@
 """Uploads, downloads and copies many objects at once. The log gets the size and the time of each transfer.
 
 A transfer holds at most ``PARALLEL_REQUESTS`` pieces in memory, and each is smaller than ``_LARGE_FILE_BYTES``.
+The client may copy each piece once.
 """
 
 from __future__ import annotations
