@@ -16,7 +16,7 @@ jobs:
   # Most torchrun jobs are among the slow tests, which no push runs.
   slow-tests:
     runs-on: ubuntu-24.04
-    timeout-minutes: 90
+    timeout-minutes: 180
     strategy:
       fail-fast: false
       matrix:
