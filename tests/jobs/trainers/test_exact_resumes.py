@@ -83,6 +83,19 @@ def test_backbone_finetuning_on_two_ranks_is_refused_only_if_it_will_unfreeze(tm
     assert ("Each rank would train its own" in output) == bool(refused)
 
 
+@pytest.mark.needs_torch
+@pytest.mark.needs_trainers
+@pytest.mark.before_release
+@pytest.mark.timeout(600)
+@pytest.mark.parametrize("buffer", ["large", "objects"])
+def test_each_rank_resumes_its_own_stream_whatever_its_state_contains(tmp_path, buffer):
+    stream = ['loader="stream"', f'buffer="{buffer}"', "workers=0", "val_interval=3", "save_steps=2"]
+    totals, output = run_sweep(tmp_path, "lightning", "--seeds=0", "--set", "ranks=2", "ddp=true", *stream)
+
+    assert totals["ours"].is_flawless, output
+    assert totals["ours"].resumes == RESUMES_OF_A_SEED
+
+
 @pytest.fixture(scope="module")
 def forks() -> Iterator[ForkServer]:
     with ForkServer(["lightning", "transformers.trainer"], [TRAINERS]) as server:

@@ -7,6 +7,7 @@ import os
 import random
 import sys
 import time
+from concurrent.futures import ThreadPoolExecutor, wait
 from datetime import timedelta
 from types import SimpleNamespace
 
@@ -123,6 +124,43 @@ def test_each_save_gets_its_own_texts_and_the_store_does_not_grow(store, caplog)
 
     assert store.num_keys() == keys
     assert caplog.messages == []
+
+
+@pytest.mark.parametrize("size", [2**22 - 1, 2**22, 2**22 + 1, 3 * 2**22])
+def test_a_text_may_exceed_the_limit_of_the_store(store, size):
+    ranks, text = start(store, 2), os.urandom(size).hex()[:size]
+    keys = store.num_keys()
+
+    ranks[1].gather(text, 5)
+
+    assert ranks[0].gather("mine", 5) == ["mine", text]
+    assert store.num_keys() == keys
+
+
+def test_rank_0_waits_for_slow_parts_and_takes_none_of_an_earlier_save(store, monkeypatch):
+    class SlowStore:
+        """Lets rank 0 find the label before the parts are there."""
+
+        def __getattr__(self, name):
+            return getattr(own_connection, name)
+
+        def set(self, key, value):
+            own_connection.set(key, value)
+            if b"first" in value:
+                gathering.append(pool.submit(first.gather, "mine", 6))
+                assert not wait(gathering, timeout=0.2).done
+
+    own_connection = dist.PrefixStore("job", dist.TCPStore("127.0.0.1", store.underlying_store.port))
+    first, second = Exchange(store, "generators", 0, 2), Exchange(SlowStore(), "generators", 1, 2)
+    monkeypatch.setattr(generators, "_PART_BYTES", 5)
+    assert first.gather("mine", 5) is None
+    second.gather("late, stale", 5)
+
+    gathering = []
+    with ThreadPoolExecutor() as pool:
+        second.gather("first, fresh", 6)
+
+    assert gathering[0].result() == ["mine", "first, fresh"]
 
 
 def test_equal_texts_are_pickled_once(store):

@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import os
+from collections import deque
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, replace
 from datetime import timedelta
 from types import SimpleNamespace
 
 import lightning
+import numpy
 import torch
 from lightning.pytorch.callbacks import BackboneFinetuning, EarlyStopping, ModelCheckpoint, model_checkpoint
 from lightning.pytorch.utilities import rank_zero_only
@@ -21,6 +23,8 @@ from tests.jobs.trainers.exact.configurations import BATCH_SIZE, EPOCHS, Configu
 from tests.jobs.trainers.exact.results import Ending
 from tests.jobs.trainers.exact.snapshots import FOLDER
 from tests.jobs.trainers.exact.tensors import digest, draw_noise, seeded, small_network
+
+LOADS_ONLY_WEIGHTS = not lightning.__version__.startswith("2.5.")
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -48,6 +52,8 @@ class Job(Configuration):
     """``train_time_interval`` of the regular saver, on a clock on which each batch takes one second."""
     save_last: bool = one_of(False, False, True)
     saves_at_notice: bool = one_of(True, True, True, False)
+    buffer: str | None = one_of(None)
+    """A key of ``BUFFERS``: what else the state of a stream contains."""
 
     @property
     def is_distributed(self) -> bool:
@@ -90,11 +96,15 @@ class Rows(Dataset):
         return self.rows[index]
 
 
+BUFFERS = {None: None, "large": torch.zeros(9 * 2**20, dtype=torch.uint8), "objects": deque([numpy.arange(3)])}
+
+
 class Stream(IterableDataset):
     """One rank's share of the rows. Its state differs between the ranks."""
 
-    def __init__(self, rows: Rows, rank: int, ranks: int) -> None:
+    def __init__(self, rows: Rows, rank: int, ranks: int, buffer: object) -> None:
         self.rows = rows
+        self.buffer = buffer
         self.rank = rank
         self.ranks = ranks
         self.next_index = rank
@@ -106,7 +116,7 @@ class Stream(IterableDataset):
         self.next_index = self.rank
 
     def state_dict(self) -> dict:
-        return {"next_index": self.next_index}
+        return {"next_index": self.next_index, "buffer": self.buffer}
 
     def load_state_dict(self, state: dict) -> None:
         self.next_index = state["next_index"]
@@ -240,7 +250,8 @@ def make_loader(job: Job, trainer: Trainer) -> DataLoader:
 
     options |= {"drop_last": job.drop_last, "generator": seeded(1) if job.own_generator else None}
     if job.loader == "stream":
-        return StatefulDataLoader(Stream(rows, trainer.global_rank, job.ranks), BATCH_SIZE, **options)
+        stream = Stream(rows, trainer.global_rank, job.ranks, BUFFERS[job.buffer])
+        return StatefulDataLoader(stream, BATCH_SIZE, **options)
     if job.loader == "stateful with a sampler":
         sampler = DistributedSampler(rows, job.ranks, trainer.global_rank, job.shuffle)
         return StatefulDataLoader(rows, BATCH_SIZE, sampler=sampler, **options)
@@ -279,7 +290,9 @@ def train(job: Job, reach: Callable[[str, int], None], *, has_callbacks: bool) -
     )
     trainer.reach = reach
     model_checkpoint.time = SimpleNamespace(monotonic=lambda: trainer.seconds)
-    trainer.fit(module, make_loader(job, trainer), DataLoader(Rows(4), 4), ckpt_path=latest_checkpoint(FOLDER))
+    trust = {"weights_only": False} if job.buffer == "objects" and LOADS_ONLY_WEIGHTS else {}
+    loaders = make_loader(job, trainer), DataLoader(Rows(4), 4)
+    trainer.fit(module, *loaders, ckpt_path=latest_checkpoint(FOLDER), **trust)
 
     best_path = trainer.checkpoint_callback.best_model_path
     best = digest(torch.load(best_path, weights_only=False)["state_dict"]) if best_path else None

@@ -22,6 +22,8 @@ _SHORT_WAIT = 1.0
 _POLL_INTERVAL = 0.01
 _KEYS_IN_A_REQUEST = 400
 """Keeps an answer below 8 MB, which is TCPStore's limit for a payload. A rank's generators take about 15 kB."""
+_PART_BYTES = 4 * 2**20
+"""A text with a loader's buffer may exceed that limit, and is sent in parts."""
 
 
 def read_generators(device: torch.device) -> str:
@@ -65,6 +67,7 @@ class Exchange:
 
     It makes no collective, so a save on rank 0 alone cannot hang. Each rank has one key for its text, and puts a
     *label* before the text that names the save. Rank 0 takes only texts with the label of its own save.
+    The label is followed by the number of further parts, each of which has a key until rank 0 has fetched it.
 
     Each rank creates an exchange for each training, and a collective must follow before the first save. Otherwise that
     save may lack the texts. The new exchanges replace all earlier ones with this ``prefix``, also of earlier rounds.
@@ -117,10 +120,20 @@ class Exchange:
 
     def _send(self, text: str, step: int) -> None:
         # A worker of an earlier round may wake up, and save the very step that the new round saves next.
-        is_replaced = self._count_exchanges(self._rank) != self._number
-        if not is_replaced:
-            label = self._make_label(self._count_exchanges(0), step)
-            self._store.set(self._text_key(self._rank), label + text.encode())
+        if self._count_exchanges(self._rank) != self._number:
+            return
+
+        data = text.encode()
+        starts = range(_PART_BYTES, len(data), _PART_BYTES)
+        keys = self._part_keys(self._rank, len(starts))
+        for key in keys:
+            self._store.delete_key(key)  # rank 0 may have given up on an earlier save
+
+        # The label comes first. Rank 0 then waits for the parts, however long they take.
+        label = self._make_label(self._count_exchanges(0), step)
+        self._store.set(self._text_key(self._rank), label + b"%d " % len(keys) + data[:_PART_BYTES])
+        for key, start in zip(keys, starts, strict=True):
+            self._store.set(key, data[start : start + _PART_BYTES])
 
     def _receive(self, step: int) -> dict[int, str]:
         """Return the texts for this save that arrive in time, by rank."""
@@ -132,7 +145,7 @@ class Exchange:
             missing = [rank for rank in self._other_ranks if rank not in received]
             for rank, value in zip(missing, self._fetch(missing), strict=True):
                 if value.startswith(label):
-                    received[rank] = value.removeprefix(label).decode()
+                    received[rank] = self._complete(rank, value.removeprefix(label))
 
             if len(received) == len(self._other_ranks):
                 self._clear_texts()  # or each poll of the next save would fetch them again
@@ -140,6 +153,15 @@ class Exchange:
             if is_last_try:
                 return received
             time.sleep(_POLL_INTERVAL)
+
+    def _complete(self, rank: int, beginning: bytes) -> str:
+        """Return the whole text of a rank. ``beginning`` is what follows its label."""
+        count, _, first_part = beginning.partition(b" ")
+        parts = [first_part]
+        for key in self._part_keys(rank, int(count)):
+            parts.append(self._store.get(key))
+            self._store.delete_key(key)
+        return b"".join(parts).decode()
 
     def _fetch(self, ranks: list[int]) -> list[bytes]:
         keys = [self._text_key(rank) for rank in ranks]
@@ -173,3 +195,6 @@ class Exchange:
 
     def _text_key(self, rank: int) -> str:
         return f"{self._prefix}/texts/{rank}"
+
+    def _part_keys(self, rank: int, count: int) -> list[str]:
+        return [f"{self._text_key(rank)}/{number}" for number in range(count)]

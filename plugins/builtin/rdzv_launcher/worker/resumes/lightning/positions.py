@@ -6,7 +6,6 @@ A *count* is the number of an epoch's batches that are done. A *snapshot* has th
 from __future__ import annotations
 
 import base64
-import io
 import json
 import math
 import pickle
@@ -20,7 +19,7 @@ from typing import Any
 import torch
 
 from rdzv_launcher.worker.resumes.generators import read_generators, set_generators
-from rdzv_launcher.worker.resumes.lightning import loaders
+from rdzv_launcher.worker.resumes.lightning import loader_states, loaders
 from rdzv_launcher.worker.resumes.lightning.private import Loop, Wrappers, wrap_draw
 from rdzv_launcher.worker.resuming import length
 
@@ -28,8 +27,6 @@ Snapshot = dict[str, str]
 """The states of the process's generators and of the loaders' own, by name. An empty one restores nothing."""
 
 _PROCESS = "process"
-_MOST_STATE_BYTES = 2**20
-"""A rank sends its loaders' states only up to this size, because rank 0 must fetch and hold those of all ranks."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -62,15 +59,6 @@ class Position:
     def from_text(cls, text: str) -> Position:
         """Read what :meth:`as_text` has returned. Fields of a later release are ignored."""
         return cls(**{name: value for name, value in json.loads(text).items() if name in cls.__slots__})
-
-    def read_loader_states(self) -> list[Any] | None:
-        """Return this rank's states; None if it has sent none, or if they contain classes that nobody has allowed."""
-        if self.loader_states is None:
-            return None
-        try:
-            return list(torch.load(io.BytesIO(base64.b64decode(self.loader_states)), weights_only=True))
-        except pickle.UnpicklingError:
-            return None
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -158,7 +146,7 @@ class Positions:
             after_start=self._after_start if is_order_drawn else {},
             before_draws=self._before_draws,
             before_prefetch={} if bookmark is None else bookmark.before_prefetch,
-            loader_states=self._encode(states),
+            loader_states=loader_states.encode(states) if any(map(loaders.has_state, loop.loaders)) else None,
             are_states_of_last_epoch=self._is_before_start(count),
             has_validation_loaders=bool(loop.validation_loaders),
             has_validated=self.has_validated,
@@ -184,14 +172,6 @@ class Positions:
                 pickled_states=pickle.dumps(loop.read_loader_states()), before_prefetch=before_prefetch
             )
             self._bookmarks[loop.batch_count + loop.prefetched_count] = bookmark
-
-    def _encode(self, states: list[Any]) -> str | None:
-        if not any(map(loaders.has_state, self._loop.loaders)):
-            return None
-        file = io.BytesIO()
-        torch.serialization.save(states, file)  # a script may have replaced torch.save, to follow its checkpoints
-        is_too_large = file.tell() > _MOST_STATE_BYTES and not self._loop.trainer.is_global_zero
-        return None if is_too_large else base64.b64encode(file.getvalue()).decode()
 
     # --- going back
 

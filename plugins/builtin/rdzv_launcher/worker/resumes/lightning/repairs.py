@@ -17,7 +17,7 @@ import torch
 from rdzv_launcher.worker.refusal import TrainingRefused
 from rdzv_launcher.worker.resumes.buckets import BucketOrder
 from rdzv_launcher.worker.resumes.generators import Exchange
-from rdzv_launcher.worker.resumes.lightning import finetuning, loaders, private
+from rdzv_launcher.worker.resumes.lightning import finetuning, loader_states, loaders, private
 from rdzv_launcher.worker.resumes.lightning.entry import Entry
 from rdzv_launcher.worker.resumes.lightning.positions import Position, Positions
 from rdzv_launcher.worker.resumes.lightning.private import Loop, Method, Place, Progress, Wrappers
@@ -317,8 +317,9 @@ class Repairs:
         loop = self._loop
         position = self._find_position(entry)
         is_continued = self._is_epoch_continued(entry, progress)
-        states = None if position is None else position.read_loader_states()
-        if states is None:
+        if position is not None and position.loader_states is not None:
+            states = loader_states.decode(position.loader_states, progress.loader_states)
+        else:
             states = progress.loader_states if is_continued or loop.is_restarting else []
 
         # With more ranks, an epoch has fewer batches. At least one must come, or the epoch would lack its validation.
