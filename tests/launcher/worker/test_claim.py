@@ -86,6 +86,31 @@ def test_each_name_of_a_folder_has_the_same_claim(tmp_path, monkeypatch, run_id)
     claim.release(tmp_path)
 
 
+@pytest.mark.parametrize(
+    ("first_id", "second_id", "launcher", "restart_count", "may_be_own"),
+    [
+        ("none", "none", 2, "0", False),
+        ("none", "none", 1, "0", True),  # torch's launcher counts no restart for a node that joins
+        ("none", "none", 2, "1", True),  # rank 0 has moved
+        ("job", "none", 2, "1", False),
+        ("none", "job", 1, "1", False),
+        ("job", "job", 2, "0", True),
+    ],
+)
+def test_jobs_without_an_id_differ_by_their_launchers(
+    monkeypatch, first_id, second_id, launcher, restart_count, may_be_own
+):
+    monkeypatch.setenv("TORCHELASTIC_RUN_ID", first_id)
+    monkeypatch.setattr(os, "getppid", lambda: 1)
+    name = claim.name_own_claim("all")
+
+    monkeypatch.setenv("TORCHELASTIC_RUN_ID", second_id)
+    monkeypatch.setenv("TORCHELASTIC_RESTART_COUNT", restart_count)
+    monkeypatch.setattr(os, "getppid", lambda: launcher)
+
+    assert claim._may_be_own(name) == may_be_own
+
+
 def test_a_job_has_its_claim_only_while_it_trains(tmp_path):
     job = Job(tmp_path)
     counts = [len(claims_in(tmp_path))]

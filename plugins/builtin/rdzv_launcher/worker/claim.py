@@ -41,6 +41,9 @@ SILENT_SECONDS = 10.0
 PATIENCE_SECONDS = 60.0
 """How long a new job waits for a live one. A requeue may start while the old job still has its grace period."""
 
+_UNNAMED = "unnamed-of-launcher-"
+"""How the name of a job without ``--rdzv-id`` begins. torchrun gives all of them the run id "none"."""
+
 _IS_LOCKED = (errno.EAGAIN, errno.EACCES)
 
 _held: dict[Path, _Claim] = {}
@@ -109,7 +112,7 @@ def take(claims: Claims) -> None:
         while True:
             # Claim first, and look then, so that of two jobs that start together, at least one sees the other.
             claims.begin()
-            rivals = [name for name in claims.list_live() if name not in dead and _job_of(name) != _own_job()]
+            rivals = [name for name in claims.list_live() if name not in dead and not _may_be_own(name)]
             if not rivals:
                 return
 
@@ -215,7 +218,18 @@ def _return_delegation(descriptor: int) -> None:
 def _own_job() -> str:
     """Return this job's name, as it stands in the name of a file."""
     job = os.environ.get("TORCHELASTIC_RUN_ID") or f"process-{os.getpid()}-on-{socket.gethostname()}"
+    if job == "none":
+        job = f"{_UNNAMED}{os.getppid()}-on-{socket.gethostname()}"
     return quote(job, safe="")[:150]
+
+
+def _may_be_own(name: str) -> bool:
+    """Whether a claim may be this job's. After a restart, another launcher may have had rank 0 of an unnamed job."""
+    job, own_job = _job_of(name), _own_job()
+    is_restart = os.environ.get("TORCHELASTIC_RESTART_COUNT", "0") != "0"
+    if is_restart and own_job.startswith(_UNNAMED):
+        return job.startswith(_UNNAMED)
+    return job == own_job
 
 
 def _forget_claims() -> None:

@@ -357,6 +357,7 @@ def test_an_upload_a_download_and_a_start_outlast_an_outage(bucket, linked):
     finish(Job(bucket.url, during=write).train(10))
     before = dict(linked.bytes)
     linked.rate = 10**6
+    random_state = random.getstate()
 
     with ThreadPoolExecutor() as threads:
         uploading = threads.submit(lambda: finish(Job(f"{bucket.url}-2", during=write).train(10)))
@@ -370,6 +371,7 @@ def test_an_upload_a_download_and_a_start_outlast_an_outage(bucket, linked):
         bucket.server.start()
 
     uploading.result()
+    assert random.getstate() == random_state
     assert starting.result().step == 0
     assert (downloading.result() / "weights").read_bytes() == weights
     assert (find_latest(f"{bucket.url}-2") / "weights").read_bytes() == weights

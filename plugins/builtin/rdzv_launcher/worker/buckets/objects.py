@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import math
 import os
+import random
 import re
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, replace
@@ -56,12 +57,22 @@ def open_url(url: str) -> BucketPath:
     try:
         import fsspec
 
-        options = _choose_s3_options(fsspec.config.conf.get("s3", {})) if scheme == "s3" else {}
+        options = {}
+        if scheme == "s3":
+            _spare_global_generator()
+            options = _choose_s3_options(fsspec.config.conf.get("s3", {}))
         client, key = fsspec.core.url_to_fs(url, use_listings_cache=False, **options)
     except ImportError as error:
         remedy = f'pip install "{package}>={_OLDEST_CLIENT}"'
         raise ImportError(f"Checkpoints in {url} need the package {package} on every node: {remedy}") from error
     return BucketPath(client=client, key=key, url=url)
+
+
+def _spare_global_generator() -> None:
+    """An outage must not change the script's random numbers, but botocore draws the delays of its retries from them."""
+    from botocore import retryhandler
+
+    retryhandler.random = random.SystemRandom()
 
 
 def _choose_s3_options(configured: dict[str, Any]) -> dict[str, Any]:
