@@ -23,9 +23,9 @@ from rdzv_testing.conformance import eventually
 from rdzv_core.worker import TrainingRefused
 from rdzv_core.worker.checkpoints import find_latest
 from rdzv_launcher.worker import claim
-from rdzv_launcher.worker.buckets import transfers
+from rdzv_launcher.worker.buckets import scratch, transfers
 from rdzv_launcher.worker.checkpoints import bucket as bucket_module
-from rdzv_launcher.worker.checkpoints import checks, local_drafts
+from rdzv_launcher.worker.checkpoints import checks, local_files
 from tests.launcher.worker.checkpoints.jobs import Job, on_ranks
 from tests.s3 import NEEDS_S3, forget_clients
 
@@ -240,11 +240,38 @@ def test_an_own_file_is_replaced_only_by_a_whole_one(bucket, local):
 
 
 def test_a_script_for_a_folder_cannot_keep_its_best_model_on_this_host(bucket, tmp_path, monkeypatch):
-    monkeypatch.setattr(local_drafts, "read_type", lambda _: "ext4")
+    monkeypatch.setattr(local_files, "read_type", lambda _: "ext4")
     job = Job(bucket.url).train(10)
     with pytest.raises(TrainingRefused, match="on the disk of one host"):
         (tmp_path / f"{uuid4().hex}.draft").write_bytes(b"")
     finish(job)
+
+
+@pytest.mark.parametrize("make_folders", [os.makedirs, partial(Path.mkdir, parents=True)])
+def test_a_save_into_the_folder_of_another_host_never_counts(bucket, make_folders):
+    def write_as_fabric_does(folder):
+        of_rank_0 = folder.parents[2] / f"{scratch.PREFIX}0-other-host" / "scratch" / folder.name
+        make_folders(of_rank_0 / "state")
+
+    finish(Job(bucket.url).train(10))
+    with pytest.raises(TrainingRefused, match="folder of a rank on another host"):
+        finish(Job(bucket.url, during=write_as_fabric_does).train(20))
+
+    assert Job(bucket.url).step == 10
+
+
+def test_a_rank_may_write_into_the_folder_of_rank_0_on_its_own_host(bucket):
+    of_rank_0 = scratch.Scratch()
+
+    def write(folder):
+        subprocess.run(["mkdir", of_rank_0.path / folder.name], check=True)
+        (of_rank_0.path / folder.name).mkdir(exist_ok=True)
+        (of_rank_0.path / folder.name / "state").mkdir()
+
+    finish(Job(bucket.url, during=write).train(10))
+    of_rank_0.release()
+
+    assert Job(bucket.url).step == 10
 
 
 def test_a_script_that_uses_its_url_as_a_path_may_load_but_not_train(bucket, tmp_path, monkeypatch):

@@ -13,7 +13,7 @@ import pytest
 from rdzv_core.worker import TrainingRefused
 from rdzv_core.worker.checkpoints import find_latest
 from rdzv_launcher.worker.buckets import objects, scratch
-from rdzv_launcher.worker.checkpoints import local_drafts
+from rdzv_launcher.worker.checkpoints import local_files
 from tests.launcher.worker.checkpoints.jobs import Job
 
 
@@ -24,6 +24,7 @@ from tests.launcher.worker.checkpoints.jobs import Job
         ("s3://key:hunter2@bucket/run", "no password"),
         ("s3://key:a/hunter2@bucket/run", "no password"),
         ("s3://bucket/run?signature=hunter2", "no password"),
+        ("s3://bucket/a::b", "::"),
         ("https://a:hunter2@host/run", "s3://, gs://"),
         ("simplecache::s3://bucket/run", "s3://, gs://"),
         ("file:///run", "must be a path"),
@@ -108,10 +109,10 @@ def test_a_failed_write_leaves_the_old_file_and_no_draft(tmp_path):
 def test_only_a_draft_on_a_local_disk_is_refused(
     tmp_path, monkeypatch, has_url, file_system, folder, name, is_refused, method
 ):
-    monkeypatch.setattr(local_drafts, "read_type", lambda _: file_system)
-    monkeypatch.setattr(local_drafts, "_buckets", set())
+    monkeypatch.setattr(local_files, "read_type", lambda _: file_system)
+    monkeypatch.setattr(local_files, "_buckets", set())
     if has_url:
-        local_drafts.refuse_beside(Mock())
+        local_files.refuse_beside(Mock())
     (tmp_path / "checkpoint").mkdir()
     (tmp_path / folder).mkdir()
     draft = tmp_path / folder / name

@@ -19,7 +19,7 @@ from rdzv_launcher.worker.buckets import scratch, transfers
 from rdzv_launcher.worker.buckets.claims import BucketClaims
 from rdzv_launcher.worker.buckets.objects import open_url
 from rdzv_launcher.worker.buckets.scratch import Scratch
-from rdzv_launcher.worker.checkpoints import checks, deleting, layout, local_drafts
+from rdzv_launcher.worker.checkpoints import checks, deleting, layout, local_files
 from rdzv_launcher.worker.checkpoints.layout import RANKS_DONE, Name
 from rdzv_launcher.worker.checkpoints.ranks import Ranks
 
@@ -50,7 +50,7 @@ class Bucket:
 
     def require_shared(self, ranks: Ranks) -> None:
         scratch.sweep()  # removes what killed workers have left on this host
-        local_drafts.refuse_beside(self)
+        local_files.refuse_beside(self)
         with self._warning_of_silence():
             checks.require_shared_bucket(self.root, ranks)
 
@@ -82,7 +82,7 @@ class Bucket:
         """An upload is durable when it returns."""
 
     def claim(self) -> None:
-        local_drafts.refuse_folder_named_as(self.root.url)
+        local_files.refuse_folder_named_as(self.root.url)
         claim.take(self._claims)
 
     def release(self) -> None:
@@ -128,6 +128,7 @@ class Bucket:
             self._part.log_if_full()
 
     def end_part(self, folder: Path, ranks: Ranks) -> None:
+        local_files.refuse_foreign_part(folder)
         for other in folder.parent.iterdir():
             if other != folder:
                 raise RuntimeError(

@@ -1,7 +1,8 @@
-"""Refuses a best model or a milestone that would stay on one host's disk, while the checkpoints go to a URL.
+"""Refuses saved work that would stay on one host's disk, while the checkpoints go to a URL.
 
-Many scripts for a folder write those under a random name with the suffix ``.draft``, and rename them. With a URL, that
-still works, and nobody notices the loss until the host is gone. Only an audit hook can see such a write.
+Many scripts for a folder write a best model or a milestone under a random name with the suffix ``.draft``, and rename
+it. Some libraries send the path of rank 0 to all ranks. With a URL, both still work, and nobody notices the loss until
+a restart. Only an audit hook can see such a write.
 """
 
 from __future__ import annotations
@@ -22,6 +23,8 @@ _DRAFT = re.compile(r"[0-9a-f]{32}\.draft")
 _LOCAL_DISKS = frozenset({"btrfs", "ext3", "ext4", "f2fs", "overlay", "tmpfs", "xfs", "zfs"})
 
 _buckets: weakref.WeakSet[object] = weakref.WeakSet()
+_new_parts: set[Path] = set()
+"""The folders that this process has created directly in a scratch folder."""
 
 
 def refuse_folder_named_as(url: str) -> None:
@@ -31,6 +34,18 @@ def refuse_folder_named_as(url: str) -> None:
         raise TrainingRefused(
             f"The local folder {folder} exists, so a script has used {url} as a path. Files in it do not reach the "
             "bucket. Write them with checkpoints.open(), and move that folder away."
+        )
+
+
+def refuse_foreign_part(own_part: Path) -> None:
+    """Raise if this rank has created the folder of another rank. That rank is on another host, and cannot upload it."""
+    parts = {part for part in _new_parts.copy() if part.name == own_part.name}
+    _new_parts.difference_update(parts)
+    if parts - {own_part}:
+        raise TrainingRefused(
+            "The function 'write' has saved into the folder of a rank on another host, so this rank's files would not "
+            "reach the bucket. Lightning Fabric does that with shards. Let each rank write into the folder that it "
+            "gets, as torch.distributed.checkpoint does, or use a shared folder instead of a URL."
         )
 
 
@@ -50,6 +65,10 @@ def _audit(event: str, arguments: tuple[Any, ...]) -> None:
         file, _, flags = arguments
         if flags & os.O_CREAT:
             _refuse_if_local_draft(file, remedy='Write it with checkpoints.open(NAME, "wb").')
+    elif event == "os.mkdir":
+        folder = Path(os.fsdecode(arguments[0]))
+        if folder.parent.parent.name.startswith(scratch.PREFIX) and not folder.exists():
+            _new_parts.add(folder)
     elif event == "shutil.copytree":
         _, target = arguments
         _refuse_if_local_draft(target, remedy='Copy it with checkpoints.copy_latest("milestones").')
