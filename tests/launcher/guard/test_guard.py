@@ -120,6 +120,25 @@ def test_a_running_save_finishes_before_the_worker_is_stopped(begin, tmp_path, h
 
 
 @pytest.mark.slow
+def test_a_save_that_is_between_two_files_at_the_kill_finishes(begin, tmp_path):
+    scene = begin("""
+say('ready', os.getpid()); wait_for('save')
+open('model', 'wb').write(bytes(2**20)); say('saved', os.getpid())
+wait_for('killed'); time.sleep(4)
+open('optimizer', 'wb').write(bytes(2**20))
+wait_for('never')""")
+    scene.let_guard_look(1)
+    (tmp_path / "save").touch()
+    scene.read("saved")
+
+    scene.launcher.process.kill()
+    (tmp_path / "killed").touch()
+
+    eventually("the worker's end", lambda: not processes.is_alive(scene.program), within=60)
+    assert (tmp_path / "optimizer").stat().st_size == 2**20
+
+
+@pytest.mark.slow
 def test_a_worker_that_saves_after_each_step_ends_between_two_saves(begin, tmp_path):
     scene = begin("""
 say('ready', os.getpid())

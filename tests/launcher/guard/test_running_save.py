@@ -7,7 +7,14 @@ import threading
 
 import pytest
 
-from rdzv_launcher.guard.running_save import BRIEF_SECONDS, GAP_SECONDS, LONGEST_SECONDS, STALL_SECONDS, RunningSave
+from rdzv_launcher.guard.running_save import (
+    BRIEF_SECONDS,
+    GAP_SECONDS,
+    LONGEST_SECONDS,
+    PAUSE_SECONDS,
+    STALL_SECONDS,
+    RunningSave,
+)
 from rdzv_launcher.proc.traffic import Connections, kernel_lists_connections
 
 MEGABYTE = "bytes(2**20)"
@@ -57,6 +64,20 @@ def test_only_a_save_holds_the_guard_back(start_process, before, after, now, is_
 
     process.do(after)
     assert is_over_at(save, process, now) is is_over
+
+
+def test_the_pauses_between_large_files_are_limited_in_total(start_process):
+    process = start_process()
+    save = watch(process)
+
+    for number in range(3):
+        began_at = number * 0.4 * PAUSE_SECONDS
+        process.do(OPEN)
+        assert not is_over_at(save, process, began_at)
+        process.do(f"file.write({MEGABYTE})")
+        assert not is_over_at(save, process, began_at)
+        process.do("file.close()")
+        assert is_over_at(save, process, began_at + 0.4 * PAUSE_SECONDS) is (number == 2)
 
 
 def test_a_save_may_stall_with_its_file_open_but_not_for_ever(start_process):

@@ -20,6 +20,10 @@ LONGEST_SECONDS = 300.0
 GAP_SECONDS = 1.5
 """A save is over when it has shown no sign for so long."""
 
+PAUSE_SECONDS = 10.0
+"""After a large write, the gaps may add up to this, as when a script gathers its optimizer's state between two files.
+It is a total, or a job that saves every few seconds would train on."""
+
 BRIEF_SECONDS = 5.0
 """For so long, written bytes show a save although no file was seen open. Later they do not: a job that saves after
 each step would train on."""
@@ -37,10 +41,13 @@ class _OpenFile:
 
 
 class RunningSave:
-    """Watches the processes of all workers of a node, from ``now`` on."""
+    """Watches the processes of all workers of a node, from ``now`` on. They may have written much just before."""
 
-    def __init__(self, now: float) -> None:
+    def __init__(self, now: float, *, has_written: bool = False) -> None:
         self._began_at = now
+        self._looked_at = now
+        self._has_written = has_written
+        self._paused_seconds = 0.0
         self._seen_at = now
         self._is_first_look = True
         self._files: dict[tuple[int, str], _OpenFile] = {}
@@ -52,7 +59,10 @@ class RunningSave:
 
     def is_over(self, now: float) -> bool:
         """Whether the save has ended, or has had its time. That is also true if there was none."""
-        return now >= min(self._seen_at + GAP_SECONDS, self._began_at + LONGEST_SECONDS)
+        if now >= self._began_at + LONGEST_SECONDS:
+            return True
+        may_go_on = self._has_written and self._paused_seconds < PAUSE_SECONDS
+        return not may_go_on and now >= self._seen_at + GAP_SECONDS
 
     def look(self, pids: Collection[int], programs: Collection[int], now: float, connections: Connections) -> None:
         """Look for signs of a save in ``pids``. ``programs`` are those of them that may train."""
@@ -64,6 +74,9 @@ class RunningSave:
         self._is_first_look = False
         if any(signs):
             self.note_sign(now)
+        elif self._has_written:
+            self._paused_seconds += now - self._looked_at
+        self._looked_at = now
 
     def note_sign(self, now: float) -> None:
         """The save still runs."""
@@ -80,6 +93,7 @@ class RunningSave:
                     known = _OpenFile(position=file.position, grew_at=None if self._is_first_look else now)
                 elif abs(file.position - known.position) >= MANY_BYTES:
                     known = _OpenFile(position=file.position, grew_at=now)
+                    self._has_written = True
                 self._files[pid, file.path] = known
 
         growth_times = (file.grew_at for file in self._files.values() if file.grew_at is not None)
@@ -91,7 +105,9 @@ class RunningSave:
             return any(is_sending_file(pid, thread=pid) for pid in programs)
 
         self._main_threads.look(programs, now)
-        return self._main_threads.seen_saving_at == now
+        is_saving = self._main_threads.seen_saving_at == now
+        self._has_written = self._has_written or is_saving
+        return is_saving
 
     def _look_at_traffic(self, pids: Collection[int], connections: Connections) -> bool:
         """Return whether the processes upload. In collectives, they receive about as much as they send."""
