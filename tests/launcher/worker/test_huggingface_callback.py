@@ -5,6 +5,7 @@ from __future__ import annotations
 import errno
 import json
 import os
+from contextlib import nullcontext
 from itertools import count
 from pathlib import Path
 from types import SimpleNamespace
@@ -39,6 +40,7 @@ RANK_0 = {"should_save": True, "local_process_index": 0, "process_index": 0}
 NEIGHBOUR = {"should_save": False, "local_process_index": 1}
 OTHER_HOST = {"should_save": False, "local_process_index": 0}
 DEFAULTS = {
+    "auto_find_batch_size": False,
     "process_index": 1,
     "world_size": 1,
     "save_only_model": False,
@@ -248,6 +250,18 @@ def test_a_training_that_starts_over_is_refused_and_changes_nothing(trainer, bef
         trainer.send("on_train_begin", 0)
 
     assert trainer.folders() == before
+
+
+@pytest.mark.parametrize(("searches", "has_ended"), [(True, False), (True, True), (False, False)])
+def test_only_the_trainers_own_retry_with_a_smaller_batch_may_start_over(trainer, searches, has_ended):
+    settings = RANK_0 | {"auto_find_batch_size": searches}
+    trainer.send("on_train_begin", 0, settings)
+    trainer.create({10: MARKED})
+    if has_ended:
+        trainer.send("on_train_end", 10, settings)
+
+    with nullcontext() if searches and not has_ended else pytest.raises(TrainingRefused):
+        trainer.send("on_train_begin", 0, settings)
 
 
 @pytest.mark.parametrize("rank", [RANK_0, OTHER_HOST])

@@ -48,10 +48,12 @@ class Launcher:
         self.answer = answer
 
     def play(self, story: str) -> None:
-        """``|`` begins a round, ``a:0`` begins a training in the folder ``a`` after step 0, and ``10`` saves."""
+        """``|`` is a new round, ``a:0`` a training in the folder ``a`` after step 0, ``10`` a save, ``.`` the end."""
         for word in story.split():
             if word == "|":
                 self.begin_round()
+            elif word == ".":
+                saved_work.finish(Path(self._folder))
             elif ":" in word:
                 self._folder, step = word.split(":")
                 saved_work.begin(Path(self._folder), int(step))
@@ -93,6 +95,8 @@ def saved_elsewhere() -> SavedWork:
         pytest.param("| a:0 10 20 | a:20", "a:0", id="the last round has not saved"),
         pytest.param("| a:0 10 20 |", "a:0", id="the last round has not begun to train"),
         pytest.param("| a:0 10 b:0 10", "b:0", id="the second phase starts over"),
+        pytest.param("| a:0 10 . 20", "a:0", id="it has trained on after its end"),
+        pytest.param("| a:0 10 . a:10", "a:0", id="a second fit has begun"),
     ],
 )
 def test_a_restart_without_any_save_of_its_job_is_refused(launcher: Launcher, before: str, restart: str):
@@ -117,6 +121,7 @@ def test_a_restart_without_any_save_of_its_job_is_refused(launcher: Launcher, be
         pytest.param("| a:0 10 20 a:0", 0, id="a second training follows in the same round"),
         pytest.param("| a:0 10 20 a:20 30 40 | a:20", 20, id="it goes back to the end of its first fit"),
         pytest.param("| a:0 10 b:0 10 | a:0 10 b:0", 0, id="the script repeats all its folds"),
+        pytest.param("| a:0 10 20 . | | a:0", 0, id="a sweep has deleted the checkpoints of its last trial"),
     ],
 )
 def test_a_healthy_job_goes_on_and_reports_where_it_has_begun(launcher: Launcher, story: str, step: int):

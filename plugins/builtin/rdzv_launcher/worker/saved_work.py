@@ -61,28 +61,48 @@ def note(folder: Path | BucketPath, step: int) -> None:
 
     A save counts only in the folder of the last :func:`begin`, because a restart resumes from there.
     """
-    if not _trainings:  # as without our launcher
+    current = _find_current(folder)
+    if current is None:
         return
-    path, real_path = _list_names(folder)
-    training = _trainings.get(path) or _trainings.get(real_path)
-    if training is None:
-        return
-
-    memory, checksum = training
-    known = memory.read_current()
-    if known is None or known.folder_checksum != checksum:
-        return
+    memory, known = current
 
     # A trainer may write several files for one step.
     count = known.save_count if step == known.step else known.save_count + 1
     host = _name_host(memory.address)
-    memory.write_current(replace(known, step=int(step), save_count=count, saved_at=time.time(), host=host))
+    saved = replace(known, step=int(step), save_count=count, saved_at=time.time(), host=host, has_finished=False)
+    memory.write_current(saved)
+
+
+def finish(folder: Path | BucketPath) -> None:
+    """On rank 0: the training in this folder has ended without an error."""
+    if current := _find_current(folder):
+        memory, known = current
+        memory.write_current(replace(known, has_finished=True))
+
+
+def _find_current(folder: Path | BucketPath) -> tuple[SavesMemory, SavedWork] | None:
+    """Return the memory and its content, if the last :func:`begin` was for this folder."""
+    if not _trainings:  # as without our launcher
+        return None
+    path, real_path = _list_names(folder)
+    training = _trainings.get(path) or _trainings.get(real_path)
+    if training is None:
+        return None
+
+    memory, checksum = training
+    known = memory.read_current()
+    if known is None or known.folder_checksum != checksum:
+        return None
+    return memory, known
 
 
 def loses_all_saves(known: SavedWork, start: SavedWork) -> bool:
     """Whether a restart at ``start`` has none of the progress that its job is ``known`` to have saved."""
     if start.folder_checksum != known.folder_checksum:
         return False  # another phase of the script has its own steps
+
+    if known.has_finished:
+        return False  # a sweep may delete the checkpoints of one trial, and begin the next in the same folder
 
     has_saved_progress = known.step > known.first_step
     if not has_saved_progress:
@@ -102,7 +122,7 @@ def _continue_from(known: SavedWork | None, start: SavedWork) -> SavedWork:
     if known is None or known.folder_checksum != start.folder_checksum:
         return start
     if start.step == known.step:  # keep when and where that step was saved
-        return known
+        return replace(known, has_finished=False)
     return replace(start, first_step=min(start.step, known.first_step), save_count=known.save_count)
 
 

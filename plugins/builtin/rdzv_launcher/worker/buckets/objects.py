@@ -47,9 +47,7 @@ def open_url(url: str) -> BucketPath:
         raise ValueError(f"'folder' must be a path, or a URL that begins with one of {schemes}.")
     has_password = "@" in rest.partition(":")[2]
     if has_password or "?" in rest or "#" in rest or "::" in rest:
-        raise ValueError(
-            f"The URL must have no password, and no ?, # or ::. {package} finds its own credentials."
-        )
+        raise ValueError(f"The URL must have no password, and no ?, # or ::. {package} finds its own credentials.")
 
     rest = rest.rstrip("/")
     if _PATTERN.search(rest) or {"", ".", ".."}.intersection(rest.split("/")):

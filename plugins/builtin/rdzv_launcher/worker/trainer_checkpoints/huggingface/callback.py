@@ -34,6 +34,9 @@ class AtomicCheckpoints(TrainerCallback):  # type: ignore[misc] # Transformers h
     All ranks need this callback. List it after any callback that adds files to a checkpoint.
     """
 
+    _has_begun = False
+    """A training has passed the checks, and has not ended."""
+
     def on_init_end(self, *_: Any, **__: Any) -> None:
         """Repair the trainer's loads."""
         repair_loads()
@@ -59,8 +62,11 @@ class AtomicCheckpoints(TrainerCallback):  # type: ignore[misc] # Transformers h
         step = torch.tensor([state.global_step], device=args.device)
         starts.require_same_step(lambda: calling_trainer().accelerator.gather(step).tolist())
 
-        if state.global_step == 0:  # so no job that resumes is stranded
+        # With auto_find_batch_size, the trainer begins again by itself when it runs out of memory.
+        is_retry = self._has_begun and args.auto_find_batch_size
+        if state.global_step == 0 and not is_retry:  # only at step 0, so that no job that resumes is stranded
             _require_new_start(args, choice)
+        self._has_begun = True
         if args.process_index == 0:
             saved_work.begin(folder, state.global_step)
             if args.save_strategy != "no":
@@ -91,6 +97,8 @@ class AtomicCheckpoints(TrainerCallback):  # type: ignore[misc] # Transformers h
         """Take the repair off the trainer, which has loaded its best model by now. Leave the folder to other jobs."""
         restore_loads()
         release(Path(args.output_dir))
+        saved_work.finish(Path(args.output_dir))
+        self._has_begun = False
 
     def _mark_save_at_sigterm(self, args: Any, state: Any, control: Any, *_: Any, **__: Any) -> None:
         """If the trainer has just saved at SIGTERM, by ``enable_jit_checkpoint``, mark that checkpoint as complete.
