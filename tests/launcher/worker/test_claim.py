@@ -244,7 +244,7 @@ def test_a_requeue_trains_as_soon_as_the_old_job_ends_or_freezes(start, folder, 
     end(old)
 
     assert requeued.answer() == "trained"
-    assert [claim._job_of(path) for path in claims_in(folder)] == ["requeued"], "its restarts need not wait again"
+    assert [claim._job_of(path.name) for path in claims_in(folder)] == ["requeued"], "its restarts need not wait again"
 
 
 @pytest.mark.slow
