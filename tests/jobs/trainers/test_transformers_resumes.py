@@ -105,6 +105,7 @@ TWO_RANKS = (
     else {
         "two ranks": (PATIENT | {"model": "experts", "noise": True, "ours": "rendezvous"}, [{"kill": 7}, {}, {}]),
         "two ranks by epochs": (BY_EPOCHS, [{"kill": 4}, {}]),
+        "a batch sampler with an epoch": ({"train_sampling_strategy": "batch_rebalance", "max_steps": 8}, KILLED),
     }
 )
 MIXED = {} if IS_OLDEST else {"mixed": (BY_EPOCHS | {"max_steps": 6, "ours by rank": ["quiet", "none"]}, AFTER_THE_END)}

@@ -32,6 +32,8 @@ def repair_fetches(trainer: Any, loader: Any) -> None:
     checkpoint = internals.resumed_checkpoint()
     order = orders.keep_order(loader)
     resumes_within_epoch = checkpoint is not None and trainer.state.epoch % 1 != 0
+    if resumes_within_epoch:
+        orders.restore_epoch(loader, int(trainer.state.epoch))
     if order is not None and resumes_within_epoch:
         before_draw = _read_entries(trainer.args, checkpoint).get(_BEFORE_DRAW)
         if before_draw is not None:

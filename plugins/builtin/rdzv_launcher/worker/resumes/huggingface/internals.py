@@ -114,6 +114,11 @@ def find_batch_sampler(loader: Any) -> Any:
     return getattr(sampler, "batch_sampler", sampler)
 
 
+def tells_batch_samplers_their_epoch() -> bool:
+    """Whether the trainer reaches through the wrapper of Accelerate. It does since it has a sampler that needs that."""
+    return hasattr(import_module("transformers.trainer_pt_utils"), "BatchRebalanceSampler")
+
+
 def keeps_evaluation_loader(trainer: Any, loader: Any) -> bool:
     """Whether the trainer uses this very loader for its later evaluations too."""
     return any(loader is kept for kept in getattr(trainer, "_eval_dataloaders", {}).values())

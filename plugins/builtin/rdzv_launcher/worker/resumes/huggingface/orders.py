@@ -48,6 +48,13 @@ class KeptOrder:
         return iter(order)
 
 
+def restore_epoch(loader: Any, epoch: int) -> None:
+    """Tell a batch sampler the resumed epoch. The trainer misses it behind the wrapper that skips the first batches."""
+    batches = internals.find_batch_sampler(loader)
+    if hasattr(batches, "set_epoch") and internals.tells_batch_samplers_their_epoch():
+        batches.set_epoch(epoch)
+
+
 def keep_order(loader: Any) -> KeptOrder | None:
     """Put a :class:`KeptOrder` into the loader; None if its sampler is of another kind."""
     batches = internals.find_batch_sampler(loader)
