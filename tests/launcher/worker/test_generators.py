@@ -10,6 +10,7 @@ import time
 from concurrent.futures import ThreadPoolExecutor, wait
 from datetime import timedelta
 from types import SimpleNamespace
+from unittest.mock import Mock
 
 import numpy as np
 import pytest
@@ -247,6 +248,14 @@ def test_saves_on_rank_0_alone_warn_once_and_wait_long_only_after_a_success(stor
     [warning] = caplog.messages
     assert "step 1 " in warning
     assert "rank 1 has not sent its own in 10 s" in warning
+
+
+def test_with_a_barrier_a_slow_rank_is_awaited_and_a_dead_one_fails_the_save(store):
+    first, second = start(store, 2)
+    assert first.gather("fast", 5, barrier=lambda: second.gather("slow", 5)) == ["fast", "slow"]
+
+    with pytest.raises(RuntimeError, match="closed by peer"):
+        first.gather("alone", 6, barrier=Mock(side_effect=RuntimeError("Connection closed by peer")))
 
 
 def test_a_save_goes_on_without_the_store(caplog, monkeypatch):

@@ -9,6 +9,8 @@ import sys
 import time
 import zlib
 from collections import Counter
+from collections.abc import Callable
+from contextlib import suppress
 from typing import Any
 
 import torch
@@ -65,7 +67,7 @@ def _from_hex(text: str) -> torch.Tensor:
 class Exchange:
     """Passes a text from each rank to rank 0 at a save, through torch's store.
 
-    It makes no collective, so a save on rank 0 alone cannot hang. Each rank has one key for its text, and puts a
+    It needs no collective, so a save on rank 0 alone cannot hang. Each rank has one key for its text, and puts a
     *label* before the text that names the save. Rank 0 takes only texts with the label of its own save.
     The label is followed by the number of further parts, each of which has a key until rank 0 has fetched it.
 
@@ -90,19 +92,27 @@ class Exchange:
         self._number = self._count_exchanges(rank, add=1)
         """Tells this exchange from the earlier and later ones of its rank."""
 
-    def gather(self, text: str, step: int) -> list[str] | None:
-        """On rank 0, return the texts of all ranks, by rank; None if one is missing. Other ranks return None at once.
+    def gather(self, text: str, step: int, barrier: Callable[[], object] | None = None) -> list[str] | None:
+        """On rank 0, return the texts of all ranks, by rank; None if one is missing. Other ranks return None.
 
         A barrier must separate two saves. Equal texts are one object, so that a pickle contains them once.
+
+        Pass a ``barrier`` if all ranks are known to save. A rank that has died then fails the save, and a restart takes
+        the last whole checkpoint. A slow rank is awaited.
         """
         if not self._other_ranks:
             return [text]
 
         self._saves[step] += 1
-        try:
-            if self._rank != 0:
+        if self._rank != 0:
+            with suppress(RuntimeError):  # rank 0 warns of it
                 self._send(text, step)
-                return None
+        if barrier is not None:
+            barrier()
+        if self._rank != 0:
+            return None
+
+        try:
             received = self._receive(step)
         except RuntimeError as error:  # without its store, the job needs this checkpoint all the more
             self._give_up(step, f"torch's store has failed ({error})")
@@ -179,7 +189,7 @@ class Exchange:
 
     def _give_up(self, step: int, reason: str) -> None:
         self._wait = _SHORT_WAIT
-        if self._rank == 0 and not self._has_warned:
+        if not self._has_warned:
             self._has_warned = True
             warn(
                 f"A resume from the checkpoint of step {step:,} will draw other random numbers. The checkpoint lacks "

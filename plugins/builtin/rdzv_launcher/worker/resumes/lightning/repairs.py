@@ -153,6 +153,7 @@ class Repairs:
         is_within_step = trainer.global_step == self._step and not self._is_settled
         position, repeated_batch_count = self._positions.read(is_within_step=is_within_step)
         scalars = {name: value for name, value in loop.metrics.items() if torch.is_tensor(value) and value.numel() == 1}
+        barrier = trainer.strategy.barrier if self._saves.is_saving else None
         return replace(
             entry,
             is_settled=self._is_settled,
@@ -163,7 +164,7 @@ class Repairs:
             seed=os.getenv("PL_GLOBAL_SEED"),
             data_lengths=[loaders.count_samples(loader) for loader in loop.loaders],
             repeated_batch_count=repeated_batch_count,
-            positions=self._exchange.gather(position.as_text(), trainer.global_step) or [],
+            positions=self._exchange.gather(position.as_text(), trainer.global_step, barrier) or [],
         ).stored()
 
     def _wrap(self, method: Method, wrapper: Call) -> None:

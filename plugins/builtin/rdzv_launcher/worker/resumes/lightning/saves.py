@@ -41,6 +41,12 @@ class LateSaves:
         self._requests: list[_Request] = []
         self._own_save: Callable[[], None] | None = None
         self._writing_saver: Any = None
+        self._is_in_own_save = False
+
+    @property
+    def is_saving(self) -> bool:
+        """Whether one of these saves is running. Unlike a save of the script's own, it runs on all ranks."""
+        return self._is_in_own_save or self._writing_saver is not None
 
     def intercept(self, wrappers: Wrappers) -> None:
         """From now on, take the requests of the savers."""
@@ -63,7 +69,11 @@ class LateSaves:
 
         own_save, self._own_save = self._own_save, None
         if own_save is not None:
-            own_save()
+            self._is_in_own_save = True
+            try:
+                own_save()
+            finally:
+                self._is_in_own_save = False
 
     def may_save_without_validation(self) -> bool:
         """Whether a saver that cannot wait may save between two batches of the next step, by its own interval."""
