@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Callable
 from dataclasses import dataclass
 from enum import Enum
 from operator import attrgetter
+from traceback import walk_stack
 from typing import Any
 
 
@@ -172,6 +174,15 @@ def _find_place(epochs: dict[str, int], batches: dict[str, int], validation: dic
     if batches["ready"] == 0 or is_within_batch or is_within_validation:
         return None
     return Place.AFTER_BATCH if batches["completed"] == batches["ready"] else Place.IN_BATCH_END
+
+
+def find_weights_only() -> bool | None:
+    """Find on the stack what the script has passed to ``fit()``. Lightning 2.5 lacks that argument, and loads all."""
+    for frame, _ in walk_stack(sys._getframe(1)):
+        if frame.f_code.co_name == "_fit_impl":
+            weights_only: bool | None = frame.f_locals.get("weights_only", False)
+            return weights_only
+    return None
 
 
 def mark_as_end_of_batch(checkpoint: dict[str, Any]) -> None:
