@@ -66,18 +66,17 @@ def test_only_a_save_holds_the_guard_back(start_process, before, after, now, is_
     assert is_over_at(save, process, now) is is_over
 
 
-def test_the_pauses_between_large_files_are_limited_in_total(start_process):
+def test_the_time_for_pauses_between_large_files_counts_from_the_first(start_process):
     process = start_process()
     save = watch(process)
 
-    for number in range(3):
-        began_at = number * 0.4 * PAUSE_SECONDS
+    for began_at, is_over in ((0.0, False), (0.6 * PAUSE_SECONDS, False), (PAUSE_SECONDS, True)):
         process.do(OPEN)
         assert not is_over_at(save, process, began_at)
         process.do(f"file.write({MEGABYTE})")
         assert not is_over_at(save, process, began_at)
         process.do("file.close()")
-        assert is_over_at(save, process, began_at + 0.4 * PAUSE_SECONDS) is (number == 2)
+        assert is_over_at(save, process, began_at + GAP_SECONDS) is is_over
 
 
 def test_a_save_may_stall_with_its_file_open_but_not_for_ever(start_process):

@@ -5,6 +5,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Collection
 from dataclasses import dataclass
 
@@ -21,8 +22,8 @@ GAP_SECONDS = 1.5
 """A save is over when it has shown no sign for so long."""
 
 PAUSE_SECONDS = 10.0
-"""After a large write, the gaps may add up to this, as when a script gathers its optimizer's state between two files.
-It is a total, or a job that saves every few seconds would train on."""
+"""After a large write, a save may pause for so long, as when a script gathers its optimizer's state between two files.
+It counts from the first pause, or a job that saves every few seconds would train on."""
 
 BRIEF_SECONDS = 5.0
 """For so long, written bytes show a save although no file was seen open. Later they do not: a job that saves after
@@ -45,9 +46,8 @@ class RunningSave:
 
     def __init__(self, now: float, *, has_written: bool = False) -> None:
         self._began_at = now
-        self._looked_at = now
         self._has_written = has_written
-        self._paused_seconds = 0.0
+        self._first_pause_at = math.inf
         self._seen_at = now
         self._is_first_look = True
         self._files: dict[tuple[int, str], _OpenFile] = {}
@@ -61,7 +61,7 @@ class RunningSave:
         """Whether the save has ended, or has had its time. That is also true if there was none."""
         if now >= self._began_at + LONGEST_SECONDS:
             return True
-        may_go_on = self._has_written and self._paused_seconds < PAUSE_SECONDS
+        may_go_on = self._has_written and now < self._first_pause_at + PAUSE_SECONDS
         return not may_go_on and now >= self._seen_at + GAP_SECONDS
 
     def look(self, pids: Collection[int], programs: Collection[int], now: float, connections: Connections) -> None:
@@ -75,8 +75,7 @@ class RunningSave:
         if any(signs):
             self.note_sign(now)
         elif self._has_written:
-            self._paused_seconds += now - self._looked_at
-        self._looked_at = now
+            self._first_pause_at = min(self._first_pause_at, now)
 
     def note_sign(self, now: float) -> None:
         """The save still runs."""
