@@ -18,9 +18,9 @@ git ls-files -z --cached --others --exclude-standard | tar -c --null --ignore-fa
 cd "$copy"
 git reset -q
 git add --all
-if [ -z "${PYTHON:-}" ] && /usr/bin/python3.11 -c 'import ensurepip' 2>/dev/null; then
-    export PYTHON=/usr/bin/python3.11 # the one on PATH may be in root's home
-fi
+# The Python on PATH may be a link in root's home, which another user cannot follow.
+PYTHON=$("${PYTHON:-python$(cat .python-version)}" -c 'import os, sys; print(os.path.realpath(sys.executable))')
+export PYTHON
 # Install now, because the proxy below leads nowhere. With hard links, chown would also give uv's cache away.
 UV_LINK_MODE=copy make venv servers "$@"
 
@@ -29,7 +29,7 @@ if [ "$(id -u)" = 0 ]; then
     as_user="setpriv --reuid=nobody --regid=$(id -g nobody) --clear-groups env USER=nobody LOGNAME=nobody"
     chown -R nobody: "$home"
     if ! $as_user .venv/bin/python -c ''; then
-        echo "cluster_shell: only root can run this Python. Choose another with PYTHON=/usr/bin/python3." >&2
+        echo "cluster_shell: only root can run this Python. Choose another with PYTHON=/path/to/python3." >&2
         exit 1
     fi
 fi

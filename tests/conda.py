@@ -1,7 +1,6 @@
 """The programs from conda-forge.
 
-A test that uses a server of ``requirements/conda.txt`` or ``buckets.txt`` is marked ``needs_conda(NAME)``. A test that
-uses ``requirements/pythons.txt`` is marked ``needs_pythons``.
+A test that uses a server of ``requirements/conda.txt`` or ``buckets.txt`` is marked ``needs_conda(NAME)``.
 """
 
 from __future__ import annotations

@@ -20,8 +20,8 @@ jobs:
           persist-credentials: false
       - uses: actions/setup-python@v6
         with:
-          python-version: "3.11"
-      - run: make docs PYTHON=python TORCH=no
+          python-version-file: .python-version
+      - run: make docs TORCH=no
       - uses: actions/upload-pages-artifact@v5
         with:
           path: build/site

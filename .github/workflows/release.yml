@@ -30,10 +30,10 @@ jobs:
           persist-credentials: false
       - uses: actions/setup-python@v6
         with:
-          python-version: "3.11"
+          python-version-file: .python-version
       # As root, for the jobs in network namespaces. Further servers need conda, which images after 24.04 lack.
       - run: sudo git config --system --add safe.directory "$GITHUB_WORKSPACE"
-      - run: sudo env "PATH=$PATH:$CONDA/bin" make ${{ matrix.verb }} PYTHON=python TORCH=yes ARGS=--require-needs
+      - run: sudo env "PATH=$PATH:$CONDA/bin" make ${{ matrix.verb }} ARGS=--require-needs
 
   build:
     runs-on: ubuntu-24.04
@@ -47,7 +47,7 @@ jobs:
           persist-credentials: false
       - uses: actions/setup-python@v6
         with:
-          python-version: "3.11"
+          python-version-file: .python-version
       - run: make dist REPOSITORY="$GITHUB_SERVER_URL/$GITHUB_REPOSITORY"
       - name: Check that each distribution has the version of the tag, and list them
         id: list

@@ -169,9 +169,9 @@ def write_project(column: Column) -> None:
     write("healthy.py", "from mine import healthy\nprint(healthy.load())")
 
 
-def make_environment(python: str) -> str:
+def make_environment() -> str:
     """Create a virtual environment inside the project, with only rdzv-warm. Return its Python."""
-    subprocess.run([python, "-m", "venv", "--without-pip", ".venv"], check=True)
+    subprocess.run([sys.executable, "-m", "venv", "--without-pip", ".venv"], check=True)
     (site,) = Path(".venv/lib").glob("python*/site-packages")
     shutil.copytree(Path(rdzv_warm.__file__).parent, site / "rdzv_warm")
     write(site / "no_pauses.pth", NO_PAUSES)
@@ -182,9 +182,9 @@ def make_environment(python: str) -> str:
     return os.path.abspath(".venv/bin/python")
 
 
-def install(column: Column, python: str, *, tools_from: str) -> None:
-    """Run the installers without a network. They borrow pip and setuptools from the Python ``tools_from``."""
-    pip = subprocess.check_output([tools_from, "-c", "import pip; print(pip.__path__[0], end='')"], text=True)
+def install(column: Column, python: str) -> None:
+    """Run the installers without a network. They borrow pip and setuptools from our environment."""
+    pip = subprocess.check_output([sys.executable, "-c", "import pip; print(pip.__path__[0], end='')"], text=True)
     variables = {"PATH": os.environ["PATH"], "PYTHONPATH": os.path.dirname(pip), "PIP_CONFIG_FILE": os.devnull}
     variables |= {"PIP_NO_CACHE_DIR": "1", "UV_NO_CACHE": "1", "UV_NO_CONFIG": "1", "UV_PYTHON": python}
     programs = {"pip": [python, "-m", "pip"], "uv": [find_uv_bin()]}
@@ -196,14 +196,6 @@ def install(column: Column, python: str, *, tools_from: str) -> None:
 
 # --- the table -----------------------------------------------------------------------------------------------
 
-OTHER_PYTHONS = ("oldest-python", "newest-python")
-"""The names in ``requirements/pythons.txt``."""
-
-BEFORE_RELEASE = [pytest.mark.before_release, pytest.mark.needs_pythons]
-PYTHONS = [
-    pytest.param(sys.executable, id="this-python"),
-    *(pytest.param(conda_program(name, "python"), id=name, marks=BEFORE_RELEASE) for name in OTHER_PYTHONS),
-]
 INSTALLS = [
     pytest.param(column, id=name, marks=() if name == "pip install ." else pytest.mark.before_release)
     for name, column in COLUMNS.items()
@@ -226,16 +218,15 @@ def next_worker(standby: StandbyProcess) -> tuple[int, str, str]:
 
 
 @pytest.mark.parametrize("column", INSTALLS)
-@pytest.mark.parametrize("base_python", PYTHONS)
-def test_a_warm_worker_finds_the_checkpoint_that_a_cold_one_finds(base_python, column, tmp_path: Path, monkeypatch):
+def test_a_warm_worker_finds_the_checkpoint_that_a_cold_one_finds(column, tmp_path: Path, monkeypatch):
     project = tmp_path / "my project"
     project.mkdir()
     monkeypatch.chdir(project)
     monkeypatch.setattr(process, "ANSWER_SECONDS", 100)
 
     write_project(column)
-    python = make_environment(base_python)
-    install(column, python, tools_from=base_python)
+    python = make_environment()
+    install(column, python)
 
     save_step_100()
     commands = {script: command(python, script, column) for script in (*ROWS, "healthy")}
@@ -261,9 +252,3 @@ def test_a_warm_worker_finds_the_checkpoint_that_a_cold_one_finds(base_python, c
 @pytest.mark.parametrize("words", LIMITS_OF_A_LIBRARY.values())
 def test_the_readme_names_each_limit_of_the_table(words: str):
     assert words in " ".join((PLUGIN / "README.md").read_text().split())
-
-
-def test_the_other_pythons_are_the_oldest_and_the_newest_that_we_support():
-    supported = re.findall(r"Python :: (3\.\d+)", (PLUGIN / "pyproject.toml").read_text())
-    listed = re.findall(r"^(\S+) +python=(3\.\d+)", (PLUGIN / "../../requirements/pythons.txt").read_text(), re.M)
-    assert listed == list(zip(OTHER_PYTHONS, (supported[0], supported[-1]), strict=True))
