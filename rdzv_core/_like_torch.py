@@ -4,13 +4,13 @@ from __future__ import annotations
 
 from abc import ABC
 from dataclasses import fields
-from importlib import import_module
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
+
+# Lazy, because the registry imports ``api``.
+lazy from rdzv_core.registry import RendezvousHandlerRegistry as RendezvousHandlerRegistry
+lazy from rdzv_core.registry import rendezvous_handler_registry as rendezvous_handler_registry
 
 if TYPE_CHECKING:
-    from rdzv_core.registry import RendezvousHandlerRegistry as RendezvousHandlerRegistry
-    from rdzv_core.registry import rendezvous_handler_registry as rendezvous_handler_registry
-
     # For type checkers, two of our classes derive from torch's, so that a WorkerSpec takes our handlers.
     # This project's own check skips torch, and an unknown base class would hide mistakes from it. So:
     # * Our mypy takes _SKIPS_TORCH as true (see pyproject.toml), and gets the plain classes of the second branch.
@@ -27,19 +27,10 @@ else:
     HandlerBase = ABC
     InfoBase = object
 
-__all__ = ["HandlerBase", "InfoBase", "fields_as_properties", "forward_to_registry", "replace_none_with_defaults"]
-
-Class = TypeVar("Class", bound=type[Any])
+__all__ = ["HandlerBase", "InfoBase", "fields_as_properties", "replace_none_with_defaults"]
 
 
-def forward_to_registry(name: str) -> Any:
-    """The ``__getattr__`` of ``rdzv_core.api``. It imports the registry late, because the registry imports ``api``."""
-    if name not in ("RendezvousHandlerRegistry", "rendezvous_handler_registry"):
-        raise AttributeError(f"module 'rdzv_core.api' has no attribute {name!r}")
-    return getattr(import_module("rdzv_core.registry"), name)
-
-
-def fields_as_properties(cls: Class) -> Class:
+def fields_as_properties[Class: type[Any]](cls: Class) -> Class:
     """Turn each field ``x`` of a frozen dataclass into a property that reads ``_x``, as torch's subclasses expect."""
     for field in fields(cls):
         setattr(cls, field.name, _property_for(f"_{field.name}"))

@@ -25,7 +25,7 @@ SHOWN_AS_THEY_ARE = (".md", ".png", ".svg", ".css")
 RELATIVE_TARGET = re.compile(r"(?<=\]\()(?![a-z]+:)[^)#\s]+")
 FOREIGN_RESOURCE = re.compile(r"""<(?:link\b[^>]*\bhref|\w+\b[^>]*\bsrc)=["']((?:https?:)?//[^"']*)""")
 NOT_SEARCHED = "---\nsearch:\n  exclude: true\n---\n"
-MERMAID_VERSION = "11.12.0"
+MERMAID_VERSION = "12.4.0"
 MERMAID_SCRIPT = "assets/javascripts/mermaid.js"
 DIAGRAM = '<pre class="mermaid">'
 

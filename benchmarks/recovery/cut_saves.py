@@ -54,7 +54,7 @@ def is_newest_folder_readable(folder: Path) -> bool:
     newest = max(folder.glob("checkpoints/checkpoint-*"), key=lambda path: int(path.name.removeprefix("checkpoint-")))
     try:
         json.loads((newest / "trainer_state.json").read_text())
-    except (FileNotFoundError, ValueError):
+    except FileNotFoundError, ValueError:
         return False
     return (newest / "model.safetensors").exists() and zipfile.is_zipfile(newest / "optimizer.pt")
 

@@ -4,9 +4,6 @@ from __future__ import annotations
 
 import statistics
 from collections.abc import Callable, Mapping, Sequence
-from typing import TypeVar
-
-Runs = TypeVar("Runs")
 
 
 def median_and_range(values: Sequence[float], form: str = ".1f") -> str:
@@ -15,7 +12,7 @@ def median_and_range(values: Sequence[float], form: str = ".1f") -> str:
     return f"{statistics.median(values):{form}} ({min(values):{form}} to {max(values):{form}})"
 
 
-def print_table(title: str, rows: Mapping[str, Mapping[str, Runs]], describe: Callable[[Runs], object]) -> None:
+def print_table[Runs](title: str, rows: Mapping[str, Mapping[str, Runs]], describe: Callable[[Runs], object]) -> None:
     """Print what ``describe`` says of the runs in each row and column."""
     columns = next(iter(rows.values()))
     print(f"| {title} |", " | ".join(columns), "|")

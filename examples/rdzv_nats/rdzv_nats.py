@@ -150,7 +150,7 @@ class NatsBackend(KeyValueBackend):
             await asyncio.wait_for(self._connect(), self.request_timeout)
             maybe_applied = True  # from here on, a write may reach the server even if the call fails
             return await method(self, *args)
-        except (Error, OSError, asyncio.TimeoutError) as error:
+        except (Error, OSError) as error:
             raise RendezvousConnectionError(
                 f"Cannot use NATS at {self.endpoint} for run {self.run_id!r}: {str(error) or 'no answer'}. "
                 "Does the server run with --jetstream?",

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
-from typing import Any, TypeAlias
+from typing import Any
 
 BACKENDS = "rdzv_core.backends"
 """Entry points of backends: functions that create a handler from ``RendezvousParameters``."""
@@ -44,7 +44,7 @@ class Offer:
         return f"'{self.name}' of {self.distribution} ({self.target})"
 
 
-ReadOffers: TypeAlias = Callable[[str], Iterable[Offer]]
+type ReadOffers = Callable[[str], Iterable[Offer]]
 """Returns the entry points of a group."""
 
 

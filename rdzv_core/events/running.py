@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import logging
 from dataclasses import dataclass
-from typing import Literal, TypeAlias
+from typing import Literal
 
 from rdzv_core.errors import see
 from rdzv_core.events.base import Event
 from rdzv_core.text import counted
 
-LeaveKind: TypeAlias = Literal["preempted", "interrupted", "finish_timeout", "unfit", "other"]
+LeaveKind = Literal["preempted", "interrupted", "finish_timeout", "unfit", "other"]
 """Why a node leaves: a scheduler has sent a signal; its user has pressed Ctrl-C; its workers have finished, and it
 waits no longer for the others; it cannot run workers any more; or anything else."""
 

@@ -9,14 +9,11 @@ from __future__ import annotations
 import os
 import threading
 from collections.abc import Callable
-from typing import Generic, TypeVar
 
 __all__ = ["PerProcess"]
 
-T = TypeVar("T")
 
-
-class PerProcess(Generic[T]):
+class PerProcess[T]:
     """Holds one value for each process. Put connections, locks and threads into that value. Thread-safe.
 
     A child never frees the value of its parent, so no destructor there ends a connection that the parent uses.

@@ -11,7 +11,7 @@ import secrets
 import time
 from abc import abstractmethod
 from collections.abc import Callable, Hashable, Mapping, Sequence
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 import msgspec
 from msgspec.structs import replace
@@ -102,7 +102,6 @@ class _Renewal(NamedTuple):
     """When the leader has to renew them again."""
 
 
-_AnyValue = TypeVar("_AnyValue", bound=_Value)
 Stored = tuple[bytes | None, int]
 """A value, and its version: a number that grows with each write to the store. The value is None if there is none."""
 
@@ -456,16 +455,16 @@ class KeyValueBackend(CoordinationBackend):
 
     # --- reads and writes
 
-    def _read(self, key: str, kind: type[_AnyValue]) -> _AnyValue | None:
+    def _read[AnyValue: _Value](self, key: str, kind: type[AnyValue]) -> AnyValue | None:
         return self._decode(key, kind, self.read_value(key))
 
     def _read_by_prefix(self, prefix: str) -> Mapping[str, Stored]:
         """Return the values whose keys begin with ``prefix``, without waiting."""
         return self.watch_values(prefix, lambda _: True, 0.0)
 
-    def _change(
-        self, key: str, kind: type[_AnyValue], edit: Callable[[_AnyValue | None], _AnyValue | None]
-    ) -> tuple[_AnyValue | None, bool]:
+    def _change[AnyValue: _Value](
+        self, key: str, kind: type[AnyValue], edit: Callable[[AnyValue | None], AnyValue | None]
+    ) -> tuple[AnyValue | None, bool]:
         """Change one value by compare-and-set. Return the value afterwards, and whether this call has written it.
 
         ``edit`` gets the stored value, and returns the new one, or None to write nothing. If another client writes
@@ -539,7 +538,7 @@ class KeyValueBackend(CoordinationBackend):
             value = replace(value, first=0)
         return self.write_value(key, msgspec.msgpack.encode(value), value.ttl, version)
 
-    def _decode(self, key: str, kind: type[_AnyValue], stored: Stored) -> _AnyValue | None:
+    def _decode[AnyValue: _Value](self, key: str, kind: type[AnyValue], stored: Stored) -> AnyValue | None:
         content, version = stored
         if content is None:
             return None
@@ -560,7 +559,7 @@ def _is_too_long(history: list[bytes]) -> bool:
     return len(history) > HISTORY_LENGTH or sum(map(len, history)) > HISTORY_BYTES
 
 
-def _fill_in_first(value: _AnyValue, version: int) -> _AnyValue:
+def _fill_in_first[AnyValue: _Value](value: AnyValue, version: int) -> AnyValue:
     """Set ``first`` if it is 0: a write cannot contain its own version."""
     return value if value.first else replace(value, first=version)
 

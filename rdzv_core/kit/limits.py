@@ -79,7 +79,7 @@ def read_sysctl(name: str) -> tuple[int, ...]:
     path = Path("/proc/sys", *name.split("."))
     try:
         return tuple(int(word) for word in path.read_text().split())
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return ()
 
 

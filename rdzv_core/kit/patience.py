@@ -17,14 +17,13 @@ from contextlib import contextmanager, suppress
 from contextvars import ContextVar
 from functools import partial
 from time import monotonic
-from typing import Any, Generic, TypeVar
+from typing import Any
 from weakref import WeakSet
 
 from rdzv_core.kit.dialling import AWAITS_DNS, ConnectProgress, in_thread, recording_progress
 
 __all__ = ["Connector", "DnsTimeout", "Patience", "insisting", "waiting_until"]
 
-T = TypeVar("T")
 
 _USUAL_TTL = 15.0
 """The default TTL, in seconds. The limits shrink with a shorter TTL, and do not grow with a longer one."""
@@ -183,7 +182,7 @@ class Patience:
         return self._capped_ttl / 2
 
 
-class Connector(Generic[T]):
+class Connector[T]:
     """Makes connections in the background. An attempt outlives its caller, and serves the next one. Thread-safe.
 
     Args:
@@ -308,7 +307,7 @@ class Connector(Generic[T]):
             self._spare(attempt.result())
 
 
-def _is_useless(attempt: Future[T], is_open: Callable[[T], bool]) -> bool:
+def _is_useless[T](attempt: Future[T], is_open: Callable[[T], bool]) -> bool:
     """Return whether an attempt has failed, or its connection has been closed since."""
     if not attempt.done():
         return False

@@ -13,7 +13,7 @@ import time
 from abc import abstractmethod
 from collections.abc import Callable, Iterable, Sequence
 from datetime import timedelta
-from typing import Any, ClassVar, SupportsIndex, TypeAlias, TypeVar
+from typing import Any, ClassVar, SupportsIndex
 
 from rdzv_core.backend import Unpicklable
 from rdzv_core.errors import RendezvousConnectionError, RendezvousError
@@ -28,11 +28,11 @@ except ModuleNotFoundError as error:
 
 __all__ = ["QueueEmptyError", "ServerStore", "Value", "addend", "dist", "key_list", "value_bytes"]
 
-Value: TypeAlias = "bytes | bytearray | memoryview | str"
+Value = bytes | bytearray | memoryview | str
 """What may be stored; text is stored as UTF-8."""
 
-QueueEmptyError: type[Exception] = getattr(dist, "QueueEmptyError", dist.DistStoreError)  # torch 2.6 has none
-"""torch's error for an empty queue; ``DistStoreError`` if torch has none."""
+QueueEmptyError: type[Exception] = dist.QueueEmptyError
+"""torch's error for an empty queue."""
 
 _SMALLEST_INT64 = -(2**63)
 _LARGEST_INT64 = 2**63 - 1
@@ -40,7 +40,6 @@ _MOST_KEYS_SHOWN = 8
 # Seconds. The pause between two tries of a call is random. Its limit doubles from the first value up to the second.
 _FIRST_RETRY_PAUSE = 0.02
 _LONGEST_RETRY_PAUSE = 1.0
-_T = TypeVar("_T")
 
 _ALIVE: list[ServerStore] = []
 """Every store ever made, clones too: C++ keeps none alive."""
@@ -162,7 +161,7 @@ class ServerStore(dist.Store):  # type: ignore[misc] # torch has no types here
             timeout = timedelta(seconds=timeout)
         return timeout.total_seconds()
 
-    def _asked(self, call: Callable[[], _T]) -> _T:
+    def _asked[T](self, call: Callable[[], T]) -> T:
         """Make a call of the server, and raise its errors as torch's."""
         try:
             answer = call()
@@ -173,7 +172,7 @@ class ServerStore(dist.Store):  # type: ignore[misc] # torch has no types here
         self._has_worked = True
         return answer
 
-    def _retry(self, call: Callable[[], _T], seconds: float | None = None, *, is_repeatable: bool = False) -> _T:
+    def _retry[T](self, call: Callable[[], T], seconds: float | None = None, *, is_repeatable: bool = False) -> T:
         """Make a call, and repeat it after network errors for up to ``seconds``; by default the store's timeout.
 
         It is not repeated if it cannot succeed, or if it might take effect twice and ``is_repeatable`` is false.

@@ -1,6 +1,6 @@
 """Lets daemon threads leave torch before the interpreter ends.
 
-Before Python 3.13.8, the process aborts if a daemon thread returns from a call of torch's while the interpreter ends.
+Otherwise such a thread would still run torch's native code while the process destroys torch's static objects.
 """
 
 from __future__ import annotations
@@ -39,8 +39,7 @@ def calling_torch(stop: Callable[[], None] | None = None) -> Iterator[None]:
 def start_unless_exiting(thread: threading.Thread) -> None:
     """Start a thread, unless the exit has already stopped the blocks of :func:`calling_torch`.
 
-    Use it for a thread that replaces a stopped one. Older Pythons, such as 3.11.2, die of SIGSEGV if a thread starts
-    just as the interpreter ends.
+    Use it for a thread that replaces a stopped one.
 
     Raises:
         RuntimeError: No thread can be started at present.

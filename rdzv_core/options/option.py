@@ -7,11 +7,11 @@ import re
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from datetime import timedelta
-from typing import Any, Literal, TypeAlias
+from typing import Any, Literal
 
 from rdzv_core.text import clean, clean_secret, mask_secrets, read_duration, read_flag, unexpanded
 
-Kind: TypeAlias = Literal["duration", "integer", "flag", "choice", "text", "ports"]
+Kind = Literal["duration", "integer", "flag", "choice", "text", "ports"]
 """The type of a value: seconds as a float, an int, a bool, one of a few words, a str, or a range of ports."""
 
 RESERVED = frozenset({"backend", "endpoint", "run_id", "min_nodes", "max_nodes", "local_addr"})
@@ -137,7 +137,7 @@ class Option:
             return None
         try:
             return _READERS[self.kind](value)
-        except (ValueError, TypeError, OverflowError):
+        except ValueError, TypeError, OverflowError:
             return None
 
     def _refusal(self, value: Any, result: Any) -> str:

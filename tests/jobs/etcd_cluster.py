@@ -112,7 +112,7 @@ def _status(member: EtcdServer) -> dict | None:
     try:
         connection.request("POST", "/v3/maintenance/status", "{}")
         return json.loads(connection.getresponse().read())
-    except (OSError, ValueError, http.client.HTTPException):
+    except OSError, ValueError, http.client.HTTPException:
         return None
     finally:
         connection.close()

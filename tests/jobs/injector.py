@@ -1,6 +1,6 @@
 """Runs in a launcher as its ``sitecustomize``, and lets one function of the product raise an exception.
 
-A *place* is ``module:function``. The name has no class, because the frames of Python 3.10 do not tell it.
+A *place* is ``module:function``. The name has no class.
 The test and the launcher talk through files in the node's folder.
 """
 

@@ -15,10 +15,4 @@ def is_torch_before(release: str) -> bool:
         return False
 
 
-NEEDS_COUNTERS = pytest.mark.skipif(is_torch_before("2.9"), reason="this torch does not count the collectives of gloo")
-FAILURE_COMES_LAST = pytest.mark.xfail(
-    is_torch_before("2.8"),
-    reason="a known fault: the agent calls shutdown() before it raises, so torch's report follows our last line",
-    raises=AssertionError,
-)
 NEEDS_STORE_WITHOUT_LIBUV = pytest.mark.skipif(not is_torch_before("2.16"), reason="this torch always uses libuv")

@@ -3,17 +3,15 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
-from typing import Any, TypeVar
+from typing import Any
 
 from rdzv_launcher.rules.signs import WorkerSigns
 from rdzv_launcher.watchers.interface import Action, NodeSnapshot, Round, Say, Watcher
 
 OPTIONS = {"hang_timeout": None, "stall_timeout": None, "leave_notice": 0.0, "exit_timeout": 20.0}
 
-SomeWatcher = TypeVar("SomeWatcher", bound=Watcher)
 
-
-def begun(kind: type[SomeWatcher], this: Round | None = None, **options: Any) -> SomeWatcher:
+def begun[SomeWatcher: Watcher](kind: type[SomeWatcher], this: Round | None = None, **options: Any) -> SomeWatcher:
     watcher = kind(OPTIONS | options)
     list(watcher.begin(this or Round()))
     return watcher

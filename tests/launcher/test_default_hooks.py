@@ -118,7 +118,6 @@ def test_hooks_do_not_import_a_user_file_that_shadows_a_stdlib_module():
     assert compare(RAISES) == KEY_ERROR
 
 
-@pytest.mark.skipif(sys.version_info < (3, 11), reason="needs ExceptionGroup")
 def test_exception_group_is_located_by_its_inner_exception():
     run(f"try: {RAISES}\nexcept KeyError as e: error = e\nraise ExceptionGroup('', [error])")
     assert describe_failure(3, 1, ERROR_FILE).text.endswith("(ExceptionGroup at train.py:2)")

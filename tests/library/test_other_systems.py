@@ -63,7 +63,8 @@ def run_as_on_windows(program: str) -> subprocess.CompletedProcess:
 def test_on_windows_each_way_to_a_handler_gives_one_clear_error(program: str):
     stderr = run_as_on_windows(program).stderr
     assert stderr.count("Traceback") == 1
-    assert "RendezvousError: The backends of rdzv-core do not run on Windows" in stderr.splitlines()[-1]
+    *_, last = (line for line in stderr.splitlines() if not line.startswith("lazy import of "))  # Python's own note
+    assert "RendezvousError: The backends of rdzv-core do not run on Windows" in last
 
 
 @pytest.mark.parametrize(

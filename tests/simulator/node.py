@@ -116,7 +116,7 @@ class Node:
 
         self.calls: dict[str, int] = {}
         """Calls on the store, by name."""
-        self._steps: Generator[Order, Any, None] = self.session.run()
+        self._steps: Generator[Order, Any] = self.session.run()
         self._call_number = 0
         self._asleep = False
         self._sleep_number = 0

@@ -28,7 +28,7 @@ def _install_hooks() -> None:
     atexit.register(_record_quietly)  # the program may replace our hook, as rich does
 
 
-def _record_and_print(kind: "type[BaseException]", error: BaseException, trace: "TracebackType | None") -> None:
+def _record_and_print(kind: type[BaseException], error: BaseException, trace: TracebackType | None) -> None:
     """This is no closure, because a program may pickle an object that remembers ``sys.excepthook``."""
     _record_quietly()
     _previous_hook(kind, error, trace)

@@ -29,13 +29,14 @@ DOCKER = f"""#!/bin/sh -e
 [ "$1 $2 $3" = "build --push -t" ]
 shift 2
 buildah build --isolation=chroot --pull-never --volume={CACHE}/wheels:/wheels:ro "$@"
-buildah push --tls-verify=false "$2"
+buildah push --disable-compression --tls-verify=false "$2"
 """
 PYTHON_IMAGE = """
 FROM scratch
 ADD debian.tar /
+COPY python /opt/python
 ENV PATH=/usr/local/bin:/usr/bin:/bin PIP_NO_INDEX=1 PIP_FIND_LINKS=/wheels
-RUN python3 -m venv /usr/local
+RUN /opt/python/bin/python3 -m venv /usr/local
 CMD ["sleep", "infinity"]
 """
 CONTAINERD = """
@@ -94,7 +95,7 @@ class Cluster(NamedTuple):
 
 @contextmanager
 def whole_cluster(home: Path) -> Iterator[Cluster]:
-    """Start it. In the API server's ``shell``, buildah stands in for `docker`, and Debian's Python for that image."""
+    """Start it. In the API server's ``shell``, buildah stands in for `docker`, and Debian for Python's image."""
     assert (os.getppid(), os.listdir("/var/lib")) == (1, []), "Run these tests with `make test-cluster`."
 
     def write(name: str, content: object) -> Path:

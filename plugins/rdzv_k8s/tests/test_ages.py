@@ -1,6 +1,6 @@
 from __future__ import annotations
 
-from datetime import datetime, timezone
+from datetime import UTC, datetime
 
 import pytest
 from rdzv_k8s.ages import Sightings, least_age
@@ -8,7 +8,7 @@ from rdzv_k8s.objects import Metadata, Object, Spec, Write
 
 
 def at(seconds):
-    return datetime.fromtimestamp(seconds, timezone.utc)
+    return datetime.fromtimestamp(seconds, UTC)
 
 
 @pytest.mark.parametrize(

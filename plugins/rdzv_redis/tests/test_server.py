@@ -237,7 +237,7 @@ def test_server_dies_when_its_parent_is_killed(valkey):
     def gone() -> bool:
         try:
             return Path(f"/proc/{pid}/stat").read_text().split()[2] == "Z"
-        except (FileNotFoundError, ProcessLookupError):  # the second if it goes between open and read
+        except FileNotFoundError, ProcessLookupError:  # the second if it goes between open and read
             return True
 
     eventually("the process is gone", gone)

@@ -7,7 +7,6 @@ code. One test checks a whole column, because a real install takes longer than a
 from __future__ import annotations
 
 import os
-import re
 import shutil
 import subprocess
 import sys
@@ -21,7 +20,6 @@ from rdzv_warm import process
 from rdzv_warm.process import Command, StandbyProcess, Unusable
 from uv import find_uv_bin
 
-from tests.conda import conda_program
 from tests.jobs.snippets import NO_PAUSES
 
 from .starts import cold, until, warm

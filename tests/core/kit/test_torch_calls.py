@@ -42,34 +42,10 @@ def try_to_start():
     say("started" if thread.ident else "refused")
 """
 
-LATE_THREAD = """
-def start_another():
-    has_tried = threading.Event()
-    condition = torch_calls._blocks.get()._changed
-    wait = condition.wait
-
-    def note_wait(*timeout):
-        if not timeout:  # the exiting thread waits with a timeout
-            has_tried.set()
-        return wait(*timeout)
-
-    def run():
-        with calling_torch():
-            say("late")
-            has_tried.set()
-
-    condition.wait = note_wait
-    threading.Thread(target=run, daemon=True).start()
-    has_tried.wait()
-
-start_until_stopped(then=start_another)
-"""
-
 SCENES = {
     "a thread is stopped and awaited": ("start_until_stopped()", "stopped ended"),
     "a block that has ended is not stopped": ("with calling_torch(lambda: say('stopped')): pass", ""),
     "a frozen call does not hold the exit": ("torch_calls.EXIT_SECONDS = 0.01; start(threading.Event().wait)", ""),
-    "a later thread does not call torch": (LATE_THREAD, "stopped ended"),
     "a later thread does not start": (
         "try_to_start(); start_until_stopped(try_to_start)",
         "started stopped refused ended",
@@ -95,8 +71,6 @@ def run(program: str) -> list[str]:
 
 @pytest.mark.parametrize("scene", SCENES)
 def test_the_exit(scene: str):
-    if scene == "a later thread does not call torch" and sys.version_info >= (3, 12):
-        pytest.skip("this Python starts no thread so late")
     program, words = SCENES[scene]
     assert run(program) == words.split()
 

@@ -18,7 +18,6 @@ import pytest
 from tests.docs.guides.reader import blocks
 from tests.jobs.fork_server import ForkServer
 from tests.jobs.launcher import WORKERS, Job, Node, python_path
-from tests.jobs.old_torch import is_torch_before
 from tests.jobs.queries import rounds, with_rank
 
 pytestmark = [pytest.mark.slow, pytest.mark.needs_torch, pytest.mark.timeout(600)]
@@ -103,7 +102,6 @@ def start_batch_script(job: Job, heading: str) -> list[Node]:
     return [job.run(f"node-{number}", command, SLURM_NODEID=str(number), **slurm) for number in range(2)]
 
 
-@pytest.mark.skipif(is_torch_before("2.10"), reason="torchrun has no --signals-to-handle")
 def test_the_command_for_sigusr1_lets_the_script_save_its_current_step(job):
     Path("hold-25").touch()
     nodes = start_batch_script(job, "Save before Slurm stops the job")

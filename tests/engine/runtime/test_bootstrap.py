@@ -257,19 +257,18 @@ def test_where_ipv6_is_switched_off_ipv4_is_listened_on_alone(monkeypatch: pytes
 @pytest.mark.needs_torch
 @NEEDS_STORE_WITHOUT_LIBUV
 def test_a_socket_that_libuv_does_not_take_is_not_left_open(free_ports: range, monkeypatch: pytest.MonkeyPatch):
-    """torch 2.6 has it so: libuv by default, and a refusal that forgets the socket. The port would be lost for good."""
+    """A torch may refuse libuv, and forget the socket. The port would be lost for good."""
     import torch.distributed as dist
 
-    def as_in_torch_26(*args: Any, **options: Any) -> Any:
+    def refuse_libuv(*args: Any, **options: Any) -> Any:
         asked.append(options.get("use_libuv"))
         if options.get("use_libuv") is not False:
             raise NotImplementedError("The libuv TCPStore backend does not support initialization with an listen fd.")
         return real(*args, **options)
 
     real, asked = dist.TCPStore, []
-    monkeypatch.setattr(dist, "TCPStore", as_in_torch_26)
+    monkeypatch.setattr(dist, "TCPStore", refuse_libuv)
     monkeypatch.setattr(tcp_store, "_libuv_refused", threading.Event())
-    monkeypatch.setattr("torch.__version__", "2.8.0a0")  # an early build, which still refuses
     for port in free_ports[:2]:
         server = serve_tcp_store(HERE, listen_everywhere(port), timeout=timedelta(seconds=SOON))
         server.set("key", "value")
@@ -278,15 +277,6 @@ def test_a_socket_that_libuv_does_not_take_is_not_left_open(free_ports: range, m
     for port in free_ports[:2]:
         listen_everywhere(port).close()
     assert asked == [None, False, False], "it is not asked again what it has refused"
-
-
-@pytest.mark.needs_torch
-@NEEDS_STORE_WITHOUT_LIBUV
-@pytest.mark.parametrize(("version", "has_libuv"), [("2.6.0+cu124", False), ("2.7.1", False), ("2.13.0", True)])
-def test_libuv_gets_no_socket_where_torch_would_print_an_error(monkeypatch, version: str, has_libuv: bool):
-    monkeypatch.setattr("torch.__version__", version)
-    monkeypatch.setattr(tcp_store, "_libuv_refused", threading.Event())
-    assert serve_tcp_store(HERE, listen_everywhere(0), timeout=timedelta(seconds=SOON)).libuvBackend == has_libuv
 
 
 @pytest.mark.needs_torch

@@ -9,7 +9,7 @@ import socket
 import struct
 import threading
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack
 
 import pytest
 from rdzv_testing.proxy import FaultProxy
@@ -208,31 +208,6 @@ def test_a_member_that_is_refused_tries_again_at_once_and_then_ever_more_seldom(
         member.peers.close()
     assert pauses[0] == 0
     assert max(pauses) > LONGEST_PAUSE / 4
-
-
-@pytest.mark.parametrize("then", ["leaves", "becomes rank 0"])
-def test_a_member_lets_go_of_rank_0_although_asyncio_has_swallowed_the_cancel(launcher, rank_0, monkeypatch, then):
-    """Before Python 3.12, ``wait_for()`` does so if the connection is made at the same moment."""
-    is_connected = threading.Event()
-
-    async def swallow_cancel(connecting, _timeout):
-        streams = await connecting
-        is_connected.set()
-        with suppress(asyncio.CancelledError):
-            await asyncio.Event().wait()
-        return streams
-
-    monkeypatch.setattr(asyncio, "wait_for", swallow_cancel)
-    member = launcher("a")
-    member.joins(rank_0.peers.listen("127.0.0.1"))
-    eventually("it is connected", is_connected.is_set)
-    task = member.peers._rank_0_task
-
-    if then == "leaves":
-        member.peers.close()
-    else:
-        member.joins(0, rank=0, round=2)
-    eventually("it has let go", task.done)
 
 
 def test_a_connection_that_ends_while_it_is_made_is_made_again(launcher, rank_0, way, monkeypatch):

@@ -9,7 +9,6 @@ import uuid
 import pytest
 
 from tests.jobs.launcher import CONF, FEWER_AT_FIRST, MakeJob
-from tests.jobs.old_torch import FAILURE_COMES_LAST
 from tests.jobs.queries import first_but_the_host, host, leader, others, rounds, wait_for_world
 from tests.jobs.scenarios import three_at_work
 from tests.tiers import before_release
@@ -172,7 +171,6 @@ def test_launchers_in_a_loop_are_never_refused_and_the_job_ends_well(make):
     assert all(in_a_round), "a launcher was refused"
 
 
-@FAILURE_COMES_LAST
 @only_redis_in_ci
 def test_when_a_worker_fails_for_good_the_launchers_of_workers_that_hang_end_with_the_reason(make):
     job = make("3", worker="alone", conf={**CONF, "exit_timeout": 1})

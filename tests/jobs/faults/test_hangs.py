@@ -23,14 +23,6 @@ TIMEOUT = 4
 exhaustive = partial(pytest.param, marks=pytest.mark.exhaustive)
 
 
-@pytest.fixture(autouse=True)
-def _needs_counters(request):
-    import torch
-
-    if torch.__version__ < "2.9" and "is_an_error" not in request.node.name:
-        pytest.skip("this torch does not count the collectives of gloo")
-
-
 @pytest.fixture
 def run(make_job, tmp_path):
     """Start a job of three nodes in a folder."""

@@ -22,7 +22,7 @@ from rdzv_core.runs import open_run, read_namesakes
 from tests.docs.guides.reader import with_endpoint
 from tests.docs.guides.shell_variables import variables_after
 from tests.jobs.launcher import TRAINERS, WORKERS, Job, Node, python_path
-from tests.jobs.old_torch import NEEDS_COUNTERS, is_torch_before
+from tests.jobs.old_torch import is_torch_before
 from tests.jobs.queries import rounds, steps_in, wait_for_world
 from tests.jobs.same_model import crash_worker, has_undisturbed_model
 from tests.tiers import before_release
@@ -287,7 +287,6 @@ dist.destroy_process_group()
 
 
 @pytest.mark.before_release
-@NEEDS_COUNTERS
 def test_two_jobs_of_one_node_end_their_hangs_side_by_side(job):
     job.environment |= {"RDZV_OVERRIDE": "redis://127.0.0.1:1", "RDZV_HANG_TIMEOUT": "3", "GLOO_SOCKET_IFNAME": "lo"}
     (job.folder / "hang.py").write_text(HANGS_ONCE)
@@ -408,10 +407,10 @@ NAMED = "--rdzv-backend=rdzv-c10d --rdzv-endpoint=localhost:0 --rdzv-id=one"
     ("flags", "variables", "second_line"),
     [
         (NAMED, NO_OVERRIDE, "joins run"),
-        pytest.param(NAMED, NO_OVERRIDE | TIMEOUTS, "joins run", marks=NEEDS_COUNTERS),
+        (NAMED, NO_OVERRIDE | TIMEOUTS, "joins run"),
         ("--rdzv-backend=rdzv-c10d", NO_OVERRIDE | {"RDZV_ENDPOINT": "localhost:0", "SLURM_JOB_ID": "7"}, "joins run"),
         ("--standalone", {"RDZV_MAX_RESTARTS": "1"}, "RDZV_OVERRIDE replaces .* checkpoint"),
-        pytest.param("--standalone", TIMEOUTS, "RDZV_OVERRIDE replaces .* checkpoint", marks=NEEDS_COUNTERS),
+        ("--standalone", TIMEOUTS, "RDZV_OVERRIDE replaces .* checkpoint"),
     ],
 )
 def test_a_healthy_start_of_one_node_logs_three_lines(job, flags, variables, second_line):
@@ -421,7 +420,7 @@ def test_a_healthy_start_of_one_node_logs_three_lines(job, flags, variables, sec
     lines = [line for line in node.log().splitlines() if line.startswith("[rdzv]")]
     *start, _end = (line for line in lines if not re.search("wait|next round", line, re.IGNORECASE))  # a busy host
     assert len(start) == 3, "\n".join(start)
-    assert all(map(re.search, ["backend 'c10d'", second_line, "Round 1 begins"], start)), start
+    assert all(map(re.search, ["backend 'c10d'", second_line, "Round 1 begins"], start, strict=True)), start
 
 
 @pytest.mark.before_release

@@ -11,11 +11,9 @@ import shlex
 import signal
 import subprocess
 import sys
-from importlib.metadata import version
 from pathlib import Path
 
 import pytest
-from packaging.version import Version
 
 from tests.docs.guides.reader import blocks
 from tests.jobs.launcher import CONF, WORKERS, Job, MakeJob, Node
@@ -213,8 +211,6 @@ def test_the_end_of_a_spot_instance_repeats_no_step(job, make_loop, leave_notice
 
 @pytest.mark.before_release
 def test_a_longer_shutdown_timeout_lets_a_save_take_more_than_30_s(job):
-    if Version(version("torch")).release < (2, 12):
-        pytest.skip("--shutdown-timeout needs torch 2.12")
     (flags,) = listings(PREEMPTION, "Allow more time after SIGTERM")
     job.patience = 95
     preempted = start_training(job, loop_with_handler(), *flags.split(), SAVE_SECONDS="35")

@@ -15,7 +15,6 @@ from rdzv_core.command import main
 from rdzv_core.runs import look, open_run
 from rdzv_launcher.supervisor.logs import KEPT_BYTES, KEPT_ROUNDS
 from tests.jobs.launcher import CONF, WORKERS, Job, MakeJob, Node, python_path
-from tests.jobs.old_torch import FAILURE_COMES_LAST
 from tests.jobs.queries import history, wait_for_log
 from tests.jobs.same_model import crash_worker, has_undisturbed_model, preempt, train
 from tests.jobs.snippets import HEAD
@@ -64,7 +63,7 @@ def is_led_by_rank_0(job: Job) -> bool:
 # --- no next round ---------------------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize(("nodes", "workers"), [(2, 1), pytest.param(1, 2, marks=FAILURE_COMES_LAST)])
+@pytest.mark.parametrize(("nodes", "workers"), [(2, 1), (1, 2)])
 def test_rank_0_completes_its_save_after_a_peer_has_aborted_with_no_restart_left(run, nodes, workers):
     program = "ready(); wait_for('abort'); rank and os.abort(); wait_for('save'); Path('model').touch()"
     job, first, *_ = run(program, str(nodes), nodes, {"exit_timeout": 600}, workers_per_node=workers)
@@ -140,7 +139,6 @@ Path("complete").touch()
     assert (job.folder / "complete").exists()
 
 
-@FAILURE_COMES_LAST
 def test_the_cause_is_chosen_when_the_evidence_is_in(run):
     program = """
 from rdzv_core import worker
@@ -373,7 +371,6 @@ while not life:
     job.expect_to_end_well()
 
 
-@FAILURE_COMES_LAST
 def test_functions_that_have_returned_are_not_waited_for(run):
     program = "ready(); rank and (wait_for('returned'), 1 / 0); Path('returned').touch()"
     how = {"PET_RUN_PATH": "1", "PET_START_METHOD": "fork", "PYTHONPATH": python_path(WORKERS)}

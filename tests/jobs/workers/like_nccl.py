@@ -29,7 +29,7 @@ def in_a_collective() -> Iterator[None]:
     signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGTERM])
     try:
         yield
-    except (OSError, ValueError):
+    except OSError, ValueError:
         time.sleep(3600)
     signal.pthread_sigmask(signal.SIG_UNBLOCK, [signal.SIGTERM])
 

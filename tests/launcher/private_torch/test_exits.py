@@ -55,7 +55,7 @@ def test_error_file_has_the_status_and_the_reason(error_file, create, expected):
     ending = in_torchrun(create)
     assert not error_file.exists()
 
-    for _ in range(2):  # before torch 2.8, shutdown() is called twice
+    for _ in range(2):  # a program may call shutdown() twice
         in_torchrun(partial(record_exit, ending))
 
     assert read(error_file) == expected

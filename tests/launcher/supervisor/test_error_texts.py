@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import builtins
 import json
 import logging
 import os
@@ -86,10 +85,7 @@ def chained(*errors: BaseException) -> BaseException:
 
 
 def grouped(*errors: BaseException) -> BaseException:
-    """Python 3.10 has no groups, so it gets a chain."""
-    if sys.version_info < (3, 11):
-        return chained(*errors)
-    return chained(builtins.ExceptionGroup("tasks", [chained(error) for error in errors]))
+    return chained(ExceptionGroup("tasks", [chained(error) for error in errors]))
 
 
 def printed(error: BaseException) -> str:

@@ -61,7 +61,6 @@ def refusal_of(program: str) -> Refusal | None:
         pytest.param(
             "raise ExceptionGroup('tasks', [OSError(), TrainingRefused('why')])",
             id="in a group",
-            marks=pytest.mark.skipif(sys.version_info < (3, 11), reason="needs ExceptionGroup"),
         ),
     ],
 )

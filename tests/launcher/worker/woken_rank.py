@@ -128,7 +128,7 @@ def describe(path):
         return "draft"
     try:
         return f"step {torch.load(path)['global_step']}"
-    except (OSError, RuntimeError):
+    except OSError, RuntimeError:
         return "damaged"
 
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any, TypeVar, cast
+from typing import TYPE_CHECKING, Any, cast
 
 from rdzv_core.events import Event
 from rdzv_engine.machine.state.register import Register
@@ -73,8 +73,6 @@ JUDGED_IF = {
 }
 """When a schedule counts for an invariant. What an exception covers does not count."""
 
-T = TypeVar("T", bound=Invariant)
-
 
 class Checker:
     """All invariants of one world. Each method may raise :class:`Broken`; :class:`Invariant` says when it is called."""
@@ -86,7 +84,7 @@ class Checker:
         self._by_class = {kind: kind(world) for kind in INVARIANTS}
         self._all = list(self._by_class.values())
 
-    def __getitem__(self, kind: type[T]) -> T:
+    def __getitem__[T: Invariant](self, kind: type[T]) -> T:
         """Return one invariant, for a moment that concerns no other."""
         return cast("T", self._by_class[kind])
 

@@ -8,7 +8,6 @@ from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
 from dataclasses import replace
 from time import monotonic
-from typing import TypeVar
 
 from rdzv_command.doctor.findings import duration, warn_if
 from rdzv_core.backend import CoordinationBackend, Finding
@@ -24,8 +23,6 @@ DNS_TIMEOUT = 12.0
 """Seconds: a little more than the two attempts of five seconds that a resolver makes."""
 TIMEOUT = 5.0
 """Seconds to connect."""
-
-T = TypeVar("T")
 
 
 def check_names(endpoint: Endpoint | None) -> Iterator[Finding]:
@@ -153,7 +150,7 @@ def check_host_name(address: str, *, is_typed: bool) -> Iterator[Finding]:
         yield Finding(level="ok", check="address", text=f"{text} {remedy}")
 
 
-def _look_up(question: Callable[[], T]) -> tuple[float, T | OSError]:
+def _look_up[T](question: Callable[[], T]) -> tuple[float, T | OSError]:
     """Return the seconds that DNS took, and its answer or the error."""
     began = monotonic()
     try:

@@ -15,7 +15,7 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable
 from copy import deepcopy
 from dataclasses import replace
-from typing import Annotated, Literal, TypeAlias
+from typing import Annotated, Literal
 
 from msgspec import Meta, Struct, field, structs
 
@@ -34,14 +34,14 @@ from rdzv_core.text import read_time
 from rdzv_engine.history.entries import JobStopped
 from rdzv_engine.machine.state.round_ids import facts_of
 
-Cause: TypeAlias = Literal["loss", "failure", "hang", "notice", "other", "unknown", "waiting"]
+type Cause = Literal["loss", "failure", "hang", "notice", "other", "unknown", "waiting"]
 """Why time was lost. ``waiting`` ends no round: it is the part of a restart in which too few nodes were there."""
 
 LARGEST_NUMBER = 2**53
 """JSON holds whole numbers exactly up to here."""
 
-Count: TypeAlias = Annotated[int, Meta(ge=0, le=LARGEST_NUMBER)]
-Seconds: TypeAlias = Annotated[float, Meta(ge=0, le=LARGEST_NUMBER)]
+type Count = Annotated[int, Meta(ge=0, le=LARGEST_NUMBER)]
+type Seconds = Annotated[float, Meta(ge=0, le=LARGEST_NUMBER)]
 
 OPEN_ROUNDS = 4
 """An event counts if it is about one of the last so many rounds."""

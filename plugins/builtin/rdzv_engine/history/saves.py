@@ -5,7 +5,7 @@ from __future__ import annotations
 import sys
 from collections.abc import Collection, Iterable
 from dataclasses import replace
-from datetime import datetime, timezone
+from datetime import UTC, datetime
 
 from rdzv_core.api import SavedWork
 from rdzv_core.errors import visible
@@ -21,7 +21,7 @@ def add_saved_work(stop: JobStopped, work: SavedWork) -> JobStopped:
     """Return the provisional stop with the fields of ``work``."""
     saved_at = ""
     if work.saved_at is not None:
-        saved_at = f"{datetime.fromtimestamp(work.saved_at, timezone.utc):%Y-%m-%d %H:%M:%S} UTC"
+        saved_at = f"{datetime.fromtimestamp(work.saved_at, UTC):%Y-%m-%d %H:%M:%S} UTC"
 
     return replace(
         stop,

@@ -5,9 +5,6 @@ from __future__ import annotations
 import math
 import threading
 import time
-from typing import Generic, TypeVar
-
-T = TypeVar("T")
 
 WAKE_SECONDS = 0.5
 """Seconds that the main thread blocks at a time."""
@@ -16,7 +13,7 @@ LONGEST_BLOCK = 3600.0
 """The same for other threads. A lock does not accept a timeout of any length."""
 
 
-class Reply(Generic[T]):
+class Reply[T]:
     """A promise for one waiting thread. Unlike with a ``Future``, that thread holds no lock that the session needs."""
 
     def __init__(self) -> None:

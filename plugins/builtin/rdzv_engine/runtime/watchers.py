@@ -13,7 +13,6 @@ import time
 from collections.abc import Callable
 from functools import partial
 from random import SystemRandom
-from typing import TypeAlias
 
 from rdzv_core.backend import CoordinationBackend, Roster
 from rdzv_core.errors import RendezvousError
@@ -23,7 +22,7 @@ from rdzv_engine.runtime.threads import start_task, start_thread
 
 logger = logging.getLogger("rdzv_core.dynamic")
 
-Task: TypeAlias = Callable[[], None]
+type Task = Callable[[], None]
 """Work that may hang: opening the store of a round, or connecting to it."""
 
 WATCH_SECONDS = 60.0

@@ -15,7 +15,6 @@ from typing import Any
 from rdzv_core.kit.interfaces import GLOO_VARIABLE
 from rdzv_launcher import worker
 from rdzv_launcher.launch.script import is_binary, is_interpreter
-from rdzv_launcher.private_torch import assumptions
 from rdzv_launcher.private_torch.agent import has_no_python_flag
 
 PREFIXES = ("RDZV_", "TORCH_TCPSTORE_", GLOO_VARIABLE)
@@ -65,17 +64,17 @@ def pass_variables(spec: Any, *, is_watched: bool = False) -> None:
 def entering_workers(spec: Any, *, is_watched: bool, wants_hooks: bool) -> Iterator[None]:
     """Within the block, set the variables that bring our code into the workers of torch's ``WorkerSpec``.
 
-    With ``is_watched``, each worker imports the worker API, and torch's flight recorder counts its collectives.
-    With ``wants_hooks``, a Python script gets the default hooks.
+    With ``is_watched``, each worker imports the worker API. With ``wants_hooks``, a Python script gets the
+    default hooks.
     """
-    variables = assumptions.recorder_variables() if is_watched else {}
+    variables: dict[str, str] = {}
 
     # A function gets the worker API from pass_variables(), and torch records its exceptions.
     if not callable(spec.entrypoint):
         # A wrapper gets no hooks, because it may start Pythons that are allowed to fail, or read PYTHONPATH.
         is_python = is_interpreter(spec.get_entrypoint_name()) and is_binary(spec.entrypoint)
         has_hooks = wants_hooks and is_python and not has_no_python_flag()
-        variables |= site_variables(is_watched=is_watched, has_hooks=has_hooks)
+        variables = site_variables(is_watched=is_watched, has_hooks=has_hooks)
 
     old_values = {name: os.environ.get(name) for name in variables}
     os.environ.update(variables)

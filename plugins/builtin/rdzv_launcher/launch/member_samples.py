@@ -9,7 +9,7 @@ offer its own, and one to read them. So the cost for a member does not grow with
 from __future__ import annotations
 
 from contextlib import suppress
-from typing import Any, TypeAlias
+from typing import Any
 
 import msgspec
 
@@ -19,7 +19,7 @@ KEY = "rdzv/samples"
 MOST_PROPERTIES = 16
 MOST_VALUES = 4
 
-Samples: TypeAlias = dict[str, dict[str, str]]
+type Samples = dict[str, dict[str, str]]
 """By property: some values, each with the host of one member that has it."""
 
 

@@ -177,7 +177,7 @@ class _Claim:
         try:
             _return_delegation(self.descriptor)
             self._lock()
-        except (OSError, ImportError):
+        except OSError, ImportError:
             self.end()
             raise
         threading.Thread(target=self._beat, name="rdzv-claim", daemon=True).start()

@@ -33,7 +33,7 @@ BLOCKING_VARIABLES = ("TORCH_NCCL_BLOCKING_WAIT", "NCCL_BLOCKING_WAIT")
 """They switch NCCL's watchdog off. The first that is set counts."""
 
 RECORDER_VARIABLES = ("TORCH_FR_BUFFER_SIZE", "TORCH_NCCL_TRACE_BUFFER_SIZE")
-"""The size of the flight recorders. The first that is set counts; torch 2.6 knows only the second."""
+"""The size of the flight recorders. The first that is set counts."""
 
 UNCOUNTED = -1
 """Stands for the count of a backend that has no sequence numbers."""
@@ -128,7 +128,7 @@ def has_given_up() -> bool:
 
     for group in world.pg_names.copy():  # another thread may create or destroy a group meanwhile
         for device in group._device_types:
-            with suppress(AttributeError, RuntimeError):  # get_error() fails for gloo, and in an older torch
+            with suppress(AttributeError, RuntimeError):  # get_error() fails for gloo
                 error = group._get_backend(device).get_error()
                 if error.name != "SUCCESS":
                     return True

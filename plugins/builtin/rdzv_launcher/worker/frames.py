@@ -22,12 +22,7 @@ _TASK_MODULES = ("subprocess.", "concurrent.futures.", "multiprocessing.pool.", 
 _PEER_CALLS = frozenset({"wait", "barrier", "monitored_barrier"})
 """Native methods of torch's ``Work``, ``Store`` and ``ProcessGroup``. They have no frame."""
 
-_FLAG_BITS = {
-    "LOAD_GLOBAL": 1 if sys.version_info >= (3, 11) else 0,
-    "LOAD_ATTR": 1 if sys.version_info >= (3, 12) else 0,
-    "LOAD_METHOD": 0,
-    "LOAD_NAME": 0,
-}
+_FLAG_BITS = {"LOAD_GLOBAL": 1, "LOAD_ATTR": 1, "LOAD_NAME": 0}
 """The instructions that load a global name or an attribute. Their argument is its index, and so many bits of flags."""
 
 

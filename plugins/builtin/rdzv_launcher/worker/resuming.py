@@ -118,5 +118,5 @@ def length(thing: Any) -> int:
     """Return the length of a dataset or a loader; 0 if it has none."""
     try:
         return len(thing)
-    except (TypeError, NotImplementedError):
+    except TypeError, NotImplementedError:
         return 0

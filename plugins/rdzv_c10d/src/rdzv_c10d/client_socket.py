@@ -97,5 +97,5 @@ def _peer_port(descriptor: int) -> int | None:
     try:
         with borrow_socket(descriptor) as connection:
             return int(connection.getpeername()[1])
-    except (OSError, IndexError, TypeError, ValueError):
+    except OSError, IndexError, TypeError, ValueError:
         return None

@@ -9,7 +9,7 @@ from collections.abc import Callable, Iterator
 from concurrent import futures
 from contextlib import suppress
 from time import monotonic
-from typing import Any, NoReturn, TypeVar
+from typing import Any, NoReturn
 
 from rdzv_core.errors import RendezvousConnectionError, RendezvousError
 from rdzv_core.kit.patience import Patience
@@ -18,8 +18,6 @@ from .client_socket import ClientSocket
 from .client_thread import ClientThread, Job, NotStarted
 from .source import Source
 from .waiter import KeyWaiter
-
-T = TypeVar("T")
 
 CONNECT_TIMEOUT = 4.0
 """Seconds after which an attempt to connect is dropped: a client that the host turned away may hang for ever."""
@@ -81,7 +79,7 @@ class StoreConnection:
     def call_timeout(self, seconds: float) -> None:
         self.patience.timeout = seconds
 
-    def call(self, what: str, job: Callable[[Any], T], *, writes: bool = False) -> T:
+    def call[T](self, what: str, job: Callable[[Any], T], *, writes: bool = False) -> T:
         """Run a job in the client's thread and return its result.
 
         A job that only reads is retried once if the connection broke: the store may have dropped an idle connection, or

@@ -55,7 +55,7 @@ class Machine:
         try:
             own_addresses = self.resolve(self.name())
             return address in own_addresses or ipaddress.ip_address(address).is_loopback
-        except (OSError, ValueError):
+        except OSError, ValueError:
             return False
 
 

@@ -17,7 +17,7 @@ from collections.abc import Callable
 from concurrent import futures
 from functools import partial
 from time import monotonic
-from typing import Any, BinaryIO, TypeVar
+from typing import Any, BinaryIO
 
 from rdzv_core.errors import RendezvousConnectionError
 from rdzv_core.kit.forks import PerProcess
@@ -26,8 +26,6 @@ from rdzv_core.text import show
 
 from .client_thread import ClientThread
 from .target import without_scheme
-
-T = TypeVar("T")
 
 _USE_FOLDER = "--rdzv-backend=folder needs no lock, and survives the loss of any node."
 
@@ -101,7 +99,7 @@ class _File:
         finalizer = weakref.finalize(self, self._thread.get().stop)
         finalizer.atexit = False  # a shutdown at exit still needs the thread
 
-    def call(self, function: Callable[[], T], timeout: float, *, writes: bool = False) -> T:
+    def call[T](self, function: Callable[[], T], timeout: float, *, writes: bool = False) -> T:
         """Check the file, and then run ``function``, which calls torch. ``writes`` says that it changes the store."""
         deadline = monotonic() + timeout
 

@@ -12,7 +12,7 @@ from __future__ import annotations
 import math
 from collections.abc import Mapping
 from time import monotonic
-from typing import Any, TypeVar
+from typing import Any
 
 from msgspec.structs import replace
 
@@ -40,8 +40,6 @@ MOST_ENTRIES = 1_000_000
 
 _BATCH_ROUND_TRIPS = 3
 """A batch takes one round trip for ``check``, and two for ``multi_get``. So it pays only for more keys than this."""
-
-_Name = TypeVar("_Name", int, str)
 
 
 class MembershipReader:
@@ -215,10 +213,10 @@ class MembershipReader:
         client.set(self._keys.log_entry(number), LogEntry(node_id=node_id, node=dead).encode())
 
 
-def read_many(client: Any, keys: Mapping[_Name, str]) -> dict[_Name, bytes]:
+def read_many[Name: (int, str)](client: Any, keys: Mapping[Name, str]) -> dict[Name, bytes]:
     """Read several keys, and leave out those that are missing. Mostly two commands for each :data:`BATCH`."""
     names = list(keys)
-    found: dict[_Name, bytes] = {}
+    found: dict[Name, bytes] = {}
     for start in range(0, len(names), BATCH):
         batch = names[start : start + BATCH]
         values = _read_batch(client, [keys[name] for name in batch])

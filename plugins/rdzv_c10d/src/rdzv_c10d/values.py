@@ -10,7 +10,7 @@ import math
 import re
 import secrets
 import time
-from typing import Literal, NamedTuple, TypeVar
+from typing import Literal, NamedTuple, Self
 
 import msgspec
 from msgspec.structs import replace
@@ -23,8 +23,6 @@ GROUPS_KEPT = 16
 _FIRST_FORMAT = re.compile(rb"(live|left|dead|void) \d+ \d+ \S+ \S+ \d+ \d+(\n|$)")
 """How the first version stored a node, also at the start of a log entry: ``live 7 1 15.0 0123456789abcdef 1 0``.
 Such a node counts as gone."""
-
-_Value = TypeVar("_Value", bound="StoredValue")
 
 
 class SilentLeader(NamedTuple):
@@ -64,7 +62,7 @@ class StoredValue(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fiel
         return msgspec.msgpack.encode(self)
 
     @classmethod
-    def decode(cls: type[_Value], stored: bytes, key: str) -> _Value:
+    def decode(cls, stored: bytes, key: str) -> Self:
         """The value from the bytes under ``key``.
 
         Raises:

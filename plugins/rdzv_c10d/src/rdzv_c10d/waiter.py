@@ -10,7 +10,7 @@ from collections.abc import Callable
 from concurrent import futures
 from datetime import timedelta
 from time import monotonic
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 from rdzv_core.errors import RendezvousError
 from rdzv_core.kit.tcp_store import await_keys
@@ -20,7 +20,6 @@ from .client_thread import ClientThread, Job
 if TYPE_CHECKING:
     from .connection import StoreConnection
 
-T = TypeVar("T")
 
 WAITER_CONNECT_TIMEOUT = 8.0
 """Seconds after which an attempt to connect is dropped: a client that the host turned away may hang for ever."""
@@ -64,7 +63,7 @@ class KeyWaiter:
         thread = self._thread
         return thread is not None and thread.is_alive and thread.is_blocked
 
-    def wait(self, key: str, timeout: float, then: Callable[[Any], T], *, poll_first: bool = False) -> T | None:
+    def wait[T](self, key: str, timeout: float, then: Callable[[Any], T], *, poll_first: bool = False) -> T | None:
         """Block until the store has ``key``, then run ``then`` and return its result.
 
         Return None after the timeout. None may also come earlier, if connecting hangs or torch's own wait times out.

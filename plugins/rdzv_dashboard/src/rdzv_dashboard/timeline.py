@@ -7,7 +7,7 @@ import time
 from collections import defaultdict
 from collections.abc import Callable, Sequence
 from itertools import pairwise
-from typing import TYPE_CHECKING, TypeAlias
+from typing import TYPE_CHECKING
 from xml.etree.ElementTree import Element, SubElement, tostring
 
 from rdzv_core.errors import visible
@@ -19,10 +19,10 @@ from rdzv_dashboard.phases import DAY, NO_HOST, Phase, RoundEnd, phases
 if TYPE_CHECKING:
     from rdzv_core.runs import Account
 
-_Scale: TypeAlias = Callable[[float], float]
+type _Scale = Callable[[float], float]
 """From a time to its place in the picture."""
 
-_Fate: TypeAlias = tuple[bool, str]
+type _Fate = tuple[bool, str]
 """What happened to a node in a phase: whether it was a member, and its mark (a key of ``MARKS``, or empty)."""
 
 MARKS = {

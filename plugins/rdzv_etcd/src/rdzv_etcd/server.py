@@ -215,7 +215,7 @@ class EtcdServer(ProgramServer):
         try:
             connection.request("GET", "/health")
             return b'"true"' in connection.getresponse().read()  # a healthy etcd answers {"health": "true"}
-        except (OSError, http.client.HTTPException):
+        except OSError, http.client.HTTPException:
             return False
         finally:
             connection.close()

@@ -11,7 +11,6 @@ from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import Future, wait
 from functools import partial
 from time import monotonic
-from typing import TypeVar
 
 from rdzv_core import RendezvousConnectionError
 from rdzv_core.kit.patience import Patience
@@ -43,9 +42,6 @@ CAUSES = {
 """Errors that a retry does not cure, with their texts. They are reported as ``permanent``, which ends a join at once.
 A node that has written before still retries, because its job may be running."""
 
-A = TypeVar("A")
-T = TypeVar("T")
-
 
 class Access:
     """Runs the file operations of one process in the folder of a run. A ``timeout`` of None means the default.
@@ -70,7 +66,7 @@ class Access:
         """Seconds for one call, unless calls were late recently."""
         return self.patience.timeout
 
-    def call(self, call: Callable[[], T], *, writes: bool = False) -> T:
+    def call[T](self, call: Callable[[], T], *, writes: bool = False) -> T:
         """Run ``call`` in a thread, and return its result. ``writes`` says that it may change a key.
 
         Raises:
@@ -85,7 +81,7 @@ class Access:
                 logger.warning("run '%s': %s %s", self._run_id, describe_mount(files.root, files.mount), UNTESTED)
         return result
 
-    def map(self, read: Callable[[A], T], items: Sequence[A]) -> Iterator[T]:
+    def map[A, T](self, read: Callable[[A], T], items: Sequence[A]) -> Iterator[T]:
         """Like :meth:`call` for each item, with several at once."""
         for start in range(0, len(items), AT_ONCE):
             batch = items[start : start + AT_ONCE]
@@ -107,7 +103,7 @@ class Access:
             self._threads.close()
         self._cleaner.close()
 
-    def _submit(self, call: Callable[[], T]) -> Future[T]:
+    def _submit[T](self, call: Callable[[], T]) -> Future[T]:
         def checked() -> T:
             try:
                 if not self._is_checked:  # the first call checks the folder. That can block too, so the thread does it
@@ -130,7 +126,7 @@ class Access:
         files.check_owner(self.cells.path)
         self._is_checked = True
 
-    def _result(self, future: Future[T], *, writes: bool = False) -> T:
+    def _result[T](self, future: Future[T], *, writes: bool = False) -> T:
         try:
             if not self._ends_in_time(future):
                 future.cancel()
@@ -146,7 +142,7 @@ class Access:
                 backend="folder",
             ) from error
 
-    def _ends_in_time(self, future: Future[T]) -> bool:
+    def _ends_in_time[T](self, future: Future[T]) -> bool:
         timeout_at_start = self.timeout
         if self.patience.wait_for(future, monotonic() + timeout_at_start):
             return True

@@ -7,9 +7,7 @@ from collections.abc import Callable
 from concurrent.futures import Future
 from contextlib import suppress
 from queue import SimpleQueue
-from typing import Any, TypeVar
-
-T = TypeVar("T")
+from typing import Any
 
 
 class Threads:
@@ -23,7 +21,7 @@ class Threads:
         self._unfinished = 0
         self._is_closed = False
 
-    def submit(self, call: Callable[[], T]) -> Future[T]:
+    def submit[T](self, call: Callable[[], T]) -> Future[T]:
         """Make the call in one of the threads."""
         future: Future[T] = Future()
         with self._lock:

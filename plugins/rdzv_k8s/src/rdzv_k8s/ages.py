@@ -6,7 +6,6 @@ import threading
 from collections import OrderedDict
 from datetime import datetime
 from math import inf
-from typing import TypeAlias
 
 from .objects import Object
 
@@ -14,7 +13,7 @@ _MEMORY = 900.0
 """Seconds to remember an object that is not seen again."""
 
 
-_Sighting: TypeAlias = tuple[object, float, float]
+type _Sighting = tuple[object, float, float]
 """An object's version, when that was written, and when it was last seen."""
 _NEVER_SEEN: _Sighting = (object(), -inf, -inf)
 

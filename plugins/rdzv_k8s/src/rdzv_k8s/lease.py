@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import zlib
 from collections.abc import Sequence
-from datetime import datetime, timezone
+from datetime import UTC, datetime
 from time import monotonic
-from typing import Annotated, Literal, TypeAlias
+from typing import Annotated, Literal
 
 import msgspec
 
@@ -15,9 +15,9 @@ from rdzv_core.kit.dialling import LARGEST_ANSWER
 
 from .objects import Owner
 
-Kind: TypeAlias = Literal["run", "node", "census", "pages", "history"]
-Step: TypeAlias = dict[str, object]
-Seconds: TypeAlias = Annotated[float, msgspec.Meta(ge=0, le=1e12)]
+type Kind = Literal["run", "node", "census", "pages", "history"]
+type Step = dict[str, object]
+type Seconds = Annotated[float, msgspec.Meta(ge=0, le=1e12)]
 
 LARGEST_DATA = 190_000
 """Bytes. The annotations of an object may have 256 KiB together, and data is stored in Base64."""
@@ -117,7 +117,7 @@ def annotations_of(values: object) -> dict[str, str]:
 
 def timestamp() -> str:
     """Return the time of day in the format of a Lease."""
-    return datetime.now(timezone.utc).isoformat(timespec="microseconds").replace("+00:00", "Z")
+    return datetime.now(UTC).isoformat(timespec="microseconds").replace("+00:00", "Z")
 
 
 def expect(path: str, value: str) -> Step:

@@ -126,7 +126,7 @@ def _read_answer(output: bytes, version: str) -> tuple[dict[str, str], str]:
         answer = json.loads(output)
         status = dict(answer["status"])
         answered_version = answer["apiVersion"]
-    except (ValueError, TypeError, KeyError):
+    except ValueError, TypeError, KeyError:
         raise ValueError("the login failed: the program's output is not an ExecCredential in JSON") from None
     if answered_version != version:
         raise ValueError(f"the login failed: the program answers with apiVersion {answered_version}, not {version}")

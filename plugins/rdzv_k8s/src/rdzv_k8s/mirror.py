@@ -10,7 +10,7 @@ import logging
 import threading
 from collections.abc import Callable, Mapping
 from time import monotonic, thread_time
-from typing import Literal, TypeAlias
+from typing import Literal
 
 from rdzv_core.errors import RendezvousConnectionError
 from rdzv_core.kit.backoff import Backoff
@@ -22,7 +22,7 @@ from .watch import Watch
 
 logger = logging.getLogger("rdzv_core.k8s")
 
-_State: TypeAlias = Literal["idle", "listing", "following"]
+type _State = Literal["idle", "listing", "following"]
 
 _LAG = 2.0
 """Seconds in which a watch must deliver a change that a request has shown. Then its connection counts as lost."""

@@ -120,7 +120,7 @@ def _claims_of(token: str) -> _Claims:
     try:
         payload = base64.urlsafe_b64decode(token.split(".")[1] + "==")
         return msgspec.json.decode(payload, type=_Payload).claims
-    except (IndexError, ValueError, msgspec.DecodeError):
+    except IndexError, ValueError, msgspec.DecodeError:
         return _Claims()  # not every token is one of a service account
 
 

@@ -45,7 +45,7 @@ class Watch:
                 changes = [_DECODER.decode(line) for line in lines]
             # An error that the server sends in the watch, such as "410: the version is too old", is no valid change,
             # and so ends up here too.
-            except (OSError, msgspec.DecodeError, UnicodeError, RecursionError):
+            except OSError, msgspec.DecodeError, UnicodeError, RecursionError:
                 self.has_failed = monotonic() - self._opened_at < _SHORTEST_LIFE
                 self.close()
                 return []

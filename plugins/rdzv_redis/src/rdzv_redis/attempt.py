@@ -5,7 +5,7 @@ from __future__ import annotations
 import reprlib
 from collections.abc import Callable
 from dataclasses import dataclass
-from typing import Any, TypeVar
+from typing import Any
 
 from rdzv_core.errors import RendezvousConnectionError, RendezvousError, RendezvousStateError
 
@@ -13,8 +13,6 @@ from .refusals import NotRedis, Obstacle, Refusal, Then, TooLarge, meaning_of
 from .stream import Stream
 
 __all__ = ["Attempt"]
-
-T = TypeVar("T")
 
 
 @dataclass(slots=True, kw_only=True)
@@ -31,7 +29,7 @@ class Attempt:
     stream: Stream | None = None
     """The connection of the last try."""
 
-    def parse(self, read: Callable[[Any], T], reply: Any) -> T:
+    def parse[T](self, read: Callable[[Any], T], reply: Any) -> T:
         """Return ``read(reply)``.
 
         Raises:

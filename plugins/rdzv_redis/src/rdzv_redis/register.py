@@ -15,7 +15,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
 from time import monotonic
-from typing import Any, TypeAlias
+from typing import Any
 
 from rdzv_core.backend import KeepAliveAnswer, Token
 from rdzv_core.errors import RendezvousConnectionError, RendezvousStateError
@@ -34,7 +34,7 @@ _ANNOUNCE_SILENCES = 4  # one each for the login, the subscription and the comma
 _WRITE_ID_BYTES = 9  # random; enough that two writes never get the same id
 _ANNOUNCE_SECONDS = 0.05  # a node begins to wait and announces itself at the same time, in two threads
 
-Announce: TypeAlias = Callable[[bool], tuple[KeepAliveAnswer, bytes | None]]
+type Announce = Callable[[bool], tuple[KeepAliveAnswer, bytes | None]]
 """Announces a node. With True it also returns the register's bytes, if the announce is accepted and there are any."""
 
 

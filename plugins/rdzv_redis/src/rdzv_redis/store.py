@@ -13,7 +13,7 @@ from collections.abc import Callable, Mapping, Sequence
 from datetime import timedelta
 from functools import partial
 from time import monotonic
-from typing import Any, TypeVar
+from typing import Any
 
 from rdzv_core.kit.server_store import QueueEmptyError, ServerStore, Value, addend, dist, key_list, value_bytes
 
@@ -26,7 +26,6 @@ from .target import Server, Target, target_of
 
 __all__ = ["RedisStore"]
 
-T = TypeVar("T")
 
 _LONGEST_SILENCE = 5.0
 """Seconds until a waiting client looks again: a writer may lack the right to publish, or the server may be gone."""
@@ -242,13 +241,13 @@ class RedisStore(ServerStore):
         """The server."""
         return self._link.target
 
-    def _write(self, what: str, script: str, arguments: list[Any], read: Callable[[Any], T]) -> T:
+    def _write[T](self, what: str, script: str, arguments: list[Any], read: Callable[[Any], T]) -> T:
         """Run a script that writes, with retries until the store's timeout. Its first argument is a key."""
         key_list(arguments[:1])  # raises if the key has the wrong type
         run = partial(self._run, what, script, arguments, read)
         return self._retry(run, is_repeatable=script == _REPEATABLE_WRITE)
 
-    def _run(self, what: str, script: str, arguments: list[Any], read: Callable[[Any], T]) -> T:
+    def _run[T](self, what: str, script: str, arguments: list[Any], read: Callable[[Any], T]) -> T:
         """Run a script of the store. Return what ``read`` makes of its reply."""
         if script != "store_delete":  # all other scripts renew the store's expiry, and take the TTL first
             arguments = [self._ttl_ms, *arguments]

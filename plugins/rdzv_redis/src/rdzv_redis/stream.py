@@ -20,7 +20,7 @@ from dataclasses import dataclass, field
 from functools import partial
 from queue import Empty, Queue
 from time import monotonic
-from typing import Any, TypeAlias
+from typing import Any
 from weakref import WeakSet
 
 from rdzv_core.endpoint import Address
@@ -32,7 +32,7 @@ from .refusals import NOT_OFFERED, Obstacle, Refusal, Then
 
 __all__ = ["Inbox", "NotSent", "Stream", "Word"]
 
-Word: TypeAlias = bytes | str | int
+type Word = bytes | str | int
 
 _MOST_MESSAGES = 1000
 _LONGEST_QUEUE_WAIT = 3600  # seconds; a queue refuses an infinite timeout
@@ -375,7 +375,7 @@ class Stream:
     async def _read(self) -> None:
         """Log in, and then deliver replies and messages until the connection ends."""
         if asyncio.current_task() is None:  # the timeouts of redis-py would fail
-            text = "asyncio does not know its own tasks in this process. nest_asyncio causes that from Python 3.14 on."
+            text = "asyncio does not know its own tasks in this process. nest_asyncio causes that."
             self.close(Obstacle(f"{text} Do not call nest_asyncio.apply(), or use another backend.", Then.GIVE_UP))
             return
 

@@ -13,7 +13,7 @@ from contextlib import closing
 from dataclasses import dataclass
 from itertools import zip_longest
 from time import monotonic
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 from rdzv_core.endpoint import Address
 from rdzv_core.kit.dialling import in_thread, resolve
@@ -25,7 +25,6 @@ from .target import Target
 
 __all__ = ["Shard", "Witness", "ask_all", "no_agreement", "summary"]
 
-T = TypeVar("T")
 
 _WITNESS_SHARE = 0.6  # the witnesses get this share of read_timeout; the rest is for connecting to the primary
 
@@ -51,7 +50,7 @@ class Witness:
         return str(self.address)
 
 
-def ask_all(
+def ask_all[T](
     dialler: Dialler,
     login: Target,
     addresses: Sequence[Address],
@@ -90,7 +89,7 @@ def ask_all(
     return inquiry.answers
 
 
-class _Inquiry(Generic[T]):
+class _Inquiry[T]:
     """The state of one :func:`ask_all`. Each look-up of a name, and each question, has a thread of its own."""
 
     def __init__(

@@ -129,7 +129,7 @@ class StandbyProcess:
         """Return the bytes of memory that it shares with no other process; 0 if it has ended."""
         try:
             _, resident, shared, *_ = map(int, Path(f"/proc/{self._process.pid}/statm").read_text().split())
-        except (OSError, ValueError):
+        except OSError, ValueError:
             return 0
         return (resident - shared) * os.sysconf("SC_PAGE_SIZE")
 

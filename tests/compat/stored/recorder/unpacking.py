@@ -2,9 +2,8 @@
 
 from __future__ import annotations
 
-from pathlib import Path
-
 import tomllib
+from pathlib import Path
 
 from tests.compat.releases import ROOT, Release, make_plain_environment, run
 

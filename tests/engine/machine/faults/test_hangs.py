@@ -130,7 +130,8 @@ def test_stall_blame_prefers_collective_counts_to_stack_traces():
         stall = Stall(rank=0, step=1, seconds=9, places=(Place(rank=0, where="x", waits=guess),))
         return replace(record, report=replace(record.report, stall=stall))
 
-    assert stall_cause([*map(stalled, standing(waits(a=8), works(a=7)), [False, True])], 1).blamed_host == "h1"
+    nodes = [*map(stalled, standing(waits(a=8), works(a=7)), [False, True], strict=True)]
+    assert stall_cause(nodes, 1).blamed_host == "h1"
 
 
 def test_a_delay_names_who_keeps_whom_waiting_for_how_long_and_where():

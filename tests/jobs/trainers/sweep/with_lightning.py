@@ -109,7 +109,7 @@ def complete_steps(_setup: Setup, work: Path) -> list[int]:
 
         try:
             checkpoint = load_shards(path) if path.is_dir() else torch.load(path)
-        except (Exception, CheckpointException):
+        except Exception, CheckpointException:
             continue
         if path.is_dir() or "optimizer_states" in checkpoint:
             steps.append(checkpoint["global_step"])

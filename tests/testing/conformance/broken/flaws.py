@@ -4,11 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import dataclass
-from typing import Any, TypeVar
+from typing import Any
 
 from rdzv_testing.memory import MemoryBackend, MemoryStore
-
-Flawed = TypeVar("Flawed", bound=type)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -23,7 +21,7 @@ TOO_LONG = 1.5
 """Seconds; more than the laws in test_broken.py allow for noticing anything."""
 
 
-def breaks(law: str) -> Callable[[Flawed], Flawed]:
+def breaks[Flawed: type](law: str) -> Callable[[Flawed], Flawed]:
     """List a backend with the law that must catch it."""
 
     def register(backend: Flawed) -> Flawed:

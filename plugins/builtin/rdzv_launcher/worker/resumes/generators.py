@@ -125,8 +125,7 @@ class Exchange:
 
         self._wait = _WAIT
         texts = [text, *(received[rank] for rank in self._other_ranks)]
-        distinct = {each: each for each in texts}  # sys.intern() would never free them on Python 3.12
-        return [distinct[each] for each in texts]
+        return [sys.intern(each) for each in texts]  # pickle then stores equal texts once
 
     def _send(self, text: str, step: int) -> None:
         # A worker of an earlier round may wake up, and save the very step that the new round saves next.

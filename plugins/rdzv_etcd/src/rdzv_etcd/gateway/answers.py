@@ -6,7 +6,7 @@ import json
 from collections.abc import Callable
 from contextlib import suppress
 from http import HTTPStatus
-from typing import Any, TypeVar
+from typing import Any
 
 from .errors import Broken, Refusal, broken_by_page
 from .messages import MALFORMED, Json
@@ -14,7 +14,6 @@ from .refusals import Remedy
 
 _LONGEST_TEXT = 1000  # characters of an error of etcd that are shown
 _UNKNOWN = 2  # gRPC's code for an unknown error
-_T = TypeVar("_T")
 
 
 class Answer:
@@ -75,7 +74,7 @@ def _error_in(reply: Json, status: int) -> Refusal | Broken:
     return Broken(f"etcd says: {message}{advice}", sent=may_be_applied, is_from_etcd=True, is_busy=refusal.is_busy)
 
 
-def parse_reply(parse: Callable[[Json], _T], reply: Json) -> _T:
+def parse_reply[T](parse: Callable[[Json], T], reply: Json) -> T:
     """Return what ``parse`` makes of the JSON. Raise ``Broken`` if that does not have the expected form."""
     try:
         return parse(reply)

@@ -21,7 +21,7 @@ from dataclasses import replace
 from functools import partial
 from random import SystemRandom
 from time import monotonic
-from typing import Any, TypeVar
+from typing import Any
 
 from rdzv_core.backend import Unpicklable
 from rdzv_core.kit.backoff import Backoff
@@ -53,7 +53,6 @@ _NO_EXTRA_TIME = -math.inf  # for waiting_until: the long timeout of a torch sto
 _TOKEN = re.compile(r"[!-~]+")  # printable ASCII
 _PATHS = ("/v3", "/v3beta")  # etcd 3.3 has only the second
 _NEEDS_LEADER = {"Grpc-Metadata-Hasleader": "true"}  # a member that is cut off then refuses calls, and ends watches
-_T = TypeVar("_T")
 
 
 class Usage:
@@ -210,27 +209,27 @@ class Gateway(Unpicklable):
 
     # -- one call, on one member after the other
 
-    def _call(self, what: str, method: str, body: Json, read: Callable[[Json], _T], *, writes: bool) -> _T:
+    def _call[T](self, what: str, method: str, body: Json, read: Callable[[Json], T], *, writes: bool) -> T:
         """Call a method of the API, and return what ``read`` makes of its answer."""
         result, _ = self._call_with_retries(what, method, body, read, writes=writes, repeatable=True)
         return result
 
-    def _call_with_retries(
-        self, what: str, method: str, body: Json, read: Callable[[Json], _T], *, writes: bool, repeatable: bool
-    ) -> tuple[_T, bool]:
+    def _call_with_retries[T](
+        self, what: str, method: str, body: Json, read: Callable[[Json], T], *, writes: bool, repeatable: bool
+    ) -> tuple[T, bool]:
         """Like :meth:`_call`, but also return whether an earlier try may have been applied."""
         data = _encode(body)
 
-        def ask(member: int, deadline: float) -> _T:
+        def ask(member: int, deadline: float) -> T:
             # A call that must not be sent again keeps waiting, even on a silent connection.
             with nullcontext() if repeatable else insisting():
                 return parse_reply(read, self._ask(member, method, data, deadline))
 
         return self._try_members(what, ask, writes=writes, repeatable=repeatable)
 
-    def _try_members(
-        self, what: str, attempt: Callable[[int, float], _T], *, writes: bool, repeatable: bool = True
-    ) -> tuple[_T, bool]:
+    def _try_members[T](
+        self, what: str, attempt: Callable[[int, float], T], *, writes: bool, repeatable: bool = True
+    ) -> tuple[T, bool]:
         """Try etcd's servers until one succeeds. Return its result, and whether an earlier try may have been applied.
 
         ``attempt`` takes a server's index and a deadline. That deadline is a share of the call's time, so that the
@@ -319,7 +318,7 @@ class Gateway(Unpicklable):
         check_cluster_id(self.cluster, member, cluster_id_in(reply))
         return reply
 
-    def _call_with_token(self, member: int, deadline: float, call: Callable[[str | None], _T]) -> _T:
+    def _call_with_token[T](self, member: int, deadline: float, call: Callable[[str | None], T]) -> T:
         """Make a call with the token, and once more with a new one if etcd asks for that."""
         self._check_token(member, deadline)
         for _ in range(2):  # with the present token, and with a new one

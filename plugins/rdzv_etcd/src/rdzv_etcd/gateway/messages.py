@@ -8,9 +8,9 @@ from __future__ import annotations
 from base64 import b64decode, b64encode
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
-from typing import Any, Literal, TypeAlias
+from typing import Any, Literal
 
-Json: TypeAlias = Mapping[str, Any]
+type Json = Mapping[str, Any]
 
 MALFORMED = (TypeError, ValueError, LookupError, ArithmeticError, AttributeError)
 """What the methods ``read`` raise if the JSON has another form."""
@@ -166,7 +166,7 @@ class Txn:
         )
 
 
-Op: TypeAlias = Range | Put | Delete | Txn
+type Op = Range | Put | Delete | Txn
 
 _REQUEST_FIELDS: dict[type, str] = {
     Range: "request_range",

@@ -116,7 +116,7 @@ def _result_in(line: bytearray) -> dict[str, Any]:
     """
     try:
         message = json.loads(line)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         message = None
     if not isinstance(message, dict):
         raise WatchEnded("the stream is not JSON")

@@ -16,7 +16,7 @@ from collections.abc import Callable
 from concurrent.futures import Future, wait
 from random import SystemRandom
 from time import monotonic, sleep
-from typing import Any, TypeVar
+from typing import Any
 
 from rdzv_core.errors import RendezvousConnectionError
 from rdzv_core.kit.backoff import Backoff
@@ -32,7 +32,6 @@ from .refusals import Refused, as_broken, is_refusal
 
 _FIRST_PAUSE = 0.05
 _LONGEST_PAUSE = 0.5
-_T = TypeVar("_T")
 
 _NO_ANSWER = "no answer in time"
 
@@ -79,15 +78,15 @@ class Access:
         if self._closes_clients:
             self._drop_connections()
 
-    def call(
+    def call[T](
         self,
         what: str,
-        call: Callable[[Any], _T],
+        call: Callable[[Any], T],
         *,
         writes: bool = False,
         repeatable: bool = True,
         blocks: bool = False,
-    ) -> _T:
+    ) -> T:
         """Make a call on one member after the other, until it succeeds or the time is over. Return its result.
 
         Args:
@@ -152,7 +151,7 @@ class Access:
             return False
         return self._own_clients.load_files() != used_version
 
-    def _call_in_thread(self, call: Callable[[Any], _T], client: Any, member: int) -> _T:
+    def _call_in_thread[T](self, call: Callable[[Any], T], client: Any, member: int) -> T:
         """Make one try on a member, and wait for it until the timeout."""
         late = self._late_calls.get()
         deadline = monotonic() + self.time_limits.timeout
@@ -166,7 +165,7 @@ class Access:
         # python-etcd gets the longer time after which a connection counts as dead, so it keeps waiting after we stop.
         set_timeout(client, self.time_limits.silence)
         errors: list[Exception] = []  # _run_call() puts the call's error here
-        answer: Future[_T] = in_thread(_run_call, call, client, errors)
+        answer: Future[T] = in_thread(_run_call, call, client, errors)
         if answer.done() and isinstance(answer.exception(), NoThreadError):
             raise Broken(str(answer.exception()), sent=False, has_advice=True)
 

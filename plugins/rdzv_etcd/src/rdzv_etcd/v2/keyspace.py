@@ -160,7 +160,7 @@ class V2Keyspace:
                 client.read(
                     name, recursive=queue, wait=True, waitIndex=read_revision + 1, timeout=min(timeout, _LONGEST_WAIT)
                 )
-            except (etcd.EtcdWatchTimedOut, etcd.EtcdEventIndexCleared):
+            except etcd.EtcdWatchTimedOut, etcd.EtcdEventIndexCleared:
                 return  # nothing has changed in time, or etcd no longer has the events since the read
 
         try:

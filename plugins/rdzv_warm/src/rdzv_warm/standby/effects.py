@@ -14,7 +14,6 @@ import signal
 from collections.abc import Sequence
 from importlib import import_module
 from importlib.util import find_spec
-from pathlib import Path
 from traceback import walk_stack
 from types import FrameType
 from typing import Any
@@ -97,7 +96,7 @@ def may_run_ahead(
     is_read = opens_for_reading or event in ("os.stat", "os.access")
     may_read = path.endswith(guesses.SOURCE_SUFFIX) or not is_users_module
     is_allowed_read = is_read and may_read
-    if event in _FOLLOWS_LINKS or is_allowed_read or _is_check_for_loops(event, caller):
+    if event in _FOLLOWS_LINKS or is_allowed_read:
         if path:
             sources.note_file(path)
         return True
@@ -118,12 +117,6 @@ def may_run_ahead(
     if event in _LISTS and (folder := _listed_folder(arguments[0])):
         sources.note_listing(folder, lister=module_of(caller))
     return True
-
-
-def _is_check_for_loops(event: str, caller: FrameType) -> bool:
-    """Before Python 3.13, ``Path.resolve()`` ends with ``Path.stat()``, only to detect a loop of links."""
-    outer = caller.f_back
-    return event == "os.stat" and outer is not None and outer.f_code is Path.resolve.__code__
 
 
 def _listed_folder(argument: object) -> str:

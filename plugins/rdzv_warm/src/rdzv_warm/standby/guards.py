@@ -20,7 +20,7 @@ from itertools import takewhile
 from opcode import opname
 from pathlib import Path
 from types import FrameType, ModuleType
-from typing import Any, TypeVar
+from typing import Any
 
 from rdzv_warm import guesses
 from rdzv_warm.channel import is_of_the_round
@@ -41,8 +41,6 @@ from rdzv_warm.standby.ownership import is_own, own_files
 from rdzv_warm.standby.references import find_references
 from rdzv_warm.standby.sources import find_hidden_module
 from rdzv_warm.standby.waiting import Standby
-
-Result = TypeVar("Result")
 
 _WRITES_BYTECODE = ("importlib._bootstrap_external", "_frozen_importlib_external")
 """Two names of one module. It replaces a file in ``__pycache__`` at once, without a lock."""
@@ -112,7 +110,7 @@ class Guards:
                 self._preload_compiler()
         self._unwatched(self._standby.wait, where)
 
-    def _unwatched(self, work: Callable[..., Result], *arguments: Any) -> Result | None:
+    def _unwatched[Result](self, work: Callable[..., Result], *arguments: Any) -> Result | None:
         """Call ``work`` without watching what it does. If it raises, tell the launcher and exit.
 
         Return None without calling it inside another such call, as when our own code opens a file, or if this process
@@ -173,7 +171,7 @@ class Guards:
         try:
             self._sources.note_own(file)  # note its version before the read, so that an edit in between is noticed
             tree = ast.parse(Path(file).read_bytes())
-        except (OSError, SyntaxError, ValueError):
+        except OSError, SyntaxError, ValueError:
             return f"{origin}, whose source cannot be read"  # so its lines cannot be judged, and it must wait
         packages = imported_packages(tree, in_functions=False)
         self._sources.note_own(file, packages)  # this second call only adds what the file imports

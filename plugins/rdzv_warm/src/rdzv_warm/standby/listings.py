@@ -197,7 +197,7 @@ def _nodes_at(file: str, line: int) -> list[ast.AST]:
     """Return the statements and expressions that span a line, the outer ones first; none if there is no source."""
     try:
         tree = ast.parse(Path(file).read_bytes())
-    except (OSError, SyntaxError, ValueError):
+    except OSError, SyntaxError, ValueError:
         return []
     placed = (node for node in ast.walk(tree) if isinstance(node, ast.stmt | ast.expr))
     return [node for node in placed if node.lineno <= line <= (node.end_lineno or node.lineno)]

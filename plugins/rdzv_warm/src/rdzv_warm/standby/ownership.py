@@ -98,7 +98,7 @@ def _source_folder(origin_record: Path) -> Path | None:
     """Return the folder from which an installer has copied a distribution; None if it names no such folder."""
     try:
         origin = json.loads(origin_record.read_bytes())
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return None
 
     match origin:

@@ -1,7 +1,7 @@
 """Finds the references to a function that modules have kept, such as by ``from os import stat``.
 
 A guard that replaced the function only in its own module would miss their calls. Python's own modules keep such
-references: ``pathlib`` in 3.10, and ``glob`` in 3.13.
+references too.
 """
 
 from __future__ import annotations

@@ -174,4 +174,4 @@ def _has_drawn_since(before: dict[str, Any]) -> bool:
         return True
     if not isinstance(now["numpy"], tuple):  # the script has set another bit generator, whose state is a dict
         return True
-    return not all(map(import_module("numpy").array_equal, now["numpy"], before["numpy"]))
+    return not all(map(import_module("numpy").array_equal, now["numpy"], before["numpy"], strict=True))

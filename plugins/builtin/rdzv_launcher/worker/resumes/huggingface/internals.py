@@ -161,7 +161,7 @@ def list_rule_sets(model: Any) -> Iterator[list[Any]]:
         return
     try:
         find_rules = import_module("transformers.conversion_mapping").get_model_conversion_mapping
-    except (ImportError, AttributeError):
+    except ImportError, AttributeError:
         return
 
     # Choose as save_pretrained() does: the rules that have loaded the model, or else those of its architecture.
@@ -178,7 +178,7 @@ def would_save_other_names(rules: list[Any], names: Collection[str]) -> bool:
     """Whether a save by these rules cannot leave just the names that the model has in memory."""
     try:
         saving_rules = [rule.reverse_transform() for rule in rules]
-    except (NotImplementedError, ValueError):  # no save can use them, as with some quantizations
+    except NotImplementedError, ValueError:  # no save can use them, as with some quantizations
         return True
     return any(rule.rename_source_key(name)[0] not in names for name in names for rule in saving_rules)
 

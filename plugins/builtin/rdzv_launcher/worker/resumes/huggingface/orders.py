@@ -5,7 +5,7 @@ After a resume within an epoch, the trainer lets the sampler draw again, and ski
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
 from typing import Any
 
 import torch
@@ -21,7 +21,7 @@ _DRAWING_SAMPLERS = (LengthGroupedSampler, data.RandomSampler, data.SubsetRandom
 class KeptOrder:
     """Stands in for such a sampler."""
 
-    def __init__(self, sampler: Any) -> None:
+    def __init__(self, sampler: Collection[int]) -> None:
         self._sampler = sampler
         self.before_draw: torch.Tensor | None = None
         """The state of the generator from which the order of this epoch was drawn."""

@@ -46,5 +46,5 @@ class Entry:
     def read(cls, stored: dict[str, Any]) -> Entry:
         """Read what :meth:`stored` has returned. Fields of a later release are ignored."""
         values = {each.name: stored[each.name] for each in fields(cls) if each.name in stored}
-        savers = {key: SaverMemory(**memory) for key, memory in values.get("savers", {}).items()}
-        return cls(**values | {"savers": savers})
+        values["savers"] = {key: SaverMemory(**memory) for key, memory in values.get("savers", {}).items()}
+        return cls(**values)

@@ -9,7 +9,7 @@ import base64
 import json
 import math
 import pickle
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import ExitStack
 from dataclasses import asdict, dataclass, field
 from functools import partial
@@ -247,7 +247,7 @@ class Positions:
             return True
         return 0 < length(loader) <= batch_count
 
-    def _start_at_end(self, loader: Any) -> Iterator[Any]:
+    def _start_at_end(self, loader: Iterable[Any]) -> Iterator[Any]:
         """At the end of an epoch, some loaders take their state for the next epoch, and others for an empty rest."""
         snapshot = self._take_snapshot()
         batches = iter(loader)

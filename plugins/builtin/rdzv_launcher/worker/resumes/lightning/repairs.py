@@ -246,7 +246,7 @@ class Repairs:
     def _hand_over(self, passes: list[Iterator[Any]], start: Call, fetcher: Any) -> None:
         """Let Lightning take these passes when it starts the loaders."""
         real_loaders = self._loop.loaders
-        self._loop.loaders = list(map(loaders.StartedLoader, real_loaders, passes))
+        self._loop.loaders = list(map(loaders.StartedLoader, real_loaders, passes, strict=False))
         try:
             if self._trainer.current_epoch == 0:
                 iter(fetcher)

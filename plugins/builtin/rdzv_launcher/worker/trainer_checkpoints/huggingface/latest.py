@@ -120,7 +120,7 @@ def _read_contents(checkpoint: Path, names: frozenset[str]) -> Contents:
     """Read which files of a checkpoint are truncated, which step is the best, and how often the trainer saves."""
     try:
         state = json.loads((checkpoint / STATE).read_bytes())
-    except (FileNotFoundError, ValueError):
+    except FileNotFoundError, ValueError:
         return Contents(cut_files=(STATE,))
 
     tensor_files = filter(_TENSOR_FILE.fullmatch, sorted(names))
@@ -163,5 +163,5 @@ def _least_interval(state: dict[str, Any]) -> float:
 
         fitting = [interval for interval in intervals if step % interval == 0]
         return float(min(fitting or intervals))  # none fits a save at a notice
-    except (ArithmeticError, KeyError, TypeError, ValueError):  # a subclass of the trainer has written the state
+    except ArithmeticError, KeyError, TypeError, ValueError:  # a subclass of the trainer has written the state
         return 0.0

@@ -22,7 +22,7 @@ def list_names(checkpoint: Path) -> frozenset[str]:
     """Return the names in the folder of a checkpoint; none if there is no such folder."""
     try:
         return frozenset(os.listdir(checkpoint))  # on NFS, exists() may be out of date
-    except (FileNotFoundError, NotADirectoryError):  # it has just been deleted, or is no checkpoint
+    except FileNotFoundError, NotADirectoryError:  # it has just been deleted, or is no checkpoint
         return frozenset()
 
 
@@ -37,7 +37,7 @@ def is_older_than_mark(checkpoint: Path, marked: Path) -> bool:
     try:
         times = [path.lstat().st_mtime for path in checkpoint.iterdir()]
         return bool(times) and max(times) < (marked / WHOLE_FILE).stat().st_mtime
-    except (FileNotFoundError, NotADirectoryError):  # another node is deleting it
+    except FileNotFoundError, NotADirectoryError:  # another node is deleting it
         return False
 
 
