@@ -51,6 +51,7 @@ def logs(job):
     ("deed", "wait", "place"),
     [
         ("waits_for_its_loader", "wait_as_nccl", "in __next__"),
+        before_release("waits_for_its_forked_loader", "wait_as_nccl", "in __next__"),
         before_release("logs_in_a_thread", "wait_in_a_chain", "in logs_in_a_thread"),
         ("keeps_the_lock", "wait_as_nccl", "in keeps_the_lock"),
         before_release("sleeps", "wait_for_a_message", "in sleeps"),
@@ -64,7 +65,7 @@ def test_a_hang_ends_and_its_host_is_named(run, deed, wait, place):
     ((host, reason),) = stalls(job)
     assert host == ("" if deed == "keeps_the_lock" else "127.0.0.3"), "a rank that holds the GIL may only be waiting"
     assert reason.startswith(f"rank 2 on 127.0.0.3 is {place}")
-    assert ("waiting for a DataLoader in __iter__ (stock.py:" in reason) == (deed == "waits_for_its_loader")
+    assert ("waiting for a DataLoader in __iter__ (stock.py:" in reason) == deed.endswith("_loader")
 
 
 @pytest.mark.parametrize(

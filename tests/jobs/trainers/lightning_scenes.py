@@ -200,10 +200,11 @@ def play(starts):
     return {"end": end, "said": list(said)}
 
 
-warnings.simplefilter("ignore")
-os.fsync = lambda _: None
-silence_trainers()
-speed_up()
-logging.getLogger("rdzv_core").addHandler(Listener())
-plays = json.loads(Path(sys.argv[1]).read_text())
-Path(sys.argv[2]).write_text(json.dumps({name: play(starts) for name, starts in plays.items()}))
+if __name__ == "__main__":  # the fork server of a loader imports this file too
+    warnings.simplefilter("ignore")
+    os.fsync = lambda _: None
+    silence_trainers()
+    speed_up()
+    logging.getLogger("rdzv_core").addHandler(Listener())
+    plays = json.loads(Path(sys.argv[1]).read_text())
+    Path(sys.argv[2]).write_text(json.dumps({name: play(starts) for name, starts in plays.items()}))

@@ -64,6 +64,10 @@ def waits_for_its_loader(_):
     next(iter(torch.utils.data.DataLoader(Blocked(), num_workers=1)))
 
 
+def waits_for_its_forked_loader(_):
+    next(iter(torch.utils.data.DataLoader(Blocked(), num_workers=1, multiprocessing_context="fork")))
+
+
 # --- work ----------------------------------------------------------------------------------------------------
 
 

@@ -81,7 +81,7 @@ def test_each_fork_gives_its_own_stack(start_process):
     forks = [worker.fork("fetch"), worker.fork()]
     for pid in forks:
         await_state(pid, "S")
-    texts = list(stacks.collect_of_forks(worker.pid, forks))
+    texts = list(stacks.collect_of_forks({worker.pid: forks}))
     assert [main_thread_frames(text)[1].function for text in texts] == ["fetch", "fork"]
     assert "fetch" not in texts[1]
 
