@@ -120,7 +120,7 @@ class Bucket:
         sys.audit("rdzv_core.bucket.begin", f"{self.root}/{name}")
         self._part = Scratch()
         folder = self._part.path / str(name)
-        folder.mkdir()
+        local_files.create_own_part(folder)
         return folder
 
     def explain_failed_write(self) -> None:

@@ -24,7 +24,9 @@ _LOCAL_DISKS = frozenset({"btrfs", "ext3", "ext4", "f2fs", "overlay", "tmpfs", "
 
 _buckets: weakref.WeakSet[object] = weakref.WeakSet()
 _new_parts: set[Path] = set()
-"""The folders that this process has created directly in a scratch folder."""
+"""The folders that the script has created directly in a scratch folder."""
+_own_parts: set[Path] = set()
+"""Those that :func:`create_own_part` is creating at this moment."""
 
 
 def refuse_folder_named_as(url: str) -> None:
@@ -35,6 +37,15 @@ def refuse_folder_named_as(url: str) -> None:
             f"The local folder {folder} exists, so a script has used {url} as a path. Files in it do not reach the "
             "bucket. Write them with checkpoints.open(), and move that folder away."
         )
+
+
+def create_own_part(folder: Path) -> None:
+    """Create the folder for a rank's part of a save. No other save of this process then takes it for a foreign one."""
+    _own_parts.add(folder)
+    try:
+        folder.mkdir()
+    finally:
+        _own_parts.discard(folder)
 
 
 def refuse_foreign_part(own_part: Path) -> None:
@@ -67,7 +78,7 @@ def _audit(event: str, arguments: tuple[Any, ...]) -> None:
             _refuse_if_local_draft(file, remedy='Write it with checkpoints.open(NAME, "wb").')
     elif event == "os.mkdir":
         folder = Path(os.fsdecode(arguments[0]))
-        if folder.parent.parent.name.startswith(scratch.PREFIX) and not folder.exists():
+        if folder.parent.parent.name.startswith(scratch.PREFIX) and folder not in _own_parts and not folder.exists():
             _new_parts.add(folder)
     elif event == "shutil.copytree":
         _, target = arguments
