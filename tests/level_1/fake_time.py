@@ -176,6 +176,7 @@ def install() -> None:
     threading.current_thread = lambda: main_thread
     threading.get_ident = lambda: id(greenlet.getcurrent())
     threading._active[threading.get_ident()] = main_thread  # a fork looks for it there
+    main_thread._after_fork = lambda new_ident=None: None  # it would compare our ident with the real one
     threading.Lock = threading._allocate_lock = Lock
     threading.RLock = threading._PyRLock
     threading.Thread = Thread

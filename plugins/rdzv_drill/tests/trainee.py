@@ -109,6 +109,7 @@ def batches():
     data = Samples()
     if has("bad-split"):
         data = torch.utils.data.Subset(data, torch.randperm(SAMPLES, generator=torch.Generator().manual_seed(step)))
+    torch.multiprocessing.set_start_method("fork", force=True)  # a fork server would run this script again
     return iter(torch.utils.data.DataLoader(data, batch_sampler=chosen, num_workers=2 * has("workers")))
 
 

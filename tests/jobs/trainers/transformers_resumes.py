@@ -80,6 +80,9 @@ class Rows(torch.utils.data.Dataset):
         return self.count
 
     def __getitem__(self, index):
+        if index >= self.count:  # Transformers iterates over a dataset to measure its rows
+            raise IndexError(index)
+
         generator = torch.Generator().manual_seed(index)
         if self.has_images:
             return {"pixel_values": torch.randn(3, 8, 8, generator=generator), "labels": index % 2}
