@@ -319,4 +319,5 @@ def main():
     Path("answer.json").write_text(json.dumps(results))
 
 
-main()
+if __name__ == "__main__":  # the fork server of a loader imports this file too
+    main()
