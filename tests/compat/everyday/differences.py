@@ -13,6 +13,7 @@ ONLY_THE_TYPE = re.compile(
     r"""\.(
     at | began | since | waited | idle | short | seconds | lost_seconds  # times
     | pid | by | life | node_id | round_id | joined_ids\.\d | TORCHELASTIC_ERROR_FILE  # random names
+    | TORCH_TCPSTORE_TLS_PSK  # new for each round
     | origin  # has a free port, and a checksum of arguments that name the folder of each version
     | sentence | reason  # wording, which may change
     | round_decided\.\d\.addr | node_failed\.\d\.host  # which of two nodes was the first

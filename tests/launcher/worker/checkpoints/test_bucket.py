@@ -254,8 +254,10 @@ def test_a_save_into_the_folder_of_another_host_never_counts(bucket, make_folder
         make_folders(of_rank_0 / "state")
 
     finish(Job(bucket.url).train(10))
+    job = Job(bucket.url, during=write_as_fabric_does)
     with pytest.raises(TrainingRefused, match="folder of a rank on another host"):
-        finish(Job(bucket.url, during=write_as_fabric_does).train(20))
+        finish(job.train(20))
+    job.checkpoints._storage.release()  # the logged error keeps the job and its claim alive
 
     assert Job(bucket.url).step == 10
 
