@@ -121,7 +121,7 @@ def test_a_process_whose_store_is_away_ends_all_the_same():
 
 FORK = """
 import warnings
-warnings.simplefilter("ignore", DeprecationWarning)  # Python 3.12 and up, where threads are running
+warnings.simplefilter("ignore", DeprecationWarning)  # for a fork while threads are running
 
 def child(does, looks=False):
     pid = os.fork()

@@ -121,7 +121,7 @@ def test_a_trainers_handler_gets_only_a_signal_that_is_no_notice(board, start, m
 
 @pytest.mark.slow
 @pytest.mark.needs_torch
-@pytest.mark.parametrize("method", ["fork", before_release("forkserver")])  # the default from Python 3.14 on
+@pytest.mark.parametrize("method", [before_release("fork"), "forkserver"])
 def test_dataloader_processes_survive_sigterm_and_do_not_block_the_exit(board, start, tmp_path, method):
     # A fork server gets the function by its name, so it must be in a module.
     (tmp_path / "asking.py").write_text("from rdzv_core import worker\ndef ask(_): worker.notice()")
@@ -164,7 +164,7 @@ terminate_all = lambda: os.system(f"trap '' TERM; kill -TERM -{os.getpid()}")
 @pytest.mark.parametrize(
     ("preloaded", "end", "status"),
     [
-        pytest.param(["torch"], "", 0, id="the server has torch, as from Python 3.14 on"),
+        pytest.param(["torch"], "", 0, id="the server has torch, as by default"),
         pytest.param([], "os.kill(os.getpid(), signal.SIGKILL)", -9, id="only the loader has it; the worker is killed"),
     ],
 )
