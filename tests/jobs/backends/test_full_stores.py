@@ -69,9 +69,10 @@ def etcd_store(_folder: Path) -> Iterator[Store]:
         # etcd refuses a plain put that would exceed its quota, and may then stay below it. It would still take our
         # records, because it counts no bytes for a nested transaction. So fill it with those, until it refuses them.
         put = {"request_put": {"key": key, "value": b64encode(bytes(100_000)).decode()}}
-        with pytest.raises(urllib.error.HTTPError):
+        with pytest.raises(urllib.error.HTTPError) as refusal:
             for _ in range(1000):
                 ask("kv/txn", success=[{"request_txn": {"success": [put]}}])
+        refusal.value.close()
         assert int(ask("maintenance/status")["dbSize"]) >= QUOTA
 
     def free() -> None:
