@@ -158,3 +158,11 @@ def test_a_finished_node_waits_until_finish_timeout(run):
     assert job.statuses("b") == {"b": 75}
     ends(a)
     job.expect_to_end_well("a")
+
+
+@pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT], ids=lambda number: number.name)
+def test_a_finished_node_that_gets_a_signal_before_the_end_of_the_job_has_not_succeeded(run, number):
+    job, a, _ = run("2")
+    finishes_first(job, a)
+    a.signal(number)
+    assert job.statuses("a") == {"a": 1}, job.story()
