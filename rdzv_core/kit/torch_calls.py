@@ -1,6 +1,6 @@
 """Lets daemon threads leave torch before the interpreter ends.
 
-Otherwise such a thread would still run torch's native code while the process destroys torch's static objects.
+At the exit, it asks each marked call to stop, and waits a short time for these calls to return.
 """
 
 from __future__ import annotations

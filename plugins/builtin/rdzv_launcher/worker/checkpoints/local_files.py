@@ -26,7 +26,7 @@ _buckets: weakref.WeakSet[object] = weakref.WeakSet()
 _new_parts: set[Path] = set()
 """The folders that the script has created directly in a scratch folder."""
 _own_parts: set[Path] = set()
-"""Those that :func:`create_own_part` is creating at this moment."""
+"""The folders that :func:`create_own_part` is creating at this moment."""
 
 
 def refuse_folder_named_as(url: str) -> None:
@@ -78,7 +78,8 @@ def _audit(event: str, arguments: tuple[Any, ...]) -> None:
             _refuse_if_local_draft(file, remedy='Write it with checkpoints.open(NAME, "wb").')
     elif event == "os.mkdir":
         folder = Path(os.fsdecode(arguments[0]))
-        if folder.parent.parent.name.startswith(scratch.PREFIX) and folder not in _own_parts and not folder.exists():
+        is_scripts_part = folder.parent.parent.name.startswith(scratch.PREFIX) and folder not in _own_parts
+        if is_scripts_part and not folder.exists():
             _new_parts.add(folder)
     elif event == "shutil.copytree":
         _, target = arguments
