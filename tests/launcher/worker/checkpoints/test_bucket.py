@@ -36,13 +36,14 @@ OLD = "step-000000005-1700000000000000"
 
 
 @pytest.fixture(autouse=True)
-def local(tmp_path, monkeypatch):
+def local(tmp_path, monkeypatch, caplog):
     """This host's TMPDIR."""
     (tmp_path / "tmp").mkdir()
     monkeypatch.setattr(tempfile, "tempdir", str(tmp_path / "tmp"))
     monkeypatch.setenv("TMPDIR", str(tmp_path / "tmp"))
     yield tmp_path / "tmp"
     bucket_module._downloads.clear()
+    caplog.get_records("call").clear()  # the traceback of a logged error keeps its job alive
     gc.collect()  # ends the claim of a job without finish()
 
 
@@ -254,10 +255,8 @@ def test_a_save_into_the_folder_of_another_host_never_counts(bucket, make_folder
         make_folders(of_rank_0 / "state")
 
     finish(Job(bucket.url).train(10))
-    job = Job(bucket.url, during=write_as_fabric_does)
     with pytest.raises(TrainingRefused, match="folder of a rank on another host"):
-        finish(job.train(20))
-    job.checkpoints._storage.release()  # the logged error keeps the job and its claim alive
+        finish(Job(bucket.url, during=write_as_fabric_does).train(20))
 
     assert Job(bucket.url).step == 10
 
