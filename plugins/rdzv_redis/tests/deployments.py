@@ -270,7 +270,9 @@ class Cluster(Single):
         )
         nodes = [self.add_server(settings + self.has_functions * " --enable-debug-command yes") for _ in range(6)]
         self.ids = {node: self.ask(node, "CLUSTER", "MYID") for node in nodes}
-        for number, node in enumerate(nodes):
+
+        # The replicas get the lowest epochs. If a replica's epoch sinks to its primary's, Valkey may ignore the change.
+        for number, node in enumerate(reversed(nodes)):
             self.ask(node, "CLUSTER", "SET-CONFIG-EPOCH", number + 1)
         for number, node in enumerate(nodes[:3]):
             self.ask(node, "CLUSTER", "ADDSLOTS", *range(16384 * number // 3, 16384 * (number + 1) // 3))
