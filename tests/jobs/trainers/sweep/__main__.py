@@ -27,7 +27,7 @@ from tests.jobs.trainers.sweep.setups import SETUPS, Setup
 from tests.jobs.trainers.sweep.starts import Starter, age_folders
 from tests.jobs.trainers.sweep.verdicts import STEPS_OF_A_RESTART, Restart, is_refusal
 
-PACKAGE = "rdzv_launcher.worker.trainer_checkpoints"
+PACKAGE = "rdzv_launcher.worker"
 RELEASE_0_1_23 = "23a15a2e"
 END = "the end"
 
@@ -49,15 +49,15 @@ class Sweep:
         """Return the two names that a script imports, as that commit has them. It knows the layout up to 0.1.24."""
         package = self.folder / f"release_{commit}"
         if not package.exists():
-            package.mkdir()
             source = f"{commit}:plugins/builtin/{PACKAGE.replace('.', '/')}"
-            for name in ask_git("ls-tree", "--name-only", source).split():
+            for name in ask_git("ls-tree", "-r", "--name-only", source).split():
+                (package / name).parent.mkdir(parents=True, exist_ok=True)
                 (package / name).write_text(ask_git("show", f"{source}/{name}").replace(PACKAGE, package.name))
             sys.path.append(str(self.folder))
             importlib.invalidate_caches()
 
-        callback = importlib.import_module(f"{package.name}.{self.trainer.CALLBACK_MODULE}")
-        finder = importlib.import_module(f"{package.name}.{self.trainer.FINDER_MODULE}")
+        callback = importlib.import_module(f"{package.name}.trainer_checkpoints.{self.trainer.CALLBACK_MODULE}")
+        finder = importlib.import_module(f"{package.name}.trainer_checkpoints.{self.trainer.FINDER_MODULE}")
         return SimpleNamespace(AtomicCheckpoints=callback.AtomicCheckpoints, latest_checkpoint=finder.latest_checkpoint)
 
     def first_run(self, setup: Setup) -> list[Path]:
