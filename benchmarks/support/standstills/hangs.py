@@ -59,16 +59,17 @@ def pinned_loader_stops():
         train_on(DataLoader(Items(deadlock if RANK else None), num_workers=1, pin_memory=True, persistent_workers=True))
 
 
+def retry_reading():
+    while True:
+        with contextlib.suppress(OSError):
+            return (FOLDER / "missing").read_bytes()
+        time.sleep(0.01)
+
+
 @hang(late=1)
 def loader_retries_for_ever():
-    def retry():
-        while True:
-            with contextlib.suppress(OSError):
-                return (FOLDER / "missing").read_bytes()
-            time.sleep(0.01)
-
     yield
-    train_on(DataLoader(Items(retry if RANK else None), num_workers=1))
+    train_on(DataLoader(Items(retry_reading if RANK else None), num_workers=1))
 
 
 @hang()
