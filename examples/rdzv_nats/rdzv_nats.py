@@ -148,9 +148,12 @@ class NatsBackend(KeyValueBackend):
         maybe_applied = False
         try:
             await asyncio.wait_for(self._connect(), self.request_timeout)
+            client = self._link.get().client
             maybe_applied = True  # from here on, a write may reach the server even if the call fails
             return await method(self, *args)
         except (Error, OSError) as error:
+            if maybe_applied and isinstance(error, TimeoutError):
+                await close(client)  # it may have lost data, so the next call connects again
             raise RendezvousConnectionError(
                 f"Cannot use NATS at {self.endpoint} for run {self.run_id!r}: {str(error) or 'no answer'}. "
                 "Does the server run with --jetstream?",
