@@ -146,22 +146,26 @@ def _best_step(state: dict[str, Any]) -> int | None:
 
 
 def _least_interval(state: dict[str, Any]) -> float:
-    """Return the fewest steps that can lie between two regular saves, by ``trainer_state.json``; 0 if unknown.
+    """Return the steps between two regular saves, as estimated from ``trainer_state.json``; 0 if unknown.
 
     That file does not say whether the trainer saves every ``save_steps`` or every epoch. So take the shorter of the
-    two, but prefer one that divides the saved step.
+    two, but prefer one that divides the saved step. If both do, and the job can go back to an earlier best checkpoint,
+    take ``save_steps``: going back costs at most that, but an unfinished save may change the model, or fail to load.
     """
     try:
         step = state["global_step"]
         intervals = [state["save_steps"], round(step / state["epoch"])]
+        best_step = _best_step(state) or step
+        is_best_earlier = best_step < step
 
         # The last step is saved whatever the interval, so test the best checkpoint's step instead, if that is earlier.
         # Otherwise test 0, which each interval divides.
         if step == state.get("max_steps"):
-            best_step = _best_step(state) or 0
-            step = best_step if best_step < step else 0
+            step = best_step if is_best_earlier else 0
 
         fitting = [interval for interval in intervals if step % interval == 0]
+        if is_best_earlier and state["save_steps"] in fitting:
+            return float(state["save_steps"])
         return float(min(fitting or intervals))  # none fits a save at a notice
     except ArithmeticError, KeyError, TypeError, ValueError:  # a subclass of the trainer has written the state
         return 0.0
