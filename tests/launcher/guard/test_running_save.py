@@ -79,6 +79,21 @@ def test_the_time_for_pauses_between_large_files_counts_from_the_first(start_pro
         assert is_over_at(save, process, began_at + GAP_SECONDS) is is_over
 
 
+def test_a_long_first_file_does_not_use_up_the_time_for_pauses(start_process):
+    process = start_process()
+    process.do(OPEN)
+    save = RunningSave(0.0, has_written=True)
+    assert not is_over_at(save, process, 0.0)  # the first look shows no sign, because it has nothing to compare
+
+    closed_at = 2 * PAUSE_SECONDS
+    process.do(f"file.write({MEGABYTE})")
+    assert not is_over_at(save, process, closed_at)
+    process.do("file.close()")
+
+    assert not is_over_at(save, process, closed_at + GAP_SECONDS)
+    assert is_over_at(save, process, closed_at + PAUSE_SECONDS)
+
+
 def test_a_save_may_stall_with_its_file_open_but_not_for_ever(start_process):
     process = start_process()
     save = watch(process)

@@ -74,8 +74,8 @@ class RunningSave:
         self._is_first_look = False
         if any(signs):
             self.note_sign(now)
-        elif self._has_written:
-            self._first_pause_at = min(self._first_pause_at, now)
+        elif self._has_written and now >= self._seen_at + GAP_SECONDS:  # a single look may miss a running save
+            self._first_pause_at = min(self._first_pause_at, self._seen_at)
 
     def note_sign(self, now: float) -> None:
         """The save still runs."""
