@@ -149,8 +149,9 @@ def _least_interval(state: dict[str, Any]) -> float:
     """Return the steps between two regular saves, as estimated from ``trainer_state.json``; 0 if unknown.
 
     That file does not say whether the trainer saves every ``save_steps`` or every epoch. So take the shorter of the
-    two, but prefer one that divides the saved step. If both do, and the job can go back to an earlier best checkpoint,
-    take ``save_steps``: going back costs at most that, but an unfinished save may change the model, or fail to load.
+    two, but prefer one that divides the saved step. If both do, take ``save_steps`` if it also divides the step of an
+    earlier best checkpoint. Going back to that costs at most ``save_steps``, but an unfinished save may change the
+    model, or fail to load.
     """
     try:
         step = state["global_step"]
@@ -164,7 +165,7 @@ def _least_interval(state: dict[str, Any]) -> float:
             step = best_step if is_best_earlier else 0
 
         fitting = [interval for interval in intervals if step % interval == 0]
-        if is_best_earlier and state["save_steps"] in fitting:
+        if is_best_earlier and state["save_steps"] in fitting and best_step % state["save_steps"] == 0:
             return float(state["save_steps"])
         return float(min(fitting or intervals))  # none fits a save at a notice
     except ArithmeticError, KeyError, TypeError, ValueError:  # a subclass of the trainer has written the state
