@@ -147,6 +147,27 @@ for batches in zip(*loaders):
     assert (worker.communicate(timeout=100)[0], worker.returncode) == ("", 0)
 
 
+RETURNS_ITS_OWN_CLASS = """
+import multiprocessing, sys
+
+class Batch:
+    pass
+
+if __name__ == "__main__":
+    with multiprocessing.get_context(sys.argv[1]).Pool(1) as pool:
+        print(type(pool.apply_async(Batch).get(30)) is Batch)
+"""
+
+
+@pytest.mark.parametrize("method", ["forkserver", "spawn"])
+def test_a_script_under_a_wrapper_gets_its_own_objects_from_a_child(board, start, tmp_path, method):
+    script = tmp_path / "train.py"
+    script.write_text(RETURNS_ITS_OWN_CLASS)
+
+    wrapper = f"import runpy; sys.argv.append({method!r}); runpy.run_path({str(script)!r}, run_name='__main__')"
+    assert start(f"worker.notice(); {wrapper}").communicate(timeout=60)[0] == "True\n"
+
+
 WITH_A_FORK_SERVER = """
 import multiprocessing
 from multiprocessing import forkserver
