@@ -80,7 +80,7 @@ class Trainer:
 
         modules = {
             "torch": {"tensor": lambda step, **_: step},
-            "rdzv_launcher.worker.trainer_checkpoints.lightning.hyperparameters": {
+            "rdzv_launcher.worker.resumes.lightning.safe_loading": {
                 "allow_classes_in": None,
                 "save_loadably": lambda checkpoint, file: file.write(checkpoint["data"]),
             },

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections import deque
+from pathlib import Path
 
 import pytest
 
@@ -12,10 +13,16 @@ from rdzv_launcher.worker.resumes.lightning.loader_states import decode, encode
 
 @pytest.mark.parametrize(("state", "weights_only"), [({"done": 3}, None), ({"done": 3}, True), (deque([1]), False)])
 def test_states_come_back(state, weights_only):
-    assert decode(encode([state]), weights_only=weights_only) == [state]
+    assert decode(encode([state]), [], weights_only=weights_only) == [state]
+
+
+def test_a_class_that_lightning_has_loaded_from_the_file_comes_back():
+    state = {"shard": Path("shard-1")}
+
+    assert decode(encode([state]), [{"shard": Path("shard-0")}], weights_only=None) == [state]
 
 
 @pytest.mark.parametrize("weights_only", [None, True])
 def test_a_class_that_the_script_has_not_allowed_is_refused(weights_only):
     with pytest.raises(TrainingRefused, match="pass weights_only=False"):
-        decode(encode([deque([1])]), weights_only=weights_only)
+        decode(encode([Path("shard-1")]), [{"done": 3}], weights_only=weights_only)

@@ -6,6 +6,7 @@ Begin with ``repairs``, which ties the other modules to Lightning's loop:
 - ``entry`` is what a checkpoint stores, and tells where in the loop it was saved.
 - ``positions`` keeps each rank's place in the data, and its random generators. ``loaders`` starts a loader at a place.
 - ``loader_states`` stores what a loader knows of its own place.
+- ``safe_loading`` lets torch load the objects in such a state, or among the hyperparameters.
 - ``stops`` keeps an early stop, and ``finetuning`` the layers that a callback has unfrozen.
 - ``private`` is the only module that uses Lightning's private names.
 """

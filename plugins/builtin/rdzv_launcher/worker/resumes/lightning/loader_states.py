@@ -10,6 +10,7 @@ from typing import Any
 import torch
 
 from rdzv_launcher.worker.refusal import TrainingRefused
+from rdzv_launcher.worker.resumes.lightning.safe_loading import allow_classes_in
 
 
 def encode(states: list[Any]) -> str:
@@ -19,14 +20,17 @@ def encode(states: list[Any]) -> str:
     return base64.b64encode(file.getvalue()).decode()
 
 
-def decode(text: str, *, weights_only: bool | None) -> list[Any]:
+def decode(text: str, accepted: list[Any], *, weights_only: bool | None) -> list[Any]:
     """Return the states in ``text``. Pass the ``weights_only`` with which Lightning has loaded the checkpoint.
+
+    The states may also contain the classes of the ``accepted`` values, which Lightning has loaded from the same file.
 
     Raises:
         TrainingRefused: They contain a class that the script has not allowed.
     """
     try:
-        return list(torch.load(io.BytesIO(base64.b64decode(text)), weights_only=weights_only))
+        with allow_classes_in(accepted):
+            return list(torch.load(io.BytesIO(base64.b64decode(text)), weights_only=weights_only))
     except pickle.UnpicklingError as error:
         raise TrainingRefused(
             "The saved state of this rank's data loader contains objects that torch does not load by default. If you "

@@ -319,7 +319,8 @@ class Repairs:
         position = self._find_position(entry)
         is_continued = self._is_epoch_continued(entry, progress)
         if position is not None and position.loader_states is not None:
-            states = loader_states.decode(position.loader_states, weights_only=private.find_weights_only())
+            accepted = [*progress.loader_states, self._trainer.lightning_module.hparams]
+            states = loader_states.decode(position.loader_states, accepted, weights_only=private.find_weights_only())
         else:
             states = progress.loader_states if is_continued or loop.is_restarting else []
 

@@ -2,7 +2,6 @@
 
 Begin with ``callback``, which has ``AtomicCheckpoints``, and ``latest``, which has ``latest_checkpoint()``.
 ``drafts`` writes the files. ``arranging`` puts Lightning's savers in order, and ``savers`` says where they will write.
-``hyperparameters`` lets the trainer load a file whose hyperparameters contain objects.
 """
 
 from __future__ import annotations

@@ -19,7 +19,7 @@ import pytest
 import torch
 from torch.serialization import get_safe_globals, safe_globals
 
-from rdzv_launcher.worker.trainer_checkpoints.lightning.hyperparameters import allow_classes_in, save_loadably
+from rdzv_launcher.worker.resumes.lightning.safe_loading import allow_classes_in, save_loadably
 from tests.jobs.launcher import TRAINERS, python_path
 
 

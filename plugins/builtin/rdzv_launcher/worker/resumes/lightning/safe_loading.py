@@ -1,4 +1,4 @@
-"""Lets ``torch.load`` read the objects among a script's hyperparameters, while ``weights_only`` stays on.
+"""Lets ``torch.load`` read a script's own objects, such as its hyperparameters, while ``weights_only`` stays on.
 
 Since 2.6, Lightning loads only plain values, so a ``Path`` or an OmegaConf configuration would fail each resume.
 """
@@ -29,7 +29,7 @@ def save_loadably(checkpoint: object, file: IO[bytes]) -> None:
 def allow_classes_in(values: Iterable[object]) -> Iterator[None]:
     """Within this context, ``torch.load`` also accepts the classes and functions that rebuild these values.
 
-    The script has built the values itself, so a file cannot bring in a class that the script does not use.
+    The script has built or accepted the values, so a file cannot bring in a class that the script does not use.
     """
     needed = set()
     for value in values:
