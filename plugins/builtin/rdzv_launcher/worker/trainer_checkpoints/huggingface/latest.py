@@ -149,13 +149,15 @@ def _least_interval(state: dict[str, Any]) -> float:
     """Return the steps between two regular saves, as estimated from ``trainer_state.json``; 0 if unknown.
 
     That file does not say whether the trainer saves every ``save_steps`` or every epoch. So take the shorter of the
-    two, but prefer one that divides the saved step. If both do, take ``save_steps`` if it also divides the step of an
-    earlier best checkpoint. Going back to that costs at most ``save_steps``, but an unfinished save may change the
-    model, or fail to load.
+    two, but prefer one that divides the saved step. If both do, and an earlier best checkpoint does not show saves by
+    epochs, take ``save_steps``. Going back to the best costs at most that, but an unfinished save may change the model,
+    or fail to load.
     """
     try:
         step = state["global_step"]
-        intervals = [state["save_steps"], round(step / state["epoch"])]
+        save_steps = state["save_steps"]
+        epoch_steps = round(step / state["epoch"])
+        intervals = [save_steps, epoch_steps]
         best_step = _best_step(state) or step
         is_best_earlier = best_step < step
 
@@ -165,8 +167,9 @@ def _least_interval(state: dict[str, Any]) -> float:
             step = best_step if is_best_earlier else 0
 
         fitting = [interval for interval in intervals if step % interval == 0]
-        if is_best_earlier and state["save_steps"] in fitting and best_step % state["save_steps"] == 0:
-            return float(state["save_steps"])
+        is_best_saved_by_epoch = best_step % epoch_steps == 0 and best_step % save_steps != 0
+        if is_best_earlier and save_steps in fitting and not is_best_saved_by_epoch:
+            return float(save_steps)
         return float(min(fitting or intervals))  # none fits a save at a notice
     except ArithmeticError, KeyError, TypeError, ValueError:  # a subclass of the trainer has written the state
         return 0.0
