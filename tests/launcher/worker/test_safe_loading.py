@@ -27,6 +27,19 @@ class Outer:
     class Inner:
         pass
 
+    def schedule(self):
+        return 1
+
+
+class Attribute:
+    """Is pickled as a call of ``getattr``."""
+
+    def __init__(self, owner, name):
+        self.arguments = (owner, name)
+
+    def __reduce__(self):
+        return getattr, self.arguments
+
 
 def load_saved(value):
     file = io.BytesIO()
@@ -77,6 +90,17 @@ def test_another_class_is_refused_and_nothing_stays_allowed(foreign):
         load_saved([Path("data"), foreign])
 
     assert set(get_safe_globals()) == before
+
+
+def test_a_bound_method_loads():
+    with allow_classes_in([Outer().schedule]):
+        assert load_saved(Outer().schedule)() == 1
+
+
+@pytest.mark.parametrize("foreign", [torch.sigmoid, Attribute(Outer, "schedule"), Attribute(Outer, "__dict__")])
+def test_a_file_fetches_no_attribute_that_the_values_do_not_use(foreign):
+    with pytest.raises(pickle.UnpicklingError, match="the attribute"), allow_classes_in([torch.tanh, Outer.Inner]):
+        load_saved(foreign)
 
 
 @pytest.mark.parametrize("entry", [Namespace, (Namespace, "argparse.Namespace")])

@@ -23,7 +23,7 @@ def encode(states: list[Any]) -> str:
 def decode(text: str, accepted: list[Any], *, weights_only: bool | None) -> list[Any]:
     """Return the states in ``text``. Pass the ``weights_only`` with which Lightning has loaded the checkpoint.
 
-    The states may also contain the classes of the ``accepted`` values, which Lightning has loaded from the same file.
+    The classes of the ``accepted`` values count as allowed. Even so, torch cannot restore a container such as a deque.
 
     Raises:
         TrainingRefused: They contain a class that the script has not allowed.

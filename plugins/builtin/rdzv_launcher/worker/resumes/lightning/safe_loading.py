@@ -13,10 +13,13 @@ import sys
 from collections import defaultdict
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
+from functools import partial
 from types import SimpleNamespace
 from typing import IO, Any
 
 import torch
+
+_GETATTR = "builtins.getattr"
 
 
 def save_loadably(checkpoint: object, file: IO[bytes]) -> None:
@@ -32,17 +35,42 @@ def allow_classes_in(values: Iterable[object]) -> Iterator[None]:
     The script has built or accepted the values, so a file cannot bring in a class that the script does not use.
     """
     needed = set()
+    definitions: set[object] = set()
     for value in values:
-        needed |= _find_globals(value)
+        needed |= _find_globals(value, definitions)
+
+    # A pickle fetches a nested class, or a function such as torch.tanh, with getattr. That could fetch any function.
+    allowed = torch.serialization.get_safe_globals()
+    if (getattr, _GETATTR) in needed and getattr not in allowed:
+        needed.remove((getattr, _GETATTR))
+        needed.add((partial(_get_one_of, definitions), _GETATTR))
 
     # At its end, torch's context removes all that it was given, even if the script had allowed it before.
-    new = needed.difference(torch.serialization.get_safe_globals())
+    new = needed.difference(allowed)
     with torch.serialization.safe_globals(list(new)):
         yield
 
 
-def _find_globals(value: object) -> set[Any]:
-    """Return the entries for ``safe_globals()`` that ``value`` needs: classes, and pairs of a global and its name."""
+def _get_one_of(definitions: set[object], owner: object, name: str) -> object:
+    """Act as ``getattr``, but return only one of these classes and functions."""
+    attribute = getattr(owner, name)
+    if _definition_of(attribute) not in definitions:
+        raise pickle.UnpicklingError(f"The file needs the attribute {name!r}, which no object of the script uses.")
+    return attribute
+
+
+def _definition_of(part: object) -> object:
+    """Return a class or a function as it is, and the function of a bound method. For any other object, return None."""
+    if inspect.ismethod(part):
+        return part.__func__
+    return part if inspect.isclass(part) or inspect.isroutine(part) else None
+
+
+def _find_globals(value: object, definitions: set[object]) -> set[Any]:
+    """Return the entries for ``safe_globals()`` that ``value`` needs: classes, and pairs of a global and its name.
+
+    It adds the classes and functions in ``value`` to ``definitions``.
+    """
     file = io.BytesIO()
     finder = _Finder(file)
     try:
@@ -50,6 +78,7 @@ def _find_globals(value: object) -> set[Any]:
     except Exception:  # then no checkpoint contains this value
         return set()
 
+    definitions |= finder.definitions
     found: set[Any] = set(finder.classes)
     for opcode, argument, _ in pickletools.genops(file.getvalue()):
         if opcode.name == "GLOBAL":
@@ -77,11 +106,16 @@ class _Finder(_Pickler):
         super().__init__(file, protocol=2, fix_imports=False)  # torch looks a global up by its name in Python 3
         self.classes: set[type] = set()
         """The classes of the objects. torch checks them even if the pickle names another, as for NumPy's dtypes."""
+        self.definitions: set[object] = set()
+        """The classes and functions that the pickle names."""
 
     def persistent_id(self, part: object) -> str | None:
         return "storage" if torch.is_storage(part) else None
 
     def reducer_override(self, part: object) -> Any:
-        if not inspect.isclass(part) and not inspect.isroutine(part):  # their classes would let a file define code
+        definition = _definition_of(part)
+        if definition is None:
             self.classes.add(type(part))
+        elif definition is not getattr:  # the class of a definition would let a file define code, so it is not added
+            self.definitions.add(definition)
         return super().reducer_override(part)
