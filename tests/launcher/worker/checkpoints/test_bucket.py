@@ -42,16 +42,22 @@ def local(tmp_path, monkeypatch, caplog):
     monkeypatch.setattr(tempfile, "tempdir", str(tmp_path / "tmp"))
     monkeypatch.setenv("TMPDIR", str(tmp_path / "tmp"))
     yield tmp_path / "tmp"
-    bucket_module._downloads.clear()
-    caplog.get_records("call").clear()  # the traceback of a logged error keeps its job alive
-    gc.collect()  # ends the claim of a job without finish()
+    end_claims(caplog)
 
 
 @pytest.fixture
-def linked(bucket, link, monkeypatch):
+def linked(bucket, link, monkeypatch, caplog):
     """The link through which this process reaches the bucket."""
     monkeypatch.setenv("AWS_ENDPOINT_URL", link.variables["AWS_ENDPOINT_URL"])
-    return link
+    yield link
+    end_claims(caplog)  # while the link is open, or their threads would retry for long
+
+
+def end_claims(caplog):
+    """End the claims of the jobs that have not called ``finish()``."""
+    bucket_module._downloads.clear()
+    caplog.get_records("call").clear()  # the traceback of a logged error keeps its job alive
+    gc.collect()
 
 
 def finish(job):
