@@ -23,6 +23,7 @@ def test_a_class_that_lightning_has_loaded_from_the_file_comes_back():
 
 
 @pytest.mark.parametrize("weights_only", [None, True])
-def test_a_class_that_the_script_has_not_allowed_is_refused(weights_only):
+@pytest.mark.parametrize("state", [deque([1]), Path("shard-1")])
+def test_a_class_that_the_script_has_not_allowed_is_refused(state, weights_only):
     with pytest.raises(TrainingRefused, match="pass weights_only=False"):
-        decode(encode([Path("shard-1")]), [{"done": 3}], weights_only=weights_only)
+        decode(encode([state]), [{"done": 3}], weights_only=weights_only)

@@ -319,6 +319,7 @@ class Repairs:
         position = self._find_position(entry)
         is_continued = self._is_epoch_continued(entry, progress)
         if position is not None and position.loader_states is not None:
+            # Lightning has already loaded the states of rank 0, and the script has built its hyperparameters.
             accepted = [*progress.loader_states, self._trainer.lightning_module.hparams]
             states = loader_states.decode(position.loader_states, accepted, weights_only=private.find_weights_only())
         else:

@@ -39,7 +39,8 @@ def allow_classes_in(values: Iterable[object]) -> Iterator[None]:
     for value in values:
         needed |= _find_globals(value, definitions)
 
-    # A pickle fetches a nested class, or a function such as torch.tanh, with getattr. That could fetch any function.
+    # A pickle fetches a nested class, or a function such as torch.tanh, with getattr. A file could fetch any
+    # other function in that way, so it gets a restricted getattr, unless the script has allowed the real one.
     allowed = torch.serialization.get_safe_globals()
     if (getattr, _GETATTR) in needed and getattr not in allowed:
         needed.remove((getattr, _GETATTR))
@@ -114,8 +115,8 @@ class _Finder(_Pickler):
 
     def reducer_override(self, part: object) -> Any:
         definition = _definition_of(part)
-        if definition is None:
+        if definition is None:  # the class of a class or of a function would let a file define code
             self.classes.add(type(part))
-        elif definition is not getattr:  # the class of a definition would let a file define code, so it is not added
+        elif definition is not getattr:  # a file must not fetch the unrestricted getattr
             self.definitions.add(definition)
         return super().reducer_override(part)
