@@ -111,6 +111,7 @@ def main(configuration):
         "dataclass": Settings(),
         "partial": functools.partial(torch.optim.Adam, lr=0.1),
         "module": torch.nn.Linear(2, 2),
+        "constant and functions": [torch.channels_last, torch.tanh, "Q: {}".format],
         "timedelta": timedelta(minutes=1),
         "numpy scalar": np.float32(0.1),
         "numpy array": np.arange(3),

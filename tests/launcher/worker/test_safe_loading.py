@@ -6,6 +6,7 @@ import io
 import json
 import os
 import pickle
+import re
 import subprocess
 import sys
 from argparse import Namespace
@@ -59,6 +60,7 @@ def load_saved(value):
         np.float32(0.5),
         np.tanh,
         torch.relu,
+        torch.channels_last,
         torch.nn.functional.gelu,
         defaultdict(list, sizes=[1]),
     ],
@@ -97,10 +99,38 @@ def test_a_bound_method_loads():
         assert load_saved(Outer().schedule)() == 1
 
 
-@pytest.mark.parametrize("foreign", [torch.sigmoid, Attribute(Outer, "schedule"), Attribute(Outer, "__dict__")])
+@pytest.mark.parametrize("method", ["Q: {}".format, {"a": 1}.get, re.compile("a").findall], ids=lambda m: m.__name__)
+def test_a_method_of_a_built_in_object_loads(method):
+    with allow_classes_in([method]):
+        assert load_saved(method)("a") == method("a")
+
+
+@pytest.mark.parametrize(
+    "foreign", [torch.sigmoid, "text".upper, Attribute(Outer, "schedule"), Attribute(Outer, "__dict__")]
+)
 def test_a_file_fetches_no_attribute_that_the_values_do_not_use(foreign):
-    with pytest.raises(pickle.UnpicklingError, match="the attribute"), allow_classes_in([torch.tanh, Outer.Inner]):
+    values = [torch.tanh, Outer.Inner, "{}".format]
+
+    with pytest.raises(pickle.UnpicklingError, match="the attribute"), allow_classes_in(values):
         load_saved(foreign)
+
+
+def test_a_loaded_getattr_allows_nothing_in_the_next_load():
+    with allow_classes_in([torch.tanh]):
+        loaded = load_saved(getattr)
+    before = set(get_safe_globals())
+
+    with allow_classes_in([loaded]):
+        assert set(get_safe_globals()) == before
+
+
+@pytest.mark.parametrize("entry", [getattr, (getattr, "builtins.getattr")], ids=["alone", "with-its-name"])
+def test_a_getattr_that_the_script_has_allowed_is_not_restricted(entry):
+    with safe_globals([entry]), allow_classes_in([torch.tanh]):
+        named = [each[0] for each in get_safe_globals() if isinstance(each, tuple) and each[1] == "builtins.getattr"]
+
+        assert named == [getattr]
+        assert load_saved(torch.sigmoid) == torch.sigmoid
 
 
 @pytest.mark.parametrize("entry", [Namespace, (Namespace, "argparse.Namespace")])
@@ -130,6 +160,6 @@ def test_lightning_resumes_and_tests_the_best_model_with_objects_among_the_hyper
 
     assert ended.returncode == 0, ended.stderr
     seen = json.loads((tmp_path / "seen.json").read_text())
-    assert len(seen["own"]) == 17
+    assert len(seen["own"]) == 18
     assert seen["own"] == {name: [2, 3] for name in seen["own"]}
     assert seen["foreign"] == ([2, 3] if seen["trusts_all"] else "UnpicklingError")

@@ -11,9 +11,9 @@ import pickle
 import pickletools
 import sys
 from collections import defaultdict
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
-from functools import partial
+from dataclasses import dataclass, field
 from types import SimpleNamespace
 from typing import IO, Any
 
@@ -24,8 +24,12 @@ _GETATTR = "builtins.getattr"
 
 def save_loadably(checkpoint: object, file: IO[bytes]) -> None:
     """Call ``torch.save``, in a way that lets ``weights_only`` load the kinds of dict that hyperparameters contain."""
-    pickle_module: Any = SimpleNamespace(__name__=pickle.__name__, Pickler=_Pickler)
-    torch.save(checkpoint, file, pickle_module=pickle_module)
+    torch.save(checkpoint, file, pickle_module=make_pickle_module())
+
+
+def make_pickle_module() -> Any:
+    """Return the ``pickle_module`` with which :func:`save_loadably` saves."""
+    return SimpleNamespace(__name__=pickle.__name__, Pickler=_Pickler)
 
 
 @contextmanager
@@ -34,17 +38,19 @@ def allow_classes_in(values: Iterable[object]) -> Iterator[None]:
 
     The script has built or accepted the values, so a file cannot bring in a class that the script does not use.
     """
-    needed = set()
-    definitions: set[object] = set()
+    used = _Used()
     for value in values:
-        needed |= _find_globals(value, definitions)
+        used.add(value)
+    needed = used.classes | used.globals
 
     # A pickle fetches a nested class, or a function such as torch.tanh, with getattr. A file could fetch any
     # other function in that way, so it gets a restricted getattr, unless the script has allowed the real one.
     allowed = torch.serialization.get_safe_globals()
-    if (getattr, _GETATTR) in needed and getattr not in allowed:
-        needed.remove((getattr, _GETATTR))
-        needed.add((partial(_get_one_of, definitions), _GETATTR))
+    real_getattr = (getattr, _GETATTR)
+    is_getattr_allowed = getattr in allowed or real_getattr in allowed
+    if real_getattr in needed and not is_getattr_allowed:
+        needed.remove(real_getattr)
+        needed.add((_restrict_getattr(used), _GETATTR))
 
     # At its end, torch's context removes all that it was given, even if the script had allowed it before.
     new = needed.difference(allowed)
@@ -52,40 +58,56 @@ def allow_classes_in(values: Iterable[object]) -> Iterator[None]:
         yield
 
 
-def _get_one_of(definitions: set[object], owner: object, name: str) -> object:
-    """Act as ``getattr``, but return only one of these classes and functions."""
-    attribute = getattr(owner, name)
-    if _definition_of(attribute) not in definitions:
-        raise pickle.UnpicklingError(f"The file needs the attribute {name!r}, which no object of the script uses.")
-    return attribute
+@dataclass(slots=True)
+class _Used:
+    """What the pickles of some values refer to."""
+
+    classes: set[Any] = field(default_factory=set)
+    """The classes of the objects."""
+    definitions: set[object] = field(default_factory=set)
+    """The classes and functions that are values themselves."""
+    globals: set[Any] = field(default_factory=set)
+    """What the pickles import, as pairs of the object and its full name."""
+
+    def add(self, value: object) -> None:
+        file = io.BytesIO()
+        finder = _Finder(file)
+        try:
+            finder.dump(value)
+        except Exception:  # then no checkpoint contains this value
+            return
+
+        self.classes |= finder.classes
+        self.definitions |= finder.definitions
+        for opcode, argument, _ in pickletools.genops(file.getvalue()):
+            if opcode.name == "GLOBAL":
+                module, name = str(argument).split(" ")
+                self.globals.add((getattr(sys.modules[module], name), f"{module}.{name}"))
+
+
+def _restrict_getattr(used: _Used) -> Callable[[object, str], object]:
+    """Return a ``getattr`` that finds only the used classes and functions, and constants of the used classes.
+
+    It is a closure, because a file can load it as a value. A ``partial`` would let that file replace ``used``.
+    """
+
+    def get_attribute(owner: object, name: str) -> object:
+        attribute = getattr(owner, name)
+        is_constant = type(attribute) in used.classes  # such as torch.channels_last
+        if not is_constant and _definition_of(attribute) not in used.definitions:
+            raise pickle.UnpicklingError(f"The file needs the attribute {name!r}, which no object of the script uses.")
+        return attribute
+
+    return get_attribute
 
 
 def _definition_of(part: object) -> object:
     """Return a class or a function as it is, and the function of a bound method. For any other object, return None."""
     if inspect.ismethod(part):
         return part.__func__
+    if inspect.isbuiltin(part):  # a method such as "{}".format has no __func__
+        return getattr(type(part.__self__), part.__name__, part)
     return part if inspect.isclass(part) or inspect.isroutine(part) else None
-
-
-def _find_globals(value: object, definitions: set[object]) -> set[Any]:
-    """Return the entries for ``safe_globals()`` that ``value`` needs: classes, and pairs of a global and its name.
-
-    It adds the classes and functions in ``value`` to ``definitions``.
-    """
-    file = io.BytesIO()
-    finder = _Finder(file)
-    try:
-        finder.dump(value)
-    except Exception:  # then no checkpoint contains this value
-        return set()
-
-    definitions |= finder.definitions
-    found: set[Any] = set(finder.classes)
-    for opcode, argument, _ in pickletools.genops(file.getvalue()):
-        if opcode.name == "GLOBAL":
-            module, name = str(argument).split(" ")
-            found.add((getattr(sys.modules[module], name), f"{module}.{name}"))
-    return found
 
 
 class _Pickler(pickle.Pickler):
@@ -115,7 +137,7 @@ class _Finder(_Pickler):
 
     def reducer_override(self, part: object) -> Any:
         definition = _definition_of(part)
-        if definition is None:  # the class of a class or of a function would let a file define code
+        if definition is None:  # never add type or the class of functions: a file could define code with them
             self.classes.add(type(part))
         elif definition is not getattr:  # a file must not fetch the unrestricted getattr
             self.definitions.add(definition)
