@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections import deque
+from collections import defaultdict, deque
 from pathlib import Path
 
 import pytest
@@ -16,10 +16,12 @@ def test_states_come_back(state, weights_only):
     assert decode(encode([state]), [], weights_only=weights_only) == [state]
 
 
-def test_a_class_that_lightning_has_loaded_from_the_file_comes_back():
-    state = {"shard": Path("shard-1")}
-
-    assert decode(encode([state]), [{"shard": Path("shard-0")}], weights_only=None) == [state]
+@pytest.mark.parametrize(
+    ("first_ranks_state", "state"),
+    [(Path("shard-0"), Path("shard-1")), (defaultdict(int, seen=1), defaultdict(int, seen=2))],
+)
+def test_a_class_that_lightning_has_loaded_from_the_file_comes_back(first_ranks_state, state):
+    assert decode(encode([state]), [first_ranks_state], weights_only=None) == [state]
 
 
 @pytest.mark.parametrize("weights_only", [None, True])

@@ -10,13 +10,14 @@ from typing import Any
 import torch
 
 from rdzv_launcher.worker.refusal import TrainingRefused
-from rdzv_launcher.worker.resumes.lightning.safe_loading import allow_classes_in
+from rdzv_launcher.worker.resumes.lightning.safe_loading import allow_classes_in, make_pickle_module
 
 
 def encode(states: list[Any]) -> str:
     """Return a text for a checkpoint."""
     file = io.BytesIO()
-    torch.serialization.save(states, file)  # a script may have replaced torch.save, to follow its checkpoints
+    # A script may have replaced torch.save, to follow its checkpoints.
+    torch.serialization.save(states, file, pickle_module=make_pickle_module())
     return base64.b64encode(file.getvalue()).decode()
 
 

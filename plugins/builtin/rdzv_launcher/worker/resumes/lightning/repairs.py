@@ -320,7 +320,8 @@ class Repairs:
         is_continued = self._is_epoch_continued(entry, progress)
         if position is not None and position.loader_states is not None:
             # Lightning has already loaded the states of rank 0, and the script has built its hyperparameters.
-            accepted = [*progress.loader_states, self._trainer.lightning_module.hparams]
+            modules = (self._trainer.lightning_module, self._trainer.datamodule)
+            accepted = [*progress.loader_states, *(module.hparams for module in modules if module is not None)]
             states = loader_states.decode(position.loader_states, accepted, weights_only=private.find_weights_only())
         else:
             states = progress.loader_states if is_continued or loop.is_restarting else []
