@@ -163,10 +163,11 @@ def _least_interval(state: dict[str, Any]) -> float:
 
         # The last step is saved whatever the interval, so test the best checkpoint's step instead, if that is earlier.
         # Otherwise test 0, which each interval divides.
+        tested_step = step
         if step == state.get("max_steps"):
-            step = best_step if is_best_earlier else 0
+            tested_step = best_step if is_best_earlier else 0
 
-        fitting = [interval for interval in intervals if step % interval == 0]
+        fitting = [interval for interval in intervals if tested_step % interval == 0]
         is_best_saved_by_epoch = best_step % epoch_steps == 0 and best_step % save_steps != 0
         if is_best_earlier and save_steps in fitting and not is_best_saved_by_epoch:
             return float(save_steps)
