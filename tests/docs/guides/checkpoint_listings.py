@@ -21,6 +21,7 @@ import tempfile
 import threading
 import traceback
 from collections.abc import Callable
+from contextlib import suppress
 from pathlib import Path
 
 import s3fs  # noqa: F401 - the forks need not repeat this import
@@ -114,7 +115,10 @@ def run_rank(source: str, rank: int, moment: int | None) -> None:
 
     exec(source, {**names, "rank": rank, "STEPS": STEPS})
     Path(f"weights-{rank}").write_text(json.dumps(weights_in(training.state())))
-    dist.barrier()
+
+    # Stay until the other rank has left the listing. If it then exits first, it may reset the connection.
+    with suppress(RuntimeError):
+        dist.barrier()
 
 
 def fork(function: Callable[..., None], *arguments: object) -> int:
