@@ -107,7 +107,7 @@ def drill(script: str) -> subprocess.CompletedProcess[str]:
     return subprocess.run(command, capture_output=True, text=True, check=False)
 
 
-@pytest.mark.slow
+@pytest.mark.before_release
 @pytest.mark.needs_torch
 @pytest.mark.timeout(300)
 def test_a_flag_above_torchrun_gets_status_2():

@@ -173,9 +173,9 @@ def loop_with_both() -> str:
     ("make_loop", "leave_notice"),
     [
         (loop_with_notices, 300),
-        (loop_with_handler, 0),
-        pytest.param(loop_with_handler, 300, marks=pytest.mark.before_release),
-        pytest.param(loop_with_both, 300, marks=pytest.mark.before_release),
+        before_release(loop_with_handler, 0),
+        before_release(loop_with_handler, 300),
+        before_release(loop_with_both, 300),
     ],
     ids=["notice", "handler", "handler with leave_notice", "both"],
 )
@@ -300,6 +300,7 @@ def test_a_drain_without_a_notice_saves_no_damaged_model(job):
     assert job.statuses("b") == {"b": 69}
 
 
+@pytest.mark.before_release
 def test_going_back_after_a_nan_skips_the_damaged_checkpoint(job):
     close, rename = listings(COMMAND, "Go back after a NaN")
     start_and_damage(job, "200 300")

@@ -65,6 +65,7 @@ def test_the_last_line_says_where_a_hidden_traceback_is(make, flags, stderr):
     assert ("add --tee=2" in last_line) == (stderr == "discarded")
 
 
+@pytest.mark.before_release
 def test_a_worker_that_is_stuck_in_the_kernel_fails_the_job(make, endpoint):
     from torch.distributed.elastic.agent.server import local_elastic_agent
 

@@ -139,7 +139,12 @@ ON_SEVERAL_RANKS = pytest.mark.skipif(IS_OLDEST, reason="on CPUs, Transformers 4
     ("trainer", "fields"),
     [
         pytest.param("lightning", TRAINING | {"loader": "plain", "shuffle": True}, id="lightning"),
-        pytest.param("transformers", FINE_TUNING | {"architecture": "qwen3-moe"}, id="moe", marks=ON_SEVERAL_RANKS),
+        pytest.param(
+            "transformers",
+            FINE_TUNING | {"architecture": "qwen3-moe"},
+            id="moe",
+            marks=[ON_SEVERAL_RANKS, pytest.mark.before_release],
+        ),
         pytest.param(
             "transformers",
             FINE_TUNING | {"architecture": "vit"},
