@@ -70,6 +70,7 @@ class _Used:
     """What the pickles import, as pairs of the object and its full name."""
 
     def add(self, value: object) -> None:
+        """Record what the pickle of ``value`` refers to. A value that cannot be pickled adds nothing."""
         file = io.BytesIO()
         finder = _Finder(file)
         try:
@@ -86,15 +87,15 @@ class _Used:
 
 
 def _restrict_getattr(used: _Used) -> Callable[[object, str], object]:
-    """Return a ``getattr`` that finds only the used classes and functions, and constants of the used classes.
+    """Return a ``getattr`` that finds only the used classes and functions, and instances of the objects' classes.
 
     It is a closure, because a file can load it as a value. A ``partial`` would let that file replace ``used``.
     """
 
     def get_attribute(owner: object, name: str) -> object:
         attribute = getattr(owner, name)
-        is_constant = type(attribute) in used.classes  # such as torch.channels_last
-        if not is_constant and _definition_of(attribute) not in used.definitions:
+        has_used_class = type(attribute) in used.classes  # a constant such as torch.channels_last
+        if not has_used_class and _definition_of(attribute) not in used.definitions:
             raise pickle.UnpicklingError(f"The file needs the attribute {name!r}, which no object of the script uses.")
         return attribute
 
