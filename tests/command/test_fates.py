@@ -110,4 +110,6 @@ def test_workers_save_before_a_host_is_drained(node, rdzv):
     with pytest.raises(RendezvousDrainedError, match="ran `rdzv drain`"):
         leaving.next_rendezvous()
 
-    assert re.search(r"127\.0\.0\.3 +drained .* ran `rdzv drain`", rdzv("show", "job"))
+    # The node raises first, and then writes its record. Until then it is shown as "draining".
+    drained_row = re.compile(r"127\.0\.0\.3 +drained .* ran `rdzv drain`")
+    eventually("it is shown as drained", lambda: rdzv("show", "job"), until=lambda said: bool(drained_row.search(said)))
