@@ -66,7 +66,7 @@ KNOWN = {
         Known({Verdict.IS_REFUSED}, "limit 2, only the model", "A restart would reset the optimizer."),
         Known(
             {Verdict.TAKES_INCOMPLETE},
-            "limit [12], (a callback's file|two ranks)|a callback's file in the first save",
+            "limit [12], (a callback's file|two ranks)",
             "No marked previous save is left, so we take what the trainer takes. It may lack a lesser file.",
         ),
         Known(

@@ -15,7 +15,8 @@ import pytest
 
 from rdzv_launcher.worker import mounts, saved_work
 from rdzv_launcher.worker.refusal import TrainingRefused
-from rdzv_launcher.worker.trainer_checkpoints.huggingface.flaws import SENTINEL, STATE, WHOLE_FILE
+from rdzv_launcher.worker.trainer_checkpoints.huggingface.flaws import SENTINEL, START_FILE, STATE, WHOLE_FILE
+from rdzv_launcher.worker.trainer_checkpoints.huggingface.latest import latest_checkpoint
 from tests.launcher.worker.saved_files import safetensors
 from tests.launcher.worker.stale_mount import StaleMount
 from tests.launcher.worker.stand_ins import Tensor, load_callback
@@ -187,6 +188,53 @@ def test_ranks_at_different_steps_raise_before_they_change_anything(trainer, bef
         trainer.send("on_train_begin", 10, rank)
 
     assert trainer.folders() == before
+
+
+def save_first(trainer: Trainer) -> Path:
+    checkpoint = trainer.folder / "checkpoint-10"
+    checkpoint.mkdir()
+    (checkpoint / "model.safetensors").write_bytes(safetensors())
+    (checkpoint / STATE).write_text(json.dumps({"global_step": 10, "save_steps": 10, "epoch": 0.5}))
+    return checkpoint
+
+
+@pytest.mark.usefixtures("any_mount")
+def test_a_first_save_without_its_mark_is_skipped_and_set_aside(trainer, caplog):
+    trainer.send("on_train_begin", 0)
+    checkpoint = save_first(trainer)
+    assert latest_checkpoint(trainer.folder) is None
+
+    trainer.send("on_train_begin", 0)
+
+    assert not checkpoint.exists()
+    assert f"Moved {checkpoint} to " in caplog.text
+
+
+def test_a_finished_first_save_counts_even_if_a_copy_has_lost_its_mark(trainer):
+    trainer.send("on_train_begin", 0)
+    checkpoint = save_first(trainer)
+    trainer.send("on_save", 10)
+
+    (checkpoint / WHOLE_FILE).unlink()
+
+    assert latest_checkpoint(trainer.folder) == str(checkpoint)
+
+
+@pytest.mark.parametrize(
+    ("arguments", "is_marked"),
+    [
+        (RANK_0, True),
+        (OTHER_HOST, False),
+        (RANK_0 | {"save_on_each_node": True}, False),
+        (RANK_0 | {"save_strategy": "no"}, False),
+    ],
+)
+def test_the_start_is_marked_only_in_a_shared_folder_and_until_the_training_ends(trainer, arguments, is_marked):
+    trainer.send("on_train_begin", 0, arguments)
+    assert (trainer.folder / START_FILE).exists() == is_marked
+
+    trainer.send("on_train_end", 5, arguments)
+    assert not (trainer.folder / START_FILE).exists()
 
 
 def test_a_save_that_begins_after_the_collective_is_not_deleted(trainer):

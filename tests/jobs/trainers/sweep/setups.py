@@ -201,6 +201,7 @@ TRANSFORMERS = {
     "limit 1, adopted": limit(1, first_run_with="nothing"),
     "upgraded": limit(3, first_run_with="0.1.23"),
     "two ranks": limit(3, ranks=2),
+    "two ranks in the first save": limit(3, ranks=2, killed_steps=(2,)),
     "limit 1, two ranks": limit(1, ranks=2),
     "two ranks, own disks": limit(3, {"save_on_each_node": True}, ranks=2, has_own_disks=True),
     "dropped, and adopted again": transformers_after("rm run/checkpoint-[68]/whole"),

@@ -16,7 +16,7 @@ from rdzv_launcher.worker.resumes.huggingface.internals import calling_trainer
 from rdzv_launcher.worker.resumes.huggingface.weights import repair_loads, restore_loads
 from rdzv_launcher.worker.trainer_checkpoints import starts
 from rdzv_launcher.worker.trainer_checkpoints.huggingface import latest, marks
-from rdzv_launcher.worker.trainer_checkpoints.huggingface.flaws import Choice
+from rdzv_launcher.worker.trainer_checkpoints.huggingface.flaws import START_FILE, WHOLE_FILE, Choice
 from rdzv_launcher.worker.trainer_checkpoints.shared_folder import refresh_listing
 
 logger = logging.getLogger("rdzv_core.worker")
@@ -75,6 +75,8 @@ class AtomicCheckpoints(TrainerCallback):  # type: ignore[misc] # Transformers h
         # If the script has chosen another start, the later checkpoints are its own business.
         if choice.step == state.global_step:
             _prepare_folder(folder, choice, state.global_step)
+        elif state.global_step == 0 and choice.step is None:
+            _prepare_first_save(args, choice)
 
     def on_save(self, args: Any, state: Any, *_: Any, **__: Any) -> None:
         """Mark the checkpoint when all ranks have written their parts to the disk."""
@@ -97,6 +99,8 @@ class AtomicCheckpoints(TrainerCallback):  # type: ignore[misc] # Transformers h
         """Take the repair off the trainer, which has loaded its best model by now. Leave the folder to other jobs."""
         restore_loads()
         release(Path(args.output_dir))
+        if args.process_index == 0:
+            marks.unmark_start(Path(args.output_dir))
         saved_work.finish(Path(args.output_dir))
         self._has_begun = False
 
@@ -138,20 +142,32 @@ def _require_new_start(args: Any, choice: Choice) -> None:
         starts.require_no_checkpoint(folder, checkpoint, "resume_from_checkpoint")
 
 
+def _prepare_first_save(args: Any, choice: Choice) -> None:
+    """Clear away an interrupted first save, and mark the start, so that the next one is recognized too."""
+    # Nodes with folders of their own could disagree on that save, and then no start would succeed.
+    if args.process_index != 0 or args.save_on_each_node or args.save_strategy == "no":
+        return
+
+    folder = Path(args.output_dir)
+    if choice.interrupted_step is not None:
+        _clear_away(folder, choice.interrupted_step, folder / START_FILE)
+    marks.mark_start(folder)
+
+
 def _prepare_folder(folder: Path, choice: Choice, step: int) -> None:
     """Clear away an interrupted save after the checkpoint of this step, and mark that checkpoint."""
     checkpoint = marks.checkpoint_of(folder, step)
     if choice.interrupted_step is not None:  # save_total_limit would count it, and might keep it as the newest
-        _clear_away(folder, choice.interrupted_step, checkpoint)
+        _clear_away(folder, choice.interrupted_step, checkpoint / WHOLE_FILE)
 
-    # An interrupted save can be recognized only after a marked checkpoint.
+    # An interrupted save can be recognized only after a mark.
     if not choice.is_marked and not choice.cut_files:
         _mark_alone(checkpoint)
 
 
-def _clear_away(folder: Path, step: int, marked: Path) -> None:
+def _clear_away(folder: Path, step: int, mark_file: Path) -> None:
     interrupted = marks.checkpoint_of(folder, step)
-    if marks.is_older_than_mark(interrupted, marked):  # it predates AtomicCheckpoints
+    if marks.is_older_than_mark(interrupted, mark_file):  # it predates AtomicCheckpoints
         return
 
     if latest.is_damaged(interrupted):

@@ -15,6 +15,7 @@ from rdzv_launcher.worker.mounts import Mount, refuse_url_as_path
 from rdzv_launcher.worker.trainer_checkpoints.file_formats import is_cut_short
 from rdzv_launcher.worker.trainer_checkpoints.huggingface.flaws import (
     SENTINEL,
+    START_FILE,
     STATE,
     WHOLE_FILE,
     Choice,
@@ -65,16 +66,17 @@ def choose_in(folder: Path, mount: Mount) -> Choice:
 
     If any is skipped, look again until two looks agree, because a running job may be changing the folder.
     """
-    steps = _find_steps(folder)
+    entries = list_folder(folder)
     while True:
-        choice = _choose_among(steps, folder, mount)
+        choice = _choose_among(entries, folder, mount)
         if not choice.flaws:
             return choice
 
         # A live job deletes a checkpoint when it has saved the next, so a single pass can miss both.
         # See "Reading beside a live job" in docs/internals/checkpoints.md.
-        steps_before, steps = steps, _find_steps(folder)
-        if steps == steps_before and choice == _choose_among(steps, folder, mount):
+        steps_before = _find_steps(entries)
+        entries = list_folder(folder)
+        if _find_steps(entries) == steps_before and choice == _choose_among(entries, folder, mount):
             return choice
 
 
@@ -89,18 +91,18 @@ def is_damaged(checkpoint: Path) -> bool:
     return any(_is_cut_or_gone(checkpoint / name) for name in names if _TENSOR_FILE.fullmatch(name))
 
 
-def _find_steps(folder: Path) -> list[int]:
+def _find_steps(entries: list[Path]) -> list[int]:
     """Return the steps of all checkpoints, with or without a mark, in ascending order."""
     steps = []
-    for path in list_folder(folder):
+    for path in entries:
         match = _CHECKPOINT_NAME.fullmatch(path.name)
         if match:
             steps.append(int(match[1]))
     return sorted(steps)
 
 
-def _choose_among(steps: list[int], folder: Path, mount: Mount) -> Choice:
-    """Choose the checkpoint to resume from among these steps, in one pass that lists each folder at most once."""
+def _choose_among(entries: list[Path], folder: Path, mount: Mount) -> Choice:
+    """Choose the checkpoint among these entries of the folder, in one pass that lists each at most once."""
 
     @cache
     def names_in(step: int) -> frozenset[str]:
@@ -113,7 +115,10 @@ def _choose_among(steps: list[int], folder: Path, mount: Mount) -> Choice:
             return names | {WHOLE_FILE}
         return names
 
-    return choose(steps, names_in, lambda step: _read_contents(checkpoint_of(folder, step), names_in(step)))
+    def contents_of(step: int) -> Contents:
+        return _read_contents(checkpoint_of(folder, step), names_in(step))
+
+    return choose(_find_steps(entries), names_in, contents_of, is_start_marked=folder / START_FILE in entries)
 
 
 def _read_contents(checkpoint: Path, names: frozenset[str]) -> Contents:

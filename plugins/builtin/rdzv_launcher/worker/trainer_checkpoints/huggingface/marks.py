@@ -6,9 +6,10 @@ import logging
 import os
 import shutil
 import time
+from contextlib import suppress
 from pathlib import Path
 
-from rdzv_launcher.worker.trainer_checkpoints.huggingface.flaws import SENTINEL, STATE, WHOLE_FILE
+from rdzv_launcher.worker.trainer_checkpoints.huggingface.flaws import SENTINEL, START_FILE, STATE, WHOLE_FILE
 
 logger = logging.getLogger("rdzv_core.worker")
 
@@ -32,11 +33,11 @@ def lacks_only_mark(checkpoint: Path) -> bool:
     return STATE in names and SENTINEL not in names and WHOLE_FILE not in names
 
 
-def is_older_than_mark(checkpoint: Path, marked: Path) -> bool:
-    """Whether all files of this checkpoint were there before the other one got its mark."""
+def is_older_than_mark(checkpoint: Path, mark_file: Path) -> bool:
+    """Whether all files of this checkpoint were there before that mark."""
     try:
         times = [path.lstat().st_mtime for path in checkpoint.iterdir()]
-        return bool(times) and max(times) < (marked / WHOLE_FILE).stat().st_mtime
+        return bool(times) and max(times) < mark_file.stat().st_mtime
     except FileNotFoundError, NotADirectoryError:  # another node is deleting it
         return False
 
@@ -52,6 +53,19 @@ def sync_files(checkpoint: Path) -> None:
 def mark(checkpoint: Path) -> None:
     """Declare the checkpoint complete. Each host must have synced its files before."""
     (checkpoint / WHOLE_FILE).touch()
+    unmark_start(checkpoint.parent)
+
+
+def mark_start(folder: Path) -> None:
+    """Declare that the first save into this folder will get a mark."""
+    with suppress(OSError):  # the trainer reports a folder that it cannot write to
+        (folder / START_FILE).touch()
+
+
+def unmark_start(folder: Path) -> None:
+    """Undo :func:`mark_start`, if it was called."""
+    with suppress(OSError):  # some mounts of a bucket cannot delete
+        (folder / START_FILE).unlink()
 
 
 def _is_trainers_folder(checkpoint: Path) -> bool:
