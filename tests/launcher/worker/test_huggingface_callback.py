@@ -15,8 +15,9 @@ import pytest
 
 from rdzv_launcher.worker import mounts, saved_work
 from rdzv_launcher.worker.refusal import TrainingRefused
-from rdzv_launcher.worker.trainer_checkpoints.huggingface.flaws import SENTINEL, START_FILE, STATE, WHOLE_FILE
+from rdzv_launcher.worker.trainer_checkpoints.huggingface.flaws import SENTINEL, STATE, WHOLE_FILE
 from rdzv_launcher.worker.trainer_checkpoints.huggingface.latest import latest_checkpoint
+from rdzv_launcher.worker.trainer_checkpoints.huggingface.marks import START_FILE
 from tests.launcher.worker.saved_files import safetensors
 from tests.launcher.worker.stale_mount import StaleMount
 from tests.launcher.worker.stand_ins import Tensor, load_callback
@@ -42,6 +43,7 @@ NEIGHBOUR = {"should_save": False, "local_process_index": 1}
 OTHER_HOST = {"should_save": False, "local_process_index": 0}
 DEFAULTS = {
     "auto_find_batch_size": False,
+    "gradient_accumulation_steps": 2,
     "process_index": 1,
     "world_size": 1,
     "save_only_model": False,
@@ -102,8 +104,8 @@ class Trainer:
     def send(self, event: str, step: int, arguments: dict = RANK_0, *, is_stopping: bool = False) -> None:
         args = SimpleNamespace(output_dir=str(self.folder), device="cpu", **DEFAULTS | arguments)
         control = SimpleNamespace(should_training_stop=is_stopping)
-        state = SimpleNamespace(global_step=step, is_hyper_param_search=self.is_search)
-        getattr(self._callback, event)(args, state, control, model=None)
+        state = SimpleNamespace(global_step=step, is_hyper_param_search=self.is_search, save_steps=10, max_steps=99)
+        getattr(self._callback, event)(args, state, control, model=None, train_dataloader=range(49))
         self._note_marks()
 
     def gather(self, steps: list[int]) -> Tensor:
@@ -218,6 +220,44 @@ def test_a_finished_first_save_counts_even_if_a_copy_has_lost_its_mark(trainer):
     (checkpoint / WHOLE_FILE).unlink()
 
     assert latest_checkpoint(trainer.folder) == str(checkpoint)
+
+
+def test_a_checkpoint_that_was_moved_beside_the_mark_of_an_old_start_counts(trainer):
+    trainer.send("on_train_begin", 0)
+    trainer.create({10: SAVED})  # with old times
+    assert latest_checkpoint(trainer.folder) == f"{trainer.folder}/checkpoint-10"
+
+    trainer.send("on_train_begin", 10)
+
+    assert trainer.folders() == {10: MARKED}
+
+
+def test_a_resume_removes_the_mark_of_a_start(trainer):
+    trainer.send("on_train_begin", 0)
+    trainer.create({10: MARKED})
+    trainer.send("on_train_begin", 10)
+    assert not (trainer.folder / START_FILE).exists()
+
+
+def test_an_interrupted_first_save_stays_if_the_script_resumes_from_it(trainer):
+    trainer.send("on_train_begin", 0)
+    checkpoint = save_first(trainer)
+    trainer.send("on_train_begin", 10)
+    assert checkpoint.exists()
+
+
+@pytest.mark.parametrize(
+    ("strategy", "step", "due_step"),
+    [
+        pytest.param("steps", 0, 10, id="by steps"),
+        pytest.param("epoch", 0, 25, id="by epochs"),
+        pytest.param("steps", 50, 60, id="a second phase in a new folder"),
+        pytest.param("epoch", 90, 99, id="the last step comes first"),
+    ],
+)
+def test_the_mark_of_a_start_says_when_the_first_save_is_due(trainer, strategy, step, due_step):
+    trainer.send("on_train_begin", step, RANK_0 | {"save_strategy": strategy})
+    assert (trainer.folder / START_FILE).read_text() == str(due_step)
 
 
 @pytest.mark.parametrize(

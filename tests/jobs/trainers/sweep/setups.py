@@ -185,6 +185,9 @@ TRANSFORMERS = {
     "limit 1, an adapter": limit(1, saves_adapter=True),
     "a callback's file": limit(3, callback_adds_file=True),
     "a callback's file in the first save": limit(3, callback_adds_file=True, killed_steps=(2,)),
+    "a callback's file in the first save, by epochs": limit(
+        3, {"save_strategy": "epoch", "save_steps": 1}, callback_adds_file=True, killed_steps=(2,)
+    ),
     "a callback's file after the best": limit(
         3, KEEPS_BEST, is_first_save_best=True, callback_adds_file=True, killed_steps=(4,)
     ),

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import math
 from pathlib import Path
 from typing import Any
 
@@ -14,9 +15,10 @@ from rdzv_launcher.worker.mounts import Mount, refuse_url_as_path
 from rdzv_launcher.worker.refusal import TrainingRefused
 from rdzv_launcher.worker.resumes.huggingface.internals import calling_trainer
 from rdzv_launcher.worker.resumes.huggingface.weights import repair_loads, restore_loads
+from rdzv_launcher.worker.resuming import length
 from rdzv_launcher.worker.trainer_checkpoints import starts
 from rdzv_launcher.worker.trainer_checkpoints.huggingface import latest, marks
-from rdzv_launcher.worker.trainer_checkpoints.huggingface.flaws import START_FILE, WHOLE_FILE, Choice
+from rdzv_launcher.worker.trainer_checkpoints.huggingface.flaws import WHOLE_FILE, Choice
 from rdzv_launcher.worker.trainer_checkpoints.shared_folder import refresh_listing
 
 logger = logging.getLogger("rdzv_core.worker")
@@ -41,7 +43,7 @@ class AtomicCheckpoints(TrainerCallback):  # type: ignore[misc] # Transformers h
         """Repair the trainer's loads."""
         repair_loads()
 
-    def on_train_begin(self, args: Any, state: Any, *_: Any, **__: Any) -> None:
+    def on_train_begin(self, args: Any, state: Any, *_: Any, train_dataloader: Any = None, **__: Any) -> None:
         """Check that all ranks resume from the same step, and that no saved work gets lost. Prepare the folder."""
         import torch  # Transformers can be imported without torch
 
@@ -75,8 +77,8 @@ class AtomicCheckpoints(TrainerCallback):  # type: ignore[misc] # Transformers h
         # If the script has chosen another start, the later checkpoints are its own business.
         if choice.step == state.global_step:
             _prepare_folder(folder, choice, state.global_step)
-        elif state.global_step == 0 and choice.step is None:
-            _prepare_first_save(args, choice)
+        elif choice.step is None:
+            _prepare_first_save(args, state, choice, train_dataloader)
 
     def on_save(self, args: Any, state: Any, *_: Any, **__: Any) -> None:
         """Mark the checkpoint when all ranks have written their parts to the disk."""
@@ -142,25 +144,30 @@ def _require_new_start(args: Any, choice: Choice) -> None:
         starts.require_no_checkpoint(folder, checkpoint, "resume_from_checkpoint")
 
 
-def _prepare_first_save(args: Any, choice: Choice) -> None:
+def _prepare_first_save(args: Any, state: Any, choice: Choice, loader: Any) -> None:
     """Clear away an interrupted first save, and mark the start, so that the next one is recognized too."""
     # Nodes with folders of their own could disagree on that save, and then no start would succeed.
     if args.process_index != 0 or args.save_on_each_node or args.save_strategy == "no":
         return
 
     folder = Path(args.output_dir)
-    if choice.interrupted_step is not None:
-        _clear_away(folder, choice.interrupted_step, folder / START_FILE)
-    marks.mark_start(folder)
+    if choice.interrupted_step is not None and choice.interrupted_step > state.global_step:
+        _clear_away(folder, choice.interrupted_step, folder / marks.START_FILE)
+
+    loader = getattr(state, "train_dataloader", loader)  # Transformers 4.49 keeps it there
+    steps_of_epoch = math.ceil(length(loader) / args.gradient_accumulation_steps)  # 0 if unknown
+    interval = state.save_steps if args.save_strategy == "steps" else steps_of_epoch
+    marks.mark_start(folder, min(state.global_step + interval, state.max_steps))
 
 
 def _prepare_folder(folder: Path, choice: Choice, step: int) -> None:
     """Clear away an interrupted save after the checkpoint of this step, and mark that checkpoint."""
+    marks.unmark_start(folder)
     checkpoint = marks.checkpoint_of(folder, step)
     if choice.interrupted_step is not None:  # save_total_limit would count it, and might keep it as the newest
         _clear_away(folder, choice.interrupted_step, checkpoint / WHOLE_FILE)
 
-    # An interrupted save can be recognized only after a mark.
+    # An interrupted save can be recognized only after a marked checkpoint.
     if not choice.is_marked and not choice.cut_files:
         _mark_alone(checkpoint)
 

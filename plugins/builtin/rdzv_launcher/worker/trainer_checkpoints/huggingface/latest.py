@@ -15,7 +15,6 @@ from rdzv_launcher.worker.mounts import Mount, refuse_url_as_path
 from rdzv_launcher.worker.trainer_checkpoints.file_formats import is_cut_short
 from rdzv_launcher.worker.trainer_checkpoints.huggingface.flaws import (
     SENTINEL,
-    START_FILE,
     STATE,
     WHOLE_FILE,
     Choice,
@@ -23,7 +22,12 @@ from rdzv_launcher.worker.trainer_checkpoints.huggingface.flaws import (
     choose,
     find_missing_shard,
 )
-from rdzv_launcher.worker.trainer_checkpoints.huggingface.marks import checkpoint_of, list_names
+from rdzv_launcher.worker.trainer_checkpoints.huggingface.marks import (
+    START_FILE,
+    checkpoint_of,
+    is_announced,
+    list_names,
+)
 from rdzv_launcher.worker.trainer_checkpoints.shared_folder import list_folder, local_folder, refresh_listing
 
 logger = logging.getLogger("rdzv_core.worker")
@@ -118,7 +122,9 @@ def _choose_among(entries: list[Path], folder: Path, mount: Mount) -> Choice:
     def contents_of(step: int) -> Contents:
         return _read_contents(checkpoint_of(folder, step), names_in(step))
 
-    return choose(_find_steps(entries), names_in, contents_of, is_start_marked=folder / START_FILE in entries)
+    steps = _find_steps(entries)
+    is_first_save = len(steps) == 1 and folder / START_FILE in entries and is_announced(folder, steps[0])
+    return choose(steps, names_in, contents_of, is_first_save=is_first_save)
 
 
 def _read_contents(checkpoint: Path, names: frozenset[str]) -> Contents:

@@ -9,9 +9,12 @@ import time
 from contextlib import suppress
 from pathlib import Path
 
-from rdzv_launcher.worker.trainer_checkpoints.huggingface.flaws import SENTINEL, START_FILE, STATE, WHOLE_FILE
+from rdzv_launcher.worker.trainer_checkpoints.huggingface.flaws import SENTINEL, STATE, WHOLE_FILE
 
 logger = logging.getLogger("rdzv_core.worker")
+
+START_FILE = "_no-checkpoint-yet"
+"""The mark of a start. It lies beside the checkpoints until one has a mark, and has the step when that is due."""
 
 
 def checkpoint_of(folder: Path, step: int) -> Path:
@@ -56,10 +59,20 @@ def mark(checkpoint: Path) -> None:
     unmark_start(checkpoint.parent)
 
 
-def mark_start(folder: Path) -> None:
-    """Declare that the first save into this folder will get a mark."""
+def mark_start(folder: Path, due_step: int) -> None:
+    """Announce that the first save into this folder comes by this step, and will get a mark."""
     with suppress(OSError):  # the trainer reports a folder that it cannot write to
-        (folder / START_FILE).touch()
+        (folder / START_FILE).write_text(str(due_step))
+
+
+def is_announced(folder: Path, step: int) -> bool:
+    """Whether the checkpoint of this step fits the mark of a start, which a job that never saved may have left."""
+    start = folder / START_FILE
+    try:
+        due_step = int(start.read_bytes())
+    except OSError, ValueError:  # a live job has just saved, or a kill has left the file empty
+        return False
+    return step <= due_step and not is_older_than_mark(checkpoint_of(folder, step), start)
 
 
 def unmark_start(folder: Path) -> None:
