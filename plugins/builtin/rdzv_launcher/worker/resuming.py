@@ -114,6 +114,11 @@ def is_before(version: str, major: int, minor: int) -> bool:
     return numbers < (major, minor)
 
 
+def find_loader(state: Any, given: Any) -> Any:
+    """Return the training loader of Transformers. Version 4.49 gives a callback none, but keeps it in the state."""
+    return getattr(state, "train_dataloader", None) if given is None else given
+
+
 def length(thing: Any) -> int:
     """Return the length of a dataset or a loader; 0 if it has none."""
     try:

@@ -15,7 +15,7 @@ from rdzv_launcher.worker.mounts import Mount, refuse_url_as_path
 from rdzv_launcher.worker.refusal import TrainingRefused
 from rdzv_launcher.worker.resumes.huggingface.internals import calling_trainer
 from rdzv_launcher.worker.resumes.huggingface.weights import repair_loads, restore_loads
-from rdzv_launcher.worker.resuming import length
+from rdzv_launcher.worker.resuming import find_loader, length
 from rdzv_launcher.worker.trainer_checkpoints import starts
 from rdzv_launcher.worker.trainer_checkpoints.huggingface import latest, marks
 from rdzv_launcher.worker.trainer_checkpoints.huggingface.flaws import WHOLE_FILE, Choice
@@ -78,7 +78,7 @@ class AtomicCheckpoints(TrainerCallback):  # type: ignore[misc] # Transformers h
         if choice.step == state.global_step:
             _prepare_folder(folder, choice, state.global_step)
         elif choice.step is None:
-            _prepare_first_save(args, state, choice, train_dataloader)
+            _prepare_first_save(args, state, choice, find_loader(state, train_dataloader))
 
     def on_save(self, args: Any, state: Any, *_: Any, **__: Any) -> None:
         """Mark the checkpoint when all ranks have written their parts to the disk."""
@@ -145,24 +145,27 @@ def _require_new_start(args: Any, choice: Choice) -> None:
 
 
 def _prepare_first_save(args: Any, state: Any, choice: Choice, loader: Any) -> None:
-    """Clear away an interrupted first save, and mark the start, so that the next one is recognized too."""
-    # Nodes with folders of their own could disagree on that save, and then no start would succeed.
-    if args.process_index != 0 or args.save_on_each_node or args.save_strategy == "no":
+    """Clear away an interrupted first save, and mark the start, so that a restart can recognize such a save."""
+    if args.process_index != 0 or args.save_strategy == "no":
+        return
+    if args.save_on_each_node:  # the nodes could disagree on the first save, and then no start would succeed
         return
 
+    # The script may have resumed from that save on purpose. It then stays.
     folder = Path(args.output_dir)
     if choice.interrupted_step is not None and choice.interrupted_step > state.global_step:
         _clear_away(folder, choice.interrupted_step, folder / marks.START_FILE)
 
-    loader = getattr(state, "train_dataloader", loader)  # Transformers 4.49 keeps it there
-    steps_of_epoch = math.ceil(length(loader) / args.gradient_accumulation_steps)  # 0 if unknown
-    interval = state.save_steps if args.save_strategy == "steps" else steps_of_epoch
-    marks.mark_start(folder, min(state.global_step + interval, state.max_steps))
+    steps_per_epoch = math.ceil(length(loader) / args.gradient_accumulation_steps)  # 0 if unknown
+    interval = state.save_steps if args.save_strategy == "steps" else steps_per_epoch
+    due_step = min(state.global_step + interval, state.max_steps)
+    marks.mark_start(folder, due_step)
 
 
 def _prepare_folder(folder: Path, choice: Choice, step: int) -> None:
     """Clear away an interrupted save after the checkpoint of this step, and mark that checkpoint."""
-    marks.unmark_start(folder)
+    marks.unmark_start(folder)  # a kill, or a rank 0 of the previous release, may have left that mark
+
     checkpoint = marks.checkpoint_of(folder, step)
     if choice.interrupted_step is not None:  # save_total_limit would count it, and might keep it as the newest
         _clear_away(folder, choice.interrupted_step, checkpoint / WHOLE_FILE)

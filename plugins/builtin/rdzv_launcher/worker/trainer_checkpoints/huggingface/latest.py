@@ -25,7 +25,7 @@ from rdzv_launcher.worker.trainer_checkpoints.huggingface.flaws import (
 from rdzv_launcher.worker.trainer_checkpoints.huggingface.marks import (
     START_FILE,
     checkpoint_of,
-    is_announced,
+    is_first_save,
     list_names,
 )
 from rdzv_launcher.worker.trainer_checkpoints.shared_folder import list_folder, local_folder, refresh_listing
@@ -123,8 +123,10 @@ def _choose_among(entries: list[Path], folder: Path, mount: Mount) -> Choice:
         return _read_contents(checkpoint_of(folder, step), names_in(step))
 
     steps = _find_steps(entries)
-    is_first_save = len(steps) == 1 and folder / START_FILE in entries and is_announced(folder, steps[0])
-    return choose(steps, names_in, contents_of, is_first_save=is_first_save)
+    is_start_marked = folder / START_FILE in entries
+    if is_start_marked and len(steps) == 1:
+        return choose(steps, names_in, contents_of, is_first_save=is_first_save(folder, steps[0]))
+    return choose(steps, names_in, contents_of)
 
 
 def _read_contents(checkpoint: Path, names: frozenset[str]) -> Contents:

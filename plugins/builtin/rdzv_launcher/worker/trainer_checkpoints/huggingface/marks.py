@@ -14,7 +14,7 @@ from rdzv_launcher.worker.trainer_checkpoints.huggingface.flaws import SENTINEL,
 logger = logging.getLogger("rdzv_core.worker")
 
 START_FILE = "_no-checkpoint-yet"
-"""The mark of a start. It lies beside the checkpoints until one has a mark, and has the step when that is due."""
+"""The mark of a start. It contains the step when the first save is due, and is deleted when that save is marked."""
 
 
 def checkpoint_of(folder: Path, step: int) -> Path:
@@ -60,13 +60,17 @@ def mark(checkpoint: Path) -> None:
 
 
 def mark_start(folder: Path, due_step: int) -> None:
-    """Announce that the first save into this folder comes by this step, and will get a mark."""
+    """Declare that the first save into this folder comes by this step, and will get a mark."""
     with suppress(OSError):  # the trainer reports a folder that it cannot write to
         (folder / START_FILE).write_text(str(due_step))
 
 
-def is_announced(folder: Path, step: int) -> bool:
-    """Whether the checkpoint of this step fits the mark of a start, which a job that never saved may have left."""
+def is_first_save(folder: Path, step: int) -> bool:
+    """Whether the checkpoint of this step is the first save after the marked start.
+
+    A job that died before it saved leaves that mark behind. So a checkpoint does not count if it is older than the
+    mark, or past the step that was due.
+    """
     start = folder / START_FILE
     try:
         due_step = int(start.read_bytes())
