@@ -13,13 +13,15 @@ class Ending:
     last: str | None = None
     best: str | None = None
     error: str | None = None
+    memory: str | None = None
+    """All parameters, buffers and optimizer states at the end."""
     right_best: str | None = field(default=None, compare=False)
     """What ``best`` should be after an undisturbed job, by the job's own notes. None if the trainer is trusted."""
 
     def __str__(self) -> str:
         if self.error:
             return f"fails after step {self.step} with {self.error}"
-        return f"ends at step {self.step}, last {self.last}, best {self.best}"
+        return f"ends at step {self.step}, last {self.last}, best {self.best}, memory {self.memory}"
 
 
 Endings = tuple[Ending, ...]
