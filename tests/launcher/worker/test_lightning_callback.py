@@ -6,8 +6,10 @@ import logging
 import os
 import re
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import nullcontext
 from pathlib import Path
+from threading import Event
 from types import SimpleNamespace
 from unittest.mock import Mock, call
 
@@ -57,11 +59,18 @@ class TorchCheckpointIO:
     def save_checkpoint(self, checkpoint, path, storage_options=None):
         self.left_to_lightning.append((checkpoint, path, storage_options))
 
+    def remove_checkpoint(self, path):
+        os.remove(path)
+
 
 class AsyncCheckpointIO:
     def __init__(self, checkpoint_io):
         self.checkpoint_io = checkpoint_io
         self.teardown = Mock()
+        self._ensure_setup = self._executor = self._error = None
+
+    def remove_checkpoint(self, path):
+        self.checkpoint_io.remove_checkpoint(path)
 
 
 class Trainer:
@@ -248,6 +257,66 @@ def test_a_background_saver_ends_its_running_save_and_then_saves_atomically(trai
 
     old.teardown.assert_called_once()
     assert files_in(tmp_path) == {"last.ckpt": b"new"}
+
+
+@pytest.mark.parametrize(("error", "left"), [(None, []), (OSError("the disk is full"), ["old.ckpt"])])
+def test_a_deletion_waits_for_the_running_save_and_is_omitted_if_that_fails(trainer, tmp_path, error, left):
+    def save():
+        may_end.wait()
+        plugin._error = error
+
+    trainer.strategy.checkpoint_io = AsyncCheckpointIO(TorchCheckpointIO())
+    trainer.start()
+    trainer.start("test")
+    plugin = trainer.strategy.checkpoint_io
+    create(tmp_path, {"old.ckpt": WHOLE})
+    may_end = Event()
+
+    with ThreadPoolExecutor(1) as plugin._executor:
+        plugin._executor.submit(save)
+        plugin.remove_checkpoint(tmp_path / "old.ckpt")
+        during_save = list(files_in(tmp_path))
+        may_end.set()
+
+    assert during_save == ["old.ckpt"]
+    assert list(files_in(tmp_path)) == left
+
+
+@pytest.mark.parametrize(("error", "left"), [(None, []), (OSError("the disk is full"), ["old.ckpt"])])
+def test_after_the_last_background_save_a_deletion_comes_at_once_unless_a_save_has_failed(
+    trainer, tmp_path, error, left
+):
+    trainer.strategy.checkpoint_io = AsyncCheckpointIO(TorchCheckpointIO())
+    trainer.start()
+    create(tmp_path, {"old.ckpt": WHOLE})
+    trainer.strategy.checkpoint_io._error = error
+
+    trainer.strategy.checkpoint_io.remove_checkpoint(tmp_path / "old.ckpt")
+
+    assert list(files_in(tmp_path)) == left
+
+
+def test_the_error_of_a_deletion_in_the_background_is_not_lost(trainer, tmp_path):
+    trainer.strategy.checkpoint_io = AsyncCheckpointIO(TorchCheckpointIO())
+    trainer.start()
+    plugin = trainer.strategy.checkpoint_io
+
+    with ThreadPoolExecutor(1) as plugin._executor:
+        plugin.remove_checkpoint(tmp_path)
+
+    assert isinstance(plugin._error, OSError)
+
+
+@pytest.mark.parametrize("name", ["_ensure_setup", "_error", "_executor"])
+def test_saves_block_with_a_warning_if_the_background_saver_lacks_a_private_name(trainer, tmp_path, caplog, name):
+    trainer.strategy.checkpoint_io = AsyncCheckpointIO(TorchCheckpointIO())
+    delattr(trainer.strategy.checkpoint_io, name)
+
+    trainer.start()
+    trainer.strategy.checkpoint_io.save_checkpoint(NEW, tmp_path / "last.ckpt")
+
+    assert files_in(tmp_path) == {"last.ckpt": b"new"}
+    assert "The training waits for each save" in caplog.text
 
 
 class OwnIO(TorchCheckpointIO):

@@ -419,3 +419,34 @@ class SaverMemory:
 def set_saved_step(saver: Any, step: int) -> None:
     """Let the saver believe that it has saved this step last."""
     saver._last_global_step_saved = step
+
+
+# --- AsyncCheckpointIO
+
+
+def can_save_in_background(plugin: Any) -> bool:
+    """Whether this ``AsyncCheckpointIO`` has the names that we need, and copies the tensors that it saves.
+
+    Lightning 2.5.4 has added that copy, together with ``_ensure_setup``.
+    """
+    return all(hasattr(plugin, name) for name in ("_ensure_setup", "_error", "_executor"))
+
+
+def call_after_saves(plugin: Any, action: Callable[[], None]) -> None:
+    """Call ``action`` when the plugin's saves so far have ended, unless one has failed.
+
+    The plugin raises an error of ``action`` as it raises that of a save: at its next save, or at its end.
+    """
+
+    def call_unless_failed() -> None:
+        if plugin._error is not None:
+            return
+        try:
+            action()
+        except Exception as error:
+            plugin._error = error
+
+    if plugin._executor is not None:
+        plugin._executor.submit(call_unless_failed)  # its only thread first finishes the saves
+    elif plugin._error is None:
+        action()
