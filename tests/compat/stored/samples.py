@@ -8,7 +8,7 @@ import os
 import subprocess
 from collections.abc import Sequence
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 from rdzv_core.kit.servers import free_port
 from tests.jobs.fork_server import ForkServer
@@ -28,6 +28,32 @@ EXAMPLES = {
 
 FIRST_WITH_EXAMPLES = (0, 1, 22)
 """Their samples begin with the last release that saved without the class ``Checkpoints``."""
+
+FIRST_WITH_KILLS = (0, 1, 27)
+"""From this release on, the samples also have what killed jobs leave: :data:`TRAININGS`, ``folder`` and ``bucket``."""
+
+
+class Training(NamedTuple):
+    """A trainer's script that a release has run. Its sample has the folder ``work``, and the undisturbed result."""
+
+    script: str
+    """Below the checkout if it is an example, or else in this folder."""
+    kills: list[str]
+    """Where each start has died; see ``observed.py``."""
+    saved_step: int
+    arguments: Sequence[str] = ()
+
+
+LIGHTNING, TRANSFORMERS = "examples/recipes/with_lightning.py", "examples/recipes/with_transformers.py"
+TRAININGS = {
+    "with_lightning": Training(LIGHTNING, ["35"], 30),
+    "with_transformers": Training(TRANSFORMERS, ["35"], 30),
+    "first-save": Training(TRANSFORMERS, ["mark"], 0),
+    "skipped-save": Training(TRANSFORMERS, ["mark", "15"], 10),
+    "pickled-AtomicCheckpoints": Training("hyperparameters.py", ["13"], 10, ["AtomicCheckpoints"]),
+    "pickled-RendezvousCallback": Training("hyperparameters.py", ["13"], 10, ["RendezvousCallback"]),
+}
+UNDISTURBED = "undisturbed.json"
 
 
 def versions_with(name: str) -> list[str]:
@@ -66,11 +92,19 @@ def run_example(forks: ForkServer, checkout: Path, example: str, steps: int, fol
     """Train with one worker in this folder, and return the log. The script and the log are beside the folder."""
     script = folder.with_name(f"{folder.name}-{steps}.py")
     script.write_text(f"import os; os.chdir({str(folder)!r})\n{(checkout / 'examples' / example).read_text()}")
-    alone = {
-        "RANK": "0",
-        "LOCAL_RANK": "0",
-        "WORLD_SIZE": "1",
-        "MASTER_ADDR": "127.0.0.1",
-        "MASTER_PORT": str(free_port()),
-    }
-    return run_program(forks, script, [*EXAMPLES[example], str(steps)], script.with_suffix(".log"), **alone)
+    return run_program(forks, script, [*EXAMPLES[example], str(steps)], script.with_suffix(".log"), **lone_worker())
+
+
+def run_training(forks: ForkServer, checkout: Path, training: Training, kill: str, folder: Path, log: Path) -> Any:
+    """Start a training with one worker in this folder. Return its ``step_count`` and ``weights``; None if it dies."""
+    script = (checkout if training.script.startswith("examples/") else STORED) / training.script
+    arguments = [str(folder), kill, str(script), *training.arguments]
+    _, _, result = run_program(forks, STORED / "observed.py", arguments, log, **lone_worker()).partition("\nresult: ")
+    return json.loads(result.splitlines()[0]) if result else None
+
+
+def lone_worker() -> dict[str, str]:
+    """Return the variables that torchrun gives the only worker of a job."""
+    ranks = dict.fromkeys(["RANK", "LOCAL_RANK"], "0")
+    sizes = dict.fromkeys(["WORLD_SIZE", "LOCAL_WORLD_SIZE", "GROUP_WORLD_SIZE"], "1")
+    return ranks | sizes | {"MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(free_port())}

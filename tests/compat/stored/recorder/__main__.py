@@ -3,7 +3,7 @@
     python -m tests.compat.stored.recorder runs VERSION=COMMIT...
     python -m tests.compat.stored.recorder checkpoints VERSION=COMMIT...
 
-It needs ``make servers conda trainers``. The releases up to 0.1.2 also need the library h11.
+It needs root, and ``make servers conda trainers``. The releases up to 0.1.2 also need the library h11.
 """
 
 from __future__ import annotations
