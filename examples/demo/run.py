@@ -16,6 +16,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
+sys.path.append(str(Path(__file__).resolve().parents[2]))  # scripts/ is in the clone, and is not installed
 from display import Display
 from nodes import Nodes
 from story import CHAPTERS, DemoError, Story
@@ -23,8 +24,6 @@ from story import CHAPTERS, DemoError, Story
 from rdzv_core import RendezvousError
 from rdzv_core.discovery import SERVERS, Discovery
 from rdzv_core.kit.servers import DevServer
-
-sys.path.append(str(Path(__file__).resolve().parents[2]))  # scripts/ is in the clone, and is not installed
 from scripts.clean_start import start_clean
 
 OPTIONS = {

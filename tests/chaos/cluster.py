@@ -60,7 +60,7 @@ class Cluster:
             self._check_survival()
             return self._has_full_round(since=began)
 
-        self.job.wait(is_whole, f"progress: a full round after\n{self.last_faults()}")
+        self.job.wait(is_whole, f"progress: a full round after\n{self.last_faults()}", fixed=True)
         return time.monotonic() - began
 
     def last_faults(self) -> str:

@@ -46,7 +46,7 @@ def wait_for_next_round(job: Job, nodes: list[Node]) -> int:
         assert not ended, f"{ended} have ended.\n{job.story()}"
         return work_in_one_round(nodes) and all(node.progress()[-1]["event"] == "step" for node in nodes)
 
-    job.wait(are_at_work, "a round of all live nodes")
+    job.wait(are_at_work, "a round of all live nodes", fixed=True)
     return nodes[0].progress("begun")[-1]["round"]
 
 

@@ -23,6 +23,8 @@ from typing import Any
 
 import psutil
 
+from scripts.patience import Wait
+from tests.jobs import milestones
 from tests.jobs.fork_server import HOST, Fork, ForkServer, begin_like_a_command, move_to
 
 WORKERS = Path(__file__).parent / "workers"
@@ -46,7 +48,7 @@ FEWER_AT_FIRST = {**CONF, "last_call_timeout": 2}
 """For jobs that begin with fewer nodes than they may have, or whose store forgets who was in the last round."""
 
 PATIENCE = 60.0
-"""Seconds after which a test gives up what it waits for."""
+"""Seconds without progress after which a test gives up what it waits for. ``milestones.py`` says what progress is."""
 
 Progress = Mapping[str, Any]
 
@@ -80,6 +82,15 @@ def run_command(command: Sequence[str], environment: Mapping[str, str], log: Pat
             preexec_fn=begin,
             env=environment,
         )
+
+
+def wait_for_exit(launcher: subprocess.Popen[bytes] | Fork, log: Path, patience: float = PATIENCE) -> int:
+    """Return the exit status of a launcher that is no node of a :class:`Job`."""
+    wait = milestones.begin_wait(patience, log)
+    while (status := launcher.poll()) is None:
+        assert not wait.is_over(), f"waited {wait.describe()} for the launcher's end, in vain.\n{log.read_text()}"
+        time.sleep(0.02)
+    return status
 
 
 @dataclass(slots=True, kw_only=True)
@@ -141,7 +152,7 @@ class Job:
         conf: ``--rdzv-conf``, times in seconds.
         local_addr: ``--local-addr``; None to leave it out.
         environment: Added to every node's environment.
-        patience: Seconds after which a wait is given up; None for :data:`PATIENCE`.
+        patience: Seconds without progress after which a wait is given up; None for :data:`PATIENCE`.
         mark: The value of :data:`MARK`. The run id would not do: two tests may use a default id at the same time.
     """
 
@@ -193,6 +204,7 @@ class Job:
             raise ValueError(f"node {name!r} was started before; names tell nodes apart")
         folder = self.folder / name
         folder.mkdir(parents=True)
+        milestones.watch(folder)
         variables = {
             **os.environ,
             "OMP_NUM_THREADS": "1",
@@ -212,13 +224,19 @@ class Job:
         node = self.nodes[name] = Node(name=name, folder=folder, process=process)
         return node
 
-    def wait(self, condition: Callable[[], object], what: str) -> None:
-        """Wait until ``condition`` holds; fail after ``patience`` with ``what`` and the nodes' stories."""
-        patience = self.patience or PATIENCE
-        deadline = time.monotonic() + patience
+    def wait(self, condition: Callable[[], object], what: str, *, fixed: bool = False) -> None:
+        """Wait until ``condition`` holds; fail after ``patience`` with ``what`` and the nodes' stories.
+
+        The patience counts from the job's last progress. If the time itself is the check, ``fixed`` counts from now.
+        """
+
+        def find_progress() -> float | None:
+            return None if fixed else milestones.find_last(node.folder for node in self.nodes.values())
+
+        wait = Wait(self.patience or PATIENCE, find_progress)
         while not condition():
-            if time.monotonic() > deadline:
-                raise AssertionError(f"waited {patience:.0f} s for {what}, in vain.\n{self.story()}")
+            if wait.is_over():
+                raise AssertionError(f"waited {wait.describe()} for {what}, in vain.\n{self.story()}")
             time.sleep(0.02)
 
     def let_pass(self, seconds: float) -> None:

@@ -17,6 +17,7 @@ from pathlib import Path
 import pytest
 
 from rdzv_core.kit.servers import free_port
+from tests.jobs import milestones
 from tests.jobs.fork_server import begin_like_a_command
 from tests.jobs.launcher import MARK, Job
 
@@ -56,6 +57,7 @@ def start() -> Iterator[Callable[..., subprocess.Popen[str]]]:
 
 def test_the_demo_tells_its_story_and_ends_well(start, tmp_path):
     shell = {"GLOO_SOCKET_IFNAME": "ib9", "RDZV_RUN_KEY_FILE": "/no/key", "LOGLEVEL": "ERROR"}  # each would break it
+    milestones.watch(tmp_path)
     process = start(f"--folder={tmp_path}", **shell)
     said, complaints = process.communicate()  # each wait of the demo has a deadline
 
@@ -83,9 +85,9 @@ def test_the_demo_tells_its_story_and_ends_well(start, tmp_path):
 def test_ctrl_c_ends_everything(start, tmp_path):
     process = start("--json", f"--folder={tmp_path}")
     diary = tmp_path / "node-a.jsonl"
-    deadline = time.monotonic() + 60
+    wait = milestones.begin_wait(60, tmp_path)
     while not diary.exists() and process.poll() is None:
-        assert time.monotonic() < deadline, "the demo never got to a worker"
+        assert not wait.is_over(), "the demo never got to a worker"
         time.sleep(0.05)
     process.send_signal(signal.SIGINT)
     said, complaints = process.communicate(timeout=60)

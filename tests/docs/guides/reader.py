@@ -27,6 +27,7 @@ from typing import NamedTuple
 
 import psutil
 
+from tests.jobs import milestones
 from tests.jobs.fork_server import begin_like_a_command
 from tests.jobs.launcher import MARK
 
@@ -230,9 +231,9 @@ class Reader:
                     yield process
 
     def _wait(self, condition: Callable[[], bool], what: str) -> None:
-        deadline = time.monotonic() + PATIENCE
+        wait = milestones.begin_wait(PATIENCE, self.folder.parent)  # it has the logs of the terminals
         while not condition():
-            assert time.monotonic() < deadline, f"waited in vain for {what}\n{self._story()}"
+            assert not wait.is_over(), f"waited {wait.describe()} in vain for {what}\n{self._story()}"
             time.sleep(0.05)
 
     def _story(self) -> str:

@@ -12,7 +12,7 @@ from textwrap import dedent
 import pytest
 from rdzv_testing.suite import eventually
 
-from tests.jobs.launcher import WORKERS, run_torchrun
+from tests.jobs.launcher import WORKERS, run_torchrun, wait_for_exit
 from tests.jobs.own_addresses import STEADY, start
 from tests.jobs.queries import history, rdzv
 from tests.tiers import before_release
@@ -220,7 +220,7 @@ def launch(tmp_path, name, conf, *command, workers=1, meanwhile=lambda: None, **
     with run_torchrun([*meeting, *options, *command], environment, tmp_path / name) as launcher:
         try:
             meanwhile()
-            status = launcher.wait(300)
+            status = wait_for_exit(launcher, tmp_path / name, patience=300)
         finally:
             launcher.terminate()
     return status, (tmp_path / name).read_text()

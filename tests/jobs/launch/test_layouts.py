@@ -192,7 +192,8 @@ def test_what_trains_with_torch_trains_with_the_variable(job, tmp_path, layout, 
 
         if layout.remedy and way != "torch":
             job.patience = 30
-            job.wait(lambda: re.search(f"cannot reach rank 0 .*{layout.remedy}", last.log()), "cause and remedy")
+            advice = f"cannot reach rank 0 .*{layout.remedy}"
+            job.wait(lambda: re.search(advice, last.log()), "cause and remedy", fixed=True)
             return
         job.expect_to_end_well()
         for node in job.nodes.values() if way != "torch" else ():

@@ -10,7 +10,7 @@ from collections.abc import Iterator
 import pytest
 from rdzv_redis import RedisServer
 
-from tests.jobs.launcher import CONF, Job, MakeJob, Node
+from tests.jobs.launcher import CONF, Job, MakeJob, Node, wait_for_exit
 from tests.jobs.queries import rdzv, wait_for_log
 from tests.tiers import before_release
 
@@ -96,7 +96,7 @@ def test_agent_context_and_signals_have_only_torchs_own_methods(
     words = [*where, f"--rdzv-conf=supervise={supervise}", str(tmp_path / "train.py")]
 
     launcher = fork_server.start(words, dict(os.environ), tmp_path / "log", tmp_path / "launch.py")
-    status = launcher.wait(60)
+    status = wait_for_exit(launcher, tmp_path / "log")
 
     lines = (tmp_path / "log").read_text().splitlines()
     assert status == 0, lines

@@ -13,7 +13,7 @@ from typing import NamedTuple
 
 import pytest
 
-from tests.jobs.launcher import python_path
+from tests.jobs.launcher import python_path, wait_for_exit
 from tests.tiers import before_release
 
 pytestmark = [pytest.mark.needs_torch, pytest.mark.slow]
@@ -209,7 +209,7 @@ def test_a_change_does_no_harm_or_is_named(row, fork_server, tmp_path):
 
     process = fork_server.start(words, os.environ | variables, tmp_path / "log", script)
     try:
-        status = process.wait(60)
+        status = wait_for_exit(process, tmp_path / "log")
     finally:
         process.send_signal(signal.SIGKILL)
 

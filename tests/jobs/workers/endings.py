@@ -13,6 +13,8 @@ import time
 from datetime import timedelta
 from pathlib import Path
 
+from progress import Progress
+
 FOLDER = Path(os.environ["RDZV_TEST_PROGRESS"])
 RANK = int(os.environ["RANK"])
 ATTEMPT = int(os.environ["TORCHELASTIC_RESTART_COUNT"])
@@ -105,5 +107,6 @@ ENDINGS = {
 }
 
 if __name__ == "__main__":
+    Progress()  # for the test's patience: torch's own launcher logs no round
     begin()
     ENDINGS[sys.argv[1]]()
