@@ -17,6 +17,7 @@ Each other ``async_save`` lasts exactly one step.
 
 import errno
 import io
+import multiprocessing
 import os
 import runpy
 import signal
@@ -38,6 +39,7 @@ from rdzv_core import worker
 SILENT_SECONDS = 15
 
 signal.signal(signal.SIGTERM, signal.SIG_DFL)  # a fork has the handlers of its launcher
+multiprocessing.set_start_method(None, force=True)  # and its start method, instead of Python's default
 recipe, folder, *stops = sys.argv[1:]
 os.chdir(folder)
 log, rank, world = Progress(), os.environ["RANK"], os.environ["WORLD_SIZE"]
@@ -134,7 +136,7 @@ def save(thing, file, *more, **options):
         time.sleep(3600)
     if f"fail:{step}:{rank}" in stops and is_first("failed"):
         raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
-    if f"tear:{step}:{rank}" in stops and is_first("torn"):
+    if f"tear:{step}:{rank}" in stops and is_first(f"torn-{step}"):
         real_save(thing, whole := io.BytesIO())
         with file if hasattr(file, "write") else open(file, "wb") as opened:
             opened.write(whole.getvalue()[:100])
