@@ -65,11 +65,6 @@ KNOWN = {
         Known({Verdict.IS_REFUSED}, "never resumes", "The script would start over."),
         Known({Verdict.IS_REFUSED}, "limit 2, only the model", "A restart would reset the optimizer."),
         Known(
-            {Verdict.TAKES_INCOMPLETE},
-            "limit [12], (a callback's file|two ranks)",
-            "No marked previous save is left, so we take what the trainer takes. It may lack a lesser file.",
-        ),
-        Known(
             {Verdict.TAKES_INCOMPLETE, Verdict.GOES_BACK},
             "limit 1, the first is best",
             "After the last step, the trainer itself deletes all but the best checkpoint.",

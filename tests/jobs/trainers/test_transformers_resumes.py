@@ -4,12 +4,15 @@ from __future__ import annotations
 
 import json
 import os
+import re
 import subprocess
 import sys
+from importlib.metadata import version
 from pathlib import Path
 from typing import Any
 
 import pytest
+from packaging.version import Version
 
 from tests.jobs.launcher import TRAINERS, python_path
 
@@ -21,6 +24,7 @@ pytestmark = [
     pytest.mark.xdist_group("transformers-resumes"),
 ]
 
+ROOT = Path(__file__).parents[3]
 IS_OLDEST = TRAINERS.name == "trainers-oldest"
 
 BEST = {"load_best_model_at_end": True, "max_steps": 8}
@@ -54,7 +58,20 @@ WEIGHTS = {
     "a script that loads the checkpoint": (BEST | {"model": "subclass", "built": "from the checkpoint"}, KILLED),
     "a trainer that loads a tensor of its own": (BEST | {"trainer": "OwnLoader"}, KILLED),
 }
+LLAMA = BEST | {"model": "tied"}
+ADAPTERS = {
+    "norms beside LoRA": (LLAMA | {"adapter": ["lora", "norms"]}, KILLED),
+    "statistics beside LoRA": (LLAMA | {"adapter": ["lora", "statistics"], "ours": "atomic"}, KILLED),
+    "other buffers beside LoRA": (LLAMA | {"adapter": ["lora", "spectral norm"], "ours": "rendezvous"}, KILLED),
+    "a projector, and late callbacks": (LLAMA | {"adapter": ["lora", "projector"], "ours": "added late"}, KILLED),
+    "a layer that is frozen later": (LLAMA | {"adapter": ["lora", "norms"], "callbacks": ["Freezes"]}, KILLED),
+    "add_adapter()": (LLAMA | {"adapter": ["added", None]}, KILLED),
+    "a compiled adapter": (LLAMA | {"adapter": ["compiled", "norms"]}, KILLED),
+    "two adapters": (LLAMA | {"adapter": ["two", None]}, KILLED),
+    "the encoder of a prompt": (LLAMA | {"adapter": ["prompt", None]}, KILLED),
+}
 if not IS_OLDEST:
+    WEIGHTS |= ADAPTERS
     WEIGHTS["adapters"] = (BEST | {"model": "vit", "built": "lora"}, KILLED)
     WEIGHTS["the format of the memory"] = (
         BEST | {"model": "experts", "saves": {"save_original_format": False}},
@@ -81,6 +98,12 @@ LOOPS = {
         [{"kill": 5}, {"kill": 7}, {}],
     ),
 }
+ADAFACTOR = {"model": "tied", "bfloat16": True, "optim": "adafactor", "max_steps": 8}
+LOOPS["our callbacks come first"] = (PATIENT | {"ours": "first"}, KILLED)
+LOOPS["a limit of one"] = ({"save_total_limit": 1, "metric_for_best_model": None, "max_steps": 8}, KILLED)
+if Version(version("torch")).release >= (2, 16):
+    LOOPS["Adafactor with bfloat16"] = (ADAFACTOR, KILLED)
+    LOOPS["Adafactor with bfloat16, and late callbacks"] = (ADAFACTOR | {"ours": "added late"}, KILLED)
 ENDS = {
     "an early stop within an epoch": (PATIENT, AFTER_THE_END),
     "an early stop after an epoch": (PATIENT | RESTORES | {"patience": [2], "eval_on_start": True}, AFTER_THE_END),
@@ -92,7 +115,14 @@ REFUSALS = {
     "unknown names": ({"trainer": "OwnNames"}, KILLED),
     "unknown names, and late callbacks": ({"trainer": "OwnNames", "ours": "added late"}, KILLED),
 }
+if not IS_OLDEST:
+    REFUSALS["a projector is gone"] = (
+        LLAMA | {"adapter": ["lora", None]},
+        [{"kill": 7, "adapter": ["lora", "projector"]}, {}],
+    )
 OTHERS = {
+    "another type of weights": ({"model": "tied", "max_steps": 8}, [{"kill": 7}, {"bfloat16": True}]),
+    "a callback moves each save": ({"max_steps": 4, "ours": "first", "callbacks": ["MovesAway"]}, [{}]),
     "no more patience": (PATIENT, [{}, {"patience": []}]),
     "more steps": ({"max_steps": 6}, [{}, {"max_steps": 8}]),
     "an urgent save": (BY_EPOCHS, [{"stop": 4}]),
@@ -117,7 +147,8 @@ def results(tmp_path_factory: pytest.TempPathFactory) -> dict[str, Any]:
     folder = tmp_path_factory.mktemp("resumes")
     question = json.dumps([WEIGHTS | LOOPS | ENDS | REFUSALS | OTHERS, TWO_RANKS | MIXED])
     command = [sys.executable, Path(__file__).with_name("transformers_resumes.py"), question]
-    variables = {**os.environ, "PYTHONPATH": python_path(TRAINERS), "OMP_NUM_THREADS": "1", "GLOO_SOCKET_IFNAME": "lo"}
+    path = f"{python_path(TRAINERS)}:{ROOT}"
+    variables = {**os.environ, "PYTHONPATH": path, "OMP_NUM_THREADS": "1", "GLOO_SOCKET_IFNAME": "lo"}
     ended = subprocess.run(command, env=variables, cwd=folder, capture_output=True, text=True, check=False)
     assert ended.returncode == 0, ended.stderr[-3000:]
     return json.loads((folder / "answer.json").read_text())
@@ -170,6 +201,38 @@ def test_a_weight_without_a_place_stops_the_job_and_keeps_its_checkpoints(result
 @pytest.mark.parametrize(("scene", "steps"), [("no more patience", [*range(11, 17)]), ("more steps", [7, 8])])
 def test_a_user_can_train_on_after_the_end(results: dict[str, Any], scene: str, steps: list[int]):
     assert results[scene]["starts"][1]["steps"] == steps
+
+
+def test_adam_trains_on_if_the_script_changes_the_type_of_its_weights(results: dict[str, Any]):
+    second = results["another type of weights"]["starts"][1]
+    assert (second["steps"], second["error"]) == ([7, 8], None)
+
+
+@pytest.mark.skipif(IS_OLDEST, reason="the oldest trainers come without PEFT")
+@pytest.mark.parametrize(("scene", "has_file"), [("adapters", False), ("norms beside LoRA", True)])
+def test_a_checkpoint_of_plain_lora_gets_no_further_weights(results: dict[str, Any], scene: str, has_file: bool):
+    assert any(path.endswith("trained_weights.pt") for path in results[scene]["calm"]["files"]) == has_file
+
+
+def test_the_previous_checkpoint_stays_until_the_next_has_its_mark(results: dict[str, Any]):
+    calm = results["a limit of one"]["calm"]
+
+    assert calm["marked at a save"] == [[], ["checkpoint-2"], ["checkpoint-4"], ["checkpoint-6"]]
+    assert {Path(path).parts[2] for path in calm["files"]} == {"checkpoint-8"}
+
+
+def test_the_mark_follows_a_callback_that_is_listed_after_ours(results: dict[str, Any]):
+    assert results["our callbacks come first"]["calm"]["marked at a save"][:2] == [[], ["checkpoint-2"]]
+
+
+def test_another_callback_may_move_a_checkpoint_away(results: dict[str, Any]):
+    [start] = results["a callback moves each save"]["starts"]
+    assert (start["steps"], start["error"]) == ([1, 2, 3, 4], None)
+
+
+def test_a_resume_logs_its_checkpoint(results: dict[str, Any]):
+    [line] = results["a limit of one"]["starts"][1]["lines"]
+    assert re.fullmatch(r"Resuming after step 6 from /.*/run/checkpoint-6\.", line)
 
 
 def test_only_a_save_that_is_not_urgent_waits_for_the_evaluation_of_its_epoch(results: dict[str, Any]):

@@ -5,7 +5,6 @@ An epoch has four steps. The evaluation likes step 4 best, and step 12 better st
 
 import copy
 import gc
-import hashlib
 import json
 import logging
 import multiprocessing
@@ -30,6 +29,8 @@ import transformers
 from rdzv_core.worker.huggingface import AtomicCheckpoints, RendezvousCallback, latest_checkpoint
 from rdzv_launcher.worker import training
 from rdzv_launcher.worker.resumes.huggingface import internals
+from tests.jobs.trainers.exact.adapters import add_adapter
+from tests.jobs.trainers.exact.tensors import digest_training
 
 SIZE = {"hidden_size": 8, "intermediate_size": 8, "num_attention_heads": 2, "num_hidden_layers": 2}
 VISION = SIZE | {"image_size": 8, "patch_size": 4}
@@ -94,7 +95,7 @@ class Rows(torch.utils.data.Dataset):
 
 
 class Watch(transformers.TrainerCallback):
-    """Comes before our callbacks, as a logger that uploads the model does."""
+    """Notes the events, as a logger that uploads the model does."""
 
     def __init__(self, seen, kill, stop):
         self.seen = seen
@@ -116,12 +117,26 @@ class Watch(transformers.TrainerCallback):
     def on_evaluate(self, _args, state, *_, **__):
         self.seen["events"].append(f"evaluation {state.global_step}")
 
-    def on_save(self, _args, state, *_, model, **__):
+    def on_save(self, args, state, *_, model, **__):
         self.seen["events"].append(f"save {state.global_step}")
+        self.seen["marked at a save"].append(sorted(path.parent.name for path in Path(args.output_dir).glob("*/whole")))
         self.seen["saved"][state.global_step] = digest(model)
 
     def on_train_end(self, *_, model, **__):
         self.seen["weights"] = digest(model)
+
+
+class Freezes(transformers.TrainerCallback):
+    """Ends the training of the norms after step 3."""
+
+    def on_step_begin(self, _args, state, *_, model, **__):
+        if state.global_step >= 3:
+            model.get_base_model().model.norm.requires_grad_(False)
+
+
+class MovesAway(transformers.TrainerCallback):
+    def on_save(self, args, state, *_, **__):
+        os.rename(f"{args.output_dir}/checkpoint-{state.global_step}", f"{args.output_dir}/kept-{state.global_step}")
 
 
 class OwnLoader(transformers.Trainer):
@@ -146,10 +161,10 @@ class OwnDataLoader(transformers.Trainer):
 
 
 def digest(model):
-    return hashlib.sha1(b"".join(value.detach().numpy().tobytes() for value in model.parameters())).hexdigest()
+    return digest_training(model, [])
 
 
-def make_model(kind, latest, *, built="", saves=None, extra=""):
+def make_model(kind, latest, *, built="", saves=None, extra="", adapter=None, bfloat16=False):
     transformers.set_seed(0)
     model = MODELS[kind]()
     arguments = {"scale": 2.0} if kind == "subclass" else {}
@@ -166,12 +181,14 @@ def make_model(kind, latest, *, built="", saves=None, extra=""):
         import peft  # the oldest trainers come without it
 
         model = peft.get_peft_model(model, peft.LoraConfig(r=2, target_modules="all-linear"))
+    if adapter:
+        model = add_adapter(model, *adapter)
 
     if saves:
         model.save_pretrained = partial(model.save_pretrained, **saves)
     if extra:
         model.register_buffer("extra", torch.ones(3), persistent=extra == "saved")
-    return model
+    return model.bfloat16() if bfloat16 else model
 
 
 def make_arguments(folder, changes):
@@ -183,12 +200,14 @@ def make_arguments(folder, changes):
 
 def start(folder, *, model="plain", kill=None, stop=None, patience=(), ours="both", noise=False, **settings):
     """Run one start of the script. All other settings are for ``make_model()``, or are the trainer's arguments."""
-    seen = {"steps": [], "events": [], "saved": {}, "error": None}
+    seen = {"steps": [], "events": [], "saved": {}, "marked at a save": [], "error": None}
     if dist.is_initialized():
         dist.barrier()  # the last start has ended on all ranks
     latest = latest_checkpoint(folder)
-    how = {name: settings.pop(name) for name in ("built", "saves", "extra") if name in settings}
+    how = {name: settings.pop(name) for name in ("built", "saves", "extra", "adapter", "bfloat16") if name in settings}
     trainer_class = globals().get(settings.pop("trainer", ""), transformers.Trainer)
+    others = [Watch(seen, kill, stop), *map(transformers.EarlyStoppingCallback, patience)]
+    others += [globals()[name] for name in settings.pop("callbacks", [])]
     rows = partial(Rows, has_images=model in ("vit", "subclass"), has_noise=noise)
 
     def score(_):
@@ -197,6 +216,7 @@ def start(folder, *, model="plain", kill=None, stop=None, patience=(), ours="bot
 
     callbacks = {
         "both": [AtomicCheckpoints, RendezvousCallback],
+        "first": [AtomicCheckpoints, RendezvousCallback],
         "atomic": [AtomicCheckpoints],
         "rendezvous": [RendezvousCallback],
         "quiet": [RendezvousCallback(notice_every=0)],  # it may run beside ranks without it
@@ -208,19 +228,21 @@ def start(folder, *, model="plain", kill=None, stop=None, patience=(), ours="bot
         train_dataset=rows(8 * arguments.world_size),
         eval_dataset=rows(2),
         compute_metrics=score,
-        callbacks=[Watch(seen, kill, stop), *map(transformers.EarlyStoppingCallback, patience), *callbacks],
+        callbacks=callbacks + others if ours == "first" else others + callbacks,
     )
     if ours == "added late":
         trainer.add_callback(AtomicCheckpoints)
         trainer.add_callback(RendezvousCallback)
 
-    with mock.patch.object(logging.getLogger("rdzv_core.worker"), "warning") as warning, suppress(Kill):
+    logger = logging.getLogger("rdzv_core.worker")
+    with mock.patch.object(logger, "warning") as warning, mock.patch.object(logger, "info") as info, suppress(Kill):
         try:
             trainer.train(resume_from_checkpoint=latest)
         except Exception as error:
             seen["error"] = repr(error)
 
     seen["warnings"] = [call.args[0] % call.args[1:] for call in warning.call_args_list]
+    seen["lines"] = [call.args[0] % call.args[1:] for call in info.call_args_list]
     seen["evaluations"] = [row["step"] for row in trainer.state.log_history if "eval_score" in row]
     seen["best"] = Path(trainer.state.best_model_checkpoint or "").name
     seen["files"] = {str(path): path.stat().st_mtime_ns for path in Path(folder).rglob("*")}

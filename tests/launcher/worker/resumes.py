@@ -15,7 +15,7 @@ import torch
 import transformers
 from lightning.pytorch.callbacks import GradientAccumulationScheduler, ModelCheckpoint
 
-from rdzv_core.worker import huggingface
+from rdzv_core.worker import TrainingRefused, huggingface
 from rdzv_core.worker import lightning as for_lightning
 
 EPOCHS = 2
@@ -109,10 +109,15 @@ def play(trainer, step, before, changes):
         # Go back to the checkpoint of that step, and train from there with the changes.
         seen[:] = [(done, batch) for done, batch in seen if done < step]
         said.clear()
-        train(Path(folder), step, **(before | changes))
+        refusal = {}
+        try:
+            train(Path(folder), step, **(before | changes))
+        except TrainingRefused as error:  # show what it has prevented
+            refusal = {"refusal": str(error)}
+            train(Path(folder), step, **(before | changes | {"callback": False}))
 
     resumed = Counter(number for _, batch in seen for number in batch if number in calm)
-    return {"repeated": (resumed - calm).total(), "left_out": (calm - resumed).total(), "said": list(said)}
+    return {"repeated": (resumed - calm).total(), "left_out": (calm - resumed).total(), "said": list(said)} | refusal
 
 
 logging.getLogger("rdzv_core").addHandler(Listener())

@@ -72,7 +72,15 @@ class Trainer:
             "rdzv_launcher.worker.claim": {"claim": Mock(), "release": Mock()},
             "torch": {"tensor": lambda steps, **_: steps},
             "transformers": {"TrainerCallback": object},
-            "rdzv_launcher.worker.resumes.huggingface.internals": {"calling_trainer": lambda: self},
+            "rdzv_launcher.worker.resumes.huggingface": {"adapters": Mock()},
+            "rdzv_launcher.worker.resumes.huggingface.internals": {
+                "call_last": Mock(),
+                "calling_trainer": lambda: self,
+                "resumed_checkpoint": lambda: None,
+            },
+            "rdzv_launcher.worker.trainer_checkpoints.huggingface.rotation": {
+                name: Mock() for name in ("postpone", "rotate", "undo")
+            },
             "rdzv_launcher.worker.resumes.huggingface.weights": {"repair_loads": Mock(), "restore_loads": Mock()},
         }
         self._callback = load_callback(monkeypatch, "huggingface", modules).AtomicCheckpoints()

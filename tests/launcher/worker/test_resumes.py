@@ -59,12 +59,15 @@ SPOILT = {
     "lightning grows after an epoch": ("lightning", 12, {"saves": "epochs"}, {"batch": 8}),
     "transformers shrinks": ("transformers", 6, {}, {"batch": 3}),
     "transformers shrinks after the end": ("transformers", 24, {}, {"batch": 3}),
-    "transformers grows": ("transformers", 4, {"restore_callback_states_from_checkpoint": True}, {"batch": 6}),
-    "transformers ends at once": ("transformers", 16, {}, {"batch": 6}),
-    "transformers is beyond its end": ("transformers", 16, {}, {"batch": 8}),
+    "transformers grows early": ("transformers", 2, {"restore_callback_states_from_checkpoint": True}, {"batch": 6}),
     "transformers skips nothing": ("transformers", 16, {"ignore_data_skip": True}, {}),
     "transformers with an old checkpoint": ("transformers", 4, {"callback": False}, {"callback": True, "batch": 6}),
     "transformers grows on a stream": ("transformers", 4, {"stream": True, "max_steps": 8}, {"batch": 6}),
+}
+REFUSED = {
+    "transformers grows": ("transformers", 4, {"restore_callback_states_from_checkpoint": True}, {"batch": 6}),
+    "transformers ends at once": ("transformers", 16, {}, {"batch": 6}),
+    "transformers is beyond its end": ("transformers", 16, {}, {"batch": 8}),
 }
 DROPS = {"drops": ("transformers", 16, {"samples": 46, "dataloader_drop_last": True}, {"batch": 2, "parts": 2})}
 """The global batch stays, but an epoch gets one more step."""
@@ -73,7 +76,8 @@ DROPS = {"drops": ("transformers", 16, {"samples": 46, "dataloader_drop_last": T
 @pytest.fixture(scope="module")
 def results(tmp_path_factory: pytest.TempPathFactory) -> dict[str, Any]:
     answer = tmp_path_factory.mktemp("resumes") / "answer.json"
-    command = [sys.executable, Path(__file__).with_name("resumes.py"), json.dumps(RIGHT | SPOILT | DROPS), answer]
+    scenes = RIGHT | SPOILT | REFUSED | DROPS
+    command = [sys.executable, Path(__file__).with_name("resumes.py"), json.dumps(scenes), answer]
     variables = {**os.environ, "PYTHONPATH": python_path(TRAINERS), "OMP_NUM_THREADS": "1"}
     ended = subprocess.run(command, env=variables, cwd=answer.parent, capture_output=True, text=True, check=False)
     assert ended.returncode == 0, ended.stderr[-3000:]
@@ -97,6 +101,12 @@ def test_resume_warning_has_the_true_counts_of_repeated_and_skipped_samples(resu
     assert (f"was 4 samples, and is {changes.get('batch')} now" in said) == is_known
     for words, kind in (("repeats", "repeated"), ("leaves out", "left_out")):
         assert sum(map(int, re.findall(rf"{words} about (\d+)", said))) == results[name][kind], said
+
+
+@pytest.mark.before_release
+@pytest.mark.parametrize("name", REFUSED)
+def test_a_refusal_has_the_count_of_samples_that_the_trainer_alone_skips(results: dict[str, Any], name: str):
+    assert f"would leave out about {results[name]['left_out']} samples" in results[name]["refusal"]
 
 
 @pytest.mark.before_release

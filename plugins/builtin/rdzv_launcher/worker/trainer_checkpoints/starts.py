@@ -57,5 +57,12 @@ def require_no_checkpoint(folder: Path, checkpoint: Path | None, argument: str) 
     logger.info("There is no checkpoint in %s, so the training begins at step 0.", folder.absolute())
 
 
+def log_resume(checkpoint: str | None, step: int) -> None:
+    """Name the checkpoint from which a training resumes, if that is known."""
+    if checkpoint is not None:
+        make_log_visible()
+        logger.info("Resuming after step %d from %s.", step, Path(checkpoint).absolute())
+
+
 def _key_of_count(ranks: Ranks) -> str:
     return f"rdzv/checks of the folder/ranks of {ranks.world}"

@@ -19,10 +19,14 @@ import transformers
 # Methods of the trainer.
 LOAD_RESUMED_MODEL = "_load_from_checkpoint"
 LOAD_BEST_MODEL = "_load_best_model"
+LOAD_OPTIMIZER = "_load_optimizer_and_scheduler"
+SAVE_OPTIMIZER = "_save_optimizer_and_scheduler"
+SAVE_CHECKPOINT = "_save_checkpoint"
 LOAD_GENERATORS = "_load_rng_state"
 SAVE_GENERATORS = "_save_rng_state"
 EVALUATE = "_evaluate"
 GET_BATCHES = "get_batch_samples"
+GET_TRAINING_LOADER = "get_train_dataloader"
 GET_EVALUATION_LOADER = "get_eval_dataloader"
 
 
@@ -59,6 +63,12 @@ def is_wrapped(owner: Any, name: str) -> bool:
     return isinstance(vars(owner).get(name), _Wrapper)
 
 
+def find_wrapper(owner: Any, name: str) -> Callable[..., Any] | None:
+    """Return what :func:`wrap` was given for this method; None if it is not in effect."""
+    wrapper = vars(owner).get(name)
+    return wrapper.function if isinstance(wrapper, _Wrapper) else None
+
+
 def is_trainers_own(method: Any) -> bool:
     """Whether neither a subclass nor the script has replaced this method of the trainer."""
     return bool(getattr(method, "__module__", None) == transformers.Trainer.__module__)
@@ -80,6 +90,83 @@ def resumed_checkpoint() -> str | None:
             checkpoint = frame.f_locals.get("resume_from_checkpoint")
             return str(checkpoint) if checkpoint else None
     return None
+
+
+def call_last(trainer: Any, callback: Any) -> bool:
+    """Give this callback each later event after all other callbacks. Return False if the trainer does not list it."""
+    handler = trainer.callback_handler
+    others = [each for each in handler.callbacks if each is not callback]
+    if len(others) == len(handler.callbacks):  # a callback of the script passes the events on to it
+        return False
+    handler.callbacks = [*others, callback]  # a new list, because the trainer is iterating over the present one
+    return True
+
+
+@contextmanager
+def collect_rotations(trainer: Any, rotations: list[Callable[[], None]]) -> Iterator[None]:
+    """Add the trainer's deletions of old checkpoints to this list, instead of making them."""
+    if hasattr(trainer, "_rotate_checkpoints"):  # Transformers 4
+        owner, name = trainer, "_rotate_checkpoints"
+    else:
+        owner, name = import_module("transformers.trainer"), "rotate_checkpoints"
+
+    wrap(owner, name, lambda method, *args, **kwargs: rotations.append(partial(method, *args, **kwargs)))
+    try:
+        yield
+    finally:
+        unwrap(owner, name)
+
+
+def get_batch_size(trainer: Any) -> int:
+    """Return the batch size with which the trainer builds its training loader."""
+    return int(trainer._train_batch_size)
+
+
+def set_batch_size(trainer: Any, size: int) -> None:
+    """Change that batch size, and the argument that it comes from."""
+    trainer.args.per_device_train_batch_size = trainer._train_batch_size = size
+
+
+def find_saver(trainer: Any) -> Any:
+    """Return the model without the wrapper of ``torch.compile``. Its ``save_pretrained()`` writes the checkpoints."""
+    return trainer.accelerator.unwrap_model(trainer.model, keep_torch_compile=False)
+
+
+def has_whole_model(checkpoint: str) -> bool:
+    """Whether the trainer has saved all weights of the model, and not just an adapter."""
+    names = ("model.safetensors", "pytorch_model.bin")
+    return any(Path(checkpoint, name).exists() or Path(checkpoint, f"{name}.index.json").exists() for name in names)
+
+
+def loads_adapters(trainer: Any) -> bool:
+    """Whether the trainer can load an adapter into its model. It cannot if that is compiled, or is no ``PeftModel``."""
+    return any(kind.__module__.startswith("peft.") for kind in type(trainer.model).__mro__)
+
+
+def list_adapters_tensors(model: Any) -> list[Any]:
+    """Return the tensors that PEFT would save of this ``PeftModel``."""
+    tensors = model.state_dict(keep_vars=True)
+    stand_ins = {name: torch.empty(0) for name in tensors}  # PEFT would gather real shards from all ranks
+    chosen = import_module("peft").get_peft_model_state_dict(model, stand_ins, model.active_adapter)
+
+    chosen_ids = {id(stand_in) for stand_in in chosen.values()}  # its names differ from those in memory
+    return [tensor for name, tensor in tensors.items() if id(stand_ins[name]) in chosen_ids]
+
+
+def list_saved_buffers(model: Any) -> Iterator[tuple[str, Any]]:
+    """Yield the names and values of the buffers that are not declared as computed."""
+    for name, buffer in model.named_buffers():
+        path, _, attribute = name.rpartition(".")
+        if attribute not in model.get_submodule(path)._non_persistent_buffers_set:
+            yield name, buffer
+
+
+def saves_shards_of_fsdp2(trainer: Any) -> bool:
+    """Whether the model is sharded by FSDP2, and so are its checkpoints."""
+    if not trainer.is_fsdp_enabled:
+        return False
+    plugin = trainer.accelerator.state.fsdp_plugin
+    return getattr(plugin, "fsdp_version", 1) == 2 and "SHARDED" in str(plugin.state_dict_type)
 
 
 def has_other_loader_of_weights(trainer: Any) -> bool:

@@ -18,7 +18,7 @@ from typing import Any, NamedTuple
 import torch
 
 from rdzv_launcher.worker.refusal import TrainingRefused
-from rdzv_launcher.worker.resumes.huggingface import internals
+from rdzv_launcher.worker.resumes.huggingface import adapters, internals
 from rdzv_launcher.worker.resumes.huggingface.conversions import Conversion
 
 _SAFE_FILE = "model.safetensors"
@@ -39,7 +39,7 @@ def repair_loads() -> None:
     internals.wrap(trainer, internals.LOAD_BEST_MODEL, partial(_load_best_model, trainer))
 
     checkpoint = internals.resumed_checkpoint()
-    if checkpoint is not None and _is_repairable(trainer, checkpoint) and _may_have_lost_weights(trainer, checkpoint):
+    if checkpoint is not None and _may_have_lost_weights(trainer, checkpoint):
         getattr(trainer, internals.LOAD_RESUMED_MODEL)(checkpoint)
 
 
@@ -53,15 +53,31 @@ def restore_loads() -> None:
 def _load_resumed_model(
     trainer: Any, method: Callable[..., Any], resume_from_checkpoint: str, *args: Any, **kwargs: Any
 ) -> Any:
+    if adapters.has_file(resume_from_checkpoint):
+        return _load_with_adapter(trainer, resume_from_checkpoint, method, resume_from_checkpoint, *args, **kwargs)
+
     # A subclass may have added tensors to the file, which it loads itself.
     with _converting(trainer, resume_from_checkpoint, allows_extras=not internals.is_trainers_own(method)):
         return method(resume_from_checkpoint, *args, **kwargs)
 
 
 def _load_best_model(trainer: Any, method: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+    best = trainer.state.best_model_checkpoint
+    if adapters.has_file(best):
+        return _load_with_adapter(trainer, best, method, *args, **kwargs)
+
     # The training may have removed a part of the model since its best step.
-    with _converting(trainer, trainer.state.best_model_checkpoint, allows_extras=True):
+    with _converting(trainer, best, allows_extras=True):
         return method(*args, **kwargs)
+
+
+def _load_with_adapter(trainer: Any, checkpoint: str, method: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+    """Let the trainer load the adapter if it can, and then load the rest. If it cannot, our file has the adapter."""
+    result = None
+    if internals.loads_adapters(trainer) or not internals.is_trainers_own(method):
+        result = method(*args, **kwargs)
+    _refuse_loss(adapters.load(trainer, checkpoint), checkpoint)
+    return result
 
 
 @contextmanager
@@ -75,14 +91,17 @@ def _converting(trainer: Any, checkpoint: str | None, *, allows_extras: bool) ->
         return
 
     model = trainer.model
-    load = _Load(model, _find_saver(trainer), Path(checkpoint))
+    load = _Load(model, internals.find_saver(trainer), Path(checkpoint))
     internals.wrap(model, "load_state_dict", load.load_state_dict)
     try:
         yield
     finally:
         internals.unwrap(model, "load_state_dict")
 
-    lost = load.find_lost_weights(allows_extras=allows_extras)
+    _refuse_loss(load.find_lost_weights(allows_extras=allows_extras), checkpoint)
+
+
+def _refuse_loss(lost: list[str], checkpoint: str) -> None:
     if lost:
         raise TrainingRefused(
             f"The model has no place for {len(lost):,} of the weights in {checkpoint}, such as "
@@ -94,13 +113,16 @@ def _converting(trainer: Any, checkpoint: str | None, *, allows_extras: bool) ->
 
 def _is_repairable(trainer: Any, checkpoint: str) -> bool:
     """Whether the trainer itself loads a whole model from this checkpoint. Adapters and shards take other ways."""
-    if internals.has_other_loader_of_weights(trainer):
-        return False
-    return any(Path(checkpoint, name).exists() for name in (_SAFE_FILE, _PICKLED_FILE, *_INDEXES))
+    return not internals.has_other_loader_of_weights(trainer) and internals.has_whole_model(checkpoint)
 
 
 def _may_have_lost_weights(trainer: Any, checkpoint: str) -> bool:
-    """Whether the checkpoint has names that the model lacks, or needs a conversion. It reads no tensor."""
+    """Whether the trainer alone skips a part of this checkpoint, as it does with other names. It reads no tensor."""
+    if adapters.has_file(checkpoint):
+        return True
+    if not _is_repairable(trainer, checkpoint):
+        return False
+
     folder = Path(checkpoint)
     if (folder / _SAFE_FILE).exists():
         with import_module("safetensors").safe_open(folder / _SAFE_FILE, "pt") as file:  # Transformers requires it
@@ -111,12 +133,7 @@ def _may_have_lost_weights(trainer: Any, checkpoint: str) -> bool:
         saved_names = _read_index(folder)
 
     names = set(trainer.model.state_dict())
-    return not saved_names <= names or Conversion(_find_saver(trainer), names, list(saved_names)).is_needed
-
-
-def _find_saver(trainer: Any) -> Any:
-    """Return the model without the wrapper of ``torch.compile``. Its ``save_pretrained()`` writes the checkpoints."""
-    return trainer.accelerator.unwrap_model(trainer.model, keep_torch_compile=False)
+    return not saved_names <= names or Conversion(internals.find_saver(trainer), names, list(saved_names)).is_needed
 
 
 class _Result(NamedTuple):
@@ -127,7 +144,7 @@ class _Result(NamedTuple):
 
 
 class _Load:
-    """One load of a checkpoint into ``model``. ``saver`` is what :func:`_find_saver` returns."""
+    """One load of a checkpoint into ``model``. ``saver`` is what ``internals.find_saver()`` returns."""
 
     def __init__(self, model: Any, saver: Any, checkpoint: Path) -> None:
         self._model = model

@@ -13,11 +13,12 @@ from rdzv_launcher.worker import saved_work
 from rdzv_launcher.worker.claim import claim, release
 from rdzv_launcher.worker.mounts import Mount, refuse_url_as_path
 from rdzv_launcher.worker.refusal import TrainingRefused
-from rdzv_launcher.worker.resumes.huggingface.internals import calling_trainer
+from rdzv_launcher.worker.resumes.huggingface import adapters
+from rdzv_launcher.worker.resumes.huggingface.internals import call_last, calling_trainer, resumed_checkpoint
 from rdzv_launcher.worker.resumes.huggingface.weights import repair_loads, restore_loads
 from rdzv_launcher.worker.resuming import find_loader, length
 from rdzv_launcher.worker.trainer_checkpoints import starts
-from rdzv_launcher.worker.trainer_checkpoints.huggingface import latest, marks
+from rdzv_launcher.worker.trainer_checkpoints.huggingface import latest, marks, rotation
 from rdzv_launcher.worker.trainer_checkpoints.huggingface.flaws import WHOLE_FILE, Choice
 from rdzv_launcher.worker.trainer_checkpoints.shared_folder import refresh_listing
 
@@ -31,9 +32,10 @@ class AtomicCheckpoints(TrainerCallback):  # type: ignore[misc] # Transformers h
     a training that would lose saved work, such as one that begins at step 0 beside a checkpoint. It leaves the trials
     of ``hyperparameter_search()`` alone.
 
-    It makes a resume and ``load_best_model_at_end`` restore every saved weight, or raise if one has no place.
+    It makes a resume and ``load_best_model_at_end`` restore every saved weight, or raise if one has no place. It saves
+    what is trained beside an adapter, and lets ``save_total_limit`` delete only after the mark.
 
-    All ranks need this callback. List it after any callback that adds files to a checkpoint.
+    All ranks need this callback. It moves behind the other callbacks, which may add files to a checkpoint.
     """
 
     _has_begun = False
@@ -48,9 +50,13 @@ class AtomicCheckpoints(TrainerCallback):  # type: ignore[misc] # Transformers h
         import torch  # Transformers can be imported without torch
 
         repair_loads()  # a callback from add_callback() gets no on_init_end
+        trainer = calling_trainer()
+        adapters.watch(trainer)
         if state.is_hyper_param_search:  # each trial saves in a subfolder, and none resumes
             return
         _require_resumable(args)
+        call_last(trainer, self)
+        rotation.postpone(trainer)
 
         # Read the folder before the collective. If this rank 0 was replaced by now, it may take the live job's running
         # save for an interrupted one, but then fails in the collective before it deletes anything.
@@ -62,7 +68,7 @@ class AtomicCheckpoints(TrainerCallback):  # type: ignore[misc] # Transformers h
                 Mount(folder).refuse_late_uploads("set save_total_limit=None")
 
         step = torch.tensor([state.global_step], device=args.device)
-        starts.require_same_step(lambda: calling_trainer().accelerator.gather(step).tolist())
+        starts.require_same_step(lambda: trainer.accelerator.gather(step).tolist())
 
         # With auto_find_batch_size, the trainer begins again by itself when it runs out of memory.
         is_retry = self._has_begun and args.auto_find_batch_size
@@ -73,6 +79,8 @@ class AtomicCheckpoints(TrainerCallback):  # type: ignore[misc] # Transformers h
             saved_work.begin(folder, state.global_step)
             if args.save_strategy != "no":
                 claim(folder)
+            if state.global_step:
+                starts.log_resume(resumed_checkpoint(), state.global_step)
 
         # If the script has chosen another start, the later checkpoints are its own business.
         if choice.step == state.global_step:
@@ -81,24 +89,28 @@ class AtomicCheckpoints(TrainerCallback):  # type: ignore[misc] # Transformers h
             _prepare_first_save(args, state, choice, find_loader(state, train_dataloader))
 
     def on_save(self, args: Any, state: Any, *_: Any, **__: Any) -> None:
-        """Mark the checkpoint when all ranks have written their parts to the disk."""
+        """Mark the checkpoint when all ranks have written their parts to the disk. Then delete old checkpoints."""
         if state.is_hyper_param_search:
             return
         checkpoint = marks.checkpoint_of(Path(args.output_dir), state.global_step)
-        accelerator = calling_trainer().accelerator
-        accelerator.wait_for_everyone()
+        trainer = calling_trainer()
+        trainer.accelerator.wait_for_everyone()
 
         # The trainer leaves its files in each host's cache, where a power loss would destroy them.
         if args.local_process_index == 0:
             marks.sync_files(checkpoint)
-        accelerator.wait_for_everyone()
+        trainer.accelerator.wait_for_everyone()
 
-        if args.should_save:
+        if args.should_save and checkpoint.is_dir():  # another callback may have moved it away
             marks.mark(checkpoint)
             _note_save(args, state)
+        rotation.rotate(trainer)
 
     def on_train_end(self, args: Any, *_: Any, **__: Any) -> None:
-        """Take the repair off the trainer, which has loaded its best model by now. Leave the folder to other jobs."""
+        """Take the repairs off the trainer, which has loaded its best model by now. Leave the folder to other jobs."""
+        trainer = calling_trainer()
+        rotation.undo(trainer)
+        adapters.undo(trainer)
         restore_loads()
         release(Path(args.output_dir))
         if args.process_index == 0:
@@ -119,6 +131,7 @@ class AtomicCheckpoints(TrainerCallback):  # type: ignore[misc] # Transformers h
         if marks.lacks_only_mark(checkpoint):
             _mark_alone(checkpoint)
             _note_save(args, state)
+            rotation.rotate(calling_trainer())
 
     # With enable_jit_checkpoint, the trainer saves in one of these four events, and does not call on_save. Its
     # callback comes before ours. Mark at once, because SIGKILL may follow before the step has ended.
