@@ -18,11 +18,12 @@ from transformers.trainer_pt_utils import LengthGroupedSampler
 
 from rdzv_core.worker.huggingface import AtomicCheckpoints, RendezvousCallback, latest_checkpoint
 from rdzv_launcher.worker.resuming import is_before
+from tests.jobs.trainers.exact.adapters import BESIDE, add_adapter
 from tests.jobs.trainers.exact.architectures import INSTALLED, PLAIN, Samples, build_model
 from tests.jobs.trainers.exact.configurations import BATCH_SIZE, EPOCHS, Configuration, one_of
 from tests.jobs.trainers.exact.results import Ending
 from tests.jobs.trainers.exact.snapshots import FOLDER
-from tests.jobs.trainers.exact.tensors import digest
+from tests.jobs.trainers.exact.tensors import digest, digest_training
 from tests.jobs.trainers.sweep.with_transformers import reset as reset
 
 
@@ -31,7 +32,13 @@ class Job(Configuration):
     architecture: str = one_of(*[PLAIN] * 3, *INSTALLED)
     pretrained: bool = one_of(False, True)
     """The model comes from ``from_pretrained()``, which may convert its weights."""
-    lora: bool = one_of(*[False] * 7, True)
+    adapter: str | None = one_of(*[None] * 12, "lora", "lora", "added", "compiled", "two", "prompt")
+    beside: str | None = one_of(None, *BESIDE)
+    """What the training changes beside its adapter."""
+    bfloat16: bool = one_of(*[False] * 7, True)
+    """Adafactor trains such weights, and keeps its state in float32."""
+    limit: int = one_of(3, 1, 2)
+    """``save_total_limit``."""
     schedule: str = one_of("linear", "cosine", "reduce_lr_on_plateau")
     best: bool = one_of(True, True, False)
     """``load_best_model_at_end``."""
@@ -50,13 +57,15 @@ class Job(Configuration):
         return self.ranks > 1
 
     def adjusted(self) -> Job:
-        job = super().adjusted()
+        job = super().adjusted()._adjust_adapter()
         if job.best or not job.save_steps:  # the best model needs a save at each evaluation
             job = replace(job, eval_epochs=False)
         if job.architecture == PLAIN:
             job = replace(job, pretrained=False)
-        if job.architecture not in ("vit", "bert", "tied llama") or not find_spec("peft"):
-            job = replace(job, lora=False)
+        if job.architecture not in ("bert", "gpt-2", "tied llama"):  # the others get images or numbers in float32
+            job = replace(job, bfloat16=False)
+        if not hasattr(torch.optim, "preserve_state_dtype_on_load"):  # see "Limits of exact resumes"
+            job = replace(job, bfloat16=False)
 
         if job.architecture not in (PLAIN, "vit", "tied llama"):  # another may have unused parameters
             job = replace(job, finds_unused=None)
@@ -65,6 +74,21 @@ class Job(Configuration):
             job = replace(job, ranks=1)
         if is_before(transformers.__version__, 4, 52) and job.batches % job.accumulate:  # see "Supported versions"
             job = replace(job, rows=12)
+        return job
+
+    def _adjust_adapter(self) -> Job:
+        if not self.adapter or not find_spec("peft"):
+            return replace(self, adapter=None, beside=None)
+
+        job = self
+        if job.architecture not in ("vit", "bert") or job.adapter == "prompt":
+            job = replace(job, architecture="tied llama")
+        if job.adapter in ("added", "compiled"):  # the trainer alone fails to load them, and so gives no comparison
+            job = replace(job, best=False)
+
+        # DDP gives all ranks the buffers of rank 0 before each step. What the others have after a step is never used.
+        if job.beside == "statistics":
+            job = replace(job, ranks=1)
         return job
 
     @property
@@ -121,6 +145,8 @@ def digest_file(folder: str | None, state: transformers.TrainerState) -> str | N
 class Trainer(transformers.Trainer):
     last: str | None = None
     """The weights that the best model has replaced."""
+    memory: str | None = None
+    """The same with all buffers, and the optimizer's state."""
 
     sampler: str | None = None
 
@@ -134,6 +160,7 @@ class Trainer(transformers.Trainer):
 
     def _load_best_model(self) -> None:
         self.last = digest(self.model.state_dict())
+        self.memory = digest_training(self.model, [self.optimizer])
         super()._load_best_model()
 
 
@@ -155,12 +182,10 @@ def make_model(job: Job) -> torch.nn.Module:
     else:
         transformers.set_seed(0)
         model = build_model(job.architecture, job.dropout)
-    if not job.lora:
-        return model
 
-    import peft  # the oldest trainers come without it
-
-    return peft.get_peft_model(model, peft.LoraConfig(r=2, target_modules="all-linear"))
+    if job.adapter:
+        model = add_adapter(model, job.adapter, job.beside)
+    return model.bfloat16() if job.bfloat16 else model
 
 
 def make_arguments(job: Job) -> transformers.TrainingArguments:
@@ -172,6 +197,7 @@ def make_arguments(job: Job) -> transformers.TrainingArguments:
         per_device_train_batch_size=BATCH_SIZE,
         gradient_accumulation_steps=job.accumulate,
         learning_rate=0.05,
+        optim="adafactor" if job.bfloat16 else transformers.TrainingArguments.optim,
         lr_scheduler_type=job.schedule,
         lr_scheduler_kwargs={"patience": 0, "factor": 0.8} if job.schedule == "reduce_lr_on_plateau" else {},
         dataloader_drop_last=job.drop_last,
@@ -182,7 +208,7 @@ def make_arguments(job: Job) -> transformers.TrainingArguments:
         eval_steps=job.save_steps,
         save_strategy=saves,
         save_steps=job.save_steps or 1,
-        save_total_limit=3,
+        save_total_limit=job.limit,
         load_best_model_at_end=job.best,
         metric_for_best_model="eval_loss",
         restore_callback_states_from_checkpoint=job.restore,
@@ -217,18 +243,22 @@ def train(job: Job, reach: Callable[[str, int], None], *, has_callbacks: bool) -
 
     state = trainer.state
     weights = digest(trainer.model.state_dict())
+    memory = trainer.memory or digest_training(trainer.model, [trainer.optimizer])
     if job.best:
-        return Ending(state.global_step, trainer.last or weights, weights, right_best=places.right_best())
+        return Ending(
+            state.global_step, trainer.last or weights, weights, memory=memory, right_best=places.right_best()
+        )
 
     # Transformers 4.49 names a folder for each best evaluation, even if it has saved none. We do not change that.
     right_best = places.right_best() if hasattr(state, "best_global_step") else None
-    return Ending(state.global_step, weights, digest_file(state.best_model_checkpoint, state), right_best=right_best)
+    best = digest_file(state.best_model_checkpoint, state)
+    return Ending(state.global_step, weights, best, memory=memory, right_best=right_best)
 
 
 def warm_up(jobs: list[Job]) -> None:
     transformers.utils.logging.disable_progress_bar()
-    for architecture, lora in {(job.architecture, job.lora) for job in jobs}:
-        job = Job(architecture=architecture, lora=lora, max_steps=1, save_steps=1)
+    for architecture, adapter in {(job.architecture, job.adapter) for job in jobs}:
+        job = Job(architecture=architecture, adapter=adapter, best=False, max_steps=1, save_steps=1)
         train(job, lambda *_: None, has_callbacks=False)
         shutil.rmtree(FOLDER)
         reset()
