@@ -10,10 +10,11 @@ import re
 import subprocess
 import sys
 from argparse import Namespace
-from collections import defaultdict
+from collections import defaultdict, deque
 from datetime import timedelta
 from fractions import Fraction
 from pathlib import Path
+from unittest import mock
 
 import numpy as np
 import pytest
@@ -21,6 +22,7 @@ import torch
 from torch.serialization import get_safe_globals, safe_globals
 
 from rdzv_launcher.worker.resumes.lightning.safe_loading import allow_classes_in, save_loadably
+from rdzv_launcher.worker.training import Training
 from tests.jobs.launcher import TRAINERS, python_path
 
 
@@ -145,6 +147,75 @@ def test_what_the_script_has_allowed_stays_allowed(entry):
 def test_a_value_that_cannot_be_pickled_does_not_hide_the_others():
     with allow_classes_in([lambda: None, Path("data")]):
         assert load_saved(Path("data")) == Path("data")
+
+
+@pytest.fixture
+def training() -> Training:
+    """The part of ``RendezvousCallback`` that knows no trainer, after a step."""
+    with mock.patch("rdzv_launcher.worker._expect_steps"):
+        training = Training(pause=7, notice_every=1)
+    training._loading.begin()
+    training._loading.end(1, int)
+    return training
+
+
+def as_in_0_1_27():
+    """That release has pickled all of a ``Training``."""
+    return mock.patch.object(Training, "__getstate__", lambda self: self.__dict__)
+
+
+def test_our_callback_is_saved_without_a_deque(training):
+    with allow_classes_in([training, deque()]):
+        assert load_saved(training)._pause == 7
+
+
+def test_our_callback_loads_from_a_checkpoint_of_0_1_27(training):
+    with allow_classes_in([training]), as_in_0_1_27():
+        loaded = load_saved(training)
+
+    assert loaded._pause == 7
+    loaded._loading.end(1, int)
+
+
+@pytest.mark.parametrize("position", [0, 1], ids=["before", "after"])
+def test_a_deque_beside_our_callback_of_0_1_27_does_not_become_a_list(training, position):
+    values = [training]
+    values.insert(position, deque([1], maxlen=16))
+
+    with allow_classes_in([training]), as_in_0_1_27(), pytest.raises(pickle.UnpicklingError, match="no object of"):
+        load_saved(values)
+
+
+def test_an_empty_deque_of_the_script_still_loads_beside_our_callback(training):
+    with allow_classes_in([training, deque()]):
+        assert load_saved([training, deque()])[1] == deque()
+
+
+class Saver:
+    def _save_topk_checkpoint(self):
+        pass
+
+
+class Trained:
+    def training_step(self):
+        pass
+
+    def forward(self):
+        pass
+
+
+@pytest.mark.parametrize(("kind", "name"), [(Saver, "_save_topk_checkpoint"), (Trained, "forward")])
+def test_a_method_that_only_the_training_has_set_on_an_object_loads(kind, name):
+    saved = kind()
+    setattr(saved, name, getattr(saved, name))
+
+    with allow_classes_in([kind()]):
+        assert name in vars(load_saved(saved))
+
+
+def test_a_module_among_the_values_does_not_allow_its_other_methods():
+    with pytest.raises(pickle.UnpicklingError, match="the attribute"), allow_classes_in([Trained()]):
+        load_saved(Trained().training_step)
 
 
 @pytest.mark.needs_trainers

@@ -14,7 +14,10 @@ from typing import Any
 class Method(Enum):
     """The methods of the fit loop that we wrap, in the order in which Lightning calls them."""
 
+    LOAD_OPTIMIZERS = "trainer.strategy.load_optimizer_state_dict"
     CHECK_SANITY = "trainer._run_sanity_check"
+    RUN = "run"
+    """It calls all of the following. If all steps are done, it only sets up the loaders."""
     SET_UP_LOADERS = "setup_data"
     LOAD_LOADERS = "_load_combined_loader_states"
     """A part of ``SET_UP_LOADERS``. Right after it, Lightning starts the loaders."""
@@ -32,6 +35,10 @@ class Method(Enum):
 SAVE_OWN_FILE = "_save_topk_checkpoint"
 SAVE_LAST_FILE = "_save_last_checkpoint"
 CHECK_FOR_STOP = "_run_early_stopping_check"
+WRAPPED_IN_CALLBACKS = (SAVE_OWN_FILE, SAVE_LAST_FILE, CHECK_FOR_STOP)
+
+START_PASS = "_get_iterator"  # noqa: S105 # not a password
+"""The method with which torch's ``DataLoader`` creates an iterator."""
 
 LOOP_NAMES = (
     *(method.value for method in Method),
@@ -40,6 +47,8 @@ LOOP_NAMES = (
     "_data_fetcher",
     "_last_train_dl_reload_epoch",
     "on_iteration_done",
+    "on_run_end",
+    "reset",
     "restarting",
     "epoch_loop._batches_that_stepped",
     "epoch_loop._num_ready_batches_reached",
@@ -289,6 +298,15 @@ class Loop:
         """Count the epoch as done, without any hook."""
         self._epochs.epoch_progress.increment_processed()
         self._epochs.epoch_progress.increment_completed()
+
+    def start_training(self) -> None:
+        """Do what Lightning does before its first epoch, with the hook ``on_train_start``."""
+        self._epochs.reset()
+        self._epochs.on_run_start()
+
+    def end_training(self) -> None:
+        """Call the hook ``on_train_end``."""
+        self._epochs.on_run_end()
 
     def count_logged_step(self) -> None:
         """Advance the step under which the loggers file their values."""

@@ -10,7 +10,7 @@ import io
 import pickle
 import pickletools
 import sys
-from collections import defaultdict
+from collections import defaultdict, deque
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, field
@@ -18,6 +18,9 @@ from types import SimpleNamespace
 from typing import IO, Any
 
 import torch
+
+from rdzv_launcher.worker.resumes.lightning import own_pickles
+from rdzv_launcher.worker.training import Training
 
 _GETATTR = "builtins.getattr"
 
@@ -41,6 +44,9 @@ def allow_classes_in(values: Iterable[object]) -> Iterator[None]:
     used = _Used()
     for value in values:
         used.add(value)
+    if replaced_methods := own_pickles.list_replaced_methods(used.classes):
+        used.definitions.update(replaced_methods)
+        used.globals.add((getattr, _GETATTR))
     needed = used.classes | used.globals
 
     # A pickle fetches a nested class, or a function such as torch.tanh, with getattr. A file could fetch any
@@ -51,6 +57,11 @@ def allow_classes_in(values: Iterable[object]) -> Iterator[None]:
     if real_getattr in needed and not is_getattr_allowed:
         needed.remove(real_getattr)
         needed.add((_restrict_getattr(used), _GETATTR))
+
+    # A name has only one meaning in a file, so the script's own deques come first.
+    has_own_deques = not {deque, (deque, own_pickles.DEQUE)}.isdisjoint([*needed, *allowed])
+    if Training in used.classes and not has_own_deques:
+        needed.update(own_pickles.make_stand_ins_for_loading())
 
     # At its end, torch's context removes all that it was given, even if the script had allowed it before.
     new = needed.difference(allowed)
