@@ -86,6 +86,11 @@ def find_sampler(loader: Any) -> Any:
     return getattr(owner, "sampler", None)
 
 
+def name_source_of_batches(loader: Any) -> str:
+    """Return the attribute of a ``DataLoader`` from which its iterators take the indices of each batch."""
+    return "sampler" if loader.batch_sampler is None else "batch_sampler"
+
+
 def _find_own_sampler(loader: Any) -> Any:
     return unwrap_sampler(find_sampler(loader))
 
@@ -98,7 +103,7 @@ class RestOfEpoch:
 
     def __init__(self, loader: Any, skipped_count: int) -> None:
         self._loader = loader
-        self._attribute = "sampler" if loader.batch_sampler is None else "batch_sampler"
+        self._attribute = name_source_of_batches(loader)
         self._sampler = getattr(loader, self._attribute)
         self._skipped_count = skipped_count
         self._is_first_pass = True

@@ -20,6 +20,7 @@ import torch
 
 from rdzv_launcher.worker.resumes.generators import read_generators, set_generators
 from rdzv_launcher.worker.resumes.lightning import loader_states, loaders
+from rdzv_launcher.worker.resumes.lightning.own_orders import OwnOrder, has_own_order
 from rdzv_launcher.worker.resumes.lightning.private import Loop, Wrappers, wrap_draw
 from rdzv_launcher.worker.resuming import length
 
@@ -44,6 +45,8 @@ class Position:
     """By the number of a loader with a state: right before Lightning drew the epoch's order for it."""
     before_prefetch: Snapshot = field(default_factory=dict)
     """Before Lightning fetched a batch ahead, which a resume fetches again."""
+    first_batches: dict[str, int] = field(default_factory=dict)
+    """By the number of a loader with a sampler of the script's own: the checksum of the epoch's first batch."""
     loader_states: str | None = None
     are_states_of_last_epoch: bool = False
     """A resume repeats the epoch's first batch, which Lightning fetches from a stream while it starts the loader."""
@@ -78,6 +81,8 @@ class Positions:
         self._after_start: Snapshot = {}
         self._before_draws: dict[str, Snapshot] = {}
         self._repeats_draws = False
+        self._own_orders: dict[int, OwnOrder] = {}
+        """By the number of the loader."""
         self._within_step: dict[str, Snapshot] = {}
         self._bookmarks: dict[int, _Bookmark] = {}
         """By count."""
@@ -92,7 +97,10 @@ class Positions:
 
     def watch_draws(self, wrappers: Wrappers) -> None:
         """Follow new loaders. One with a state may ask for an order more often when it resumes than when it begins."""
+        self._own_orders = {}
         for number, loader in enumerate(self._loop.loaders):
+            if has_own_order(loader):
+                self._own_orders[number] = OwnOrder(loader, wrappers)
             if loaders.has_state(loader):
                 wrap_draw(wrappers, loaders.find_sampler(loader), partial(self._draw, str(number)))
 
@@ -109,6 +117,11 @@ class Positions:
         self._states_before_start = pickle.dumps(self._loop.read_loader_states() if needs_states else [])
         self._before_start = self._take_snapshot()
         self._bookmarks = {}
+        self._begin_own_orders()
+
+    def _begin_own_orders(self) -> None:
+        for order in self._own_orders.values():
+            order.begin_epoch()
 
     def note_after_start(self) -> None:
         """The loaders have started an epoch."""
@@ -138,6 +151,7 @@ class Positions:
         bookmark = self._find_bookmark(count)
         states = loop.read_loader_states() if bookmark is None else pickle.loads(bookmark.pickled_states)  # noqa: S301
         is_order_drawn = not all(map(loaders.has_fixed_order, loop.loaders))
+        checksums = {str(number): order.checksum for number, order in self._own_orders.items()}
 
         position = Position(
             at_save=self._take_snapshot(),
@@ -146,6 +160,7 @@ class Positions:
             after_start=self._after_start if is_order_drawn else {},
             before_draws=self._before_draws,
             before_prefetch={} if bookmark is None else bookmark.before_prefetch,
+            first_batches={number: checksum for number, checksum in checksums.items() if checksum is not None},
             loader_states=loader_states.encode(states) if any(map(loaders.has_state, loop.loaders)) else None,
             are_states_of_last_epoch=self._is_before_start(count),
             has_validation_loaders=bool(loop.validation_loaders),
@@ -185,7 +200,8 @@ class Positions:
     def continue_epoch(self, position: Position, states: list[Any], skipping: list[Any]) -> list[Iterator[Any]]:
         """Start each loader at the loop's count, in the order that it had. Return the passes.
 
-        ``skipping`` has the loaders that we advance ourselves. The others restore their place, or begin anew.
+        ``skipping`` has the loaders that we advance ourselves. So we do with a sampler of the script's own that
+        repeats its order. The others restore their place, or begin anew.
         """
         loop = self._loop
         self._before_start = position.before_start
@@ -203,11 +219,17 @@ class Positions:
 
         loop.load_loader_states(states)
         rests = [loaders.RestOfEpoch(loader, self._count_skipped(loader)) for loader in skipping]
+        own_orders = self._prepare_own_orders(position)
 
+        # A pass whose processes were running drew no seed for them before its order, as the pass of a resume will.
         self.restore_generators(position.before_start)
         for loader, rest in zip(skipping, rests, strict=True):
-            if loaders.keeps_processes(loader) and loop.trainer.current_epoch > 0:
-                rest.draw_order()  # that pass drew no seed for its processes first, as this one will
+            if self._were_processes_running(loader):
+                rest.draw_order()
+        for loader, order in own_orders:
+            if self._were_processes_running(loader):
+                order.draw_ahead()
+
         with ExitStack() as stack:
             for rest in rests:
                 stack.enter_context(rest.installed())
@@ -218,16 +240,34 @@ class Positions:
         self.restore_generators(position.after_start)
         for rest in rests:
             rest.draw_order()
+        for _, order in own_orders:
+            order.finish_resume()
         self.restore_generators(position.before_prefetch)
         return passes
+
+    def _prepare_own_orders(self, position: Position) -> list[tuple[Any, OwnOrder]]:
+        """Return each loader whose own sampler may have to skip batches, together with its order."""
+        prepared = []
+        for number, order in self._own_orders.items():
+            loader = self._loop.loaders[number]
+            checksum = position.first_batches.get(str(number))
+            if checksum is not None:
+                order.prepare_resume(checksum, self._count_skipped(loader))
+                prepared.append((loader, order))
+        return prepared
+
+    def _were_processes_running(self, loader: Any) -> bool:
+        """Whether an undisturbed training begins the present epoch with the loader's processes of the last one."""
+        return loaders.keeps_processes(loader) and bool(self._loop.trainer.current_epoch > 0)
 
     def begin_epoch(self, states: list[Any], batches_before: int) -> list[Iterator[Any]]:
         """Start the loaders as if they had given ``batches_before`` batches in the last epoch. Return the passes."""
         self.note_before_start(have_loaders_run=False)
         self._states_before_start = pickle.dumps(states)
         for loader in self._loop.loaders:
-            if loaders.keeps_processes(loader) and self._loop.trainer.current_epoch > 0:
-                iter(loader)  # its processes were running, and their start draws a seed
+            if self._were_processes_running(loader):
+                iter(loader)  # their start draws a seed
+        self._begin_own_orders()
         self._loop.load_loader_states(states)
 
         at_their_end = []
@@ -262,7 +302,7 @@ class Positions:
 
     def _count_skipped(self, loader: Any) -> int:
         count = self._loop.batch_count
-        is_cycled = self._loop.cycles_short_loaders and count > len(loader) > 0
+        is_cycled = self._loop.cycles_short_loaders and count > length(loader) > 0
         return (count - 1) % len(loader) + 1 if is_cycled else count
 
     # --- the generators
