@@ -15,8 +15,9 @@ from unittest import mock
 
 import lightning
 import torch
-from lightning.pytorch.callbacks import BackboneFinetuning, EarlyStopping, ModelCheckpoint
+from lightning.pytorch.callbacks import BackboneFinetuning, EarlyStopping, ModelCheckpoint, StochasticWeightAveraging
 from lightning.pytorch.loggers import CSVLogger
+from lightning.pytorch.plugins import AsyncCheckpointIO
 from lightning.pytorch.utilities import CombinedLoader
 from torch.utils import data
 from torchdata.stateful_dataloader import StatefulDataLoader
@@ -94,6 +95,42 @@ class CountingLoader(LazyLoader):
         self.resumed, self.epoch = state["done"], state["epoch"]
 
 
+class OwnSampler(data.RandomSampler):
+    """We cannot know that a subclass begins anew."""
+
+
+class FromTheStep:
+    """It resumes by itself, and always offers a whole epoch."""
+
+    def __init__(self, trainer):
+        self.trainer = trainer
+
+    def __len__(self):
+        return 6
+
+    def __iter__(self):
+        first = self.trainer.global_step
+        yield from ([step % 12, 5 * step % 11] for step in range(first, first + 6))
+
+
+class PreciseMomentum(torch.optim.Optimizer):
+    """Like the Adafactor of Transformers, it keeps its state in float32 beside weights of any type."""
+
+    def __init__(self, weights):
+        super().__init__(weights, {})
+
+    def step(self, closure):
+        closure()
+        for weight in self.param_groups[0]["params"]:
+            momentum = self.state[weight].setdefault("momentum", torch.zeros_like(weight, dtype=torch.float32))
+            weight.data -= 0.02 * momentum.mul_(0.9).add_(weight.grad)
+
+
+class FullDisk:
+    def __reduce__(self):
+        raise OSError("the disk is full")
+
+
 def shuffled(rows=ROWS, **options):
     return data.DataLoader(rows, 2, shuffle=True, **options)
 
@@ -108,6 +145,18 @@ LOADERS = {
     "stateful stream": lambda: StatefulDataLoader(NoisyStream(), 2),
     "lazy": LazyLoader,
     "counting": CountingLoader,
+    "own sampler": lambda: data.DataLoader(ROWS, 2, sampler=OwnSampler(ROWS)),
+}
+
+OPTIMIZERS = {
+    "sgd": lambda weights: torch.optim.SGD(weights, lr=0.005, momentum=0.9),
+    "adam": torch.optim.Adam,
+    "precise": PreciseMomentum,
+}
+
+AVERAGES = {
+    "ema": lambda: lightning.pytorch.callbacks.EMAWeightAveraging(decay=0.7),
+    "swa": lambda: StochasticWeightAveraging(0.002, swa_epoch_start=1, annealing_epochs=2, device=None),
 }
 
 
@@ -125,6 +174,10 @@ class Module(lightning.LightningModule):
     def train_dataloader(self):
         if self.generator:
             return shuffled(generator=self.generator)
+        if self.scene.get("follows_step"):
+            return data.DataLoader(ROWS, batch_sampler=FromTheStep(self.trainer))
+        if self.scene.get("divides_samples"):
+            return data.DataLoader(ROWS, 2, sampler=data.DistributedSampler(ROWS, self.trainer.world_size, 0))
         return LOADERS[self.scene.get("loader", "shuffled")]()
 
     def val_dataloader(self):
@@ -143,6 +196,16 @@ class Module(lightning.LightningModule):
 
     def on_train_batch_end(self, *_):
         self.average.lerp_(self.head.weight.detach(), 0.1)
+        if self.scene.get("looks_at_batches"):
+            next(iter(self.trainer.train_dataloader))
+
+    def on_train_end(self):
+        if self.scene.get("reports_end"):
+            said.append("the end")
+
+    def on_save_checkpoint(self, checkpoint):
+        if self.global_step >= self.scene.get("disk_is_full_at", 99):
+            checkpoint["large"] = FullDisk()
 
     def validation_step(self, batch):
         self.log("val_loss", self.loss(batch) - self.global_step * self.scene.get("improves_by", 1))
@@ -151,11 +214,15 @@ class Module(lightning.LightningModule):
         if self.trainer.val_check_interval == 1.0:  # otherwise, the best model is saved before this hook
             max(self.losses)
         self.losses.clear()
+        if "average" in self.scene:  # or SWA's extra epoch would apply the last gradients again
+            self.zero_grad()
 
     def configure_optimizers(self):
         if self.scene.get("counts_steps"):
             self.trainer.estimated_stepping_batches  # noqa: B018
-        return torch.optim.SGD([each for each in self.parameters() if each.requires_grad], lr=0.005, momentum=0.9)
+        return OPTIMIZERS[self.scene.get("optimizer", "sgd")](
+            [each for each in self.parameters() if each.requires_grad]
+        )
 
 
 def train(folder, scene, kill=None, *, has_callback=True):
@@ -165,20 +232,29 @@ def train(folder, scene, kill=None, *, has_callback=True):
     callbacks = [best, ModelCheckpoint(folder, every_n_train_steps=scene.get("save_steps", 2))]
     callbacks += [BackboneFinetuning(1)] if scene.get("unfreezes") else []
     callbacks += [EarlyStopping("val_loss", **scene["stop"])] if "stop" in scene else []
+    callbacks += [AVERAGES[scene["average"]]()] if "average" in scene else []
     callbacks += [AtomicCheckpoints(folder), *[RendezvousCallback()] * has_callback]
+    if scene.get("lists_ours_first"):
+        callbacks.insert(0, callbacks.pop())
     if scene.get("pickles_callbacks"):
         module.hparams["callbacks"] = callbacks
 
     options = {"accelerator": "cpu", "max_epochs": 3, "enable_progress_bar": False, "enable_model_summary": False}
     logger = CSVLogger(folder, version=0)
+    options["plugins"] = AsyncCheckpointIO() if scene.get("saves_in_background") else None
     trainer = lightning.Trainer(callbacks=callbacks, logger=logger, **options | scene.get("trainer", {}))
-    with suppress(Kill):
+    with suppress(Kill), suppress(OSError) if "disk_is_full_at" in scene else nullcontext():
         trainer.fit(module, ckpt_path=latest_checkpoint(folder))
         if scene.get("saves_after_fit"):
             trainer.save_checkpoint(Path(folder, "final.ckpt"))
 
+    if scene.get("reports_callbacks"):
+        said.extend(type(callback).__name__ for callback in trainer.callbacks)
+    if scene.get("reports_files"):
+        said.extend(sorted(path.name for path in Path(folder).glob("*.ckpt")))
+
     loop = trainer.fit_loop
-    owners = [loop, loop.epoch_loop, loop.epoch_progress, *callbacks]
+    owners = [loop, loop.epoch_loop, loop.epoch_progress, trainer.strategy, *callbacks]
     assert not [name for owner in owners for name in vars(owner) if callable(getattr(type(owner), name, None))]
     return {
         "step": trainer.global_step,

@@ -20,6 +20,8 @@ pytestmark = [
     pytest.mark.xdist_group("lightning scenes"),
 ]
 
+IS_OLDEST = TRAINERS.name == "trainers-oldest"
+
 WITHIN_A_STEP = {"accumulate_grad_batches": 3, "val_check_interval": 2}
 EXACT = {
     **{f"{name} loader": {"loader": name} for name in ["shuffled", "weighted", "subset", "ready batches", "two"]},
@@ -33,6 +35,8 @@ EXACT = {
     "two validations within a step": {"trainer": {"accumulate_grad_batches": 3, "val_check_interval": 1}},
     "validation within a step of a stream": {"loader": "stateful stream", "trainer": WITHIN_A_STEP},
     "backbone is unfrozen": {"unfreezes": True},
+    "own sampler, and a hook that looks at batches": {"loader": "own sampler", "looks_at_batches": True},
+    "sampler that follows the step": {"follows_step": True},
 }
 KILLS = [(3,), (6,), (5, 8), (11, 13)]
 """The batches, over all epochs, in which one job is killed."""
@@ -48,6 +52,29 @@ STEPS_AFTER_A_STOP = {
     "more patience": (STOPS, STOPS | {"stop": {"patience": 3}, "trainer": {"max_epochs": 9}}, 24),
     "no rule": (STOPS, {"improves_by": -1, "save_steps": None}, 18),
 }
+
+SWA = {"average": "swa"}
+"""With the BatchNorm of the module, it adds a fourth epoch."""
+AVERAGED = SWA if IS_OLDEST else {"average": "ema"}  # Lightning 2.5 has no EMA
+RESTARTS = {
+    "callbacks among the hyperparameters": ({"pickles_callbacks": True, "stop": {}}, (9,)),
+    "state in another type than the weights": ({"optimizer": "precise", "trainer": {"precision": "bf16-true"}}, (9,)),
+    "swa within an epoch": (SWA, (9, 11)),
+    "swa before its extra epoch": (SWA, (19,)),
+    "swa within its extra epoch": (
+        SWA | {"trainer": {"val_check_interval": 4, "check_val_every_n_epoch": None}},
+        (21,),
+    ),
+    "swa after fit": (SWA, (None,)),
+    "average after fit": (AVERAGED, (None,)),
+    "average after fit, within an epoch": (AVERAGED | {"trainer": {"max_steps": 16}}, (None,)),
+}
+"""Each scene with its kills. None stands for a kill after ``fit()``."""
+
+ENDS = {"reports_end": True}
+BACKGROUND = {"saves_in_background": True, "reports_files": True}
+DIVIDED = {"divides_samples": True}
+LISTED = {"reports_callbacks": True, "stop": {}}
 
 
 def start(scene, kill=None, *, has_callback=True):
@@ -72,6 +99,16 @@ PLAYS = {
     "missing name alone": [start({}, kill, has_callback=False) for kill in (9, None)],
     "no store": [start({"world_size": 8}, 9), start({"world_size": 8})],
     "pickled callbacks": [start({"pickles_callbacks": True})],
+    **{name: [start(scene)] for name, (scene, _) in RESTARTS.items()},
+    **{f"{name} again": [start(scene, kill) for kill in (*kills, None)] for name, (scene, kills) in RESTARTS.items()},
+    "end without an average": [start(ENDS), start(ENDS)],
+    "end before a save": [start(AVERAGED | ENDS | {"saves_after_fit": True}), start(AVERAGED | ENDS)],
+    "another type": [start({"optimizer": "adam"}, 9), start({"optimizer": "adam", "trainer": {"precision": "64"}})],
+    "background": [start(BACKGROUND)],
+    "background with a full disk": [start(BACKGROUND | {"disk_is_full_at": 10})],
+    "more ranks": [start(DIVIDED, 3), start(DIVIDED | {"world_size": 2})],
+    "listed last": [start(LISTED)],
+    "listed first": [start(LISTED | {"lists_ours_first": True})],
 }
 
 
@@ -135,3 +172,37 @@ def test_ranks_without_a_store_save_and_resume_as_on_tpus(results):
 
 def test_callbacks_among_the_hyperparameters_can_be_saved(results):
     assert results["pickled callbacks"]["end"] == results["shuffled loader"]["end"]
+
+
+@pytest.mark.parametrize("name", RESTARTS)
+def test_restart_ends_with_the_undisturbed_bits(results, name):
+    assert results[f"{name} again"] == {"end": results[name]["end"], "said": []}
+
+
+@pytest.mark.parametrize("name", ["end without an average", "end before a save"])
+def test_finished_training_ends_a_second_time_only_to_get_its_averaged_weights(results, name):
+    assert results[name]["said"] == ["the end"]
+
+
+def test_optimizer_casts_its_state_if_the_script_has_changed_the_type_of_the_weights(results):
+    assert results["another type"]["end"]["step"] == 18
+
+
+@pytest.mark.parametrize(
+    ("name", "file"), [("background", "epoch=2-step=18.ckpt"), ("background with a full disk", "epoch=1-step=8.ckpt")]
+)
+def test_background_saves_leave_exactly_the_last_complete_checkpoint(results, name, file):
+    warnings = [line for line in results[name]["said"] if "waits for each save" in line]
+    assert results[name]["said"] == [*warnings, "best.ckpt", file]
+    assert len(warnings) == IS_OLDEST
+
+
+def test_more_ranks_train_on_the_rest_of_the_epoch(results):
+    """Two of six batches are done. Two ranks need two steps for the others, and three for each further epoch."""
+    assert results["more ranks"]["end"]["step"] == 2 + 2 + 3 + 3
+    assert ["leaves out" in line for line in results["more ranks"]["said"]] == [False]
+
+
+def test_callback_takes_the_place_that_it_has_if_it_is_listed_last(results):
+    assert results["listed first"] == results["listed last"]
+    assert results["listed last"]["said"][-3:] == ["RendezvousCallback", "ModelCheckpoint", "ModelCheckpoint"]

@@ -5,8 +5,11 @@ Begin with ``repairs``, which ties the other modules to Lightning's loop:
 - ``saves`` lets a save wait until the step, its validation and the end of its epoch are over.
 - ``entry`` is what a checkpoint stores, and tells where in the loop it was saved.
 - ``positions`` keeps each rank's place in the data, and its random generators. ``loaders`` starts a loader at a place.
+- ``own_orders`` lets a sampler of the script's own go on. ``shares`` keeps the share of an epoch with more ranks.
 - ``loader_states`` stores what a loader knows of its own place.
-- ``safe_loading`` lets torch load the objects in such a state, or among the hyperparameters.
+- ``safe_loading`` lets torch load the objects in such a state, or among the hyperparameters. ``own_pickles`` adds what
+  callbacks among them need.
 - ``stops`` keeps an early stop, and ``finetuning`` the layers that a callback has unfrozen.
+- ``averages`` resumes the callbacks that average the weights.
 - ``private`` is the only module that uses Lightning's private names.
 """

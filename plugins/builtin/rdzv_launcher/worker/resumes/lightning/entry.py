@@ -16,6 +16,8 @@ class Entry:
     """The rules of the ``EarlyStopping`` callbacks that have stopped the training."""
     trainable: dict[str, bool] | None = None
     """With a callback for fine-tuning: by name, whether a parameter or the statistics of a layer are trained."""
+    weight_types: dict[str, int] | None = None
+    """How many weights of each type the optimizers train."""
 
     is_settled: bool = False
     """Nothing was due any more, not even the update of a plateau scheduler."""

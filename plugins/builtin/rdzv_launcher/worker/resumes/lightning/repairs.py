@@ -17,13 +17,15 @@ import torch
 from rdzv_launcher.worker.refusal import TrainingRefused
 from rdzv_launcher.worker.resumes.buckets import BucketOrder
 from rdzv_launcher.worker.resumes.generators import Exchange
-from rdzv_launcher.worker.resumes.lightning import finetuning, loader_states, loaders, private
+from rdzv_launcher.worker.resumes.lightning import averages, finetuning, loader_states, loaders, private
 from rdzv_launcher.worker.resumes.lightning.entry import Entry
 from rdzv_launcher.worker.resumes.lightning.positions import Position, Positions
 from rdzv_launcher.worker.resumes.lightning.private import Loop, Method, Place, Progress, Wrappers
 from rdzv_launcher.worker.resumes.lightning.saves import LateSaves
+from rdzv_launcher.worker.resumes.lightning.shares import keep_share
 from rdzv_launcher.worker.resumes.lightning.stops import EarlyStops
-from rdzv_launcher.worker.resuming import warn
+from rdzv_launcher.worker.resumes.optimizers import count_weight_types, keep_state_types
+from rdzv_launcher.worker.resuming import Feed, warn
 
 Call = Callable[..., Any]
 """The method of Lightning that a wrapper replaces."""
@@ -71,6 +73,7 @@ class Repairs:
         """That of the checkpoint, from its load until the training starts."""
         self._progress: Progress | None = None
         """The same for Lightning's counts. It stays None if Lightning must find the place itself."""
+        self._saved_feed = Feed()
         self._return: _Return | None = None
         """From the start of the training until the loaders start."""
         self._enters_mid_epoch = False
@@ -90,11 +93,12 @@ class Repairs:
         # estimated_stepping_batches can start the loaders before begin().
         self._wrap(Method.LOAD_LOADERS, self._load_loaders)
 
-    def load(self, checkpoint: dict[str, Any], stored: dict[str, Any]) -> None:
-        """Take the checkpoint from which the training resumes, and our entry in it."""
+    def load(self, checkpoint: dict[str, Any], stored: dict[str, Any], feed: Feed) -> None:
+        """Take the checkpoint from which the training resumes, and our entry and our feed in it."""
         if self._is_training:  # a search for the learning rate goes back to a checkpoint of its own
             return
         self._entry = Entry.read(stored)
+        self._saved_feed = feed
         self._progress = private.read_progress(checkpoint)
 
         # After fit(), the loaders have lost their place.
@@ -105,7 +109,9 @@ class Repairs:
         """Wrap the loop."""
         self._has_begun = True
         self._stops.watch(self._wrappers)
+        self._wrap(Method.LOAD_OPTIMIZERS, self._load_optimizers)
         self._wrap(Method.CHECK_SANITY, self._check_sanity)
+        self._wrap(Method.RUN, self._run)
         self._wrap(Method.SET_UP_LOADERS, self._set_up_loaders)
         self._wrap(Method.START_TRAINING, self._start_training)
         self._wrap(Method.START_EPOCH, self._start_epoch)
@@ -143,10 +149,12 @@ class Repairs:
         trainer, loop = self._trainer, self._loop
         if not self._has_begun:
             return {}
-        if self._entry is not None:  # fit() has found the training finished
-            return Entry(stop_rules=self._entry.stop_rules, trainable=self._entry.trainable).stored()
 
-        entry = Entry(stop_rules=list(self._stops.fired_rules), trainable=finetuning.read_trainable(trainer))
+        entry = Entry(weight_types=count_weight_types(trainer.optimizers))
+        if self._entry is not None:  # fit() has found the training finished
+            return replace(entry, stop_rules=self._entry.stop_rules, trainable=self._entry.trainable).stored()
+
+        entry = replace(entry, stop_rules=list(self._stops.fired_rules), trainable=finetuning.read_trainable(trainer))
         if not self._is_training:  # after fit() or an exception, the other ranks may not save
             return entry.stored()
 
@@ -172,10 +180,27 @@ class Repairs:
 
     # --- the wrappers, in the order of the loop
 
+    def _load_optimizers(self, load: Call, checkpoint: dict[str, Any]) -> None:
+        saved_weight_types = None if self._entry is None else self._entry.weight_types
+        with keep_state_types(self._trainer.optimizers, saved_weight_types):
+            load(checkpoint)
+
     def _check_sanity(self, check: Call) -> None:
         # Lightning itself omits it at most resumes. The module's hooks would see one validation too many.
         if self._progress is None:
             check()
+
+    def _run(self, run: Call) -> None:
+        run()
+
+        # If Lightning finds all steps done, it omits on_train_end, which puts averaged weights in place. Other jobs do
+        # without that hook, which may need what the steps collect. A checkpoint from after fit() has seen it already.
+        lacks_end = self._progress is not None and self._progress.place is not Place.AFTER_EPOCH
+        if lacks_end and self._loop.loaders and averages.averages_weights(self._trainer):
+            self._loop.start_training()
+            if self._enters_mid_epoch:  # max_steps has cut that epoch short
+                self._loop.leave_epoch()
+            self._loop.end_training()
 
     def _set_up_loaders(self, set_up: Call) -> None:
         try:
@@ -326,12 +351,12 @@ class Repairs:
         else:
             states = progress.loader_states if is_continued or loop.is_restarting else []
 
-        # With more ranks, an epoch has fewer batches. At least one must come, or the epoch would lack its validation.
         saved_count = progress.batch_count
         if is_continued and not progress.is_last_batch:
-            saved_count = min(saved_count, self._trainer.num_training_batches - 1)
+            saved_count = self._limit_count(saved_count, entry, position)
 
         loop.enter_epoch(progress, batch_count=saved_count)
+        averages.resume_swa(self._trainer, is_epoch_continued=is_continued)
         self._finish_saved_step(entry, progress)
         if not is_continued:
             loop.leave_epoch()
@@ -356,6 +381,14 @@ class Repairs:
             loop.rewind(entry.repeated_batch_count)
             buffers = [buffer.clone() for buffer in self._trainer.lightning_module.buffers()]
             self._repetition = _Repetition(last_count=saved_count, position=position, buffers=buffers)
+
+    def _limit_count(self, count: int, entry: Entry, position: Position | None) -> int:
+        """Return how many of the saved batches count as done. With more ranks, an epoch has fewer batches."""
+        total_count = self._trainer.num_training_batches
+        if position is None and self._has_same_data(entry) and total_count != math.inf:
+            batches_per_step = self._trainer.accumulate_grad_batches
+            count = keep_share(count, self._saved_feed, total_count=total_count, batches_per_step=batches_per_step)
+        return int(min(count, total_count - 1))  # without a batch, the epoch would lack its validation
 
     def _find_position(self, entry: Entry) -> Position | None:
         """Return this rank's position, unless the script has changed the world size, the data or the seed."""
