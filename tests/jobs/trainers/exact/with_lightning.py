@@ -3,34 +3,46 @@
 from __future__ import annotations
 
 import os
-from collections import deque
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from dataclasses import dataclass, replace
 from datetime import timedelta
 from types import SimpleNamespace
 
 import lightning
-import numpy
 import torch
-from lightning.pytorch.callbacks import BackboneFinetuning, EarlyStopping, ModelCheckpoint, model_checkpoint
+from lightning.pytorch import callbacks as lightnings_callbacks
+from lightning.pytorch.callbacks import (
+    BackboneFinetuning,
+    EarlyStopping,
+    ModelCheckpoint,
+    StochasticWeightAveraging,
+    model_checkpoint,
+)
+from lightning.pytorch.plugins import AsyncCheckpointIO
 from lightning.pytorch.utilities import rank_zero_only
 from torch.optim.lr_scheduler import ReduceLROnPlateau, StepLR
-from torch.utils.data import DataLoader, Dataset, DistributedSampler, IterableDataset
+from torch.utils.data import DataLoader, DistributedSampler
 from torchdata.stateful_dataloader import StatefulDataLoader
+lazy from transformers.optimization import Adafactor
 
 from rdzv_core.worker.lightning import AtomicCheckpoints, RendezvousCallback, latest_checkpoint
+from tests.jobs.trainers.exact import lightning_data as data
 from tests.jobs.trainers.exact.configurations import BATCH_SIZE, EPOCHS, Configuration, one_of
+from tests.jobs.trainers.exact.lightning_background import SlowThread
 from tests.jobs.trainers.exact.results import Ending
 from tests.jobs.trainers.exact.snapshots import FOLDER
-from tests.jobs.trainers.exact.tensors import digest, draw_noise, seeded, small_network
+from tests.jobs.trainers.exact.tensors import digest, digest_training, seeded, small_network
 
 LOADS_ONLY_WEIGHTS = not lightning.__version__.startswith("2.5.")
+HAS_EMA = hasattr(lightnings_callbacks, "EMAWeightAveraging")
 
 
 @dataclass(frozen=True, kw_only=True)
 class Job(Configuration):
     ddp: bool = one_of(True, True, False)
     loader: str = one_of(*["plain"] * 7, "recipe", "stateful", "stateful with a sampler", "stream")
+    sampler: str | None = one_of(*[None] * 6, "subclass", "drawing", "drawn batches", "by step")
+    """The script's own sampler for a plain loader. The last one resumes by itself."""
     shuffle: bool = one_of(True, True, True, False)
     own_generator: bool = one_of(False, False, True)
     limit: int | None = one_of(None, None, None, 4)
@@ -43,6 +55,11 @@ class Job(Configuration):
     schedule: str | None = one_of(None, "step", "epoch", "plateau", "plateau", "plateau by step", "two methods")
     manual: bool = one_of(*[False] * 7, True)
     """The module steps two optimizers itself."""
+    optimizer: str = one_of(*["sgd"] * 5, "adam", "adafactor")
+    bfloat16: bool = one_of(*[False] * 9, True)
+    """Adafactor then keeps its state in another type than the weights."""
+    batch_norm: bool = one_of(False, False, False, True)
+    average: str | None = one_of(*[None] * 5, "ema", "swa")
     unfreeze_at: int | None = one_of(*[None] * 10, 1, 2)
     """The epoch in which ``BackboneFinetuning`` unfreezes the first layer."""
     best_steps: int | None = one_of(*[None] * 8, 2, 3)
@@ -51,6 +68,14 @@ class Job(Configuration):
     save_seconds: int | None = one_of(*[None] * 10, 3, 5)
     """``train_time_interval`` of the regular saver, on a clock on which each batch takes one second."""
     save_last: bool = one_of(False, False, True)
+    best_limit: int = one_of(1, 1, 1, 2)
+    """``save_top_k`` of the saver that keeps the best model."""
+    regular_limit: int = one_of(*[1] * 5, 2)
+    background: bool = one_of(*[False] * 4, True)
+    """The trainer saves with ``AsyncCheckpointIO``."""
+    hyperparameters: str | None = one_of(*[None] * 8, "ours", "ours and savers")
+    """Which callbacks are among the hyperparameters."""
+    lists_ours_first: bool = one_of(False, False, True)
     saves_at_notice: bool = one_of(True, True, True, False)
     buffer: str | None = one_of(None)
     """A key of ``BUFFERS``: what else the state of a stream contains."""
@@ -59,12 +84,19 @@ class Job(Configuration):
     def is_distributed(self) -> bool:
         return self.ddp
 
+    @property
+    def follows_step(self) -> bool:
+        """Whether the loader computes its position from the step."""
+        return self.loader == "recipe" or self.sampler == "by step"
+
     def adjusted(self) -> Job:
         job = super().adjusted()
         if job.ranks > 1:
             # We refuse BackboneFinetuning here, because DDP would not average the gradients of the backbone.
             job = replace(job, ddp=True, unfreeze_at=None)
-        if job.loader == "recipe":  # it computes its position from the step
+        if job.loader != "plain":
+            job = replace(job, sampler=None)
+        if job.follows_step:
             job = replace(job, accumulate=1, limit=None, manual=False)
         if job.manual:
             job = replace(job, accumulate=1, schedule=None, unfreeze_at=None)
@@ -79,74 +111,29 @@ class Job(Configuration):
             job = replace(job, val_interval=4)
         if job.val_epochs == 2 and job.schedule == "plateau by step":
             job = replace(job, schedule="plateau")
+        return job._with_fitting_model()
+
+    def _with_fitting_model(self) -> Job:
+        job = self
+        if job.optimizer == "adafactor":
+            job = replace(job, bfloat16=True)
+        if job.average == "ema" and not HAS_EMA:
+            job = replace(job, average="swa")
+        if job.average == "swa" and (job.manual or job.unfreeze_at):  # it needs one optimizer with constant groups
+            job = replace(job, average=None)
+
+        # Each rank has its own statistics, and a checkpoint has only those of rank 0.
+        if job.ranks > 1:
+            job = replace(job, batch_norm=False)
+
+        # For BatchNorm, SWA adds an epoch without steps, and needs its length. At its end, Lightning applies the last
+        # gradients again, unless a validation has cleared them. No checkpoint has these gradients.
+        ends_with_validation = job.val_interval == 1.0 and job.val_epochs is not None
+        if job.average == "swa" and (job.loader == "stream" or job.follows_step or not ends_with_validation):
+            job = replace(job, batch_norm=False)
+        if job.batch_norm:  # it rejects a batch of one sample
+            job = replace(job, drop_last=True)
         return job
-
-
-class Rows(Dataset):
-    def __init__(self, count: int, *, has_noise: bool = False) -> None:
-        self.rows = torch.randn(count, 3, generator=seeded(count))
-        self.has_noise = has_noise
-
-    def __len__(self) -> int:
-        return len(self.rows)
-
-    def __getitem__(self, index: int) -> torch.Tensor:
-        if self.has_noise:
-            return self.rows[index] + 0.1 * draw_noise()
-        return self.rows[index]
-
-
-BUFFERS = {None: None, "large": torch.zeros(9 * 2**20, dtype=torch.uint8), "objects": deque([numpy.arange(3)])}
-
-
-class Stream(IterableDataset):
-    """One rank's share of the rows. Its state differs between the ranks."""
-
-    def __init__(self, rows: Rows, rank: int, ranks: int, buffer: object) -> None:
-        self.rows = rows
-        self.buffer = buffer
-        self.rank = rank
-        self.ranks = ranks
-        self.next_index = rank
-
-    def __iter__(self) -> Iterator[torch.Tensor]:
-        while self.next_index < len(self.rows):
-            self.next_index += self.ranks
-            yield self.rows[self.next_index - self.ranks]
-        self.next_index = self.rank
-
-    def state_dict(self) -> dict:
-        return {"next_index": self.next_index, "buffer": self.buffer}
-
-    def load_state_dict(self, state: dict) -> None:
-        self.next_index = state["next_index"]
-
-
-class RecipeBatches:
-    """As in ``examples/recipes/with_lightning.py``, the position in the data follows from the trainer's step."""
-
-    batch_size = BATCH_SIZE
-
-    def __init__(self, rows: int, trainer: lightning.Trainer) -> None:
-        self.rows = rows
-        self.trainer = trainer
-
-    def __len__(self) -> int:
-        return self.rows // (BATCH_SIZE * self.trainer.world_size)
-
-    def __iter__(self) -> Iterator[list[int]]:
-        epoch, done = divmod(self.trainer.global_step, len(self))
-        batches = torch.randperm(self.rows, generator=seeded(epoch)).split(BATCH_SIZE * self.trainer.world_size)
-        for batch in batches[done : len(self)]:
-            yield batch[self.trainer.global_rank :: self.trainer.world_size].tolist()
-
-
-class RecipeLoader(DataLoader):
-    def state_dict(self) -> dict:
-        return {}
-
-    def load_state_dict(self, _state: dict) -> None:
-        pass
 
 
 class Module(lightning.LightningModule):
@@ -156,6 +143,8 @@ class Module(lightning.LightningModule):
         self.automatic_optimization = not job.manual
         network = small_network(job.dropout)
         self.backbone = network[:-1]
+        if job.batch_norm:
+            self.backbone.insert(1, torch.nn.BatchNorm1d(4))
         self.head = network[-1]
 
     def loss(self, batch: torch.Tensor) -> torch.Tensor:
@@ -183,9 +172,9 @@ class Module(lightning.LightningModule):
 
     def configure_optimizers(self):
         if self.job.manual:
-            return [make_optimizer(self.backbone), make_optimizer(self.head)]
+            return [make_optimizer(self.job, self.backbone), make_optimizer(self.job, self.head)]
 
-        optimizer = make_optimizer(self)
+        optimizer = make_optimizer(self.job, self)
         if self.job.schedule is None:
             return optimizer
         if self.job.schedule in ("step", "epoch"):
@@ -223,8 +212,13 @@ class Trainer(lightning.Trainer):
         self.reach("after a save", self.global_step)
 
 
-def make_optimizer(module: torch.nn.Module) -> torch.optim.Optimizer:
-    return torch.optim.SGD([each for each in module.parameters() if each.requires_grad], lr=0.03, momentum=0.9)
+def make_optimizer(job: Job, module: torch.nn.Module) -> torch.optim.Optimizer:
+    weights = [each for each in module.parameters() if each.requires_grad]
+    if job.optimizer == "adafactor":  # torch's own Adafactor keeps its state in the type of the weights
+        return Adafactor(weights, lr=0.03, relative_step=False, scale_parameter=False)
+    if job.optimizer == "adam":
+        return torch.optim.Adam(weights, lr=0.03)
+    return torch.optim.SGD(weights, lr=0.03, momentum=0.9)
 
 
 def make_callbacks(job: Job) -> list[lightning.Callback]:
@@ -233,30 +227,69 @@ def make_callbacks(job: Job) -> list[lightning.Callback]:
         callbacks.append(BackboneFinetuning(job.unfreeze_at))
     if job.patience:
         callbacks.append(EarlyStopping("val_loss", patience=job.patience))
+    if job.average == "ema":
+        callbacks.append(lightnings_callbacks.EMAWeightAveraging(decay=0.7))
+    if job.average == "swa":
+        callbacks.append(StochasticWeightAveraging(0.01, swa_epoch_start=2, annealing_epochs=2, device=None))
 
     interval = timedelta(seconds=job.save_seconds) if job.save_seconds else None
-    best = ModelCheckpoint(FOLDER, "best", monitor=job.best_metric, every_n_train_steps=job.best_steps)
+    best = ModelCheckpoint(
+        FOLDER, "best", monitor=job.best_metric, every_n_train_steps=job.best_steps, save_top_k=job.best_limit
+    )
+    limit = {} if job.regular_limit == 1 else {"monitor": "step", "mode": "max", "save_top_k": job.regular_limit}
     regular = ModelCheckpoint(
-        FOLDER, every_n_train_steps=job.save_steps, train_time_interval=interval, save_last=job.save_last
+        FOLDER, every_n_train_steps=job.save_steps, train_time_interval=interval, save_last=job.save_last, **limit
     )
     return [*callbacks, best, regular]
 
 
+def add_our_callbacks(job: Job, module: Module, callbacks: list[lightning.Callback]) -> list[lightning.Callback]:
+    notice_file = f"{FOLDER}/notice.ckpt" if job.saves_at_notice else None
+    ours = [AtomicCheckpoints(FOLDER), RendezvousCallback(notice_file)]
+    savers = [callback for callback in callbacks if isinstance(callback, ModelCheckpoint | EarlyStopping)]
+    if job.hyperparameters:
+        module.hparams["callbacks"] = ours if job.hyperparameters == "ours" else [*ours, *savers]
+    return [*reversed(ours), *callbacks] if job.lists_ours_first else [*callbacks, *ours]
+
+
 def make_loader(job: Job, trainer: Trainer) -> DataLoader:
-    rows = Rows(job.rows * job.ranks, has_noise=job.noise)
+    rows = data.Rows(job.rows * job.ranks, has_noise=job.noise)
     options = {"num_workers": job.workers, "persistent_workers": job.persistent}
     if job.loader == "recipe":
-        return RecipeLoader(rows, batch_sampler=RecipeBatches(len(rows), trainer), **options)
+        return data.RecipeLoader(rows, batch_sampler=data.RecipeBatches(len(rows), trainer), **options)
+    if job.sampler == "by step":
+        return DataLoader(rows, batch_sampler=data.RecipeBatches(len(rows), trainer), **options)
+    if job.sampler == "drawn batches":
+        return DataLoader(rows, batch_sampler=data.DrawnBatches(len(rows), trainer), **options)
 
     options |= {"drop_last": job.drop_last, "generator": seeded(1) if job.own_generator else None}
     if job.loader == "stream":
-        stream = Stream(rows, trainer.global_rank, job.ranks, BUFFERS[job.buffer])
+        stream = data.Stream(rows, trainer.global_rank, job.ranks, data.BUFFERS[job.buffer])
         return StatefulDataLoader(stream, BATCH_SIZE, **options)
     if job.loader == "stateful with a sampler":
         sampler = DistributedSampler(rows, job.ranks, trainer.global_rank, job.shuffle)
         return StatefulDataLoader(rows, BATCH_SIZE, sampler=sampler, **options)
+    if job.sampler == "subclass":
+        sampler = data.SubclassedSampler(rows, job.ranks, trainer.global_rank, job.shuffle)
+        return DataLoader(rows, BATCH_SIZE, sampler=sampler, **options)
+    if job.sampler == "drawing":
+        return DataLoader(rows, BATCH_SIZE, sampler=data.DrawingSampler(len(rows)), **options)
     kind = StatefulDataLoader if job.loader == "stateful" else DataLoader
     return kind(rows, BATCH_SIZE, shuffle=job.shuffle, **options)
+
+
+def with_slow_saves(reach: Callable[[str, int], None]) -> Callable[[str, int], None]:
+    """Return a ``reach`` with which the background saves advance only by one task in each batch."""
+    thread = SlowThread()
+
+    def reach_and_advance(kind: str, step: int) -> None:
+        if rank_zero_only.rank == 0:
+            thread.require_saved_work()
+        reach(kind, step)
+        if kind == "batch":
+            thread.end_one_task()
+
+    return reach_and_advance
 
 
 def train(job: Job, reach: Callable[[str, int], None], *, has_callbacks: bool) -> Ending:
@@ -267,14 +300,20 @@ def train(job: Job, reach: Callable[[str, int], None], *, has_callbacks: bool) -
 
     callbacks = make_callbacks(job)
     if has_callbacks:
-        notice_file = f"{FOLDER}/notice.ckpt" if job.saves_at_notice else None
-        callbacks += [AtomicCheckpoints(FOLDER), RendezvousCallback(notice_file)]
+        callbacks = add_our_callbacks(job, module, callbacks)
+
+    # Lightning 2.5.0 alone saves tensors that the training is changing, so the trainer alone always waits for a save.
+    saves_in_background = job.background and has_callbacks
+    if saves_in_background:
+        reach = with_slow_saves(reach)
 
     trainer = Trainer(
         accelerator="cpu",
         devices=1,
         num_nodes=job.ranks,
         strategy="ddp" if job.ddp else "auto",
+        precision="bf16-true" if job.bfloat16 else None,
+        plugins=AsyncCheckpointIO() if saves_in_background else None,
         callbacks=callbacks,
         max_epochs=-1 if job.max_steps else EPOCHS,
         max_steps=job.max_steps or -1,
@@ -283,7 +322,7 @@ def train(job: Job, reach: Callable[[str, int], None], *, has_callbacks: bool) -
         val_check_interval=job.val_interval,
         check_val_every_n_epoch=job.val_epochs,
         limit_train_batches=job.limit,
-        use_distributed_sampler=job.loader != "recipe",
+        use_distributed_sampler=not job.follows_step and job.sampler != "drawn batches",
         logger=False,
         enable_progress_bar=False,
         enable_model_summary=False,
@@ -291,17 +330,20 @@ def train(job: Job, reach: Callable[[str, int], None], *, has_callbacks: bool) -
     trainer.reach = reach
     model_checkpoint.time = SimpleNamespace(monotonic=lambda: trainer.seconds)
     trust = {"weights_only": False} if job.buffer == "objects" and LOADS_ONLY_WEIGHTS else {}
-    loaders = make_loader(job, trainer), DataLoader(Rows(4), 4)
+    loaders = make_loader(job, trainer), DataLoader(data.Rows(4), 4)
     trainer.fit(module, *loaders, ckpt_path=latest_checkpoint(FOLDER), **trust)
 
+    trainer.strategy.barrier()  # as in trainer.test(): rank 0 may still be ending its background saves
     best_path = trainer.checkpoint_callback.best_model_path
     best = digest(torch.load(best_path, weights_only=False)["state_dict"]) if best_path else None
-    return Ending(trainer.global_step, digest(module.state_dict()), best)
+    memory = digest_training(module, trainer.optimizers)
+    return Ending(trainer.global_step, digest(module.state_dict()), best, memory=memory)
 
 
-def warm_up(_jobs: list[Job]) -> None:
+def warm_up(jobs: list[Job]) -> None:
+    optimizer = "adafactor" if any(job.optimizer == "adafactor" for job in jobs) else "sgd"  # its import is slow
     for steps in (2, 4):
-        train(Job(ddp=False, max_steps=steps, save_steps=2), lambda *_: None, has_callbacks=False)
+        train(Job(ddp=False, max_steps=steps, save_steps=2, optimizer=optimizer), lambda *_: None, has_callbacks=False)
 
 
 def enter_rank(rank: int) -> None:
