@@ -107,4 +107,5 @@ def lone_worker() -> dict[str, str]:
     """Return the variables that torchrun gives the only worker of a job."""
     ranks = dict.fromkeys(["RANK", "LOCAL_RANK"], "0")
     sizes = dict.fromkeys(["WORLD_SIZE", "LOCAL_WORLD_SIZE", "GROUP_WORLD_SIZE"], "1")
-    return ranks | sizes | {"MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(free_port())}
+    master = {"MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(free_port())}
+    return ranks | sizes | master | {"OMP_NUM_THREADS": "1"}  # Accelerate's threads would crawl on a busy machine
