@@ -100,7 +100,10 @@ LOOPS = {
 }
 ADAFACTOR = {"model": "tied", "bfloat16": True, "optim": "adafactor", "max_steps": 8}
 LOOPS["our callbacks come first"] = (PATIENT | {"ours": "first"}, KILLED)
+LOOPS["a callback draws at each save"] = ({"callbacks": ["Draws"], "noise": True, "max_steps": 8}, KILLED)
 LOOPS["a limit of one"] = ({"save_total_limit": 1, "metric_for_best_model": None, "max_steps": 8}, KILLED)
+if not IS_OLDEST:
+    LOOPS["the projection of a prefix"] = ({"model": "tied", "adapter": ["prefix", None], "max_steps": 8}, KILLED)
 if Version(version("torch")).release >= (2, 16):
     LOOPS["Adafactor with bfloat16"] = (ADAFACTOR, KILLED)
     LOOPS["Adafactor with bfloat16, and late callbacks"] = (ADAFACTOR | {"ours": "added late"}, KILLED)

@@ -134,6 +134,11 @@ class Freezes(transformers.TrainerCallback):
             model.get_base_model().model.norm.requires_grad_(False)
 
 
+class Draws(transformers.TrainerCallback):
+    def on_save(self, *_, **__):
+        torch.rand(1)  # as a sampled text does
+
+
 class MovesAway(transformers.TrainerCallback):
     def on_save(self, args, state, *_, **__):
         os.rename(f"{args.output_dir}/checkpoint-{state.global_step}", f"{args.output_dir}/kept-{state.global_step}")

@@ -78,8 +78,8 @@ class Trainer:
                 "calling_trainer": lambda: self,
                 "resumed_checkpoint": lambda: None,
             },
-            "rdzv_launcher.worker.trainer_checkpoints.huggingface.rotation": {
-                name: Mock() for name in ("postpone", "rotate", "undo")
+            "rdzv_launcher.worker.trainer_checkpoints.huggingface.saves": {
+                name: Mock() for name in ("watch", "update_generators", "rotate", "undo")
             },
             "rdzv_launcher.worker.resumes.huggingface.weights": {"repair_loads": Mock(), "restore_loads": Mock()},
         }

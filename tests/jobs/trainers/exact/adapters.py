@@ -21,6 +21,9 @@ def add_adapter(model: torch.nn.Module, kind: str, beside: str | None) -> torch.
     elif kind == "prompt":
         prompt = peft.PromptEncoderConfig(task_type="CAUSAL_LM", num_virtual_tokens=2, encoder_hidden_size=WIDTH)
         model = peft.get_peft_model(model, prompt)
+    elif kind == "prefix":
+        prefix = partial(peft.PrefixTuningConfig, task_type="CAUSAL_LM", num_virtual_tokens=2, prefix_projection=True)
+        model = peft.get_peft_model(model, prefix(encoder_hidden_size=WIDTH))
     else:
         model = peft.get_peft_model(model, lora())
     if kind == "two":  # the second stays frozen, as the reference of a training on preferences does

@@ -45,6 +45,14 @@ def has_file(checkpoint: str | None) -> bool:
     return checkpoint is not None and Path(checkpoint, FILE).exists()
 
 
+def can_trainer_load(trainer: Any) -> bool:
+    """Whether the trainer can load this model's adapter. The file of a prompt has only the output of its encoder."""
+    if not internals.is_peft_model(trainer):
+        return False
+    is_prompt = any(config.is_prompt_learning for config in trainer.model.peft_config.values())
+    return not is_prompt or trainer.is_fsdp_enabled  # our file has no sharded weights
+
+
 def load(trainer: Any, checkpoint: str) -> list[str]:
     """Copy the tensors of our file into the model. Return the names of those that have no place in it."""
     model = internals.find_saver(trainer)
@@ -58,7 +66,7 @@ def load(trainer: Any, checkpoint: str) -> list[str]:
             continue
 
         # A buffer that changes its shape is a cache. PEFT reshapes an adapter that was pruned, as it loads it.
-        is_reshaped = name in places and internals.loads_adapters(trainer) and _is_in_adapter(name, model.peft_config)
+        is_reshaped = name in places and can_trainer_load(trainer) and _is_in_adapter(name, model.peft_config)
         if name not in buffers and not is_reshaped:
             lost.append(name)
     return sorted(lost)
@@ -119,22 +127,14 @@ def _is_in_adapter(name: str, adapters: Collection[str]) -> bool:
 def _has_only_adapters(trainer: Any, checkpoint: str) -> bool:
     """Whether the trainer has saved adapters instead of the model. All but the default adapter get subfolders."""
     if trainer.is_fsdp_enabled:  # its files have the same names in both cases
-        return internals.loads_adapters(trainer)
+        return internals.is_peft_model(trainer)
     return any(Path(checkpoint).rglob("adapter_model.*")) and not internals.has_whole_model(checkpoint)
 
 
 def _list_adapters_that_load(trainer: Any) -> list[str]:
-    """Return the names of the adapters whose weights we can leave to the trainer.
-
-    Of several adapters, some versions do not load all. The file of a prompt has only the output of its encoder.
-    """
-    if not internals.loads_adapters(trainer):
-        return []
-
-    configs = trainer.model.peft_config
-    if len(configs) > 1:
-        return []
-    return [name for name, config in configs.items() if not config.is_prompt_learning]
+    """Return the names of the adapters whose weights we can leave to the trainer."""
+    names = list(trainer.model.peft_config) if can_trainer_load(trainer) else []
+    return names if len(names) == 1 else []  # of several adapters, some versions do not load all
 
 
 def _take_checksums(model: Any) -> dict[str, int]:
@@ -153,7 +153,7 @@ def _take_checksums(model: Any) -> dict[str, int]:
 
 def _refuse_loss_in_shards(trainer: Any, model: Any) -> None:
     """Raise if FSDP would save only the adapter, although further weights are trained."""
-    if not internals.loads_adapters(trainer) or not internals.saves_shards_of_fsdp2(trainer):
+    if not internals.is_peft_model(trainer) or not internals.saves_shards_of_fsdp2(trainer):
         return
 
     trained = {name: parameter for name, parameter in model.named_parameters() if parameter.requires_grad}

@@ -138,8 +138,8 @@ def has_whole_model(checkpoint: str) -> bool:
     return any(Path(checkpoint, name).exists() or Path(checkpoint, f"{name}.index.json").exists() for name in names)
 
 
-def loads_adapters(trainer: Any) -> bool:
-    """Whether the trainer can load an adapter into its model. It cannot if that is compiled, or is no ``PeftModel``."""
+def is_peft_model(trainer: Any) -> bool:
+    """Whether the trainer takes its model for a ``PeftModel``. It does not if that is compiled."""
     return any(kind.__module__.startswith("peft.") for kind in type(trainer.model).__mro__)
 
 

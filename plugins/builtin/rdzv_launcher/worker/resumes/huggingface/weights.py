@@ -72,9 +72,9 @@ def _load_best_model(trainer: Any, method: Callable[..., Any], *args: Any, **kwa
 
 
 def _load_with_adapter(trainer: Any, checkpoint: str, method: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
-    """Let the trainer load the adapter if it can, and then load the rest. If it cannot, our file has the adapter."""
+    """Let the trainer load the adapter if it can, and then load the rest. If it cannot, our file has all."""
     result = None
-    if internals.loads_adapters(trainer) or not internals.is_trainers_own(method):
+    if adapters.can_trainer_load(trainer) or not internals.is_trainers_own(method):
         result = method(*args, **kwargs)
     _refuse_loss(adapters.load(trainer, checkpoint), checkpoint)
     return result

@@ -2,7 +2,7 @@
 
 Begin with ``callback``, which has ``AtomicCheckpoints``, and ``latest``, which has ``latest_checkpoint()``.
 ``marks`` marks and deletes the folders, and ``flaws`` decides which of them to resume from.
-``rotation`` holds back the trainer's own deletions.
+``saves`` holds back the trainer's own deletions until the mark.
 """
 
 from __future__ import annotations

@@ -18,7 +18,7 @@ from rdzv_launcher.worker.resumes.huggingface.internals import call_last, callin
 from rdzv_launcher.worker.resumes.huggingface.weights import repair_loads, restore_loads
 from rdzv_launcher.worker.resuming import find_loader, length
 from rdzv_launcher.worker.trainer_checkpoints import starts
-from rdzv_launcher.worker.trainer_checkpoints.huggingface import latest, marks, rotation
+from rdzv_launcher.worker.trainer_checkpoints.huggingface import latest, marks, saves
 from rdzv_launcher.worker.trainer_checkpoints.huggingface.flaws import WHOLE_FILE, Choice
 from rdzv_launcher.worker.trainer_checkpoints.shared_folder import refresh_listing
 
@@ -56,7 +56,7 @@ class AtomicCheckpoints(TrainerCallback):  # type: ignore[misc] # Transformers h
             return
         _require_resumable(args)
         call_last(trainer, self)
-        rotation.postpone(trainer)
+        saves.watch(trainer)
 
         # Read the folder before the collective. If this rank 0 was replaced by now, it may take the live job's running
         # save for an interrupted one, but then fails in the collective before it deletes anything.
@@ -94,6 +94,7 @@ class AtomicCheckpoints(TrainerCallback):  # type: ignore[misc] # Transformers h
             return
         checkpoint = marks.checkpoint_of(Path(args.output_dir), state.global_step)
         trainer = calling_trainer()
+        saves.update_generators(trainer, checkpoint)
         trainer.accelerator.wait_for_everyone()
 
         # The trainer leaves its files in each host's cache, where a power loss would destroy them.
@@ -104,12 +105,12 @@ class AtomicCheckpoints(TrainerCallback):  # type: ignore[misc] # Transformers h
         if args.should_save and checkpoint.is_dir():  # another callback may have moved it away
             marks.mark(checkpoint)
             _note_save(args, state)
-        rotation.rotate(trainer)
+        saves.rotate(trainer)
 
     def on_train_end(self, args: Any, *_: Any, **__: Any) -> None:
         """Take the repairs off the trainer, which has loaded its best model by now. Leave the folder to other jobs."""
         trainer = calling_trainer()
-        rotation.undo(trainer)
+        saves.undo(trainer)
         adapters.undo(trainer)
         restore_loads()
         release(Path(args.output_dir))
@@ -131,7 +132,7 @@ class AtomicCheckpoints(TrainerCallback):  # type: ignore[misc] # Transformers h
         if marks.lacks_only_mark(checkpoint):
             _mark_alone(checkpoint)
             _note_save(args, state)
-            rotation.rotate(calling_trainer())
+            saves.rotate(calling_trainer())
 
     # With enable_jit_checkpoint, the trainer saves in one of these four events, and does not call on_save. Its
     # callback comes before ours. Mark at once, because SIGKILL may follow before the step has ended.
