@@ -82,11 +82,14 @@ class LateSaves:
 
     def read_memories(self) -> dict[str, SaverMemory]:
         """Return what each saver will remember after the save that is running, by its key in a checkpoint."""
+        trainer = self._loop.trainer
         memories = {}
         for saver in self._savers:
             memory = SaverMemory.read(saver)
             if saver is self._writing_saver or private.has_own_hooks(saver):
-                memory = SaverMemory(saved_step=self._loop.trainer.global_step, awaits_validation=False)
+                # Only a save at the end of a validation makes up for one that the saver has put off.
+                awaits_validation = memory.awaits_validation and not trainer.validating
+                memory = SaverMemory(saved_step=trainer.global_step, awaits_validation=awaits_validation)
             memories[saver.state_key] = memory
         return memories
 
