@@ -8,6 +8,7 @@ import pytest
 import torch
 from torch.utils.data import DataLoader, IterableDataset, SequentialSampler
 
+from rdzv_launcher.worker.resumes.lightning.loaders import RestOfEpoch
 from rdzv_launcher.worker.resumes.lightning.own_orders import OwnOrder, has_own_order
 from rdzv_launcher.worker.resumes.lightning.private import Wrappers
 
@@ -99,6 +100,34 @@ def test_a_resume_skips_batches_only_if_the_first_batch_comes_again(
 
     assert list(batches) == samples
     assert list(loader) == FORWARDS
+
+
+@pytest.mark.parametrize(("skipped_count", "left"), [(0, FORWARDS), (1, [1, 2, 3]), (3, [3])])
+def test_a_resume_takes_only_the_batches_that_are_done_from_the_sampler(skipped_count, left):
+    """A sampler draws random numbers for its first batch, and the generators go back to before that batch."""
+    indices = iter(FORWARDS)
+    loader, order = watch(indices)
+
+    order.prepare_resume(checksum_of(FORWARDS), skipped_count)
+    iter(loader)
+    order.finish_resume()
+
+    assert list(indices) == left
+
+
+@pytest.mark.parametrize("skipped_count", [0, 2])
+def test_torchs_sampler_draws_ahead_too_even_if_no_batch_is_done(skipped_count):
+    generator = torch.Generator()
+    loader = DataLoader(ROWS, 2, shuffle=True, generator=generator)
+    generator.manual_seed(0)
+    batches = list(loader.batch_sampler)
+    rest = RestOfEpoch(loader, skipped_count)
+
+    generator.manual_seed(0)
+    rest.draw_ahead()
+    generator.manual_seed(1)
+
+    assert list(rest) == batches[skipped_count:]
 
 
 def test_a_resumed_epoch_keeps_its_checksum_and_the_next_epoch_has_its_own():

@@ -104,6 +104,9 @@ class Job(Configuration):
             job = replace(job, save_steps=None)
         if not job.best_steps:
             job = replace(job, best_metric="val_loss")
+        if job.best_steps and job.best_metric == "val_loss":
+            # For a second place, Lightning alone saves with the last validation's score, and omits the better model.
+            job = replace(job, best_limit=1)
 
         if job.loader == "stream" and job.val_interval == 0.5:  # it has no length
             job = replace(job, val_interval=3)
@@ -119,6 +122,9 @@ class Job(Configuration):
             job = replace(job, bfloat16=True)
         if job.average == "ema" and not HAS_EMA:
             job = replace(job, average="swa")
+        if job.average == "ema" and job.bfloat16:
+            # Each validation rounds Lightning's average to bfloat16, and a save by steps waits for that validation.
+            job = replace(job, best_steps=None, best_metric="val_loss")
         if job.average == "swa" and (job.manual or job.unfreeze_at):  # it needs one optimizer with constant groups
             job = replace(job, average=None)
 

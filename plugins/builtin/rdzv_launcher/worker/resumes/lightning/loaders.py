@@ -6,7 +6,7 @@ from collections import deque
 from collections.abc import Iterator
 from contextlib import contextmanager
 from functools import cached_property
-from itertools import islice
+from itertools import chain, islice
 from typing import Any
 
 import torch
@@ -120,6 +120,11 @@ class RestOfEpoch:
     def draw_order(self) -> Iterator[Any]:
         """Return the rest of the first pass. If batches are skipped, the first call makes the sampler draw."""
         return self._rest
+
+    def draw_ahead(self) -> None:
+        """Make the sampler draw now, even if no batch is skipped."""
+        batches = self._rest
+        self._rest = chain(list(islice(batches, 1)), batches)
 
     @cached_property
     def _rest(self) -> Iterator[Any]:

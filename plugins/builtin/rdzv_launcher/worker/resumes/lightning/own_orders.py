@@ -92,18 +92,14 @@ class OwnOrder:
 
     def draw_ahead(self) -> None:
         """After :meth:`prepare_resume`: let the sampler draw now, and keep that pass for the start of the loader."""
-        iter(self)
+        self._make_pass().draw_order()
         self._is_pass_drawn_ahead = True
-        self.draw_order()
-
-    def draw_order(self) -> None:
-        """Let the sampler of the resumed pass draw now, unless it has."""
-        if self._resumed_pass is not None:
-            self._resumed_pass.draw_order()
 
     def finish_resume(self) -> None:
-        """The loader has started, and any later pass begins at its first batch."""
-        self.draw_order()
+        """The loader has started. Skip the batches now, and let any later pass begin at its first batch."""
+        # If no batch is done, the sampler draws when the training fetches the first, as it did before the restart.
+        if self._skipped_count and self._resumed_pass is not None:
+            self._resumed_pass.draw_order()
         self._skipped_count = self._resumed_pass = None
         self._is_pass_drawn_ahead = False
 
@@ -111,6 +107,9 @@ class OwnOrder:
         return len(self._sampler)
 
     def __iter__(self) -> Batches:
+        return self._make_pass()
+
+    def _make_pass(self) -> _Pass:
         # A loader with processes asks for two passes when it starts, and uses the second.
         if self._is_pass_drawn_ahead and self._resumed_pass is not None:
             return self._resumed_pass

@@ -225,7 +225,7 @@ class Positions:
         self.restore_generators(position.before_start)
         for loader, rest in zip(skipping, rests, strict=True):
             if self._were_processes_running(loader):
-                rest.draw_order()
+                rest.draw_ahead()
         for loader, order in own_orders:
             if self._were_processes_running(loader):
                 order.draw_ahead()
