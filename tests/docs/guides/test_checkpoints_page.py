@@ -10,6 +10,7 @@ import sys
 import pytest
 
 from tests.docs.guides.reader import ROOT, blocks
+from tests.launcher.worker.io_errors import failing_with_io_error
 
 PAGE = "docs/checkpoints.md"
 
@@ -59,6 +60,18 @@ def test_a_listing_gives_the_same_result_at_a_url_on_another_host(bucket, tmp_pa
 
     assert len(results) > 3
     assert results == [{"ranks": [10, 10], **RESULTS[heading]}] * len(results)
+
+
+@pytest.mark.needs_torch
+@pytest.mark.parametrize("rank", [0, 1])
+def test_the_own_loop_does_not_start_over_if_it_cannot_list_its_folder(tmp_path, monkeypatch, rank):
+    [listing] = blocks(PAGE, "If you manage your own checkpoints")
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr("torch.distributed.barrier", lambda: None)
+    names = {"model": None, "optimizer": None, "rank": rank, "STEPS": 0}
+
+    with failing_with_io_error("checkpoints"), pytest.raises(OSError, match="Input/output error"):
+        exec(listing.text, names)
 
 
 def test_each_listing_of_the_page_is_run():

@@ -13,6 +13,7 @@ from typing import Any
 
 import torch
 
+from rdzv_launcher.worker import lookups
 from rdzv_launcher.worker.refusal import TrainingRefused
 from rdzv_launcher.worker.resumes.huggingface import internals
 
@@ -42,7 +43,7 @@ def undo(trainer: Any) -> None:
 
 def has_file(checkpoint: str | None) -> bool:
     """Whether this checkpoint holds tensors beside its adapter."""
-    return checkpoint is not None and Path(checkpoint, FILE).exists()
+    return checkpoint is not None and lookups.exists(Path(checkpoint, FILE))
 
 
 def can_trainer_load(trainer: Any) -> bool:
@@ -128,7 +129,8 @@ def _has_only_adapters(trainer: Any, checkpoint: str) -> bool:
     """Whether the trainer has saved adapters instead of the model. All but the default adapter get subfolders."""
     if trainer.is_fsdp_enabled:  # its files have the same names in both cases
         return internals.is_peft_model(trainer)
-    return any(Path(checkpoint).rglob("adapter_model.*")) and not internals.has_whole_model(checkpoint)
+    has_adapter = any(path.match("adapter_model.*") for path in lookups.list_below(Path(checkpoint)))
+    return has_adapter and not internals.has_whole_model(checkpoint)
 
 
 def _list_adapters_that_load(trainer: Any) -> list[str]:

@@ -10,6 +10,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any, NamedTuple
 
+from rdzv_launcher.worker import lookups
 from rdzv_launcher.worker.refusal import TrainingRefused
 from rdzv_launcher.worker.resumes.huggingface import entry, internals
 from rdzv_launcher.worker.resuming import Change, Feed, warn
@@ -146,4 +147,4 @@ def _count_ranks(args: Any, checkpoint: str) -> int | None:
     """Return the world size of a checkpoint of 0.1.27, from its files of random generators. None if it is unknown."""
     if args.save_on_each_node:  # a node may have only the files of its own ranks
         return None
-    return len(list(Path(checkpoint).glob("rng_state*.pth"))) or None
+    return len([path for path in lookups.list_below(Path(checkpoint)) if path.match("rng_state*.pth")]) or None

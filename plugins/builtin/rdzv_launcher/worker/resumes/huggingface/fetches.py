@@ -15,6 +15,7 @@ from typing import Any
 
 import torch
 
+from rdzv_launcher.worker import lookups
 from rdzv_launcher.worker.resumes.huggingface import internals, orders
 
 # Our entries in the trainer's file of generators. A trainer without our callback ignores them.
@@ -71,13 +72,13 @@ def _save_generators(
         entries[_BEFORE_FETCH] = fetches.before_last_fetch
 
     path = internals.generators_file(args, output_dir)
-    if entries and internals.is_trainers_own(method) and path.exists():
+    if entries and internals.is_trainers_own(method) and lookups.exists(path):
         torch.save(internals.read_generators_file(path) | entries, path)
 
 
 def _read_entries(args: Any, checkpoint: Any) -> dict[str, Any]:
     path = internals.generators_file(args, checkpoint)
-    return internals.read_generators_file(path) if path.exists() else {}  # a new rank has no file
+    return internals.read_generators_file(path) if lookups.exists(path) else {}  # a new rank has no file
 
 
 def undo(trainer: Any) -> None:

@@ -16,6 +16,8 @@ from typing import Any
 import torch
 import transformers
 
+from rdzv_launcher.worker import lookups
+
 # Methods of the trainer.
 LOAD_RESUMED_MODEL = "_load_from_checkpoint"
 LOAD_BEST_MODEL = "_load_best_model"
@@ -135,7 +137,7 @@ def find_saver(trainer: Any) -> Any:
 def has_whole_model(checkpoint: str) -> bool:
     """Whether the trainer has saved all weights of the model, and not just an adapter."""
     names = ("model.safetensors", "pytorch_model.bin")
-    return any(Path(checkpoint, name).exists() or Path(checkpoint, f"{name}.index.json").exists() for name in names)
+    return any(lookups.exists(Path(checkpoint, name + ending)) for name in names for ending in ("", ".index.json"))
 
 
 def is_peft_model(trainer: Any) -> bool:

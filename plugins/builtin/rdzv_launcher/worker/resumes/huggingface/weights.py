@@ -17,6 +17,7 @@ from typing import Any, NamedTuple
 
 import torch
 
+from rdzv_launcher.worker import lookups
 from rdzv_launcher.worker.refusal import TrainingRefused
 from rdzv_launcher.worker.resumes.huggingface import adapters, internals
 from rdzv_launcher.worker.resumes.huggingface.conversions import Conversion
@@ -124,10 +125,10 @@ def _may_have_lost_weights(trainer: Any, checkpoint: str) -> bool:
         return False
 
     folder = Path(checkpoint)
-    if (folder / _SAFE_FILE).exists():
+    if lookups.exists(folder / _SAFE_FILE):
         with import_module("safetensors").safe_open(folder / _SAFE_FILE, "pt") as file:  # Transformers requires it
             saved_names = set(file.keys())
-    elif (folder / _PICKLED_FILE).exists():
+    elif lookups.exists(folder / _PICKLED_FILE):
         saved_names = set(torch.load(folder / _PICKLED_FILE, map_location="meta", weights_only=True))
     else:
         saved_names = _read_index(folder)
@@ -216,7 +217,7 @@ class _Load:
 def _read_index(checkpoint: Path) -> set[str]:
     """Return the names in all shards of a checkpoint; none if it has a single file."""
     for name in _INDEXES:
-        if (checkpoint / name).exists():
+        if lookups.exists(checkpoint / name):
             return set(json.loads((checkpoint / name).read_bytes())["weight_map"])
     return set()
 

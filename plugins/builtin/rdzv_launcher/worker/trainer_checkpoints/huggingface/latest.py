@@ -10,6 +10,7 @@ from functools import cache
 from pathlib import Path
 from typing import Any
 
+from rdzv_launcher.worker import lookups
 from rdzv_launcher.worker.home_folder import choose_folder
 from rdzv_launcher.worker.mounts import Mount, refuse_url_as_path
 from rdzv_launcher.worker.trainer_checkpoints.file_formats import is_cut_short
@@ -115,7 +116,7 @@ def _choose_among(entries: list[Path], folder: Path, mount: Mount) -> Choice:
 
         # A FUSE mount may still show the listing that this node made to sync the files, when the mark was not there
         # yet. So ask for the mark by its name too.
-        if mount.is_fuse and WHOLE_FILE not in names and (checkpoint / WHOLE_FILE).exists():
+        if mount.is_fuse and WHOLE_FILE not in names and lookups.exists(checkpoint / WHOLE_FILE):
             return names | {WHOLE_FILE}
         return names
 

@@ -9,6 +9,7 @@ import time
 from contextlib import suppress
 from pathlib import Path
 
+from rdzv_launcher.worker import lookups
 from rdzv_launcher.worker.trainer_checkpoints.huggingface.flaws import SENTINEL, STATE, WHOLE_FILE
 
 logger = logging.getLogger("rdzv_core.worker")
@@ -47,7 +48,7 @@ def is_older_than_mark(checkpoint: Path, mark_file: Path) -> bool:
 
 def sync_files(checkpoint: Path) -> None:
     """Write to the disk what this host has cached of the checkpoint."""
-    for path in checkpoint.rglob("*"):
+    for path in lookups.list_below(checkpoint):
         if path.is_file():
             with path.open("rb") as file:
                 os.fsync(file.fileno())

@@ -9,6 +9,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
+from rdzv_launcher.worker import lookups
 from rdzv_launcher.worker.resumes.generators import read_generators
 from rdzv_launcher.worker.resumes.huggingface import internals
 from rdzv_launcher.worker.trainer_checkpoints.huggingface import marks
@@ -22,7 +23,7 @@ def watch(trainer: Any) -> None:
 def update_generators(trainer: Any, checkpoint: Path) -> None:
     """Save this rank's random generators again if a callback has drawn since the save, as when it samples a text."""
     saves = _find(trainer)
-    if saves is None or saves.generators is None or not checkpoint.is_dir():
+    if saves is None or saves.generators is None or not lookups.is_folder(checkpoint):
         return
     if saves.generators != read_generators(trainer.args.device):
         getattr(trainer, internals.SAVE_GENERATORS)(str(checkpoint))

@@ -62,8 +62,21 @@ def latest_checkpoint(folder: str | os.PathLike[str]) -> Path | None:
 
 def find_complete(pattern: str) -> Path | None:
     """Return the latest complete checkpoint that matches a pattern of ``glob``. An unreadable file is no evidence."""
+    return _find_complete_among([Path(name) for name in glob.glob(pattern)])
+
+
+def find_complete_in(folder: Path) -> Path | None:
+    """Return the latest complete checkpoint of a folder. Unlike ``glob``, this raises if it cannot list the folder."""
+    try:
+        names = os.listdir(folder)
+    except FileNotFoundError:
+        return None
+    return _find_complete_among([folder / name for name in names if name.endswith(SUFFIX)])
+
+
+def _find_complete_among(checkpoints: list[Path]) -> Path | None:
     with suppress(OSError):
-        for path in _newest_first([Path(name) for name in glob.glob(pattern)]):
+        for path in _newest_first(checkpoints):
             if read_kind(path) is Kind.COMPLETE:
                 return path
     return None
