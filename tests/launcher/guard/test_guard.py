@@ -14,7 +14,7 @@ from rdzv_testing.suite import eventually
 
 from rdzv_launcher.guard import handle
 from rdzv_launcher.guard.handle import Guard
-from rdzv_launcher.guard.program import INTERVAL, LOOKS_TO_PAUSE
+from rdzv_launcher.guard.program import INTERVAL, LOOKS_TO_PAUSE, _is_alive
 from rdzv_launcher.proc import processes
 from tests.launcher.scripted import await_end, await_state, end
 from tests.tiers import before_release
@@ -198,6 +198,67 @@ def test_a_dismissed_guard_is_gone_or_ends_with_its_worker(start_process, does_w
     await_end(pid)
     guard.dismiss()
     assert not processes.exists(pid)
+
+
+@pytest.fixture
+def behind_wrapper(start_process, tmp_path) -> Scene:
+    """``sys.executable`` of the launcher is a script that stays between the launcher and the guard."""
+    python = tmp_path / "python"
+    python.write_text(f'#!/bin/sh\n"{sys.executable}" "$@"\nexit $?\n')
+    python.chmod(0o755)
+    launcher = start_process()
+    launcher.do(f"sys.executable = {str(python)!r}")
+
+    scene = Scene(launcher, tmp_path, WAITS)
+    wrapper = scene.guard
+    eventually("the wrapper's Python", lambda: list(processes.find_children()(wrapper)))
+    [scene.guard] = map(launcher.own, processes.find_children()(wrapper))
+    return scene
+
+
+@pytest.mark.before_release
+@pytest.mark.parametrize("does_wrapper_end", [False, True])
+def test_a_guard_behind_a_wrapper_pauses_and_ends_the_workers_with_the_launcher(behind_wrapper, does_wrapper_end):
+    scene = behind_wrapper
+    if does_wrapper_end:  # a scheduler's warning goes to all processes, and ends a shell
+        os.kill(processes.stat(scene.guard).parent, signal.SIGUSR1)
+
+    scene.let_guard_look(2)
+    scene.launcher.process.send_signal(signal.SIGSTOP)
+    await_state(scene.program, "T")  # only a guard that still follows the launcher pauses the workers
+    scene.launcher.process.send_signal(signal.SIGCONT)
+    await_state(scene.program, "S")
+
+    scene.launcher.process.kill()
+    await_end(scene.program, scene.guard)
+
+
+def test_a_dismissed_guard_ends_with_its_wrapper(behind_wrapper):
+    scene = behind_wrapper
+    os.kill(scene.guard, signal.SIGSTOP)  # so that it cannot end by itself
+
+    scene.launcher.do("worker.kill(); worker.wait(); guard.dismiss()")
+    await_end(scene.guard)
+
+
+@pytest.mark.parametrize(
+    ("changes", "exists", "is_alive"),
+    [
+        pytest.param({}, True, True, id="it runs"),
+        pytest.param(None, True, True, id="it cannot be read"),
+        pytest.param(None, False, False, id="it has gone"),
+        pytest.param({"state": "Z", "threads": 1}, True, False, id="nobody has collected it"),
+        pytest.param({"start_ticks": 2**62}, True, False, id="a later process has its id"),
+    ],
+)
+def test_a_launcher_that_is_not_the_parent_counts_as_dead_only_with_evidence(monkeypatch, changes, exists, is_alive):
+    launcher = 2**30
+    own = processes.stat(os.getpid())
+    found = None if changes is None else own._replace(**changes)
+    monkeypatch.setattr(processes, "stat", lambda pid: found if pid == launcher else own)
+    monkeypatch.setattr(processes, "exists", lambda _: exists)
+
+    assert _is_alive(launcher) is is_alive
 
 
 def test_an_id_that_is_no_process_below_the_launcher_gets_no_guard(monkeypatch):

@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import logging
 import os
+import signal
 import subprocess
 import sys
 from collections.abc import Iterable
+from contextlib import suppress
 from pathlib import Path
 
 from rdzv_launcher.proc import processes
@@ -87,7 +89,8 @@ class Guard:
 
         _staying.append(process)  # before the look at the workers, which may raise
         if not self._has_living_worker():
-            process.kill()
+            with suppress(ProcessLookupError):
+                os.killpg(process.pid, signal.SIGKILL)  # the process may be a wrapper, with the guard as its child
             process.wait()
 
     def _has_living_worker(self) -> bool:
