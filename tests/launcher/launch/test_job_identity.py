@@ -73,7 +73,7 @@ def describe(entrypoint: str, *arguments: object, workers: int = 8, max_nodes: i
     spec = SimpleNamespace(
         entrypoint=entrypoint, args=arguments, local_world_size=workers, get_entrypoint_name=lambda: entrypoint
     )
-    handler = Mock(settings=Mock(min_nodes=2, max_nodes=max_nodes))
+    handler = Mock(settings=Mock(min_nodes=min(2, max_nodes), max_nodes=max_nodes))
     return complete_job(Job(), spec, handler, "", has_default_id=False)
 
 
@@ -91,6 +91,14 @@ def test_a_record_has_the_programs_name_but_no_argument_as_text(command, program
     job = describe(*command)
     assert job.program == program
     assert "hunter2" not in str(job.attributes(fails_at_loss=False))
+
+
+@pytest.mark.parametrize(
+    ("script", "program"),
+    [("train2.py", "train2.py"), ("train-2027-01-05_09-26.py", ""), ("train-1799141160.py", ""), ("Jan05.py", "")],
+)
+def test_a_job_of_one_node_does_not_name_a_script_that_may_be_a_dated_copy(script, program):
+    assert describe("python", "-u", script, max_nodes=1).program == program
 
 
 @pytest.mark.parametrize(("max_nodes", "may_join"), [(2, False), (4, True)])
