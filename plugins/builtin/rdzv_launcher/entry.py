@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import gc
 import os
-from collections.abc import Collection, Iterator
+from collections.abc import Collection, Iterator, Mapping
 from contextlib import contextmanager
 from typing import Any
 
@@ -83,6 +83,20 @@ def advise_on_endpoint(error: ValueError, endpoint: str) -> None:
     from rdzv_launcher.launch import advice
 
     advice.on_endpoint(error, endpoint)
+
+
+def mask_error_of_options(error: ValueError, text: str) -> None:
+    """Remove what may be part of a secret from an error of torch's parser of ``--rdzv-conf``."""
+    from rdzv_launcher.launch import torch_secrets
+
+    torch_secrets.mask_missing_value(error, text)
+
+
+def mask_summary(values: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the endpoint and the options of torch's summary of a launch, without their secrets."""
+    from rdzv_launcher.launch import torch_secrets
+
+    return torch_secrets.mask_summary(values)
 
 
 @contextmanager

@@ -1,4 +1,7 @@
-"""A marker is planted in each kind of failure. Only the log of the failing node may have it."""
+"""A marker is planted in each kind of failure. Only the log of the failing node may have it.
+
+Another is planted in the password and the run key. No log may have that one.
+"""
 
 from __future__ import annotations
 
@@ -16,6 +19,8 @@ from tests.tiers import before_release
 pytestmark = [pytest.mark.needs_torch, pytest.mark.slow, pytest.mark.timeout(300)]
 
 MARKER = "patient-Meyer"
+SECRET = "tiger-lily"
+RUN_KEY = f"it's a {SECRET} of 32 characters or more"
 
 WITH_API = "import rdzv_core.worker\n"
 FAILURES = {
@@ -96,8 +101,11 @@ def store(request, tmp_path) -> Iterator[tuple[str, dict[str, str]]]:
         case "k8s":
             with control_plane(tmp_path) as server:
                 yield server.endpoint, {"RDZV_SERVICE_ACCOUNT": str(Namespace(server).account())}
+        case "redis":
+            with RedisServer(password=SECRET) as server:
+                yield server.endpoint, {}  # a URL with that password
         case backend:
-            with {"redis": RedisServer, "etcd-v3": EtcdServer, "rdzv-c10d": C10dServer}[backend]() as server:
+            with {"etcd-v3": EtcdServer, "rdzv-c10d": C10dServer}[backend]() as server:
                 yield server.endpoint, {}
 
 
@@ -131,21 +139,26 @@ def test_no_message_leaves_the_failing_node(make_job, tmp_path, monkeypatch, sto
         monkeypatch.setenv(name, value)
     install_plugin(tmp_path)
     job = make_job("2", backend=backend, endpoint=endpoint, fork_server=None)
-    conf = {**CONF, "keep_alive_interval": 5, "exit_timeout": 1}
+    conf = {**CONF, "keep_alive_interval": 5, "exit_timeout": 1, "run_key": RUN_KEY}
     options = ",".join(f"{name}={value}" for name, value in conf.items())
     command = ["torchrun", "--nnodes=2", "--max-restarts=99", "--redirects=2", f"--rdzv-conf={options}"]
     command += [f"--rdzv-backend={backend}", f"--rdzv-endpoint={endpoint}", f"--rdzv-id={job.run_id}"]
 
     for name, address in (("fails", "127.0.0.1"), ("peer", "127.0.0.2")):
         own = {"PYTHONPATH": python_path(tmp_path), "TORCHELASTIC_ERROR_FILE": str(job.folder / name / "error.json")}
+        own["LOGLEVEL"] = "INFO" if name == "fails" else "DEBUG"
         job.run(name, [*command, f"--local-addr={address}", str(write_script(tmp_path))], **own)
     job.patience = 240
     assert job.statuses() == {"fails": 1, "peer": 1}
 
     fails, peer = job.nodes.values()
+    monkeypatch.setenv("RDZV_RUN_KEY", RUN_KEY)
     stored = str(history(endpoint, job.run_id, backend))
     assert [name for name in FAILURES if name not in peer.log() or name not in stored] == [], job.story()
     assert MARKER in fails.log().splitlines()[-1]
+    for node in (fails, peer):
+        assert "Starting elastic_operator" in node.log()
+        assert SECRET not in node.log()
 
     files = [*job.folder.glob("*/*"), *tmp_path.glob("rdzv/**/*")]
     outside = {file: file.read_bytes() for file in files if file.is_file() and file != fails.folder / "log"}

@@ -7,6 +7,7 @@ Begin with ``preparation``, which runs before the first join.
 - ``override`` reads ``RDZV_OVERRIDE``, and ``override_ids`` chooses the run id under it.
 - ``job_identity`` gathers the evidence of which job this is, and ``dates`` finds the dates in its arguments.
 - ``ignored`` and ``advice`` speak to a job that stays on torch's own backend.
+- ``torch_secrets`` masks passwords and keys in torch's own texts.
 
 The shared words are in ``docs/internals/glossary.md``. This package adds:
 

@@ -24,11 +24,13 @@ def on_failure(error: Exception, backend: str) -> None:
 def on_endpoint(error: ValueError, endpoint: str) -> None:
     """For an endpoint that torch cannot parse. torch's text would show its password."""
     endpoint = endpoint.strip()
+    text = str(error).replace(endpoint, mask_endpoint(endpoint))
+    error.args = (text,)
+
     backend = _backend_of(endpoint)
     if not backend:
         return
 
-    text = str(error).replace(endpoint, mask_endpoint(endpoint))
     cause = "torch's own backends take HOST:PORT, and this endpoint looks like one for rdzv-core."
     error.args = (f"{text}\n{cause} {_recommend(backend)}",)
 
