@@ -103,6 +103,7 @@ LOOPS["our callbacks come first"] = (PATIENT | {"ours": "first"}, KILLED)
 LOOPS["a callback draws at each save"] = ({"callbacks": ["Draws"], "noise": True, "max_steps": 8}, KILLED)
 LOOPS["a limit of one"] = ({"save_total_limit": 1, "metric_for_best_model": None, "max_steps": 8}, KILLED)
 if not IS_OLDEST:
+    LOOPS["LoRA in bfloat16"] = ({"model": "tied", "adapter": ["lora", None], "bfloat16": True, "max_steps": 8}, KILLED)
     LOOPS["the projection of a prefix"] = ({"model": "tied", "adapter": ["prefix", None], "max_steps": 8}, KILLED)
 if Version(version("torch")).release >= (2, 16):
     LOOPS["Adafactor with bfloat16"] = (ADAFACTOR, KILLED)

@@ -118,7 +118,7 @@ class Places(transformers.TrainerCallback):
         """The trainer has written its files, but ``AtomicCheckpoints`` has not marked them yet."""
         self.reach("after a save", state.global_step)
         if args.load_best_model_at_end:
-            weights = digest(model.state_dict())
+            weights = digest_values(model)
         else:
             weights = digest_file(f"{FOLDER}/checkpoint-{state.global_step}", state)
         self.weights_by_step[state.global_step] = weights
@@ -132,6 +132,11 @@ class Places(transformers.TrainerCallback):
                 lowest_loss = loss
                 best = self.weights_by_step.get(step, best)
         return best
+
+
+def digest_values(model: torch.nn.Module) -> str:
+    """Hash the weights in float64, which loses nothing. PEFT casts the best adapter to float32 when it loads it."""
+    return digest({name: tensor.double() for name, tensor in model.state_dict().items()})
 
 
 def digest_file(folder: str | None, state: transformers.TrainerState) -> str | None:
@@ -159,7 +164,7 @@ class Trainer(transformers.Trainer):
         return super()._get_train_sampler(*args)
 
     def _load_best_model(self) -> None:
-        self.last = digest(self.model.state_dict())
+        self.last = digest_values(self.model)
         self.memory = digest_training(self.model, [self.optimizer])
         super()._load_best_model()
 
@@ -242,7 +247,7 @@ def train(job: Job, reach: Callable[[str, int], None], *, has_callbacks: bool) -
     trainer.train(resume_from_checkpoint=latest_checkpoint(FOLDER))
 
     state = trainer.state
-    weights = digest(trainer.model.state_dict())
+    weights = digest_values(trainer.model)
     memory = trainer.memory or digest_training(trainer.model, [trainer.optimizer])
     if job.best:
         return Ending(

@@ -7,7 +7,8 @@ With an adapter, the trainer saves nothing else of the model. A resume would res
 from __future__ import annotations
 
 import zlib
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Iterator
+from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
@@ -52,6 +53,23 @@ def can_trainer_load(trainer: Any) -> bool:
         return False
     is_prompt = any(config.is_prompt_learning for config in trainer.model.peft_config.values())
     return not is_prompt or trainer.is_fsdp_enabled  # our file has no sharded weights
+
+
+@contextmanager
+def keeping_types(trainer: Any) -> Iterator[None]:
+    """Keep PEFT from ending a load with a cast to float32. A script may train its adapter in bfloat16."""
+    if not internals.is_peft_model(trainer):
+        yield
+        return
+
+    def load_adapter(method: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+        return method(*args, **{"autocast_adapter_dtype": False} | kwargs)
+
+    internals.wrap(trainer.model, "load_adapter", load_adapter)
+    try:
+        yield
+    finally:
+        internals.unwrap(trainer.model, "load_adapter")
 
 
 def load(trainer: Any, checkpoint: str) -> list[str]:

@@ -54,12 +54,13 @@ def restore_loads() -> None:
 def _load_resumed_model(
     trainer: Any, method: Callable[..., Any], resume_from_checkpoint: str, *args: Any, **kwargs: Any
 ) -> Any:
-    if adapters.has_file(resume_from_checkpoint):
-        return _load_with_adapter(trainer, resume_from_checkpoint, method, resume_from_checkpoint, *args, **kwargs)
+    with adapters.keeping_types(trainer):
+        if adapters.has_file(resume_from_checkpoint):
+            return _load_with_adapter(trainer, resume_from_checkpoint, method, resume_from_checkpoint, *args, **kwargs)
 
-    # A subclass may have added tensors to the file, which it loads itself.
-    with _converting(trainer, resume_from_checkpoint, allows_extras=not internals.is_trainers_own(method)):
-        return method(resume_from_checkpoint, *args, **kwargs)
+        # A subclass may have added tensors to the file, which it loads itself.
+        with _converting(trainer, resume_from_checkpoint, allows_extras=not internals.is_trainers_own(method)):
+            return method(resume_from_checkpoint, *args, **kwargs)
 
 
 def _load_best_model(trainer: Any, method: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
