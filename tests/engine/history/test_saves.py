@@ -13,7 +13,9 @@ from rdzv_engine.history.entries import JobStopped, decode_event, encode_event
 from rdzv_engine.history.saves import add_saved_work, find_last_save, find_witnessed_work
 
 ABOUT = {"run_id": "job", "backend": "memory"}
-WORK = SavedWork(folder_checksum=7, first_step=4, step=30, save_count=3, saved_at=1_800_000_000.0, host="gpu-2")
+WORK = SavedWork(
+    folder_checksum=7, pattern_checksum=9, first_step=4, step=30, save_count=3, saved_at=1_800_000_000.0, host="gpu-2"
+)
 
 
 def saved(step: int | None, round: int = 1, node_id: str = "a") -> JobStopped:

@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import os
+import shutil
 import socket
 import sys
 import time
 import zlib
 from collections.abc import Callable, Iterator
+from contextlib import nullcontext
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -16,6 +18,7 @@ import pytest
 from rdzv_core.api import SavedWork
 from rdzv_launcher.sampling.saves import KnownSaves
 from rdzv_launcher.worker import saved_work
+from rdzv_launcher.worker.checkpoints.loop import Checkpoints
 from rdzv_launcher.worker.refusal import TrainingRefused
 from rdzv_launcher.worker.saves_memory import LauncherSaves
 
@@ -79,8 +82,8 @@ def launcher(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Iterator[Launch
 
 def saved_elsewhere() -> SavedWork:
     """What another node has saved in the folder ``a``."""
-    checksum = zlib.crc32(os.fsencode(Path("a").absolute()))
-    return SavedWork(folder_checksum=checksum, first_step=0, step=30, save_count=3, saved_at=5.0, host="gpu-2")
+    checksums = {"folder_checksum": zlib.crc32(os.fsencode(Path("a").absolute())), "pattern_checksum": zlib.crc32(b"a")}
+    return SavedWork(**checksums, first_step=0, step=30, save_count=3, saved_at=5.0, host="gpu-2")
 
 
 @pytest.mark.parametrize(
@@ -97,6 +100,8 @@ def saved_elsewhere() -> SavedWork:
         pytest.param("| a:0 10 b:0 10", "b:0", id="the second phase starts over"),
         pytest.param("| a:0 10 . 20", "a:0", id="it has trained on after its end"),
         pytest.param("| a:0 10 . a:10", "a:0", id="a second fit has begun"),
+        pytest.param("| out/2027-01-09/10-46-59/a:0 10", "out/2027-01-09/10-47-03/a:0", id="Hydra's folder"),
+        pytest.param("| run-20270109_2359:0 10", "run-20270110_0001:0", id="a time in the name"),
     ],
 )
 def test_a_restart_without_any_save_of_its_job_is_refused(launcher: Launcher, before: str, restart: str):
@@ -122,6 +127,10 @@ def test_a_restart_without_any_save_of_its_job_is_refused(launcher: Launcher, be
         pytest.param("| a:0 10 20 a:20 30 40 | a:20", 20, id="it goes back to the end of its first fit"),
         pytest.param("| a:0 10 b:0 10 | a:0 10 b:0", 0, id="the script repeats all its folds"),
         pytest.param("| a:0 10 20 . | | a:0", 0, id="a sweep has deleted the checkpoints of its last trial"),
+        pytest.param("| 20270109-104659:0 10 . | 20270109-104703:0", 0, id="each trial of a sweep has its time"),
+        pytest.param("| 20270109-104659:0 10 | 20270109-104703:10", 10, id="it resumes from the last start's folder"),
+        pytest.param("| data-2027-01-08:0 10 | data-2027-01-09:0", 0, id="each day's data has a training"),
+        pytest.param("| fold-1/a:0 10 | fold-2/a:0", 0, id="the script changes into a directory for each fold"),
     ],
 )
 def test_a_healthy_job_goes_on_and_reports_where_it_has_begun(launcher: Launcher, story: str, step: int):
@@ -138,6 +147,62 @@ def test_the_refusal_names_the_step_the_folder_and_both_hosts(launcher: Launcher
 
     saved = f"has saved step 30 in {Path('a').absolute()} on gpu-2"
     assert f"{saved}, but would begin after step 0 on {socket.gethostname()} (10.0.0.3)." in str(refusal.value)
+
+
+def move_to_a_spare_in(directory: str, launcher: Launcher, known: SavedWork) -> None:
+    os.mkdir(directory)
+    os.chdir(directory)
+    launcher.begin_round(is_answered=False)
+    launcher.answer(known)
+
+
+def test_a_spare_in_another_directory_is_refused_if_the_folder_is_relative(launcher: Launcher):
+    move_to_a_spare_in("home", launcher, saved_elsewhere())
+
+    with pytest.raises(
+        TrainingRefused, match=f"in another folder, {Path('a').absolute()}. Give the script an absolute"
+    ):
+        launcher.play("a:0")
+
+
+def test_a_spare_in_another_directory_is_refused_if_it_lacks_the_absolute_folder(launcher: Launcher, tmp_path):
+    move_to_a_spare_in("home", launcher, saved_elsewhere())
+
+    with pytest.raises(TrainingRefused, match=r"must share that folder.*must call finish\(\)"):
+        launcher.play(f"{tmp_path}/a:0")
+
+
+def test_a_spare_in_another_directory_goes_on_if_its_folder_has_the_saves(launcher: Launcher):
+    move_to_a_spare_in("link", launcher, saved_elsewhere())
+    launcher.play("a:30")
+    assert launcher.saves.read().step == 30
+
+
+def save_nothing_special(folder: Path) -> None:
+    (folder / "state").touch()
+
+
+@pytest.mark.parametrize(("first_step", "is_refused"), [(1, True), (21, False)])
+def test_a_script_may_load_from_the_folder_of_its_last_start(launcher: Launcher, first_step: int, is_refused: bool):
+    launcher.play("| 20270109-104659:0 10 20 |")
+    checkpoints = Checkpoints("20270109-104703", save_nothing_special, every=None, notice_every=0)
+
+    with pytest.raises(TrainingRefused) if is_refused else nullcontext():
+        checkpoints.save(first_step)
+        checkpoints.finish()
+
+
+@pytest.mark.parametrize(("deletes", "is_refused"), [(True, False), (False, True)])
+def test_only_the_next_trial_in_an_emptied_folder_ends_a_dropped_trial(launcher: Launcher, deletes, is_refused):
+    launcher.begin_round()
+    Checkpoints("a", save_nothing_special, every=None).save(40)
+    if deletes:
+        shutil.rmtree("a")
+    Checkpoints("a", save_nothing_special, every=None)
+
+    launcher.begin_round()
+    with pytest.raises(TrainingRefused) if is_refused else nullcontext():
+        launcher.play("a:0")
 
 
 def test_a_training_at_step_0_waits_until_the_history_is_read(launcher: Launcher, monkeypatch):

@@ -31,6 +31,7 @@ def add_saved_work(stop: JobStopped, work: SavedWork) -> JobStopped:
         save_count=work.save_count,
         first_step=work.first_step,
         folder_checksum=work.folder_checksum,
+        pattern_checksum=work.pattern_checksum,
     )
 
 
@@ -69,6 +70,7 @@ def _read_saved_work(stop: JobStopped) -> SavedWork | None:
         return None
     return SavedWork(
         folder_checksum=stop.folder_checksum,
+        pattern_checksum=stop.pattern_checksum,
         first_step=stop.first_step,
         step=stop.saved_step,
         save_count=stop.save_count,

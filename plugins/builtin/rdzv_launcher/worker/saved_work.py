@@ -7,6 +7,7 @@ a spare. A new job knows nothing, so it may begin at any step.
 from __future__ import annotations
 
 import os
+import re
 import socket
 import time
 import zlib
@@ -19,13 +20,17 @@ from rdzv_launcher.worker.refusal import TrainingRefused
 from rdzv_launcher.worker.saves_memory import SavesMemory, find_saves
 
 _POLL_SECONDS = 0.005
+_TIME_STAMP = re.compile(r"(?<!\d)20\d\d\D?[01]\d\D?[0-3]\d\D?[0-2]\d\D?[0-5]\d(\D?[0-5]\d)?(?!\d)")
+"""A date with a time of day, as in ``2027-01-09/10-46-59`` or ``20270109_1046``."""
 
 _trainings: dict[str, tuple[SavesMemory, int]] = {}
 """The memory and the checksum for each folder in which this process has begun a training, by absolute and real path."""
 
 
-def begin(folder: Path | BucketPath, step: int) -> None:
+def begin(folder: Path | BucketPath, step: int, *, reported_step: int = 0) -> None:
     """On rank 0: a training begins after this step in this folder. Without our launcher, this does nothing.
+
+    ``reported_step`` is the script's own count, which is higher if it has loaded a checkpoint from another folder.
 
     Raises:
         TrainingRefused: That would throw away all saves of this job.
@@ -38,18 +43,20 @@ def begin(folder: Path | BucketPath, step: int) -> None:
     path, real_path = _list_names(folder)
     checksum = zlib.crc32(os.fsencode(path))
     host = _name_host(memory.address)
-    start = SavedWork(folder_checksum=checksum, first_step=int(step), step=int(step), host=host)
+    start = SavedWork(
+        folder_checksum=checksum,
+        pattern_checksum=zlib.crc32(os.fsencode(_find_pattern(folder, memory.directory))),
+        first_step=int(step),
+        step=int(step),
+        host=host,
+    )
 
     # Only the first training of a round is a restart. A later one is the script's own choice, such as a second phase.
     known = memory.read_current()
     if known is None:
         known = _await_earlier(memory) if start.step == 0 else memory.read_earlier()
-        if known is not None and loses_all_saves(known, start):
-            raise TrainingRefused(
-                f"This job has saved step {known.step} in {path} on {known.host}, but would begin after step "
-                f"{start.step} on {host}. All nodes and spares must share that folder, and the script must resume "
-                "from it. To go back on purpose, start the job again."
-            )
+        if known is not None and loses_all_saves(known, start, reported_step):
+            raise TrainingRefused(_explain_loss(known, start, path))
 
     for name in (path, real_path):  # a trainer may save under another name of its folder
         _trainings[name] = memory, checksum
@@ -96,10 +103,13 @@ def _find_current(folder: Path | BucketPath) -> tuple[SavesMemory, SavedWork] | 
     return memory, known
 
 
-def loses_all_saves(known: SavedWork, start: SavedWork) -> bool:
+def loses_all_saves(known: SavedWork, start: SavedWork, reported_step: int) -> bool:
     """Whether a restart at ``start`` has none of the progress that its job is ``known`` to have saved."""
-    if start.folder_checksum != known.folder_checksum:
+    if not _means_same_folder(known, start):
         return False  # another phase of the script has its own steps
+
+    if start.folder_checksum != known.folder_checksum and reported_step >= known.step:
+        return False  # each start has a new folder, and the script loads from the one before
 
     if known.has_finished:
         return False  # a sweep may delete the checkpoints of one trial, and begin the next in the same folder
@@ -117,12 +127,35 @@ def loses_all_saves(known: SavedWork, start: SavedWork) -> bool:
     return not falls_back_by_one_save
 
 
+def _means_same_folder(known: SavedWork, start: SavedWork) -> bool:
+    """Whether both have one folder, or folders that differ only by a time, or by the launchers' directories."""
+    return start.folder_checksum == known.folder_checksum or start.pattern_checksum == known.pattern_checksum
+
+
+def _explain_loss(known: SavedWork, start: SavedWork, path: str) -> str:
+    if start.folder_checksum == known.folder_checksum:
+        cause = (
+            f"This job has saved step {known.step} in {path} on {known.host}, but would begin after step "
+            f"{start.step} on {start.host}. All nodes and spares must share that folder, and the script must resume "
+            "from it."
+        )
+    else:
+        cause = (
+            f"This job has saved step {known.step} on {known.host}, but would begin after step {start.step} on "
+            f"{start.host} in another folder, {path}. Give the script an absolute path without the time of its start."
+        )
+    return (
+        f"{cause} To go back on purpose, start the job again. If the script leaves a training of Checkpoints on "
+        "purpose, it must call finish()."
+    )
+
+
 def _continue_from(known: SavedWork | None, start: SavedWork) -> SavedWork:
     """Return what the job has saved once the training has begun at ``start``."""
     if known is None or known.folder_checksum != start.folder_checksum:
         return start
     if start.step == known.step:  # keep when and where that step was saved
-        return replace(known, has_finished=False)
+        return replace(known, pattern_checksum=start.pattern_checksum, has_finished=False)
     return replace(start, first_step=min(start.step, known.first_step), save_count=known.save_count)
 
 
@@ -131,6 +164,12 @@ def _list_names(folder: Path | BucketPath) -> tuple[str, str]:
     if isinstance(folder, BucketPath):
         return folder.url, folder.url
     return os.path.abspath(folder), os.path.realpath(folder)
+
+
+def _find_pattern(folder: Path | BucketPath, launchers_directory: str) -> str:
+    """Return what stays of a folder's name in another start, even at another time or in another working directory."""
+    name = folder.url if isinstance(folder, BucketPath) else os.path.relpath(folder, launchers_directory or os.sep)
+    return _TIME_STAMP.sub("<time>", name)
 
 
 def _await_earlier(memory: SavesMemory) -> SavedWork | None:

@@ -19,12 +19,13 @@ from rdzv_launcher.worker.board import find_memory, share_memory
 VARIABLE = "RDZV_WORKER_SAVES"
 """Tells the workers where the memory is, as the board's variable does."""
 
-# The layout, in bytes. The header has a deadline and the node's address. The two slots follow.
+# The layout, in bytes. The header has a deadline and the node's address. The two slots and a path follow.
 _HEADER = struct.Struct("d256s")
 _DEADLINE = struct.Struct("d")
 _SLOT_SIZE = 1024
 _EARLIER = slice(_SLOT_SIZE, 2 * _SLOT_SIZE)
 _CURRENT = slice(2 * _SLOT_SIZE, 3 * _SLOT_SIZE)
+_DIRECTORY = slice(3 * _SLOT_SIZE, 7 * _SLOT_SIZE)
 
 _FIELDS = [field.name for field in fields(SavedWork)]
 
@@ -45,6 +46,11 @@ class SavesMemory:
     def awaited_until(self) -> float:
         """Until which ``time.monotonic()`` rank 0 may wait for :meth:`read_earlier`; 0 once that has its value."""
         return float(_DEADLINE.unpack_from(self._memory)[0])
+
+    @property
+    def directory(self) -> str:
+        """The launcher's working directory, which a script may have left; empty if it is unknown."""
+        return os.fsdecode(self._memory[_DIRECTORY].rstrip(b"\0"))
 
     def read_earlier(self) -> SavedWork | None:
         """Return what earlier rounds have saved; None if the launcher does not know that, or not yet."""
@@ -83,8 +89,12 @@ class LauncherSaves(SavesMemory):
     """
 
     def __init__(self, run_id: str) -> None:
-        self._descriptor = share_memory(VARIABLE, run_id, _CURRENT.stop)
+        self._descriptor = share_memory(VARIABLE, run_id, _DIRECTORY.stop)
         super().__init__(mmap.mmap(self._descriptor, 0))
+
+        size = _DIRECTORY.stop - _DIRECTORY.start
+        with suppress(OSError):  # the directory has been deleted
+            self._memory[_DIRECTORY] = os.getcwdb()[:size].ljust(size, b"\0")
 
     def write_header(self, address: str, awaited_until: float) -> None:
         """Call this before the workers start, and before :meth:`write_earlier`."""
