@@ -36,6 +36,7 @@ FROZEN = insert("model[0].requires_grad_(False)", BEFORE_OPTIMIZER)
 MILESTONES = ("StepLR(optimizer, step_size=25,", "MultiStepLR(optimizer, [5, 15],")
 USE_EXTRA = "lambda _, __, outputs: outputs * model.extra.mean() if step >= 15 else outputs"
 WRAPPER = "torch.distributed.algorithms._checkpoint.checkpoint_wrapper"
+STAGER = "dcp.staging.DefaultStager(dcp.staging.StagingOptions(False, False, True, False))"
 EDITS = {
     "no gradient": [EXTRA],
     "first gradient after the resume": [EXTRA, insert(f"model.register_forward_hook({USE_EXTRA})", BEFORE_SHARDING)],
@@ -44,6 +45,9 @@ EDITS = {
     "unfrozen before the resume": [FROZEN, set_trainable(True, 5)],
     "unfrozen after the resume": [FROZEN, set_trainable(True, 15)],
     "frozen for a while": [set_trainable(False, 5), set_trainable(True, 15)],
+    "a stager that copies in a thread": [
+        ("process_group=save_group)", f"process_group=save_group, async_stager={STAGER})")
+    ],
     "no moments": [("AdamW(", "SGD(")],
     "activation checkpointing": [
         insert(f"from {WRAPPER} import checkpoint_wrapper; model[0] = checkpoint_wrapper(model[0])", BEFORE_SHARDING)

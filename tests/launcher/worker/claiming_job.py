@@ -3,11 +3,13 @@
 python claiming_job.py FOLDER PATIENCE_SECONDS
 """
 
+import code
 import errno
 import fcntl
 import os
 import signal
 import sys
+from contextlib import suppress
 from pathlib import Path
 
 from rdzv_launcher.worker import claim
@@ -25,11 +27,23 @@ def train():
         checkpoints.after_step(checkpoints.step + 1)
     except TrainingRefused as error:
         return f"refused: {error}"
+    except RuntimeError as error:
+        return f"failed: {error}"
     return "trained"
 
 
 def finish():
     checkpoints.finish()
+
+
+def interrupt():
+    """An exception reaches a prompt, as in a notebook."""
+    code.InteractiveInterpreter().runsource("raise KeyboardInterrupt")
+
+
+def catch_an_exception():
+    with suppress(KeyboardInterrupt):
+        raise KeyboardInterrupt
 
 
 def fork_a_loader():

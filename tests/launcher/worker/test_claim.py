@@ -195,7 +195,12 @@ def start(tmp_path, folder):
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("first_id", "second_id", "deed"),
-    [("first", "second", "train"), (None, None, "train"), ("first", "second", "fork_and_exit")],
+    [
+        ("first", "second", "train"),
+        (None, None, "train"),
+        ("first", "second", "fork_and_exit"),
+        ("first", "second", "catch_an_exception"),
+    ],
 )
 def test_a_second_job_is_refused_before_it_saves_or_deletes(start, folder, first_id, second_id, deed):
     first = start(first_id)
@@ -221,6 +226,41 @@ def test_a_job_that_has_read_its_own_folder_is_protected_again_after_a_beat(star
     eventually("two beats", lambda: beats.add(file.stat().st_mtime_ns) or len(beats) > 2)
 
     assert start("second", patience=0.3).do("train").startswith("refused")
+
+
+@pytest.mark.slow
+def test_an_exception_at_a_prompt_ends_the_claim_until_the_training_goes_on(start, folder):
+    notebook = start("notebook")
+    notebook.do("train")
+
+    notebook.do("interrupt")
+    eventually("the end of the claim", lambda: not claims_in(folder))
+
+    notebook.do("train")
+    assert "End that job" in start("second", patience=0.3).do("train")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("saves_meanwhile", "restarts", "answer", "warns"),
+    [(True, "3", "failed", False), (True, "0", "trained", True), (False, "3", "trained", False)],
+)
+def test_a_job_that_has_waited_restarts_only_from_a_newer_save(
+    start, monkeypatch, saves_meanwhile, restarts, answer, warns
+):
+    monkeypatch.setenv("TORCHELASTIC_MAX_RESTARTS", restarts)
+    first = start("first")
+    first.do("train")
+    second = start("second")
+    second.send("train")
+    eventually("the wait", second.has_waited)
+
+    if saves_meanwhile:
+        first.do("train")
+    first.do("finish")
+
+    assert second.answer().partition(":")[0] == answer
+    assert ("Another job has saved step 2" in second.log.read_text()) == warns
 
 
 @pytest.mark.slow

@@ -14,6 +14,7 @@ from unittest.mock import Mock, call
 import pytest
 
 from rdzv_launcher.worker import mounts, saved_work
+from rdzv_launcher.worker.claim import require_newest
 from rdzv_launcher.worker.refusal import TrainingRefused
 from rdzv_launcher.worker.trainer_checkpoints.huggingface.flaws import SENTINEL, STATE, WHOLE_FILE
 from rdzv_launcher.worker.trainer_checkpoints.huggingface.latest import latest_checkpoint
@@ -63,13 +64,18 @@ class Trainer:
         self.accelerator = self
         self.steps_of_others: list[int] = []
         self.during_gather = lambda: None
+        self.wait_for_other_job = lambda: False
         self.actions: list[str] = []
         self._steps: set[int] = set()
         self._marks = 0
         self.is_search = False
 
         modules = {
-            "rdzv_launcher.worker.claim": {"claim": Mock(), "release": Mock()},
+            "rdzv_launcher.worker.claim": {
+                "claim": lambda _: self.wait_for_other_job(),
+                "release": Mock(),
+                "require_newest": require_newest,
+            },
             "torch": {"tensor": lambda steps, **_: steps},
             "transformers": {"TrainerCallback": object},
             "rdzv_launcher.worker.resumes.huggingface": {"adapters": Mock()},
@@ -143,6 +149,18 @@ class Trainer:
 @pytest.fixture
 def trainer(tmp_path, monkeypatch) -> Trainer:
     return Trainer(tmp_path, monkeypatch)
+
+
+@pytest.mark.parametrize("restarts", ["0", "3"])
+def test_a_save_that_another_job_completes_during_the_wait_stays_and_restarts_this_job(trainer, monkeypatch, restarts):
+    monkeypatch.setenv("TORCHELASTIC_MAX_RESTARTS", restarts)
+    trainer.create({10: MARKED, 20: BEGUN})
+    trainer.wait_for_other_job = lambda: trainer.create({20: MARKED}) or True
+
+    with pytest.raises(RuntimeError, match="has saved step 20") if restarts != "0" else nullcontext():
+        trainer.send("on_train_begin", 10)
+
+    assert trainer.folders() == {10: MARKED, 20: MARKED}
 
 
 UNCHANGED = None

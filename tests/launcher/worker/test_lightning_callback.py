@@ -192,6 +192,16 @@ def test_a_draft_that_appears_after_the_collective_is_not_deleted(trainer, tmp_p
     assert list(files_in(tmp_path)) == [OTHER_DRAFT]
 
 
+@pytest.mark.parametrize(("newest_step", "restarts"), [(10, False), (20, True)])
+def test_a_job_that_has_waited_restarts_if_the_other_has_saved(trainer, tmp_path, monkeypatch, newest_step, restarts):
+    monkeypatch.setenv("TORCHELASTIC_MAX_RESTARTS", "3")
+    create(tmp_path, {"last.ckpt": archive_of_step(newest_step)})
+    monkeypatch.setattr(claim, "take", lambda _: True)
+
+    with pytest.raises(RuntimeError, match="has saved step 20") if restarts else nullcontext():
+        trainer.start(step=10)
+
+
 def test_a_second_training_forgets_the_step_that_the_first_has_resumed_from(trainer):
     trainer.start(step=10)
     trainer.steps_of_others = [0]

@@ -15,6 +15,7 @@ import os
 import secrets
 import socket
 import stat
+import sys
 import threading
 from contextlib import suppress
 from enum import Enum, auto
@@ -81,6 +82,24 @@ class Claims(Protocol):
         """Remove the claim of a dead job, if that is allowed."""
 
 
+class Prompt:
+    """Notices that an exception has reached the prompt of a notebook or of an interactive Python.
+
+    Such a process lives on, but its training has ended, and so must its claim.
+    """
+
+    def __init__(self) -> None:
+        self._last_error_id = _identify_last_error()  # a reference would keep its frames, and their tensors
+
+    def has_returned(self) -> bool:
+        """Whether an exception has reached the prompt since this object was created."""
+        return _identify_last_error() != self._last_error_id
+
+
+def _identify_last_error() -> int:
+    return id(getattr(sys, "last_exc", None))
+
+
 def judge(*, seconds_watched: float, last_beat_after: float) -> Verdict:
     """Both times count from the first look, so no clocks of two hosts are compared. Without a beat, pass 0."""
     if last_beat_after >= PATIENCE_SECONDS:  # an earlier beat may have been the job's last
@@ -90,23 +109,28 @@ def judge(*, seconds_watched: float, last_beat_after: float) -> Verdict:
     return Verdict.UNDECIDED
 
 
-def claim(folder: Path) -> None:
+def claim(folder: Path) -> bool:
     """On rank 0: a training begins in this folder, which must exist. A further call does nothing.
 
     While another job trains there, wait, and announce that pause. Workers of one run never wait for each other.
+    Return whether this job has waited.
 
     Raises:
         TrainingRefused: The other job has shown life for a whole minute.
     """
     real_folder = Path(os.path.realpath(folder))
-    if real_folder in _held or Mount(real_folder).is_fuse:  # a bucket has no locks between hosts
-        return
+    if real_folder in _held and not _held[real_folder].prompt.has_returned():
+        return False
+    if Mount(real_folder).is_fuse:  # a bucket has no locks between hosts
+        return False
 
-    take(_FolderClaims(real_folder))
+    release(real_folder)
+    return take(_FolderClaims(real_folder))
 
 
-def take(claims: Claims) -> None:
+def take(claims: Claims) -> bool:
     """Like :func:`claim`, for any kind of claims."""
+    has_waited = False
     dead: set[str] = set()  # we may not be allowed to delete them
     with suppress(OSError, ImportError):  # the folder is read-only or full, or the system has no locks
         while True:
@@ -114,11 +138,24 @@ def take(claims: Claims) -> None:
             claims.begin()
             rivals = [name for name in claims.list_live() if name not in dead and not _may_be_own(name)]
             if not rivals:
-                return
+                break
 
+            has_waited = True
             claims.end()  # or two such jobs would refuse each other
             if _await_end(claims, rivals[0]) is Verdict.DEAD:  # a job that has only stepped back may claim again
                 dead.add(rivals[0])
+    return has_waited
+
+
+def require_newest(place: object, *, loaded_step: int, newest_step: int | None) -> None:
+    """After a wait: restart the job if the other one has saved meanwhile. Without restarts, only warn."""
+    if newest_step is None or newest_step <= loaded_step:
+        return
+
+    text = f"Another job has saved step {newest_step} in {place}, since this job has loaded step {loaded_step}."
+    if os.environ.get("TORCHELASTIC_MAX_RESTARTS", "0") != "0":
+        raise RuntimeError(f"{text} A restart resumes from that save.")  # no refusal, which would end the job
+    logger.warning("%s This job has no restarts, so it goes on without that save.", text)
 
 
 def release(folder: Path) -> None:
@@ -169,13 +206,15 @@ class _Claim:
 
     def __init__(self, folder: Path) -> None:
         self.path = folder / name_own_claim(secrets.token_hex(8))
+        self.prompt = Prompt()
         self._has_ended = threading.Event()
         self._descriptor_in_use = threading.RLock()  # the garbage collector may call end() within a beat
 
         # Only for reading, because the launcher takes a file that is open for writing for a possible save.
-        self.descriptor = os.open(self.path, os.O_RDONLY | os.O_CREAT, 0o666)
+        self._descriptor = os.open(self.path, os.O_RDONLY | os.O_CREAT, 0o666)
+        self._is_open = True
         try:
-            _return_delegation(self.descriptor)
+            _return_delegation(self._descriptor)
             self._lock()
         except OSError, ImportError:
             self.end()
@@ -184,25 +223,34 @@ class _Claim:
 
     def end(self) -> None:
         """Close the file first. NFS would otherwise keep it under another name."""
-        with self._descriptor_in_use, suppress(OSError):
+        with self._descriptor_in_use:
             self._has_ended.set()
-            os.close(self.descriptor)
+            self.close()
         _delete(self.path)
+
+    def close(self) -> None:
+        """Close the file, but only once, because its descriptor may be in use again."""
+        if self._is_open:
+            self._is_open = False
+            with suppress(OSError):
+                os.close(self._descriptor)
 
     def _lock(self) -> None:
         import fcntl  # Windows lacks it
 
         try:
-            fcntl.lockf(self.descriptor, fcntl.LOCK_SH | fcntl.LOCK_NB)
+            fcntl.lockf(self._descriptor, fcntl.LOCK_SH | fcntl.LOCK_NB)
         except OSError as error:
             if error.errno not in _IS_LOCKED:  # else another job is just testing the lock
                 raise
 
     def _beat(self) -> None:
         while not self._has_ended.wait(BEAT_SECONDS):
+            if self.prompt.has_returned():
+                self.end()
             with self._descriptor_in_use, suppress(OSError):
                 if not self._has_ended.is_set():
-                    os.utime(self.descriptor)
+                    os.utime(self._descriptor)
                     self._lock()  # a process loses its lock whenever it closes the file, as when it copies the folder
 
 
@@ -235,8 +283,7 @@ def _may_be_own(name: str) -> bool:
 def _forget_claims() -> None:
     """In a fork, which must neither release the claims of its parent nor keep their files open."""
     while _held:
-        with suppress(OSError):
-            os.close(_held.popitem()[1].descriptor)
+        _held.popitem()[1].close()
 
 
 if hasattr(os, "register_at_fork"):
@@ -292,7 +339,7 @@ def _await_end(claims: Claims, rival: str) -> Verdict | None:
         if verdict is Verdict.ALIVE:
             raise TrainingRefused(
                 f"Another job ({job}) trains in {folder}, and each job would resume from the other's model. "
-                "Give this job its own folder."
+                "End that job, or give this one its own folder."
             )
 
 

@@ -55,6 +55,7 @@ class _Claim:
         self._path = path
         self._owner_pid = os.getpid()
         self._has_ended = threading.Event()
+        self._prompt = claim.Prompt()
 
         self._write_beat()
         self._thread = threading.Thread(target=self._beat, name="rdzv-claim", daemon=True)
@@ -70,7 +71,7 @@ class _Claim:
             self._thread.join(_END_SECONDS)
 
     def _beat(self) -> None:
-        while not self._has_ended.wait(claim.BEAT_SECONDS):
+        while not self._has_ended.wait(claim.BEAT_SECONDS) and not self._prompt.has_returned():
             with suppress(OSError):
                 self._write_beat()
         _delete(self._path)  # in this thread, so that no late beat brings the claim back

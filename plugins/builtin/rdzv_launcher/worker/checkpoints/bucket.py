@@ -81,9 +81,9 @@ class Bucket:
     def refuse_unsafe_deletions(self) -> None:
         """An upload is durable when it returns."""
 
-    def claim(self) -> None:
+    def claim(self) -> bool:
         local_files.refuse_folder_named_as(self.root.url)
-        claim.take(self._claims)
+        return claim.take(self._claims)
 
     def release(self) -> None:
         self._claims.end()

@@ -51,8 +51,8 @@ class Folder:
     def refuse_unsafe_deletions(self) -> None:
         self._mount.refuse_late_uploads("pass the bucket's URL, such as s3://bucket/run, or pass keep=None")
 
-    def claim(self) -> None:
-        claim.claim(self.root)
+    def claim(self) -> bool:
+        return claim.claim(self.root)
 
     def release(self) -> None:
         claim.release(self.root)

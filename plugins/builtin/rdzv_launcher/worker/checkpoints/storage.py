@@ -47,8 +47,8 @@ class Storage(Protocol):
     def refuse_unsafe_deletions(self) -> None:
         """Raise if a clean-up could lose all checkpoints."""
 
-    def claim(self) -> None:
-        """On rank 0: wait until no other job trains here, or raise."""
+    def claim(self) -> bool:
+        """On rank 0: wait until no other job trains here, or raise. Return whether it has waited."""
 
     def release(self) -> None:
         """End that claim."""

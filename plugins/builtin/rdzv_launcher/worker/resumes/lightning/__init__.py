@@ -11,5 +11,6 @@ Begin with ``repairs``, which ties the other modules to Lightning's loop:
   callbacks among them need.
 - ``stops`` keeps an early stop, and ``finetuning`` the layers that a callback has unfrozen.
 - ``averages`` resumes the callbacks that average the weights.
+- ``packages`` chooses between Lightning's two packages.
 - ``private`` is the only module that uses Lightning's private names.
 """

@@ -9,8 +9,8 @@ from typing import Any
 
 from transformers import TrainerCallback
 
-from rdzv_launcher.worker import saved_work
-from rdzv_launcher.worker.claim import claim, release
+from rdzv_launcher.worker import lookups, saved_work
+from rdzv_launcher.worker.claim import claim, release, require_newest
 from rdzv_launcher.worker.mounts import Mount, refuse_url_as_path
 from rdzv_launcher.worker.refusal import TrainingRefused
 from rdzv_launcher.worker.resumes.huggingface import adapters
@@ -77,8 +77,9 @@ class AtomicCheckpoints(TrainerCallback):  # type: ignore[misc] # Transformers h
         self._has_begun = True
         if args.process_index == 0:
             saved_work.begin(folder, state.global_step)
-            if args.save_strategy != "no":
-                claim(folder)
+            if args.save_strategy != "no" and claim(folder):
+                choice = _choose_afresh(folder)  # the other job may have finished a save that looked interrupted
+                require_newest(folder, loaded_step=state.global_step, newest_step=choice.step)
             if state.global_step:
                 starts.log_resume(resumed_checkpoint(), state.global_step)
 
@@ -102,7 +103,7 @@ class AtomicCheckpoints(TrainerCallback):  # type: ignore[misc] # Transformers h
             marks.sync_files(checkpoint)
         trainer.accelerator.wait_for_everyone()
 
-        if args.should_save and checkpoint.is_dir():  # another callback may have moved it away
+        if args.should_save and lookups.is_folder(checkpoint):  # another callback may have moved it away
             marks.mark(checkpoint)
             _note_save(args, state)
         saves.rotate(trainer)
