@@ -460,3 +460,8 @@ def test_any_value_is_accepted_or_the_error_names_the_option(name: str, value: A
 @given(st.floats(min_value=1e-3, max_value=1e8))
 def test_durations_round_trip_through_strings(seconds: float):
     assert read({"close_timeout": repr(seconds)})["close_timeout"] == seconds
+
+
+def test_an_unknown_option_in_a_query_is_named():
+    with pytest.raises(OptionError, match="There is no option 'typo'"):
+        read_options(HANDLER_OPTIONS).with_query({"typo": "1"}, "store://host")
