@@ -11,7 +11,7 @@ import time
 from collections.abc import Callable, Iterator
 from contextlib import nullcontext
 from pathlib import Path
-from unittest.mock import Mock
+from unittest.mock import Mock, patch
 
 import pytest
 from rdzv_etcd import EtcdServer
@@ -22,9 +22,9 @@ from rdzv_testing.suite import eventually
 from rdzv_core.command import main
 from rdzv_core.errors import RendezvousConnectionError
 from rdzv_core.events import Event, RoundDecided
-from rdzv_core.runs import JobStopped, StoreContact, look, needs_attention
+from rdzv_core.runs import JobStopped, StoreContact, look, needs_attention, open_run
 from rdzv_engine.history.entries import encode_event
-from rdzv_engine.machine.state.record import Record
+from rdzv_engine.machine.state.record import Claim, Record
 from rdzv_engine.machine.state.register import Page, Register
 from rdzv_engine.machine.state.rules import Rules
 from rdzv_engine.node.base.node_lists import publish_pages
@@ -32,6 +32,8 @@ from rdzv_engine.runs import empty_roster
 from rdzv_engine.runtime.clock import time_of_day
 from rdzv_engine.runtime.signed import SignedBackend
 from rdzv_engine.wire import encode_record, encode_register
+
+CLAIM = Claim(round=1, round_id="r")
 
 
 class Clock:
@@ -86,8 +88,8 @@ def without_records(*events: Event, has_register: bool = True, uptime: float | N
     return backend
 
 
-def report_back(backend: MemoryBackend) -> None:
-    record = Record(node_id="n0", seq=1, addr="gpu-0", pid=1, local_id=0, min_nodes=2, max_nodes=2)
+def report_back(backend: MemoryBackend, claim: Claim | None = None) -> None:
+    record = Record(node_id="n0", seq=1, addr="gpu-0", pid=1, local_id=0, min_nodes=2, max_nodes=2, claim=claim)
     backend.announce("n0", 1, encode_record(record), 600.0, lead=False)
 
 
@@ -103,8 +105,12 @@ WAITS = {
     "the server has run for long": (lambda: without_records(uptime=9000), 5),
     "the server has just started": (lambda: without_records(uptime=2), 13),
     "an old snapshot lacks the register": (lambda: without_records(decided(9000), stop(400), has_register=False), 5),
-    "killed long ago": (lambda: without_records(decided(9000), stop(700), has_register=False, uptime=2), 0),
-    "preempted": (lambda: without_records(decided(9000), stop(9, "preempted"), uptime=2), 0),
+    "killed long ago": (lambda: without_records(decided(9000), stop(700), has_register=False, uptime=15), 0),
+    "killed long ago, and the uptime is unknown": (lambda: without_records(stop(700), has_register=False), 0),
+    "a snapshot of any age": (lambda: without_records(decided(9000), stop(7000), has_register=False, uptime=2), 13),
+    "preempted": (lambda: without_records(decided(9000), stop(9, "preempted"), uptime=15), 0),
+    "preempted since the server's start": (lambda: without_records(decided(9), stop(0, "preempted"), uptime=9), 0),
+    "a snapshot from before a requeue": (lambda: without_records(decided(9000), stop(9, "preempted"), uptime=2), 13),
     "one was preempted": (lambda: without_records(decided(9000), stop(90, "preempted"), stop(30)), 5),
     "an earlier round was preempted": (lambda: without_records(decided(900), stop(90, "preempted"), decided(30)), 5),
     "all have withdrawn": (lambda: withdrawn("n0", "n1"), 0),
@@ -133,6 +139,51 @@ def test_a_job_runs_as_soon_as_its_first_node_is_back(uptime: float | None, back
     assert needs_attention(run, time.time()) is None
 
 
+def test_a_job_runs_if_a_node_is_back_before_the_register_that_an_old_snapshot_lacks(clock: Clock):
+    backend = without_records(decided(9000), stop(7000), has_register=False, uptime=0)
+    clock.action_by_time[4] = lambda: report_back(backend, CLAIM)
+
+    run = look(backend)
+
+    assert (run.state, clock.now) == ("running", 4)
+    assert run.sentence == "The backend has lost the state of this run, and its nodes are restoring it."
+    assert needs_attention(run, time.time()) is None
+
+
+@pytest.mark.parametrize(("uptime", "is_new"), [(0, True), (14, True), (15, False), (None, False)])
+def test_an_empty_server_that_has_just_started_may_have_lost_the_run(uptime: float | None, is_new: bool, clock: Clock):
+    backend = MemoryBackend(MemoryStore(), "job")
+    backend.uptime = lambda: uptime
+
+    run = look(backend)
+
+    assert (run.state, clock.now) == ("unknown", 0)
+    assert run.sentence.startswith("The backend has just started" if is_new else "No node has joined")
+
+
+@pytest.mark.parametrize(
+    ("history", "claim", "uptime", "has_lost_entries"),
+    [
+        pytest.param("", CLAIM, 2, True, id="the server is back without data"),
+        pytest.param("stop", None, None, True, id="only a later entry is there"),
+        pytest.param("start stop", CLAIM, 2, False, id="the server is back with its data"),
+        pytest.param("", None, 2, False, id="the first round has only just formed"),
+        pytest.param("", CLAIM, 9000, False, id="an old server may keep no history"),
+        pytest.param("", CLAIM, None, False, id="another backend may keep no history"),
+    ],
+)
+def test_a_run_says_that_its_history_is_lost_only_with_evidence(history, claim, uptime, has_lost_entries):
+    events = {"start": decided(90), "stop": stop(1)}
+    backend = without_records(uptime=uptime)
+    backend.history = lambda: tuple(encode_event(events[word]) for word in history.split())
+    report_back(backend, claim)
+
+    run = look(backend)
+
+    assert run.state == "running"
+    assert ("The backend has lost entries of the history" in run.sentence) == has_lost_entries
+
+
 def test_looks_share_their_wait_until_the_contact_breaks(clock: Clock):
     contact = StoreContact()
     for _ in range(10):
@@ -152,8 +203,9 @@ def test_a_second_outage_during_the_wait_is_an_error_and_no_loss(clock: Clock):
         look(backend)
 
 
-def test_nodes_that_are_back_after_a_restart_are_shown_before_their_leader_renews_the_register(monkeypatch):
-    backend = without_records(uptime=2)
+@pytest.mark.parametrize("uptime", [2, 9000], ids=["the server was restarted", "the server was suspended"])
+def test_nodes_that_are_back_after_an_outage_are_shown_before_their_leader_renews_the_register(uptime, monkeypatch):
+    backend = without_records(uptime=uptime)
     backend.expires_in = lambda: 300.0  # the last renewal was 30 s ago
     report_back(backend)
     monkeypatch.setattr("time.sleep", Mock(side_effect=AssertionError("it waits")))
@@ -216,6 +268,22 @@ def kill_with_data_kept(server: RedisServer | EtcdServer) -> None:
             connection.sendall(b"SAVE\r\n")
             assert connection.recv(64) == b"+OK\r\n"
     server.kill()
+
+
+def test_show_waits_for_the_nodes_if_redis_has_started_from_an_old_snapshot(clock: Clock, tmp_path: Path, capsys):
+    with RedisServer(arguments=["--dir", str(tmp_path)]) as server:
+        endpoint = f"redis://{server.endpoint}"
+        with open_run(endpoint, "job") as handler:
+            for event in (decided(9000), stop(7000)):
+                handler.backend.remember(encode_event(event), 600.0)
+        kill_with_data_kept(server)
+        server.start()
+
+        with open_run(endpoint, "job") as handler:
+            clock.action_by_time[1] = lambda: report_back(handler.backend, CLAIM)
+            with patch.object(empty_roster, "USUAL_TTL", 600.0):  # a busy machine may take long until the command reads
+                assert main(["show", "job", "--json", f"--endpoint={endpoint}"]) == 0
+    assert json.loads(capsys.readouterr().out)["state"] == "running"
 
 
 @pytest.mark.slow

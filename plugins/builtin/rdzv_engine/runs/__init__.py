@@ -2,7 +2,8 @@
 
 Begin with ``present`` and ``past``, which read a run that ``opening`` has opened. ``attention`` and ``crash_loops`` say
 whether it needs a person, ``account`` sums it up, and ``changes`` asks for a restart or a drain. ``empty_roster``
-tells lost nodes from those that have yet to report back after an outage.
+tells lost nodes from those that have yet to report back after an outage, and ``lost_data`` notices that the
+store has lost data.
 
 The shared words are in ``docs/internals/glossary.md``. A job has *stopped* if all its nodes have gone before its end.
 """

@@ -31,6 +31,9 @@ USUAL_TTL = 15.0
 LONGEST_GAP = 4.0
 """Seconds between two answers that still count as unbroken contact. With the usual TTL, a record outlasts that gap."""
 
+UPTIME_PRECISION = 1.0
+"""Redis reports its uptime in whole seconds."""
+
 CHECK_INTERVAL = 0.25
 """Seconds between two checks whether a node is back."""
 
@@ -71,8 +74,26 @@ def may_nodes_return(view: View, events: Sequence[Event], now: float) -> bool:
     # The register lasts for as long as nodes bear an outage. It expires sooner if the store restarts from an old
     # snapshot, so allow the same time again for the snapshot's age.
     keep = max((event.keep for event in events if isinstance(event, RoundDecided)), default=0.0)
-    last_entry_at = max((read_time(event.at) or 0.0 for event in events), default=0.0)
-    return now < last_entry_at + 2 * keep
+    return now < _last_entry_at(events) + 2 * keep
+
+
+def may_be_from_snapshot(view: View, events: Sequence[Event], uptime: float | None, now: float) -> bool:
+    """Whether the server has just started, and the run's data is older than that start.
+
+    A snapshot may have any age. So its data does not show that the job has no nodes now, however it seems to end.
+    """
+    if uptime is None or uptime >= _ttl_of(view):
+        return False
+    started_at = now - uptime - UPTIME_PRECISION
+    return _last_entry_at(events) < started_at
+
+
+def _ttl_of(view: View) -> float:
+    return USUAL_TTL if view.register is None else view.register.rules.ttl
+
+
+def _last_entry_at(events: Sequence[Event]) -> float:
+    return max((read_time(event.at) or 0.0 for event in events), default=0.0)
 
 
 def _last_stop(events: Sequence[Event]) -> JobStopped | None:
@@ -90,7 +111,7 @@ def await_first_node(backend: CoordinationBackend, view: View, contact: StoreCon
     Raises:
         RendezvousConnectionError: The store has failed again, so the fate of the nodes is unknown.
     """
-    ttl = USUAL_TTL if view.register is None else view.register.rules.ttl
+    ttl = _ttl_of(view)
     needed_contact = min(ttl, REPORT_SECONDS)
 
     uptime = backend.uptime()
