@@ -32,7 +32,12 @@ from rdzv_core.events import HostDrained, JoinVetoed, NodeFailed, RoundDecided, 
 from rdzv_core.registry import get_rendezvous_handler
 from rdzv_core.runs import JobStopped, open_run
 from rdzv_engine.machine.state.record import Record
-from rdzv_engine.wire import encode_record
+from rdzv_engine.machine.state.register import Page, Register
+from rdzv_engine.machine.state.report import Report
+from rdzv_engine.machine.state.rules import Rules
+from rdzv_engine.node.base.node_lists import publish_pages
+from rdzv_engine.runtime.clock import time_of_day
+from rdzv_engine.wire import encode_record, encode_register
 from tests.leftover_threads import await_threads
 
 from .browser import Browser
@@ -197,7 +202,8 @@ def test_a_run_that_has_ended_stays_with_its_bad_hosts(dashboard: Dashboard, red
 
 def store_a_save(redis: RedisServer, run: str) -> None:
     """Write the history of a job that was killed after it had saved step 1,200."""
-    about = {"run_id": run, "node_id": "n1", "backend": "redis", "round": 1, "reason": ""}
+    now = time_of_day(time.monotonic())  # a reader would wait for a job whose entries are older than the server
+    about = {"run_id": run, "node_id": "n1", "backend": "redis", "at": now, "round": 1, "reason": ""}
     with open_run(f"redis://{redis.endpoint}", run) as handler:
         for event in (
             RoundDecided(**about, round_id="r", world=1, joined=("gpu-1",)),
@@ -210,6 +216,26 @@ def test_the_page_and_the_metrics_give_the_last_checkpoint(dashboard: Dashboard,
     store_a_save(redis, "saves")
     assert re.fullmatch(r"1,200 \(\d+d ago\)", next(watch(dashboard, "saves"))["saved_step"])
     assert 'rdzv_saved_timestamp_seconds{run="saves"} 60.0' in get(dashboard, "/metrics")[1].splitlines()
+
+
+def test_a_page_names_and_counts_a_crash_that_no_leader_has_recorded_yet(dashboard: Dashboard, redis: RedisServer):
+    about = {"run_id": "job", "node_id": "n0", "backend": "redis", "at": time_of_day(time.monotonic())}
+    formed = {"round": 1, "round_id": "r", "reason": "round 1 with 1 member"}
+    rules = Rules(min_nodes=1, max_nodes=1, keep_alive_interval=5, ttl=15)
+    register = Register(life="l", revision=1, write_id="w", rules=rules, member_count=1, **formed)
+    crash = Report(round=1, failure_text="rank 0 exited with status 1")
+    record = Record(node_id="n0", seq=1, addr="gpu-0", pid=1, local_id=0, min_nodes=1, max_nodes=1, report=crash)
+    (pages,) = publish_pages(Page(round_id="r", rank_by_id={"n0": 0}), 600.0)
+    with open_run(f"redis://{redis.endpoint}", "job") as handler:
+        handler.backend.publish(*pages.args)
+        handler.backend.set_state(encode_register(register))
+        handler.backend.announce("n0", 1, encode_record(record), 600.0, lead=False)
+        handler.backend.remember(json.dumps(RoundDecided(**about, **formed, world=1).to_dict()).encode(), 600.0)
+
+    page = next(watch(dashboard, "job"))
+
+    assert page["sentence"].startswith("Round 1 restarts (the workers on gpu-0 failed")
+    assert page["account"]["causes"] == [["failures", "1", "", ""]]
 
 
 def test_a_third_node_of_a_run_of_two_is_a_spare(dashboard, join):
@@ -287,6 +313,52 @@ def test_one_look_at_the_store_serves_all_pages(redis: RedisServer, monkeypatch:
     assert [endpoint for endpoint, *_ in looks].count(f"redis://{redis.endpoint}") == 1  # others may still look
 
 
+def test_a_run_whose_reading_waits_holds_up_no_other_page(dashboard: Dashboard, monkeypatch):
+    is_reading, may_read = threading.Event(), threading.Event()
+    get_state = RedisRendezvousBackend.get_state
+
+    def held_back(backend: RedisRendezvousBackend) -> Any:
+        if "'slow'" in repr(backend):
+            is_reading.set()
+            may_read.wait(2 * PATIENCE)
+        return get_state(backend)
+
+    monkeypatch.setattr(RedisRendezvousBackend, "get_state", held_back)
+    slow = Waiting(lambda: dashboard.store.run("slow"))
+    try:
+        assert is_reading.wait(PATIENCE)
+        assert next(watch(dashboard, "other"))["state"] == "unknown"
+    finally:
+        may_read.set()
+    assert slow.result(within=PATIENCE).overview.state == "unknown"
+
+
+def test_an_outage_that_begins_during_a_reading_is_an_error_and_no_empty_history(dashboard, redis, monkeypatch):
+    crowd(redis, "job", range(1))
+    for method in ("history", "count"):
+        monkeypatch.setattr(RedisRendezvousBackend, method, Mock(side_effect=RendezvousConnectionError("It is away.")))
+    assert next(watch(dashboard, "job")) == {"error": "It is away."}
+
+
+@pytest.mark.before_release
+@pytest.mark.needs_torch
+def test_a_page_says_that_the_history_is_lost_after_redis_has_restarted_empty(dashboard, redis: RedisServer, join):
+    for member in [join("job"), join("job")]:
+        member.result()
+    page = watch(dashboard, "job")
+    assert "lost entries" not in next(seen for seen in page if "begins with" in str(seen["history"]))["sentence"]
+
+    redis.kill()
+    redis.start()
+
+    eventually(
+        "the page has the remark",
+        lambda: dashboard.store.run("job").overview,
+        until=lambda run: run.state == "running" and "has lost entries of the history" in run.sentence,
+        within=PATIENCE,
+    )
+
+
 def test_ended_runs_are_read_once_and_nobody_waits_for_that(dashboard: Dashboard, redis: RedisServer, monkeypatch):
     for minute, run in enumerate(["b", "c", "a"]):
         about = {"run_id": run, "node_id": "n1", "backend": "redis", "at": f"1970-01-01 00:0{minute}:00.000 UTC"}
@@ -330,6 +402,7 @@ def test_a_page_needs_the_printed_address(dashboard: Dashboard, page: str):
     for prefix in ("/", "/metrics/", "/metrics/../", f"/{key[:-1]}/", f"/{key}0/", "/%C3%A9/"):
         status, text = get(dashboard, prefix + page)
         assert (status, key in text) == (403, False)
+        assert "changes at each start" in text
 
 
 def test_each_dashboard_has_an_address_of_its_own(dashboard: Dashboard):
@@ -475,6 +548,10 @@ def test_a_troubled_run_comes_first_on_a_phone_and_the_focus_stays(dashboard, re
         assert "It waits for 1999 more" in browser.evaluate("document.body.innerText")
         assert browser.evaluate("document.activeElement.textContent") == "healthy"
         assert browser.evaluate("document.getElementById('runs').scrollWidth") <= 360
+
+        browser.evaluate("location.pathname = '/'")
+        eventually("the key is missed", lambda: browser.evaluate("document.title") == "Wrong address")
+        assert browser.evaluate("innerWidth") == 360, "the text is not scaled down"
     finally:
         browser.close()
 
@@ -498,6 +575,8 @@ def test_a_page_is_marked_as_old_during_an_outage_and_recovers(dashboard, redis,
         wait_for(f"{has_picture} && element('summary').innerText && !({is_old})")
         assert browser.evaluate("element('name').innerText") == run
         assert browser.evaluate("element('timeline').getBoundingClientRect().left") >= 0, "the host names are in view"
+        assert browser.evaluate("element('timeline').getBoundingClientRect().right") <= 360, "the present is in view"
+        wait_for("element('timeline').src.includes('width=328')")
 
         # The length of the job changes, and the selection in the same sentence stays.
         summary = browser.evaluate("element('summary').innerText")

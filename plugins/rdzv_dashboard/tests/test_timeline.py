@@ -13,9 +13,10 @@ from xml.etree.ElementTree import fromstring
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
+from rdzv_dashboard.layout import Layout
 from rdzv_dashboard.phases import phases
 from rdzv_dashboard.store import Run
-from rdzv_dashboard.timeline import draw
+from rdzv_dashboard.timeline import draw, draw_for_page
 
 from rdzv_core.command import main
 from rdzv_core.events import (
@@ -180,6 +181,47 @@ def test_a_round_ends_with_its_mark_before_the_next_one_forms(state: str, troubl
 
     run = Run(Overview(state=state, sentence="", nodes=nodes), tuple(events), account)
     assert [(p.end, p.trouble) for p in phases(events, 150.0, run.round_end) if p.round] == [last_round]
+
+
+@pytest.mark.parametrize(
+    ("state", "trouble", "is_recorded", "faults"),
+    [
+        ("restarting", "failed", False, {"failure": 2}),
+        ("restarting", "stalled", False, {"failure": 1, "hang": 1}),
+        pytest.param("restarting", "failed", True, {"failure": 2}, id="the history has it already"),
+        pytest.param("restarting", "", False, {"failure": 1}, id="a request"),
+        pytest.param("running", "slow", False, {"failure": 1}, id="the round goes on"),
+    ],
+)
+def test_the_summary_of_a_page_counts_a_fault_before_the_next_round_forms(state, trouble, is_recorded, faults):
+    def failed(second: int, number: int) -> Event:
+        return NodeFailed(run_id="job", node_id="a", backend="redis", at=at(second), round=number, host="", reason="")
+
+    events = [decided(100, 1, 1, joined=("a",)), failed(110, 1), decided(110, 2, 1)]
+    if is_recorded:
+        events.append(failed(120, 2))
+    account = read_account([json.dumps(event.to_dict()).encode() for event in events], now=150.0)
+    node = NodeOverview(state="waiting", rank=0, host="a", node_id="a", pid=1, trouble=trouble)
+
+    run = Run(Overview(state=state, sentence="", nodes=(node,)), tuple(events), account)
+    assert {cause: cost.faults for cause, cost in run.present_account.causes.items()} == faults
+
+
+@pytest.mark.parametrize(
+    ("asked", "width"), [("328", 328), ("700", 700), ("960", 960), ("0", 280), ("5000", 960), ("", 960), ("wide", 960)]
+)
+def test_the_picture_of_a_page_has_its_width_and_leaves_the_summary_to_it(asked: str, width: int):
+    events = [decided(100, 1, 2, joined=("a", "b")), completed(110, 1), lost(200, "b")]
+    account = read_account([json.dumps(event.to_dict()).encode() for event in events], now=200.0)
+
+    picture = fromstring(draw_for_page(Layout.for_page(asked), events, 200.0, account, None))
+
+    assert picture.get("viewBox").split()[2] == str(width)
+    texts = {text.text: float(text.get("x")) for text in picture.iter(f"{SVG}text")}
+    assert {"a", "b", "lost", "swapped"} <= texts.keys()
+    assert max(texts.values()) < width
+    assert account.sentence not in texts
+    assert account.sentence in draw("job", events, 200.0, account)
 
 
 def test_a_node_that_leaves_was_there_before_the_oldest_entry():

@@ -125,6 +125,7 @@ function showNodes(nodes) {
 
 let drawnVersion;
 let newestPicture;
+const pictureWidth = () => element("picture").clientWidth;
 
 // The old picture stays until the new one has loaded, so an outage leaves no broken image.
 function draw() {
@@ -133,7 +134,7 @@ function draw() {
     if (picture === newestPicture) element("timeline").replaceWith(picture);
   };
   picture.onerror = () => (drawnVersion = undefined);
-  picture.src = `timeline.svg${query}&at=${Date.now()}`; // the time makes the browser load it again
+  picture.src = `timeline.svg${query}&width=${pictureWidth()}&at=${Date.now()}`; // the time forces a new load
   newestPicture = picture;
 }
 
@@ -146,7 +147,7 @@ function drawIfChanged(content) {
 
   // The picture of a live run ends at the present, so it also changes with time.
   const period = Math.floor(Date.now() / (content.state === "restarting" ? SHORT_REDRAW_MS : REDRAW_MS));
-  const version = JSON.stringify([content.state, content.history.at(-1), period]);
+  const version = JSON.stringify([content.state, content.history.at(-1), period, pictureWidth()]);
   if (version !== drawnVersion) draw();
   drawnVersion = version;
 }

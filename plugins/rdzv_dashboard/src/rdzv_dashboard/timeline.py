@@ -14,6 +14,7 @@ from rdzv_core.errors import visible
 from rdzv_core.events import (
     Event,
 )
+from rdzv_dashboard.layout import MARGIN, SUMMARY_Y, TITLE_Y, Layout
 from rdzv_dashboard.phases import DAY, NO_HOST, Phase, RoundEnd, phases
 
 if TYPE_CHECKING:
@@ -37,28 +38,17 @@ MARKS = {
 SWAP_OFFSET = 14
 """A swap directly follows a failure, so its mark stands so many pixels to the right."""
 
-LEGEND_X = {"lost": 616, "failed": 670, "hung": 732, "preempted": 794, "swapped": 884}
-
 MINUTE = 60
 HOUR = 3600
-STEPS = (1, 5, 15, MINUTE, 5 * MINUTE, 15 * MINUTE, HOUR, 3 * HOUR, 6 * HOUR, DAY, 7 * DAY)
-"""Seconds between two of the at most eight times on the axis."""
+STEPS = (1, 5, 15, 30, MINUTE, 5 * MINUTE, 15 * MINUTE, 30 * MINUTE, HOUR, 3 * HOUR, 6 * HOUR, DAY, 7 * DAY)
+"""Seconds between two times on the axis."""
 
-WIDTH = 960
-"""Of the picture. All sizes and places are in pixels."""
-LEFT = 200
-RIGHT = 944
-"""Where the bars begin and end."""
-TOP = 116
-"""Where the first host is."""
-LAST_LABEL = 932
-"""The rightmost place for the middle of a time on the axis, so that the picture does not cut it off."""
-LAST_MARK = WIDTH - 7
-"""The rightmost place for the middle of a mark."""
-LAST_ROUND_NAME = RIGHT - 40
-"""The name of a round must begin to the left of this place, or the picture would cut it off."""
-ROUND_NAMES_Y = TOP - 14
-"""The names of the rounds stand above the first row."""
+MARK_RADIUS = 7
+"""The room from the middle of a mark to the edge of the picture. All sizes are in pixels."""
+TIME_RADIUS = 28
+"""The same for a time on the axis."""
+ROUND_NAME_WIDTH = 40
+"""The name of a round must begin so far before the end of the bars, or the picture would cut it off."""
 CHARACTER_WIDTH = 8
 """The room for each character in the name of a round."""
 GAP = 8
@@ -66,16 +56,8 @@ GAP = 8
 AXIS_HEIGHT = 28
 """The room below the rows, for the times of the axis."""
 
-TITLE_Y = 28
-SUMMARY_Y = 50
-PERIOD_Y = 70
-"""The baselines of the three lines of the heading."""
-
 LONGEST_TITLE = 70
 """So many characters of the run id are shown."""
-
-MARGIN = 16
-"""Where the heading and the names of the hosts begin."""
 
 STYLE = """
 svg { font: 13px system-ui, sans-serif; --paper: #fff; --ink: #1f2328; --soft: #59636e; --line: #d8dee4;
@@ -103,35 +85,48 @@ def draw(
 
     ``round_end`` says how the last round has ended, if the job waits for the next one.
     """
-    all_phases = phases(events, now, round_end)
+    return _draw(Layout(), run, phases(events, now, round_end), account)
+
+
+def draw_for_page(
+    layout: Layout, events: Sequence[Event], now: float | None, account: Account | None, round_end: RoundEnd | None
+) -> str:
+    """Like :func:`draw`, but with the layout of a page, which shows the run id itself."""
+    return _draw(layout, "", phases(events, now, round_end), account)
+
+
+def _draw(layout: Layout, run: str, all_phases: Sequence[Phase], account: Account | None) -> str:
     begin = all_phases[0].begin if all_phases else 0.0
     end = all_phases[-1].end if all_phases else 0.0
 
     def x(at: float) -> float:
         """Return the horizontal place of a time."""
         duration = max(end - begin, 1.0)  # never zero, even if all events have the same time
-        return LEFT + (at - begin) * (RIGHT - LEFT) / duration
+        return layout.left + (at - begin) * (layout.right - layout.left) / duration
 
     rows = _group_hosts(all_phases)
     heights = [_row_height(len(hosts)) for hosts in rows.values()]
-    bottom = TOP + sum(heights) + GAP * len(heights)
+    bottom = layout.top + sum(heights) + (layout.name_height + GAP) * len(heights)
     picture_height = bottom + AXIS_HEIGHT
 
-    svg = Element("svg", xmlns="http://www.w3.org/2000/svg", viewBox=f"0 0 {WIDTH} {picture_height}")
+    svg = Element("svg", xmlns="http://www.w3.org/2000/svg", viewBox=f"0 0 {layout.width} {picture_height}")
     _add(svg, "style", text=STYLE)
-    _add(svg, "rect", css_class="paper", width=WIDTH, height=picture_height)
-    _add_heading(svg, run, all_phases, account)
-    _add_legend(svg)
-    _add_axis(svg, begin, end, x, bottom)
+    _add(svg, "rect", css_class="paper", width=layout.width, height=picture_height)
+    if layout.has_heading:
+        _add_heading(svg, run, account)
+    _add_period(svg, layout, all_phases, account)
+    _add_legend(svg, layout)
+    _add_axis(svg, layout, begin, end, x, bottom)
 
-    y = TOP
+    y = layout.top
     for (fates, hosts), height in zip(rows.items(), heights, strict=True):
         phases_and_fates = list(zip(all_phases, fates, strict=True))
-        _add_row(svg, hosts, phases_and_fates, x, y, height)
+        y += layout.name_height
+        _add_row(svg, layout, hosts, phases_and_fates, x, y, height)
         y += height + GAP
 
-    _add_rounds(svg, all_phases, x, bottom)
-    _name_gaps(svg, all_phases, x, bottom)
+    _add_rounds(svg, layout, all_phases, x, bottom)
+    _name_gaps(svg, layout, all_phases, x, bottom)
     return tostring(svg, encoding="unicode")
 
 
@@ -185,50 +180,55 @@ def _fate(phase: Phase, host: str, node: int) -> _Fate:
     return was_there, ""
 
 
-def _add_heading(svg: Element, run: str, all_phases: Sequence[Phase], account: Account | None) -> None:
-    """Add up to three lines: the run id, the summary of the job, and the period that the picture shows."""
+def _add_heading(svg: Element, run: str, account: Account | None) -> None:
     _add(svg, "text", css_class="title", text=_shorten(run, most=LONGEST_TITLE), x=MARGIN, y=TITLE_Y)
-
-    summary = "" if all_phases else "No round has completed."
     if account:
-        summary = account.sentence
-    _add(svg, "text", text=summary, x=MARGIN, y=SUMMARY_Y)
-
-    if all_phases:
-        form = "%Y-%m-%d %H:%M:%S"
-        period = f"{_clock(all_phases[0].begin, form)} to {_clock(all_phases[-1].end, form)} UTC."
-        # `dropped` counts the entries that the history has lost. None means that it has lost an unknown number.
-        has_lost_entries = account is not None and account.dropped != 0
-        if has_lost_entries:
-            period += " Older entries were dropped."
-        _add(svg, "text", css_class="soft", text=period, x=MARGIN, y=PERIOD_Y)
+        _add(svg, "text", text=account.sentence, x=MARGIN, y=SUMMARY_Y)
 
 
-def _add_legend(svg: Element) -> None:
-    _add(svg, "rect", "runs", x=496, y=60, width=12, height=12, rx=2)
-    _add(svg, "text", "soft", "runs", x=513, y=70)
-    _add(svg, "rect", "waits", x=551, y=64, width=12, height=4, rx=2)
-    _add(svg, "text", "soft", "waits", x=568, y=70)
-    for fault, shape in MARKS.items():
-        _add(svg, "path", css_class=fault, d=f"M{LEGEND_X[fault]} 66{shape}")
-        _add(svg, "text", "soft", fault, x=LEGEND_X[fault] + 11, y=70)
+def _add_period(svg: Element, layout: Layout, all_phases: Sequence[Phase], account: Account | None) -> None:
+    """Say which period the picture shows, and whether the job began earlier."""
+    if not all_phases:
+        _add(svg, "text", text="No round has completed.", x=MARGIN, y=layout.period_y)
+        return
+
+    form = "%Y-%m-%d %H:%M:%S"
+    begin = _clock(all_phases[0].begin, form)
+    end = _clock(all_phases[-1].end, form)
+    _add(svg, "text", css_class="soft", text=f"{begin} to {end} UTC.", x=MARGIN, y=layout.period_y)
+
+    # `dropped` counts the entries that the history has lost. None means that it has lost an unknown number.
+    if account is not None and account.dropped != 0:
+        _add(svg, "text", css_class="soft", text="Older entries were dropped.", x=MARGIN, y=layout.remark_y)
 
 
-def _add_axis(svg: Element, begin: float, end: float, x: _Scale, bottom: int) -> None:
-    step = _axis_step(end - begin)
+def _add_legend(svg: Element, layout: Layout) -> None:
+    for name, (x, baseline) in layout.legend.items():
+        middle = baseline - 4
+        if name in MARKS:
+            _add(svg, "path", css_class=name, d=f"M{x + 6} {middle}{MARKS[name]}")
+        else:  # a bar
+            height = 12 if name == "runs" else 4
+            _add(svg, "rect", css_class=name, x=x, y=middle - height / 2, width=12, height=height, rx=2)
+        _add(svg, "text", "soft", name, x=x + 17, y=baseline)
+
+
+def _add_axis(svg: Element, layout: Layout, begin: float, end: float, x: _Scale, bottom: int) -> None:
+    step = _axis_step(end - begin, layout.most_times)
     form = _time_format(step)
     for tick in range(math.ceil(begin / step), math.floor(end / step) + 1):
         at = tick * step
-        _add(svg, "path", "line", d=f"M{x(at):.1f} {TOP - 8}V{bottom}")
-        _add(svg, "text", "soft middle", _clock(at, form), x=min(x(at), LAST_LABEL), y=bottom + 16)
+        _add(svg, "path", "line", d=f"M{x(at):.1f} {layout.top - 8}V{bottom}")
+        place = min(max(x(at), TIME_RADIUS), layout.width - TIME_RADIUS)
+        _add(svg, "text", "soft middle", _clock(at, form), x=place, y=bottom + 16)
 
 
-def _axis_step(duration: float) -> float:
+def _axis_step(duration: float, most_times: int) -> float:
     """Return the seconds between two times on the axis: a round number, unless the run is too long for those."""
     for step in STEPS:
-        if duration <= 8 * step:
+        if duration <= most_times * step:
             return step
-    return duration / 4
+    return 2 * duration / most_times
 
 
 def _time_format(step: float) -> str:
@@ -241,6 +241,7 @@ def _time_format(step: float) -> str:
 
 def _add_row(
     svg: Element,
+    layout: Layout,
     hosts: Sequence[str],
     fates: Sequence[tuple[Phase, _Fate]],
     x: _Scale,
@@ -249,7 +250,7 @@ def _add_row(
 ) -> None:
     """Add a row: the names of its hosts, a bar for each phase in which they were members, and a mark for each fault."""
     middle = y + height // 2
-    baseline = middle + 5  # centres the text on the row
+    baseline = y - 6 if layout.is_narrow else middle + 5  # above the bars, or centred beside them
     label = _add(svg, "text", text=_row_name(hosts), x=MARGIN, y=baseline)
     _add(label, "title", text=", ".join(hosts))  # a tooltip
 
@@ -262,7 +263,7 @@ def _add_row(
         if fault:
             # The path moves ("M") to the end of the phase, and draws the shape there.
             offset = SWAP_OFFSET if fault == "swapped" else 0
-            place = min(x(phase.end) + offset, LAST_MARK)
+            place = min(x(phase.end) + offset, layout.width - MARK_RADIUS)
             _add(svg, "path", css_class=fault, d=f"M{place:.1f} {middle}{MARKS[fault]}")
 
 
@@ -281,28 +282,30 @@ def _add_bar(svg: Element, phase: Phase, x: _Scale, y: int, height: int) -> None
     _add(svg, "rect", css_class, x=x(phase.begin), y=y + inset, width=width, height=height - 2 * inset, rx=2)
 
 
-def _add_rounds(svg: Element, all_phases: Sequence[Phase], x: _Scale, bottom: int) -> None:
+def _add_rounds(svg: Element, layout: Layout, all_phases: Sequence[Phase], x: _Scale, bottom: int) -> None:
     """Name each round that has room for it, and give each phase a tooltip."""
+    top = layout.top
     end_of_last_name = 0.0
     for phase in all_phases:
         left = x(phase.begin)
         is_round = phase.round is not None
         name = f"Round {phase.round}" if is_round else "Waiting"
-        has_room = end_of_last_name <= left < LAST_ROUND_NAME
+        has_room = end_of_last_name <= left < layout.right - ROUND_NAME_WIDTH
         if is_round and has_room:
-            _add(svg, "text", css_class="soft", text=name, x=left, y=ROUND_NAMES_Y)
+            _add(svg, "text", css_class="soft", text=name, x=left, y=top - 14)
             end_of_last_name = left + CHARACTER_WIDTH * len(name)
 
         # A transparent rectangle over all rows carries the tooltip.
         nodes = sum(phase.hosts.values())
-        area = _add(svg, "rect", css_class="phase", x=left, y=TOP, width=x(phase.end) - left, height=bottom - TOP)
+        area = _add(svg, "rect", css_class="phase", x=left, y=top, width=x(phase.end) - left, height=bottom - top)
         _add(area, "title", text=f"{name}: {nodes} nodes, {_clock(phase.begin)} to {_clock(phase.end)}")
 
 
-def _name_gaps(svg: Element, all_phases: Sequence[Phase], x: _Scale, bottom: int) -> None:
+def _name_gaps(svg: Element, layout: Layout, all_phases: Sequence[Phase], x: _Scale, bottom: int) -> None:
+    y = (layout.top + bottom) / 2
     for before, after in pairwise(all_phases):
         if x(after.begin) - x(before.end) > 70:  # the words fit into the gap
-            _add(svg, "text", "soft middle", "no nodes", x=x((before.end + after.begin) / 2), y=(TOP + bottom) / 2)
+            _add(svg, "text", "soft middle", "no nodes", x=x((before.end + after.begin) / 2), y=y)
 
 
 def _add(parent: Element, tag: str, css_class: str = "", text: str = "", **geometry: float | str) -> Element:
