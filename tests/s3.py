@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import os
 import re
 import socket
@@ -9,11 +10,12 @@ import subprocess
 import threading
 import time
 import uuid
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager, suppress
 from http import HTTPStatus
 from http.client import HTTPConnection
 from pathlib import Path
+from typing import Any, Protocol
 
 import fsspec
 import fsspec.asyn
@@ -40,9 +42,28 @@ def client_variables(port: int) -> dict[str, str]:
     }
 
 
+class BucketServer(Protocol):
+    """MinIO, or the server of another cloud. It runs within ``with``."""
+
+    scheme: str
+    host: str
+    port: int
+
+    def client_variables(self, port: int) -> dict[str, str]:
+        """With these, a client looks nowhere else than at this local port for a server or for credentials."""
+
+    def open_files(self) -> fsspec.AbstractFileSystem:
+        """Return a client with all rights."""
+
+    def restrict(self, bucket: OwnBucket, patch: pytest.MonkeyPatch, *, may_write: bool) -> None:
+        """From now on, the product may list and read in this bucket, and perhaps write. It may not delete."""
+
+
 class Minio(ProgramServer):
     kind = "minio"
+    scheme = "s3"
     start_timeout = 120.0
+    client_variables = staticmethod(client_variables)
 
     def __init__(self) -> None:
         super().__init__(binary=Path(conda_program("minio", "minio")))
@@ -64,18 +85,28 @@ class Minio(ProgramServer):
             return "API:" in said and connection.getresponse().status == HTTPStatus.OK
         return False
 
+    def open_files(self) -> fsspec.AbstractFileSystem:
+        url = f"http://{self.endpoint}"
+        return fsspec.filesystem("s3", endpoint_url=url, key=KEY, secret=KEY, use_listings_cache=False)
+
+    def restrict(self, bucket: OwnBucket, patch: pytest.MonkeyPatch, *, may_write: bool) -> None:
+        actions = ["s3:GetObject", "s3:ListBucket", *(["s3:PutObject"] if may_write else [])]
+        resources = [f"arn:aws:s3:::{bucket.name}", f"arn:aws:s3:::{bucket.name}/*"]
+        rule = {"Effect": "Allow", "Principal": "*", "Action": actions, "Resource": resources}
+        policy = json.dumps({"Version": "2012-10-17", "Statement": [rule]})
+        bucket.files.call_s3("put_bucket_policy", Bucket=bucket.name, Policy=policy)
+        patch.setitem(fsspec.config.conf, "s3", {"anon": True})
+
 
 class OwnBucket:
     """A new bucket, as its owner sees it. Paths are relative to :attr:`url`."""
 
-    def __init__(self, server: Minio) -> None:
+    def __init__(self, server: BucketServer) -> None:
         self.server = server
-        self.files = fsspec.filesystem(
-            "s3", endpoint_url=f"http://{server.endpoint}", key=KEY, secret=KEY, use_listings_cache=False
-        )
+        self.files = server.open_files()
         self.name = f"bucket-{uuid.uuid4().hex[:8]}"
         self.files.mkdir(self.name)
-        self.url = f"s3://{self.name}/run"
+        self.url = f"{server.scheme}://{self.name}/run"
 
     def write(self, path: str, data: bytes = b"mine") -> None:
         self.files.pipe_file(f"{self.url}/{path}", data)
@@ -99,7 +130,7 @@ class OwnBucket:
 class Link:
     """A proxy. In each direction, all its connections share ``rate`` bytes per second, if that is set."""
 
-    def __init__(self, server: Minio, rate: float | None = None) -> None:
+    def __init__(self, server: BucketServer, rate: float | None = None) -> None:
         self.rate = rate
         self.bytes = {"up": 0, "down": 0}
         self.is_holding = False
@@ -112,7 +143,7 @@ class Link:
         self._listener = socket.create_server(("127.0.0.1", 0))
         self._listener.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 2**17)  # a slow link has short queues
         self._sockets = [self._listener]
-        self.variables = client_variables(self._listener.getsockname()[1])
+        self.variables = server.client_variables(self._listener.getsockname()[1])
         threading.Thread(target=self._accept, daemon=True).start()
 
     def hold(self, pattern: str) -> None:
@@ -172,40 +203,32 @@ class Link:
 
 
 @contextmanager
-def isolated_server() -> Iterator[Minio]:
+def isolated_server(make_server: Callable[[], Any] = Minio) -> Iterator[Any]:
     """Start a server, and move this thread into a network that has only loopback. What it starts stays there."""
     name = f"rdzv-s3-{uuid.uuid4().hex[:8]}"
     subprocess.run(["ip", "netns", "add", name], check=True)
     try:
         ip("link", "set", "lo", "up", within=name)
-        with in_namespace(name), Minio() as server, pytest.MonkeyPatch.context() as patch:
-            for variable, value in client_variables(server.port).items():
+        with in_namespace(name), make_server() as server, pytest.MonkeyPatch.context() as patch:
+            variables = server.client_variables(server.port)
+            for variable, value in variables.items():
                 patch.setenv(variable, value)
+            _configure_fsspec(variables, patch)
             fsspec.asyn.reset_lock()  # fsspec's thread of an earlier test is in another network
-            forget_clients()
+            forget_clients(server.scheme)
             yield server
     finally:
         subprocess.run(["ip", "netns", "delete", name], check=True)
 
 
-def forget_clients() -> None:
+def _configure_fsspec(variables: dict[str, str], patch: pytest.MonkeyPatch) -> None:
+    """fsspec reads its own variables only when it is imported."""
+    options_by_scheme: dict[str, Any] = {}
+    fsspec.config.set_conf_env(options_by_scheme, variables)
+    for scheme, options in options_by_scheme.items():
+        patch.setitem(fsspec.config.conf, scheme, options)
+
+
+def forget_clients(scheme: str = "s3") -> None:
     """fsspec keeps each client, which has read the environment only once."""
-    fsspec.get_filesystem_class("s3").clear_instance_cache()
-
-
-@pytest.fixture(scope="module")
-def s3_server() -> Iterator[Minio]:
-    with isolated_server() as server:
-        yield server
-
-
-@pytest.fixture
-def bucket(s3_server: Minio) -> OwnBucket:
-    forget_clients()
-    return OwnBucket(s3_server)
-
-
-@pytest.fixture
-def link(s3_server: Minio) -> Iterator[Link]:
-    with closing(Link(s3_server)) as opened:
-        yield opened
+    fsspec.get_filesystem_class(scheme).clear_instance_cache()

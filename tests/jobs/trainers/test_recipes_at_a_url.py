@@ -24,7 +24,7 @@ def forks():
 
 
 @pytest.fixture
-def redis(s3_server):
+def redis(bucket_server):
     with RedisServer() as server:
         yield server
 

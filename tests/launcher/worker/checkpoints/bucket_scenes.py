@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import resource
 import sys
 import threading
 from concurrent.futures import Future
+from pathlib import Path
 
 from rdzv_core.worker.checkpoints import Checkpoints, dcp_reader, find_latest
 
@@ -65,6 +67,41 @@ def load_a_quarter_of_8_megabytes(url):
     loaded = {name: torch.zeros(125_000) for name in list(saved)[::4]}
     dcp.load(loaded, storage_reader=dcp_reader(checkpoints.latest_url))
     assert all(torch.equal(loaded[name], saved[name]) for name in loaded)
+
+
+def read_peak_megabytes():
+    """Unlike ``ru_maxrss``, this does not begin at the peak of the parent process."""
+    return int(Path("/proc/self/status").read_text().partition("VmHWM:")[2].split()[0]) * 1024 // 10**6
+
+
+def print_memory_of_700_megabytes_up_and_down(url):
+    _, most_files = resource.getrlimit(resource.RLIMIT_NOFILE)
+    resource.setrlimit(resource.RLIMIT_NOFILE, (most_files, most_files))  # adlfs derives its concurrency from this
+
+    def write(folder):
+        with (folder / "weights").open("wb") as file:
+            file.truncate(700 * 10**6)
+
+    checkpoints = Checkpoints(url, write, every=None)
+    before = read_peak_megabytes()
+    checkpoints.save(1)
+    assert (checkpoints.latest / "weights").stat().st_size == 700 * 10**6
+    print(read_peak_megabytes() - before)
+
+
+def print_memory_of_a_sharded_load(url):
+    import torch
+    import torch.distributed.checkpoint as dcp
+
+    state = {f"layer {number}": torch.ones(8 * 10**6) for number in range(30)}
+    checkpoints = Checkpoints(url, lambda folder: dcp.save(state, checkpoint_id=folder), every=None)
+    checkpoints.save(1)
+    reader = dcp_reader(checkpoints.latest_url)
+
+    Path("/proc/self/clear_refs").write_text("5")  # forget the peak of the save
+    before = read_peak_megabytes()
+    dcp.load(state, storage_reader=reader)
+    print(read_peak_megabytes() - before)
 
 
 if __name__ == "__main__":

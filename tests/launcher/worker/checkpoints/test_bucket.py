@@ -1,9 +1,8 @@
-"""``Checkpoints`` at a URL, on a real S3 server."""
+"""``Checkpoints`` at a URL, on a real S3 server. ``make test-clouds`` repeats these tests for the other clouds."""
 
 from __future__ import annotations
 
 import gc
-import json
 import logging
 import os
 import random
@@ -16,7 +15,6 @@ from pathlib import Path
 from unittest.mock import Mock
 from uuid import uuid4
 
-import fsspec
 import pytest
 from rdzv_testing.conformance import eventually
 
@@ -26,10 +24,11 @@ from rdzv_launcher.worker import claim
 from rdzv_launcher.worker.buckets import scratch, transfers
 from rdzv_launcher.worker.checkpoints import bucket as bucket_module
 from rdzv_launcher.worker.checkpoints import checks, local_files
+from tests.clouds import CLOUD, CLOUD_MARKS, only_on
 from tests.launcher.worker.checkpoints.jobs import Job, on_ranks
-from tests.s3 import NEEDS_S3, forget_clients
+from tests.s3 import forget_clients
 
-pytestmark = [*NEEDS_S3, pytest.mark.slow, pytest.mark.xdist_group("bucket"), pytest.mark.timeout(600)]
+pytestmark = [*CLOUD_MARKS, pytest.mark.slow, pytest.mark.xdist_group("bucket"), pytest.mark.timeout(600)]
 
 ROOT = Path(__file__).parents[4]
 OLD = "step-000000005-1700000000000000"
@@ -48,7 +47,8 @@ def local(tmp_path, monkeypatch, caplog):
 @pytest.fixture
 def linked(bucket, link, monkeypatch, caplog):
     """The link through which this process reaches the bucket."""
-    monkeypatch.setenv("AWS_ENDPOINT_URL", link.variables["AWS_ENDPOINT_URL"])
+    for name, value in link.variables.items():
+        monkeypatch.setenv(name, value)
     yield link
     end_claims(caplog)  # while the link is open, or their threads would retry for long
 
@@ -100,6 +100,8 @@ def test_a_job_resumes_keeps_two_checkpoints_and_leaves_the_users_objects(bucket
 def test_files_with_any_name_and_size_come_back_and_are_deleted(bucket, tmp_path):
     files = {name: name.encode() for name in ("a b+c%20", "deep/er/ü", "star*", "[0]", "what?", "#1", ".hidden")}
     files |= {"empty": b"", "large": os.urandom(2 * transfers.PART_BYTES + 1)}
+    if CLOUD == "az":  # a final ? is refused there
+        files["wh?at"] = files.pop("what?")
     (tmp_path / "outside").write_bytes(b"linked")
 
     def write(folder):
@@ -115,6 +117,15 @@ def test_files_with_any_name_and_size_come_back_and_are_deleted(bucket, tmp_path
     assert not [path for path in bucket.list_objects() if path.startswith("step-000000010")]
 
 
+@only_on("az")
+@pytest.mark.parametrize("name", ["what?", "number#", "a\tb"])
+def test_a_name_that_the_client_would_change_fails_the_save(bucket, name):
+    with pytest.raises(OSError, match="adlfs would change that name"):
+        Job(bucket.url, during=lambda folder: (folder / name).touch()).checkpoints.save(1)
+    assert find_latest(bucket.url) is None
+
+
+@only_on("s3")
 def test_a_folder_that_is_copied_to_a_bucket_resumes_and_the_reverse(bucket, tmp_path):
     name = Job(tmp_path / "first").train(10).finish().name
     bucket.files.put(f"{tmp_path}/first/", bucket.url, recursive=True)
@@ -292,7 +303,8 @@ def test_a_script_that_uses_its_url_as_a_path_may_load_but_not_train(bucket, tmp
 def test_the_marks_of_a_copy_come_last(bucket, linked):
     job = Job(bucket.url).train(10)
     finish(job)
-    linked.hold(f"milestones/{job.checkpoints.latest_url.rpartition('/')[2]}/state")
+    name = job.checkpoints.latest_url.rpartition("/")[2]
+    linked.hold(f"milestones(/|%2F){name}(/|%2F)state")  # gcsfs quotes each slash
 
     with ThreadPoolExecutor() as threads:
         copying = threads.submit(job.checkpoints.copy_latest, "milestones")
@@ -307,6 +319,7 @@ def test_the_marks_of_a_copy_come_last(bucket, linked):
 # --- errors
 
 
+@only_on("s3")
 def test_a_wrong_key_or_bucket_is_no_empty_bucket(bucket, monkeypatch):
     finish(Job(bucket.url).train(10))
 
@@ -319,6 +332,14 @@ def test_a_wrong_key_or_bucket_is_no_empty_bucket(bucket, monkeypatch):
     for start in (Job, find_latest):
         with pytest.raises(PermissionError, match=f"Cannot list {bucket.url}: .*signature"):
             start(bucket.url)
+
+
+@only_on("gs", "az")
+def test_a_missing_bucket_fails_the_start_and_is_not_created(bucket):
+    url = f"{bucket.server.scheme}://mistyped/run"
+    with pytest.raises(FileNotFoundError, match=url):
+        Job(url)
+    assert not bucket.files.exists("mistyped")
 
 
 def test_a_rank_that_cannot_list_rank_0s_object_fails_the_start(bucket, monkeypatch):
@@ -338,17 +359,9 @@ def test_a_start_says_what_it_waits_for(bucket, linked, monkeypatch, caplog):
     assert starting.result().step == 0
 
 
-def allow_only(bucket, monkeypatch, *actions):
-    """Let this process use the bucket without a key, with only these rights."""
-    resources = [f"arn:aws:s3:::{bucket.name}", f"arn:aws:s3:::{bucket.name}/*"]
-    rule = {"Effect": "Allow", "Principal": "*", "Action": [f"s3:{name}" for name in actions], "Resource": resources}
-    policy = json.dumps({"Version": "2012-10-17", "Statement": [rule]})
-    bucket.files.call_s3("put_bucket_policy", Bucket=bucket.name, Policy=policy)
-    monkeypatch.setitem(fsspec.config.conf, "s3", {"anon": True})
-
-
+@only_on("s3", "az")  # in Cloud Storage, a job that may not delete cannot rewrite its claim either
 def test_a_bucket_that_forbids_deletions_keeps_whole_checkpoints_and_delays_no_next_job(bucket, monkeypatch, caplog):
-    allow_only(bucket, monkeypatch, "GetObject", "PutObject", "ListBucket")
+    bucket.server.restrict(bucket, monkeypatch, may_write=True)
     caplog.set_level(logging.INFO, "rdzv_core")
 
     monkeypatch.setenv("TORCHELASTIC_RUN_ID", "first")
@@ -364,8 +377,19 @@ def test_a_bucket_that_forbids_deletions_keeps_whole_checkpoints_and_delays_no_n
 
 def test_an_evaluation_needs_no_right_to_write(bucket, monkeypatch):
     finish(Job(bucket.url).train(10))
-    allow_only(bucket, monkeypatch, "GetObject", "ListBucket")
+    bucket.server.restrict(bucket, monkeypatch, may_write=False)
     assert Job(bucket.url).step == 10
+
+
+@only_on("gs")
+def test_a_job_resumes_and_saves_without_the_right_to_replace_an_object(bucket, monkeypatch, caplog):
+    bucket.server.restrict(bucket, monkeypatch, may_write=True)
+
+    finish(Job(bucket.url, keep=None).train(10))
+    finish(Job(bucket.url, keep=1).train(30))
+
+    assert bucket.list_complete_steps() == [10, 20, 30]
+    assert caplog.text.count("Allow that, or pass keep=None") == 1
 
 
 @pytest.mark.before_release
@@ -381,6 +405,7 @@ def test_a_full_tmpdir_is_named_and_costs_no_checkpoint(bucket, local):
     assert bucket.list_complete_steps() == [10]
 
 
+@only_on("s3")  # the other clients give up sooner
 @pytest.mark.before_release
 def test_an_upload_a_download_and_a_start_outlast_an_outage(bucket, linked):
     weights = os.urandom(3 * transfers.PART_BYTES)
@@ -448,6 +473,20 @@ def test_a_sharded_load_fetches_only_what_it_asks_for(bucket, linked):
     assert 2 * 10**6 < linked.bytes["down"] < 1.2 * 2 * 10**6
 
 
+@pytest.mark.before_release
+@pytest.mark.parametrize(
+    "scene",
+    [
+        "print_memory_of_700_megabytes_up_and_down",
+        pytest.param("print_memory_of_a_sharded_load", marks=pytest.mark.needs_torch),
+    ],
+)
+def test_a_transfer_needs_at_most_500_megabytes(bucket, scene):
+    ended = run_scene(scene, bucket.url)
+    assert ended.returncode == 0, ended.stderr
+    assert int(ended.stdout) <= 500
+
+
 @pytest.fixture
 def impatient(monkeypatch):
     monkeypatch.setattr(claim, "BEAT_SECONDS", 0.05)
@@ -466,6 +505,17 @@ def test_a_second_job_is_refused_until_the_first_has_finished(bucket, monkeypatc
     assert bucket.list_complete_steps() == [10]
     finish(Job(bucket.url).train(20))
     assert bucket.list_complete_steps() == [10, 20]
+
+
+def test_an_exception_at_a_prompt_ends_the_claim_until_the_training_goes_on(bucket, monkeypatch, impatient):
+    notebook = Job(bucket.url).train(1)
+
+    monkeypatch.setattr("sys.last_exc", KeyboardInterrupt(), raising=False)
+    eventually("the claim's end", lambda: not any(map(claim.is_claim, bucket.list_objects())))
+
+    notebook.train(2)
+    assert any(map(claim.is_claim, bucket.list_objects()))
+    finish(notebook)
 
 
 @pytest.mark.parametrize(("killed_job", "is_awaited"), [("other", True), ("mine", False)])

@@ -4,15 +4,19 @@ from __future__ import annotations
 
 import shutil
 import sys
+import traceback
 from pathlib import Path
 from unittest.mock import Mock
 from uuid import uuid4
 
 import pytest
+from aiohttp import ClientTimeout
 
 from rdzv_core.worker import TrainingRefused
 from rdzv_core.worker.checkpoints import find_latest
-from rdzv_launcher.worker.buckets import objects, scratch
+from rdzv_launcher.worker.buckets import clients, scratch
+from rdzv_launcher.worker.buckets.clients import google, s3, stalls
+from rdzv_launcher.worker.buckets.objects import BucketPath
 from rdzv_launcher.worker.checkpoints import local_files
 from tests.launcher.worker.checkpoints.jobs import Job
 
@@ -45,6 +49,8 @@ def test_a_bad_url_is_rejected_without_its_secret(start, url, words):
 @pytest.mark.parametrize(("url", "package"), [("s3://a/run", "s3fs"), ("gs://a/run", "gcsfs"), ("az://a/run", "adlfs")])
 def test_a_missing_client_is_named(monkeypatch, url, package):
     monkeypatch.setitem(sys.modules, "fsspec", None)
+    for cloud in ("s3", "google", "azure"):
+        monkeypatch.delitem(sys.modules, f"{clients.__name__}.{cloud}", raising=False)
     with pytest.raises(ImportError, match=f'pip install "{package}>='):
         Job(url)
 
@@ -62,7 +68,50 @@ def test_a_missing_client_is_named(monkeypatch, url, package):
 def test_the_client_retries_unless_the_user_has_chosen(monkeypatch, variables, configured, retries):
     for name, value in variables.items():
         monkeypatch.setenv(name, value)
-    assert objects._choose_s3_options(configured)["config_kwargs"].get("retries") == retries
+    assert s3.choose_options(configured)["config_kwargs"].get("retries") == retries
+
+
+@pytest.mark.parametrize(
+    ("configured", "timeout"),
+    [
+        ({}, ClientTimeout(total=None, sock_connect=60, sock_read=60)),
+        ({"session_kwargs": {"trust_env": True}}, ClientTimeout(total=None, sock_connect=60, sock_read=60)),
+        ({"session_kwargs": {"timeout": ClientTimeout(total=5)}}, ClientTimeout(total=5)),
+        ({"requests_timeout": 7}, 7),
+    ],
+)
+def test_gcsfs_watches_its_requests_and_keeps_the_users_settings(configured, timeout):
+    session = {"request_class": stalls.WatchedRequest, **configured.get("session_kwargs", {})}
+    assert google.choose_options(configured) == {"session_kwargs": session, "requests_timeout": timeout}
+
+
+class AzureError(Exception):
+    def __init__(self, status_code):
+        super().__init__("no")
+        self.status_code = status_code
+
+
+@pytest.mark.parametrize(
+    ("error", "kind", "reason"),
+    [
+        (FileNotFoundError("a/run"), FileNotFoundError, "it does not exist"),
+        (FileNotFoundError("no such bucket"), FileNotFoundError, "no such bucket"),
+        (PermissionError("Access Denied"), PermissionError, "Access Denied"),
+        (OSError("Forbidden: b/a/o"), PermissionError, "Forbidden: b/a/o"),
+        (AzureError(404), FileNotFoundError, "no"),
+        (AzureError(403), PermissionError, "no"),
+        (AzureError(503), OSError, "AzureError: no"),
+        (OSError("b/a/o/Forbidden: timed out"), OSError, "OSError: b/a/o/Forbidden: timed out"),
+        (TimeoutError("at /a?sp=r&sig=hunter2%3D&comp=list"), OSError, "TimeoutError: at /a?sp=r&sig=***&comp=list"),
+    ],
+)
+def test_a_clients_error_becomes_an_os_error_without_a_signature(error, kind, reason):
+    path = BucketPath(client=Mock(**{"cat_file.side_effect": error}), key="a/run", url="az://a/run")
+    with pytest.raises(OSError, match="Cannot read") as raised:
+        path.read_bytes()
+
+    assert (type(raised.value), str(raised.value)) == (kind, f"Cannot read az://a/run: {reason}")
+    assert "hunter2" not in "".join(traceback.format_exception(raised.value))
 
 
 @pytest.mark.parametrize("name", ["", "..", "a/b", "s3://a/b", Path("best.pt"), "step-000000010-1798919062123456"])

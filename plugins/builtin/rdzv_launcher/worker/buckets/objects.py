@@ -8,26 +8,36 @@ from __future__ import annotations
 
 import math
 import os
-import random
 import re
 from collections.abc import Callable, Iterator, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, replace
 from datetime import datetime
+from importlib import import_module
 from pathlib import Path
-from typing import Any, BinaryIO
+from typing import Any, BinaryIO, NamedTuple
 
-PARALLEL_REQUESTS = 8
-PART_BYTES = 16 * 2**20
-"""A large object travels in parts of this size."""
+from rdzv_launcher.worker.buckets import clients
+from rdzv_launcher.worker.buckets.clients import errors
+from rdzv_launcher.worker.buckets.clients.limits import PART_BYTES
 
 _MOST_PARTS = 10_000
 """S3 allows no more parts in one object."""
 
-_CLIENT_BY_SCHEME = {"s3": "s3fs", "gs": "gcsfs", "gcs": "gcsfs", "az": "adlfs", "abfs": "adlfs", "abfss": "adlfs"}
-"""These stores show a whole object or none, and list it at once."""
 
-_OLDEST_CLIENT = "2025.3"
-"""Without a lower bound, pip may solve a conflict with a client from 2020."""
+class _Cloud(NamedTuple):
+    module: str
+    """It is in ``clients``."""
+    package: str
+    oldest_version: str
+    """Without a lower bound, pip may solve a conflict with a client from 2020."""
+
+
+_S3 = _Cloud("s3", "s3fs", "2025.3")
+_GOOGLE = _Cloud("google", "gcsfs", "2025.3")
+_AZURE = _Cloud("azure", "adlfs", "2025.8")
+_CLOUD_BY_SCHEME = {"s3": _S3, "gs": _GOOGLE, "gcs": _GOOGLE, "az": _AZURE, "abfs": _AZURE, "abfss": _AZURE}
+"""These stores show a whole object or none, and list it at once."""
 
 _PATTERN = re.compile(r"[*?[]")
 """fsspec's ``rm()`` takes a path with one of these characters for a pattern."""
@@ -41,10 +51,12 @@ def is_url(folder: str | os.PathLike[str]) -> bool:
 def open_url(url: str) -> BucketPath:
     """Return the path that a URL names. No error repeats the URL before it is known to have no secret."""
     scheme, _, rest = url.partition("://")
-    package = _CLIENT_BY_SCHEME.get(scheme)
-    if package is None:
-        schemes = ", ".join(f"{known}://" for known in _CLIENT_BY_SCHEME)
+    cloud = _CLOUD_BY_SCHEME.get(scheme)
+    if cloud is None:
+        schemes = ", ".join(f"{known}://" for known in _CLOUD_BY_SCHEME)
         raise ValueError(f"'folder' must be a path, or a URL that begins with one of {schemes}.")
+
+    package = cloud.package
     has_password = "@" in rest.partition(":")[2]
     if has_password or "?" in rest or "#" in rest or "::" in rest:
         raise ValueError(f"The URL must have no password, and no ?, # or ::. {package} finds its own credentials.")
@@ -55,40 +67,11 @@ def open_url(url: str) -> BucketPath:
 
     url = f"{scheme}://{rest}"
     try:
-        import fsspec
-
-        options = {}
-        if scheme == "s3":
-            _spare_global_generator()
-            options = _choose_s3_options(fsspec.config.conf.get("s3", {}))
-        client, key = fsspec.core.url_to_fs(url, use_listings_cache=False, **options)
+        client, key = import_module(f"{clients.__name__}.{cloud.module}").open_client(url)
     except ImportError as error:
-        remedy = f'pip install "{package}>={_OLDEST_CLIENT}"'
+        remedy = f'pip install "{package}>={cloud.oldest_version}"'
         raise ImportError(f"Checkpoints in {url} need the package {package} on every node: {remedy}") from error
     return BucketPath(client=client, key=key, url=url)
-
-
-def _spare_global_generator() -> None:
-    """An outage must not change the script's random numbers, but botocore draws the delays of its retries from them."""
-    from botocore import retryhandler
-
-    retryhandler.random = random.SystemRandom()
-
-
-def _choose_s3_options(configured: dict[str, Any]) -> dict[str, Any]:
-    """Return the arguments of s3fs. What the user has ``configured`` in fsspec comes first."""
-    botocore: dict[str, Any] = {"max_pool_connections": 3 * PARALLEL_REQUESTS}  # no claim's beat waits for an upload
-
-    # By default, botocore gives up within seconds, and an outage would use up --max-restarts. Only its mode "legacy"
-    # will do: in the others, the parts of one large file use up a shared quota of retries.
-    has_chosen_retries = "AWS_MAX_ATTEMPTS" in os.environ or "AWS_RETRY_MODE" in os.environ
-    if not has_chosen_retries:
-        botocore["retries"] = {"mode": "legacy", "max_attempts": 9}
-
-    return {
-        "max_concurrency": configured.get("max_concurrency", PARALLEL_REQUESTS),
-        "config_kwargs": botocore | configured.get("config_kwargs", {}),
-    }
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -132,7 +115,7 @@ class BucketPath:
         for found in self._call("list", "ls", self.key, detail=True):
             name = found["name"].removeprefix(self.key).strip("/")
             is_prefix = bool(name) and found["type"] == "directory"
-            entries.append(replace(self / name, size=None if is_prefix else found["size"]))
+            entries.append(replace(self / name, size=None if is_prefix else found["size"] or 0))
         if not entries:
             raise FileNotFoundError(f"Cannot list {self}: it has no objects.")
         return entries
@@ -141,7 +124,8 @@ class BucketPath:
         """Yield all objects below this prefix."""
         for entry in self.scan():
             if entry.is_dir():
-                yield from entry.walk()
+                with suppress(FileNotFoundError):  # with a hierarchical namespace, a folder can be empty
+                    yield from entry.walk()
             else:
                 yield entry
 
@@ -170,20 +154,45 @@ class BucketPath:
         """Create or replace the object from a file. ``count_bytes`` gets the size of each part that has arrived."""
         import fsspec
 
-        callback = fsspec.Callback()
-        callback.relative_update = count_bytes
-        options = {}
-        if self.url.startswith("s3:"):  # s3fs holds several parts in memory, and its own are large
-            options["chunksize"] = max(PART_BYTES, math.ceil(file.stat().st_size / _MOST_PARTS))
-        self._call("write", "put_file", str(file), self.key, callback=callback, **options)
+        cloud = _CLOUD_BY_SCHEME[self.url.partition("://")[0]]
+        if cloud is _AZURE and fsspec.core.strip_protocol(self.url) != self.key:  # it drops a final ? or #
+            raise OSError(f"Cannot write {self}: {cloud.package} would change that name. Choose another one.")
+
+        size = file.stat().st_size
+        counted_bytes = 0
+
+        def count_new_bytes(_size: int | None, arrived_bytes: int) -> None:
+            nonlocal counted_bytes
+            new_bytes = max(0, min(arrived_bytes, size) - counted_bytes)  # a part may be sent again
+            counted_bytes += new_bytes
+            count_bytes(new_bytes)
+
+        options = {"callback": fsspec.Callback(hooks={"count": count_new_bytes})}
+        if cloud is _S3:  # s3fs holds several parts in memory, and its own are large
+            options["chunksize"] = max(PART_BYTES, math.ceil(size / _MOST_PARTS))
+        self._write_in_parts("put_file", str(file), **options)
+        count_new_bytes(size, size)  # adlfs does not report the last parts
 
     def copy_from(self, source: BucketPath) -> None:
         """Create or replace the object from another one. The server does the work."""
-        self._call("write", "cp_file", source.key, self.key)
+        self._write_in_parts("cp_file", source.key)
+
+    def _write_in_parts(self, method: str, source: str, **options: object) -> None:
+        try:
+            self._call("write", method, source, self.key, **options)
+        except FileNotFoundError:
+            # S3 forgets an upload when it has joined the parts. If that answer is lost, the client's retry finds none.
+            self._call("write", method, source, self.key, **options)
 
     def unlink(self) -> None:
-        """Delete the object. Unlike :meth:`unlink_all`, this reports a refusal."""
-        self._call("delete", "rm_file", self.key)
+        """Delete the object, if it exists. Unlike :meth:`unlink_all`, this reports a refusal."""
+        with suppress(FileNotFoundError):  # after a lost answer, the client's retry finds no object
+            self._call("delete", "rm_file", self.key)
+
+    def remove_empty_folder(self) -> None:
+        """Remove a folder of a hierarchical namespace. The server refuses that if the folder has an entry."""
+        if not _PATTERN.search(self.key):
+            self._call("delete", "rm", [self.key])
 
     def unlink_all(self, objects: Sequence[BucketPath]) -> None:
         """Delete many objects below this prefix, in few requests. The client may not report that it has left some."""
@@ -199,10 +208,6 @@ class BucketPath:
     def _call(self, verb: str, method: str, *arguments: object, **options: object) -> Any:
         try:
             return getattr(self.client, method)(*arguments, **options)
-        except FileNotFoundError as error:
-            reason = "it does not exist" if str(error) == self.key else error
-            raise FileNotFoundError(f"Cannot {verb} {self}: {reason}") from error
-        except PermissionError as error:
-            raise PermissionError(f"Cannot {verb} {self}: {error}") from error
         except Exception as error:  # the clients also have errors of their own
-            raise OSError(f"Cannot {verb} {self}: {type(error).__name__}: {error}") from error
+            cause = None if errors.has_secret(error) else error  # a traceback shows the text of its cause
+            raise errors.translate(error, action=f"{verb} {self}", key=self.key) from cause

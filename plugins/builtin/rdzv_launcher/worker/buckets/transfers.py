@@ -1,4 +1,4 @@
-"""Uploads, downloads and copies many objects at once. The log gets the size and the time of each transfer.
+"""Uploads, downloads, copies and deletes many objects at once. The log gets the size and the time of each transfer.
 
 A transfer holds at most ``PARALLEL_REQUESTS`` pieces in memory, and each is smaller than ``_LARGE_FILE_BYTES``.
 The client may copy each piece once.
@@ -14,7 +14,8 @@ from functools import partial
 from pathlib import Path
 from time import monotonic
 
-from rdzv_launcher.worker.buckets.objects import PARALLEL_REQUESTS, PART_BYTES, BucketPath
+from rdzv_launcher.worker.buckets.clients.limits import PARALLEL_REQUESTS, PART_BYTES
+from rdzv_launcher.worker.buckets.objects import BucketPath
 
 logger = logging.getLogger("rdzv_core.worker")
 
@@ -117,6 +118,17 @@ def copy(stages: Iterable[list[BucketPath]], source: BucketPath, target: BucketP
     for objects in stages:
         transfer.run(partial(copy_object, path) for path in objects)
     transfer.log_end()
+
+
+def delete(objects: list[BucketPath], place: BucketPath) -> None:
+    """Delete listed objects, each with its own request. Only a long deletion is logged, with its ``place``."""
+    transfer = _Transfer("Deletion", f"in {place}", count_bytes(objects))
+
+    def delete_object(path: BucketPath) -> None:
+        path.unlink()
+        transfer.count_bytes(count_bytes([path]))
+
+    transfer.run(partial(delete_object, path) for path in objects)
 
 
 def count_bytes(objects: Iterable[BucketPath]) -> int:
