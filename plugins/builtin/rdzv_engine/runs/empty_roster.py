@@ -32,7 +32,7 @@ LONGEST_GAP = 4.0
 """Seconds between two answers that still count as unbroken contact. With the usual TTL, a record outlasts that gap."""
 
 UPTIME_PRECISION = 1.0
-"""Redis reports its uptime in whole seconds."""
+"""Seconds. A server may report its uptime as a whole number."""
 
 CHECK_INTERVAL = 0.25
 """Seconds between two checks whether a node is back."""
