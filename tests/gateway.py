@@ -102,11 +102,12 @@ class Gateway(HttpServer):
 def describe_kind(request: Exchange) -> str:
     """Return the method, the object's last name and the keys of the query, such as ``PUT weights partNumber uploadId``.
 
-    Each number in the name becomes ``N``.
+    Each number in the name becomes ``N``. Cloud Storage's ``uploadType`` keeps its value.
     """
     url = urlsplit(request.path)
     name = unquote(url.path).rpartition("/")[2]
     name = re.sub(r"^bucket-\w+", "bucket", name)
     name = re.sub(r"\d+", "N", name)
-    keys = sorted(key for key, _ in parse_qsl(url.query, keep_blank_values=True))
+    query = dict(parse_qsl(url.query, keep_blank_values=True))
+    keys = sorted(f"{key}={query[key]}" if key == "uploadType" else key for key in query)
     return " ".join([request.command, name, *keys])

@@ -34,7 +34,7 @@ KINDS = {
         "end of parts": "POST weights uploadId",
         "claim": "PUT _trains.*",
     },
-    "gs": {"part": "POST o .*upload_id", "end of parts": "POST o .*upload_id", "claim": "POST o uploadType"},
+    "gs": {"part": "POST o .*upload_id", "end of parts": "POST o .*upload_id", "claim": "POST o .*=multipart"},
     "az": {"part": "PUT weights blockid comp", "end of parts": "PUT weights comp", "claim": "PUT _trains.*"},
 }[CLOUD]
 
@@ -112,15 +112,18 @@ def save_and_resume(bucket, weights):
 @pytest.mark.before_release
 @pytest.mark.parametrize("fault", [Gateway.stall_before_body, Gateway.stall_before_answer, Gateway.lose_answer])
 def test_a_job_finishes_whichever_kind_of_request_is_disturbed(bucket, gateway, short_limits, weights, fault, subtests):
-    save_and_resume(bucket, weights)
-    kinds = sorted(set(gateway.kinds))
-    assert {kind.split()[0] for kind in kinds} >= {"GET", "DELETE"}
-    assert all(any(re.fullmatch(pattern, kind) for kind in kinds) for pattern in KINDS.values())
+    weights_by_kind = {}
+    for each in (weights, b"small"):  # the small ones come last, because they are quicker for a kind that both have
+        gateway.kinds.clear()
+        save_and_resume(bucket, each)
+        weights_by_kind |= dict.fromkeys(gateway.kinds, each)
+    assert {kind.split()[0] for kind in weights_by_kind} >= {"GET", "DELETE"}
+    assert all(any(re.fullmatch(pattern, kind) for kind in weights_by_kind) for pattern in KINDS.values())
 
-    for kind in kinds:
+    for kind in sorted(weights_by_kind):
         with subtests.test(kind):
             gateway.disturb_once(re.escape(kind), fault)
-            save_and_resume(bucket, weights)
+            save_and_resume(bucket, weights_by_kind[kind])
             assert gateway.fault_count == 1
 
 
