@@ -102,6 +102,7 @@ def saved_elsewhere() -> SavedWork:
         pytest.param("| a:0 10 . a:10", "a:0", id="a second fit has begun"),
         pytest.param("| out/2027-01-09/10-46-59/a:0 10", "out/2027-01-09/10-47-03/a:0", id="Hydra's folder"),
         pytest.param("| run-20270109_2359:0 10", "run-20270110_0001:0", id="a time in the name"),
+        pytest.param("| run-1799491619:0 10", "run-1799491680:0", id="seconds since 1970 in the name"),
     ],
 )
 def test_a_restart_without_any_save_of_its_job_is_refused(launcher: Launcher, before: str, restart: str):

@@ -7,7 +7,6 @@ a spare. A new job knows nothing, so it may begin at any step.
 from __future__ import annotations
 
 import os
-import re
 import socket
 import time
 import zlib
@@ -18,10 +17,9 @@ from rdzv_core.api import SavedWork
 from rdzv_launcher.worker.buckets.objects import BucketPath
 from rdzv_launcher.worker.refusal import TrainingRefused
 from rdzv_launcher.worker.saves_memory import SavesMemory, find_saves
+from rdzv_launcher.worker.time_stamps import TIME_STAMP
 
 _POLL_SECONDS = 0.005
-_TIME_STAMP = re.compile(r"(?<!\d)20\d\d\D?[01]\d\D?[0-3]\d\D?[0-2]\d\D?[0-5]\d(\D?[0-5]\d)?(?!\d)")
-"""A date with a time of day, as in ``2027-01-09/10-46-59`` or ``20270109_1046``."""
 
 _trainings: dict[str, tuple[SavesMemory, int]] = {}
 """The memory and the checksum for each folder in which this process has begun a training, by absolute and real path."""
@@ -169,7 +167,7 @@ def _list_names(folder: Path | BucketPath) -> tuple[str, str]:
 def _find_pattern(folder: Path | BucketPath, launchers_directory: str) -> str:
     """Return what stays of a folder's name in another start, even at another time or in another working directory."""
     name = folder.url if isinstance(folder, BucketPath) else os.path.relpath(folder, launchers_directory or os.sep)
-    return _TIME_STAMP.sub("<time>", name)
+    return TIME_STAMP.sub("<time>", name)
 
 
 def _await_earlier(memory: SavesMemory) -> SavedWork | None:
