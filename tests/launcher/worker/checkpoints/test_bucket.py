@@ -436,6 +436,7 @@ def test_an_upload_a_download_and_a_start_outlast_an_outage(bucket, linked):
     assert (find_latest(f"{bucket.url}-2") / "weights").read_bytes() == weights
 
 
+@only_on("s3", "gs")  # Azurite needs many minutes for so many objects
 @pytest.mark.before_release
 def test_a_job_resumes_and_cleans_up_among_10000_objects(bucket):
     own = [f"sample-{number}" for number in range(10_000)]  # these sort before the checkpoints

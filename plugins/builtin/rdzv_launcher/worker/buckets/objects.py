@@ -35,7 +35,7 @@ class _Cloud(NamedTuple):
 
 _S3 = _Cloud("s3", "s3fs", "2025.3")
 _GOOGLE = _Cloud("google", "gcsfs", "2025.3")
-_AZURE = _Cloud("azure", "adlfs", "2025.8")
+_AZURE = _Cloud("azure", "adlfs", "2026.8")
 _CLOUD_BY_SCHEME = {"s3": _S3, "gs": _GOOGLE, "gcs": _GOOGLE, "az": _AZURE, "abfs": _AZURE, "abfss": _AZURE}
 """These stores show a whole object or none, and list it at once."""
 
