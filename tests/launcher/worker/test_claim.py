@@ -241,6 +241,18 @@ def test_an_exception_at_a_prompt_ends_the_claim_until_the_training_goes_on(star
 
 
 @pytest.mark.slow
+def test_an_interrupted_notebook_does_not_go_on_behind_the_job_that_has_followed_it(start, folder):
+    notebook = start("notebook")
+    notebook.do("train")
+    notebook.do("interrupt")
+    job = start("job")
+    assert [job.do(command) for command in ("train", "train", "finish")] == ["trained", "trained", "None"]
+
+    assert notebook.do("train").startswith("refused: Another job has saved step 3")
+    assert (find_latest(folder) / "model").read_text() == "job"
+
+
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("saves_meanwhile", "restarts", "answer", "warns"),
     [(True, "3", "failed", False), (True, "0", "trained", True), (False, "3", "trained", False)],

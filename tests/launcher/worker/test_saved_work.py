@@ -17,12 +17,15 @@ import pytest
 
 from rdzv_core.api import SavedWork
 from rdzv_launcher.sampling.saves import KnownSaves
-from rdzv_launcher.worker import saved_work
+from rdzv_launcher.worker import saved_work, time_stamps
 from rdzv_launcher.worker.checkpoints.loop import Checkpoints
 from rdzv_launcher.worker.refusal import TrainingRefused
 from rdzv_launcher.worker.saves_memory import LauncherSaves
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="needs /proc")
+
+NOW = 1_799_491_619
+"""2027-01-09 10:46:59 UTC. The times in the names of folders are compared with it."""
 
 
 class Launcher:
@@ -75,6 +78,7 @@ def launcher(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Iterator[Launch
     monkeypatch.setenv("TORCHELASTIC_RUN_ID", "job")
     monkeypatch.setenv("RANK", "0")
     monkeypatch.setattr(saved_work, "_trainings", {})
+    monkeypatch.setattr(saved_work, "hide_start_time", lambda text, _: time_stamps.hide_start_time(text, NOW))
     launcher = Launcher()
     yield launcher
     launcher.close()
@@ -131,6 +135,8 @@ def test_a_restart_without_any_save_of_its_job_is_refused(launcher: Launcher, be
         pytest.param("| 20270109-104659:0 10 . | 20270109-104703:0", 0, id="each trial of a sweep has its time"),
         pytest.param("| 20270109-104659:0 10 | 20270109-104703:10", 10, id="it resumes from the last start's folder"),
         pytest.param("| data-2027-01-08:0 10 | data-2027-01-09:0", 0, id="each day's data has a training"),
+        pytest.param("| 2026-03-01_00-00-00:0 10 | 2026-03-02_00-00-00:0", 0, id="the times are those of its data"),
+        pytest.param("| seed-1700000001:0 10 | seed-1700000002:0", 0, id="a number only looks like a time"),
         pytest.param("| fold-1/a:0 10 | fold-2/a:0", 0, id="the script changes into a directory for each fold"),
     ],
 )
@@ -208,7 +214,7 @@ def test_only_the_next_trial_in_an_emptied_folder_ends_a_dropped_trial(launcher:
 
 def test_a_training_at_step_0_waits_until_the_history_is_read(launcher: Launcher, monkeypatch):
     monkeypatch.setattr("rdzv_launcher.sampling.saves.RECALL_SECONDS", 600.0)
-    clock = SimpleNamespace(monotonic=time.monotonic, sleep=lambda _: launcher.answer(saved_elsewhere()))
+    clock = SimpleNamespace(**vars(time) | {"sleep": lambda _: launcher.answer(saved_elsewhere())})
     monkeypatch.setattr(saved_work, "time", clock)
     launcher.begin_round(is_answered=False)
 

@@ -154,7 +154,7 @@ def require_newest(place: object, *, loaded_step: int, newest_step: int | None) 
 
     text = f"Another job has saved step {newest_step} in {place}, since this job has loaded step {loaded_step}."
     if os.environ.get("TORCHELASTIC_MAX_RESTARTS", "0") != "0":
-        raise RuntimeError(f"{text} A restart resumes from that save.")  # no refusal, which would end the job
+        raise RuntimeError(f"{text} It must start again to load that save.")  # no refusal, which would end the job
     logger.warning("%s This job has no restarts, so it goes on without that save.", text)
 
 

@@ -17,7 +17,7 @@ from rdzv_core.api import SavedWork
 from rdzv_launcher.worker.buckets.objects import BucketPath
 from rdzv_launcher.worker.refusal import TrainingRefused
 from rdzv_launcher.worker.saves_memory import SavesMemory, find_saves
-from rdzv_launcher.worker.time_stamps import TIME_STAMP
+from rdzv_launcher.worker.time_stamps import hide_start_time
 
 _POLL_SECONDS = 0.005
 
@@ -167,7 +167,7 @@ def _list_names(folder: Path | BucketPath) -> tuple[str, str]:
 def _find_pattern(folder: Path | BucketPath, launchers_directory: str) -> str:
     """Return what stays of a folder's name in another start, even at another time or in another working directory."""
     name = folder.url if isinstance(folder, BucketPath) else os.path.relpath(folder, launchers_directory or os.sep)
-    return TIME_STAMP.sub("<time>", name)
+    return hide_start_time(name, time.time())
 
 
 def _await_earlier(memory: SavesMemory) -> SavedWork | None:
