@@ -110,6 +110,9 @@ class Job(Configuration):
 
         if job.loader == "stream" and job.val_interval == 0.5:  # it has no length
             job = replace(job, val_interval=3)
+        if job.loader == "stream" and job.manual and job.max_steps == 12:
+            # Two optimizers may reach that step before the first validation. Lightning's EarlyStopping then raises.
+            job = replace(job, patience=None)
         if job.val_epochs is None and isinstance(job.val_interval, float):  # Lightning wants a number of batches
             job = replace(job, val_interval=4)
         if job.val_epochs == 2 and job.schedule == "plateau by step":
