@@ -10,7 +10,7 @@ import pytest
 from rdzv_core.api import SavedWork
 from rdzv_core.events import RoundCompleted, RoundDecided
 from rdzv_engine.history.entries import JobStopped, decode_event, encode_event
-from rdzv_engine.history.saves import add_saved_work, find_last_save, find_witnessed_work
+from rdzv_engine.history.saves import add_saved_work, find_last_save, find_witnessed_work, find_work_of_lost_job
 
 ABOUT = {"run_id": "job", "backend": "memory"}
 WORK = SavedWork(
@@ -57,6 +57,21 @@ def test_an_entry_of_0_1_26_opens_and_has_no_save():
 )
 def test_a_spare_trusts_only_what_its_own_job_has_written_since_it_came(at_arrival, later, step):
     work = find_witnessed_work([*at_arrival, *later], at_arrival, range(1, 3))
+    assert getattr(work, "step", None) == step
+
+
+@pytest.mark.parametrize(
+    ("at_arrival", "later", "step"),
+    [
+        pytest.param([], [saved(10), saved(20, 3), decided(1)], 20, id="the member has died beside the spare"),
+        pytest.param([saved(10)], [decided(1)], None, id="the job was killed before the new one came"),
+        pytest.param([], [saved(10), replace(saved(10), interrupted=True)], None, id="the user has pressed Ctrl-C"),
+        pytest.param([], [replace(saved(10), leave_kind="preempted")], None, id="the user has cancelled the job"),
+        pytest.param([], [saved(10), decided(1), saved(None, 1, "b")], 10, id="the new job has written too"),
+    ],
+)
+def test_a_spare_that_begins_a_new_job_knows_only_of_a_job_that_was_lost_beside_it(at_arrival, later, step):
+    work = find_work_of_lost_job([*at_arrival, *later], at_arrival)
     assert getattr(work, "step", None) == step
 
 

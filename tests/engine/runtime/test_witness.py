@@ -66,6 +66,17 @@ def test_a_failing_history_gives_the_answer_none(backend: MemoryBackend, error: 
     assert recall(witness).get(timeout=SOON) is None
 
 
+@pytest.mark.parametrize(("rounds", "work"), [(range(1, 1), WORK), (range(2, 2), None)], ids=["a new job", "no gap"])
+def test_without_earlier_rounds_only_a_new_job_asks_for_the_job_before(backend: MemoryBackend, rounds, work):
+    witness = arrived(backend)
+    backend.history = lambda: (ENTRY,)
+    answers = Queue()
+
+    witness.recall(rounds, answers.put)
+
+    assert answers.get(timeout=SOON) == work
+
+
 def test_recall_returns_while_the_history_hangs(backend: MemoryBackend):
     witness = arrived(backend)
     may_answer = threading.Event()

@@ -65,6 +65,19 @@ def find_witnessed_work(stored: Iterable[Event], at_arrival: Collection[Event], 
     return last
 
 
+def find_work_of_lost_job(stored: Iterable[Event], at_arrival: Collection[Event]) -> SavedWork | None:
+    """For a former spare that begins a new job: return what the members that it has outlived have saved.
+
+    A spare begins a new job if its working directory differs from theirs. If they have left in good order instead, the
+    user may have ended their job, and removed its checkpoints on purpose.
+    """
+    stops = [event for event in stored if isinstance(event, JobStopped) and event not in at_arrival]
+    with_saves = [stop for stop in stops if _has_saves(stop)]  # the new job may have written a stop already
+    if not with_saves or with_saves[-1].leave_kind or with_saves[-1].interrupted:
+        return None
+    return _read_saved_work(with_saves[-1])
+
+
 def _read_saved_work(stop: JobStopped) -> SavedWork | None:
     if stop.saved_step is None or not _has_saves(stop):
         return None

@@ -13,7 +13,7 @@ from rdzv_core.api import SavedWork
 from rdzv_core.backend import CoordinationBackend
 from rdzv_core.events import Event
 from rdzv_engine.history.entries import JobStopped, decode_event
-from rdzv_engine.history.saves import find_witnessed_work
+from rdzv_engine.history.saves import find_witnessed_work, find_work_of_lost_job
 
 logger = logging.getLogger("rdzv_core.dynamic")
 
@@ -44,15 +44,21 @@ class Witness:
     def recall(self, rounds: range, answer: Callable[[SavedWork | None], None]) -> None:
         """Call ``answer`` with what the job has saved in these rounds, or with None if that is unknown.
 
+        Before round 1, those are the rounds of the job that this node has waited for.
         If the history must be read for that, another thread calls it later.
         """
         at_arrival = self._stops_at_arrival
-        if at_arrival is None or not rounds:
+        begins_new_job = rounds.stop == 1
+        if at_arrival is None or not (rounds or begins_new_job):
             answer(None)
             return
 
         def read_and_answer() -> None:
-            answer(find_witnessed_work(self._read() or (), at_arrival, rounds))
+            stored = self._read() or ()
+            if begins_new_job:
+                answer(find_work_of_lost_job(stored, at_arrival))
+            else:
+                answer(find_witnessed_work(stored, at_arrival, rounds))
 
         if not _start_thread(read_and_answer):
             answer(None)
