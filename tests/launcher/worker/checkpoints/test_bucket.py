@@ -135,7 +135,9 @@ def test_a_folder_that_is_copied_to_a_bucket_resumes_and_the_reverse(bucket, tmp
     job = Job(bucket.url, keep=1)
     assert job.step == 10
     finish(job.train(20))
-    assert not [path for path in bucket.list_objects() if path.startswith(name)]
+    can_name_marker = bucket.files.split_path("bucket/folder/")[1] == "folder/"  # s3fs 2025.3 drops the slash
+    left = [path for path in bucket.list_objects() if path.startswith(name)]
+    assert left == ([] if can_name_marker else [f"{name}/", f"{name}/ranks-done/"])
 
     bucket.files.get(f"{bucket.url}/", str(tmp_path / "second"), recursive=True)
     assert Job(tmp_path / "second").step == 20
