@@ -68,8 +68,8 @@ def find_witnessed_work(stored: Iterable[Event], at_arrival: Collection[Event], 
 def find_work_of_lost_job(stored: Iterable[Event], at_arrival: Collection[Event]) -> SavedWork | None:
     """For a former spare that begins a new job: return what the members that it has outlived have saved.
 
-    A spare begins a new job if its working directory differs from theirs. If they have left in good order instead, the
-    user may have ended their job, and removed its checkpoints on purpose.
+    A spare may begin a new job if its working directory differs from theirs. Return None if they have left in good
+    order, because the user may have ended their job, and removed its checkpoints on purpose.
     """
     stops = [event for event in stored if isinstance(event, JobStopped) and event not in at_arrival]
     with_saves = [stop for stop in stops if _has_saves(stop)]  # the new job may have written a stop already
