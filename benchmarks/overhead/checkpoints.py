@@ -25,7 +25,7 @@ import torch.distributed as dist
 
 from rdzv_core import worker
 from rdzv_core.worker.checkpoints import Checkpoints
-from rdzv_launcher.worker.checkpoints import deleting, layout
+from rdzv_training.checkpoints import deleting, layout
 
 RECIPE = "recipe of 0.1.22"
 NEVER = 10**9

@@ -21,7 +21,8 @@ import time
 import torch
 import torch.distributed as dist
 
-from rdzv_launcher.worker.resumes.generators import Exchange, read_generators
+from rdzv_training.state.generators import read_generators
+from rdzv_training.trainers.exchange import Exchange
 
 CPU = torch.device("cpu")
 SERVER = """

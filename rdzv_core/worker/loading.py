@@ -1,3 +1,3 @@
 """Private. A checkpoint of 0.1.11 or earlier may hold a pickled callback, which names this module."""
 
-from rdzv_launcher.worker.loading import Loading as Loading
+from rdzv_training.trainers.loading import Loading as Loading

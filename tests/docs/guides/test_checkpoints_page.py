@@ -10,7 +10,7 @@ import sys
 import pytest
 
 from tests.docs.guides.reader import ROOT, blocks
-from tests.launcher.worker.io_errors import failing_with_io_error
+from tests.training.folders.io_errors import failing_with_io_error
 
 PAGE = "docs/checkpoints.md"
 

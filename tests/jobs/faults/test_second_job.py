@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from rdzv_launcher.worker import claim
+from rdzv_training.folders import claim
 from tests.jobs.launcher import CONF
 
 pytestmark = [pytest.mark.needs_torch, pytest.mark.timeout(400)]

@@ -1,4 +1,4 @@
-"""One node trains, and a spare takes over. ``tests/launcher/worker/test_saved_work.py`` has the rule itself."""
+"""One node trains, and a spare takes over. ``tests/training/checkpoints/test_saved_work.py`` has the rule itself."""
 
 from __future__ import annotations
 

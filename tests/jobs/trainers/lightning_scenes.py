@@ -23,7 +23,7 @@ from torch.utils import data
 from torchdata.stateful_dataloader import StatefulDataLoader
 
 from rdzv_core.worker.lightning import AtomicCheckpoints, RendezvousCallback, latest_checkpoint
-from rdzv_launcher.worker.resumes.lightning import private
+from rdzv_training.lightning.resume import private
 from tests.jobs.trainers.exact.tensors import digest, seeded
 from tests.jobs.trainers.speed import silence_trainers, speed_up
 

@@ -27,8 +27,8 @@ import torch.distributed as dist
 import transformers
 
 from rdzv_core.worker.huggingface import AtomicCheckpoints, RendezvousCallback, latest_checkpoint
-from rdzv_launcher.worker import training
-from rdzv_launcher.worker.resumes.huggingface import internals
+from rdzv_training.huggingface.resume import internals
+from rdzv_training.trainers import training
 from tests.jobs.trainers.exact.adapters import add_adapter
 from tests.jobs.trainers.exact.tensors import digest_training
 

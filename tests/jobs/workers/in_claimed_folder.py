@@ -8,7 +8,7 @@ from progress import Progress
 
 from rdzv_core import worker
 from rdzv_core.worker.checkpoints import Checkpoints
-from rdzv_launcher.worker import claim
+from rdzv_training.folders import claim
 
 worker.progress(pause=120)  # the import may take longer than the test's timeouts
 

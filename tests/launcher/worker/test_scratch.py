@@ -6,8 +6,8 @@ import tempfile
 
 import pytest
 
-from rdzv_launcher.worker.buckets import scratch
-from rdzv_launcher.worker.buckets.scratch import Scratch
+from rdzv_launcher.worker import scratch
+from rdzv_launcher.worker.scratch import Scratch
 
 
 @pytest.fixture(autouse=True)

@@ -1,4 +1,4 @@
-"""Carries what a job has saved from round to round; see :mod:`rdzv_launcher.worker.saved_work`."""
+"""Carries what a job has saved from round to round; see :mod:`rdzv_training.checkpoints.saved_work`."""
 
 from __future__ import annotations
 

@@ -27,7 +27,7 @@ They identify gcsfuse on GKE, where the table of mounts has the name of the buck
 class Mount:
     """A mounted file system.
 
-    It is found by its path, in ``/proc/self/mounts``. Checkpoints have their own ``rdzv_launcher.worker.mounts.Mount``.
+    It is found by its path, in ``/proc/self/mounts``. Checkpoints have their own, in ``rdzv_training.folders.mounts``.
     """
 
     kind: str = "unknown"

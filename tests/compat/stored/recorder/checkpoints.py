@@ -57,7 +57,7 @@ def record_checkpoints(version: str, release: Release, logs: Path) -> bytes:
                     script,
                     [str(home / "notices")],
                     logs / "notices.log",
-                    PYTHONPATH=str(ROOT / "tests/launcher/worker"),
+                    PYTHONPATH=str(ROOT / "tests/training/trainers"),
                 )
 
         folders = sorted(path.name for path in home.iterdir() if path.is_dir())

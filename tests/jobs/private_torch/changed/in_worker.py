@@ -5,8 +5,9 @@ import sys
 from contextlib import closing
 from importlib import import_module
 
-from rdzv_launcher.worker import collectives, loader_processes, loading
+from rdzv_launcher.worker import collectives, loader_processes
 from rdzv_launcher.worker.board import LauncherBoard, Sigterm
+from rdzv_training.trainers import loading
 
 
 # torch's own methods are native or need a GPU, so these take their place.

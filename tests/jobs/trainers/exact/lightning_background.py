@@ -8,7 +8,7 @@ from functools import partial
 
 from lightning.pytorch.plugins.io import async_plugin
 
-from rdzv_launcher.worker.trainer_checkpoints.lightning.latest import find_complete, pattern_of, step_of
+from rdzv_training.lightning.files.latest import find_complete, pattern_of, step_of
 from tests.jobs.trainers.exact.snapshots import FOLDER
 
 

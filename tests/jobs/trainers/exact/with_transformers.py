@@ -17,7 +17,7 @@ import transformers
 from transformers.trainer_pt_utils import LengthGroupedSampler
 
 from rdzv_core.worker.huggingface import AtomicCheckpoints, RendezvousCallback, latest_checkpoint
-from rdzv_launcher.worker.resuming import is_before
+from rdzv_training.trainers.resuming import is_before
 from tests.jobs.trainers.exact.adapters import BESIDE, add_adapter
 from tests.jobs.trainers.exact.architectures import INSTALLED, PLAIN, Samples, build_model
 from tests.jobs.trainers.exact.configurations import BATCH_SIZE, EPOCHS, Configuration, one_of

@@ -1,0 +1,15 @@
+"""Checkpoints for a plain training loop. Programs import them from :mod:`rdzv_core.worker.checkpoints`.
+
+Begin with ``loop``. ``docs/internals/checkpoints.md`` has the stored format, and says why each step is safe.
+
+- ``loop`` is the class that a script calls. It decides when to save, and leads all ranks through a save.
+- ``checks`` rejects wrong arguments, and ``background`` is the class's thread.
+- ``ranks`` lets the ranks agree.
+- ``keeper`` is rank 0's work: it finds the newest checkpoint, starts the next, and cleans up.
+- ``storage`` says what ``folder`` and ``bucket`` both do.
+- ``deleting`` decides what is obsolete, and deletes it.
+- ``syncing`` moves files from a cache to the disk.
+- ``layout`` knows the names in the folder, and whether a checkpoint is complete.
+- With a URL, ``dcp_readers`` fetches a rank's share, and ``local_files`` refuses a model that would stay on one host.
+- ``saved_work`` refuses a restart that finds none of its job's saves. The trainers' callbacks use it too.
+"""
