@@ -1,4 +1,4 @@
-"""The claims of jobs at a URL. ``worker/claim.py`` has the rule by which a new job judges them.
+"""The claims of jobs at a URL. ``folders/claim.py`` has the rule by which a new job judges them.
 
 A bucket has no locks. So a claim is an object that a thread keeps rewriting, and its content is its *beat*. An empty
 claim has ended, because a bucket may forbid deletions.
