@@ -3,7 +3,6 @@
 import argparse
 import tempfile
 import time
-from contextlib import suppress
 
 import torch
 import torch.distributed as dist
@@ -33,9 +32,6 @@ checkpoints = Checkpoints(f"{arguments.checkpoint}.d", save, every=10)
 done, weights = 0, torch.zeros(8)
 if checkpoints.latest:
     done, weights = torch.load(checkpoints.latest / "checkpoint.pt")
-else:
-    with suppress(FileNotFoundError):  # up to 0.1.22, this example saved one file
-        done, weights = torch.load(arguments.checkpoint)
 
 weights.requires_grad_()
 print(f"rank {rank} of {world} starts after step {done}", flush=True)

@@ -90,8 +90,13 @@ def run_program(forks: ForkServer, script: Path, arguments: Sequence[str], log: 
 
 def run_example(forks: ForkServer, checkout: Path, example: str, steps: int, folder: Path) -> str:
     """Train with one worker in this folder, and return the log. The script and the log are beside the folder."""
+    return run_edited_example(forks, (checkout / "examples" / example).read_text(), example, steps, folder)
+
+
+def run_edited_example(forks: ForkServer, source: str, example: str, steps: int, folder: Path) -> str:
+    """Like :func:`run_example`, with this source in place of the example's own."""
     script = folder.with_name(f"{folder.name}-{steps}.py")
-    script.write_text(f"import os; os.chdir({str(folder)!r})\n{(checkout / 'examples' / example).read_text()}")
+    script.write_text(f"import os; os.chdir({str(folder)!r})\n{source}")
     return run_program(forks, script, [*EXAMPLES[example], str(steps)], script.with_suffix(".log"), **lone_worker())
 
 

@@ -10,6 +10,7 @@ import pytest
 
 from rdzv_core.kit.servers import free_port
 from scripts.project_files import ask_git
+from tests.compat import old_recipes
 from tests.jobs.fork_server import ForkServer
 
 pytestmark = [pytest.mark.needs_torch, pytest.mark.timeout(300), pytest.mark.xdist_group("fsdp2_recipe")]
@@ -33,6 +34,7 @@ def set_trainable(is_trainable: bool, step: int) -> tuple[str, str]:
 
 EXTRA = insert("model.extra = torch.nn.Parameter(torch.ones(2))", BEFORE_SHARDING)
 FROZEN = insert("model[0].requires_grad_(False)", BEFORE_OPTIMIZER)
+FROZEN_EXTRA = insert("model.extra.requires_grad_(False)", BEFORE_OPTIMIZER)
 MILESTONES = ("StepLR(optimizer, step_size=25,", "MultiStepLR(optimizer, [5, 15],")
 USE_EXTRA = "lambda _, __, outputs: outputs * model.extra.mean() if step >= 15 else outputs"
 WRAPPER = "torch.distributed.algorithms._checkpoint.checkpoint_wrapper"
@@ -89,9 +91,9 @@ def weights_in(log: str) -> str:
     return log.partition("weights: [[")[2].splitlines()[0]
 
 
-def expect_an_exact_resume(forks: ForkServer, folder: Path, edits: list, ranks: int, first_source: str = "") -> None:
+def expect_an_exact_resume(forks: ForkServer, folder: Path, edits: list, ranks: int) -> None:
     calm = train(forks, folder / "calm", LAST_STEP, edits, ranks)
-    first = train(forks, folder / "resumed", FIRST_RESUME, edits, ranks, first_source)
+    first = train(forks, folder / "resumed", FIRST_RESUME, edits, ranks)
     second = train(forks, folder / "resumed", SECOND_RESUME, edits, ranks)
     third = train(forks, folder / "resumed", LAST_STEP, edits, ranks)
 
@@ -114,10 +116,22 @@ def test_an_edited_recipe_resumes_exactly(forks, tmp_path, edit, ranks):
 
 @pytest.mark.before_release
 @pytest.mark.needs_history
-@pytest.mark.parametrize("edits", [[], [EXTRA, MILESTONES, FROZEN]], ids=["unchanged", "edited"])
+@pytest.mark.parametrize("edits", [[], [EXTRA, FROZEN_EXTRA, MILESTONES, FROZEN]], ids=["unchanged", "edited"])
 def test_a_checkpoint_of_the_recipe_of_0_1_26_resumes_exactly(forks, tmp_path, edits):
     released = ask_git("show", f"{RELEASE_0_1_26}:examples/recipes/fsdp2.py")
-    expect_an_exact_resume(forks, tmp_path, edits, ranks=2, first_source=released)
+    calm = train(forks, tmp_path / "calm", LAST_STEP, edits, 2)
+    train(forks, tmp_path / "resumed", FIRST_RESUME, [edit for edit in edits if edit != FROZEN_EXTRA], 2, released)
+
+    rejected = train(forks, tmp_path / "resumed", LAST_STEP, edits, 2)
+    assert "Missing key in checkpoint state_dict" in rejected
+
+    old_recipes.rename_old_folder(tmp_path / "resumed")
+    source = old_recipes.with_listing("recipes/fsdp2.py")
+    train(forks, tmp_path / "resumed", SECOND_RESUME, edits, 2, source)
+    resumed = train(forks, tmp_path / "resumed", LAST_STEP, edits, 2, source)
+
+    assert f"Resuming after step {SECOND_RESUME}" in resumed, resumed
+    assert weights_in(resumed) == weights_in(calm)
 
 
 @pytest.mark.slow
