@@ -68,7 +68,7 @@ class Comparison:
 
         # The world size is compared with the last round only if the number of nodes is fixed. With a range of nodes,
         # the script expects it to change. The engine keeps out a node whose number of workers no member has, but the
-        # size can still change if the members differ from each other, or if one is of 0.1.26.
+        # size can still change if the members differ from each other.
         settings = self._handler.settings
         if settings.min_nodes == settings.max_nodes:
             current[WORLD_SIZE] = {str(world): ""}  # this value belongs to the whole job, so it has no host

@@ -61,7 +61,7 @@ def test_new_round_number_exceeds_every_round_seen_so_far(scene):
         assert decision.register.round == 1 + max(seen)
 
         mark = "loss" if group_nodes(view, overstayed=False).lost_count else ""
-        assert decision.register.round_id == FRESH.round_id + mark + "stop"
+        assert decision.register.round_id == FRESH.round_id + mark
         assert (
             decision.register.rank_0_address,
             decision.register.must_restart,

@@ -158,7 +158,7 @@ def test_members_have_more_time_to_come_back_if_several_connections_end(rank_0, 
     def end_connection(name: bytes) -> None:
         with socket.create_connection(("127.0.0.1", rank_0.peers.listen("127.0.0.1")), timeout=30) as connection:
             connection.sendall(name + b"\n")
-            assert connection.recv(100) == b"rank 0  \n"
+            assert connection.recv(100) == b"rank 0\n"
 
     end_connection(b"alone")
     rank_0.reports("alone")
@@ -179,7 +179,7 @@ def test_a_member_that_connects_again_in_time_has_not_died(rank_0, monkeypatch):
     def connect() -> socket.socket:
         connection = socket.create_connection(address, timeout=30)
         connection.sendall(b"a\n")
-        assert connection.recv(100) == b"rank 0  \n"
+        assert connection.recv(100) == b"rank 0\n"
         rank_0.meets("a")
         return connection
 
@@ -231,7 +231,7 @@ def test_the_end_of_an_old_connection_is_no_death_if_there_is_a_new_one(rank_0):
             before = rank_0.peers._connection_by_id.get(name)
             connection = stack.enter_context(socket.create_connection(address, timeout=10))
             connection.sendall(f"{name}\n".encode())
-            assert connection.recv(100) == b"rank 0  \n"
+            assert connection.recv(100) == b"rank 0\n"
             eventually(f"{name} is connected", lambda: rank_0.peers._connection_by_id.get(name) not in (None, before))
             return connection, rank_0.peers._connection_by_id[name]
 
@@ -456,7 +456,7 @@ def test_a_member_that_takes_hints_is_not_asked_before_it_can_have_noticed_a_res
 def test_rank_0_listens_at_each_address_that_it_has_published(rank_0):
     for address in ("127.0.0.1", "127.0.0.2"):
         with socket.create_connection((address, rank_0.peers.listen(address)), timeout=30) as connection:
-            assert connection.recv(100) == b"rank 0  \n"
+            assert connection.recv(100) == b"rank 0\n"
 
 
 def test_rank_0_accepts_no_peers_if_the_open_file_limit_is_too_low(rank_0, monkeypatch, caplog):

@@ -12,7 +12,7 @@ pytestmark = pytest.mark.needs_torch
 # What the other worker adds to which key, in a job of two workers.
 COUNTS = {
     "no callback": {},
-    "0.1.26": {"/0.1.16": 1, "/0.1.17": 1, "/0.1.18": 1, "/shares": 3, "": 3},
+    "0.1.27": {"/0.1.17": 1, "/0.1.18": 1, "/0.1.27": 1, "/0.1.27/ranks of 2": 1},
     "after a round of three": {"/0.1.17": 4, "/0.1.18": 4, "/0.1.27": 4},
 }
 
@@ -48,27 +48,27 @@ def begin_second_step(store, workers: int):
     return loop
 
 
-@pytest.mark.parametrize(("other", "all_reduces"), [("0.1.26", 1), ("no callback", 0), ("after a round of three", 0)])
+@pytest.mark.parametrize(("other", "all_reduces"), [("0.1.27", 1), ("no callback", 0), ("after a round of three", 0)])
 def test_a_step_begins_with_an_all_reduce_only_if_all_workers_have_the_callback(all_reduce, other, all_reduces):
     begin_second_step_beside(other)
     assert all_reduce.call_count == all_reduces
 
 
 @pytest.mark.parametrize("other", COUNTS)
-def test_notice_check_all_reduces_two_numbers_as_0_1_26_does(all_reduce, other):
+def test_notice_check_all_reduces_two_numbers_as_0_1_27_does(all_reduce, other):
     loop = begin_second_step_beside(other)
     with mock.patch("rdzv_training.trainers.training._has_peers", return_value=True):
         loop.check(2, "cpu")
     assert len(all_reduce.call_args.args[0]) == 2
 
 
-def test_the_counts_that_0_1_26_reads_are_written_in_the_order_that_it_expects(all_reduce):
+def test_the_counts_that_0_1_27_compares_are_both_written(all_reduce):
     import torch
 
     store = mock.Mock(wraps=torch.distributed.HashStore())
     begin_second_step(store, workers=2)
     counted = [call.args[0] for call in store.add.call_args_list if call.args[1]]
-    assert counted[:2] == ["rdzv/callbacks/0/0.1.17", "rdzv/callbacks/0/0.1.18"]
+    assert counted[:2] == ["rdzv/callbacks/0/0.1.17", "rdzv/callbacks/0/0.1.27"]
 
 
 def test_shrunk_job_with_a_callback_on_one_rank_makes_no_all_reduce(all_reduce):

@@ -133,7 +133,7 @@ def test_the_first_step_of_an_epoch_is_timed(results):
 
 
 @pytest.mark.needs_history
-def test_job_with_callbacks_of_0_1_26_makes_no_repairs_and_does_not_hang(tmp_path):
+def test_job_with_callbacks_of_the_last_release_saves_together_and_does_not_hang(tmp_path):
     mixes = (["0.1.27", "today"], ["today", "0.1.27"])
     scenes = [("lightning", [5, 5], 7, {**VALIDATES, "save_steps": 3, "releases": releases}) for releases in mixes]
     scenes += [("transformers", [3, 3], 5, {**EVALUATES, "releases": releases}) for releases in mixes]

@@ -10,12 +10,12 @@ import torch.distributed as dist
 
 from rdzv_training.trainers import starts
 
-# The folders of the two ranks, the trainer's world size, and whether rank 1 has release 0.1.26.
+# The folders of the two ranks, the trainer's world size, and whether rank 1 stays outside the check.
 SCENES = {
     "shared": (["run", "run"], 2, False),
     "own disks": (["one", "other"], 2, False),
     "a trainer for each rank": (["one", "other"], 1, False),
-    "an older rank": (["one", "other"], 2, True),
+    "an uncounted rank": (["one", "other"], 2, True),
 }
 
 
@@ -24,8 +24,8 @@ def gather_steps():
     return [0, 0]
 
 
-def start(rank, folders, world_size, is_older):
-    if is_older and rank == 1:
+def start(rank, folders, world_size, is_uncounted):
+    if is_uncounted and rank == 1:
         gather_steps()
     else:
         starts.require_same_step(gather_steps)

@@ -295,7 +295,7 @@ class Sums(Struct, kw_only=True, omit_defaults=True):
     streak: Streak = field(default_factory=Streak, name="spell")
     gap_count: Count = field(default=0, name="gaps")
     gap_seconds: Seconds = 0.0
-    """The restarts after a time without nodes. They are no ``Cause``, because 0.1.26 refuses a new one."""
+    """The restarts after a time without nodes. They are no ``Cause``, because 0.1.27 refuses a new one."""
     pause_count: Count = field(default=0, name="pauses")
     pause_seconds: Seconds = 0.0
     """The times without nodes that followed Ctrl-C. They are neither restarts nor part of the job."""

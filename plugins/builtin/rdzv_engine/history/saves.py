@@ -46,7 +46,7 @@ def find_last_save(stored: Iterable[Event], live_ids: Collection[str]) -> JobSto
         elif isinstance(event, RoundDecided) and last.node_id not in live_ids:
             last = None  # the entry of a node that has gone may be that of an earlier job
         elif isinstance(event, RoundCompleted) and event.node_id != last.node_id:
-            last = None  # rank 0 has moved, perhaps to a node of 0.1.26, which never reports a save
+            last = None  # rank 0 has moved, and its new node may never report a save
     return last
 
 

@@ -21,7 +21,7 @@ from rdzv_training.folders.mounts import PROBE, Mount, create_folder, refuse_url
 logger = logging.getLogger("rdzv_core.worker")
 
 _FIRST_RANK_REPORT = 2
-"""A rank that misses the test file reports its number plus this. A rank of release 0.1.26 reports only 1."""
+"""A rank that misses the test file reports its number plus this, as ranks of 0.1.27 do. Each other rank reports 0."""
 
 
 def as_future(result: object) -> Future[Any] | None:
@@ -118,8 +118,10 @@ def _can_list(prefix: BucketPath) -> bool:
 def _raise_if_unseen(root: Place, report: int) -> None:
     """This is no refusal, because a late mount or a spare can cure it."""
     if report:
-        example = f", such as rank {report - _FIRST_RANK_REPORT}," if report >= _FIRST_RANK_REPORT else ""
-        raise RuntimeError(f"Some ranks{example} do not see rank 0's files in {root}. All nodes must share it.")
+        rank = report - _FIRST_RANK_REPORT
+        raise RuntimeError(
+            f"Some ranks, such as rank {rank}, do not see rank 0's files in {root}. All nodes must share it."
+        )
 
 
 def _create_test_file(test_file: Path, mount: Mount) -> bool:

@@ -72,7 +72,7 @@ class Ranks:
         own = numbers if self.rank == 0 else [0] * len(numbers)
 
         # Some devices reduce integers as float32, which rounds large ones. There, send each number in small pieces.
-        # Elsewhere do not split them, because the job may have ranks of 0.1.26, which does not.
+        # Elsewhere do not split them, because the job may have ranks of 0.1.27, which does not.
         if not rounds_integers(self._device):
             return self._all_reduce_max(own)
 

@@ -38,7 +38,8 @@ def require_shared(folder: Path, trainers_world_size: int) -> None:
     if store is None or trainers_world_size == 1:
         return
 
-    # The check makes collectives. A rank outside the trainer, or one with release 0.1.26, would not take part.
+    # The check makes collectives. A rank outside the trainer would not take part. Ranks of 0.1.27 decide by the
+    # same count.
     ranks = Ranks()
     if ranks.world == trainers_world_size == store.add(_key_of_count(ranks), 0):
         require_shared_folder(folder.absolute(), ranks, Mount(folder) if ranks.rank == 0 else None)

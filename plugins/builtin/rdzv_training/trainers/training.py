@@ -46,12 +46,8 @@ _WAIT_FOR_CALLBACKS = 60.0
 """Seconds that a resumed rank waits for the callbacks of the others. All ranks have just loaded the same checkpoint."""
 _POLL_INTERVAL = 0.2
 
-_COUNTERS = ("0.1.17", "0.1.18", "0.1.27")
-"""Each key counts the callbacks of that release or a later one, and is written in this order.
-
-A callback of 0.1.26 makes the same collectives as ours only if the first two counts are equal. It raises an error if
-the second is ahead.
-"""
+_COUNTERS = ("0.1.17", "0.1.27")
+"""Both keys count the callbacks. A callback of 0.1.27 repairs resumes only if the two counts are equal."""
 
 _trainings = itertools.count()
 """Numbers the training loops of this process, so that each has its own keys in the store."""
@@ -119,7 +115,7 @@ class Training:
     do_all_have_callback = True
     """A callback that ignores notices may be on only some of the workers."""
     can_all_repair = True
-    """All workers have a callback that repairs resumes. Any other would save and stop at other steps, and so hang."""
+    """Each rank has this callback, so it may repair resumes. Another rank would save and stop at other steps."""
     _can_all_agree = False
     """The store has counted a callback on each worker, so all take part in :meth:`begin_save`."""
     _is_save_final = False
@@ -188,7 +184,7 @@ class Training:
             count_rank(store, self._ranks_key, dist.get_rank())
 
     def count_callbacks(self) -> None:
-        """Learn whether all workers have this callback, and whether one is of 0.1.26, which repairs no resumes.
+        """Learn whether all workers have this callback.
 
         A collective must have followed :meth:`prepare`, so that all are counted.
         """
@@ -196,13 +192,12 @@ class Training:
         if store is None:
             return
 
-        repairing_callbacks = store.add(f"{self._key}/0.1.27", 0)  # adding 0 reads a count
-        callbacks = store.add(f"{self._key}/0.1.17", 0)
-        has_each_rank = store.add(self._ranks_key, 0) == _count_workers()
-
+        callbacks = store.add(f"{self._key}/0.1.17", 0)  # adding 0 reads a count
         self.do_all_have_callback = callbacks == _count_workers()
         self._can_all_agree = self.do_all_have_callback
-        self.can_all_repair = has_each_rank and repairing_callbacks == callbacks
+
+        # The count of callbacks is too high if torch's store has outlasted a restart. This one counts each rank once.
+        self.can_all_repair = store.add(self._ranks_key, 0) == _count_workers()
 
     def agree_on_repairs(self, step: int) -> bool:
         """Return :attr:`can_all_repair` at a resume where no collective has followed :meth:`prepare`.

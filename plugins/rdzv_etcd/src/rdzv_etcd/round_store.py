@@ -1,7 +1,7 @@
 """The ``EtcdStore`` of one round of the deprecated backend.
 
 All members must use the same store, so they count themselves in etcd. If a member is missing from the count, all stay
-with rank 0's TCPStore. A node of 0.1.26 waits for this count.
+with rank 0's TCPStore.
 """
 
 from __future__ import annotations

@@ -181,7 +181,7 @@ def _prepare_first_save(args: Any, state: Any, choice: Choice, loader: Any) -> N
 
 def _prepare_folder(folder: Path, choice: Choice, step: int) -> None:
     """Clear away an interrupted save after the checkpoint of this step, and mark that checkpoint."""
-    marks.unmark_start(folder)  # a kill, or a rank 0 of the previous release, may have left that mark
+    marks.unmark_start(folder)  # a kill may have left that mark
 
     checkpoint = marks.checkpoint_of(folder, step)
     if choice.interrupted_step is not None:  # save_total_limit would count it, and might keep it as the newest
