@@ -111,18 +111,16 @@ def test_a_slow_torchrun_is_not_blamed_and_is_ended_with_its_children(put_on_pat
 
 
 @pytest.mark.parametrize("has_torchrun", [False, True])
-def test_a_torch_that_reads_no_plugins_fails(put_on_path, monkeypatch, has_torchrun):
-    """As torch 2.4 and 2.5 are."""
+def test_a_torch_that_could_not_load_the_plugin_fails(put_on_path, monkeypatch, has_torchrun):
     from torch.distributed.elastic import rendezvous
 
-    monkeypatch.delattr(rendezvous.registry, "_register_out_of_tree_handlers")
     monkeypatch.delitem(rendezvous.rendezvous_handler_registry._registry, "folder")
     if has_torchrun:
         put_on_path(f"#!{sys.executable}\nfrom torch.distributed.run import main\n")
     (found,) = torchrun.check_torchrun("folder")
     assert found.level == "failure"
-    assert "reads no plugins" in found.text
-    assert "get_rendezvous_handler()" in found.advice
+    assert "could not load the plugin" in found.text
+    assert "Install the plugin again" in found.advice
 
 
 def test_doctor_without_an_endpoint_checks_torchrun_and_still_fails(put_on_path, capsys):

@@ -19,7 +19,6 @@ class Difference:
         endings: Where the difference shows.
         ours: A pattern for the facts that only we have; see ``outcomes.py``.
         torchs: A pattern for the facts that only torchrun has.
-        needs_certain_torch: Some versions of torch do not differ from us here.
     """
 
     subject: str
@@ -27,7 +26,6 @@ class Difference:
     endings: tuple[str, ...]
     ours: str = ""
     torchs: str = ""
-    needs_certain_torch: bool = False
 
     def explained(self, only_ours: set[str], only_torchs: set[str]) -> set[str]:
         """Return those of the facts that this row accounts for."""
@@ -55,15 +53,6 @@ DIFFERENCES = (
         endings=("exception", "recorded exception"),
         ours=r"event: WORKER:.*\.TERMINATED",
         torchs="failure: rank 0",
-        needs_certain_torch=True,
-    ),
-    Difference(
-        subject="a worker that has raised, and exits late or never",
-        reason="its exception may be the cause",
-        endings=("kill", "hang"),
-        ours="failure: rank 0|root cause: rank 1|error file: the exception",
-        torchs=r"event: WORKER:.*\.TERMINATED|root cause: rank 0|error file: the timeout",
-        needs_certain_torch=True,
     ),
     Difference(
         subject="an exception without `@record`",

@@ -47,7 +47,7 @@ def test_ending_differs_from_torchrun_only_as_listed(make_job, ending):
     for row in DIFFERENCES:
         if ending in row.endings:
             facts = row.explained(only_ours, only_torchs)
-            assert facts or row.needs_certain_torch, f"This is no longer a difference: {row.subject}"
+            assert facts, f"This is no longer a difference: {row.subject}"
             explained |= facts
 
     unexplained = {"only ours": only_ours - explained, "only torch's": only_torchs - explained}

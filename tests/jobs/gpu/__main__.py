@@ -32,7 +32,7 @@ OF_THE_MACHINE = ("TMPDIR", "*_VISIBLE_DEVICES", "CUDA_*", "NVIDIA_*", "NCCL_*",
 """The variables that its GPUs and its network may need."""
 
 SWITCH, BACKENDS = "TORCH_DIST_USE_NCCL2", {"nccl": "0", "nccl2": "1"}
-"""In torch 2.14, this variable chooses what "nccl" means. The wheels of 2.16 have only nccl2."""
+"""If torch has both backends, this variable chooses what "nccl" means. The wheels of 2.16 have only nccl2."""
 
 
 def obstacle(on: str) -> str:
@@ -46,8 +46,8 @@ def obstacle(on: str) -> str:
     if on == FAKE:
         if not all(map(shutil.which, (os.getenv("CXX", "c++").split()[0], "nm"))):
             return "This needs a C++ compiler and nm. On Debian, install g++."
-        is_fit = torch.__version__ >= "2.14" and int((torch.version.cuda or "0").split(".")[0]) >= 13
-        return "" if is_fit else f"This needs torch 2.14 or later, built for CUDA 13, and not {torch.__version__}."
+        is_fit = torch.__version__ >= "2.15" and int((torch.version.cuda or "0").split(".")[0]) >= 13
+        return "" if is_fit else f"This needs torch 2.15 or later, built for CUDA 13, and not {torch.__version__}."
     if (count := torch.cuda.device_count()) < 2:
         found = f"This needs two GPUs, and torch {torch.__version__} finds {count}."
         return f"{found} To try the cases on a stand-in, run `make test-gpu ARGS=--stand-in`."

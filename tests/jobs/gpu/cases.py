@@ -13,7 +13,6 @@ from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
-from importlib.metadata import version
 from pathlib import Path
 
 from tests.jobs.fork_server import ForkServer
@@ -112,10 +111,6 @@ class Scene:
         path = self.job.folder / "backend"
         return path.read_text() if path.exists() else ""
 
-    @property
-    def has_recorder(self) -> bool:
-        return not (self.backend == "nccl2" and version("torch").startswith("2.14."))
-
     def error_lines(self) -> list[str]:
         """Return the errors that the workers and their libraries have printed, each once."""
         lines = (line.strip() for node in self.job.nodes.values() for line in node.log().splitlines())
@@ -130,8 +125,6 @@ class Case:
     expected: str
     play: Callable[[Scene], str]
     runs_on: tuple[str, ...] = (GPU, FAKE, STAND_IN)
-    without_recorder: str = ""
-    """What is expected instead of a backend that has no flight recorder."""
 
 
 def _kill(scene: Scene, *arguments: str) -> str:
@@ -172,7 +165,6 @@ def _hang(scene: Scene, *arguments: str, excuse: str = "") -> str:
     host, reason = scene.await_verdict()
     blame = f"{GOOD} is blamed" if host == GOOD else f"{GOOD} is not blamed"
     option = "stall_timeout" if "the limit of stall_timeout" in good.log() else "hang_timeout"
-    excuse = excuse if scene.has_recorder else _CANNOT
     is_announced = option == "hang_timeout" or (excuse and excuse in good.log())
     return f"{training}; {blame}; {'as announced' if is_announced else 'with no warning'}, {option} ends it; {reason}"
 
@@ -319,7 +311,6 @@ CASES = (
     ),
     Case(
         name="sleeping-loader",
-        without_recorder=f"{_BOTH}; nobody is blamed",
         expected=f"{_ALONE}; {BAD} is blamed",
         play=lambda scene: _blame(scene, "--fault=loader", "--plain", hang_timeout=5, stall_timeout=scene.hard_limit),
     ),

@@ -7,7 +7,7 @@ import re
 import socket
 from collections.abc import Sequence
 from contextlib import suppress
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from pathlib import Path
 
 from tests.jobs.gpu.cases import Case, Scene
@@ -38,8 +38,6 @@ def play(case: Case, scene: Scene) -> Result:
             seen = case.play(scene)
         except Exception as error:
             seen = f"not completed: {type(error).__name__}: {str(error).partition(chr(10))[0]}"
-    if case.without_recorder and not scene.has_recorder:
-        case = replace(case, expected=case.without_recorder)
     return Result(case=case, seen=seen, seconds=scene.seconds, errors=scene.error_lines(), backend=scene.backend)
 
 

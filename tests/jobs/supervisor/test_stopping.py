@@ -182,10 +182,6 @@ def test_workers_wait_until_a_replacement_is_here_and_their_node_says_what_would
     [({}, 2), ({"RDZV_KILL_TIMEOUT": "0.5"}, 0.5), ({"PET_SHUTDOWN_TIMEOUT": "3"}, 3)],
 )
 def test_a_worker_whose_handler_does_not_end_it_is_killed_after_a_loss(run, variables, seconds):
-    from torch.distributed.launcher.api import LaunchConfig
-
-    if "PET_SHUTDOWN_TIMEOUT" in variables and not hasattr(LaunchConfig, "shutdown_timeout"):
-        pytest.skip("this torch has no --shutdown-timeout")
     job, first, second = run(DEAF, "1:2", environment=variables)
     second.kill()
     job.expect_to_end_well("a")

@@ -236,7 +236,7 @@ def test_stall_report_includes_collective_counts_only_if_all_are_known(signs, re
         (still(gaps=frozenset([Gap.BLOCKING_WAIT])), 1, "TORCH_NCCL_BLOCKING_WAIT"),
         (still(gaps=frozenset([Gap.CUDA_GRAPHS])), 1, "CUDA graphs"),
         (still(gaps=frozenset([Gap.TRANSFERS])), 1, "send and recv"),
-        (still(missing_data="no counters"), 1, "newer torch"),
+        (still(missing_data="no counters"), 1, "backend has none"),
         (still(missing_data="no counters"), 1, "Only stall_timeout can end a hang"),
         (still(missing_data="no counters", gaps=frozenset([Gap.SEQUENCE_NUMBERS])), 1, "report the steps"),
         (still(missing_data="no counters", sampling_error="KeyError('pg')"), 101, "KeyError('pg')"),

@@ -16,7 +16,7 @@ from rdzv_launcher.worker.watch import Sampler
 from tests.jobs.gpu.recordings import HANGS, read_recordings
 
 RECORDINGS = read_recordings()
-OLDER, UNRECORDED, NEWER = "torch-2.14.1-nccl", "torch-2.14.1-nccl2", "torch-2.16.0-nccl2"
+OLDER, NEWER = "torch-2.14.1-nccl", "torch-2.16.0-nccl2"
 WAITER, SLEEPER = 0, 1
 
 
@@ -61,7 +61,6 @@ class Torch:
         return SimpleNamespace(name=lambda: told["backend"], _get_sequence_number_for_group=lambda: told["begun"]["0"])
 
     def _dump(self, with_entries: bool, _: bool, backend: str = "nccl") -> str:
-        """As in torch, this text shows that it takes a backend."""
         assert not (with_entries and backend == "nccl"), "they would ask the GPU"
         return json.dumps(self.told["recorder"] | {"entries": self.told["active"] if with_entries else []})
 
@@ -117,7 +116,7 @@ def test_sample_shows_whether_a_rank_waits_for_peers_or_that_this_is_unknown(
     assert (sample.begun, sample.has_counts) == ({"0n": torch.told["begun"]["0"]}, True)
     if rank == SLEEPER:
         assert sample.awaited is not Awaited.PEERS
-    elif case == "no-recorder" or recording == UNRECORDED:
+    elif case == "no-recorder":
         assert not sample.is_readable
     elif (recording, case) == (OLDER, "blocking-wait"):
         assert (sample.is_readable, sample.gaps) == (True, [Gap.BLOCKING_WAIT])
@@ -153,9 +152,8 @@ def test_collectives_and_point_to_point_transfers_count_as_progress(torch: Torch
     assert (torch.sample().counted_at > before.counted_at) == moves
 
 
-@pytest.mark.parametrize(("recording", "case"), [(UNRECORDED, "hung-pipeline"), (OLDER, "blocking-wait")])
-def test_send_counts_as_progress_although_the_nccl_status_is_unchanged(torch: Torch, recording: str, case: str):
-    torch.replay(recording, case, WAITER)
+def test_send_counts_as_progress_although_the_nccl_status_is_unchanged(torch: Torch):
+    torch.replay(OLDER, "blocking-wait", WAITER)
     torch.sample()
     assert torch.group().send() == "sent"
     assert torch.sample(1).counted_at == torch.now

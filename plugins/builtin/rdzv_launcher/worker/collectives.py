@@ -162,14 +162,6 @@ def _knows_a_group(dump: dict[str, Any]) -> bool:
     return bool(dump.get("pg_config") or dump.get("pg_status"))
 
 
-def lacks_recorder(counters: Iterable[Counter]) -> bool:
-    """Return whether nccl2 is in use, in a torch that has no recorder for it.
-
-    A missing status is then not explained by the time to connect: nccl2 counts no collective while it connects.
-    """
-    return any(counter.backend == "nccl2" and _find_recorder(counter.backend) is None for counter in counters)
-
-
 def find_pending(counters: list[Counter], statuses: Iterable[Status], *, exactly: bool) -> list[Counter]:
     """Return the counters of the process groups that may have an unfinished collective.
 
@@ -277,7 +269,4 @@ def _find_recorder(backend: str) -> Callable[[bool, bool], bytes] | None:
     dump = getattr(native, DUMP_NCCL if backend == "nccl" else DUMP, None)
     if dump is None or backend in ("nccl", "gloo"):
         return dump
-
-    # In torch 2.16 each other backend has a recorder too. In 2.14, the newer NCCL backend, nccl2, has none.
-    takes_backend = "backend" in (dump.__doc__ or "")  # a native function has its signature in its docstring
-    return partial(dump, backend=backend) if takes_backend else None
+    return partial(dump, backend=backend)  # each other backend has a recorder too

@@ -132,8 +132,7 @@ class Sampler:
         # wait, the frames show a wait instead.
         collectives_begun = sum(sample.begun.values())
         is_in_first_collective = collectives_begun <= 1
-        may_connect = is_in_first_collective and not collectives.lacks_recorder(counters)
-        can_see_waits = recorded is not None or may_connect or Gap.BLOCKING_WAIT in self._gaps
+        can_see_waits = recorded is not None or is_in_first_collective or Gap.BLOCKING_WAIT in self._gaps
 
         # A pipeline may train with transfers alone, and only statuses show those. Without statuses, count the calls.
         has_group = bool(counters)

@@ -7,7 +7,7 @@ from typing import Any
 
 
 def find_store() -> Any:
-    """Return that store; None without a process group. Not every version of torch has a public way to it."""
+    """Return that store; None without a process group. torch has no public way to it."""
     dist = sys.modules.get("torch.distributed")
     if dist is None or not dist.is_available() or not dist.is_initialized():
         return None
