@@ -43,18 +43,18 @@ def time_ours(url: str, write: Callable[[Path], object]) -> Times:
     """The pause includes the later step in which rank 0 accepts the save."""
     checkpoints = Checkpoints(f"{url}/{uuid.uuid4().hex}", write, every=10)
     checkpoints.after_step(1)
-    checkpoints._background.wait()
+    checkpoints._saver._background.wait()
 
     began_at = time.monotonic()
     checkpoints.after_step(10)
     pause = time.monotonic() - began_at
-    checkpoints._background.wait()
+    checkpoints._saver._background.wait()
     safe_at = time.monotonic()
 
     checkpoints.after_step(11)
     pause += time.monotonic() - safe_at
     assert checkpoints.latest_url
-    checkpoints._background.wait()
+    checkpoints._saver._background.wait()
     return pause, safe_at - began_at
 
 

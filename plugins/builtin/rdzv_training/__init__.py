@@ -5,9 +5,10 @@ Each folder imports only from those below it, and neither trainer imports the ot
 =============== =======================================================================================================
 ``lightning``   the callbacks for Lightning
 ``huggingface`` the callbacks for the ``Trainer`` of Transformers
+``plain``       the class ``Checkpoints``: how a plain loop saves its objects, and goes on at the right batch
 ``trainers``    what the callbacks of all trainers share: steps, notices, warnings, and whether a file is whole
 ``state``       what an exact resume needs of torch, in any loop: generators, loaders, DDP's sums, and safe loading
-``checkpoints`` the class ``Checkpoints``: when a plain loop saves, what counts as complete, and what is deleted
+``checkpoints`` when a plain loop saves, what counts as complete, and what is deleted
 ``buckets``     moves files between a host and a bucket
 ``folders``     the claim that keeps a second job out of a folder, and the rules for mounts and for ``~``
 =============== =======================================================================================================

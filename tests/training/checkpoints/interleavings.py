@@ -24,7 +24,8 @@ from functools import partial
 from pathlib import Path
 from types import SimpleNamespace
 
-from rdzv_training.checkpoints import background, checks, deleting, keeper, layout, loop, ranks, syncing
+from rdzv_core.worker.checkpoints import Checkpoints
+from rdzv_training.checkpoints import background, checks, deleting, keeper, layout, ranks, saver, syncing
 from rdzv_training.folders import mounts
 from tests.training.checkpoints.turns import Actor, Killed, current
 
@@ -69,7 +70,7 @@ class Rank(ranks.Ranks):
                 return self.spawn(self._write, folder, checkpoints.step)
             return self._write(folder, checkpoints.step)
 
-        checkpoints = loop.Checkpoints(self.start.run.root, save, every=self.start.every, keep=self.start.run.keep)
+        checkpoints = Checkpoints(self.start.run.root, save, every=self.start.every, keep=self.start.run.keep)
         self.start.resumed_from.add(checkpoints.latest_url)
         assert len(self.start.resumed_from) == 1, "the ranks resume from different checkpoints"
         assert checkpoints.step >= self.start.lowest_step, "a start resumes too early"
@@ -197,7 +198,7 @@ def take_control():
 
     mounts.read_type = lambda _: "fuse" if start().run.is_fuse else "tmpfs"
     mounts.sleep = lambda _: None
-    loop.Ranks = lambda: current.actor.rank
+    saver.Ranks = lambda: current.actor.rank
     background.ThreadPoolExecutor = lambda *_: SimpleNamespace(submit=current.actor.rank.spawn)
     checks.time_ns = keeper.time_ns = lambda: next(start().run.clock) + start().clock_error
     keeper.secrets = SimpleNamespace(randbelow=lambda limit: start().run.dice.randrange(limit))
@@ -211,7 +212,7 @@ def take_control_of_folder():
 
 
 def mark_without_waiting():
-    loop.Checkpoints._mark_after = lambda self, _, folder: self._mark(folder)
+    saver.Saver._mark_after = lambda self, _, folder: self._mark(folder)
 
 
 def delete_files_before_marks():

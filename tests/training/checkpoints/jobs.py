@@ -7,7 +7,7 @@ from concurrent.futures import ThreadPoolExecutor
 from unittest.mock import patch
 
 from rdzv_core.worker.checkpoints import Checkpoints
-from rdzv_training.checkpoints import loop
+from rdzv_training.checkpoints import saver
 from rdzv_training.checkpoints.ranks import Ranks
 
 
@@ -71,5 +71,5 @@ def on_ranks(world, function):
         own.rank = rank
         return function(rank)
 
-    with patch.object(loop, "Ranks", ThreadRanks), ThreadPoolExecutor(world) as threads:
+    with patch.object(saver, "Ranks", ThreadRanks), ThreadPoolExecutor(world) as threads:
         return [threads.submit(run, rank) for rank in range(world)]

@@ -463,6 +463,7 @@ def test_a_save_counts_if_the_script_exits_before_its_upload(bucket, local):
     assert (bucket.list_complete_steps(), files_in(local)) == ([1], {})
 
 
+@pytest.mark.before_release
 @pytest.mark.needs_torch
 def test_a_data_loader_forks_and_ends_during_an_upload(bucket, local):
     ended = run_scene("fork_during_a_save", bucket.url)
@@ -470,6 +471,7 @@ def test_a_data_loader_forks_and_ends_during_an_upload(bucket, local):
     assert (bucket.list_complete_steps(), files_in(local)) == ([1], {})
 
 
+@pytest.mark.before_release
 @pytest.mark.needs_torch
 def test_a_sharded_load_fetches_only_what_it_asks_for(bucket, linked):
     ended = run_scene("load_a_quarter_of_8_megabytes", bucket.url)

@@ -186,7 +186,7 @@ def test_failed_saves_do_not_pile_up(tmp_path):
 
 def test_the_first_step_makes_up_for_a_clean_up_that_was_stopped(tmp_path):
     Job(tmp_path, keep=None).train(40).finish()
-    Job(tmp_path).train(41).checkpoints._background.wait()
+    Job(tmp_path).train(41).checkpoints._saver._background.wait()
     assert steps_in(tmp_path) == [30, 40]
 
 

@@ -21,7 +21,7 @@ from rdzv_core import worker
 from rdzv_core.worker.checkpoints import Checkpoints, find_latest
 from rdzv_launcher.worker.refusal import TrainingRefused
 from rdzv_training.checkpoints import folder as folder_module
-from rdzv_training.checkpoints import keeper, loop
+from rdzv_training.checkpoints import keeper, saver
 from rdzv_training.checkpoints.ranks import Ranks, choose_device
 from rdzv_training.folders import claim
 from tests.training.checkpoints.jobs import Job, on_ranks, steps_in
@@ -39,7 +39,7 @@ def launcher(monkeypatch):
 @pytest.fixture
 def clock(monkeypatch):
     clock = Mock(now=0.0)
-    monkeypatch.setattr(loop, "monotonic", lambda: clock.now)
+    monkeypatch.setattr(saver, "monotonic", lambda: clock.now)
     return clock
 
 
@@ -107,7 +107,7 @@ def test_a_save_is_within_a_pause_that_the_step_ends(tmp_path, launcher):
 @pytest.mark.parametrize("go_on", [lambda job: job.train(11), Job.finish], ids=["step", "finish"])
 def test_an_ended_background_save_becomes_the_latest_at_the_next_call(tmp_path, go_on):
     job = Job(tmp_path, during=lambda _: ended_with(None)).train(10)
-    job.checkpoints._background.wait()
+    job.checkpoints._saver._background.wait()
 
     go_on(job)
 
@@ -269,7 +269,7 @@ def test_a_first_start_logs_its_absolute_folder_and_its_interval(tmp_path, monke
 
 def test_rank_0_reports_the_start_of_its_training_and_each_complete_save(tmp_path, monkeypatch):
     Job(tmp_path).train(10).finish()
-    monkeypatch.setattr(loop, "saved_work", saved_work := Mock())
+    monkeypatch.setattr(saver, "saved_work", saved_work := Mock())
 
     on_ranks(2, lambda _: Job(tmp_path).finish())  # an evaluation
     on_ranks(2, lambda _: Job(tmp_path).train(25).finish())
@@ -292,7 +292,7 @@ def test_without_a_launcher_all_ranks_raise_at_a_refusal_and_nothing_is_saved_or
 
 def test_under_our_launcher_no_other_rank_hides_the_cause_of_a_refusal(tmp_path, monkeypatch):
     job = Job(tmp_path)
-    monkeypatch.setattr(loop, "has_launcher", Mock())
+    monkeypatch.setattr(saver, "has_launcher", Mock())
     monkeypatch.setattr(claim, "claim", Mock(side_effect=TrainingRefused("the cause")))
     monkeypatch.setattr(Ranks, "_all_reduce_max", all_reduce := Mock())
 

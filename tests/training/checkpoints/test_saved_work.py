@@ -16,12 +16,12 @@ from types import SimpleNamespace
 import pytest
 
 from rdzv_core.api import SavedWork
+from rdzv_core.worker.checkpoints import Checkpoints
 from rdzv_launcher.sampling.saves import KnownSaves
 from rdzv_launcher.worker import time_stamps
 from rdzv_launcher.worker.refusal import TrainingRefused
 from rdzv_launcher.worker.saves_memory import LauncherSaves
 from rdzv_training.checkpoints import saved_work
-from rdzv_training.checkpoints.loop import Checkpoints
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="needs /proc")
 

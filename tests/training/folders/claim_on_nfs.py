@@ -11,8 +11,8 @@ import sys
 import time
 
 from plugins.rdzv_folder.tests.nfs import DISK, mount_point, set_power
+from rdzv_core.worker.checkpoints import Checkpoints
 from rdzv_launcher.worker.refusal import TrainingRefused
-from rdzv_training.checkpoints.loop import Checkpoints
 from rdzv_training.folders import claim
 
 FORKS = multiprocessing.get_context("fork")

@@ -12,8 +12,8 @@ import sys
 from contextlib import suppress
 from pathlib import Path
 
+from rdzv_core.worker.checkpoints import Checkpoints
 from rdzv_launcher.worker.refusal import TrainingRefused
-from rdzv_training.checkpoints.loop import Checkpoints
 from rdzv_training.folders import claim
 
 folder = Path(sys.argv[1])

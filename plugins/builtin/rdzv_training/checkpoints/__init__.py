@@ -1,9 +1,9 @@
-"""Checkpoints for a plain training loop. Programs import them from :mod:`rdzv_core.worker.checkpoints`.
+"""Keeps the checkpoints of a plain training loop, whatever their files contain. ``plain`` builds on this.
 
-Begin with ``loop``. ``docs/internals/checkpoints.md`` has the stored format, and says why each step is safe.
+Begin with ``saver``. ``docs/internals/checkpoints.md`` has the stored format, and says why each step is safe.
 
-- ``loop`` is the class that a script calls. It decides when to save, and leads all ranks through a save.
-- ``checks`` rejects wrong arguments, and ``background`` is the class's thread.
+- ``saver`` decides when to save, and leads all ranks through a save.
+- ``checks`` rejects wrong arguments, and ``background`` is its thread.
 - ``ranks`` lets the ranks agree.
 - ``keeper`` is rank 0's work: it finds the newest checkpoint, starts the next, and cleans up.
 - ``storage`` says what ``folder`` and ``bucket`` both do.

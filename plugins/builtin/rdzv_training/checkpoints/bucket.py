@@ -17,7 +17,7 @@ from typing import BinaryIO
 from rdzv_launcher.for_training import scratch, uploading, yield_to_guard
 from rdzv_training.buckets import transfers
 from rdzv_training.buckets.claims import BucketClaims
-from rdzv_training.buckets.objects import open_url
+from rdzv_training.buckets.objects import BucketPath, open_url
 from rdzv_training.checkpoints import checks, deleting, layout, local_files
 from rdzv_training.checkpoints.layout import RANKS_DONE, Name
 from rdzv_training.checkpoints.ranks import Ranks
@@ -45,6 +45,9 @@ class Bucket:
         self._claims = BucketClaims(self.root)
         self._part: scratch.Scratch | None = None
         """Holds this rank's files, from the beginning of a save until they are uploaded."""
+        self._listings: dict[Name, dict[str, BucketPath]] = {}
+        self._fetched_files: dict[str, scratch.Scratch] = {}
+        """Holds what a resume has downloaded, for the other ranks of this host, until the next save."""
 
     # --- a start
 
@@ -73,7 +76,20 @@ class Bucket:
                 self._download(name, shared).rename(folder)
         return folder
 
+    def fetch_file(self, name: Name, file_name: str) -> Path:
+        # Each file has its own local folder, so that the ranks of a host download their own files at the same time.
+        source = self.root / str(name) / file_name
+        shared = scratch.Scratch(hashlib.sha256(source.url.encode()).hexdigest())
+        self._fetched_files[file_name] = shared
+
+        file = shared.path / str(name) / file_name
+        with shared.exclusively():
+            if not file.exists():
+                self._download(name, shared, only=file_name).rename(file.parent)
+        return file
+
     def drop_other_download(self, name: Name) -> None:
+        self._fetched_files.clear()
         download = _downloads.get(self.root.url)
         if download and not (download.path / str(name)).exists():
             del _downloads[self.root.url]
@@ -88,19 +104,29 @@ class Bucket:
     def release(self) -> None:
         self._claims.end()
 
-    def _download(self, name: Name, shared: scratch.Scratch) -> Path:
+    def _download(self, name: Name, shared: scratch.Scratch, *, only: str | None = None) -> Path:
         source = self.root / str(name)
         draft = shared.path / "draft"
-        source_by_file = {draft / path.relative_to(source): path for path in source.walk() if path.name}
+        objects = source.walk() if only is None else [self._find_object(name, only)]
+        source_by_file = {draft / path.relative_to(source): path for path in objects if path.name}
         for file, path in source_by_file.items():
             if ".." in file.relative_to(draft).parts:
                 raise OSError(f"{path} would be downloaded to a place outside its checkpoint. Delete that object.")
 
         shared.require_room(transfers.count_bytes(source_by_file.values()))
         transfers.download(source_by_file, source)
-        if not layout.is_complete(self.root, name):  # a deletion begins with a mark
+        if only is None and not layout.is_complete(self.root, name):  # a deletion begins with a mark
             raise FileNotFoundError(f"{source} was deleted during its download.")
         return draft
+
+    def _find_object(self, name: Name, file_name: str) -> BucketPath:
+        """Only a listing tells the size of an object."""
+        source = self.root / str(name)
+        if name not in self._listings:
+            self._listings[name] = {path.name: path for path in source.scan()}
+        if file_name not in self._listings[name]:
+            raise FileNotFoundError(f"{source / file_name} does not exist.")
+        return self._listings[name][file_name]
 
     @contextmanager
     def _warning_of_silence(self) -> Iterator[None]:
@@ -122,6 +148,9 @@ class Bucket:
         folder = self._part.path / str(name)
         local_files.create_own_part(folder)
         return folder
+
+    def mark_milestone(self, name: Name) -> None:
+        (self.root / str(name) / RANKS_DONE / layout.MILESTONE).write_bytes(b"")
 
     def explain_failed_write(self) -> None:
         if self._part:

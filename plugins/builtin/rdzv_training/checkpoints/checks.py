@@ -153,14 +153,14 @@ def _create_tiny_file(path: Path) -> None:
         file.write(b"\n")
 
 
-def check_storage(folder: str | os.PathLike[str], write: object, keep: object) -> None:
-    """Check the arguments that say where and what to save."""
+def check_storage(folder: str | os.PathLike[str], keep: object, keep_every: object) -> None:
+    """Check the arguments that say where to save, and what to keep."""
     if not is_url(folder):
         _check_path(folder)
-    if not callable(write):
-        raise TypeError(f"'write' must be a function that takes a folder, not a {type(write).__name__}.")
     if keep is not None and not _is_count(keep, at_least=1):
         raise ValueError(f"'keep' must be a positive whole number or None, not {keep!r}.")
+    if keep_every is not None and not _is_count(keep_every, at_least=1):
+        raise ValueError(f"'keep_every' must be a positive number of steps or None, not {keep_every!r}.")
 
 
 def _check_path(folder: str | os.PathLike[str]) -> None:

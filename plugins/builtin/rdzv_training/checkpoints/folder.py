@@ -45,6 +45,9 @@ class Folder:
     def fetch(self, name: Name) -> Path:
         return self.root / str(name)
 
+    def fetch_file(self, name: Name, file_name: str) -> Path:
+        return self.root / str(name) / file_name
+
     def drop_other_download(self, name: Name) -> None:
         """Nothing is downloaded."""
 
@@ -65,6 +68,9 @@ class Folder:
         create_folder(folder)
         create_folder(folder / RANKS_DONE)
         return folder
+
+    def mark_milestone(self, name: Name) -> None:
+        syncing.create_empty_file(self.root / str(name) / RANKS_DONE / layout.MILESTONE)
 
     def explain_failed_write(self) -> None:
         """The script's own error names this folder."""

@@ -33,7 +33,7 @@ class Keeper:
         self._known = set(names)
         """What this job has found at its start, or has saved itself."""
         self._kept_for_ever: set[Name] = set()
-        """Without a limit, the complete checkpoints. It would be slow to check them all at each save."""
+        """Milestones, and without a limit all complete checkpoints. It would be slow to check them all at each save."""
         self._forbidden: deque[Name] = deque()
         """What this job was not allowed to delete. It would be slow to try them all at each save."""
         self._emptied: set[Name] = set()
@@ -101,6 +101,9 @@ class Keeper:
             keep=self._keep,
             can_block_marks=not self._storage.is_remote,
         )
+        milestones = {name for name in obsolete if name in complete and layout.is_milestone(self._root, name)}
+        self._kept_for_ever |= milestones
+        obsolete = [name for name in obsolete if name not in milestones]
         if complete.intersection(obsolete):
             self._sync(max(complete))  # the job that saved it may have been stopped before its sync
 

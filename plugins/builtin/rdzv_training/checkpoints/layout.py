@@ -2,6 +2,7 @@
 
     step-000000120-1798919062123456/    the script's files; the second number is a time in microseconds
         ranks-done/0-of-2               a *mark*: an empty file, which says that this rank's part is written
+        ranks-done/milestone            only in a checkpoint that is never deleted; written before rank 0's mark
 
 A checkpoint is *complete* when it has the marks of all ranks, and at least one entry of the script. The folder that
 holds the checkpoints is the *root*.
@@ -28,6 +29,8 @@ Place = Path | BucketPath
 
 RANKS_DONE = "ranks-done"
 """The folder in a checkpoint that has the mark of each rank."""
+
+MILESTONE = "milestone"
 
 _NAME = re.compile(r"step-(?P<step>[0-9]{9,18})(-(?P<time>[0-9]{16}))?")
 _MARK = re.compile(r"[0-9]+-of-[1-9][0-9]*")
@@ -155,6 +158,14 @@ def _has_all_marks(folder: Place) -> bool:
     except FileNotFoundError:  # it has just been deleted
         return False
     return bool(marks) and first_missing_mark(marks) is None
+
+
+def is_milestone(root: Place, name: Name) -> bool:
+    """Whether a complete checkpoint was saved for ``keep_every``."""
+    try:
+        return MILESTONE in _list_entry_names(root / str(name) / RANKS_DONE)
+    except FileNotFoundError:  # it has just been deleted
+        return False
 
 
 def mark_name(rank: int, world: int) -> str:

@@ -11,6 +11,7 @@ import sys
 from collections import deque
 from collections.abc import Sequence
 from enum import IntEnum
+from itertools import batched
 
 from rdzv_launcher.for_training import TrainingRefused
 
@@ -89,6 +90,15 @@ class Ranks:
     def is_true_on_any(self, fact: bool) -> bool:
         """Whether a fact is true on at least one rank."""
         return bool(self.highest(fact))
+
+    def are_true_on_any(self, facts: Sequence[bool]) -> list[bool]:
+        """Return for each fact whether it is true on at least one rank."""
+        return [bool(number) for number in self._all_reduce_max(facts)]
+
+    def gather(self, *numbers: int) -> list[tuple[int, ...]]:
+        """Return the numbers of each rank, which must not be negative. Each rank passes equally many."""
+        slots = [number if rank == self.rank else 0 for rank in range(self.world) for number in numbers]
+        return list(batched(self._all_reduce_max(slots), len(numbers), strict=True))
 
     def vote(self, own: Vote) -> Vote:
         """Return the vote that decides."""

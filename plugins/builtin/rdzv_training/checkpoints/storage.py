@@ -1,4 +1,4 @@
-"""What a folder and a bucket both do. They only move and remove files: ``loop`` and ``keeper`` decide for both."""
+"""What a folder and a bucket both do. They only move and remove files: ``saver`` and ``keeper`` decide for both."""
 
 from __future__ import annotations
 
@@ -41,6 +41,9 @@ class Storage(Protocol):
     def fetch(self, name: Name) -> Path:
         """Return a folder from which this rank can read a whole checkpoint. This is no collective."""
 
+    def fetch_file(self, name: Name, file_name: str) -> Path:
+        """Return a path from which this rank can read one file of a checkpoint. This is no collective."""
+
     def drop_other_download(self, name: Name) -> None:
         """This checkpoint is now the latest, so the local copy of an older one may go."""
 
@@ -57,6 +60,9 @@ class Storage(Protocol):
 
     def begin_part(self, name: Name) -> Path:
         """Return the folder into which this rank writes."""
+
+    def mark_milestone(self, name: Name) -> None:
+        """On rank 0, before its part: record that this checkpoint is never deleted."""
 
     def explain_failed_write(self) -> None:
         """Log what the script's error cannot say."""

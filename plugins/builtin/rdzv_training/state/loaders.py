@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from functools import cached_property
 from itertools import chain, islice
-from typing import Any
+from typing import Any, cast
 
 lazy import torch
 
@@ -65,6 +65,7 @@ class RestOfEpoch:
         self._sampler = getattr(loader, self._attribute)
         self._skipped_count = skipped_count
         self._is_first_pass = True
+        self._started: Iterator[Any] | None = None
 
     @contextmanager
     def installed(self) -> Iterator[None]:
@@ -86,7 +87,7 @@ class RestOfEpoch:
 
     @cached_property
     def _rest(self) -> Iterator[Any]:
-        batches: Iterator[Any] = iter(self._sampler)
+        batches: Iterator[Any] = iter(self._sampler) if self._started is None else self._started
         deque(islice(batches, self._skipped_count), maxlen=0)
         return batches
 
@@ -94,7 +95,15 @@ class RestOfEpoch:
         return len(self._sampler)
 
     def __iter__(self) -> Iterator[Any]:
-        # A loader with processes asks for two iterators, and uses the second. So decide only at the first batch.
-        batches = self.draw_order() if self._is_first_pass else self._sampler
+        if not self._is_first_pass:
+            return cast("Iterator[Any]", iter(self._sampler))
+
+        # A sampler may draw its order as soon as it is asked for an iterator, so ask whenever the loader does.
+        if "_rest" not in vars(self):
+            self._started = iter(self._sampler)
+        return self._follow_first_pass()
+
+    def _follow_first_pass(self) -> Iterator[Any]:
+        # A loader with processes asks for two iterators, and uses the second. So begin only at the first batch.
         self._is_first_pass = False
-        yield from batches
+        yield from self.draw_order()

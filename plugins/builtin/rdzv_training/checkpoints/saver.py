@@ -1,4 +1,4 @@
-"""Decides when a training loop saves, and leads all ranks through a save. The script writes the files.
+"""Decides when a training loop saves, and leads all ranks through a save. A function writes the files.
 
 A save has three parts:
 
@@ -36,61 +36,50 @@ logger = logging.getLogger("rdzv_core.worker")
 _POLL_SECONDS = 0.5
 """The time between two looks for the uploads of other ranks."""
 
+type Write = Callable[[Path], object]
+"""Writes a rank's files into a folder. It returns a future if it goes on in the background."""
 
-class Checkpoints:
-    """Saves regularly and at a notice, and finds the checkpoint to resume from.
+WITHDRAWN = object()
+"""With this result of its future, a save never becomes complete, and is due again."""
 
-    ``docs/resumable.md`` shows a whole loop, and ``docs/checkpoints.md`` has the details.
+_NEVER_MILLISECONDS = 2**30
+"""Stands for the duration of a withdrawn save."""
 
-    Create it after ``init_process_group()`` and ``torch.cuda.set_device()``, if the script uses them. All ranks must
-    make the same calls. Let their exceptions end the worker, because the other ranks wait for this one.
 
-    Creating it deletes no checkpoint, so an evaluation may use it beside a running job. The first step or save begins
-    a training, and raises ``TrainingRefused`` if that would lose saved work, as when another job trains in the folder.
-
-    Args:
-        folder: A folder that all nodes share, or a URL such as ``s3://bucket/run``. No other training may use it.
-        write: Called on every rank with a new folder to save in. It must raise if it fails. If it saves in the
-            background, it must return the future.
-        every: The steps between two saves, or the time from the end of one save to the start of the next. With None,
-            there are no regular saves.
-        keep: How many checkpoints to keep. None keeps all.
-        pause: Seconds that a save may take before it counts as a hang. The process group's timeout applies too.
-        notice_every: The steps between two checks for a notice, and for the time in ``every``. A check is an
-            all-reduce, which waits for the GPU. With 0, notices are ignored.
-    """
+class Saver:
+    """What ``Checkpoints`` does with any kind of state. That class documents the arguments and the common methods."""
 
     def __init__(
         self,
         folder: str | os.PathLike[str],
-        write: Callable[[Path], object],
         *,
         every: int | timedelta | None,
-        keep: int | None = 2,
-        pause: float = 600.0,
-        notice_every: int = 1,
+        keep: int | None,
+        keep_every: int | None,
+        pause: float,
+        notice_every: int,
     ) -> None:
         make_log_visible()
-        checks.check_storage(folder, write, keep)
+        checks.check_storage(folder, keep, keep_every)
         checks.check_timing(every, pause, notice_every)
         began_at = monotonic()
 
         self._storage = open_storage(folder)
         self._root = self._storage.root
-        self._write = write
         self._every = every
+        self._keep_every = keep_every
         self._pause = pause
         self._notice_every = notice_every
 
-        self._ranks = Ranks()
-        self._storage.require_shared(self._ranks)
-        self._keeper = Keeper(self._storage, keep) if self._ranks.rank == 0 else None
+        self.ranks = Ranks()
+        self._storage.require_shared(self.ranks)
+        self._keeper = Keeper(self._storage, keep) if self.ranks.rank == 0 else None
         """Finds, begins and deletes checkpoints in the folder. Only rank 0 has one."""
         self._latest = self._broadcast_name(self._keeper.latest if self._keeper else None)
 
         self._step = self._latest_step
         self._reported_step = self._step
-        """Of the last call of :meth:`after_step`."""
+        """Of the last call of :meth:`report`."""
         self._has_made_step = False
         self._has_begun_training = False
         self._release_folder: Callable[[], object] | None = None
@@ -104,7 +93,13 @@ class Checkpoints:
         """A save that some rank may still be writing."""
         self._only_uploads = False
         """The function has finished that save on all ranks. In a folder, it would be complete."""
+        self._is_withdrawn = False
+        """This rank has not marked that save."""
         self._has_unsaved_step = False
+        self._due = Vote.IDLE
+        """Why the ranks have agreed to save, until they do."""
+        self._milestone_step: int | None = None
+        """The first save from this step on is never deleted. None once that save is complete."""
         # When the last save began, when this rank had written its part, and when all ranks had.
         self._save_began_at = self._marked_at = self._save_ended_at = monotonic()
 
@@ -119,10 +114,7 @@ class Checkpoints:
 
     @property
     def latest(self) -> Path | None:
-        """The checkpoint that this job has last completed, or has found at its start. It is the same on all ranks.
-
-        With a URL, it is a local copy. Reading this property downloads that copy, once for each host.
-        """
+        """The latest checkpoint, or its local copy."""
         name = self._await_latest()
         if name is None:
             return None
@@ -138,16 +130,29 @@ class Checkpoints:
 
     @property
     def step(self) -> int:
-        """The number of steps that are done. At first, this is the step of :attr:`latest`, or 0."""
+        """The number of steps that are done."""
         return self._step
 
-    def after_step(self, step: int, *, work: float = 0.0) -> None:
-        """Save if that is due, and call ``worker.progress(step, work=work)``. ``step`` counts the whole job, from 1.
+    @property
+    def is_save_due(self) -> bool:
+        """Whether the ranks have agreed on a save that they have not yet made."""
+        return self._due >= Vote.SAVE_IS_DUE
 
-        Call it after everything that changes the state before the next step, such as a scheduler at an epoch's end.
-        At a notice of a preemption or a planned restart, it saves, and then sleeps until the launcher stops the worker.
-        ``work`` is the seconds of this step in which the worker did not wait for others.
-        """
+    @property
+    def is_notice_due(self) -> bool:
+        """Whether that save is for a notice, so that the worker stops after it."""
+        return self._due is Vote.NOTICE
+
+    def after_step(self, step: int, write: Write, work: float) -> None:
+        """Count a step, save at once if that is due, and report the step."""
+        self.count(step)
+        if self.is_save_due:
+            self.save_due(write, work)
+        else:
+            self.report(work)
+
+    def count(self, step: int) -> None:
+        """Record that so many steps are done, and agree with all ranks on whether a save is due."""
         self._advance(step, at_least=max(self._step, self._reported_step + 1))
         self._ensure_training()
         self._has_unsaved_step = True  # even after save(step), because the state may have changed since
@@ -155,29 +160,47 @@ class Checkpoints:
             self._after_first_step()
         self._background.raise_if_failed()
 
-        has_notice = False
+        if self._is_milestone_due():
+            self._milestone_step = self._step
         if self._is_vote_due():
-            has_notice = self._vote_and_save()
+            self._vote()
 
+    def report(self, work: float = 0.0) -> None:
+        """Report the step to the launcher. That also ends the pause, which would hide a hang in the next step."""
         self._reported_step = self._step
-        worker_api().progress(self._step, work=work)  # also ends the pause, which would hide a hang in the next step
+        worker_api().progress(self._step, work=work)
+
+    def save_due(self, write: Write, work: float = 0.0) -> None:
+        """Make the save that is due. After one for a notice, sleep until the launcher stops the worker."""
+        has_notice = self.is_notice_due
+        self._save(write, wait=has_notice)
+        self.report(work)
         if has_notice:
             worker_api().saved(wait=True)
 
-    def save(self, step: int) -> None:
-        """Save now, with ``step`` steps done, and wait until that checkpoint is :attr:`latest`."""
+    def save(self, step: int, write: Write) -> None:
+        """Save now, and wait until that checkpoint is the latest."""
         self._advance(step, at_least=self._step)
         self._ensure_training()
-        self._save(wait=True)
+        self._save(write, wait=True)
         worker_api().progress()  # ends the pause
 
-    def finish(self) -> None:
-        """Save the last step unless it is saved already, and wait for all background work. Call it after the loop."""
+    def note_change(self) -> None:
+        """The state has changed without a step, so :meth:`finish` must save it."""
+        self._ensure_training()
+        self._has_unsaved_step = True
+
+    def allow_pause(self) -> None:
+        """Allow as much time until the next step as for a save. ``hang_timeout`` still applies."""
+        allow_transfer(self._pause)
+
+    def finish(self, write: Write) -> None:
+        """Save the last step unless it is saved already, and wait for all background work."""
         self._announce_pause()
-        self._ranks.require_same_step(self._step)
+        self.ranks.require_same_step(self._step)
         if self._has_unsaved_step:
-            self._save(wait=True)
-        self._end_running_save()
+            self._save(write, wait=True)
+        self.end_running_save()
 
         self._announce_pause()
         self._background.wait()
@@ -185,34 +208,37 @@ class Checkpoints:
             self._release_folder()
             self._release_folder = None
             saved_work.finish(self._root)
-        self._ranks.barrier()  # the other ranks wait for rank 0's clean-up here, within their pause
+        self.ranks.barrier()  # the other ranks wait for rank 0's clean-up here, within their pause
         worker_api().progress()  # ends the pause
+
+    # --- single files of the latest checkpoint
+
+    def fetch_file(self, file_name: str) -> Path:
+        """Return a path from which this rank can read that file. This is no collective."""
+        assert self._latest is not None
+        allow_transfer(self._pause)
+        return self._storage.fetch_file(self._latest, file_name)
+
+    def is_latest_complete(self) -> bool:
+        """Look again, because another job may have deleted it."""
+        return self._latest is not None and self._storage.is_complete(self._latest)
 
     # --- what the script keeps beside the checkpoints
 
     def copy_latest(self, subfolder: str) -> None:
-        """Copy :attr:`latest` into a subfolder, where it is never deleted. Call it on all ranks.
-
-        It does nothing if the copy exists. Half a copy never counts as a checkpoint.
-        """
+        """Copy the latest checkpoint into a subfolder."""
         checks.check_own_name(subfolder)
-        self._end_running_save()
+        self.end_running_save()
         if self._latest is None:
             raise ValueError("There is no checkpoint to copy yet. Call save() first.")
 
         self._announce_pause()
         if self._keeper:
             self._storage.copy(self._latest, subfolder)
-        self._ranks.barrier()  # the other ranks wait here, within their pause
+        self.ranks.barrier()  # the other ranks wait here, within their pause
 
-    def open(self, name: str, mode: Literal["rb", "wb"] = "rb") -> AbstractContextManager[BinaryIO]:
-        """Open a file beside the checkpoints, such as ``best.pt``, for a ``with`` block. One rank may call it alone.
-
-        A written file replaces the old one when the block ends without an exception. So a kill damages neither.
-
-        Raises:
-            FileNotFoundError: The file to read does not exist.
-        """
+    def open(self, name: str, mode: Literal["rb", "wb"]) -> AbstractContextManager[BinaryIO]:
+        """Open a file beside the checkpoints."""
         checks.check_own_name(name)
         if mode not in ("rb", "wb"):
             raise ValueError(f"'mode' must be 'rb' or 'wb', not {mode!r}.")
@@ -271,7 +297,7 @@ class Checkpoints:
             # Our launcher stops the other ranks itself. Their errors would only hide this one, which has the cause.
             if not has_launcher():
                 with suppress(RuntimeError):  # they may have given up already
-                    self._ranks.report_refusal()
+                    self.ranks.report_refusal()
             raise
         self._has_begun_training = True
         return has_waited
@@ -292,7 +318,7 @@ class Checkpoints:
     def _after_first_step(self) -> None:
         """Do what is due once: check that all ranks are at the same step, and let rank 0 begin to clean up."""
         self._has_made_step = True
-        self._ranks.require_same_step(self._step)
+        self.ranks.require_same_step(self._step)
         if self._notice_every:
             worker_api().notice()  # asking once tells the launcher that this worker saves at a notice
 
@@ -302,11 +328,14 @@ class Checkpoints:
 
     def _is_vote_due(self) -> bool:
         """Only steps decide this, so all ranks get the same answer without a collective."""
-        if isinstance(self._every, int) and self._is_save_due():
+        if self._is_milestone_due() or (isinstance(self._every, int) and self._has_interval_passed()):
             return True
         return self._notice_every > 0 and self._has_reached_multiple(self._notice_every)
 
-    def _is_save_due(self) -> bool:
+    def _is_milestone_due(self) -> bool:
+        return self._keep_every is not None and self._has_reached_multiple(self._keep_every)
+
+    def _has_interval_passed(self) -> bool:
         """Whether the steps or the time in ``every`` have passed, so that a regular save is due."""
         if self._every is None:
             return False
@@ -325,72 +354,76 @@ class Checkpoints:
         """A script may skip steps, so this step need not be the multiple itself."""
         return self._step // number > self._reported_step // number
 
-    def _vote_and_save(self) -> bool:
-        """Agree with all ranks on whether to save now, and save if so. Return whether any rank has seen a notice.
+    def _vote(self) -> None:
+        """Agree with all ranks on whether a save is due.
 
         They must agree, because they may first see a notice in different steps, and their clocks differ.
         """
-        vote = self._ranks.vote(self._own_vote())
-        if vote is Vote.NOTICE:
-            self._save(wait=True)
-        elif vote is Vote.SAVE_IS_DUE:
-            self._save(wait=False)
+        vote = self.ranks.vote(self._own_vote())
+        if vote >= Vote.SAVE_IS_DUE:
+            self._due = max(self._due, vote)
         elif vote is Vote.IDLE:  # no rank works in the background any more
-            self._end_running_save()
-        return vote is Vote.NOTICE
+            self.end_running_save()
 
     def _own_vote(self) -> Vote:
         if self._notice_every and worker_api().notice() is not None:
             return Vote.NOTICE
-        if self._is_save_due():
+        if self._is_milestone_due() or self._has_interval_passed():
             return Vote.SAVE_IS_DUE
         return Vote.BUSY if self._background.is_busy() else Vote.IDLE
 
     # --- the three parts of a save
 
-    def _save(self, *, wait: bool) -> None:
-        """Let the script's function write a checkpoint into a new folder, and record when this rank's part is done.
+    def _save(self, write: Write, *, wait: bool) -> None:
+        """Let the function write a checkpoint into a new folder, and record when this rank's part is done.
 
         If the function saves in the background, or an upload follows, wait for the end of the save only with ``wait``.
         """
-        self._end_running_save()  # one save at a time
+        self.end_running_save()  # one save at a time
 
         self._announce_pause()
-        self._ranks.require_same_step(self._step)
+        self.ranks.require_same_step(self._step)
         self._save_began_at = monotonic()
         name, folder = self._create_folder()
+        self._is_withdrawn = False
+        if self._keeper and self._is_milestone(name):
+            self._storage.mark_milestone(name)
 
         # If the function raises, do not tell the other ranks: they may be inside a collective of the script's own.
         with self._explaining_failed_write():
-            writing = checks.as_future(self._write(folder))
+            writing = checks.as_future(write(folder))
 
         if writing is not None or self._storage.is_remote:
             self._background.start(partial(self._mark_after, writing, folder))
         else:
             self._mark(folder)
         self._running_save = name
+        self._due = Vote.IDLE
         self._has_unsaved_step = False
 
-        is_any_writing = self._ranks.is_true_on_any(writing is not None)
+        is_any_writing = self.ranks.is_true_on_any(writing is not None)
         self._only_uploads = self._storage.is_remote and not is_any_writing
         is_in_background = is_any_writing or self._only_uploads
         if wait or not is_in_background:
-            self._end_running_save()
+            self.end_running_save()
+
+    def _is_milestone(self, name: Name) -> bool:
+        return self._milestone_step is not None and name.step >= self._milestone_step
 
     def _create_folder(self) -> tuple[Name, Path]:
         """Return the name of a new save, and the folder for this rank's part. Rank 0 chooses the name."""
         self._background.wait()  # for rank 0's clean-up
         proposal = self._keeper.begin_save(self._step) if self._keeper else Name(0, 0)
-        name = Name(*self._ranks.broadcast(*proposal))
+        name = Name(*self.ranks.broadcast(*proposal))
         folder = self._storage.begin_part(name)
 
         # Nobody writes before that is done. Otherwise a late rank could create the folder for the marks again while
         # another job deletes this save's files, and the save could still become complete.
-        self._ranks.barrier()
+        self.ranks.barrier()
         return name, folder
 
     def _mark(self, folder: Path) -> None:
-        self._storage.end_part(folder, self._ranks)
+        self._storage.end_part(folder, self.ranks)
         self._marked_at = monotonic()
 
     def _mark_after(self, writing: Future[Any] | None, folder: Path) -> None:
@@ -399,7 +432,9 @@ class Checkpoints:
             while isinstance(result, Future):  # the script's thread may only start the save
                 result = result.result()
         checks.reject_failure(result)
-        self._mark(folder)
+        self._is_withdrawn = result is WITHDRAWN
+        if not self._is_withdrawn:
+            self._mark(folder)
 
     @contextmanager
     def _explaining_failed_write(self) -> Iterator[None]:
@@ -409,7 +444,7 @@ class Checkpoints:
             self._storage.explain_failed_write()
             raise
 
-    def _end_running_save(self) -> None:
+    def end_running_save(self) -> None:
         """If a save is running, wait until all ranks have written their parts, and make it the latest checkpoint.
 
         Rank 0 checks that it is complete. It then syncs it and deletes obsolete checkpoints, in the background.
@@ -421,8 +456,17 @@ class Checkpoints:
         self._announce_pause()
         self._background.wait()
         own_milliseconds = round(1000 * (self._marked_at - self._save_began_at))
-        milliseconds = self._ranks.highest(own_milliseconds)  # also a barrier: now all marks exist
+        if self._is_withdrawn:
+            own_milliseconds = _NEVER_MILLISECONDS
+        milliseconds = self.ranks.highest(own_milliseconds)  # also a barrier: now all marks exist
 
+        if milliseconds == _NEVER_MILLISECONDS:
+            self._running_save = None
+            self._due = max(self._due, Vote.SAVE_IS_DUE)
+            return
+
+        if self._is_milestone(name):
+            self._milestone_step = None
         if self._keeper:
             self._keeper.accept(name)
             saved_work.note(self._root, name.step)
@@ -453,7 +497,7 @@ class Checkpoints:
         worker_api().progress(pause=self._pause)
 
     def _broadcast_name(self, name: Name | None) -> Name | None:
-        exists, step, time = self._ranks.broadcast(name is not None, *(name or Name(0, 0)))
+        exists, step, time = self.ranks.broadcast(name is not None, *(name or Name(0, 0)))
         return Name(step, time) if exists else None
 
 
