@@ -1,8 +1,11 @@
-"""Moves single cases of a parametrized test out of CI. tests/README.md says what belongs in each tier."""
+"""Moves cases of a parametrized test out of CI. tests/README.md says what belongs in each tier."""
 
 from __future__ import annotations
 
 import pytest
+
+LATER_TIERS = frozenset({"before_release", "exhaustive", "chaos"})
+TESTS_WITH_A_CASE_IN_CI = pytest.StashKey[set[str]]()
 
 
 def before_release(*values: object) -> object:
@@ -13,3 +16,19 @@ def before_release(*values: object) -> object:
 def exhaustive(*values: object) -> object:
     """Return a case for `make test-exhaustive`."""
     return pytest.param(*values, marks=pytest.mark.exhaustive)
+
+
+def keep_only_first_case_in_ci(item: pytest.Item) -> None:
+    """Give a slow case to `make test-release` if CI already has a slow case of the same test.
+
+    Call this from ``pytest_itemcollected``, which gets the cases before they are selected and shuffled.
+    """
+    marks = {mark.name for mark in item.iter_markers()}
+    if "slow" not in marks or marks & LATER_TIERS:
+        return
+
+    test = item.nodeid.partition("[")[0]
+    seen = item.config.stash.setdefault(TESTS_WITH_A_CASE_IN_CI, set())
+    if test in seen:
+        item.add_marker(pytest.mark.before_release)
+    seen.add(test)

@@ -13,7 +13,7 @@ jobs:
     permissions:
       contents: read
 
-  # Most torchrun jobs are among the slow tests, which no push runs.
+  # Most torchrun jobs are among the slow tests, which no push runs. Only test-release builds the site.
   slow-tests:
     runs-on: ubuntu-24.04
     timeout-minutes: 180

@@ -10,7 +10,7 @@ from tests.compat.releases import LATEST, MARKS, run
 from tests.compat.stored.samples import EXAMPLES, run_example
 from tests.jobs.fork_server import ForkServer
 
-pytestmark = [*MARKS, pytest.mark.before_release]
+pytestmark = MARKS
 
 
 @pytest.mark.parametrize("example", EXAMPLES)

@@ -11,9 +11,19 @@ import pytest
 from rdzv_core.kit.servers import free_port
 from tests.jobs.fork_server import ForkServer
 from tests.jobs.launcher import Job, MakeJob
+from tests.tiers import keep_only_first_case_in_ci
 
 FLOOD = "waitForInput"
 """What torch's warnings of a wait that has ended without an answer have in common."""
+
+ALL_CASES_IN_CI = ("trainers", "plain", "launch/test_wheels.py")
+"""Here the cases of a test are features of their own, such as two trainers."""
+
+
+def pytest_itemcollected(item: pytest.Item) -> None:
+    path = item.path.relative_to(Path(__file__).parent)
+    if not any(path.is_relative_to(exception) for exception in ALL_CASES_IN_CI):
+        keep_only_first_case_in_ci(item)
 
 
 @pytest.fixture(scope="session")

@@ -1,4 +1,4 @@
-"""macOS and Windows, as far as Linux can imitate them. `make lint` also checks the names that macOS lacks."""
+"""macOS and Windows, as far as Linux can imitate them. `make lint-macos` checks the names that macOS lacks."""
 
 from __future__ import annotations
 

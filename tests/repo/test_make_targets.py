@@ -60,7 +60,8 @@ def plan(target: str, *variables: str) -> str:
     [
         (set(), ["test"]),
         ({"slow"}, ["test-all"]),
-        ({"alone"}, ["test-all"]),
+        ({"alone"}, ["test-release"]),
+        ({"slow", "alone"}, ["test-release"]),
         ({"before_release"}, ["test-release"]),
         ({"slow", "before_release"}, ["test-release"]),
         ({"alone", "before_release"}, ["test-release"]),
@@ -75,6 +76,11 @@ def test_a_test_runs_in_one_tier(marks, targets):
         return any(eval(expression, {}, defaultdict(bool, dict.fromkeys(marks, True))) for expression in expressions)
 
     assert [target for target in ("test", "test-all", "test-release") if selects(target)] == targets
+
+
+@pytest.mark.parametrize("step", ["mkdocs build", "mypy --platform darwin", "requirements/programs.txt"])
+def test_a_costly_step_runs_only_before_a_release(step):
+    assert [target for target in ("test", "test-all", "test-release") if step in plan(target)] == ["test-release"]
 
 
 @pytest.mark.parametrize("target", ["test-all", "test-release", "test-compat", "test-torch", "test-nccl", "bench"])
@@ -139,3 +145,34 @@ def test_a_target_of_a_workflow_brings_what_its_tests_need(target, more, pytestc
 def test_pytest_enters_each_folder_of_tests(pytestconfig):
     folders = {part for name in project_files() if "/test_" in name for part in Path(name).parent.parts}
     assert not [name for pattern in pytestconfig.getini("norecursedirs") for name in fnmatch.filter(folders, pattern)]
+
+
+CASES = """
+import pytest
+
+@pytest.mark.slow
+@pytest.mark.parametrize("store", [pytest.param("old", marks=pytest.mark.exhaustive), "redis", "etcd"])
+def test_job(store): ...
+
+@pytest.mark.slow
+def test_job_without_cases(): ...
+
+@pytest.mark.parametrize("store", ["redis", "etcd"])
+def test_quick(store): ...
+"""
+HOOK = """
+from tests.tiers import keep_only_first_case_in_ci
+
+def pytest_itemcollected(item):
+    keep_only_first_case_in_ci(item)
+"""
+
+
+def test_only_the_later_slow_cases_of_a_job_wait_for_a_release(tmp_path):
+    (tmp_path / "test_cases.py").write_text(CASES)
+    (tmp_path / "conftest.py").write_text(HOOK)
+    command = [sys.executable, "-m", "pytest", "--collect-only", "-q", "-m", "before_release", tmp_path]
+
+    listing = subprocess.check_output(command, cwd=ROOT, text=True)
+
+    assert re.findall(r"^\S*test_cases.py::(\S+)$", listing, flags=re.MULTILINE) == ["test_job[etcd]"]

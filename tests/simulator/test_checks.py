@@ -42,6 +42,7 @@ def test_a_history_fires_its_check(history: History):
     assert caught.value.check == HISTORIES[history]
 
 
+@pytest.mark.before_release
 @pytest.mark.slow
 @pytest.mark.parametrize("name", MUTATIONS)
 def test_a_mutation_fires_its_check(name: str):

@@ -219,6 +219,7 @@ class OnPrefixOfHashStore:
         return dist.PrefixStore("p", dist.HashStore())
 
 
+@pytest.mark.before_release
 @pytest.mark.slow
 class TestRegisterOnFileStore(OnFileStore, RegisterLaws):
     pass
@@ -229,6 +230,7 @@ class TestRegisterOnPrefixOfFileStore(OnPrefixOfFileStore, RegisterLaws):
     pass
 
 
+@pytest.mark.before_release
 @pytest.mark.slow
 class TestRegisterOnHashStore(OnHashStore, RegisterLaws):
     pass
@@ -239,6 +241,7 @@ class TestRegisterOnPrefixOfHashStore(OnPrefixOfHashStore, RegisterLaws):
     pass
 
 
+@pytest.mark.before_release
 @pytest.mark.slow
 class TestAdapterOnFileStore(OnFileStore, AdapterLaws):
     pass
@@ -249,6 +252,7 @@ class TestAdapterOnPrefixOfFileStore(OnPrefixOfFileStore, AdapterLaws):
     pass
 
 
+@pytest.mark.before_release
 @pytest.mark.slow
 class TestAdapterOnHashStore(OnHashStore, AdapterLaws):
     pass

@@ -46,6 +46,7 @@ class BackDoor(ProxyBackDoor):
             self.ask("POST", self.leases, {"metadata": metadata, "spec": lease["spec"]})
 
 
+@pytest.mark.before_release
 class TestK8s(BetweenWaits, conformance.CoordinationConformance):
     powers = frozenset(conformance.Power)
     forks = True

@@ -92,6 +92,7 @@ def test_the_job_ends_as_its_workers_do(job, ending):
     job.ends_with(ENDINGS[ending])
 
 
+@pytest.mark.before_release
 @pytest.mark.parametrize("recipe", [each for each in each_recipe(in_ci=True) if each.values != ("kubeflow.yaml",)])
 def test_a_pod_whose_launcher_has_an_accident_is_replaced_and_the_job_succeeds(job, kubelet):
     # The third pod comes to a running job, so the test need not wait for the end of the job's first minute.

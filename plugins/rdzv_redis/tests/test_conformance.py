@@ -201,6 +201,7 @@ class Proxies:
         return lambda *args, **kwargs: sum(getattr(proxy, name)(*args, **kwargs) or 0 for proxy in self.proxies)
 
 
+@pytest.mark.before_release
 @pytest.mark.slow
 class TestBehindSentinels(RedisLaws):
     client = redis.Redis
@@ -231,7 +232,6 @@ class TestBehindSentinels(RedisLaws):
         return servers.url()
 
 
-@pytest.mark.before_release
 class TestOnACluster(TestBehindSentinels):
     client = redis.RedisCluster
     connections = 2  # one after the other: to the node that is asked for the way, and to the primary

@@ -87,6 +87,7 @@ def meet(handlers, meanwhile=lambda: None):
     return infos[0].store[0]
 
 
+@pytest.mark.before_release
 @pytest.mark.parametrize(
     ("lost", "number"),
     [

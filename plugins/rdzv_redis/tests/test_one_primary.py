@@ -238,6 +238,7 @@ def test_a_node_behind_sentinels_keeps_resp3(start, sentinel_of, connect):
     assert node._link.command("ask", "CLIENT", "INFO").count(b" resp=3") == 1
 
 
+@pytest.mark.before_release
 @pytest.mark.slow
 def test_one_of_two_listed_sentinels_is_enough_if_it_reaches_a_majority(sentinels, sentinel_of, connect):
     (gone := sentinel_of(None)).kill()
@@ -245,6 +246,7 @@ def test_one_of_two_listed_sentinels_is_enough_if_it_reaches_a_majority(sentinel
     assert connect(listed).count() == 0
 
 
+@pytest.mark.before_release
 @pytest.mark.slow
 @pytest.mark.timeout(240)
 def test_a_new_node_waits_while_the_old_primary_takes_writes(connect, run_id):
@@ -360,6 +362,7 @@ def become_a_cluster(server):
     until("it is up", lambda: b"state:ok" in ask(server, "CLUSTER", "INFO"))
 
 
+@pytest.mark.before_release
 @pytest.mark.slow
 def test_nodes_ignore_a_seed_that_leads_to_another_cluster(cluster, start, connect):
     stranger, ours = start(arguments=["--cluster-enabled", "yes"]), cluster.servers[0]
@@ -379,6 +382,7 @@ def test_nodes_ignore_a_seed_that_leads_to_another_cluster(cluster, start, conne
         assert "do not agree on one cluster" in outage(connect(f"{endpoint},{ours.endpoint}").count)
 
 
+@pytest.mark.before_release
 @pytest.mark.slow
 def test_node_accepts_a_recreated_cluster_only_when_no_known_server_is_left(start, connect):
     settings = ["--cluster-enabled", "yes", "--cluster-require-full-coverage", "no"]

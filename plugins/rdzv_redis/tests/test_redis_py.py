@@ -52,6 +52,7 @@ def test_backend_takes_tls_certificates_from_a_client(connect, guarded_redis, ce
         assert connect(own).count() == 0
 
 
+@pytest.mark.before_release
 @pytest.mark.slow
 def test_backend_accepts_a_sentinel_client(connect, sentinels):
     login = {"username": "finder", "password": "SENTINEL_PASSWORD"}
@@ -60,6 +61,7 @@ def test_backend_accepts_a_sentinel_client(connect, sentinels):
     assert connect(sentinels.url()).get_state() == written[:2]
 
 
+@pytest.mark.before_release
 @pytest.mark.slow
 def test_backend_uses_the_address_remap_of_a_cluster_client(connect, cluster, run_id):
     primary = cluster.primary(run_id)

@@ -37,7 +37,6 @@ def with_marks(sequence: Sequence) -> object:
     return pytest.param(sequence, id=str(sequence), marks=marks)
 
 
-@pytest.mark.before_release
 @pytest.mark.parametrize("sequence", [with_marks(sequence) for sequence in ALL])
 def test_a_script_sees_what_it_saw_before(differences_in, sequence):
     faults = [str(found) for found in differences_in(sequence) if not any(each.explains(found) for each in ALLOWED)]
@@ -45,7 +44,6 @@ def test_a_script_sees_what_it_saw_before(differences_in, sequence):
         pytest.fail("\n".join(faults), pytrace=False)
 
 
-@pytest.mark.before_release
 @pytest.mark.timeout(0)  # its sequence may be the last to be played; each of their waits has a deadline
 @pytest.mark.parametrize("allowed", ALLOWED, ids=range(len(ALLOWED)))
 def test_each_allowed_difference_still_occurs(differences_in, allowed):

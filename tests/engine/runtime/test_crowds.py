@@ -9,20 +9,19 @@ from pathlib import Path
 
 import pytest
 
-from tests.tiers import before_release
-
 ROOT = Path(__file__).parents[3]
 
 
 @pytest.mark.alone
+@pytest.mark.before_release
 @pytest.mark.timeout(1000)
 @pytest.mark.parametrize(
     ("backend", "nodes", "commands", "size"),
     [
         ("redis", 200, 5, 2100),
         ("etcd", 100, 6, 6000),  # bodies alone: JSON and base64, see the plugin's README
-        before_release("redis", 1000, 5, 2100),
-        before_release("etcd", 500, 6, 6000),
+        ("redis", 1000, 5, 2100),
+        ("etcd", 500, 6, 6000),
     ],
 )
 def test_a_round_costs_a_node_the_same_however_many_there_are(backend: str, nodes: int, commands: int, size: int):

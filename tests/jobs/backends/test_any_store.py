@@ -186,6 +186,7 @@ def test_when_a_worker_fails_for_good_the_launchers_of_workers_that_hang_end_wit
         assert node.log().splitlines()[-1] == error
 
 
+@pytest.mark.before_release
 @only_redis_in_ci
 def test_an_error_that_ends_the_launcher_is_printed_once(make):
     job = make("2", conf={**CONF, "join_timeout": 1})

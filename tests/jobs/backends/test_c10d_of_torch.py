@@ -36,6 +36,7 @@ def masters(job: Job) -> set[str]:
     return {line["master"] for node in job.nodes.values() for line in node.progress("begun")}
 
 
+@pytest.mark.before_release
 def test_after_a_restart_new_workers_meet_the_old_ones_keys(make_job):
     """Both rounds are served by one store. Whether the job then ends, hangs or fails is a matter of luck.
 
@@ -49,6 +50,7 @@ def test_after_a_restart_new_workers_meet_the_old_ones_keys(make_job):
     assert len(masters(job)) == 1
 
 
+@pytest.mark.before_release
 def test_with_a_store_per_round_the_same_restart_ends_well(make_job):
     """The control: the same scenario, torch told not to share the launcher's store with the workers."""
     job = two_nodes_of_which_one_worker_fails(make_job, TORCH_DISABLE_SHARE_RDZV_TCP_STORE="1")

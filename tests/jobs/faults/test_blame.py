@@ -130,6 +130,7 @@ raise RuntimeError({ECC!r})
 """The error reaches b only after the restart for a's failure has been announced."""
 
 
+@pytest.mark.before_release
 def test_a_fault_that_reaches_the_other_host_a_moment_later_drains_nobody(make):
     job = make("1:2", arguments=[SWITCH_FAILS_TWICE], conf=STEADY)
     start(job, "a")
@@ -153,6 +154,7 @@ def test_steps_that_are_counted_per_epoch_do_not_end_a_job(make, steps):
     job.expect_to_end_well()
 
 
+@pytest.mark.before_release
 def test_workers_get_the_notice_of_their_launcher_while_the_store_is_frozen(make):
     job = make("1", conf={**STEADY, "leave_notice": 600})
     node = start(job, "a", HEAD + "while not worker.notice(): time.sleep(0.02)\nworker.saved(wait=True)")

@@ -15,7 +15,6 @@ from rdzv_core.kit.store_tls import _COUNT_KEYS
 from tests.jobs.lan import Host, Lan, ip
 from tests.jobs.launcher import CONF, WORKERS, Job, MakeJob
 from tests.jobs.queries import rounds, wait_for_world
-from tests.tiers import before_release
 
 pytestmark = [
     pytest.mark.needs_torch,
@@ -86,7 +85,8 @@ def test_hosts_notice_a_killed_launcher_at_once(over_redis, lan, end, killed):
     job.expect_to_end_well(*survivors)
 
 
-@pytest.mark.parametrize("store", ["over_redis", before_release("over_etcd"), before_release("over_c10d")])
+@pytest.mark.before_release
+@pytest.mark.parametrize("store", ["over_redis", "over_etcd", "over_c10d"])
 def test_a_host_whose_cable_was_pulled_is_missed_and_comes_back(store, request, lan, end):
     job = request.getfixturevalue(store)("2:3", worker="alone", max_restarts=3, arguments=[f"--until={end}"])
     start(job, *gpus(lan))
@@ -191,6 +191,7 @@ def test_hosts_that_lose_each_other_but_reach_the_store_restart_nobody(over_redi
     assert [node.lives() for node in job.nodes.values()] == [1, 1, 1]
 
 
+@pytest.mark.before_release
 def test_nodes_that_cannot_reach_each_other_both_end_with_the_cause(over_redis, lan):
     lan.hosts["gpu-b"].let_through("6379")
     job = over_redis("2", worker="alone", conf={**CONF, "join_timeout": 10})
@@ -202,6 +203,7 @@ def test_nodes_that_cannot_reach_each_other_both_end_with_the_cause(over_redis, 
         assert "bootstrap_ports" in error
 
 
+@pytest.mark.before_release
 @pytest.mark.needs_ipv6
 def test_rank_0_publishes_ipv4_for_a_member_without_ipv6(over_redis, lan):
     first, second, _ = gpus(lan)
@@ -214,6 +216,7 @@ def test_rank_0_publishes_ipv4_for_a_member_without_ipv6(over_redis, lan):
     assert job.nodes[second.name].progress("begun")[0]["master"].startswith("10.77.0.1:")
 
 
+@pytest.mark.before_release
 def test_the_host_of_the_store_may_call_itself_localhost(over_c10d, lan):
     first, second, _ = gpus(lan)
     job = over_c10d("2", endpoint="localhost:29400", arguments=["--steps=1"])
@@ -244,6 +247,7 @@ def test_two_doctors_find_the_port_that_a_firewall_closes(lan):
         }
 
 
+@pytest.mark.before_release
 @pytest.mark.parametrize(("typed", "given"), [("gpu-a", "gpu-a"), ("gpu-b", "127.0.0.1")])
 def test_the_typed_port_of_one_node_leads_to_its_store_only_on_its_own_host(make_job: MakeJob, lan: Lan, typed, given):
     own, other, _ = gpus(lan)

@@ -116,6 +116,7 @@ def test_an_unchanged_command_survives_the_loss_of_node_0(job, launcher, store, 
     assert new.progress("begun")[0]["master"] != job.endpoint
 
 
+@pytest.mark.before_release
 def test_the_store_may_have_the_port_of_the_master(job):
     job.environment |= {"RDZV_OVERRIDE": f"c10d://{job.endpoint}", "RDZV_CONNECT_TIMEOUT": "60"}
     start(job, "first", STATIC, 0, "--no-python", "true")
@@ -159,6 +160,7 @@ while not os.path.exists(os.environ["END"]):
 """
 
 
+@pytest.mark.before_release
 def test_a_second_job_with_a_taken_id_runs_and_keeps_its_run_when_the_first_has_ended(job, capsys):
     job.environment |= {
         "RDZV_RUN_ID": "",
@@ -218,6 +220,7 @@ def test_with_a_run_id_a_slurm_node_meets_a_node_that_ssh_has_started(job, throu
     job.expect_to_end_well()
 
 
+@pytest.mark.before_release
 def test_a_slurm_job_does_not_join_a_leftover_launcher_with_the_same_master(job):
     job.endpoint = job.endpoint.replace("127.0.0.1", "node0.invalid")
     leftover = start_until_end(job, "leftover", 1, {})
@@ -232,6 +235,7 @@ def test_a_slurm_job_does_not_join_a_leftover_launcher_with_the_same_master(job)
     assert "trains as" not in leftover.log()
 
 
+@pytest.mark.before_release
 def test_nodes_of_one_job_may_have_their_own_programs_and_names_for_the_master(job):
     job.environment |= {"RDZV_RUN_ID": "", "PET_RDZV_ID": "typed"}
     start(job, "first", STATIC, 0, str(WORKERS / "snippet.py"), "pass")
@@ -260,6 +264,7 @@ def test_a_replacement_that_begins_with_an_earlier_stage_does_not_join_a_later_o
     assert len(re.findall("WARNING.* may overwrite or delete", first.log())) == 1
 
 
+@pytest.mark.before_release
 def test_a_program_that_dials_the_typed_master_gets_a_warning(job):
     host, port = job.endpoint.split(":")
     program = f"import socket; socket.create_connection(({host!r}, {port})).close(); print('is open', flush=True)\n"
@@ -342,6 +347,7 @@ def test_one_node_has_a_new_store_at_its_typed_port_in_each_round(job, launcher,
     assert [line["master"] == f"{host}:{port}" for line in node.progress("begun")] == [bool(host)] * 4
 
 
+@pytest.mark.before_release
 def test_a_second_job_of_one_node_with_the_same_port_gets_a_free_one(job):
     job.environment |= {"RDZV_MAX_RESTARTS": "0"}
     launcher = ["torchrun", f"--master-port={job.endpoint.split(':')[1]}", str(WORKERS / "snippet.py")]
@@ -354,6 +360,7 @@ def test_a_second_job_of_one_node_with_the_same_port_gets_a_free_one(job):
     assert "Pass env://" in told.log()
 
 
+@pytest.mark.before_release
 def test_a_launcher_that_has_registered_its_own_c10d_keeps_it(job):
     program = """if True:
         from torch.distributed.elastic.rendezvous import rendezvous_handler_registry as registry

@@ -222,6 +222,7 @@ def test_a_c10d_command_keeps_torchs_ranks_unless_a_placement_is_set(job, tmp_pa
     assert [int(re.search(r"my rank is (\d)", log)[1]) for log in logs] == ranks
 
 
+@pytest.mark.before_release
 def test_the_port_of_a_master_opens_before_dns_knows_its_name(job, lan, tmp_path):
     first = lan.hosts["gpu-a"]
     launch(job, first, 0, "not-known-yet", WAITS, RDZV_OVERRIDE=str(tmp_path / "rdzv"))
@@ -269,9 +270,10 @@ def test_the_doctor_checks_the_hosts_own_name(lan, tmp_path, as_debian, lines):
     assert sum(f"the launcher sets {GLOO}=eth0" in finding["text"] for finding in findings) == lines
 
 
+@pytest.mark.before_release
 @pytest.mark.parametrize(
     ("begins", "follows"),
-    [("10.77.0.1", "gpu-a"), pytest.param("gpu-a", "10.77.0.1", marks=pytest.mark.before_release)],
+    [("10.77.0.1", "gpu-a"), ("gpu-a", "10.77.0.1")],
 )
 def test_a_late_node_with_another_spelling_joins_the_job_that_trains(job, lan, tmp_path, begins, follows):
     first, second, _ = lan.hosts.values()
@@ -284,6 +286,7 @@ def test_a_late_node_with_another_spelling_joins_the_job_that_trains(job, lan, t
     assert f"run id {begins}:{PORT} world 2" in late.log()
 
 
+@pytest.mark.before_release
 def test_a_launcher_names_an_older_one_of_its_host_with_the_same_rank(job, lan, tmp_path):
     first, folder = lan.hosts["gpu-a"], str(tmp_path / "rdzv")
     old = launch(job, first, 0, first.address, WAITS, RDZV_OVERRIDE=folder)
@@ -308,6 +311,7 @@ def test_a_master_port_that_a_web_server_has_is_named(job, lan):
             server.kill()
 
 
+@pytest.mark.before_release
 def test_a_spare_with_fewer_workers_and_a_newer_script_gets_a_warning_for_each(job, lan, tmp_path):
     first, second, third = lan.hosts.values()
     variables = {"RDZV_OVERRIDE": str(tmp_path / "rdzv"), "RDZV_MAX_RESTARTS": "3"}

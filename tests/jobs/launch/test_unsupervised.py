@@ -115,6 +115,7 @@ def test_a_finished_node_and_a_spare_exit_with_the_outcome_of_the_job(run, super
     assert set(job.statuses().values()) == {last}, job.story()
 
 
+@pytest.mark.before_release
 def test_another_job_with_the_same_id_does_not_succeed_without_running(run):
     job, a, b = run("2")
     other = job.start("other", "--another-command")
@@ -123,6 +124,7 @@ def test_another_job_with_the_same_id_does_not_succeed_without_running(run):
     assert job.statuses() == {"a": 0, "b": 0, "other": 1}, job.story()
 
 
+@pytest.mark.before_release
 def test_after_sigterm_a_job_without_restarts_waits_for_a_replacement(run):
     job, a, b = run("2")
     b.signal(signal.SIGTERM)
@@ -135,6 +137,7 @@ def test_after_sigterm_a_job_without_restarts_waits_for_a_replacement(run):
     job.expect_to_end_well("a", "c")
 
 
+@pytest.mark.before_release
 def test_workers_that_exit_with_0_at_sigterm_have_not_finished(run):
     job, a, b = run("2")
     finishes_first(job, a)
@@ -142,6 +145,7 @@ def test_workers_that_exit_with_0_at_sigterm_have_not_finished(run):
     assert job.statuses() == {"a": 1, "b": 1}, job.story()
 
 
+@pytest.mark.before_release
 def test_a_restart_does_not_wait_for_the_exit_barrier_of_a_finished_node(run):
     job, a, b = run("1:2", max_restarts=1)
     finishes_first(job, a)
@@ -160,6 +164,7 @@ def test_a_finished_node_waits_until_finish_timeout(run):
     job.expect_to_end_well("a")
 
 
+@pytest.mark.before_release
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT], ids=lambda number: number.name)
 def test_a_finished_node_that_gets_a_signal_before_the_end_of_the_job_has_not_succeeded(run, number):
     job, a, _ = run("2")

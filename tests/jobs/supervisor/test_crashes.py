@@ -94,6 +94,7 @@ def test_barrier_timeout_is_reported_as_a_lost_peer(run):
     assert "Rank 1 raised its exception" in last_line(job.nodes["b"])
 
 
+@pytest.mark.before_release
 def test_an_exception_is_named_although_its_worker_hangs_at_exit_and_the_waiter_is_aborted(run):
     """As with NCCL."""
     hangs = "atexit.register(time.sleep, 600); atexit.register(Path('raised').touch); raise KeyError('loss')"
@@ -114,6 +115,7 @@ def test_no_host_is_drained_for_what_the_default_hooks_record(run, crash):
     assert failure["host"] == ""
 
 
+@pytest.mark.before_release
 def test_a_job_without_progress_names_the_exception_and_quotes_it_on_its_node(run):
     job = run("raise ValueError('a long text, ' * 12 + 'the end')", restarts=9, max_rounds_without_progress=1)
     expect_everywhere(job, r"\(ValueError at train.py:\d+\).*without progress")
@@ -150,6 +152,7 @@ def test_a_script_in_another_folder_with_hidden_output_shows_its_error_and_no_se
     assert not list((job.folder / "output").iterdir())
 
 
+@pytest.mark.before_release
 def test_the_error_file_of_the_launcher_gets_the_name_and_no_message(job_over_any_store, tmp_path):
     (tmp_path / "train.py").write_text("raise OSError('abcdef123456')")
     job = job_over_any_store("1", worker=str(tmp_path / "train"))
@@ -162,6 +165,7 @@ def test_the_error_file_of_the_launcher_gets_the_name_and_no_message(job_over_an
     assert "abcdef123456" not in (tmp_path / "error.json").read_text()
 
 
+@pytest.mark.before_release
 def test_a_warm_module_records_its_exception(job_over_any_store, tmp_path):
     (tmp_path / "train.py").write_text(HEAD + "wait_for('go')\nraise KeyError(life)")
     job = job_over_any_store("1", environment={"PYTHONPATH": python_path(tmp_path), "RDZV_WARM_WORKERS": "true"})

@@ -79,6 +79,7 @@ def test_the_last_line_first_names_workers_that_have_exited_early(make, workers,
         assert "lost a peer" in line
 
 
+@pytest.mark.before_release
 def test_a_script_that_imports_the_worker_api_is_not_advised_to_import_it(make):
     job = make("2")
     program = """

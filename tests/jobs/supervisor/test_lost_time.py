@@ -62,6 +62,7 @@ def test_the_time_lost_is_known_if_a_spare_replaces_the_only_member(stepping_job
     assert summary["repeated_steps"] is None
 
 
+@pytest.mark.before_release
 def test_the_steps_that_a_survivor_makes_alone_count_as_lost_time(stepping_job: MakeJob):
     job = stepping_job("2", max_restarts=1)
     survivor, victim = job.start("survivor"), job.start("victim")

@@ -77,6 +77,7 @@ def test_a_launcher_that_is_done_restarts_when_the_last_save_fails(run, nnodes):
     assert [life["world"] for life in b.progress("begun")] == [2, 2]
 
 
+@pytest.mark.before_release
 def test_a_launcher_that_is_done_restarts_without_a_lost_member(run):
     job, a, b = run("1:2", "ab")
     finishes_first(job, a)
@@ -115,6 +116,7 @@ def test_workers_that_exit_with_0_at_a_notice_restart_on_the_nodes_that_stay(run
     job.expect_to_end_well("a")
 
 
+@pytest.mark.before_release
 @pytest.mark.parametrize(("notice", "status"), [(600, 0), (0.1, 143)])
 def test_after_sigterm_a_launcher_that_is_done_waits_for_as_long_as_its_notice(run, notice, status):
     job, a, b = run("2", "ab", {"leave_notice": notice})
@@ -127,6 +129,7 @@ def test_after_sigterm_a_launcher_that_is_done_waits_for_as_long_as_its_notice(r
     assert a.lives() == 1
 
 
+@pytest.mark.before_release
 def test_sigterm_with_leave_notice_gives_143_also_between_rounds(run):
     job, a, b = run("2", "ab", {"leave_notice": 600, "exit_timeout": 0}, max_restarts=1)
     b.kill()
@@ -187,6 +190,7 @@ def test_a_spare_with_another_command_may_be_needed(run):
     job.expect_to_end_well("other")
 
 
+@pytest.mark.before_release
 def test_a_spare_may_differ_if_the_members_do(job_over_any_store: MakeJob):
     job = job_over_any_store("2", worker="obedient", conf=STEADY)
     a, b = (job.start(name, f"--shard={name}") for name in "ab")

@@ -95,6 +95,7 @@ Path("complete").touch()
 """
 
 
+@pytest.mark.before_release
 def test_the_child_of_a_crashed_worker_outlasts_exit_timeout_while_it_writes_steadily(run):
     job, node = run(ORPHAN.format(gap=0.02), "1", 1, {"exit_timeout": 3})
     wait_for_log(job, node, "the children of the workers get 3 s")
@@ -104,11 +105,13 @@ def test_the_child_of_a_crashed_worker_outlasts_exit_timeout_while_it_writes_ste
     assert (job.folder / "complete").exists()
 
 
+@pytest.mark.before_release
 def test_a_failed_job_does_not_wait_for_its_monitor(run):
     job, _ = run(ORPHAN.format(gap=2), "1", 1, {"exit_timeout": 5, "kill_timeout": 0.5})
     assert job.statuses() == {"a": 1}  # a test waits for at most a minute
 
 
+@pytest.mark.before_release
 def test_ctrl_c_does_not_hide_a_crash_that_has_already_ended_the_job(run):
     job, first, _ = run("ready(); wait_for('crash' if rank else 'never'); sys.exit(3)", "2", conf={"exit_timeout": 600})
     (job.folder / "crash").touch()
@@ -321,6 +324,7 @@ def test_a_worker_that_needs_sigkill_leaves_no_shared_memory(run, endpoint):
     job.wait(lambda: not batch.exists(), "torch's manager to delete the batch")
 
 
+@pytest.mark.before_release
 def test_a_daemon_outlives_a_job_that_succeeds(run):
     job, node = run("print('daemon', subprocess.Popen(['sleep', '600']).pid); ready()", "1", 1)
     job.expect_to_end_well()
@@ -344,6 +348,7 @@ ready(); life or main()
     assert node.progress("begun")[-1]["restart_count"] == 1
 
 
+@pytest.mark.before_release
 def test_the_next_program_of_a_shell_has_not_failed(run):
     first, second = "from rdzv_core import worker; 1 / 0", "from rdzv_core import worker; import time; time.sleep(5)"
     runs = [f"subprocess.run([sys.executable, '-c', {code!r}])" for code in (first, second)]
@@ -351,6 +356,7 @@ def test_the_next_program_of_a_shell_has_not_failed(run):
     job.expect_to_end_well()
 
 
+@pytest.mark.before_release
 def test_a_worker_that_forks_while_it_is_killed_is_not_unkillable(run):
     program = """
 signal.signal(signal.SIGTERM, signal.SIG_IGN); ready()
@@ -367,6 +373,7 @@ while not life:
     job.expect_to_end_well()
 
 
+@pytest.mark.before_release
 def test_functions_that_have_returned_are_not_waited_for(run):
     program = "ready(); rank and (wait_for('returned'), 1 / 0); Path('returned').touch()"
     how = {"PET_RUN_PATH": "1", "PET_START_METHOD": "fork", "PYTHONPATH": python_path(WORKERS)}
@@ -435,6 +442,7 @@ sys.exit(os.environ["RDZV_ROUND"] == "1")
 """
 
 
+@pytest.mark.before_release
 def test_before_a_start_only_the_temporary_logs_that_were_printed_are_cut(run):
     settings = {"max_restarts": 1, "environment": {"PET_REDIRECTS": "1", "PET_TEE": "2"}}
     job, node = run(LOGS_MUCH, "1", 1, **settings)
@@ -482,12 +490,14 @@ rank or {rank_0}
     return job, *members
 
 
+@pytest.mark.before_release
 def test_a_job_finishes_during_the_notice_for_a_new_node_if_no_worker_has_seen_it(run):
     job, *members = export_while_a_node_joins(run, "None")
     job.expect_to_end_well("a", "b")
     assert not [node for node in members if "Restarting" in node.log()]
 
 
+@pytest.mark.before_release
 def test_a_node_that_has_finished_during_a_notice_stays_for_the_next_round_despite_finish_timeout(run):
     job, *members = export_while_a_node_joins(run, "worker.notice()", finish_timeout=0.1)
     job.wait(lambda: [node.lives() for node in members] == [2, 2], "the next round")
@@ -522,12 +532,14 @@ def test_a_join_waits_for_the_save_that_it_has_asked_for(run):
     assert (job.folder / "complete").exists()
 
 
+@pytest.mark.before_release
 def test_a_join_does_not_wait_longer_for_a_job_that_hangs(run):
     job, first, _ = run(SAVES_AT_A_NOTICE.format(before="wait_for('never')"), "2:3", conf=SHORT_NOTICE)
     add(job)
     wait_for_log(job, first, "nodes that have not saved in time: 1")  # a test waits for at most a minute
 
 
+@pytest.mark.before_release
 def test_no_pause_extends_a_preemption_although_a_join_has_come_first(run):
     program = SAVES_AT_A_NOTICE.format(before="worker.progress(pause=600); wait_for('never')")
     job, first, second = run(program, "1:3", conf={**SHORT_NOTICE, "last_call_timeout": 5})
@@ -538,6 +550,7 @@ def test_no_pause_extends_a_preemption_although_a_join_has_come_first(run):
     wait_for_log(job, first, "got SIGTERM; nodes that have not saved in time: 1")
 
 
+@pytest.mark.before_release
 def test_a_survivor_saves_beyond_the_notice_after_a_member_has_died(run):
     job, first, second = run(SAVES_AT_A_NOTICE.format(before=""), "2:3", conf=SHORT_NOTICE)
     add(job)

@@ -60,6 +60,7 @@ def test_after_a_node_loss_sigterm_waits_for_the_upload(start, bucket, link):
     assert resumed_steps(survivor) == [0, 2]
 
 
+@pytest.mark.before_release
 def test_the_guard_waits_for_the_upload_but_not_for_the_next(start, bucket, link):
     link.hold(STATE)
     job = start("1", "a")

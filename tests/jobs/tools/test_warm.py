@@ -154,6 +154,7 @@ def test_a_data_loader_and_the_error_file_are_as_in_a_cold_worker(make: MakeJob,
     assert first["extraInfo"]["py_callstack"] == second["extraInfo"]["py_callstack"]
 
 
+@pytest.mark.before_release
 def test_a_standby_has_the_gpu_of_a_virtual_local_rank(make: MakeJob):
     if "virtual_local_rank" not in pytest.importorskip("torch.distributed.launcher").LaunchConfig.__annotations__:
         pytest.skip("this torch has no --virtual-local-rank")
@@ -183,6 +184,7 @@ if os.environ["RDZV_ROUND"] == "1":
 """Its package looks for the checkpoint with native code, as safetensors does."""
 
 
+@pytest.mark.before_release
 def test_after_pip_install_a_warm_worker_finds_the_new_checkpoint(make: MakeJob, tmp_path: Path):
     project, site, checkpoint = tmp_path / "project", tmp_path / "site-packages", tmp_path / "last.safetensors"
     (project / "src").mkdir(parents=True)
@@ -211,6 +213,7 @@ if "torch" in sys.modules:
 """
 
 
+@pytest.mark.before_release
 def test_with_an_unknown_torch_the_workers_start_cold(make: MakeJob, tmp_path: Path):
     (tmp_path / "sitecustomize.py").write_text(ANOTHER_TORCH)
     job = make("1", worker="alone", arguments=["--steps=1"])

@@ -227,6 +227,7 @@ def test_a_module_among_the_values_does_not_allow_its_other_methods():
         load_saved(Trained().training_step)
 
 
+@pytest.mark.before_release
 @pytest.mark.needs_trainers
 @pytest.mark.needs_programs
 @pytest.mark.slow

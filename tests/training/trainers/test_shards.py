@@ -16,6 +16,7 @@ import pytest
 from tests.jobs.launcher import TRAINERS, python_path
 
 pytestmark = [
+    pytest.mark.before_release,
     pytest.mark.needs_torch,
     pytest.mark.needs_trainers,
     pytest.mark.slow,
@@ -143,7 +144,6 @@ def test_job_with_callbacks_of_the_last_release_saves_together_and_does_not_hang
         assert [(seen["saves"], seen["waits"]) for seen in both] == [(saves, True)] * 2, scene
 
 
-@pytest.mark.before_release
 @pytest.mark.needs_history
 def test_workers_save_at_the_same_steps_as_the_last_release_also_in_mixed_jobs(tmp_path):
     trainings = [
