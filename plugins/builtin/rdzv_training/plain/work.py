@@ -54,6 +54,9 @@ class Work:
         has_used_autograd = _count_operations() != self._operations_at_begin
         self._has_used_autograd |= has_used_autograd
         if self._has_updated:
+            # A backward pass may have followed the update, as when an epoch ends within an accumulation.
+            if _count_operations() != self._operations_at_update:
+                self.finished_optimizers.clear()
             return True
         if has_used_autograd:
             self._accumulated_count += 1
