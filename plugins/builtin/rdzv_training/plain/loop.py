@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import copy
 import logging
+import sys
 from collections.abc import Iterator, Mapping
 from contextlib import ExitStack
 from dataclasses import dataclass, replace
@@ -61,6 +62,7 @@ class Loop:
         self._ranks = saver.ranks
         self._named = named
         self._unit = unit
+        self._outer_exception = sys.exception()  # the whole training may run in a handler
         self._numbers = numbers
 
         state = State(named)
@@ -397,6 +399,11 @@ class Loop:
 
     def finish(self) -> None:
         """Save the state unless nothing has run since the last call, and wait for all background work."""
+        if not self._is_over and sys.exception() not in (None, self._outer_exception):
+            # Half a step may be done, the other ranks may be elsewhere, and a restart must not take this for the end.
+            logger.warning("finish() saves nothing during an exception. To stop early, call it after the except block.")
+            return
+
         # A resume that is left at the top of its epoch has a state that no undisturbed job had.
         if self._is_unsaved and self._reader is None:
             self._settle()

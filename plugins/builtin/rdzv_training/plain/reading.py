@@ -5,6 +5,8 @@ from __future__ import annotations
 from collections.abc import Collection
 from typing import Any
 
+from torch.optim import Optimizer
+
 from rdzv_launcher.for_training import TrainingRefused
 from rdzv_training.checkpoints.saver import Saver
 from rdzv_training.plain import checksums, parts, records
@@ -13,7 +15,7 @@ from rdzv_training.plain.loadable import AcceptedClasses
 from rdzv_training.plain.records import Record
 from rdzv_training.plain.state import EXTRAS, State
 from rdzv_training.plain.trees import Leaves, list_leaves, replace_leaves
-from rdzv_training.state.optimizers import keep_state_types
+from rdzv_training.state.optimizers import count_weight_types, keep_state_types, undo_casts
 lazy from rdzv_training.plain import shards  # it takes a second
 
 
@@ -106,10 +108,18 @@ class Reader:
             tree = self._read_tree(name, state, live_leaves)
             if name in state.optimizers:
                 tree = parts.omit_later_groups(tree, group_counts[name]) if name in group_counts else tree
-                with keep_state_types(state.optimizers.values(), self.record.weight_types):
-                    parts.restore(state.parts[name], tree)
+                self._restore_optimizer(state, name, tree)
             else:
                 parts.restore(extras if name == EXTRAS else state.parts[name], tree)
+
+    def _restore_optimizer(self, state: State, name: str, tree: Any) -> None:
+        optimizer = state.optimizers[name]
+        with keep_state_types(state.optimizers.values(), self.record.weight_types):
+            parts.restore(optimizer, tree)
+
+        loads_as_torch_does = type(optimizer).load_state_dict is Optimizer.load_state_dict and "state" in tree
+        if loads_as_torch_does and self.record.weight_types == count_weight_types(state.optimizers.values()):
+            undo_casts(optimizer, tree)
 
     def _add_groups(self, state: State, extras: Extras, group_counts: dict[str, int]) -> None:
         for name, optimizer in state.optimizers.items():

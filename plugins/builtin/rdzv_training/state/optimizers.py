@@ -19,6 +19,17 @@ def count_weight_types(optimizers: Iterable[Any]) -> dict[str, int]:
     return dict(Counter(str(weight.dtype) for group in groups for weight in group["params"]))
 
 
+def undo_casts(optimizer: Any, saved: dict[str, Any]) -> None:
+    """Give a state that was just loaded from ``saved`` its saved types back. Only torch 2.15 leaves work for this."""
+    numbers = [number for group in saved["param_groups"] for number in group["params"]]
+    weights = [weight for group in optimizer.param_groups for weight in group["params"]]
+    for number, weight in zip(numbers, weights, strict=True):
+        for key, value in saved["state"].get(number, {}).items():
+            loaded = optimizer.state[weight].get(key)
+            if key != "step" and torch.is_tensor(value) and torch.is_tensor(loaded) and loaded.dtype != value.dtype:
+                optimizer.state[weight][key] = value.to(loaded.device)
+
+
 def keep_state_types(optimizers: Iterable[Any], saved_weight_types: object) -> AbstractContextManager[object]:
     """Return a context in which the optimizers load their states in the saved types.
 
