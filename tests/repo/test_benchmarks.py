@@ -28,6 +28,7 @@ IN_SECONDS = {
     "overhead.checkpoints": "--runs=1 --megabytes=1 --steps=10 --marks=10",
     "overhead.generators": "--runs=1 --ranks=2",
     "overhead.imports": "--runs=1",
+    "overhead.plain_loop": "--runs=1 --states=small --ranks=2 --steps=10",
     "overhead.worker_start": "--runs=1",
     "overhead.large_node": "--runs=1 --workers=2 --layers=1 --seconds=1",
     "recovery.bursts": "--schedules=1",

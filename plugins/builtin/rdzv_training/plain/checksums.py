@@ -6,7 +6,7 @@ import ctypes
 import pickle
 import zlib
 from collections.abc import Iterable
-from functools import cache
+from functools import cache, lru_cache
 from typing import Any
 
 import torch
@@ -17,6 +17,8 @@ from rdzv_training.plain.trees import Leaves, TreePath, is_dense, is_sharded
 _FACTOR = 0x1E3779B97F4A7C15
 _CHUNK_WORDS = 2**22
 """A checksum on a device needs eight bytes of temporary memory for each."""
+_TINY_BYTES = 2**14
+"""Below this size, a CRC takes less time than the calls of torch for a sum."""
 
 
 def find_shared(checksums: dict[TreePath, int], ranks: Ranks) -> set[TreePath]:
@@ -31,7 +33,9 @@ def sum_tensors(tensors: Leaves) -> dict[TreePath, int]:
     """Return a checksum of each dense tensor's path, shape, type and bytes."""
     # Queue all work on a device before the first wait for a result.
     sums = {path: _crc(tensor) if tensor.is_cpu else weigh_words(tensor) for path, tensor in tensors.items()}
-    return {path: _add_label(int(sums[path]), (path, *each.shape, each.dtype)) for path, each in tensors.items()}
+    return {
+        path: (int(sums[path]) + _sum_label(path, each.shape, each.dtype)) % 2**63 for path, each in tensors.items()
+    }
 
 
 def sum_value(value: object) -> int:
@@ -39,8 +43,9 @@ def sum_value(value: object) -> int:
     return zlib.crc32(repr(value).encode())
 
 
-def _add_label(checksum: int, label: object) -> int:
-    return (checksum + sum_value(label) * _FACTOR) % 2**63
+@lru_cache(maxsize=2**16)  # each save has the same paths
+def _sum_label(path: TreePath, shape: torch.Size, dtype: torch.dtype) -> int:
+    return sum_value((path, *shape, dtype)) * _FACTOR
 
 
 def _crc(tensor: torch.Tensor) -> int:
@@ -85,7 +90,8 @@ def sketch(leaves: Iterable[Any]) -> object:
         tensor = leaf.to_local() if is_sharded(leaf) else leaf
         if is_dense(tensor) and not tensor.is_inference():
             versions.append((tensor.data_ptr(), tensor._version))
-            sums.append(_view_words(tensor).sum(dtype=torch.int32))
+            is_tiny = tensor.is_cpu and tensor.nbytes < _TINY_BYTES
+            sums.append(_crc(tensor) if is_tiny else _view_words(tensor).sum(dtype=torch.int32))
         else:
             others.append(leaf)
     return versions, [int(each) for each in sums], pickle.dumps(others)

@@ -39,7 +39,13 @@ def replace_leaves(tree: Any, new_leaves: Leaves, path: TreePath = ()) -> Any:
     if type(tree) not in _BRANCH_TYPES:
         return new_leaves.get(path, tree)
 
-    children = {key: replace_leaves(child, new_leaves, (*path, key)) for key, child in _list_children(tree)}
+    children = {}
+    for key, child in _list_children(tree):
+        if type(child) in _BRANCH_TYPES:
+            children[key] = replace_leaves(child, new_leaves, (*path, key))
+        else:
+            children[key] = new_leaves.get((*path, key), child)
+
     if isinstance(tree, list | tuple):
         return type(tree)(children.values())
     if type(tree) is dict:
