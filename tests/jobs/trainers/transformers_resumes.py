@@ -250,7 +250,8 @@ def start(folder, *, model="plain", kill=None, stop=None, patience=(), ours="bot
     seen["lines"] = [call.args[0] % call.args[1:] for call in info.call_args_list]
     seen["evaluations"] = [row["step"] for row in trainer.state.log_history if "eval_score" in row]
     seen["best"] = Path(trainer.state.best_model_checkpoint or "").name
-    seen["files"] = {str(path): path.stat().st_mtime_ns for path in Path(folder).rglob("*")}
+    saved = [path for path in Path(folder).rglob("*") if not path.match("_trains-*.lock")]  # the claim beats on
+    seen["files"] = {str(path): path.stat().st_mtime_ns for path in saved}
     return seen
 
 
