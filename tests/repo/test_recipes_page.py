@@ -1,28 +1,16 @@
-"""The guide to resuming gives sound seeds, and the examples leave the storage to the library."""
+"""The README shows the loop that is tested, and the examples leave the storage to the library."""
 
 from __future__ import annotations
 
-import itertools
 import re
-from pathlib import Path
 
-ROOT = Path(__file__).parents[2]
-PAGE = (ROOT / "docs" / "resumable.md").read_text()
+from tests.docs.guides.reader import ROOT, blocks
 
 
-def test_the_page_explains_the_seed_that_its_loop_uses():
-    """``tests/docs/guides`` runs the loop."""
-    in_loop, in_prose = re.findall(r"torch\.manual_seed\(.*step.*2\*\*32\)", PAGE)
-    assert in_loop == in_prose
-
-
-def test_no_seed_of_the_page_repeats_for_another_step_rank_or_run():
-    formula = re.search(r"torch\.manual_seed\((.*step.*2\*\*32)\)", PAGE)[1]
-    seed = eval(f"lambda SEED, step, rank: {formula}")
-
-    seeds = [seed(*key) for key in itertools.product(range(2), range(0, 100_000, 97), range(0, 1024, 31))]
-
-    assert len(set(seeds)) == len(seeds)
+def test_the_readme_shows_the_loop_of_the_guide():
+    """``tests/docs/guides`` runs the guide's loop."""
+    [in_readme], [in_guide] = blocks("README.md", "Save and resume"), blocks("docs/resumable.md", "Checkpoints")
+    assert in_readme.text == re.sub(r"sampler = .*\nloader = .*\n\n", "", in_guide.text)
 
 
 def test_no_example_syncs_files_or_works_around_nfs():

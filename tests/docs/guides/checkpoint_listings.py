@@ -20,7 +20,7 @@ import sys
 import tempfile
 import threading
 import traceback
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from contextlib import suppress
 from pathlib import Path
 
@@ -31,28 +31,47 @@ import torch.distributed as dist
 from fsspec import url_to_fs
 from torch import save as plain_save
 
-from rdzv_core.worker.checkpoints import find_latest
+from rdzv_core.worker.checkpoints import Checkpoints
 from tests.docs.guides.reader import blocks
 
 PAGE = "docs/checkpoints.md"
-STEPS, OLD_STEP, WORLD = 10, 2, 2
+STEPS, OLD_STEP, WORLD = 10, 3, 2
+EPOCH_LENGTH = 2
+WITH_EPOCHS = ", with epochs"
 LOSSES = {2: 3.0, 4: 2.0, 6: 1.0, 8: math.nan, 10: 2.0}
-KILLED_STEPS = (3, 4, 7)
-"""Before the first save, after it, and after the best evaluation."""
+KILLED_STEPS = (3, 4, 5, 7, 9)
+"""Before the first save, during it, after it, and after the best evaluation."""
 WRITES = ("os.rename", "os.remove", "shutil.copyfile", "rdzv_core.bucket.begin")
 """Python's audit events before these changes. A save has further moments, in ``kill_at``."""
+
+
+class Loader:
+    """A loader and its sampler. Each batch is the number of its step, from 0."""
+
+    epoch = 0
+
+    def set_epoch(self, epoch: int) -> None:
+        self.epoch = epoch
+
+    def __len__(self) -> int:
+        return EPOCH_LENGTH
+
+    def __iter__(self) -> Iterator[int]:
+        return iter(range(self.epoch * EPOCH_LENGTH, (self.epoch + 1) * EPOCH_LENGTH))
 
 
 class Training:
     """The names that the listings expect of the user's script."""
 
-    def __init__(self, seed: int) -> None:
+    def __init__(self, seed: int, *, counts_from: int = 1) -> None:
+        self._counts_from = counts_from
         torch.manual_seed(seed)
         self.model = torch.nn.Linear(2, 1)
         self.optimizer = torch.optim.SGD(self.model.parameters(), lr=0.05, momentum=0.9)
         self.step = 0
 
-    def train(self, step: int) -> None:
+    def train(self, number: int) -> None:
+        step = number + 1 - self._counts_from
         if step in KILLED_STEPS:
             sys.audit("step")
         self.step = step
@@ -90,7 +109,11 @@ def kill_at(moment: int) -> None:
         if is_moment and next(moments) == moment:
             os.kill(os.getpid(), signal.SIGKILL)
 
-    def save_in_halves(state: dict, file: io.BufferedWriter) -> None:
+    def save_in_halves(state: dict, file: io.BufferedWriter, **options: object) -> None:
+        if options:  # a save of a dict, which the tests of the plain loop kill
+            plain_save(state, file, **options)
+            return
+
         plain_save(state, buffer := io.BytesIO())
         middle = buffer.tell() // 2
         for half in (buffer.getvalue()[:middle], buffer.getvalue()[middle:]):
@@ -107,13 +130,14 @@ def run_rank(source: str, rank: int, moment: int | None) -> None:
     dist.init_process_group("gloo", store=store, rank=rank, world_size=WORLD)
 
     # A listing that starts from a file must not find the right weights in the new model.
-    starts_from_file = "pretrained.pt" in source or "old.pt" in source
-    training = Training(seed=1 if starts_from_file else 0)
+    starts_from_file = "pretrained.pt" in source or "old-checkpoints" in source
+    training = Training(seed=1 if starts_from_file else 0, counts_from=1 if "steps_done + 1" in source else 0)
     names = {name: getattr(training, name) for name in ("model", "optimizer", "train", "evaluate", "save", "load")}
     if rank == 0 and moment is not None:
         kill_at(moment)
 
-    exec(source, {**names, "rank": rank, "STEPS": STEPS})
+    names |= dict.fromkeys(("loader", "sampler"), Loader())
+    exec(source, {**names, "rank": rank, "STEPS": STEPS, "EPOCHS": STEPS // EPOCH_LENGTH})
     Path(f"weights-{rank}").write_text(json.dumps(weights_in(training.state())))
 
     # Stay until the other rank has left the listing. If it then exits first, it may reset the connection.
@@ -152,8 +176,14 @@ def train_plainly() -> dict[int, list[float]]:
         training.train(step)
         weights[step] = weights_in(training.state())
         if step == OLD_STEP:
-            torch.save(training.state(), "old.pt")
+            os.waitpid(fork(save_as_old_run, training), 0)
     return weights
+
+
+def save_as_old_run(training: Training) -> None:
+    old = Checkpoints("old-checkpoints", lambda folder: torch.save(training.state(), folder / "state.pt"))
+    old.save(training.step)
+    old.finish()
 
 
 def read_result(place: str, expected: dict[int, list[float]], *, was_killed: bool) -> dict:
@@ -172,16 +202,20 @@ def read_result(place: str, expected: dict[int, list[float]], *, was_killed: boo
         if was_killed:  # a kill before the last deletion leaves one more file
             files = files[-2:]
         result["files"] = {Path(path).name: step_in(path) for path in files}
-    if milestones := sorted(storage.glob(f"{root}/milestones/step-*")):
-        result["milestones"] = [step_in(f"{path}/state.pt") for path in milestones]
-        newest = torch.load(find_latest(f"{place}/milestones") / "state.pt")
-        result["milestone to resume from"] = step_of(weights_in(newest))
     return result
 
 
+def read_listing(heading: str) -> str:
+    """A heading that ends with "with epochs" stands for its first listing, with the loop of its second."""
+    first, *others = (block.text for block in blocks(PAGE, heading.removesuffix(WITH_EPOCHS)))
+    if not heading.endswith(WITH_EPOCHS):
+        return first
+    [loop] = others
+    return first.partition("checkpoints = ")[0] + loop
+
+
 def sweep(folder: Path, base: str, heading: str) -> list[dict]:
-    [block] = blocks(PAGE, heading)
-    source = block.text.replace("1000", "2").replace("300", "3")  # the intervals would take too long
+    source = read_listing(heading).replace("300", "3")  # the interval would take too long
 
     results = []
     for moment in itertools.count():

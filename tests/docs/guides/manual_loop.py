@@ -3,12 +3,14 @@
     python -m tests.docs.guides.manual_loop FOLDER "random 2:4 1" ...
 
 That job has random numbers. It begins with two ranks, is preempted after step 4, and ends with one rank.
+A "plain" job has no random numbers, and an "unchanged" job is a random one without our three lines.
 """
 
 from __future__ import annotations
 
 import json
 import os
+import re
 import sys
 import traceback
 import warnings
@@ -17,58 +19,50 @@ from pathlib import Path
 import torch
 import torch._dynamo  # an optimizer imports it, and the forks need not repeat that
 import torch.distributed as dist
+from torch.utils.data import DataLoader, DistributedSampler
 
 from rdzv_core import worker
 from tests.docs.guides.reader import blocks
 
-PAGE = "docs/resumable.md"
-SOURCE = "".join(block.text for title in ("Checkpoints", "The data loader position") for block in blocks(PAGE, title))
-(SAMPLE_SEED,) = blocks(PAGE, "Random numbers")
-SIZES = {"SEED": 7, "EPOCHS": 3, "GLOBAL_BATCH": 6}
+[LISTING] = blocks("docs/resumable.md", "Checkpoints")
+EPOCHS, GLOBAL_BATCH = 3, 6
+DATASET = [torch.tensor([index / 18, index % 3]) for index in range(18)]
+"""Three steps in each epoch."""
 
 
 class PreemptedError(Exception):
     pass
 
 
-class Augmented(torch.utils.data.Dataset):
-    """Three steps in each epoch, and two samples that are left over."""
-
-    def __init__(self, noise: float) -> None:
-        self._noise = noise
-
-    def __len__(self) -> int:
-        return 20
-
-    def __getitem__(self, index: int) -> torch.Tensor:
-        exec(SAMPLE_SEED.text, {"torch": torch, "self": self, "index": index, **SIZES})
-        return torch.tensor([index / 20, index % 3]) + self._noise * torch.rand(2)
+def without_our_lines(source: str) -> str:
+    source = re.sub(r"(?m)^checkpoints = .*", "", source)
+    return source.replace("checkpoints.epochs", "range").replace("checkpoints.enumerate", "enumerate")
 
 
-def run_rank(rank: int, world: int, share_of_chance: float, last_step: int | None) -> None:
+def run_rank(rank: int, world: int, kind: str, last_step: int | None) -> None:
     torch.manual_seed(0)
-    model = torch.nn.Sequential(torch.nn.Linear(2, 8), torch.nn.Dropout(share_of_chance), torch.nn.Linear(8, 1))
+    dropout = torch.nn.Dropout(0.0 if kind == "plain" else 0.5)
+    layers = torch.nn.Sequential(torch.nn.Linear(2, 8), dropout, torch.nn.Linear(8, 1))
+    model = torch.nn.parallel.DistributedDataParallel(layers)
     optimizer = torch.optim.SGD(model.parameters(), lr=0.05, momentum=0.9)
     scheduler = torch.optim.lr_scheduler.ExponentialLR(optimizer, gamma=0.5)
 
     def train(batch: torch.Tensor) -> None:
         optimizer.zero_grad()
-        (model(batch).square().mean() / world).backward()
-        for parameter in model.parameters():
-            dist.all_reduce(parameter.grad)
+        model(batch).square().mean().backward()
         optimizer.step()
 
     def stop(**_: object) -> None:
         raise PreemptedError
 
-    names = {"torch": torch, "model": model, "optimizer": optimizer, "scheduler": scheduler, **SIZES}
-    names |= {"rank": rank, "world": world, "dataset": Augmented(share_of_chance)}
-    names |= {"train": train, "end_epoch": scheduler.step}
-    worker.notice = lambda: "a notice" if names["step"] == last_step else None
+    names = {"model": model, "optimizer": optimizer, "scheduler": scheduler, "train": train}
+    names |= {"DataLoader": DataLoader, "DistributedSampler": DistributedSampler, "dataset": DATASET}
+    names |= {"EPOCHS": EPOCHS, "BATCH": GLOBAL_BATCH // world, "evaluate": lambda: torch.rand(1)}
+    worker.notice = lambda: "a notice" if names["checkpoints"].step == last_step else None
     worker.saved = stop
 
     try:
-        exec(SOURCE, names)
+        exec(without_our_lines(LISTING.text) if kind == "unchanged" else LISTING.text, names)
     except PreemptedError:
         return
     assert last_step is None, "the job has passed its preemption"
@@ -96,7 +90,7 @@ def run_job(folder: Path, words: str) -> list[float]:
 
     for number, start in enumerate(starts):
         world, _, last_step = start.partition(":")
-        arguments = (int(world), 0.5 if kind == "random" else 0.0, int(last_step) if last_step else None)
+        arguments = (int(world), kind, int(last_step) if last_step else None)
         pids = [fork_rank(folder / f"store-{number}", rank, *arguments) for rank in range(int(world))]
         assert not any(os.waitpid(pid, 0)[1] for pid in pids)
     return json.loads(Path("weights").read_text())

@@ -16,10 +16,11 @@ PAGE = "docs/checkpoints.md"
 
 # By heading, what a job of 10 steps must leave besides its last weights. A number stands for the weights of that step.
 RESULTS = {
-    "Keep milestones": {"milestones": [2, 4, 6, 8, 10], "milestone to resume from": 10},
     "Keep the best model": {"files": {"best.pt": 6}},
     "Fine-tune": {},
-    "Continue from a file of your old script": {},
+    "Continue an earlier run": {},
+    "Continue an earlier run, with epochs": {},
+    "Your save function": {},
     "If you manage your own checkpoints": {"files": {"step-000000009.pt": 9, "step-000000010.pt": 10}},
 }
 
@@ -54,8 +55,8 @@ def test_a_listing_gives_the_same_result_after_a_kill_at_any_moment(results, hea
 @pytest.mark.needs_namespaces
 @pytest.mark.needs_torch
 @pytest.mark.timeout(1800)
-@pytest.mark.parametrize("heading", ["Keep milestones", "Keep the best model"])
-def test_a_listing_gives_the_same_result_at_a_url_on_another_host(bucket, tmp_path, heading):
+def test_the_best_model_is_the_same_at_a_url_on_another_host(bucket, tmp_path):
+    heading = "Keep the best model"
     [results] = run_listings(tmp_path, bucket.url, heading).values()
 
     assert len(results) > 3
@@ -75,4 +76,5 @@ def test_the_own_loop_does_not_start_over_if_it_cannot_list_its_folder(tmp_path,
 
 
 def test_each_listing_of_the_page_is_run():
-    assert blocks(PAGE) == [block for heading in RESULTS for block in blocks(PAGE, heading)]
+    headings = [heading for heading in RESULTS if not heading.endswith(", with epochs")]
+    assert blocks(PAGE) == [block for heading in headings for block in blocks(PAGE, heading)]
