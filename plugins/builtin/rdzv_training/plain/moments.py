@@ -119,11 +119,14 @@ def _read_small(part: Any) -> Any:
 
 
 def _restore_small(part: Any, tree: Any) -> None:
+    """A value that has got tensors since that moment stays as it was loaded: no later moment could bring it back."""
     if not _is_dict(part):
-        parts.restore(part, tree)
+        if _read_small(part) is not None:
+            parts.restore(part, tree)
         return
 
     for key in _read_small(part).keys() - tree.keys():
         del part[key]
     for key, value in tree.items():
-        part[key] = parts.fill(part.get(key), value)
+        if not has_tensors(part.get(key)):
+            part[key] = parts.fill(part.get(key), value)
