@@ -49,7 +49,10 @@ class Extras:
                 if layer.training != (flag == "1"):
                     layer.training = flag == "1"
 
-        flags = zip(self._parameters, tree["requires_grad"], tree["has_gradient"], strict=False)
+        if len(self._parameters) != len(tree["requires_grad"]):  # a model has left the dict, so the order has shifted
+            return
+
+        flags = zip(self._parameters, tree["requires_grad"], tree["has_gradient"], strict=True)
         for number, (parameter, requires_grad, has_gradient) in enumerate(flags):
             parameter.requires_grad_(requires_grad == "1")
             if number in tree["gradients"]:

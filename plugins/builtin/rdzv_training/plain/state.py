@@ -53,7 +53,8 @@ class State:
         self.parts[name] = part
 
     def _select(self, kind: type) -> dict[str, Any]:
-        return {name: part for name, part in self.parts.items() if isinstance(part, kind)}
+        """Sorted by name, because ``extras`` knows parameters by their order, and a script may reorder its dict."""
+        return {name: self.parts[name] for name in sorted(self.parts) if isinstance(self.parts[name], kind)}
 
     def read(self, *, used_by: Iterable[Any] = ()) -> tuple[dict[str, Any], Extras]:
         """Return the tree of each part, and our own part, whose tree is among them. See there for ``used_by``."""
