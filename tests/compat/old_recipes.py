@@ -9,11 +9,11 @@ from tests.docs.guides.reader import ROOT, blocks
 
 PAGE = "docs/extending/compatibility.md"
 HEADINGS = {
-    "recipes/ddp.py": "DDP before 0.1.23",
-    "recipes/fsdp2.py": "FSDP2 before 0.1.27",
+    "recipes/ddp.py": "DDP before 0.1.28",
+    "recipes/fsdp2.py": "FSDP2 before 0.1.28",
     "kubernetes/train.py": "The example for Kubernetes before 0.1.23",
 }
-TRAINING_LOOP = re.compile(r"^(?=while step |for step )", flags=re.MULTILINE)
+TRAINING_LOOP = re.compile(r"^(?=for epoch |for step )", flags=re.MULTILINE)
 
 
 def needs_listing(example: str, version: tuple[int, ...]) -> bool:
@@ -22,17 +22,37 @@ def needs_listing(example: str, version: tuple[int, ...]) -> bool:
     return version < tuple(map(int, first_without_listing.split(".")))
 
 
-def with_listing(example: str) -> str:
-    """Return the source of today's example, with the page's listing before its training loop."""
-    (listing,) = blocks(PAGE, HEADINGS[example])
+def with_listing(example: str, working_directory: Path) -> str:
+    """Return the source of today's example, after the page's steps for the old checkpoint in that directory."""
+    (block,) = blocks(PAGE, HEADINGS[example])
+    listing = block.text
+    if (working_directory / "checkpoint.pt").exists():
+        listing = listing.replace('find_latest("old-checkpoints") / ', "")
+
     set_up, loop = TRAINING_LOOP.split((ROOT / "examples" / example).read_text())
-    return f"{set_up}{listing.text}\n{loop}"
+    if example.startswith("recipes/"):
+        loop = _start_at_done(loop)
+    return f"{set_up}{listing}\n{loop}"
+
+
+def _start_at_done(loop: str) -> str:
+    _, listing = blocks("docs/checkpoints.md", "Continue an earlier run")
+    [first_epoch] = re.findall(r"checkpoints\.epochs\(.*, ", listing.text)
+    [skip] = re.findall(r" +if .*\n +continue\n", listing.text)
+
+    loop = loop.replace("checkpoints.epochs(", first_epoch).replace("for _, ", "for index, ")
+    return loop.replace("enumerate(loader):\n", f"enumerate(loader):\n{skip}")
+
+
+def print_each_step(source: str) -> str:
+    """Let an example print the line "trained" in each step."""
+    return re.sub(r"(?=checkpoints\.after_step\(|schedule\.step\()", "print('trained'); ", source)
 
 
 def rename_old_folder(working_directory: Path) -> None:
-    """The page asks for this step only with FSDP2, and only that recipe has such a folder."""
-    if (folder := working_directory / "checkpoints").exists():
-        folder.rename(working_directory / "old-checkpoints")
+    for name in ("checkpoints", "ddp-checkpoints"):
+        if (folder := working_directory / name).exists():
+            folder.rename(working_directory / "old-checkpoints")
 
 
 def read_files(folder: Path) -> dict[Path, bytes]:

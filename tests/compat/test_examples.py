@@ -1,4 +1,4 @@
-"""The examples of 0.1.22, the last without ``Checkpoints``, still run, and today's resume from their checkpoints."""
+"""The examples of 0.1.22, the last without ``Checkpoints``, still run, and today's can continue their training."""
 
 from __future__ import annotations
 
@@ -10,20 +10,21 @@ import pytest
 
 from rdzv_core.kit.servers import free_port
 from scripts.project_files import ask_git
-from tests.compat.releases import MARKS, ROOT
+from tests.compat import old_recipes
+from tests.compat.releases import MARKS
 
-pytestmark = [*MARKS, pytest.mark.before_release]
+pytestmark = MARKS
 
 
 @pytest.mark.parametrize(
-    ("example", "arguments", "resume"),
+    ("example", "arguments"),
     [
-        ("recipes/ddp.py", [], "steps done: 10"),
-        ("recipes/fsdp2.py", [], "Resuming after step 10"),
-        ("kubernetes/train.py", ["--checkpoint=train.pt", "--steps"], "starts after step 10"),
+        ("recipes/ddp.py", []),
+        ("recipes/fsdp2.py", []),
+        ("kubernetes/train.py", ["--checkpoint=train.pt", "--steps"]),
     ],
 )
-def test_an_example_resumes_from_its_released_checkpoint_and_keeps_it(tmp_path, example, arguments, resume):
+def test_an_example_resumes_from_its_released_checkpoint_and_keeps_it(tmp_path, example, arguments):
     def train(script, steps):
         variables = os.environ | {"RANK": "0", "LOCAL_RANK": "0", "WORLD_SIZE": "1", "CUDA_VISIBLE_DEVICES": ""}
         variables |= {"MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(free_port())}
@@ -32,8 +33,11 @@ def test_an_example_resumes_from_its_released_checkpoint_and_keeps_it(tmp_path, 
 
     (tmp_path / "released.py").write_text(ask_git("show", f"5723c51b:examples/{example}"))
     train("released.py", 10)
-    released_files = {path: path.read_bytes() for path in tmp_path.rglob("*") if path.is_file()}
+    old_recipes.rename_old_folder(tmp_path)
+    released_files = old_recipes.read_files(tmp_path)
+    source = old_recipes.print_each_step(old_recipes.with_listing(example, tmp_path))
+    (tmp_path / "today.py").write_text(source)
 
-    assert resume in train(ROOT / "examples" / example, 40)
-    assert "Resuming after step 40" in train(ROOT / "examples" / example, 41)
+    assert train("today.py", 40).count("trained\n") == 30
+    assert "Resuming after step 40" in train("today.py", 41)
     assert {path: path.read_bytes() for path in released_files} == released_files

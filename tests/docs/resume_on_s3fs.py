@@ -74,6 +74,8 @@ def run_rank(last_step: int | None) -> None:
     def count_step(*_: object) -> None:
         steps.append(None)
         if len(steps) == last_step:
+            if checkpoints := getattr(sys.modules["__main__"], "checkpoints", None):
+                checkpoints._saver.end_running_save()  # a plain loop saves in the background
             os._exit(0)
 
     register_optimizer_step_post_hook(count_step)

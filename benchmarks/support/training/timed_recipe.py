@@ -6,14 +6,13 @@ import re
 import signal
 import sys
 import time
-from concurrent.futures import Future
 from pathlib import Path
 
 import torch
-import torch.distributed.checkpoint as dcp
 from progress import Progress
 
 from rdzv_core import worker
+from rdzv_training.plain.copies import Buffers
 
 RECIPE = Path(__file__).parents[3] / "examples/recipes/fsdp2.py"
 
@@ -28,31 +27,26 @@ os.chdir(given.folder)
 signal.signal(signal.SIGTERM, signal.SIG_DFL)  # a fork has the handlers of its launcher
 
 log = Progress()
-ballast = {f"ballast-{os.environ['RANK']}-{index}": torch.rand(250_000) for index in range(given.megabytes)}
-real_async_save = dcp.async_save
+generator = torch.Generator().manual_seed(int(os.environ["RANK"]))  # equal tensors would be stored only once
+ballast = [torch.rand(250_000, generator=generator) for _ in range(given.megabytes)]
 real_progress = worker.progress
-
-
-def async_save(state, **options):
-    if given.saves == "background":
-        return real_async_save(state | ballast, **options)
-
-    dcp.save(state | ballast, **options)
-    finished = Future()
-    finished.set_result(None)
-    return finished
+last_step = None
 
 
 def progress(step=None, **options):
+    global last_step
     real_progress(step, **options)
-    if step is not None:
+    if step not in (None, last_step):  # a save reports its step again
+        last_step = step
         log.say("step", step=step, life=log.life)
         time.sleep(given.gpu_seconds)
 
 
-dcp.async_save = async_save
+if given.saves == "blocking":
+    Buffers.copy = lambda *_: None  # as without memory for the copy
 worker.progress = progress
 sys.argv = [str(RECIPE), str(10**8)]  # the benchmark ends the job
-source, replaced = re.subn(r"(?m)^SAVE_EVERY = \S+", f"SAVE_EVERY = {given.every}", RECIPE.read_text())
-assert replaced == 1
-exec(compile(source, RECIPE, "exec"), {"__name__": "__main__"})
+source, intervals = re.subn(r"(?m)^SAVE_EVERY = \S+", f"SAVE_EVERY = {given.every}", RECIPE.read_text())
+source, dicts = re.subn(r"(?m)^state = \{", 'state = {"ballast": ballast, ', source)
+assert intervals == dicts == 1
+exec(compile(source, RECIPE, "exec"), {"__name__": "__main__", "ballast": ballast})

@@ -46,7 +46,7 @@ def results(tmp_path_factory):
 def test_a_listing_gives_the_same_result_after_a_kill_at_any_moment(results, heading):
     expected = {"ranks": [10, 10], **RESULTS[heading]}
 
-    assert len(results[heading]) > 3, "three steps are moments, and so is each write"
+    assert len(results[heading]) > 5, "five steps are moments, and so is each write"
     assert results[heading] == [expected] * len(results[heading])
 
 

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import os
+import subprocess
+import sys
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -16,11 +18,11 @@ from tests.jobs.fork_server import ForkServer
 pytestmark = [pytest.mark.needs_torch, pytest.mark.timeout(300), pytest.mark.xdist_group("fsdp2_recipe")]
 
 RECIPE = Path(__file__).parents[3] / "examples/recipes/fsdp2.py"
-RELEASE_0_1_26 = "f5f91573"
-FIRST_RESUME, SECOND_RESUME, LAST_STEP = 10, 20, 30
+RELEASES = {"0.1.26": "f5f91573", "0.1.27": "2623f80c"}
+FIRST_RESUME, SECOND_RESUME, LAST_STEP = 20, 40, 60
 
 BEFORE_SHARDING, BEFORE_OPTIMIZER = "mesh = init_device_mesh(", "optimizer = torch.optim."
-BEFORE_STEP = "samples = samples_of(step)"
+BEFORE_STEP = "optimizer.zero_grad()"
 
 
 def insert(line: str, before: str, indent: int = 0) -> tuple[str, str]:
@@ -29,27 +31,23 @@ def insert(line: str, before: str, indent: int = 0) -> tuple[str, str]:
 
 def set_trainable(is_trainable: bool, step: int) -> tuple[str, str]:
     """Only that step sets it, so a later resume has to restore it."""
-    return insert(f"if step == {step}: model[0].requires_grad_({is_trainable})", BEFORE_STEP, 4)
+    return insert(f"if checkpoints.step == {step}: model[0].requires_grad_({is_trainable})", BEFORE_STEP, 8)
 
 
 EXTRA = insert("model.extra = torch.nn.Parameter(torch.ones(2))", BEFORE_SHARDING)
 FROZEN = insert("model[0].requires_grad_(False)", BEFORE_OPTIMIZER)
 FROZEN_EXTRA = insert("model.extra.requires_grad_(False)", BEFORE_OPTIMIZER)
-MILESTONES = ("StepLR(optimizer, step_size=25,", "MultiStepLR(optimizer, [5, 15],")
-USE_EXTRA = "lambda _, __, outputs: outputs * model.extra.mean() if step >= 15 else outputs"
+MILESTONES = ("StepLR(optimizer, step_size=25,", "MultiStepLR(optimizer, [5, 25],")
+USE_EXTRA = "lambda _, __, outputs: outputs * model.extra.mean() if checkpoints.step >= 25 else outputs"
 WRAPPER = "torch.distributed.algorithms._checkpoint.checkpoint_wrapper"
-STAGER = "dcp.staging.DefaultStager(dcp.staging.StagingOptions(False, False, True, False))"
 EDITS = {
     "no gradient": [EXTRA],
     "first gradient after the resume": [EXTRA, insert(f"model.register_forward_hook({USE_EXTRA})", BEFORE_SHARDING)],
     "milestones": [MILESTONES],
     "frozen": [FROZEN],
     "unfrozen before the resume": [FROZEN, set_trainable(True, 5)],
-    "unfrozen after the resume": [FROZEN, set_trainable(True, 15)],
-    "frozen for a while": [set_trainable(False, 5), set_trainable(True, 15)],
-    "a stager that copies in a thread": [
-        ("process_group=save_group)", f"process_group=save_group, async_stager={STAGER})")
-    ],
+    "unfrozen after the resume": [FROZEN, set_trainable(True, 25)],
+    "frozen for a while": [set_trainable(False, 5), set_trainable(True, 25)],
     "no moments": [("AdamW(", "SGD(")],
     "activation checkpointing": [
         insert(f"from {WRAPPER} import checkpoint_wrapper; model[0] = checkpoint_wrapper(model[0])", BEFORE_SHARDING)
@@ -116,30 +114,47 @@ def test_an_edited_recipe_resumes_exactly(forks, tmp_path, edit, ranks):
 
 @pytest.mark.before_release
 @pytest.mark.needs_history
+@pytest.mark.parametrize("release", RELEASES)
 @pytest.mark.parametrize("edits", [[], [EXTRA, FROZEN_EXTRA, MILESTONES, FROZEN]], ids=["unchanged", "edited"])
-def test_a_checkpoint_of_the_recipe_of_0_1_26_resumes_exactly(forks, tmp_path, edits):
-    released = ask_git("show", f"{RELEASE_0_1_26}:examples/recipes/fsdp2.py")
+def test_a_checkpoint_of_a_released_recipe_resumes_exactly(forks, tmp_path, edits, release):
+    released = ask_git("show", f"{RELEASES[release]}:examples/recipes/fsdp2.py")
     calm = train(forks, tmp_path / "calm", LAST_STEP, edits, 2)
-    train(forks, tmp_path / "resumed", FIRST_RESUME, [edit for edit in edits if edit != FROZEN_EXTRA], 2, released)
+    train(forks, tmp_path / "resumed", 30, [edit for edit in edits if edit != FROZEN_EXTRA], 2, released)
 
     rejected = train(forks, tmp_path / "resumed", LAST_STEP, edits, 2)
-    assert "Missing key in checkpoint state_dict" in rejected
+    assert "A save function has written" in rejected
 
     old_recipes.rename_old_folder(tmp_path / "resumed")
-    source = old_recipes.with_listing("recipes/fsdp2.py")
+    source = old_recipes.with_listing("recipes/fsdp2.py", tmp_path / "resumed")
     train(forks, tmp_path / "resumed", SECOND_RESUME, edits, 2, source)
     resumed = train(forks, tmp_path / "resumed", LAST_STEP, edits, 2, source)
 
-    assert f"Resuming after step {SECOND_RESUME}" in resumed, resumed
+    assert "Resuming after step 20" in resumed, "the new folder counts from the interrupted epoch"
     assert weights_in(resumed) == weights_in(calm)
+
+
+@pytest.mark.before_release
+def test_the_manuals_command_gives_the_whole_model(forks, tmp_path):
+    import torch
+
+    log = train(forks, tmp_path, FIRST_RESUME, [], ranks=2)
+    [checkpoint] = tmp_path.glob("checkpoints/step-*")
+    page = (RECIPE.parents[2] / "docs/checkpoints.md").read_text()
+    words = page.partition("For shards, run `python ")[2].partition("`")[0].split()
+
+    arguments = [checkpoint if word == "CHECKPOINT" else word for word in words]
+    subprocess.run([sys.executable, *arguments], cwd=tmp_path, check=True)
+
+    whole = torch.load(tmp_path / "whole.pt")["model"]
+    assert f"weights: {[whole[key].tolist() for key in ('0.weight', '0.bias', '2.weight', '2.bias')]}" in log
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("edit", "error"),
     [
-        (EXTRA, "Missing key in checkpoint state_dict: model.extra"),
-        (("AdamW(model.parameters()", "AdamW(model[2].parameters()"), "has moments for 0.bias. Give the optimizer"),
+        (EXTRA, 'Missing key(s) in state_dict: "extra"'),
+        (("AdamW(model.parameters()", "AdamW(model[2].parameters()"), "doesn't match the size of optimizer"),
     ],
     ids=["a new weight", "a smaller optimizer"],
 )

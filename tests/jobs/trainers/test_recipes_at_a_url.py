@@ -69,7 +69,7 @@ def test_a_recipe_ends_with_the_same_weights_after_three_kills(make_job, forks, 
 
     for stop in ("step-25", "write-40"):
         (tmp_path / stop).touch()
-    link.hold(r"PUT \S+/step-000000050-\d+/(checkpoint.pt|__0_0.distcp)")
+    link.hold(r"PUT \S+/step-000000050-\d+/model.pt")
     calm = start(str(tmp_path / "shared"), tmp_path / "no stops")
     job = start(bucket.url, tmp_path)
 
@@ -90,5 +90,4 @@ def test_a_recipe_ends_with_the_same_weights_after_three_kills(make_job, forks, 
     said = "".join(node.log() for node in job.nodes.values())
     assert f"Resuming after step 30 from {bucket.url}" in said
     assert f"Resuming after step 40 from {bucket.url}" in said
-    assert ("Download done" in said) == (recipe == "ddp"), "the sharded recipe fetches no whole checkpoint"
     assert not [path for name in survivors for path in job.folder.glob(f"disk-of-{name}/**/step-*")]

@@ -10,15 +10,16 @@ Its arguments are the recipe, a folder to work in, and the stops:
 - ``silent:STEP:RANK`` makes that rank's write of this checkpoint sleep for ``SILENT_SECONDS``.
 - ``stuck:STEP:RANK`` makes that rank's write of this checkpoint hang, once.
 - ``pauses:short`` cuts each announced pause to a hundredth.
-- ``slow:STEP`` delays the ``async_save`` of that step until the recipe waits for it, as on a very slow disk.
+- ``slow:STEP`` delays the background save of that step until the recipe waits for it, as on a very slow disk.
 
-Each other ``async_save`` lasts exactly one step.
+Each other background save lasts exactly one step.
 """
 
 import errno
 import io
 import multiprocessing
 import os
+import re
 import runpy
 import signal
 import sys
@@ -28,7 +29,6 @@ from concurrent.futures import Future, ThreadPoolExecutor, wait
 from pathlib import Path
 
 import torch
-import torch.distributed.checkpoint as dcp
 from torch.optim.optimizer import register_optimizer_step_post_hook
 
 sys.path.insert(0, str(Path(__file__).parent))
@@ -43,16 +43,17 @@ multiprocessing.set_start_method(None, force=True)  # and its start method, inst
 recipe, folder, *stops = sys.argv[1:]
 os.chdir(folder)
 log, rank, world = Progress(), os.environ["RANK"], os.environ["WORLD_SIZE"]
-real_progress, real_save, real_async_save = worker.progress, torch.save, dcp.async_save
+real_progress, real_save = worker.progress, torch.save
 real_fsync, real_submit, real_result = os.fsync, ThreadPoolExecutor.submit, Future.result
 last = {"step": 0, "samples": [], "weights": []}
 
-# A plain loop reports a step after it has saved it. The callbacks of the trainers report it first.
-unreported_steps = 0 if Path(recipe).name.startswith("with_") else 1
+# A plain loop checks for a notice before it reports a step. The callbacks of the trainers report it first.
+is_plain = not Path(recipe).name.startswith("with_")
+unreported_steps = 1 if is_plain else 0
 
-async_step = None  # of the last async_save
+slow_steps = [int(stop.removeprefix("slow:")) for stop in stops if stop.startswith("slow:")]
+awaited_after = 0  # the step after which the recipe has last waited for a save
 futures = []
-may_write = threading.Event()
 
 
 def note_samples(module, arguments):
@@ -72,9 +73,13 @@ def note_weights(optimizer, *_):
     last["weights"] = torch.cat([weight.flatten() for weight in whole]).tolist()
 
 
-def complete_background_save(*_):
-    if f"slow:{async_step}" not in stops:
-        may_write.set()
+def is_delayed(step):
+    return step in slow_steps and awaited_after <= step
+
+
+def complete_background_save(step):
+    """A save counts only once the step after it has ended."""
+    if not any(is_delayed(earlier) for earlier in slow_steps if earlier < step):
         wait(futures)
 
 
@@ -91,9 +96,10 @@ def submit(*arguments, **options):
 
 
 def result(future, timeout=None):
+    global awaited_after
     if threading.current_thread() is threading.main_thread() and not future.done():
-        log.say("awaited", step=async_step, after=last["step"] + unreported_steps)
-        may_write.set()
+        awaited_after = last["step"]
+        log.say("awaited", after=awaited_after)
     return real_result(future, timeout)
 
 
@@ -101,7 +107,9 @@ def progress(step=None, **more):
     if "pauses:short" in stops and "pause" in more:
         more["pause"] /= 100
     real_progress(step, **more)
-    if step is not None:
+    is_repeated = is_plain and step == last["step"]  # after a save
+    if step is not None and not is_repeated:
+        complete_background_save(step)
         last["step"] = step
         log.say("step", round=int(os.environ["RDZV_ROUND"]), world=int(world), **last)
         last["samples"] = []
@@ -115,20 +123,13 @@ def progress(step=None, **more):
             threading.Event().wait()
 
 
-def async_save(state, **options):
-    global async_step
-    assert all(future.done() for future in futures), "two saves overlap"
-    async_step = state["step"]
-    log.say("async_save", step=async_step, has_writer="storage_writer" in options)
-    may_write.clear()
-    return real_async_save(state, **options)
-
-
 def save(thing, file, *more, **options):
-    step = last["step"] + unreported_steps
+    step = last["step"]
     if threading.current_thread() is not threading.main_thread():
-        may_write.wait()
-        step = async_step
+        step = int(re.search(r"/step-(\d+)", file.name)[1])
+        log.say("written_in_background", step=step)
+        while is_delayed(step):
+            time.sleep(0.02)
 
     if f"silent:{step}:{rank}" in stops and is_first("silent"):
         time.sleep(SILENT_SECONDS)
@@ -153,7 +154,6 @@ def is_first(name):
 torch.nn.modules.module.register_module_forward_pre_hook(note_samples)
 torch.nn.modules.module.register_module_forward_pre_hook(hang)
 register_optimizer_step_post_hook(note_weights)
-register_optimizer_step_post_hook(complete_background_save)
 os.fsync, ThreadPoolExecutor.submit, Future.result = fsync, submit, result
-worker.progress, torch.save, dcp.async_save, sys.argv = progress, save, async_save, [recipe]
+worker.progress, torch.save, sys.argv = progress, save, [recipe]
 runpy.run_path(recipe, run_name="__main__")

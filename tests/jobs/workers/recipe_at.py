@@ -37,14 +37,15 @@ def stop_at(stop):
 def after_step(optimizer, *_):
     weights = (weight.detach() for group in optimizer.param_groups for weight in group["params"])
     whole = (weight.full_tensor() if hasattr(weight, "full_tensor") else weight for weight in weights)
-    log.say("step", step=names["step"] + 1, weights=torch.cat([weight.flatten() for weight in whole]).tolist())
-    stop_at(f"step-{names['step'] + 1}")
+    step = names["checkpoints"].step + 1
+    log.say("step", step=step, weights=torch.cat([weight.flatten() for weight in whole]).tolist())
+    stop_at(f"step-{step}")
 
 
 def note_save(event, _):
     global saved_step
     if event == "rdzv_core.bucket.begin":
-        saved_step = names["step"]
+        saved_step = names["checkpoints"].step
 
 
 def save(*arguments, real=torch.save, **options):
