@@ -52,7 +52,8 @@ def fill(live: Any, saved: Any) -> Any:
     elif isinstance(live, list) and isinstance(saved, list):
         live[:] = [*map(fill, live, saved, strict=False), *saved[len(live) :]]
     elif _are_alike_tensors(live, saved):
-        live.detach().copy_(saved)
+        with torch.no_grad():  # a detached sparse tensor would take the copy alone
+            live.copy_(saved)
     elif _are_alike_arrays(live, saved):
         live[...] = saved
     else:
