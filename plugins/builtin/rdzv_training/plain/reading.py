@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Collection
+from itertools import compress
 from typing import Any
 
 from torch.optim import Optimizer
@@ -35,13 +36,14 @@ class Reader:
 
         first = self._read_first_record()
         self.is_same_world = first.world == saver.ranks.world
-        self._check_fit(first, state)
+        self._names_of_rank_0 = [*first.names, EXTRAS]
 
         # With another world size, each rank takes the place of rank 0.
         has_own_record = self.is_same_world and saver.ranks.rank > 0
         self.record = first
         if has_own_record:
             self.record = records.decode(self._read_file(records.name_rank_file(saver.ranks.rank)))
+        self._check_fit(state)
 
     def _read_first_record(self) -> Record:
         try:
@@ -60,16 +62,17 @@ class Reader:
             raise TrainingRefused(f"A later release of rdzv-core has written {self._url}. Upgrade this one.")
         return records.decode(content)
 
-    def _check_fit(self, first: Record, state: State) -> None:
-        missing = (state.parts | state.generators).keys() - first.names
+    def _check_fit(self, state: State) -> None:
+        record = self.record
+        missing = (state.parts | state.generators).keys() - record.names
         if missing:
             raise TrainingRefused(
                 f"{self._url} lacks {min(missing)!r}, which the script now has in its dict. Remove that entry, or "
                 "load the checkpoint yourself and use a new folder."
             )
-        if first.is_tied_to_world and not self.is_same_world:
+        if record.is_tied_to_world and not self.is_same_world:
             raise TrainingRefused(
-                f"{self._url} needs {first.world} workers, not {self._saver.ranks.world}, because its ranks have "
+                f"{self._url} needs {record.world} workers, not {self._saver.ranks.world}, because its ranks have "
                 "different parameters, optimizer states or places in the data. Use a fixed number of nodes."
             )
 
@@ -88,11 +91,13 @@ class Reader:
     def load_again(self, state: State) -> None:
         """On all ranks: restore the parts that the code at the top of the epoch has changed by running again."""
         sketches = _sketch(state)
-        has_changed = [sketch != self._sketches.get(name) for name, sketch in sketches.items()]
+        changed = {name for name, sketch in sketches.items() if sketch != self._sketches.get(name)}
 
-        # A part's load may be a collective. And the last groups of an optimizer may still be missing.
-        has_changed_anywhere = self._saver.ranks.are_true_on_any(has_changed)
-        changed = {name for name, is_changed in zip(sketches, has_changed_anywhere, strict=True) if is_changed}
+        # A part's load may be a collective. The ranks' dicts may differ, as when only rank 0 keeps an average.
+        has_changed_anywhere = self._saver.ranks.are_true_on_any([name in changed for name in self._names_of_rank_0])
+        changed.update(compress(self._names_of_rank_0, has_changed_anywhere))
+
+        # The last groups of an optimizer may still be missing.
         names = [name for name in sketches if name in changed or name in self.record.added_groups]
         self._restore(state, names, {})
 
