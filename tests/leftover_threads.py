@@ -15,6 +15,7 @@ PATIENCE = 75.0
 IDLE = {
     "rdzv-event-hooks": "It waits for the next event of its hooks, and makes no call by itself.",
     "rdzv-checkpoints_0": "The pool of a Checkpoints waits for the next save, and ends with that object.",
+    "rdzv-writer_0": "The same, for the pool that writes a dict of objects.",
     "rdzv-nats": "The example's one event loop serves all backends of a process. Closed ones leave it no work.",
 }
 """The threads that may stay, by name, each with the reason why it does no harm."""

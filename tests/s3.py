@@ -122,7 +122,7 @@ class OwnBucket:
         worlds: dict[str, list[int]] = {}
         for path in self.list_objects():
             folder, _, mark = path.partition("/ranks-done/")
-            if mark and "/" not in folder:
+            if "-of-" in mark and "/" not in folder:
                 worlds.setdefault(folder, []).append(int(mark.partition("-of-")[2]))
         return sorted(int(folder.split("-")[1]) for folder, seen in worlds.items() if len(seen) == seen[0])
 
