@@ -91,6 +91,27 @@ def test_an_entry_that_changes_its_kind_in_the_loop_is_refused(tmp_path, at_firs
         run(script, tmp_path)
 
 
+def keep_best_weights(start, *, take_first):
+    model, optimizer = make_learner()
+    best = {"weights": take_first(model.state_dict())}
+    for step in start.name(model=model, optimizer=optimizer, best=best, bias=model[0].bias).steps(5):
+        start.train(model, optimizer)
+        if step == 1:
+            best["weights"] = copy.deepcopy(model.state_dict())
+    return model.state_dict(), best
+
+
+def test_a_value_that_shares_a_models_memory_only_at_first_is_refused(tmp_path):
+    """A resume would load the best weights into the model."""
+    with pytest.raises(TrainingRefused, match=re.escape("load the tensor at ['best']['weights']['0.weight']")):
+        run(partial(keep_best_weights, take_first=dict), tmp_path)
+    assert list_saved_steps(tmp_path) == [1]
+
+
+def test_a_copy_of_the_best_weights_and_a_second_name_of_a_parameter_resume(tmp_path):
+    expect_exact_resume(partial(keep_best_weights, take_first=copy.deepcopy), tmp_path, every=3, kill_in=4, after=3)
+
+
 # --- optimizers that the dict does not name
 
 

@@ -1,8 +1,9 @@
-"""Finds two kinds of script that a resume would silently harm."""
+"""Finds the scripts that a resume would silently harm."""
 
 from __future__ import annotations
 
 import threading
+from collections import defaultdict
 from collections.abc import Iterator
 from contextlib import contextmanager
 from functools import wraps
@@ -15,7 +16,7 @@ from torch.utils.data.dataloader import _BaseDataLoaderIter
 from rdzv_launcher.for_training import TrainingRefused
 from rdzv_training.plain import parts
 from rdzv_training.plain.state import State
-from rdzv_training.plain.trees import is_dense, is_sharded, list_leaves
+from rdzv_training.plain.trees import Leaves, TreePath, describe, is_dense, is_sharded, list_leaves
 
 
 class OmittedOptimizers:
@@ -83,6 +84,38 @@ def _are_saved(tensors: list[torch.Tensor], state: State) -> bool:
 def _list_local_tensors(tree: Any) -> list[torch.Tensor]:
     leaves = [leaf.to_local() if is_sharded(leaf) else leaf for leaf in list_leaves(tree).values()]
     return [leaf for leaf in leaves if is_dense(leaf)]
+
+
+class SeparatedTensors:
+    """Finds a tensor in a dict or a list that shares its memory with another when the loop begins, and later does not.
+
+    A resume fills such a tensor in place. After ``best = model.state_dict()``, that would overwrite the model.
+    """
+
+    def __init__(self, fresh: State) -> None:
+        self._pairs: list[tuple[TreePath, TreePath]] = []
+        containers = {name: parts.read(part) for name, part in fresh.parts.items() if isinstance(part, dict | list)}
+        if not _list_local_tensors(containers):
+            return
+
+        trees, _ = fresh.read()
+        paths_by_address = defaultdict(list)
+        for path, leaf in list_leaves(trees).items():
+            if is_dense(leaf) and leaf.numel():
+                paths_by_address[leaf.data_ptr()].append(path)
+
+        for paths in paths_by_address.values():
+            if filled := next((path for path in paths if path[0] in containers), None):
+                self._pairs += [(filled, other) for other in paths if other != filled]
+
+    def check(self, dense: Leaves) -> None:
+        """Judge the tensors of a save."""
+        for path, other in self._pairs:
+            if path in dense and other in dense and dense[path].data_ptr() != dense[other].data_ptr():
+                raise TrainingRefused(
+                    f"A resume could not load the tensor at {describe(path)}, because it shared its memory with "
+                    f"{describe(other)} when the loop began. Begin with a copy, as from copy.deepcopy()."
+                )
 
 
 class LastingPasses:

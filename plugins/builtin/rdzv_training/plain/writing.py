@@ -20,6 +20,7 @@ from rdzv_training.plain import checksums, records
 from rdzv_training.plain.copies import Buffers, Copies
 from rdzv_training.plain.loadable import AcceptedClasses
 from rdzv_training.plain.records import Position, Record, Way
+from rdzv_training.plain.refusals import SeparatedTensors
 from rdzv_training.plain.state import EXTRAS, State
 from rdzv_training.plain.trees import PLAIN_TYPES, Leaves, TreePath, is_dense, is_sharded, list_leaves, replace_leaves
 from rdzv_training.state.optimizers import count_weight_types
@@ -87,6 +88,7 @@ class Writer:
         self._accepted = accepted
         self._fresh_kinds = _list_kinds(fresh)
         self._fresh_group_counts = {name: len(each.param_groups) for name, each in fresh.optimizers.items()}
+        self._separated_tensors = SeparatedTensors(fresh)
         self._buffers = Buffers(ranks)
         self._shard_writer: shards.ShardWriter | None = None
         self._thread = ThreadPoolExecutor(1, "rdzv-writer")
@@ -101,6 +103,7 @@ class Writer:
         leaves = _SortedLeaves.sort(all_leaves)
         self._accepted.require_loadable(all_leaves, leaves.unusual)
         self._require_loadable_way(way)
+        self._separated_tensors.check(leaves.dense)
 
         shared, is_tied_to_world = self._compare_ranks(state, trees, leaves.dense)
         own = {path: tensor for path, tensor in leaves.dense.items() if path not in shared}
