@@ -59,7 +59,9 @@ def play(forks, folder, tmp_path):
         finally:
             for rank in ranks:
                 rank.send_signal(signal.SIGKILL)
-        assert not any(rank.wait(30) for rank in ranks), "\n".join(log.read_text() for log in home.glob("log-*"))
+        logs = "\n".join(log.read_text() for log in home.glob("log-*"))
+        assert not any(rank.wait(30) for rank in ranks), logs
+        assert "torch.distributed is disabled" not in logs, "that warning of a load would mislead"
         return [pickle.loads((home / f"result-{rank}").read_bytes()) for rank in range(world)]
 
     return play

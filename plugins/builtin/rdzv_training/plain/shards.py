@@ -7,6 +7,7 @@ thread. Here each place is computed beforehand. A *chunk* is one rank's piece of
 from __future__ import annotations
 
 import pickle
+import warnings
 from collections import defaultdict
 from collections.abc import Collection
 from functools import cache
@@ -264,7 +265,9 @@ def read(checkpoint: str, descriptions: dict[TreePath, dict[str, Any]], live: Le
             targets[path] = _allocate(saved, live.get(description["pattern"]), description["dimensions"])
 
     by_key = {descriptions[path]["key"]: target for path, target in targets.items()}
-    dcp.load(by_key, storage_reader=reader, no_dist=True)
+    with warnings.catch_warnings():
+        warnings.filterwarnings("ignore", "torch.distributed is disabled")  # torch says that because of no_dist
+        dcp.load(by_key, storage_reader=reader, no_dist=True)
     return targets
 
 
