@@ -43,9 +43,8 @@ def test_a_recipe_resumes_correctly(launcher, recipe, tmp_path):
 
     found = json.loads(done.stdout)
     assert found["verdict"] == "right", found
-    if recipe != "fsdp2":  # its first save may be complete only when the second begins
-        assert found["cost"]["resumed_after"] == 10
+    # The drill trusts a background save only once the next one has begun.
+    assert found["cost"]["resumed_after"] == (10 if recipe.startswith("with_") else 20)
     assert [row["ranks"] for row in found["findings"] if row["result"] == "restored"][:4] == [[0, 1]] * 4
     restored = {row["part"] for row in found["findings"] if row["result"] == "restored"}
-    assert {"step result", "second resume", "kill during a save"} <= restored, found
-    assert ("epoch change" in restored) == recipe.startswith("with_"), found
+    assert {"step result", "second resume", "kill during a save", "epoch change"} <= restored, found
