@@ -4,16 +4,32 @@ from __future__ import annotations
 
 import sys
 from collections import deque
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
+from dataclasses import dataclass
 from itertools import islice
 from typing import Any
 
 from torch.utils import data
 
 from rdzv_training.plain.checksums import sum_tensors
-from rdzv_training.plain.records import Position
+from rdzv_training.plain.records import Moment, Position
 from rdzv_training.plain.trees import is_dense, list_leaves
 from rdzv_training.state.loaders import RestOfEpoch, find_sampler, has_state, is_torchs_stream, keeps_processes, length
+
+
+@dataclass(slots=True, kw_only=True)
+class Pass:
+    """The pass of the present epoch."""
+
+    loader: Any
+    batches: Iterator[Any]
+    at_start: Moment
+    had_processes: bool
+    index: int = 0
+    """Of the batch that the script has, or gets next."""
+    idle_index: int = 0
+    """The batches from this index on have not trained."""
+    is_running: bool = True
 
 
 def split_bar(loader: Any) -> tuple[Any, Any]:
@@ -61,9 +77,9 @@ def count_done_batches(position: Position, loader: Any, world: int) -> int:
 
 def resume(loader: Any, skipped_count: int, *, had_processes: bool) -> Iterator[Any]:
     """Return a pass without its first batches. Its sampler draws as it did when the interrupted pass began."""
-    batches: Iterator[Any]
+    source: Iterable[Any] = loader
     if not has_indices(loader):
-        batches = iter(loader)
+        batches = iter(source)
         if not resumes_itself(loader):
             deque(islice(batches, skipped_count), maxlen=0)
         return batches
@@ -75,7 +91,7 @@ def resume(loader: Any, skipped_count: int, *, had_processes: bool) -> Iterator[
     if had_processes:
         rest.draw_ahead()  # before the loader draws a seed for its new processes
     with rest.installed():
-        batches = iter(loader)
+        batches = iter(source)
     rest.draw_order()
     return batches
 
