@@ -6,6 +6,7 @@ Begin with ``api``, which has the class ``Checkpoints``. With a save function, t
 The loop:
 
 - ``loop`` runs ``epochs()``, ``steps()`` and ``enumerate()``, and chooses the moment of a save.
+- ``resuming`` leads the loop back to the position of its checkpoint.
 - ``passes`` starts a loader, and ``work`` sees what a step has done.
 - ``moments`` copies the generators and the small values, so that a resume can enter an epoch at its top.
 - ``refusals`` finds the scripts that a resume would harm.

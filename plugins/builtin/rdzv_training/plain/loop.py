@@ -13,7 +13,7 @@ import logging
 import sys
 from collections.abc import Iterator, Mapping
 from contextlib import ExitStack
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from functools import partial
 from typing import Any
 
@@ -25,9 +25,10 @@ from rdzv_training.checkpoints.saver import Saver, Write
 from rdzv_training.plain import passes
 from rdzv_training.plain.loadable import AcceptedClasses
 from rdzv_training.plain.moments import Moments
-from rdzv_training.plain.reading import Reader
+from rdzv_training.plain.passes import Pass
 from rdzv_training.plain.records import Moment, Position, Unit, Way
 from rdzv_training.plain.refusals import LastingPasses, OmittedOptimizers
+from rdzv_training.plain.resuming import Resume
 from rdzv_training.plain.state import State
 from rdzv_training.plain.trees import list_leaves
 from rdzv_training.plain.work import Work
@@ -38,20 +39,6 @@ from rdzv_training.state.loaders import length
 logger = logging.getLogger("rdzv_core.worker")
 
 _END = object()
-
-
-@dataclass(slots=True, kw_only=True)
-class _Pass:
-    """The pass of the present epoch."""
-
-    loader: Any
-    at_start: Moment
-    had_processes: bool
-    index: int
-    """Of the batch that the script has, or gets next."""
-    idle_index: int
-    """The batches from this index on have not trained."""
-    is_running: bool = True
 
 
 class Loop:
@@ -78,7 +65,7 @@ class Loop:
         """The epoch or the step that runs, or that comes next."""
         self._at_epoch: Moment | None = None
         """None outside an epoch."""
-        self._pass: _Pass | None = None
+        self._pass: Pass | None = None
         self._idle_index: int | None = None
         self._has_begun = self._is_over = self._is_unsaved = False
         self._is_in_step = False
@@ -87,93 +74,16 @@ class Loop:
         self._verdict: Verdict | None = None
         """Of the last save."""
 
-        self._reader = Reader(saver, state, accepted) if saver.latest_url else None
+        self._resume = Resume(saver, named, unit, self._moments, accepted) if saver.latest_url else None
         """None once the loop has reached the saved position."""
         self._bucket_orders = {name: BucketOrder() for name in state.ddp_wrappers}
-        stored_orders = self._reader.record.way.bucket_orders if self._reader else {}
+        stored_orders = self._resume.way.bucket_orders if self._resume else {}
         for name, order in self._bucket_orders.items():
             order.begin(state.ddp_wrappers[name], stored_orders.get(name, []))  # before the load: it clears gradients
-        if self._reader:
-            self._load(self._reader, state)
-
-    # --- a resume
-
-    def _load(self, reader: Reader, state: State) -> None:
-        position = reader.record.position
-        if position.unit != self._unit:
-            raise TrainingRefused(
-                f"{self._saver.latest_url} is from a loop over {position.unit}, and the script loops over "
-                f"{self._unit}. Use the same loop, or a new folder."
-            )
-
-        reader.load(state)
-        self._idle_index = position.idle_index
-        self._numbers = _skip_to(position.number, self._numbers)
-        if position.has_left:
-            self._numbers = self._numbers[:0]
-            self._warn("The script has left its loop and called finish(), so this training goes no further.")
-        if not reader.is_same_world:
-            self._warn(
-                f"The number of workers has changed from {reader.record.world} to {self._ranks.world}. All take rank "
-                "0's buffers and values, and generators that differ between the ranks get new seeds."
-            )
-
-    def _restore(self, reader: Reader, moment: Moment | None, loader: Any = None) -> None:
-        assert moment is not None
-        new_seed = None if reader.is_same_world else self._saver.step
-        self._moments.restore(moment, State(self._named), loader, new_seed=new_seed)
-
-    def _resume_numbers(self, reader: Reader) -> None:
-        position, way = reader.record.position, reader.record.way
-        is_within_epoch = position.batch_count is not None and position.number in self._numbers[:1]
-        if is_within_epoch:
-            self._restore(reader, way.at_epoch)
-            return
-
-        if position.batch_count is not None:  # the script's range no longer has that epoch
-            reader.load_again(State(self._named))
-        self._restore(reader, way.at_save)
-        self._reader = None
-
-    def _resume_pass(self, reader: Reader, loader: Any) -> tuple[_Pass, Iterator[Any]]:
-        position, way = reader.record.position, reader.record.way
-        reader.load_again(State(self._named))
-        self._restore(reader, way.at_pass, loader)
-        at_start = self._moments.read(State(self._named), loader)
-
-        if passes.resumes_itself(loader):
-            if not reader.is_same_world or way.loader_state is None:
-                raise TrainingRefused(
-                    f"{self._saver.latest_url} has no state for the loader of each of these {self._ranks.world} "
-                    "workers. Use the same loader, and a fixed number of nodes."
-                )
-            loader.load_state_dict(way.loader_state)
-            index = position.batch_count or 0
-        else:
-            index = passes.count_done_batches(position, loader, self._ranks.world)
-
-        global_batch = passes.count_global_batch(loader, self._ranks.world)
-        if global_batch and position.global_batch not in (0, global_batch):
-            self._warn(f"The global batch was {position.global_batch:,} samples, and is {global_batch:,} now.")
-
-        batches = passes.resume(loader, index, had_processes=way.had_processes)
-        self._restore(reader, way.at_save, loader)
-        resumed = _Pass(
-            loader=loader, at_start=at_start, had_processes=way.had_processes, index=index, idle_index=index
-        )
-        return resumed, batches
-
-    def _check_first_batch(self, reader: Reader, loader: Any, batch: Any) -> None:
-        expected = reader.record.way.next_batch if reader.is_same_world else None
-        if expected is not None and passes.sum_batch(loader, batch) not in (None, expected):
-            logger.warning(
-                "The first batch after the resume is not the one that was due. Either the data have changed, or the "
-                "loader depends on something that the dict of Checkpoints does not name."
-            )
-
-    def _warn(self, text: str) -> None:
-        if self._ranks.rank == 0:
-            logger.warning("%s", text)
+        if self._resume:
+            self._resume.load()
+            self._numbers = self._resume.skip_numbers(numbers)
+            self._idle_index = self._resume.position.idle_index
 
     # --- the epochs and the steps
 
@@ -182,8 +92,8 @@ class Loop:
         if self._has_begun:
             raise RuntimeError(f"checkpoints.{self._unit}() serves one loop, which has already run.")
         self._has_begun = True
-        if self._reader:
-            self._resume_numbers(self._reader)
+        if self._resume and not self._resume.enter_loop(self._numbers):
+            self._resume = None
 
         with ExitStack() as stack:
             # A script may compile the step of its optimizer, and our hook must not become a part of that.
@@ -220,7 +130,7 @@ class Loop:
             finally:
                 self._at_epoch = None
 
-            if self._reader:
+            if self._resume:
                 raise TrainingRefused(
                     f"{self._saver.latest_url} was saved within checkpoints.enumerate(), which the script no longer "
                     f"calls in epoch {self._number}. Use the same loop, or a new folder."
@@ -255,15 +165,15 @@ class Loop:
         self.check_new_pass()
         self._is_in_step = False
         loader, bar = passes.split_bar(loader)
-        reader, self._reader = self._reader, None
-        this, batches = self._resume_pass(reader, loader) if reader else self._start_pass(loader)
+        resume, self._resume = self._resume, None
+        this = resume.enter_pass(loader) if resume else self._start_pass(loader)
         self._pass = this
 
         try:
-            while (batch := self._fetch(this, batches)) is not _END:
-                if reader:
-                    self._check_first_batch(reader, loader, batch)
-                    reader = None
+            while (batch := self._fetch(this)) is not _END:
+                if resume:
+                    resume.check_first_batch(loader, batch)
+                    resume = None
 
                 self._begin_step()
                 yield start + this.index, batch
@@ -280,16 +190,16 @@ class Loop:
             if bar is not None:
                 bar.close()
 
-    def _start_pass(self, loader: Any) -> tuple[_Pass, Iterator[Any]]:
+    def _start_pass(self, loader: Any) -> Pass:
         at_start = self._moments.read(State(self._named), loader)
-        new = _Pass(loader=loader, at_start=at_start, had_processes=passes.has_processes(loader), index=0, idle_index=0)
-        return new, iter(loader)
+        had_processes = passes.has_processes(loader)
+        return Pass(loader=loader, batches=iter(loader), at_start=at_start, had_processes=had_processes)
 
-    def _fetch(self, this: _Pass, batches: Iterator[Any]) -> Any:
+    def _fetch(self, this: Pass) -> Any:
         """Return the next batch, or ``_END``. If a save is due, it is made only if there is a batch to resume with."""
         is_idle_ahead = this.idle_index == self._idle_index
         if not self._saver.is_save_due or not self._are_all_ready(is_idle_ahead=is_idle_ahead):
-            return next(batches, _END)
+            return next(this.batches, _END)
 
         # The fetch changes the generators and the loader, so read them before.
         loader = this.loader
@@ -297,7 +207,7 @@ class Loop:
             self._read_way(loader), at_epoch=self._at_epoch, at_pass=this.at_start, had_processes=this.had_processes
         )
         loader_state = copy.deepcopy(loader.state_dict()) if passes.resumes_itself(loader) else None
-        batch = next(batches, _END)
+        batch = next(this.batches, _END)
         if batch is not _END:
             position = replace(
                 self._read_position(),
@@ -350,6 +260,7 @@ class Loop:
             self._verdict.give(counts=self._has_uncounted_step)
         if self._pass:
             self._pass.is_running = False
+            self._pass.batches = iter(())  # after a break, the loader's processes end with their iterator
         self._saver.allow_pause()  # an evaluation may follow
 
     def _settle(self) -> None:
@@ -405,7 +316,7 @@ class Loop:
             return
 
         # A resume that is left at the top of its epoch has a state that no undisturbed job had.
-        if self._is_unsaved and self._reader is None:
+        if self._is_unsaved and self._resume is None:
             self._settle()
             self._saver.note_change()
         self._is_unsaved = False
@@ -415,8 +326,3 @@ class Loop:
         position = replace(self._read_position(), has_left=not self._is_over)
         self._saver.finish(self._make_write(position, self._read_way(), verdict))
         self._writer.release()
-
-
-def _skip_to(number: int, numbers: range) -> range:
-    """Return the rest of a range, from this number on."""
-    return numbers[len(range(numbers.start, number, numbers.step)) :]
