@@ -21,8 +21,7 @@ ALL_CASES_IN_CI = ("trainers", "plain", "launch/test_wheels.py")
 
 
 def pytest_itemcollected(item: pytest.Item) -> None:
-    path = item.path.relative_to(Path(__file__).parent)
-    if not any(path.is_relative_to(exception) for exception in ALL_CASES_IN_CI):
+    if not any(item.path.is_relative_to(Path(__file__).parent / exception) for exception in ALL_CASES_IN_CI):
         keep_only_first_case_in_ci(item)
 
 
