@@ -11,6 +11,7 @@ from rdzv_launcher.worker import _public as worker_api
 from rdzv_launcher.worker import _uploading as uploading
 from rdzv_launcher.worker import _yield_to_guard as yield_to_guard
 from rdzv_launcher.worker import scratch
+from rdzv_launcher.worker.board import WORK
 from rdzv_launcher.worker.notes import ResumeWarning, post
 from rdzv_launcher.worker.refusal import TrainingRefused
 from rdzv_launcher.worker.saves_memory import SavesMemory, find_saves
@@ -32,6 +33,7 @@ __all__ = [
     "pause_steps",
     "peek_notice",
     "post",
+    "read_work",
     "scratch",
     "uploading",
     "withhold_from_handler",
@@ -43,3 +45,9 @@ __all__ = [
 def has_launcher() -> bool:
     """Whether a launcher of ours has started this worker. The first call installs the hooks that a fork lacks."""
     return worker._slot() is not None
+
+
+def read_work() -> float:
+    """Return the compute time that this worker has last reported; 0 without a launcher."""
+    slot = worker._slot()
+    return 0.0 if slot is None else slot[WORK]

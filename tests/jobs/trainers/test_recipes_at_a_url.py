@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from pathlib import Path
 
 import pytest
@@ -90,4 +91,6 @@ def test_a_recipe_ends_with_the_same_weights_after_three_kills(make_job, forks, 
     said = "".join(node.log() for node in job.nodes.values())
     assert f"Resuming after step 30 from {bucket.url}" in said
     assert f"Resuming after step 40 from {bucket.url}" in said
+    downloads = re.findall(r"Download done: .* from (\S+) in", said)
+    assert {Path(url).suffix for url in downloads} == {".pt"}, "no worker fetches a whole checkpoint"
     assert not [path for name in survivors for path in job.folder.glob(f"disk-of-{name}/**/step-*")]

@@ -13,6 +13,8 @@ from torch.utils.data import DataLoader, Dataset, IterableDataset
 
 from rdzv_core import worker
 from rdzv_core.worker.checkpoints import Checkpoints
+from rdzv_launcher import worker as launchers_part
+from rdzv_launcher.worker.board import STEP, WORK
 from rdzv_training.checkpoints import saver
 from rdzv_training.plain import work
 from tests.jobs.launcher import TRAINERS
@@ -340,6 +342,19 @@ def test_a_notice_waits_for_the_next_step_of_the_optimizer(tmp_path):
 def test_a_save_does_not_wait_for_ever_and_then_has_the_gradients(tmp_path, monkeypatch):
     monkeypatch.setattr(work, "_MOST_ACCUMULATIONS", 4)
     expect_exact_resume(partial(accumulate, batch_count=10), tmp_path, every=None, notice_in=1, after=4)
+
+
+def test_the_compute_time_that_a_script_reports_outlasts_the_step_and_its_save(tmp_path, monkeypatch):
+    slot, note = [0.0] * 8, [0.0] * 8
+    monkeypatch.setattr(launchers_part, "_slot", lambda: slot)
+    monkeypatch.setattr(launchers_part, "_note", lambda: note)
+
+    seen = []
+    for step in Checkpoints(tmp_path, {"values": {}}, every=2, notice_every=0).steps(4):
+        seen.append((slot[STEP], slot[WORK]))
+        worker.progress(work=0.5 + step)
+
+    assert seen[1:] == [(1, 0.5), (2, 1.5), (3, 2.5)]
 
 
 def test_each_batch_is_reported_as_a_step_of_the_whole_job(tmp_path, monkeypatch):

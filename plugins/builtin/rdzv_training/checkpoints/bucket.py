@@ -114,7 +114,7 @@ class Bucket:
                 raise OSError(f"{path} would be downloaded to a place outside its checkpoint. Delete that object.")
 
         shared.require_room(transfers.count_bytes(source_by_file.values()))
-        transfers.download(source_by_file, source)
+        transfers.download(source_by_file, source if only is None else source / only)
         if only is None and not layout.is_complete(self.root, name):  # a deletion begins with a mark
             raise FileNotFoundError(f"{source} was deleted during its download.")
         return draft

@@ -165,12 +165,12 @@ class Saver:
         if self._is_vote_due():
             self._vote()
 
-    def report(self, work: float = 0.0) -> None:
+    def report(self, work: float) -> None:
         """Report the step to the launcher. That also ends the pause, which would hide a hang in the next step."""
         self._reported_step = self._step
         worker_api().progress(self._step, work=work)
 
-    def save_due(self, write: Write, work: float = 0.0) -> None:
+    def save_due(self, write: Write, work: float) -> None:
         """Make the save that is due. After one for a notice, sleep until the launcher stops the worker."""
         has_notice = self.is_notice_due
         self._save(write, wait=has_notice)

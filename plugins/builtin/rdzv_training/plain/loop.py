@@ -20,7 +20,7 @@ from typing import Any
 import torch
 from torch.optim.optimizer import register_optimizer_step_post_hook
 
-from rdzv_launcher.for_training import TrainingRefused
+from rdzv_launcher.for_training import TrainingRefused, read_work
 from rdzv_training.checkpoints.saver import Saver, Write
 from rdzv_training.plain import passes
 from rdzv_training.plain.loadable import AcceptedClasses
@@ -249,7 +249,7 @@ class Loop:
                 order.end_step()
 
         self._saver.count(self._saver.step + 1)
-        self._saver.report()
+        self._saver.report(read_work())  # the script may report its compute time itself
 
     def _leave(self) -> None:
         """A pass or the whole loop has ended, perhaps by a ``break`` or an exception. This is no collective."""
@@ -302,7 +302,7 @@ class Loop:
         self._verdict = Verdict()
         if self._saver.is_notice_due:  # no further step will run
             self._verdict.give(counts=True)
-        self._saver.save_due(self._make_write(position, way, self._verdict))
+        self._saver.save_due(self._make_write(position, way, self._verdict), read_work())
 
     def _make_write(self, position: Position, way: Way, verdict: Verdict) -> Write:
         state, used_by = State(self._named), list(self._work.finished_optimizers)
