@@ -1,4 +1,4 @@
-"""The drill finds the two faults that the manual says a dict of ``Checkpoints`` cannot see."""
+"""The drill finds the two faults that a dict of ``Checkpoints`` cannot see, and passes a script without them."""
 
 from __future__ import annotations
 
@@ -7,10 +7,10 @@ from pathlib import Path
 
 import pytest
 from rdzv_drill.drill import drill_in
-from rdzv_drill.judging.findings import Result
+from rdzv_drill.judging.findings import Outcome, Result
 from rdzv_drill.judging.trials import Options
 
-pytestmark = [pytest.mark.before_release, pytest.mark.needs_torch, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.slow, pytest.mark.needs_torch, pytest.mark.timeout(600)]
 
 SCRIPT = """
 import copy
@@ -43,6 +43,7 @@ FAULTS = {
 """By the row that names them: a teacher outside the dict, and a loop that reads one batch ahead."""
 
 
+@pytest.mark.before_release
 @pytest.mark.parametrize("row", FAULTS)
 def test_the_drill_finds_what_the_dict_cannot_see(row, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
@@ -51,3 +52,14 @@ def test_the_drill_finds_what_the_dict_cannot_see(row, tmp_path, monkeypatch):
     verdict = drill_in(tmp_path, [sys.executable, "train.py"], Options(is_quick=True))
 
     assert row in [finding.part for finding in verdict.findings if finding.result is Result.NOT_RESTORED], verdict
+
+
+def test_the_copies_for_a_save_are_no_moving_average(tmp_path, monkeypatch):
+    """The copy of BatchNorm's variance looks like an average of that layer's weight."""
+    monkeypatch.chdir(tmp_path)
+    with_statistics = "torch.nn.Sequential(torch.nn.Linear(8, 8), torch.nn.BatchNorm1d(8))"
+    Path("train.py").write_text(SCRIPT.replace("torch.nn.Linear(8, 8)", with_statistics))
+
+    verdict = drill_in(tmp_path, [sys.executable, "train.py"], Options(is_quick=True))
+
+    assert verdict.outcome is Outcome.RIGHT, verdict

@@ -35,7 +35,7 @@ class Copies:
 
 
 class Buffers:
-    """Memory that is allocated and pinned once, and serves each save."""
+    """Memory that is allocated and pinned once, and serves each save. ``rdzv drill`` knows this class by name."""
 
     def __init__(self, ranks: Ranks) -> None:
         self._ranks = ranks

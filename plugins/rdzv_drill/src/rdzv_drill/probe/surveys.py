@@ -87,7 +87,7 @@ class TensorSurveys:
         """
         if not self._steps_left:
             return
-        objects = instances(_is_module_or_tensor)
+        objects = instances(_is_surveyed)
         modules = [found for found in objects if _is_module(type(found))]
         paths = _paths(modules)
 
@@ -158,6 +158,11 @@ class TensorSurveys:
         for leaf in leaves(gradients_and_states):
             unexplained.pop(id(leaf), None)
 
+        # Our Checkpoints keeps a copy of each tensor, from which it writes in the background.
+        for holder in objects:
+            if _holds_copies_for_saves(type(holder)):
+                explained_memory.update(map(_address, leaves(vars(holder))))
+
         candidates = [tensor for tensor in unexplained.values() if _address(tensor) not in explained_memory]
         for average in _averages_among(candidates, weights):
             yield average, "", average, Role.COPY
@@ -221,8 +226,12 @@ def _is_module(kind: type) -> bool:
     return torch.nn.Module in kind.__mro__
 
 
-def _is_module_or_tensor(kind: type) -> bool:
-    return _is_module(kind) or kind.__name__ in ("Tensor", "Parameter", "DTensor")
+def _holds_copies_for_saves(kind: type) -> bool:
+    return kind.__name__ == "Buffers" and kind.__module__ == "rdzv_training.plain.copies"
+
+
+def _is_surveyed(kind: type) -> bool:
+    return _is_module(kind) or kind.__name__ in ("Tensor", "Parameter", "DTensor") or _holds_copies_for_saves(kind)
 
 
 def _paths(modules: list[Any]) -> dict[int, str]:
