@@ -199,6 +199,19 @@ def test_each_kind_of_loader_resumes_without_a_warning(tmp_path, libraries, capl
     assert "WARNING" not in caplog.text
 
 
+@pytest.mark.needs_trainers
+@pytest.mark.filterwarnings("ignore:'set_vital' is deprecated")
+def test_a_second_resume_of_torchdatas_stream_without_a_state_skips_no_further_batch(tmp_path, libraries):
+    def script(start):
+        (model, optimizer), loader = make_learner(), make_stateful_loader(Stream())
+        for _, batch in start.name(model=model, optimizer=optimizer).enumerate(loader):
+            start.train(model, optimizer, batch)
+        return model.state_dict()
+
+    run(script, tmp_path, every=None, notice_in=1)
+    expect_exact_resume(script, tmp_path, every=None, notice_in=2, after=2)
+
+
 def test_a_resume_with_other_data_warns(tmp_path, caplog):
     def script(start, samples):
         collect(start, start.name(values={}).enumerate(DataLoader(samples, 3)))

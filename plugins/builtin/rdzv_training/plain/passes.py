@@ -7,7 +7,7 @@ from collections import deque
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 from itertools import islice
-from typing import Any
+from typing import Any, cast
 
 from torch.utils import data
 
@@ -80,8 +80,7 @@ def resume(loader: Any, skipped_count: int, *, had_processes: bool) -> Iterator[
     source: Iterable[Any] = loader
     if not has_indices(loader):
         batches = iter(source)
-        if not resumes_itself(loader):
-            deque(islice(batches, skipped_count), maxlen=0)
+        deque(islice(batches, skipped_count), maxlen=0)
         return batches
 
     if has_processes(loader):  # the script has looked at a batch before its loop
@@ -94,6 +93,18 @@ def resume(loader: Any, skipped_count: int, *, had_processes: bool) -> Iterator[
         batches = iter(source)
     rest.draw_order()
     return batches
+
+
+def resume_from_state(loader: Any, state: Any) -> Iterator[Any]:
+    """Return the pass at which a loader had this state."""
+    loader.load_state_dict(state)
+    batches: Any = iter(loader)
+
+    # torchdata reads a stream without a state up to its position, and counts those batches again. The next resume
+    # would then skip twice as many.
+    if type(batches).__name__ == "_StatefulSingleProcessDataLoaderIter" and "_num_yielded" in state:
+        batches._num_yielded = state["_num_yielded"]
+    return cast("Iterator[Any]", batches)
 
 
 def sum_batch(loader: Any, batch: Any) -> int | None:

@@ -82,19 +82,20 @@ class Resume:
         self._restore(self.way.at_pass, loader)
         at_start = self._moments.read(State(self._named), loader)
 
+        had_processes = self.way.had_processes
         if passes.resumes_itself(loader):
-            self._load_loader(loader)
+            self._require_loader_state()
             index = self.position.batch_count or 0
+            batches = passes.resume_from_state(loader, self.way.loader_state)
         else:
             index = passes.count_done_batches(self.position, loader, self._world)
+            batches = passes.resume(loader, index, had_processes=had_processes)
+        self._restore(self.way.at_save, loader)
 
         global_batch = passes.count_global_batch(loader, self._world)
         if global_batch and self.position.global_batch not in (0, global_batch):
             self._warn(f"The global batch was {self.position.global_batch:,} samples, and is {global_batch:,} now.")
 
-        had_processes = self.way.had_processes
-        batches = passes.resume(loader, index, had_processes=had_processes)
-        self._restore(self.way.at_save, loader)
         return Pass(
             loader=loader,
             batches=batches,
@@ -113,13 +114,12 @@ class Resume:
                 "loader depends on something that the dict of Checkpoints does not name."
             )
 
-    def _load_loader(self, loader: Any) -> None:
+    def _require_loader_state(self) -> None:
         if not self._reader.is_same_world or self.way.loader_state is None:
             raise TrainingRefused(
                 f"{self._saver.latest_url} has no state for the loader of each of these {self._world} workers. Use "
                 "the same loader, and a fixed number of nodes."
             )
-        loader.load_state_dict(self.way.loader_state)
 
     def _restore(self, moment: Moment | None, loader: Any = None) -> None:
         assert moment is not None
