@@ -119,7 +119,7 @@ class Data:
         # Without our enumerate(), nothing but the dict shows us the generators of a loader.
         if self.configuration.loop == "epochs":
             parts["order"] = self.generator
-            if self.configuration.data == "sampler with generator":
+            if self.configuration.data in ("sampler with generator", "stateful"):  # torchdata's sampler makes one
                 parts["sampler"] = self.loader.sampler.generator
         return parts
 
