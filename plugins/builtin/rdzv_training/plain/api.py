@@ -55,7 +55,7 @@ class Checkpoints:
     ) -> None:
         if isinstance(write, Mapping):
             State(write)  # rejects what cannot be saved
-        elif not callable(write) or hasattr(write, "load_state_dict"):  # a model is callable too
+        elif not callable(write) or hasattr(write, "named_parameters"):  # a model is callable too
             raise TypeError(
                 "'write' must be a dict of objects such as {\"model\": model}, or a function that takes a folder, "
                 f"not a {type(write).__name__}."
