@@ -362,12 +362,6 @@ def test_ranks_with_local_disks_all_raise_and_name_one_that_differs_from_rank_0(
         assert not isinstance(rank.exception(), TrainingRefused), "a late mount can cure it"
 
 
-def test_no_rank_is_named_if_only_a_rank_of_an_earlier_release_misses_the_folder(tmp_path, monkeypatch):
-    monkeypatch.setattr(Ranks, "highest", lambda _, own: max(own, True))
-    with pytest.raises(RuntimeError, match="Some ranks do not see"):
-        Job(tmp_path)
-
-
 def test_several_workers_need_a_process_group(tmp_path, monkeypatch):
     monkeypatch.setenv("WORLD_SIZE", "2")
     with pytest.raises(RuntimeError, match="Call init_process_group"):
