@@ -129,7 +129,7 @@ class Writer:
                 path for path, each in leaves.dense.items() if not each.is_cpu and not _moves_itself(state, path)
             ],
         )
-        write = partial(self._write_files, folder, trees, record, tensors)
+        write = partial(self._write_files, folder, trees, record, tensors, is_in_background=copies is not None)
         if copies is None:
             write()
         return self._thread.submit(_finish_save, copies, write, verdict)
@@ -197,14 +197,16 @@ class Writer:
         chunks = self._shard_writer.prepare(leaves.sharded | (buffers if self._ranks.rank == 0 else {}))
         return chunks, self._shard_writer.describe_tensors(leaves.sharded, sharded_models)
 
-    def _write_files(self, folder: Path, trees: dict[str, Any], record: Record, tensors: Leaves) -> None:
+    def _write_files(
+        self, folder: Path, trees: dict[str, Any], record: Record, tensors: Leaves, *, is_in_background: bool
+    ) -> None:
         contents = {records.name_rank_file(self._ranks.rank): records.encode(record)}
         if self._ranks.rank == 0:
             contents |= {records.name_part_file(name): tree for name, tree in trees.items()}
 
         for file_name, content in contents.items():
             with (folder / file_name).open("xb") as file:
-                save_loadably(content, file)
+                save_loadably(content, file, in_background=is_in_background)
         if self._shard_writer:
             self._shard_writer.write(folder, tensors)
 

@@ -10,6 +10,7 @@ import io
 import pickle
 import pickletools
 import sys
+import time
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import AbstractContextManager, contextmanager
@@ -22,14 +23,14 @@ import torch
 _GETATTR = "builtins.getattr"
 
 
-def save_loadably(checkpoint: object, file: IO[bytes]) -> None:
+def save_loadably(checkpoint: object, file: IO[bytes], *, in_background: bool = False) -> None:
     """Call ``torch.save``, in a way that lets ``weights_only`` load the kinds of dict that hyperparameters contain."""
-    torch.save(checkpoint, file, pickle_module=make_pickle_module())
+    torch.save(checkpoint, file, pickle_module=make_pickle_module(in_background=in_background))
 
 
-def make_pickle_module() -> Any:
+def make_pickle_module(*, in_background: bool = False) -> Any:
     """Return the ``pickle_module`` with which :func:`save_loadably` saves."""
-    return SimpleNamespace(__name__=pickle.__name__, Pickler=_Pickler)
+    return SimpleNamespace(__name__=pickle.__name__, Pickler=_YieldingPickler if in_background else _Pickler)
 
 
 def allow_classes_in(values: Iterable[object]) -> AbstractContextManager[None]:
@@ -135,6 +136,15 @@ class _Pickler(pickle.Pickler):
         if kind.__name__ == "AttributeDict" and kind.__module__.startswith("lightning"):  # another object's hparams
             return kind, (dict(part),)
         return NotImplemented
+
+
+class _YieldingPickler(_Pickler):
+    """Gives up the GIL at each tensor. Otherwise the training would wait 5 ms for it after each call of torch."""
+
+    def reducer_override(self, part: Any) -> Any:
+        if isinstance(part, torch.Tensor):
+            time.sleep(0)
+        return super().reducer_override(part)
 
 
 class _Finder(_Pickler):
