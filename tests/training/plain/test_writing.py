@@ -16,9 +16,9 @@ from tests.training.plain.starts import expect_exact_resume, expect_same, list_s
 def call_before_each_file(monkeypatch, call):
     save = writing.save_loadably
 
-    def call_and_save(*arguments):
+    def call_and_save(*arguments, **options):
         call()
-        save(*arguments)
+        save(*arguments, **options)
 
     monkeypatch.setattr(writing, "save_loadably", call_and_save)
 
