@@ -46,6 +46,19 @@ def resume_exactly(script, folder, after):
     expect_exact_resume(script, folder, every=None, notice_in=after, after=after)
 
 
+def train_with_own_moments(start):
+    """The moments differ by rank, and the code at the top of an epoch changes them in place."""
+    model, optimizer = make_learner()
+    checkpoints = start.name(model=model, optimizer=optimizer)
+    for _ in checkpoints.epochs(2):
+        for moments in optimizer.state.values():
+            for moment in moments.values():
+                moment.mul_(0.5)
+        for _, batch in checkpoints.enumerate(make_loader()):
+            start.train(model, optimizer, batch + dist.get_rank())
+    return model.state_dict()
+
+
 # --- shards
 
 

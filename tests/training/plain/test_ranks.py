@@ -67,6 +67,10 @@ def play(forks, folder, tmp_path):
     return play
 
 
+def test_a_ranks_own_moments_are_loaded_again_after_the_top_of_the_epoch_has_changed_them(play):
+    play(2, partial(scenes.resume_exactly, scenes.train_with_own_moments), after=6)
+
+
 # --- shards
 
 

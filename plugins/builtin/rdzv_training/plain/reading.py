@@ -40,10 +40,11 @@ class Reader:
 
         # With another world size, each rank takes the place of rank 0.
         has_own_record = self.is_same_world and saver.ranks.rank > 0
-        self.record = first
-        if has_own_record:
-            self.record = records.decode(self._read_file(records.name_rank_file(saver.ranks.rank)))
+        self.record = self._read_own_record() if has_own_record else first
         self._check_fit(state)
+
+    def _read_own_record(self) -> Record:
+        return records.decode(self._read_file(records.name_rank_file(self._saver.ranks.rank)))
 
     def _read_first_record(self) -> Record:
         try:
@@ -99,6 +100,8 @@ class Reader:
 
         # The last groups of an optimizer may still be missing.
         names = [name for name in sketches if name in changed or name in self.record.added_groups]
+        if names and self.record.trees is not None:  # a part may have taken these very tensors, and changed them
+            self.record = self._read_own_record()
         self._restore(state, names, {})
 
     def _restore(self, state: State, names: Collection[str], group_counts: dict[str, int]) -> None:

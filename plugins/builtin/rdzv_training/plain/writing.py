@@ -114,6 +114,7 @@ class Writer:
         lacking = dict.fromkeys([*shared, *leaves.sharded])
         trees = replace_leaves(trees, tensors | lacking | _copy_values(leaves.unusual))
 
+        on_device = [path for path, each in leaves.dense.items() if not each.is_cpu and not _moves_itself(state, path)]
         record = Record(
             world=self._ranks.world,
             is_tied_to_world=is_tied_to_world or bool(self._shard_writer and self._shard_writer.plan.is_tied_to_world),
@@ -125,9 +126,7 @@ class Writer:
             trees=trees if self._ranks.rank else None,
             shared=list(shared),
             shards=descriptions,
-            on_device=[
-                path for path, each in leaves.dense.items() if not each.is_cpu and not _moves_itself(state, path)
-            ],
+            on_device=on_device,
         )
         write = partial(self._write_files, folder, trees, record, tensors, is_in_background=copies is not None)
         if copies is None:
@@ -177,9 +176,8 @@ class Writer:
             return set(), False
 
         sources = {(name,): trees[name] for name, part in state.parts.items() if _is_source_of_data(part)}
-        sums = {path: checksums.sum_value((path, tree)) for path, tree in sources.items()} | checksums.sum_tensors(
-            dense
-        )
+        sums = {path: checksums.sum_value((path, tree)) for path, tree in sources.items()}
+        sums |= checksums.sum_tensors(dense)
         equal = checksums.find_shared(sums, self._ranks)
         is_tied_to_world = self._ranks.is_true_on_any(_is_any_irreplaceable(state, sums.keys() - equal))
         return (equal & dense.keys() if self._ranks.rank else set()), is_tied_to_world
