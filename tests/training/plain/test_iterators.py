@@ -172,7 +172,11 @@ def make_stateful_loader(dataset, **options):
     return StatefulDataLoader(dataset, batch_size=3, **options)
 
 
-WITH_TORCHDATA = [pytest.mark.needs_trainers, pytest.mark.filterwarnings("ignore:'set_vital' is deprecated")]
+WITH_TORCHDATA = [
+    pytest.mark.slow,
+    pytest.mark.needs_trainers,
+    pytest.mark.filterwarnings("ignore:'set_vital' is deprecated"),
+]
 
 
 @pytest.mark.parametrize(
@@ -199,6 +203,7 @@ def test_each_kind_of_loader_resumes_without_a_warning(tmp_path, libraries, capl
     assert "WARNING" not in caplog.text
 
 
+@pytest.mark.slow
 @pytest.mark.needs_trainers
 @pytest.mark.filterwarnings("ignore:'set_vital' is deprecated")
 def test_a_second_resume_of_torchdatas_stream_without_a_state_skips_no_further_batch(tmp_path, libraries):
@@ -227,6 +232,7 @@ def test_a_loader_with_its_own_state_is_refused_if_the_checkpoint_has_none(tmp_p
         run(lambda start: collect(start, start.name(values={}).enumerate(StatefulStream())), tmp_path)
 
 
+@pytest.mark.slow
 @pytest.mark.needs_trainers
 @pytest.mark.parametrize("is_inside", [True, False], ids=["enumerate(tqdm())", "tqdm(enumerate())"])
 def test_a_progress_bar_has_the_whole_length_and_no_skipped_sample_is_loaded(tmp_path, libraries, is_inside):

@@ -182,7 +182,7 @@ def _find_own(path: TreePath, tensor: Any) -> torch.Tensor | None:
     if any(placement.is_partial() for placement in tensor.placements):
         raise TrainingRefused(
             f"The DTensor at {describe(path)} is a sum that the ranks have not yet added up, so a resume could not "
-            "load it. Call its redistribute() or full_tensor() before you keep it."
+            "load it. Keep the result of its full_tensor() instead."
         )
 
     coordinates = tensor.device_mesh.get_coordinate()
