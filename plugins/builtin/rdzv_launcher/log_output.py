@@ -5,8 +5,20 @@ from __future__ import annotations
 import logging
 import os
 import sys
+from typing import TextIO
 
 from rdzv_core.text import clean
+
+
+class _Handler(logging.StreamHandler[TextIO]):
+    """Lets a signal end the launcher even if it arrives while a line is written."""
+
+    def handleError(self, record: logging.LogRecord) -> None:
+        # torch's handler of SIGTERM raises this. logging would take it for a fault of the stream, and go on.
+        error = sys.exception()
+        if error is not None and type(error).__name__ == "SignalException":
+            raise error
+        super().handleError(record)
 
 
 def make_log_visible() -> None:
@@ -15,7 +27,7 @@ def make_log_visible() -> None:
     if log.hasHandlers():
         return
 
-    handler = logging.StreamHandler(sys.stderr)
+    handler = _Handler(sys.stderr)
     handler.setFormatter(logging.Formatter("[rdzv] %(asctime)s %(levelname)s %(message)s"))
     log.addHandler(handler)
     log.propagate = False  # a handler that the root logger gets later would print each line again
