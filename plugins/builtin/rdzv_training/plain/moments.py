@@ -26,10 +26,9 @@ class Moments:
 
     def __init__(self, ranks: Ranks, fresh: State, fresh_trees: dict[str, Any]) -> None:
         self._ranks = ranks
+        other_names = fresh.parts.keys() - fresh.models.keys() - fresh.optimizers.keys()
         self._small_names = {
-            name
-            for name, part in fresh.parts.items()
-            if name not in fresh.models | fresh.optimizers and (_is_dict(part) or not has_tensors(fresh_trees[name]))
+            name for name in other_names if _is_dict(fresh.parts[name]) or not has_tensors(fresh_trees[name])
         }
         """The ``state_dict()`` of any other part may be costly."""
 
@@ -56,22 +55,29 @@ class Moments:
         for name, wrapper in state.ddp_wrappers.items():
             wrapper.require_forward_param_sync = moment["ddp_syncs_buffers"].get(name, True)
 
-        samplers, live_generators = _list_samplers(loader), _list_generators(state, loader)
-        if new_seed is not None:
-            # What the script has made equal on all ranks goes on as before. All else must not become equal.
-            own_samplers = self._find_unequal(moment["samplers"], {k: v.state_dict() for k, v in samplers.items()})
-            own_generators = self._find_unequal(
-                moment["generators"], {k: _encode(v) for k, v in live_generators.items()}
-            )
-            samplers = {name: each for name, each in samplers.items() if name not in own_samplers}
-            for name in own_generators & live_generators.keys():
-                generator = live_generators.pop(name)
-                generators.seed(generator, sum_value((_encode(generator), new_seed)))
+        self._restore_samplers(moment["samplers"], _list_samplers(loader), is_same_world=new_seed is None)
+        self._restore_generators(moment["generators"], _list_generators(state, loader), new_seed)
 
-        for name in samplers.keys() & moment["samplers"].keys():
-            samplers[name].load_state_dict(moment["samplers"][name])
-        for name in live_generators.keys() & moment["generators"].keys():
-            generators.set_state(live_generators[name], json.loads(moment["generators"][name]))
+    def _restore_samplers(self, saved: dict[str, Any], samplers: dict[str, Any], *, is_same_world: bool) -> None:
+        """At another world size, a sampler that differs between the ranks keeps its fresh state."""
+        names = samplers.keys() & saved.keys()
+        if not is_same_world:
+            names -= self._find_unequal(saved, {name: each.state_dict() for name, each in samplers.items()})
+
+        for name in names:
+            samplers[name].load_state_dict(saved[name])
+
+    def _restore_generators(self, saved: dict[str, str], live: dict[str, Any], new_seed: int | None) -> None:
+        """At another world size, rank 0's state would make all ranks draw alike. So those that differ get a seed."""
+        names = live.keys() & saved.keys()
+        if new_seed is not None:
+            unequal = self._find_unequal(saved, {name: _encode(each) for name, each in live.items()})
+            for name in names & unequal:
+                generators.seed(live[name], sum_value((_encode(live[name]), new_seed)))
+            names -= unequal
+
+        for name in names:
+            generators.set_state(live[name], json.loads(saved[name]))
 
     def _find_unequal(self, saved: dict[str, Any], live: dict[str, Any]) -> set[str]:
         """On all ranks: return those of the saved names whose live states differ between the ranks."""

@@ -144,7 +144,11 @@ class Reader:
     def _read_tree(self, name: str, state: State, live_leaves: Leaves) -> Any:
         """Put a part's tree together from this rank's file, rank 0's file, and the shards."""
         record = self.record
-        tree = {name: self._read_file(records.name_part_file(name)) if record.trees is None else record.trees[name]}
+        if record.trees is None:  # rank 0's trees have their own files
+            own_tree = self._read_file(records.name_part_file(name))
+        else:
+            own_tree = record.trees[name]
+        tree = {name: own_tree}  # each path in the record begins with the name
 
         found: Leaves = {}
         if shared := [path for path in record.shared if path[0] == name]:
@@ -153,10 +157,11 @@ class Reader:
         if descriptions := {path: each for path, each in record.shards.items() if path[0] == name}:
             found |= shards.read(self._url, descriptions, live_leaves)
         if on_device := [path for path in record.on_device if path[0] == name]:
-            leaves, device = list_leaves(tree) | found, state.find_device()
+            leaves = list_leaves(tree) | found
+            device = state.find_device()
             found |= {path: leaves[path].to(device) for path in on_device}
 
-        return replace_leaves(tree, found)[name] if found else tree[name]
+        return replace_leaves(tree, found)[name] if found else own_tree
 
 
 def _sketch(state: State) -> dict[str, object]:

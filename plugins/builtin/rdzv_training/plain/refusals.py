@@ -70,15 +70,17 @@ class OmittedOptimizers:
 
 
 def _are_saved(tensors: list[torch.Tensor], state: State) -> bool:
-    """Whether a part saves these tensors, as the wrapper of an optimizer does. The last of them stands for all."""
+    """Whether a part saves these tensors, as the wrapper of an optimizer does. The largest stands for all."""
     trees = [parts.read(part) for name, part in state.parts.items() if name not in state.models]
     sample = max(reversed(tensors), key=torch.numel)
     candidates = [
         each for each in _list_local_tensors(trees) if (each.shape, each.dtype) == (sample.shape, sample.dtype)
     ]
-    return any(each.data_ptr() == sample.data_ptr() for each in candidates) or any(
-        torch.equal(each.to(sample.device), sample) for each in candidates
-    )
+    if any(each.data_ptr() == sample.data_ptr() for each in candidates):
+        return True
+
+    # A wrapper's state_dict() may return copies.
+    return any(torch.equal(each.to(sample.device), sample) for each in candidates)
 
 
 def _list_local_tensors(tree: Any) -> list[torch.Tensor]:

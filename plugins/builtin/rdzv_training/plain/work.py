@@ -26,12 +26,13 @@ class Work:
         self._accumulated_count = 0
         """The batches that have trained since the last step of an optimizer."""
         self.finished_optimizers: WeakSet[Any] = WeakSet()
-        """Those that have stepped since the last forward pass before the last update. Their gradients are used up."""
+        """Those whose gradients are used up. A later forward pass within a step of the loop empties this set."""
 
     @property
     def is_between_updates(self) -> bool:
         """Whether to save now. Other gradients are saved too, but FSDP2 hides those that it accumulates."""
-        return not self._has_optimizer or not 0 < self._accumulated_count < _MOST_ACCUMULATIONS
+        is_accumulating = self._has_optimizer and 0 < self._accumulated_count < _MOST_ACCUMULATIONS
+        return not is_accumulating
 
     def begin(self) -> None:
         """The script gets a batch."""

@@ -108,16 +108,23 @@ class Writer:
         shared, is_tied_to_world = self._compare_ranks(state, trees, leaves.dense)
         own = {path: tensor for path, tensor in leaves.dense.items() if path not in shared}
         chunks, descriptions = self._prepare_shards(state, leaves)
+        if self._shard_writer and self._shard_writer.plan.is_tied_to_world:
+            is_tied_to_world = True
 
-        copies = self._buffers.copy(own | chunks)
-        tensors = own | chunks if copies is None else copies.tensors
+        # Without memory for the copies, the live tensors are written before the training goes on.
+        tensors = own | chunks
+        copies = self._buffers.copy(tensors)
+        if copies is not None:
+            tensors = copies.tensors
+
+        # None stands for what rank 0's file or the shards contain.
         lacking = dict.fromkeys([*shared, *leaves.sharded])
         trees = replace_leaves(trees, tensors | lacking | _copy_values(leaves.unusual))
 
         on_device = [path for path, each in leaves.dense.items() if not each.is_cpu and not _moves_itself(state, path)]
         record = Record(
             world=self._ranks.world,
-            is_tied_to_world=is_tied_to_world or bool(self._shard_writer and self._shard_writer.plan.is_tied_to_world),
+            is_tied_to_world=is_tied_to_world,
             position=position,
             way=way,
             names=list(self._fresh_kinds),
