@@ -29,6 +29,8 @@ FIXED = {
     "PYTHONUNBUFFERED": "1",  # logs are read while they grow, and a killed process flushes nothing
     "RES_OPTIONS": "timeout:1 attempts:1",  # a TCPStore asks DNS at each connect, and a lost answer costs 5 s
 }
+OF_GPUS = ("*_VISIBLE_DEVICES", "CUDA_*", "NVIDIA_*", "NCCL_*", "GLOO_*", "FI_*", "UCX_*")
+"""What a program keeps if it uses the machine's GPUs and their network."""
 HIDDEN_PROXY = "RDZV_TEST_PROXY_"
 """The prefix under which a proxy's variable stays, for :func:`proxies_for_installs`."""
 

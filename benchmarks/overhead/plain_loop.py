@@ -4,6 +4,7 @@
 
 The workers run under our launcher, on gloo, with the same state. While saves are timed, a step only waits, as for a
 GPU. Each figure is a median. A first save, which allocates the memory for the copy, is not counted.
+If there is a GPU, all ranks keep their state on it.
 """
 
 from __future__ import annotations
@@ -30,17 +31,30 @@ import torch.distributed.checkpoint as dcp
 
 from rdzv_core.worker.checkpoints import Checkpoints
 
-STATES = {"small": ("20 MB", 26, 256), "large": ("500 MB", 40, 1024), "many": ("10,000 tensors", 1250, 16)}
+STATES = {
+    "small": ("20 MB", 26, 256),
+    "large": ("500 MB", 40, 1024),
+    "many": ("10,000 tensors", 1250, 16),
+    "huge": ("4 GB", 80, 2048),
+}
 """The title, and the number and the width of the layers. With AdamW, a layer has eight tensors."""
+DEVICE = torch.device("cuda:0" if torch.cuda.is_available() else "cpu")
 STEP_SECONDS = 0.02
 BETWEEN_SAVES = timedelta(seconds=0.5)
+
+
+def read_clock() -> float:
+    """Wait for the GPU, so that its copies count."""
+    if DEVICE.type == "cuda":
+        torch.cuda.synchronize()
+    return time.perf_counter()
 
 
 def build(state: str) -> dict:
     """Return a model and an optimizer, as a restart finds them."""
     _, layers, width = STATES[state]
     torch.manual_seed(0)
-    model = torch.nn.Sequential(*(torch.nn.Linear(width, width) for _ in range(layers)))
+    model = torch.nn.Sequential(*(torch.nn.Linear(width, width, device=DEVICE) for _ in range(layers)))
     return {"model": model, "optimizer": torch.optim.AdamW(model.parameters())}
 
 
@@ -77,7 +91,7 @@ def time_saves(write: object, folder: Path, runs: int) -> dict[str, float]:
 
     times, ends_of_saves, latest = [], [], None
     for _ in steps:
-        times.append(time.perf_counter())
+        times.append(read_clock())
         if checkpoints.latest_url != latest:
             latest = checkpoints.latest_url
             ends_of_saves.append(len(times) - 1)
@@ -145,23 +159,23 @@ def measure_loads(state: str, folder: Path, runs: int) -> dict[str, float]:
         for name, load in (("ours", load_ours), ("torch.load", load_by_hand)):
             parts = build(state)
             dist.barrier()
-            began = time.perf_counter()
+            began = read_clock()
             load(parts)
             dist.barrier()
-            samples[name].append(1000 * (time.perf_counter() - began))
+            samples[name].append(1000 * (read_clock() - began))
     return {name: statistics.median(values) for name, values in samples.items()}
 
 
 def measure_steps(folder: Path, runs: int, steps: int) -> dict[str, float]:
     """Return the milliseconds of a step that trains one small layer, and does not save."""
-    model = torch.nn.Linear(256, 256)
+    model = torch.nn.Linear(256, 256, device=DEVICE)
     optimizer = torch.optim.AdamW(model.parameters())
-    batch = torch.randn(32, 256)
+    batch = torch.randn(32, 256, device=DEVICE)
 
     def time_loop(loop: object) -> float:
         times = []
         for _ in loop:
-            times.append(time.perf_counter())
+            times.append(read_clock())
             optimizer.zero_grad()
             model(batch).square().mean().backward()
             optimizer.step()
@@ -235,7 +249,7 @@ def print_results(ranks: int, results: dict) -> None:
 def main() -> None:
     """Run a job for each number of ranks, and print a table or JSON."""
     parser = argparse.ArgumentParser(description=__doc__.partition("\n")[0])
-    parser.add_argument("--states", nargs="+", choices=STATES, default=list(STATES))
+    parser.add_argument("--states", nargs="+", choices=STATES, default=["small", "large", "many"])
     parser.add_argument("--ranks", nargs="+", type=int, default=[1, 2])
     parser.add_argument("--runs", type=int, default=5)
     parser.add_argument("--steps", type=int, default=500, help="in each run without a save")

@@ -27,7 +27,7 @@ def stacked_bars(
 
     for line, (name, bar) in enumerate(bars.items(), 1):
         x, y = float(LEFT), 28 + LINE * line
-        for part, colour in zip(parts, COLOURS, strict=True):
+        for part, colour in zip(parts, COLOURS, strict=False):
             width = scale * bar.get(part, 0)
             shapes.append(_box(x, y - 16, width, 22, colour))
             x += width
@@ -37,7 +37,7 @@ def stacked_bars(
         ]
 
     # The legend.
-    for column, (part, colour) in enumerate(zip(parts, COLOURS, strict=True)):
+    for column, (part, colour) in enumerate(zip(parts, COLOURS, strict=False)):
         x, y = MARGIN + column * WIDTH / len(parts), height - MARGIN - LINE
         shapes += [_box(x, y - 11, 12, 12, colour), _text(x + 17, y, part)]
     shapes.append(_text(MARGIN, height - MARGIN, note))

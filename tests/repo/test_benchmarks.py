@@ -15,6 +15,7 @@ import pytest
 
 from benchmarks.overhead.busy_host import IDLE_TITLE, TORCH, Kind, describe_excesses
 from benchmarks.recovery.long_job import Run, print_tables
+from benchmarks.recovery.whole_cost import Cost, split_lost_time
 from benchmarks.support.chart import grouped_bars
 from rdzv_core.kit.servers import spawn
 from tests.generated import is_accepting
@@ -37,6 +38,7 @@ IN_SECONDS = {
     "recovery.new_round": "--runs=1 --faults=power --variants=ours",
     "recovery.next_step": "--runs=1 --variants cold warm --patience=400 --chart={folder}/chart.svg",
     "recovery.scorecard": "--jobs=14 --save={folder}/scores.json",
+    "recovery.whole_cost": "--runs=1 --kills=1 --seconds=2 --step-seconds=0.1 --width=64 --layers=1",
     "rounds.beside_torch": "--nodes=2 --processes=1 --rounds=1",
     "rounds.crowd": "--nodes=3 --rounds=1",
     "rounds.decisions": "--nodes=8",
@@ -102,6 +104,15 @@ def test_a_benchmark_begins_without_the_variables_of_the_shell(name, tmp_path):
     command = [sys.executable, "-m", f"benchmarks.{name}", "--help"]
 
     assert subprocess.check_output(command, cwd=ROOT, env=shell, text=True, timeout=60).split() == ["TMPDIR"]
+
+
+@pytest.mark.parametrize(("name", "kept"), [("recovery.whole_cost", True), ("recovery.next_step", False)])
+def test_only_a_benchmark_for_gpus_sees_them(name, kept, tmp_path):
+    (tmp_path / "sitecustomize.py").write_text(STOP_BEFORE_THE_MODULE)
+    shell = os.environ | {"CUDA_VISIBLE_DEVICES": "mine", "PYTHONPATH": str(tmp_path)}
+
+    said = subprocess.check_output([sys.executable, "-m", f"benchmarks.{name}"], cwd=ROOT, env=shell, timeout=60)
+    assert (b"CUDA_VISIBLE_DEVICES" in said) == kept
 
 
 def test_a_process_that_only_imports_a_benchmark_keeps_its_variables():
@@ -200,6 +211,20 @@ def test_busy_host_allows_more_only_for_an_idle_folder(title, backend, limit):
 
     assert excesses(limit) == []
     assert excesses(limit + 0.1) == [f"ours: {title}: {limit}.10 times torch's, and the limit is {limit}."]
+
+
+@pytest.mark.parametrize(
+    ("lines", "expected"),
+    [
+        pytest.param([(0, 1, 0), (0, 2, 2), (0, 3, 4)], Cost(0, 0, 0), id="undisturbed"),
+        pytest.param([(0, 1, 0), (0, 2, 5), (0, 3, 7)], Cost(3, 0, 0), id="a save"),
+        pytest.param([(0, 1, 0), (0, 2, 2), (1, 3, 14)], Cost(0, 10, 0), id="a restart after a save"),
+        pytest.param([(0, 1, 0), (0, 2, 3), (0, 3, 5), (2, 2, 17), (2, 3, 19), (2, 4, 21)], Cost(1, 10, 4), id="all"),
+    ],
+)
+def test_whole_cost_splits_the_lost_time(lines, expected):
+    steps = [{"life": life, "step": step, "at": at} for life, step, at in lines]
+    assert split_lost_time(steps, step_seconds=2) == pytest.approx(expected)
 
 
 def test_long_job_counts_loops_and_failures_and_times_only_the_recovered_runs(capsys):
